@@ -2,9 +2,12 @@
 
     python -m benchmarks.bench_loading [--out docs/results/loading.json]
 
-The transformer has eight of Wan 2.1 14B's blocks, at half of their width. Its folder has no recorded hashes.
+The transformer has eight of Wan 2.1 14B's blocks, at half of their width. Only the last two rows have recorded hashes.
 The model's files are evicted from the page cache before a process identifies the model, and again before it loads it,
 as happens to a model that is larger than the free memory. Linux counts the bytes.
+
+The last row instead adds up the files that a new node downloads or hashes to load the whole pipeline from a bucket.
+A `file://` URL stands in for the bucket.
 """
 
 from __future__ import annotations
@@ -17,14 +20,17 @@ import shutil
 import tempfile
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
+from unittest import mock
 
 import psutil
 import torch
 from diffusers import WanTransformer3DModel
 
+from magicid import storage
 from magicid.backbones import base_sha256, load_backbone
 from magicid.models.download import cache
-from magicid.models.download.preparing import missing_copies
+from magicid.models.download.fetch import upload
+from magicid.models.download.preparing import missing_copies, record_hashes
 from tests.tiny_models import tiny_recipe, tiny_wan_folder
 
 
@@ -58,6 +64,19 @@ def bytes_read(folder: Path, ranks: int) -> int:
     return int(psutil.Process().io_counters().read_bytes - before)
 
 
+def bytes_from_bucket(folder: Path, bucket: str) -> int:
+    """Upload a model, and return the bytes that a new node downloads or hashes to load all of its parts."""
+    upload(folder, bucket)
+    with (
+        mock.patch.object(storage, "download", wraps=storage.download) as downloaded,
+        mock.patch.object(storage, "sha256_file", wraps=storage.sha256_file) as hashed,
+        mock.patch.object(storage, "sha256_stream", wraps=storage.sha256_stream) as streamed,
+    ):
+        load_backbone(tiny_recipe("wan-480p", bucket, backbone__dtype="bfloat16"))
+    calls = (call for function in (downloaded, hashed, streamed) for call in function.call_args_list)
+    return sum(storage.file_size(call.args[0]) for call in calls)
+
+
 def measure(scratch: Path) -> dict[str, float]:
     """Return the bytes that each kind of process reads, relative to the size of the float32 files."""
     os.environ[cache.FOLDER] = str(scratch / "cache")
@@ -75,12 +94,18 @@ def measure(scratch: Path) -> dict[str, float]:
             return round(process.submit(bytes_read, folder, ranks).result() / size, 3)
 
     original, prepared = read_only_copy("original", "prepared"), read_only_copy("with-copy")
+    fetched = scratch / "fetched"
+    record_hashes(tiny_recipe("wan-480p", fetched, backbone__dtype="bfloat16"), fetched)
     return {
         "A node's first process, without the 16-bit copy": in_new_process(original),
         "A later process, without the copy": in_new_process(original),
         "A node's first process, with the copy": in_new_process(prepared),
         "A later process, with the copy": in_new_process(prepared),
         "One of a token group's eight ranks, with the copy": in_new_process(prepared, 8),
+        "A node's first process, with the copy and recorded hashes": in_new_process(read_only_copy("recorded")),
+        "A new node that copies the model from a bucket": round(
+            bytes_from_bucket(fetched, f"file://{scratch}/bucket") / size, 3
+        ),
     }
 
 

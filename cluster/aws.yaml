@@ -32,7 +32,8 @@ initialization_commands:
   # These run on the host before the container starts.
   # Log in to the image's registry. For a registry other than ECR, replace this command; for a public one, remove it.
   - aws ecr get-login-password --region us-east-1 | docker login --username AWS --password-stdin registry.example.com
-  # Copy the weights from the bucket.
+  # Copy the weights from the bucket, in both precisions. For nodes to copy only the video weights that they load, add
+  # --exclude "NAME/*" here, and submit with --backbone.path=s3://bucket/models/NAME.
   - sudo mkdir -p /opt/models && sudo chown ubuntu /opt/models
   - aws s3 sync --only-show-errors s3://bucket/models /opt/models
 

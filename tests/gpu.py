@@ -14,7 +14,7 @@ from pathlib import Path
 
 NEEDED = """
     torch diffusers transformers peft sentencepiece onnx pyarrow fsspec pydantic tenacity filelock tomli_w typer rich
-    pytest
+    ftfy pytest
 """
 NEEDED_FOR_TWO = "ray deepspeed sqlalchemy hypothesis xdist"
 MEMORY = 4  # GiB

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from magicid import __version__, ids, storage
 from magicid.errors import AdapterError, StorageError
+from magicid.models.fingerprint import is_same_model
 from magicid.storage import join, public_name, read_bytes, sha256_bytes, write_bytes, write_json
 from magicid.version import commit
 
@@ -201,7 +202,7 @@ def verify(location: str, base_sha256: str | None = None) -> dict[str, Any]:
             f"{weights} is truncated or corrupt: its SHA-256 differs from the manifest's", "publish it again"
         )
     load(weights)
-    if base_sha256 is not None and manifest["base_sha256"] != base_sha256:
+    if base_sha256 is not None and not is_same_model(manifest["base_sha256"], base_sha256):
         raise AdapterError(
             f"adapter {location} was made for base model {manifest['base_sha256'][:12]}, not {base_sha256[:12]}",
             "use it with its own base model, or train it again on this one",

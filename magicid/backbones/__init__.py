@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from magicid.models.locations import base_sha256, resolve
+from magicid.models.locations import base_sha256, resolve_video_model
 from magicid.recipe import Recipe
 from magicid.video_models import check_folder
 
@@ -28,7 +28,7 @@ def load_backbone(
     only_clips: bool = False,
     compiler: str = "",
 ) -> PipelineBackbone:
-    """Load parts of the recipe's video model from its diffusers pipeline folder, without downloading anything.
+    """Load parts of the recipe's video model. From an object store, only these parts' weights are downloaded.
 
     Args:
         parts: any of `transformer`, `vae` and `text` (all text encoders and tokenizers). Training needs only the
@@ -43,7 +43,7 @@ def load_backbone(
         BackboneError: the folder is missing, holds another pipeline class or unreadable weights, or its compression
             ratios do not fit the recipe's frames, height and width.
     """
-    folder = resolve(recipe.backbone.path)
+    folder = resolve_video_model(recipe)
     unknown = set(parts) - set(PARTS)
     if unknown or not parts:
         raise ValueError(f"parts must be some of {PARTS}, not {parts}")

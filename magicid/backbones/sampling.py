@@ -76,7 +76,8 @@ class SamplingMixin(EncodingMixin):
             latents[row, :, :1] = frame
         sigma = sigma_B.to(latents.device, torch.float32)
         timesteps = self.model.timesteps(1000 * sigma, latents, list(given))
-        inputs = {name: tensor.to(latents) for name, tensor in text.items() if not name.startswith(NEGATIVE_PREFIX)}
+        positive = {name: tensor for name, tensor in text.items() if not name.startswith(NEGATIVE_PREFIX)}
+        inputs = _cast_text(positive, latents.device, latents.dtype)
         inputs |= self.model.guidance_inputs(self._config("transformer"), guidance_scale, latents)
         with offload.saved_activations(self.recipe):
             velocity = self.model.velocity(self.transformer, latents, timesteps, inputs).float()
@@ -182,7 +183,7 @@ class SamplingMixin(EncodingMixin):
         sampling = self.recipe.sampling
         if self.model.uses_negative(sampling) and not any(name.startswith(NEGATIVE_PREFIX) for name in text):
             text = self.encode_prompts([""]) | text  # This adds only the negative prompt's embeddings.
-        text = {name: tensor.to(self.device, self.transformer.dtype) for name, tensor in text.items()}
+        text = _cast_text(text, self.device, self.transformer.dtype)
         noise, scheduler = self.start_clips([seed])
         self.model.set_steps(scheduler, sampling.steps)
         scheduler.set_begin_index(0)
@@ -221,3 +222,8 @@ class SamplingMixin(EncodingMixin):
         )
         scheduler.noise_levels = fast.noise_levels if self.quality == FAST else ()
         return scheduler
+
+
+def _cast_text(text: TextEmbeddings, device: torch.device, dtype: torch.dtype) -> TextEmbeddings:
+    """Move and cast text inputs. A boolean mask stays boolean, because attention adds a float mask to its scores."""
+    return {name: value.to(device, torch.bool if value.dtype == torch.bool else dtype) for name, value in text.items()}

@@ -7,10 +7,11 @@ from typing import TYPE_CHECKING
 
 import typer
 
-from magicid.cli.options import RECIPE, load_recipe
+from magicid.cli.options import RECIPE, explicit_keys, load_recipe
 from magicid.terminal import OVERRIDES, exits_on_error, show
 
 if TYPE_CHECKING:
+    from magicid.models.download.fetch import Need
     from magicid.planning.downloads import Wanted
     from magicid.recipe import Recipe
 
@@ -67,6 +68,7 @@ def fetch(
     moderation: str = typer.Option(
         "", "--moderation", help="A moderation policy, as a path or an fsspec URL. Its classifiers are downloaded too."
     ),
+    no_copy: bool = typer.Option(False, "--no-copy", help="Skip the 16-bit copy of a float32 video model."),
 ) -> None:
     """Download the published models that a recipe needs into the folders given in the recipe.
 
@@ -74,14 +76,17 @@ def fetch(
     code is 1 if a model that a run needs is still missing. Fast mode's optional distillation LoRA is downloaded too;
     --fast.lora= leaves it out. Override any recipe key with --section.key=value.
 
+    A machine with a GPU that cannot finish the run is rejected before the download.
+
     A float32 video model also gets a copy in the precision of backbone.dtype, in its subfolder `prepared`. The copy
-    needs half as much space again, and loads the same weights from half as many bytes.
+    needs half as much space again, and loads the same weights from half as many bytes. It is skipped if it would leave
+    less than 10 GB free.
     """
     from rich.filesize import decimal
 
     settings = load_recipe(recipe_name, context)
-    from magicid.errors import BackboneError, MagicIDError
-    from magicid.planning import downloads
+    from magicid.errors import MagicIDError
+    from magicid.planning import downloads, requirements
     from magicid.planning.needed_models import OPTIONAL_FEATURES, model_folders
 
     recipe_models = downloads.wanted(settings, to)
@@ -94,7 +99,7 @@ def fetch(
     unknown = [model for model in missing if model.source is None and not model.own()]
     for model in unknown:
         typer.echo(f"{model.shown}: no published model has this name; copy the model there yourself", err=True)
-    failed, needs, downloadable, rows = list(unknown), [], [], []
+    failed, needs, rows = list(unknown), {}, []
     for model in missing:
         if model in unknown:
             continue
@@ -105,31 +110,29 @@ def fetch(
             failed.append(model)
             typer.echo(f"error {error}", err=True)
             continue
-        needs.append(need)
-        downloadable.append(model)
+        needs[model] = need
         licence = model.source.licence if model.source else "your own"
         origin = model.source.origin if model.source and not model.own() else model.location
         rows.append([model.shown, origin, decimal(need.download), licence])
-    if downloadable:
+    if rows:
         show(["model folder", "from", "to download", "licence"], rows)
-        downloads.check_room(downloadable, sum(need.disk for need in needs))
-        download_bytes = sum(need.download for need in needs)
-        if download_bytes and not yes:
-            if not sys.stdin.isatty():
-                raise BackboneError(
-                    "the licences cannot be accepted without an interactive terminal", "read them, then add --yes"
-                )
-            typer.confirm(f"Accept these licences, and download {decimal(download_bytes)}?", abort=True)
-    for model in downloadable:
+    local = {model.location for model, need in needs.items() if need.download and "://" not in model.target}
+    if local.intersection(model_folders(settings)):
+        for warning in requirements.require_machine(settings, explicit_keys(recipe_name, context)):
+            typer.echo(f"warning {warning}", err=True)
+    video = next((model for model in recipe_models if "backbone.path" in model.keys and model not in failed), None)
+    has_room_for_copy = _state_space(settings, needs, None if no_copy else video)
+    if (download_bytes := sum(need.download for need in needs.values())) and not yes:
+        _accept_licences(download_bytes)
+    for model in needs:
         try:
             model.fetch()
             typer.echo(f"{model.shown} was downloaded")
         except MagicIDError as error:
             failed.append(model)
             typer.echo(f"error {error}", err=True)
-    for model in recipe_models:
-        if "backbone.path" in model.keys and model not in failed:
-            _prepare(settings, model)
+    if video and video not in failed:
+        _prepare(settings, video, with_copy=has_room_for_copy and not no_copy)
     if to:
         typer.echo(
             "pass these options to the run: "
@@ -150,15 +153,56 @@ def fetch(
     typer.echo(f"next: magicid check --recipe {recipe_name}")
 
 
-def _prepare(settings: Recipe, model: Wanted) -> None:
-    """Write the video model's missing 16-bit copies. A failure is only a warning, because runs work without them."""
+def _state_space(settings: Recipe, needs: dict[Wanted, Need], to_copy: Wanted | None) -> bool:
+    """Print the download and the disk space, and return whether the 16-bit copy of the video model `to_copy` fits.
+
+    Raises:
+        BackboneError: The downloads do not fit on their disk.
+    """
+    from rich.filesize import decimal
+
+    from magicid.planning import disk_space
+
+    copy = disk_space.copy_size(settings, to_copy) if to_copy else 0
+    budget = disk_space.budget({model: need.disk for model, need in needs.items()}, to_copy, copy)
+    summary = f"download: {decimal(sum(need.download for need in needs.values()))}; disk space: {decimal(budget.disk)}"
+    if to_copy and budget.copy:
+        relation = "and in the object store" if "://" in to_copy.target else "including"
+        summary += f", {relation} about {decimal(copy)} for the 16-bit copy, which --no-copy skips"
+    if needs or budget.copy:
+        typer.echo(summary)
+    for warning in budget.warnings:
+        typer.echo(f"warning {warning}", err=True)
+    return budget.copy == copy
+
+
+def _accept_licences(download_bytes: int) -> None:
+    from rich.filesize import decimal
+
+    from magicid.errors import BackboneError
+
+    if not sys.stdin.isatty():
+        raise BackboneError(
+            "the licences cannot be accepted without an interactive terminal", "read them, then add --yes"
+        )
+    typer.confirm(f"Accept these licences, and download {decimal(download_bytes)}?", abort=True)
+
+
+def _prepare(settings: Recipe, model: Wanted, *, with_copy: bool) -> None:
+    """Record the video model's hashes and write its 16-bit copies. Runs need neither, so a failure is a warning."""
     from rich.filesize import decimal
 
     from magicid.errors import MagicIDError
-    from magicid.models.download.preparing import missing_copies
+    from magicid.models.download.preparing import missing_copies, record_hashes
+    from magicid.planning import disk_space
 
     try:
-        for copy in missing_copies(settings, model.target if "://" in model.target else model.folder):
+        record_hashes(settings, model.destination)
+        copies = missing_copies(settings, model.destination) if with_copy else []
+        budget = disk_space.budget({}, model, sum(copy.size for copy in copies))  # The size is now exact.
+        for warning in budget.warnings:
+            typer.echo(f"warning {warning}", err=True)
+        for copy in copies if budget.copy else []:
             typer.echo(f"writing {copy.files.display_name(copy.subfolder)} ({decimal(copy.size)}) for faster loading")
             copy.write()
     except MagicIDError as error:

@@ -231,7 +231,8 @@ class Generator:
     def store_prompt(self, prompt: str) -> str:
         """Write the embeddings of a prompt that describes no particular person, and return their run-relative URI."""
         if prompt not in self._texts:
-            settings_sha256 = text_settings_sha256(self.recipe, self.backbone.base_sha256)
+            base_sha256 = self.run.stored_base_sha256() or self.backbone.base_sha256
+            settings_sha256 = text_settings_sha256(self.recipe, base_sha256)
             self._texts[prompt] = self._write_embeddings(text_uri(prompt, settings_sha256), prompt)
         return self._texts[prompt]
 

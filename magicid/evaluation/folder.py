@@ -80,7 +80,7 @@ def list_clips(folder: str, *, of_people: bool = True) -> list[ForeignClip]:
     index = storage.join(folder, INDEX)
     if storage.exists(index):
         lines = storage.read_bytes(index).decode().splitlines()
-        clips = [_from_line(folder, number, line) for number, line in enumerate(lines, 1) if line.strip()]
+        clips = [_from_line(folder, number, line, of_people) for number, line in enumerate(lines, 1) if line.strip()]
     else:
         names = [name for name in storage.list_relative(folder) if name.lower().endswith(_VIDEOS)]
         clips = [
@@ -94,16 +94,31 @@ def list_clips(folder: str, *, of_people: bool = True) -> list[ForeignClip]:
     return clips
 
 
-def _from_line(folder: str, number: int, line: str) -> ForeignClip:
+def _from_line(folder: str, number: int, line: str, of_people: bool) -> ForeignClip:
     try:
         row = json.loads(line)
-        file, person, prompt = str(row["file"]), str(row["identity"]), str(row["prompt"])
-        seed = int(row.get("seed", 0))
+        file = _text(row, "file")
+        # A reference set uses neither its people nor its prompts.
+        person, prompt = (_text(row, key) if of_people else str(row[key] or "") for key in ("identity", "prompt"))
+        seed = _seed(row.get("seed", 0))
     except (ValueError, KeyError, TypeError) as error:
         raise StorageError(
-            f"{INDEX}, line {number}: {described(error)}", "each line needs file, identity and prompt"
+            f"{INDEX}, line {number}: {described(error)}",
+            "each line needs file, identity and prompt, and may have a whole seed",
         ) from error
     return ForeignClip(storage.join(folder, file), person, prompt, seed)
+
+
+def _text(row: dict[str, Any], key: str) -> str:
+    if type(row[key]) not in (str, int, float) or row[key] != row[key]:  # Data frames write a missing value as NaN.
+        raise ValueError(f"{key} must be text, not {json.dumps(row[key])}")
+    return str(row[key])
+
+
+def _seed(value: Any) -> int:
+    if (isinstance(value, float) and not value.is_integer()) or not -(2**63) <= int(value) < 2**63:
+        raise ValueError(f"the seed must be a whole number that fits in 64 bits, not {value}")
+    return int(value)
 
 
 def _from_path(folder: str, name: str) -> ForeignClip:

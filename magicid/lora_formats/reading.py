@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from magicid import storage, video_models
 from magicid.errors import AdapterError
 from magicid.lora_formats import fitting, parsing, peft_folder
-from magicid.models.locations import resolve
+from magicid.models.locations import resolve_video_model
 from magicid.recipe import Recipe
 from magicid.video_models.base import VideoModel
 
@@ -102,7 +102,7 @@ def _pad(key: str, tensor: Tensor, rank: int) -> Tensor:
 
 def _meta_transformer(recipe: Recipe, model: VideoModel) -> nn.Module:
     """Build the model's transformer on the meta device, which gives names and shapes. All experts have the same."""
-    folder = resolve(recipe.backbone.path)
+    folder = resolve_video_model(recipe)
     video_models.check_folder(folder, recipe.backbone.kind)
     cls = getattr(diffusers, model.transformer)
     with torch.device("meta"):

@@ -1,4 +1,4 @@
-"""Resolves a recipe's model locations to local folders. Every model loader calls `resolve`.
+"""Resolves a recipe's model locations to local folders. Every model loader finds its folder here.
 
 A location is one of the following. An existing local path takes precedence.
 
@@ -15,16 +15,18 @@ from __future__ import annotations
 import re
 from functools import lru_cache
 from importlib import resources
-from pathlib import Path, PurePath
+from pathlib import Path
 
 from magicid import video_models
 from magicid.errors import BackboneError
-from magicid.models.download import sources
-from magicid.models.download.hash_record import HASHES
+from magicid.models import fingerprint
+from magicid.models.contents import LocalContents, RemoteContents
+from magicid.models.download import cache, partial_copy, remote_hashes, sources
 from magicid.models.inspection.files import FETCH, broken, single_file_error
-from magicid.models.record import RECORD, file_hashes
+from magicid.models.record import file_hashes
 from magicid.recipe import Recipe
-from magicid.storage import public_name, sha256_json
+from magicid.storage import public_name
+from magicid.video_models.base import VideoModel
 
 __all__ = [
     "base_sha256",
@@ -38,7 +40,6 @@ __all__ = [
 ]
 
 _LIKE_AN_ID = re.compile(r"[\w-][\w.-]*/[\w.-]+")
-_WEIGHT_SUFFIXES = (".safetensors", ".onnx", ".json", ".txt", ".model")
 
 
 def resolve(location: str) -> Path:
@@ -53,8 +54,6 @@ def resolve(location: str) -> Path:
     if folder.is_dir():
         return folder
     if is_remote(location):
-        from magicid.models.download import cache
-
         return cache.local_copy(location)
     if folder.is_file():
         raise single_file_error(location)
@@ -65,12 +64,27 @@ def resolve(location: str) -> Path:
     raise BackboneError(f"no model folder {location} ({folder.absolute()})", action)
 
 
+def resolve_video_model(recipe: Recipe) -> Path:
+    """Return the video model's local folder. Raises like `resolve`.
+
+    For a model in an object store this is a partial copy, which gets a part's weights from `LocalContents.provide`.
+    """
+    location, model = recipe.backbone.path, video_models.get(recipe.backbone.kind)
+    if is_only_remote(location) and not sources.hub_id(location) and not _has_own_loader(model):
+        return partial_copy.create(location, (*model.experts, "vae", *model.text_parts))
+    return resolve(location)
+
+
+def _has_own_loader(model: VideoModel) -> bool:
+    """Return whether a video model overrides `load_pipeline`, and so may read any file in its folder."""
+    return type(model).load_pipeline is not VideoModel.load_pipeline
+
+
 def resolve_tokenizers(location: str) -> Path:
     """Return a local folder with a video model's tokenizers, without downloading its weights. Raises like `resolve`."""
     if is_only_remote(location):
-        from magicid.models.download import cache
-
-        return cache.tokenizers_copy(location)
+        partial = partial_copy.folder_of(location)
+        return partial if partial.is_dir() else cache.tokenizers_copy(location)
     return resolve(location)
 
 
@@ -81,11 +95,9 @@ def is_remote(location: str) -> bool:
 
 
 def is_only_remote(location: str) -> bool:
-    """Return whether a model is remote and this node has no copy of it yet."""
+    """Return whether a model is remote and this node has no whole copy of it yet."""
     if not is_remote(location):
         return False
-    from magicid.models.download import cache
-
     return not cache.folder_of(location).is_dir()
 
 
@@ -96,12 +108,10 @@ def require(location: str) -> None:
         BackboneError: The model does not exist, is a single file, or cannot be downloaded.
         StorageError: The object store is unavailable.
     """
-    if is_remote(location):
-        from magicid.models.download import cache
-
-        cache.check_there(location)
-    else:
+    if not is_remote(location):
         resolve(location)
+    elif not partial_copy.folder_of(location).is_dir():
+        cache.check_there(location)
 
 
 def _path(location: str) -> Path:
@@ -111,53 +121,35 @@ def _path(location: str) -> Path:
 
 
 def folder_sha256(folder: Path, subfolders: tuple[str, ...] = ("",)) -> str:
-    """Return one SHA-256 hash over the names and contents of a folder's weight and configuration files."""
-    files = (file for subfolder in subfolders for file in (folder / subfolder).rglob("*"))
-    weights = [file for file in files if _is_hashed(file) and file.is_file()]
-    return sha256_json(file_hashes(folder, [str(file.relative_to(folder)) for file in weights]))
+    """Return one SHA-256 hash over the names and contents of a folder's visible weight and configuration files."""
+    return fingerprint.of_model(LocalContents(folder), subfolders, has_own_loader=True)
 
 
-_folder_sha256 = lru_cache(maxsize=8)(folder_sha256)
+_cached_fingerprint = lru_cache(maxsize=8)(fingerprint.of_model)
 
 
 def base_sha256(recipe: Recipe) -> str:
     """Return the SHA-256 of the base model's transformer and VAE files. The result is cached in each process.
 
-    A remote model is not downloaded, and has the same hash as its downloaded copy.
+    A remote model is not downloaded, and has the same hash as its downloaded copy. Files that are not loaded do not
+    count. Compare a stored hash with `fingerprint.is_same_model`, because earlier releases counted them.
 
     Raises:
         BackboneError: The model does not exist or is incomplete.
         StorageError: The Hub or the object store is unavailable.
     """
-    location = recipe.backbone.path
-    subfolders = (*video_models.get(recipe.backbone.kind).experts, "vae")
-    if is_only_remote(location):
-        return _remote_sha256(location, subfolders)
-    return _folder_sha256(resolve(location), subfolders)
+    location, model = recipe.backbone.path, video_models.get(recipe.backbone.kind)
+    is_local = not is_only_remote(location) or partial_copy.folder_of(location).is_dir()
+    contents = LocalContents(resolve_video_model(recipe), location) if is_local else RemoteContents(location)
+    return _cached_fingerprint(contents, (*model.experts, "vae"), has_own_loader=_has_own_loader(model))
 
 
 def hashes_of_files(location: str, names: list[str]) -> list[str]:
     """Return the SHA-256 of some of a model's files, without downloading the model. Raises like `base_sha256`."""
     if is_only_remote(location):
-        from magicid.models.download import remote_hashes
-
         hashes = remote_hashes.of_model(location, lambda name: name in names)
     else:
         hashes = file_hashes(resolve(location), names)
     if missing := [name for name in names if name not in hashes]:
         raise broken(f"a download of {public_name(location)} would not include {missing[0]}")
     return [hashes[name] for name in names]
-
-
-@lru_cache(maxsize=8)
-def _remote_sha256(location: str, subfolders: tuple[str, ...]) -> str:
-    from magicid.models.download import remote_hashes
-
-    def is_wanted(name: str) -> bool:
-        return _is_hashed(PurePath(name)) and any(map(PurePath(name).is_relative_to, subfolders))
-
-    return sha256_json(remote_hashes.of_model(location, is_wanted))
-
-
-def _is_hashed(file: PurePath) -> bool:
-    return file.suffix in _WEIGHT_SUFFIXES and file.name not in (RECORD, HASHES)

@@ -7,6 +7,7 @@ names the hashes of the original's files and of its own. `download/preparing.py`
 from __future__ import annotations
 
 import importlib
+import json
 import logging
 from collections.abc import Mapping
 from pathlib import Path
@@ -15,9 +16,8 @@ from typing import TYPE_CHECKING, Any
 from pydantic import BaseModel
 
 from magicid.errors import BackboneError
-from magicid.models.download import remote_hashes
-from magicid.models.inspection.files import PREPARED, Files
-from magicid.models.record import file_hashes
+from magicid.models.contents import Contents, LocalContents
+from magicid.models.inspection.files import PREPARED
 
 if TYPE_CHECKING:
     import torch
@@ -38,8 +38,8 @@ class Manifest(BaseModel):
     rounded: list[str]
 
     def is_lossless_for(self, weights: Mapping[str, torch.Tensor]) -> bool:
-        """Return whether a loaded model has 16 bits wherever the copy has. A newer library may keep more in float32."""
-        return all(weights[name].element_size() == 2 for name in self.rounded if name in weights)
+        """Return whether a loaded model has at most 16 bits wherever the copy has. A newer library may keep more."""
+        return all(weights[name].element_size() <= 2 for name in self.rounded if name in weights)
 
 
 def subfolder(part: str, dtype: str | torch.dtype) -> str:
@@ -47,59 +47,63 @@ def subfolder(part: str, dtype: str | torch.dtype) -> str:
     return f"{PREPARED}/{str(dtype).removeprefix('torch.')}/{part}"
 
 
-def model_files(files: Files, folder: str) -> list[str]:
-    """Return the paths of the weight and configuration files that are directly in a subfolder of a model."""
-    inside = (name for name in files.sizes if name.rpartition("/")[0] == folder)
-    return sorted(name for name in inside if name.endswith((".safetensors", ".json")) and not name.endswith(MANIFEST))
+def model_files(contents: Contents, folder: str) -> list[str]:
+    """Return the paths of the weight and configuration files that are loaded from a subfolder of a model."""
+    inside = (name for name in contents.loaded(folder) if name.rpartition("/")[0] == folder)
+    return [name for name in inside if name.endswith((".safetensors", ".json")) and not name.endswith(MANIFEST)]
 
 
-def hashes(files: Files, names: list[str]) -> dict[str, str]:
-    """Return the SHA-256 of some files of a local or remote model. Raises StorageError."""
-    if files.remote:
-        return remote_hashes.of_model(files.location, names.__contains__)
-    return file_hashes(Path(files.location), names)
-
-
-def current_manifest(files: Files, part: str, dtype: str | torch.dtype) -> Manifest | None:
+def current_manifest(contents: Contents, part: str, dtype: str | torch.dtype) -> Manifest | None:
     """Return the manifest of a part's copy, or None if the copy is missing, partial, damaged or outdated."""
     copy = subfolder(part, dtype)
     try:
-        manifest = Manifest.model_validate(files.json(f"{copy}/{MANIFEST}"))
-        names = model_files(files, part) + model_files(files, copy)
-        return manifest if manifest.sha256.keys() == set(names) and manifest.sha256 == hashes(files, names) else None
+        if f"{copy}/{MANIFEST}" not in contents.names(copy):
+            return None
+        manifest = Manifest.model_validate_json(contents.read(f"{copy}/{MANIFEST}"))
+        originals, copies = model_files(contents, part), model_files(contents, copy)
+        if not copies or [Path(name).name for name in originals] != [Path(name).name for name in copies]:
+            return None
+        # The manifest of an earlier release may also name stray files.
+        return manifest if contents.hashes(originals + copies).items() <= manifest.sha256.items() else None
     except (BackboneError, OSError, ValueError):
         return None
 
 
-def part_class(files: Files, part: str) -> Any:
+def part_class(contents: Contents, part: str) -> Any:
     """Return the class of a pipeline's part, or None if it is not a class of diffusers or transformers."""
-    library, name = files.json("model_index.json").get(part) or ("", "")
+    library, name = json.loads(contents.read("model_index.json")).get(part) or ("", "")
     return getattr(importlib.import_module(library), name, None) if library in ("diffusers", "transformers") else None
 
 
-def load_part(folder: Path, part: str, dtype: torch.dtype) -> torch.nn.Module | None:
-    """Load a pipeline's part from its copy, or return None if the caller must load the original."""
-    if manifest := _manifest_for_loading(folder, part, dtype):
-        module: torch.nn.Module = part_class(Files.at(folder), part).from_pretrained(
-            folder / subfolder(part, dtype), dtype=dtype, use_safetensors=True, local_files_only=True
+def load_part(contents: LocalContents, part: str, dtype: torch.dtype) -> torch.nn.Module | None:
+    """Load a pipeline's part from its copy. Otherwise provide the original's files for the caller, and return None."""
+    if manifest := _manifest_for_loading(contents, part, dtype):
+        copy = subfolder(part, dtype)
+        contents.provide(copy)
+        module: torch.nn.Module = part_class(contents, part).from_pretrained(
+            contents.folder / copy, dtype=dtype, use_safetensors=True, local_files_only=True
         )
         if manifest.is_lossless_for(module.state_dict()):
             return module
-        _warn(folder / subfolder(part, dtype), "has less precision than the installed libraries use")
+        _warn(contents.folder / copy, "has less precision than the installed libraries use")
+    contents.provide(part)
     return None
 
 
-def weights_folder(folder: Path, part: str, dtype: torch.dtype, weights: Mapping[str, torch.Tensor]) -> Path:
-    """Return the folder from which to fill a model's existing `weights` with a part: its copy, or else the original."""
-    manifest = _manifest_for_loading(folder, part, dtype)
-    return folder / (subfolder(part, dtype) if manifest and manifest.is_lossless_for(weights) else part)
+def weight_files(
+    contents: LocalContents, part: str, dtype: torch.dtype, weights: Mapping[str, torch.Tensor]
+) -> list[Path]:
+    """Return the files from which to fill a model's existing `weights` with a part: its copy, or else the original."""
+    manifest = _manifest_for_loading(contents, part, dtype)
+    files = contents.provide(subfolder(part, dtype) if manifest and manifest.is_lossless_for(weights) else part)
+    return [file for file in files if file.suffix == ".safetensors"]
 
 
-def _manifest_for_loading(folder: Path, part: str, dtype: torch.dtype) -> Manifest | None:
-    copy = folder / subfolder(part, dtype)
+def _manifest_for_loading(contents: LocalContents, part: str, dtype: torch.dtype) -> Manifest | None:
+    copy = contents.folder / subfolder(part, dtype)
     if not copy.is_dir():
         return None
-    if not (manifest := current_manifest(Files.at(folder), part, dtype)):
+    if not (manifest := current_manifest(contents, part, dtype)):
         _warn(copy, "is incomplete or outdated")
     return manifest
 

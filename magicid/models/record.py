@@ -15,6 +15,14 @@ from magicid.models.download import hash_record
 RECORD = "magicid-source.json"
 
 
+def start_record(folder: Path) -> bool:
+    """Give a user's own download a metadata file for `file_hashes` to fill. Return whether the folder now has one."""
+    if not (folder / RECORD).is_file():
+        with suppress(StorageError):  # The folder may be read-only.
+            storage.write_json(folder / RECORD, {"origin": "", "revision": "", "licence": ""})
+    return (folder / RECORD).is_file()
+
+
 def file_hashes(folder: Path, names: Iterable[str]) -> dict[str, str]:
     """Return the SHA-256 of the named files in a folder.
 

@@ -23,7 +23,7 @@ def as_written(tokenizer: Any, folder: Path) -> Any:
 
     Args:
         tokenizer: The tokenizer that transformers loaded from the folder. Its special tokens, padding side and length
-            limits are kept.
+            limits are kept. For a processor, the tokenizer inside it is replaced.
         folder: The folder with the tokenizer's files.
 
     Raises:
@@ -31,6 +31,9 @@ def as_written(tokenizer: Any, folder: Path) -> Any:
     """
     from transformers import PreTrainedTokenizerFast
 
+    if hasattr(tokenizer, "tokenizer") and not hasattr(tokenizer, "padding_side"):
+        tokenizer.tokenizer = as_written(tokenizer.tokenizer, folder)
+        return tokenizer
     if (folder / "tokenizer.json").is_file():
         rebuilt = PreTrainedTokenizerFast.from_pretrained(
             folder,
@@ -61,6 +64,6 @@ def class_reads_otherwise(pipeline: Path) -> bool:
     index = json.loads((pipeline / "model_index.json").read_text())
     for name in {"tokenizer", "tokenizer_2"} & index.keys():
         tokenizer = getattr(transformers, index[name][1]).from_pretrained(pipeline / name, local_files_only=True)
-        if tokenizer(_SENTENCE).input_ids != as_written(tokenizer, pipeline / name)(_SENTENCE).input_ids:
+        if tokenizer(text=_SENTENCE).input_ids != as_written(tokenizer, pipeline / name)(text=_SENTENCE).input_ids:
             return True
     return False

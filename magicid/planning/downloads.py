@@ -41,13 +41,18 @@ class Wanted:
         """The model's destination path or URL, in a form that is safe to show in messages."""
         return storage.public_name(self.target)
 
+    @property
+    def destination(self) -> str | Path:
+        """The model's destination, as a URL or a local folder."""
+        return self.target if "://" in self.target else self.folder
+
     def is_there(self) -> bool:
         """Return whether the complete model is already at its destination.
 
         Raises:
             StorageError: The storage is unavailable.
         """
-        return self._is_loadable(self.target if "://" in self.target else Path(self.target).expanduser())
+        return self._is_loadable(self.destination)
 
     def own(self) -> Path | None:
         """Return the local model folder that the recipe names, if it can be uploaded without a download.
@@ -156,10 +161,19 @@ def check_room(models: Sequence[Wanted], needed: int) -> None:
 
     Only the disk that holds the first model's download folder is checked.
     """
-    existing_parent = next(parent for parent in models[0].folder.parents if parent.is_dir())
-    free = shutil.disk_usage(existing_parent).free
-    if free < needed:
+    if (free := free_bytes(models[0])) < needed:
         raise BackboneError(
-            f"{existing_parent} has {decimal(free)} free, but the remaining model files require {decimal(needed)}",
+            f"{existing_parent(models[0].folder)} has {decimal(free)} free, "
+            f"but the remaining model files require {decimal(needed)}",
             "free some space, or choose another location with --to",
         )
+
+
+def free_bytes(model: Wanted) -> int:
+    """Return the free space of the disk that holds a model's download folder."""
+    return shutil.disk_usage(existing_parent(model.folder)).free
+
+
+def existing_parent(folder: Path) -> Path:
+    """Return a folder if it exists, and otherwise its nearest parent that does."""
+    return next(parent for parent in (folder, *folder.parents) if parent.is_dir())

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from magicid import storage
 from magicid.clips.wanted import text_settings_sha256
 from magicid.recipe import Recipe
 from magicid.runs.directory import Run, text_uri
@@ -22,5 +21,5 @@ def are_stored(recipe: Recipe, run: Run, clips: Sequence[Clip]) -> bool:
     """Return whether these are clips of an HPO round, and the run holds the embeddings of all their prompts."""
     if not (all(clip.kind in (TRAINED_CLIP, CANDIDATE_CLIP) for clip in clips) and run.has("run.json")):
         return False
-    settings_sha256 = text_settings_sha256(recipe, storage.read_json(run.path("run.json"))["base_sha256"])
+    settings_sha256 = text_settings_sha256(recipe, run.stored_base_sha256())
     return all(run.has(text_uri(prompt, settings_sha256)) for prompt in {clip.prompt for clip in clips})

@@ -134,7 +134,7 @@ class StillMaker:
     def _read_prompts(self) -> Prompted:
         """Return each still's prompt with the embeddings that were stored when the photos were encoded."""
         recipe = self._backbone.recipe
-        settings_sha256 = text_settings_sha256(recipe, self._backbone.base_sha256)
+        settings_sha256 = text_settings_sha256(recipe, self._run.stored_base_sha256() or self._backbone.base_sha256)
         prompts = still_prompts(recipe.stills, self._run.identity(self._identity_id).class_word)
         uris = [text_uri(prompt, settings_sha256) for prompt in prompts]
         if not all(map(self._run.has, uris)):

@@ -23,6 +23,7 @@ from magicid import adapters, ids, storage, storage_errors
 from magicid.adapters import ALIASES_NAME, MANIFEST_NAME, Alias
 from magicid.adapters.versions import folder_of
 from magicid.errors import AdapterError, MagicIDError, StorageError
+from magicid.models.fingerprint import is_same_model
 from serve.records.tenants import Tenant, may_use
 
 _ALL = "*"  # the cache key of the full listing, which is no valid identity id
@@ -259,7 +260,7 @@ class PublishedAdapters:
         versions: dict[tuple[int, str, str], Version] = {}
         for version in adapters.whole_versions(listed):
             manifest = content(f"{version}/{MANIFEST_NAME}")
-            if manifest is None or manifest["base_sha256"] != self._base_sha256:
+            if manifest is None or not is_same_model(manifest["base_sha256"], self._base_sha256):
                 continue
             owner = str(manifest.get("owner") or "")
             if may_use(tenant, identity_id, owner):

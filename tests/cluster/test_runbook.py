@@ -6,7 +6,7 @@ import re
 
 from serve.enrolment import reconciler
 from serve.settings import ServeSettings
-from tests.cluster.manifests import ROOT, documents, ray_clusters
+from tests.cluster.manifests import ROOT, document, documents, ray_clusters
 from tests.serve.documented import code_blocks
 
 RUNBOOK = (ROOT / "docs/runbook.md").read_text()
@@ -54,3 +54,10 @@ def test_the_cluster_files_name_the_recipe_that_the_runbook_fetches() -> None:
     (fetched,) = re.findall(r"models fetch --recipe (\S+)", RUNBOOK)
     text = RUNBOOK + "".join(file.read_text() for file in (ROOT / "cluster").rglob("*.yaml"))
     assert set(re.findall(r"(?:--recipe |recipe=|  recipe: )([\w-]+)", text)) == {fetched}
+
+
+def test_the_device_plugin_tolerates_every_taint_of_the_gpu_nodes() -> None:
+    tolerated = {toleration["key"] for toleration in document("device-plugin-values.yaml")["tolerations"]}
+    (taint,) = re.findall(r"([\w./-]+):NoSchedule", RUNBOOK)
+    assert {taint, "nvidia.com/gpu"} <= tolerated
+    assert "cluster/device-plugin-values.yaml" in RUNBOOK

@@ -137,6 +137,21 @@ def test_empty_or_malformed_folders_are_rejected(tmp_path) -> None:
         folder.list_clips(str(tmp_path))
 
 
+@pytest.mark.parametrize(
+    ("key", "value"),
+    [
+        *(("prompt", value) for value in ("null", "NaN", '["a person nods"]')),
+        *(("seed", value) for value in ("Infinity", "NaN", "1.5", "1e30")),
+        ("identity", "null"),
+        ("file", "null"),
+    ],
+)
+def test_an_unusable_value_in_the_index_is_named(tmp_path, key: str, value: str) -> None:
+    (tmp_path / "clips.jsonl").write_text(f'{{"file": "a.mp4", "identity": 7, "prompt": "", "{key}": {value}}}')
+    with pytest.raises(StorageError, match=f"line 1: .*{key} must be"):
+        folder.list_clips(str(tmp_path))
+
+
 def test_people_without_a_face_are_left_out(tmp_path) -> None:
     class Faces:
         def embed(self, frames):

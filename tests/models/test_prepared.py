@@ -1,5 +1,6 @@
 """The 16-bit copy of a float32 model loads the same weights, and any doubt about it leads back to the original."""
 
+import errno
 import shutil
 from pathlib import Path
 from unittest import mock
@@ -12,11 +13,16 @@ from typer.testing import CliRunner
 from magicid import storage
 from magicid.backbones import load_backbone
 from magicid.cli import app
+from magicid.errors import BackboneError
 from magicid.models import prepared
+from magicid.models.contents import LocalContents
+from magicid.models.download import partial_copy
 from magicid.models.download.fetch import upload
+from magicid.models.download.hash_record import HASHES
 from magicid.models.download.preparing import missing_copies
-from magicid.models.locations import folder_sha256
-from magicid.planning import downloads
+from magicid.models.locations import base_sha256, folder_sha256, resolve
+from magicid.planning import disk_space, downloads
+from magicid.recipe import load as load_recipe
 from tests.tiny_models import tiny_folder, tiny_recipe, wan_transformer
 
 COPY = "prepared/bfloat16/transformer"
@@ -88,7 +94,8 @@ def test_a_trainer_switches_to_the_copy_of_the_second_expert(tmp_path):
     backbone = load_backbone(recipe, parts=("transformer",), expert=0)
     backbone.hold(1)
     assert_same_bits(backbone.transformer.state_dict(), expected)
-    assert prepared.weights_folder(tmp_path, "transformer_2", torch.bfloat16, expected) == tmp_path / f"{COPY}_2"
+    files = prepared.weight_files(LocalContents(tmp_path), "transformer_2", torch.bfloat16, expected)
+    assert {file.parent for file in files} == {tmp_path / f"{COPY}_2"}
     assert prepare(recipe) == [], "overwriting the loaded weights must not change their files"
 
 
@@ -144,12 +151,109 @@ def test_a_node_receives_the_copy_of_a_model_in_an_object_store(wan, tmp_path, i
     assert ("transformer" in copied) != is_partial
 
 
+def in_bucket(folder, name="wan-480p"):
+    """Upload a model with its copies, and return its recipe."""
+    prepare(in_16_bits(folder, name))
+    upload(folder, f"memory://{folder}")
+    return in_16_bits(f"memory://{folder}", name)
+
+
+def weights_on_node(recipe):
+    folder = partial_copy.folder_of(recipe.backbone.path)
+    return {str(file.parent.relative_to(folder)) for file in folder.rglob("*.safetensors")}
+
+
+def forbid_hashing(monkeypatch):
+    for name in ("sha256_file", "sha256_stream"):
+        monkeypatch.setattr(storage, name, lambda file: pytest.fail(f"{file} was hashed"))
+
+
+def test_a_node_copies_only_the_weights_that_it_loads_and_then_needs_no_bucket(wan, monkeypatch):
+    recipe, expected = in_bucket(wan), base_sha256(in_16_bits(wan))
+    forbid_hashing(monkeypatch)
+    assert load_backbone(recipe, parts=("transformer",)).base_sha256 == expected
+    assert weights_on_node(recipe) == {COPY}
+    load(recipe)
+    assert weights_on_node(recipe) == {COPY, "prepared/bfloat16/text_encoder", "vae"}
+    storage.remove(recipe.backbone.path)
+    assert load(recipe)[1] == {"transformer", "text_encoder"}
+
+
+def test_a_node_gets_the_originals_when_it_needs_them(wan):
+    recipe = in_bucket(wan)
+    load(recipe)
+    assert_same_bits(*(load(in_16_bits(location, dtype="float32"))[0] for location in (recipe.backbone.path, wan)))
+    assert folder_sha256(resolve(recipe.backbone.path)) == folder_sha256(wan), "`resolve` still gives a whole folder"
+
+
+def test_a_bucket_without_recorded_hashes_still_loads_the_copy(wan):
+    recipe = in_bucket(wan)
+    storage.remove(f"{recipe.backbone.path}/{HASHES}")
+    assert load(recipe)[1] == {"transformer", "text_encoder"}
+    assert base_sha256(recipe) == base_sha256(in_16_bits(wan))
+
+
+def test_a_node_never_mixes_two_versions_of_a_model(wan):
+    recipe = in_bucket(wan)
+    load_backbone(recipe, parts=("transformer",))
+    storage.write_bytes(f"{recipe.backbone.path}/vae/diffusion_pytorch_model.safetensors", b"another model")
+    with pytest.raises(BackboneError, match="has changed since this node copied"):
+        load(recipe)
+
+
+@pytest.mark.usefixtures("wan")
+def test_a_trainer_downloads_the_second_expert_when_it_switches(tmp_path):
+    recipe = in_bucket(tiny_folder("wan22-480p", tmp_path / "wan22"), "wan22-480p")
+    load_backbone(recipe, parts=("transformer",), expert=0).hold(1)
+    assert weights_on_node(recipe) == {COPY, f"{COPY}_2"}
+
+
+def test_stray_files_neither_outdate_a_copy_nor_are_loaded(wan):
+    prepare(in_16_bits(wan))
+    for folder in ("transformer", COPY):
+        (wan / folder / "backup.safetensors").write_text("stray")
+    files = prepared.weight_files(LocalContents(wan), "transformer", torch.bfloat16, {})
+    assert files == sorted((wan / COPY).glob("diffusion*.safetensors"))
+
+
+def fetch(folder, *options, free=2 * disk_space.RESERVE):
+    """Run `magicid models fetch` for the video model alone, and return its output."""
+    with (
+        mock.patch.object(downloads, "wanted", return_value=downloads.wanted(in_16_bits(folder))[:1]),
+        mock.patch("shutil.disk_usage", return_value=mock.Mock(free=free)),
+    ):
+        result = CliRunner().invoke(
+            app, ["models", "fetch", "--recipe=wan-480p", f"--backbone.path={folder}", *options]
+        )
+    assert result.exit_code == 0, result.output
+    return result.output
+
+
 def test_fetch_prepares_a_model_that_is_already_there_and_only_warns_about_a_full_disk(wan, monkeypatch):
-    wanted = downloads.wanted
-    monkeypatch.setattr(downloads, "wanted", lambda *arguments: wanted(*arguments)[:1])
-    command = ["models", "fetch", "--recipe", "wan-480p", f"--backbone.path={wan}"]
-    with mock.patch("shutil.disk_usage", return_value=mock.Mock(free=1000)):
-        result = CliRunner().invoke(app, command)
-    assert (result.exit_code, "only 1.0 kB are free" in result.output) == (0, True), result.output
-    assert CliRunner().invoke(app, command).exit_code == 0
+    assert "only 1.0 kB are free" in fetch(wan, free=1000)
+    assert "copy is skipped" in fetch(wan, free=disk_space.RESERVE + 1000)
+    fetch(wan, "--no-copy")
+    assert not (wan / "prepared").exists()
+    assert "for the 16-bit copy, which --no-copy skips" in fetch(wan)
+    forbid_hashing(monkeypatch)
     assert load(in_16_bits(wan))[1] == {"transformer", "text_encoder"}
+
+
+def test_a_copy_that_meets_a_quota_frees_its_space(wan):
+    with mock.patch("safetensors.torch.save_file", side_effect=OSError(errno.EDQUOT, "Disk quota exceeded")):
+        assert "Disk quota exceeded" in fetch(wan)
+    assert not (wan / COPY).exists()
+
+
+@pytest.mark.parametrize(("text_gb", "copy_gb"), [(22, 14), (11, 3)])
+def test_the_copy_is_estimated_from_the_float32_parts_of_a_listing(text_gb, copy_gb):
+    sizes = {"transformer/a": 6 * 10**9, "text_encoder/a": text_gb * 10**9, "vae/a": 10**9}
+    assert disk_space.estimated_copy_size(load_recipe("wan-trial"), sizes) == copy_gb * 10**9
+
+
+@pytest.mark.parametrize(("free", "disk", "warnings"), [(70, 60, 0), (69, 46, 1), (55, 46, 2)])
+def test_the_copy_must_fit_beside_the_downloads_and_the_reserve(free, disk, warnings):
+    video, other, *_ = downloads.wanted(load_recipe("wan-trial"))
+    with mock.patch("shutil.disk_usage", return_value=mock.Mock(free=free * 10**9)):
+        budget = disk_space.budget({video: 29 * 10**9, other: 17 * 10**9}, video, 14 * 10**9)
+    assert (budget.disk, len(budget.warnings)) == (disk * 10**9, warnings)

@@ -5,10 +5,12 @@ from __future__ import annotations
 import json
 import shutil
 from pathlib import Path
+from unittest import mock
 
 import numpy as np
 import pytest
-from transformers import AutoTokenizer, CLIPTokenizer, LlamaTokenizerFast
+import torch
+from transformers import AutoTokenizer, CLIPImageProcessor, CLIPProcessor, CLIPTokenizer, LlamaTokenizerFast
 
 from magicid import recipe, storage
 from magicid.backbones import load_backbone
@@ -107,3 +109,22 @@ def test_an_older_run_with_garbled_prompts_is_readable_but_cannot_resume(publish
 
 def _recipe(path: str) -> recipe.Recipe:
     return recipe.load("face-world", {"backbone.path": path, "sampling.steps": 3})
+
+
+def test_a_processor_keeps_its_class_and_gets_the_rebuilt_tokenizer(published: Path) -> None:
+    folder = published / "tokenizer"
+    tokenizer = LlamaTokenizerFast.from_pretrained(folder)
+    processor = as_written(CLIPProcessor(CLIPImageProcessor(), tokenizer), folder)
+    assert isinstance(processor, CLIPProcessor)
+    assert processor(text=PROMPTS).input_ids == as_written(tokenizer, folder)(PROMPTS).input_ids
+
+
+def test_a_boolean_text_mask_reaches_the_transformer_as_it_is() -> None:
+    backbone = load_backbone(recipe.load("face-world", {"sampling.steps": 1}))
+    model = type(backbone.model)
+    with (
+        mock.patch.object(model, "encode_prompt", return_value={"mask": torch.tensor([[True, False]])}),
+        mock.patch.object(model, "velocity", side_effect=lambda transformer, latents, *rest: latents) as velocity,
+    ):
+        backbone.sample(["a person nods"], [0])
+    assert velocity.call_args.args[-1]["mask"].dtype == torch.bool

@@ -41,5 +41,8 @@ def check_repository(repository: str) -> None:
     """Raise BackboneError unless a Hub repository has safetensors weights. A classifier is never unpickled."""
     from magicid.models.download import hub
 
-    if any(name.endswith(hub.OLD_WEIGHTS) for name in hub.look(repository).sizes):
+    names = hub.look(repository).sizes
+    if any(name.endswith(hub.OLD_WEIGHTS) for name in names):
         raise BackboneError(f"{repository} has pickled weights instead of safetensors", "name another classifier")
+    if not any(name.endswith(".safetensors") for name in names):
+        raise BackboneError(f"{repository} holds no safetensors weights", "name another classifier")

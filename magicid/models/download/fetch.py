@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import shutil
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,6 +15,9 @@ from magicid.models.download.sources import Source
 from magicid.models.inspection.files import UPLOADING, Files
 from magicid.models.inspection.loaders import check_model
 from magicid.models.record import RECORD, file_hashes
+from magicid.recipe.clips import EXTRA_MODELS
+
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -49,6 +53,14 @@ def need(source: Source, folder: Path) -> Need:
             classifiers.check_repository(source.repository)
         else:
             hub.check_kind(source.key, snapshots[0], source.kind)
+        if source.key.startswith(EXTRA_MODELS) and snapshots[0].omitted:  # Only the reward knows which files it reads.
+            _log.warning(
+                "the download of %s leaves out %s: if the reward loads any of them, download the repository yourself "
+                "and set %s to that folder",
+                source.repository,
+                ", ".join(snapshots[0].omitted),
+                source.key,
+            )
     else:
         snapshots = [hub.look_at_file(file) for file in source.hub_files]
     missing = sum(hub.lacking(snapshot, working) for snapshot in snapshots)

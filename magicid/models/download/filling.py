@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import logging
+import os
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from pathlib import Path
@@ -10,7 +12,7 @@ from typing import Any
 
 from filelock import FileLock, Timeout
 
-from magicid.errors import BackboneError
+from magicid.errors import BackboneError, StorageError
 
 _log = logging.getLogger(__name__)
 
@@ -40,11 +42,24 @@ def fill(folder: Path, what: str, is_whole: Callable[[], bool], make: Callable[[
             make(working)
             if working != folder:
                 working.rename(folder)
-    except OSError as error:
+    except (OSError, StorageError) as error:
+        if isinstance(error, StorageError) and not lack_of_space(error):
+            raise
         raise BackboneError(
-            f"cannot write {folder}: {error}",
+            f"cannot write {folder}: {lack_of_space(error) or error}",
             "free some space, correct its permissions, or choose another folder (MAGICID_MODEL_CACHE for the cache)",
         ) from error
+
+
+def lack_of_space(error: BaseException | None) -> str:
+    """Return the system's message if a full disk or an exceeded quota caused an error, and otherwise ""."""
+    while error is not None:
+        for code in (errno.ENOSPC, errno.EDQUOT):
+            # The Hub's native downloader reports the system's error only as text.
+            if getattr(error, "errno", None) == code or os.strerror(code) in str(error):
+                return os.strerror(code)
+        error = error.__cause__
+    return ""
 
 
 def place(folder: Path) -> Path:

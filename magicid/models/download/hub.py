@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import json
 import re
 import tempfile
@@ -17,9 +16,11 @@ from huggingface_hub.errors import OfflineModeIsEnabled
 from huggingface_hub.hf_api import RepoFile
 
 from magicid.errors import BackboneError, StorageError
+from magicid.models.download.filling import lack_of_space
 from magicid.models.inspection.loaders import check_configuration, configuration_of
 
 _LOADED_SUFFIXES = (".json", ".safetensors", ".txt", ".model", ".jinja")
+_OTHER_WEIGHTS = (".onnx", ".onnx_data", ".onnx.data", ".pth", ".pt", ".ckpt", ".bin", ".npz", ".npy", ".tflite")
 _VARIANT = re.compile(r"\.(fp16|bf16|fp32|non_ema)[.-]")  # Duplicate weight variants that no loader reads.
 OLD_WEIGHTS = "pytorch_model.bin"
 
@@ -35,12 +36,14 @@ class Snapshot:
     Attributes:
         sizes: Each file's size in bytes, by path.
         sha256: The hashes that the Hub publishes, by path. It publishes none for small text files.
+        omitted: The paths of the repository's other weight files and large files.
     """
 
     repository: str
     commit: str
     sizes: Mapping[str, int]
     sha256: Mapping[str, str] = field(default_factory=dict)
+    omitted: tuple[str, ...] = ()
 
 
 def look(location: str) -> Snapshot:
@@ -64,7 +67,8 @@ def look(location: str) -> Snapshot:
     sizes = {name: int(entry.size) for name, entry in needed.items()}
     # The Hub masks the hashes of a gated model until its terms are accepted.
     hashes = {name: entry.lfs.sha256 for name, entry in needed.items() if entry.lfs and "*" not in entry.lfs.sha256}
-    return Snapshot(repository, commit, sizes, hashes)
+    large = (name for name, entry in files.items() if entry.lfs or name.endswith(_OTHER_WEIGHTS))
+    return Snapshot(repository, commit, sizes, hashes, tuple(name for name in large if name not in needed))
 
 
 def licence_of(location: str) -> str:
@@ -112,14 +116,17 @@ def read_by_loaders(names: Iterable[str]) -> list[str]:
     """Return the names of the repository files that are needed to load the model.
 
     These are the configuration, tokenizer and safetensors files. A pytorch_model.bin file is included only if its
-    folder has no safetensors file.
+    folder has no safetensors file. Other formats, which an extra reward may load, are included if the repository has
+    neither of these, because they usually repeat the same weights.
     """
     paths = list(names)
+    has_usual_weights = any(name.endswith((".safetensors", OLD_WEIGHTS)) for name in paths)
+    suffixes = _LOADED_SUFFIXES if has_usual_weights else _LOADED_SUFFIXES + _OTHER_WEIGHTS
     safetensors_folders = {PurePosixPath(name).parent for name in paths if name.endswith(".safetensors")}
     return [
         name
         for name in paths
-        if (name.endswith(_LOADED_SUFFIXES) and not _VARIANT.search(name))
+        if (name.endswith(suffixes) and not _VARIANT.search(name))
         or (PurePosixPath(name).name == OLD_WEIGHTS and PurePosixPath(name).parent not in safetensors_folders)
     ]
 
@@ -212,8 +219,8 @@ def _wrap_hub_errors(
     try:
         yield
     except Exception as error:  # The exception types come from several HTTP libraries.
-        if getattr(error, "errno", None) == errno.ENOSPC:
-            raise BackboneError(f"{repository} does not fit on the disk: {error}", "free some space") from error
+        if cause := lack_of_space(error):
+            raise BackboneError(f"{repository} does not fit on the disk: {cause}", "free some space") from error
         if isinstance(error, OfflineModeIsEnabled) or constants.HF_HUB_OFFLINE:
             raise BackboneError(f"{repository} cannot be fetched: HF_HUB_OFFLINE is set", "unset it") from error
         if _http_status(error) in (401, 403, 404):

@@ -11,14 +11,15 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from filelock import FileLock
-from rich.filesize import decimal
 
 from magicid import storage, video_models
 from magicid.errors import BackboneError
 from magicid.models import prepared
 from magicid.models.cache_directory import cache_directory
+from magicid.models.contents import Contents, contents_at
 from magicid.models.download import hash_record
 from magicid.models.inspection.files import PREPARED, Files
+from magicid.models.record import start_record
 from magicid.recipe import Recipe
 
 _SCRATCH = ".converting-"
@@ -60,27 +61,29 @@ class Copy:
             with FileLock(workspace / ".converting.lock"):
                 for abandoned in workspace.glob(f"{_SCRATCH}*"):
                     shutil.rmtree(abandoned)
-                files = Files.at(self.files.location)
-                if not prepared.current_manifest(files, self.part, self.dtype):  # Another process may have written it.
-                    self._replace(files, workspace)
+                contents = contents_at(self.files.location)  # Another process may have written the copy meanwhile.
+                if not prepared.current_manifest(contents, self.part, self.dtype):
+                    self._replace(contents, workspace)
         except (OSError, SafetensorError) as error:
             raise BackboneError(
                 f"cannot write {self.files.display_name(self.subfolder)}: {error}",
                 "free some space or correct the folder's permissions, and run the command again",
             ) from error
 
-    def _replace(self, files: Files, workspace: Path) -> None:
-        for outdated in prepared.model_files(files, self.subfolder):
-            storage.remove(storage.join(files.location, outdated))
-        if not files.remote and (free := shutil.disk_usage(workspace).free) < self.size:
-            raise OSError(f"it needs {decimal(self.size)}, but only {decimal(free)} are free")
-        originals = prepared.model_files(files, self.part)
+    def _replace(self, contents: Contents, workspace: Path) -> None:
+        folder = storage.join(self.files.location, self.subfolder)
+        storage.remove(folder)
+        originals = prepared.model_files(contents, self.part)
         copies = [f"{self.subfolder}/{Path(name).name}" for name in originals]
-        sha256 = prepared.hashes(files, originals)
-        for original, copy in zip(originals, copies):
-            self._write_file(original, copy, workspace)
-        manifest = prepared.Manifest(sha256=sha256 | prepared.hashes(files, copies), rounded=sorted(self.rounded))
-        storage.write_json(storage.join(files.location, self.subfolder, prepared.MANIFEST), manifest.model_dump())
+        sha256 = contents.hashes(originals)
+        try:
+            for original, copy in zip(originals, copies):
+                self._write_file(original, copy, workspace)
+        except Exception:  # A quota shows only when it is reached, and the run needs the space.
+            storage.remove(folder)
+            raise
+        manifest = prepared.Manifest(sha256=sha256 | contents.hashes(copies), rounded=sorted(self.rounded))
+        storage.write_json(storage.join(folder, prepared.MANIFEST), manifest.model_dump())
 
     def _write_file(self, original: str, copy: str, workspace: Path) -> None:
         location, remote = self.files.location, self.files.remote
@@ -111,6 +114,20 @@ class Copy:
         save_file(tensors, target, {"format": "pt"})
 
 
+def record_hashes(recipe: Recipe, location: str | Path) -> None:
+    """Record the hashes that nodes need beside the video model, so that none reads a file only to hash it.
+
+    A read-only folder is left as it is. Raises like `missing_copies`.
+    """
+    if "://" not in str(location) and not start_record(Path(location)):
+        return
+    model, contents = video_models.get(recipe.backbone.kind), contents_at(location)
+    contents.hashes([name for part in (*model.experts, "vae") for name in contents.loaded(part)])
+    dtypes = model.dtypes(recipe.backbone.dtype)
+    for part in (*model.experts, *model.text_parts):  # Checking a copy hashes its files and their originals.
+        prepared.current_manifest(contents, part, dtypes.get(part, dtypes["default"]))
+
+
 def missing_copies(recipe: Recipe, location: str | Path) -> list[Copy]:
     """Return the copies that would speed up loading the recipe's video model from a folder, and that it lacks.
 
@@ -119,27 +136,28 @@ def missing_copies(recipe: Recipe, location: str | Path) -> list[Copy]:
         StorageError: The storage is unavailable.
     """
     model, files, missing = video_models.get(recipe.backbone.kind), Files.at(location), []
+    contents = contents_at(location)
     dtypes = model.dtypes(recipe.backbone.dtype)
     for part in (*model.experts, *model.text_parts):
         dtype = dtypes.get(part, dtypes["default"])
-        if dtype == "float32" or prepared.current_manifest(files, part, dtype):
+        if dtype == "float32" or prepared.current_manifest(contents, part, dtype):
             continue
-        if rounded := _tensors_to_round(files, part, dtype):
-            size = sum(files.sizes[name] for name in prepared.model_files(files, part)) - sum(rounded.values()) // 2
+        if rounded := _tensors_to_round(files, contents, part, dtype):
+            size = sum(files.sizes[name] for name in prepared.model_files(contents, part)) - sum(rounded.values()) // 2
             missing.append(Copy(files, part, dtype, frozenset(rounded), size))
     return missing
 
 
-def _tensors_to_round(files: Files, part: str, dtype: str) -> dict[str, int]:
+def _tensors_to_round(files: Files, contents: Contents, part: str, dtype: str) -> dict[str, int]:
     """Return the bytes of each float32 weight matrix that `from_pretrained` would round to `dtype`, by name."""
     matrices = {
         name: entry["data_offsets"][1] - entry["data_offsets"][0]
-        for file in prepared.model_files(files, part)
+        for file in prepared.model_files(contents, part)
         if file.endswith(".safetensors")
         for name, entry in files.header(file).items()
         if entry["dtype"] == "F32" and len(entry["shape"]) > 1 and name.endswith(".weight")
     }
-    if not matrices or (cls := prepared.part_class(files, part)) is None:
+    if not matrices or (cls := prepared.part_class(contents, part)) is None:
         return {}
     kept = set(getattr(cls, "_keep_in_fp32_modules_strict", None) or ())
     if dtype == "float16" or cls.__module__.startswith("diffusers"):  # transformers ignores this list for bfloat16.

@@ -21,9 +21,15 @@ USE_DIFFUSERS_LAYOUT = (
 """The suggested action for a video model in an unsupported layout."""
 UPLOADING = "magicid-uploading"  # This marker file exists while a folder is being uploaded to an object store.
 PREPARED = "prepared"  # This subfolder holds the optional 16-bit copies of a video model's parts.
+WEIGHT_SUFFIXES = (".safetensors", ".gguf", ".pth", ".pt", ".ckpt", ".bin")
 
 _LFS_POINTER = b"version https://git-lfs.github.com/spec/"
 _PICKLE_PREFIX_BYTES = 1 << 20  # A legacy checkpoint names its first tensors within this many bytes.
+
+
+def is_hidden(name: str) -> bool:
+    """Return whether a relative path names a hidden file or a file in a hidden folder. No model includes those."""
+    return "/." in f"/{name}"
 
 
 def broken(problem: str) -> BackboneError:
@@ -59,7 +65,7 @@ class Files:
         sizes = storage.file_sizes(folder)
         if sizes.get(""):  # An object store lists a file as its own only entry, with an empty relative path.
             raise single_file_error(folder)
-        return cls(folder, {name: size for name, size in sizes.items() if "/." not in f"/{name}"})
+        return cls(folder, {name: size for name, size in sizes.items() if not is_hidden(name)})
 
     @property
     def remote(self) -> bool:

@@ -10,7 +10,7 @@ from typing import Any
 from magicid import storage, video_models
 from magicid.errors import BackboneError
 from magicid.models.inspection.choice import CLIP_NETWORKS, clip_file, onnx_folder, raft_file
-from magicid.models.inspection.files import UPLOADING, USE_DIFFUSERS_LAYOUT, Files, broken
+from magicid.models.inspection.files import UPLOADING, USE_DIFFUSERS_LAYOUT, WEIGHT_SUFFIXES, Files, broken
 from magicid.recipe.clips import EXTRA_MODELS
 
 _TOKENIZERS = (
@@ -20,7 +20,6 @@ _TOKENIZERS = (
     ("tokenizer.model",),
 )
 _WITH_LANDMARKS = (9, 15)  # The output counts of SCRFD detectors that also predict five landmarks.
-_WEIGHT_SUFFIXES = (".safetensors", ".gguf", ".pth", ".pt", ".ckpt", ".bin")
 
 
 def check_model(key: str, location: str | Path, kind: str = "") -> None:
@@ -174,7 +173,7 @@ def _check_pipeline(files: Files, kind: str) -> None:
     if not files.sizes:
         raise broken(f"{files.display_name()} is empty")
     # An interrupted download can also lack the index, but its weights are in the diffusers subfolders.
-    weight_files = [name for name in files.sizes if name.endswith(_WEIGHT_SUFFIXES)]
+    weight_files = [name for name in files.sizes if name.endswith(WEIGHT_SUFFIXES)]
     diffusers_parts = (*video_models.get(kind).experts, "vae", *video_models.get(kind).text_parts)
     if "model_index.json" not in files.sizes and any(
         name.rpartition("/")[0] not in diffusers_parts for name in weight_files

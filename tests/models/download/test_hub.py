@@ -11,6 +11,7 @@ import sys
 import threading
 import time
 from pathlib import Path
+from unittest import mock
 
 import huggingface_hub
 import pytest
@@ -23,7 +24,7 @@ from magicid.errors import BackboneError
 from magicid.models.download.fetch import fetch, need
 from magicid.models.download.filling import place
 from magicid.models.download.sources import Source
-from magicid.planning import downloads
+from magicid.planning import downloads, requirements
 from magicid.recipe import load
 from tests.hub_server import HubServer
 from tests.rewards.folders import motion_folder
@@ -135,9 +136,17 @@ def test_downloaded_files_need_no_more_disk_space(server: HubServer, monkeypatch
         downloads.check_room(models, 501)
 
 
-def test_a_full_disk_is_reported(server: HubServer, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    "error",
+    [
+        OSError(errno.ENOSPC, "No space left on device"),
+        OSError(errno.EDQUOT, "Disk quota exceeded"),
+        RuntimeError("Data processing error: IO Error: Disk quota exceeded (os error 122)"),
+    ],
+)
+def test_a_full_disk_is_reported(server: HubServer, monkeypatch: pytest.MonkeyPatch, error: Exception) -> None:
     def full(*_: object, **__: object) -> None:
-        raise OSError(errno.ENOSPC, "No space left on device")
+        raise error
 
     monkeypatch.setattr(huggingface_hub, "hf_hub_download", full)
     with pytest.raises(BackboneError, match="studio/flow does not fit on the disk") as caught:
@@ -175,3 +184,25 @@ def test_a_killed_fetch_leaves_one_partial_file_and_keeps_complete_files(server:
     assert not [*target.rglob("*.incomplete")]
     assert (target / "model.safetensors").read_bytes() == (published / "model.safetensors").read_bytes()
     assert not [path for path in server.downloads() if path.endswith("config.json")]
+
+
+def test_a_rewards_weights_in_other_formats_are_fetched_or_named(hub: HubServer, caplog) -> None:
+    published, names = hub.root / "studio" / "looks", ["head.onnx", "labels.json", "predictor.pth"]
+    published.mkdir(parents=True)
+    for name in names:
+        (published / name).write_text("{}")
+    source = Source("looks", "rewards.extra_models.looks", "MIT", "studio/looks")
+    fetch(source, Path("looks"))
+    assert {file.name for file in Path("looks").iterdir()} >= set(names)
+    save_file({"weight": zeros(9)}, published / "model.safetensors")
+    need(source, Path("mixed"))
+    assert "leaves out head.onnx, predictor.pth" in caplog.text
+
+
+def test_an_unfit_machine_is_rejected_before_the_download_unless_it_fills_a_bucket(server: HubServer) -> None:
+    command = ["models", "fetch", "--yes", "--rewards.motion=hf://studio/flow"]
+    with mock.patch.object(requirements, "require_machine", side_effect=BackboneError("an old driver", "update it")):
+        code, output = magicid(*command)
+        assert (code, "an old driver" in output) == (2, True)
+        assert all(path.endswith(".json") for path in server.downloads())
+        assert magicid(*command, "--to", f"memory://{server.root}")[0] == 0

@@ -42,7 +42,7 @@ def bucket(tmp_path):
 
 
 def hash_in_new_process(location):
-    locations._remote_sha256.cache_clear()
+    locations._cached_fingerprint.cache_clear()
     return locations.base_sha256(LOCAL.with_overrides({"backbone.path": location}))
 
 

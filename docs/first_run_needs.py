@@ -1,0 +1,44 @@
+"""Computes what the first GPU guide's recipe needs from a machine, for `docs/generate.py`."""
+
+from __future__ import annotations
+
+import math
+import re
+from pathlib import Path
+
+from magicid import markdown
+from magicid.machine import minimum_driver
+from magicid.planning import cards, requirements
+from magicid.planning.disk_space import RESERVE
+from magicid.planning.needed_models import model_locations, optional_locations
+from magicid.planning.sizes import published_sizes
+from magicid.recipe import Recipe
+
+SMALL_MODELS = 0.5e9  # the approximate bytes of the face recognisers, RAFT and SAM 2
+PACKAGES_DOWNLOAD, PACKAGES_DISK = 3e9, 6e9  # the approximate bytes of the Python environment
+
+
+def table(recipe: Recipe) -> str:
+    """Return the needs of a recipe whose video model is published in float32, on an RTX 4090."""
+    sizes, keys = published_sizes(recipe), model_locations(recipe) | optional_locations(recipe)
+    experts = len(sizes.model.experts)
+    copy = 2 * (experts * sizes.parameters.transformer + sizes.parameters.text)
+    models = 2 * copy + 4 * sizes.parameters.vae + SMALL_MODELS
+    models += 2 * sizes.semantics_parameters if "rewards.semantics" in keys else 0
+    models += 2 * experts * sizes.distillation_parameters if "fast.lora" in keys else 0
+    lock = (Path(__file__).parents[1] / "cluster/requirements.lock").read_text()
+    (cuda,) = re.findall(r"^cuda-toolkit==(\d+\.\d+)", lock, re.M)
+    disk = {"models": models, "their optional 16-bit copy": copy, "Python packages": PACKAGES_DISK, "the run": RESERVE}
+    rows = [
+        ["NVIDIA driver", f"{minimum_driver(cuda)} or later"],
+        ["Host memory", f"{requirements.host_gib(recipe, cards.get('rtx4090').gib)} GiB"],
+        ["CPUs", str(math.ceil(requirements.cpus(recipe)))],
+        ["Disk", _total(disk)],
+        ["Download", _total({"models": models, "Python packages": PACKAGES_DOWNLOAD})],
+    ]
+    return markdown.table(["Resource", "Needed"], rows, 2)
+
+
+def _total(sizes: dict[str, float]) -> str:
+    gigabytes = {name: round(size / 1e9) for name, size in sizes.items()}
+    return f"About {sum(gigabytes.values())} GB: " + ", ".join(f"{size} for {name}" for name, size in gigabytes.items())
