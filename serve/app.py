@@ -212,7 +212,7 @@ def app(arguments: dict[str, Any]) -> Application:
     api = serve.deployment(
         name="Api",
         num_replicas=settings.api_replicas,
-        max_ongoing_requests=200,
+        max_ongoing_requests=1000,  # Full queues of `serve.slow_work` must leave room for other requests.
         ray_actor_options={"num_cpus": API_CPUS},
     )(Api)
     photo_check = photo_deployment.bind(settings) if settings.enrolment else None

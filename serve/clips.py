@@ -1,12 +1,11 @@
-"""Names, reads and removes the files of finished videos on storage."""
+"""Names and reads the files of finished videos on storage."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
 from magicid.errors import StorageError
-from magicid.storage import file_size, join, open_fs, public_name, remove, remove_partials
-from serve.schema import Job
+from magicid.storage import file_size, join, open_fs, public_name
 
 MEDIA_TYPES = {"video": "video/mp4", "thumbnail": "image/webp", "spritesheet": "image/jpeg"}
 _PREVIEW_SUFFIXES = {"thumbnail": "webp", "spritesheet": "jpg"}
@@ -27,24 +26,12 @@ def preview_uri(video_uri: str, variant: str) -> str:
     return f"{video_uri.removesuffix('.mp4')}.{variant}.{_PREVIEW_SUFFIXES[variant]}"
 
 
-def remove_all(location: str, *jobs: Job) -> None:
-    """Remove the video files of every attempt at these jobs, including preview images and partly written files.
-
-    This also covers a file whose worker died before it recorded the file in the database.
-
-    Args:
-        location: The folder or URL where videos are stored.
-
-    Raises:
-        StorageError: A file cannot be removed.
-    """
-    for job in jobs:
-        uris = [clip_uri(job.id, fence) for fence in range(1, job.fence + 1)]
-        if job.video_uri is not None:  # `serve.previews` relies on the video going before its images.
-            uris += [job.video_uri, *(preview_uri(job.video_uri, variant) for variant in _PREVIEW_SUFFIXES)]
-        for uri in dict.fromkeys(uris):
-            remove(join(location, uri))
-            remove_partials(join(location, uri))
+def files_of(job_id: str, fence: int, video_uri: str | None) -> list[str]:
+    """Return the paths of every file that a job can have, including those of workers that died before recording one."""
+    uris = [clip_uri(job_id, attempt) for attempt in range(1, fence + 1)]
+    if video_uri is not None:  # `serve.previews` relies on the video being removed before its images.
+        uris += [video_uri, *(preview_uri(video_uri, variant) for variant in _PREVIEW_SUFFIXES)]
+    return list(dict.fromkeys(uris))
 
 
 class Clips:

@@ -32,6 +32,9 @@ _CLOCK_S = 10  # Seconds for which a process extrapolates the database's clock b
 _BUSY_S = 30  # Seconds that a SQLite writer waits for another writer. Transactions take milliseconds.
 _CHECKPOINT_S = 0.1  # Seconds that a checkpoint waits for SQLite's readers. Writers wait for it meanwhile.
 _CHECKPOINT_ATTEMPTS = 10
+_MIGRATION_LOCK_MS = 500  # While a migration waits for a table, PostgreSQL makes every later query wait behind it.
+_MIGRATION_PAUSE_S = 3.0
+_LOCK_FAILURES = ("55P03", "40P01")  # The SQLSTATEs of a lock timeout and of a deadlock.
 _LAST_WITHOUT_SECURE_DELETE = "0015"  # Versions up to this revision left deleted rows in SQLite's free pages.
 _log = logging.getLogger("magicid.serve")
 _alembic_lock = threading.Lock()  # Alembic keeps its context in module globals.
@@ -169,14 +172,28 @@ class Database:
                 revision = MigrationContext.configure(connection).get_current_revision()
             if revision and revision <= _LAST_WITHOUT_SECURE_DELETE:
                 self.vacuum()
-            with self.session() as connection:
-                self.exclusively(connection, "migrate")
-                create_or_upgrade(connection)
+            while not self._try_upgrade():
+                _log.warning("the migration of %s waits for another transaction, such as a backup", self.name)
+                time.sleep(_MIGRATION_PAUSE_S)
         except (sa.exc.SQLAlchemyError, CommandError) as error:
             raise StorageError(
                 f"the tables of {self.name} cannot be created: {outage_reason(error) or type(error).__name__}",
                 "check that its user may create tables",
             ) from error
+
+    def _try_upgrade(self) -> bool:
+        """Migrate in one transaction. Return False, with nothing changed, if another transaction holds a table."""
+        try:
+            with self.session() as connection:
+                self.exclusively(connection, "migrate")
+                if not self.is_sqlite:
+                    connection.exec_driver_sql(f"set local lock_timeout = {_MIGRATION_LOCK_MS}")
+                create_or_upgrade(connection)
+        except sa.exc.OperationalError as error:
+            if getattr(error.orig, "sqlstate", None) not in _LOCK_FAILURES:
+                raise
+            return False
+        return True
 
     def erase_deleted_rows(self) -> bool:
         """Empty SQLite's write-ahead log, which keeps copies of deleted rows. For PostgreSQL, do nothing.

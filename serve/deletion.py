@@ -1,13 +1,12 @@
 """Carries out the deletion of a person at the endpoint: their files in the run, their videos and their database rows.
 
-The request is stored in the database before anything is removed, and it is removed last. If the API process fails or
+It follows the rule of `serve.take_downs`. The stored request is removed last. If the API process fails or
 dies in between, a repeated request or the dispatcher carries it out again. The run has its own request
 (`magicid.runs.deletions`), which stays pending for as long as a job can write for the person.
 """
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -23,10 +22,9 @@ from magicid import ids, storage
 from magicid.errors import MagicIDError, StorageError
 from magicid.operations import erasure
 from magicid.people import blocks, same_photos
-from magicid.runs import deletions, ledger
+from magicid.runs import deletions, ledger, tombstones
 from magicid.runs.directory import Run
 from magicid.runs.ledger import Record
-from serve.clips import remove_all
 from serve.enrolment import progress
 from serve.records.audit import AuditLog
 from serve.records.deletion_requests import DeletionRequest, DeletionRequestStore
@@ -34,10 +32,10 @@ from serve.records.enrolment_rows import UnknownIdentity
 from serve.records.enrolments import EnrolmentStore
 from serve.records.jobs import JobStore
 from serve.records.tenants import TenantError, TenantStore
+from serve.take_downs.removal import Failures, remove_files
 
 Status = Literal["pending", "complete"]
 RESUME_AFTER_S = 30.0  # A younger request is left to its API process, which reports what it has removed.
-_log = logging.getLogger("magicid.serve")
 
 
 @dataclass
@@ -76,7 +74,8 @@ class Deleter:
 
     Attributes:
         clips_location: The folder or URL where videos are stored.
-        catalog_s: The seconds for which API processes may still accept video requests for a deleted person.
+        catalog_s: The seconds for which API processes may not see a tombstone. The request denies the person
+            meanwhile.
     """
 
     run: Run
@@ -88,31 +87,49 @@ class Deleter:
     enrolments: EnrolmentStore
     audit: AuditLog
 
+    def record(self, request: DeletionRequest) -> None:
+        """Write the tombstone for a stored request, and deny the person's enrolment if they have one."""
+        with suppress(UnknownIdentity):
+            self.enrolments.mark_deleted(request.identity_id)
+        tombstones.create(self.run.location, request.identity_id)
+
+    def remove_files(self, failures: Failures, cause: str = "") -> bool:
+        """Call `serve.take_downs.removal.remove_files` for this endpoint."""
+        return remove_files(self.jobs.removals, self.run.location, self.clips_location, failures, cause)
+
     def carry_out(self, request: DeletionRequest, removed: Removed, *, is_resumed: bool = False) -> Status:
         """Carry out a stored request, add the results to `removed`, and return the deletion's status.
 
         Args:
             is_resumed: Whether the request's first attempt has failed, so that its client may ask again.
         """
-        identity_id = request.identity_id
+        identity_id, failures = request.identity_id, Failures()
+        with failures.logged():
+            self.record(request)
+        with failures.logged():
+            self._discard_videos(request, removed)
         records: dict[str, Record] = {}
         with suppress(StorageError):  # A damaged ledger must not keep the person's photos in the run.
             records = ledger.read(self.run)
-        try:
-            self.enrolments.mark_deleted(identity_id)
-        except UnknownIdentity:
-            removed.videos += self._purge(request)  # An early purge stops the person's videos sooner.
         if ids.is_enrolled(identity_id) and (record := records.get(identity_id)):
             with suppress(MagicIDError):  # This charges the GPU time that the reconciler has not seen yet.
                 progress.apply(self.enrolments, self.run, record, [])
-        self.sweep(identity_id, removed)
+        with failures.logged():
+            self.sweep(identity_id, removed)
+        file_failures, person = Failures(), blocks.id_hash(identity_id)
+        are_files_gone = self.remove_files(file_failures, person)
+        self._revoke_grants(identity_id)
+        failures.raise_first()  # The enrolment's row stays, so that the reconciler stops the person's training.
         with ThreadPoolExecutor(1) as pool:  # Comparing photos may be slow, so it runs during the wait.
             comparison = pool.submit(self._with_same_photos, identity_id, records)
             sleep(self.catalog_s)
             removed.photos_kept_with |= comparison.result()
         removed.pushed_to += erasure.pushed_to(self.run.location, identity_id)
-        removed.videos += self._purge(request)
-        is_erased = self.requests.erase_deleted_rows()
+        self._discard_videos(request, removed)  # An earlier version's API process may have accepted some meanwhile.
+        are_files_gone = are_files_gone and self.remove_files(file_failures, person)
+        self.jobs.forget_person(identity_id)
+        file_failures.raise_first()
+        is_erased = self.requests.erase_deleted_rows() and are_files_gone
         status: Status = self.status_in_run(identity_id) if is_erased else "pending"
         if status == "pending" or is_resumed:
             self.enrolments.hashes.add(identity_id, receipts_of(request))
@@ -134,18 +151,17 @@ class Deleter:
         return "pending" if any(deletions.is_pending(self.run, name) for name in identity_ids) else "complete"
 
     def resume_all(self) -> None:
-        """Carry out the interrupted requests, and continue the run's pending deletions. Their errors are logged."""
-        overdue_at = self.enrolments.clock() - RESUME_AFTER_S
+        """Continue every unfinished take-down, and the run's pending deletions. Their errors are logged."""
+        failures, overdue_at = Failures(), self.enrolments.clock() - RESUME_AFTER_S
+        with failures.logged():
+            self.jobs.take_downs.copy_to_run(self.run.location)
         for request in self.requests.unfinished():
             if request.requested_at <= overdue_at:
-                try:
+                with failures.logged():
                     self.carry_out(request, Removed(), is_resumed=True)
-                except MagicIDError as error:
-                    _log.error("a deletion stays pending: %s", error)
-        try:
+        with failures.logged():
             erasure.resume_all(self.run.location)
-        except StorageError as error:
-            _log.error("a deletion stays pending: %s", error)
+        self.remove_files(failures)
         self.requests.erase_deleted_rows()  # This covers deletions by command, and those of single photos.
 
     def _with_same_photos(self, identity_id: str, records: Mapping[str, Record]) -> dict[str, int]:
@@ -159,21 +175,11 @@ class Deleter:
         candidates = [name for name in records if not ids.is_enrolled(name) or blocks.id_hash(name) in holders]
         return same_photos.kept_with(self.run, identity_id, candidates)
 
-    def _purge(self, request: DeletionRequest) -> int:
-        """Delete the person's video files, grants and database rows, and return the number of deleted videos.
-
-        `serve.records.personal_data` lists the tables that are affected.
-        """
-        self._revoke_grants(request.identity_id)
-        videos = 0
-        # Without an owner there are no videos, but the other tables may still have rows.
+    def _discard_videos(self, request: DeletionRequest, removed: Removed) -> None:
         for spelling, owner in product(self.jobs.stored_ids(request.identity_id), request.owners or [""]):
-            remove_all(self.clips_location, *self.jobs.of_identity(spelling, owner))  # The rows name the files.
-            purged = self.jobs.purge_identity(spelling, owner)
-            self.requests.add_removed(request.identity_id, videos=len(purged))
-            remove_all(self.clips_location, *purged)  # Videos may have finished in between.
-            videos += len(purged)
-        return videos
+            for count in self.jobs.discard_videos_of(spelling, owner):
+                removed.videos += count
+                self.requests.add_removed(request.identity_id, videos=count)
 
     def _revoke_grants(self, identity_id: str) -> None:
         """Revoke every tenant's permission to use the identity.

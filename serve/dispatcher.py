@@ -15,12 +15,13 @@ import math
 from collections.abc import Awaitable, Callable, Collection, Sequence
 
 from magicid.errors import StorageError
-from serve import clips
 from serve.database import UNAVAILABLE_ERRORS
 from serve.readiness import CLIPS, MODERATION
 from serve.records.jobs import JobStore
 from serve.records.queue_statistics import TenantQueue
+from serve.records.removals import EXPIRED
 from serve.settings import ServeSettings
+from serve.take_downs.removal import Failures, remove_files
 
 # Typically half of all videos are verified, so a rate this low over this many videos is not chance.
 LOW_VERIFIED_RATE, MIN_VIDEOS_FOR_WARNING = 0.2, 10
@@ -186,15 +187,10 @@ class Dispatcher:
         return self.seen_alive - alive
 
     def expire(self) -> None:
-        """Remove expired videos and attempts. Files are removed before their rows, so that no file is orphaned."""
-        removed = []
-        for job in self.jobs.expired():
-            try:
-                clips.remove_all(self.settings.clips_location, job)
-                removed.append(job.id)
-            except StorageError as error:
-                _log.warning("expired video %s could not be removed: %s", job.id, error)
-        self.jobs.forget(removed)
+        """Remove expired videos and attempts. `resume_deletions` also retries the files that cannot be removed."""
+        if expired := self.jobs.expired():
+            self.jobs.forget([job.id for job in expired])
+            remove_files(self.jobs.removals, self.settings.adapters, self.settings.clips_location, Failures(), EXPIRED)
         self.jobs.rejected_attempts.remove_expired()
 
 

@@ -1,6 +1,6 @@
 """Renders a video's thumbnail or sprite sheet when it is first requested, and stores it beside the video.
 
-Each image is signed with the same C2PA provenance metadata as its video. `serve.clips.remove_all` removes it.
+Each image is signed with the same C2PA provenance metadata as its video. It is removed with the video.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ _TILES = 16  # Frames in a spritesheet, arranged row by row in time order.
 _COLUMNS = 4
 _TILE_PX = 240  # The length of a tile's longer side.
 _THUMBNAIL_PX = 640
-# An image always takes the same lock, so simultaneous requests render it once. Each decoder uses a core.
-_DECODERS = (threading.Lock(), threading.Lock())
+# An image always takes the same lock, so simultaneous requests render it once.
+_LOCKS = [threading.Lock() for _ in range(64)]
 _log = logging.getLogger("magicid.serve")
 
 
@@ -35,20 +35,28 @@ class Previews:
     def __init__(self, location: str, signer: provenance.Signer) -> None:
         self._location, self._signer = location, signer
 
-    def read(self, video_uri: str, variant: str) -> bytes:
-        """Return the `thumbnail` or `spritesheet` of a `Job.video_uri`. Raises StorageError."""
+    def stored(self, video_uri: str, variant: str) -> bytes | None:
+        """Return the `thumbnail` or `spritesheet` of a `Job.video_uri` if it was rendered. Raises StorageError."""
+        image_file = storage.join(self._location, preview_uri(video_uri, variant))
+        return storage.read_bytes(image_file) if storage.exists(image_file) else None
+
+    def read(self, video_uri: str, variant: str, copied_frames: int = 0) -> bytes:
+        """Return the stored image, or else render it, which can take seconds. Raises StorageError.
+
+        Args:
+            copied_frames: The number of frames from an earlier video. All its continuations share them, so the
+                thumbnail shows none of them.
+        """
         video_file = storage.join(self._location, video_uri)
         image_file = storage.join(self._location, preview_uri(video_uri, variant))
-        if not storage.exists(image_file):
-            with _DECODERS[hash(image_file) % len(_DECODERS)]:
-                if not storage.exists(image_file):
-                    image = self._render(video_uri, storage.read_bytes(video_file), variant)
-                    _store(image, image_file, video_file)
-                    return image
-        return storage.read_bytes(image_file)
+        with _LOCKS[hash(image_file) % len(_LOCKS)]:
+            if (image := self.stored(video_uri, variant)) is None:
+                image = self._render(video_uri, storage.read_bytes(video_file), variant, copied_frames)
+                _store(image, image_file, video_file)
+        return image
 
-    def _render(self, uri: str, video: bytes, variant: str) -> bytes:
-        image = _thumbnail(uri, video) if variant == "thumbnail" else _spritesheet(uri, video)
+    def _render(self, uri: str, video: bytes, variant: str, copied_frames: int) -> bytes:
+        image = _thumbnail(uri, video, copied_frames) if variant == "thumbnail" else _spritesheet(uri, video)
         claim = provenance.read(video).claim
         return image if claim is None else provenance.sign(image, claim, self._signer)
 
@@ -62,9 +70,9 @@ def _store(image: bytes, image_file: str, video_file: str) -> None:
         storage.remove(image_file)
 
 
-def _thumbnail(uri: str, video: bytes) -> bytes:
-    """Return the middle frame as a WebP image of at most 640 px on its longer side."""
-    return _encode_image(_sample_frames(uri, video, 1, _THUMBNAIL_PX)[0], "WEBP")
+def _thumbnail(uri: str, video: bytes, start: int) -> bytes:
+    """Return the middle of the frames from `start` on, as a WebP image of at most 640 px on its longer side."""
+    return _encode_image(_sample_frames(uri, video, 1, _THUMBNAIL_PX, start)[0], "WEBP")
 
 
 def _spritesheet(uri: str, video: bytes) -> bytes:
@@ -77,14 +85,15 @@ def _spritesheet(uri: str, video: bytes) -> bytes:
     return _encode_image(sheet, "JPEG")
 
 
-def _sample_frames(uri: str, data: bytes, max_frames: int, longest_px: int) -> list[Image.Image]:
-    """Decode up to `max_frames` evenly spaced frames, scaled down to at most `longest_px` on the longer side."""
+def _sample_frames(uri: str, data: bytes, max_frames: int, longest_px: int, start: int = 0) -> list[Image.Image]:
+    """Decode up to `max_frames` evenly spaced frames from `start` on, with at most `longest_px` on the longer side."""
     try:
         with av.open(io.BytesIO(data), "r") as container:
             stream = container.streams.video[0]
-            count = stream.frames
+            start = min(start, stream.frames - 1)
+            count = stream.frames - start
             max_frames = min(max_frames, count)
-            chosen = {int((number + 0.5) * count / max_frames) for number in range(max_frames)}
+            chosen = {start + int((number + 0.5) * count / max_frames) for number in range(max_frames)}
             return [
                 _downscale(frame, longest_px)
                 for number, frame in enumerate(islice(container.decode(stream), max(chosen, default=0) + 1))

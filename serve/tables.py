@@ -75,6 +75,7 @@ jobs = sa.Table(
     sa.Index("jobs_dedupe", "tenant", "dedupe_key", "created_at"),
     sa.Index("jobs_of_identity", "identity_id", "owner"),
     sa.Index("jobs_completed_at", "completed_at"),
+    sa.Index("jobs_recently_ended", "status", "completed_at"),
     sa.Index("jobs_expires_at", "expires_at"),
 )
 
@@ -290,6 +291,35 @@ deletion_requests = sa.Table(
     sa.Column("request_id", sa.String, nullable=False),
     sa.Column("requested_at", sa.Double, nullable=False),
     sa.Column("removed", sa.JSON(none_as_null=True)),  # What the attempts have removed so far, for the audit entry.
+)
+
+# The take-downs of photos and videos (`serve.take_downs.record.TakeDown`), and whether the run has their record yet.
+take_downs = sa.Table(
+    "take_downs",
+    metadata,
+    sa.Column("item", sa.String, primary_key=True),
+    sa.Column("request_id", sa.String, primary_key=True),
+    sa.Column("tenant", sa.String, nullable=False),
+    sa.Column("cascade", sa.Boolean, nullable=False),
+    sa.Column("at", sa.Double, nullable=False),
+    sa.Column("holder", sa.String),
+    sa.Column("photo_sha256", sa.String),
+    sa.Column("label", sa.String),
+    sa.Column("in_run", sa.Boolean, nullable=False),
+    sa.Index("take_downs_by_label", "label"),
+    sa.Index("take_downs_in_run", "in_run"),
+)
+
+# The files that are still to be removed (see `serve.records.removals`).
+removals = sa.Table(
+    "removals",
+    metadata,
+    sa.Column("id", sa.String, primary_key=True),
+    sa.Column("in_run", sa.Boolean, nullable=False),
+    sa.Column("uris", sa.JSON, nullable=False),
+    sa.Column("causes", sa.String, nullable=False),
+    sa.Column("attempted_at", sa.Double, nullable=False),
+    sa.Index("removals_by_attempt", "attempted_at"),
 )
 
 # Per adapter version and tenant: the videos that were compared with the person's photos, and those that were verified.

@@ -33,7 +33,7 @@ def resolve_adapters(call: Call, body: CreateVideo) -> list[ScaledTarget]:
         requested.insert(0, (body.model or base, unnamed_scales.pop(0) if unnamed_scales else 1.0))
     check_adapter_count(len(requested))
     chosen = [ScaledTarget(own_ids.resolve(call, name, draw=random.random()), scale) for name, scale in requested]
-    call.context.parts.catalog.check_permission(adapter.target for adapter in chosen)
+    call.context.check_permission(adapter.target for adapter in chosen)
     if unnamed_scales or (body.loras and chosen[0].target.identity_id is None):
         raise _lora_error("a scale without a name applies to the identity in model: name one there, or add a name")
     names = [adapter.target.identity_id for adapter in chosen]

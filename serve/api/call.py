@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from datetime import date
 from typing import Annotated, Any
@@ -21,7 +21,7 @@ from serve.api.errors import ApiError
 from serve.api.limits import Limits
 from serve.api.links import Links
 from serve.api.models import Video
-from serve.catalog import Catalog
+from serve.catalog import Catalog, Refused
 from serve.clips import Clips
 from serve.deletion import Deleter
 from serve.enrolment.photo_check import PhotoChecks
@@ -34,8 +34,9 @@ from serve.records.enrolments import EnrolmentStore
 from serve.records.jobs import JobStore
 from serve.records.tenants import Tenant, TenantStore
 from serve.records.usage import TenantUsage
-from serve.schema import COMPLETED, QUEUED, Job
+from serve.schema import COMPLETED, QUEUED, Job, Target
 from serve.settings import ServeSettings
+from serve.slow_work import WorkQueues
 from serve.webhooks import address_policy, check_url
 
 VideoId = Annotated[str, Path(description="The video's `id`.")]
@@ -82,6 +83,14 @@ class Context:
         self.limits = Limits(parts.recipe, settings)
         self.clips = Clips(settings.clips_location)
         self.previews = Previews(settings.clips_location, parts.signer)
+        self.queues = WorkQueues()
+
+    def check_permission(self, targets: Iterable[Target]) -> None:
+        """Do what `Catalog.check_permission` does, and deny at once a person whose deletion has been requested."""
+        for target in targets:
+            self.parts.catalog.check_permission([target])
+            if target.identity_id and self.parts.deleter.requests.has(target.identity_id):
+                raise Refused(f"{target.identity_id} was deleted", "choose another model from GET /v1/models")
 
 
 @dataclass(frozen=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Annotated, Literal
 
 from fastapi import APIRouter, Depends, Header, Query, Request, Response
+from fastapi.concurrency import run_in_threadpool
 from starlette.responses import StreamingResponse
 
 from serve.api.call import Bearer, Context, VideoId, authorize, enforce_rate_limit
@@ -15,6 +16,7 @@ from serve.records.jobs import NotFound
 from serve.schema import FAILED, Job
 
 _FILE_CONTENT = file_content(*MEDIA_TYPES.values())
+_PREVIEW_S = 50.0  # An <img> does not retry, so it may wait almost as long as gateways often allow.
 
 router = APIRouter(tags=["videos"])
 
@@ -62,12 +64,15 @@ AuthorizedJob = Annotated[Job, Depends(authorized_job)]
         304: {"description": "The file matches the ETag in `If-None-Match`."},
     },
 )
-def download_content(
+async def download_content(
     request: Request,
     job: AuthorizedJob,
     variant: Annotated[
         Literal["video", "thumbnail", "spritesheet"],
-        Query(description="`video` (MP4), `thumbnail` (the middle frame, WebP) or `spritesheet` (16 frames, JPEG)."),
+        Query(
+            description="`video` (MP4), `thumbnail` (the middle frame of the last clip, WebP) or `spritesheet` "
+            "(16 frames, JPEG)."
+        ),
     ] = "video",
     range_: Annotated[
         str | None, Header(alias="Range", description="One byte range of the video, such as `bytes=0-1023`.")
@@ -80,17 +85,18 @@ def download_content(
         if job.status == FAILED:
             raise ApiError(409, "video_failed", "the video has no content: it failed", param="video_id")
         raise ApiError(409, "video_not_ready", "the video has no content: it is not finished", param="video_id")
-    request.app.state.context.parts.catalog.check_permission(adapter.target for adapter in job.adapters)
+    context: Context = request.app.state.context
+    await run_in_threadpool(context.check_permission, [adapter.target for adapter in job.adapters])
     etag = f'"{job.video_sha256}-{variant}"'
     headers = {"ETag": etag if variant == "video" else f"W/{etag}", "Cache-Control": "private, no-cache"}
     headers["Cross-Origin-Resource-Policy"] = "cross-origin"  # allows embedding a signed link in other sites
     if if_none_match is not None and (if_none_match.strip() == "*" or etag in if_none_match):
         return Response(status_code=304, headers=headers)
-    clips, uri = request.app.state.context.clips, job.video_uri
+    clips, uri = context.clips, job.video_uri
     if variant != "video":  # two processes may each sign an image, so its bytes can vary and ranges cannot work
-        return Response(request.app.state.context.previews.read(uri, variant), 200, headers, MEDIA_TYPES[variant])
+        return Response(await _preview(context, request.state.tenant, job, variant), 200, headers, MEDIA_TYPES[variant])
     headers["Accept-Ranges"] = "bytes"
-    size = clips.size(uri)
+    size = await run_in_threadpool(clips.size, uri)
     start, stop, status = 0, size, 200
     if request.method != "GET":  # RFC 9110, section 14.2, defines ranges only for GET
         range_ = None
@@ -107,7 +113,22 @@ def download_content(
     headers["Content-Length"] = str(stop - start)
     if request.method == "HEAD":
         return Response(None, status, headers, MEDIA_TYPES[variant])
-    return StreamingResponse(clips.read(uri, start, stop), status, headers, MEDIA_TYPES[variant])
+    chunks = await run_in_threadpool(clips.read, uri, start, stop)
+    return StreamingResponse(chunks, status, headers, MEDIA_TYPES[variant])
+
+
+async def _preview(context: Context, tenant: str, job: Job, variant: str) -> bytes:
+    """Return a stored image at once, or render it in the tenant's turn."""
+    uri, source = str(job.video_uri), job.request.source
+
+    def render() -> bytes:
+        try:
+            return context.previews.read(uri, variant, source.frames - 1 if source else 0)
+        finally:  # The video or its person may have been taken down during the wait.
+            context.check_permission(adapter.target for adapter in context.parts.jobs.get(job.id, None).adapters)
+
+    stored = await run_in_threadpool(context.previews.stored, uri, variant)
+    return stored or await context.queues.previews.run(tenant, render, _PREVIEW_S)
 
 
 def _parse_range(header: str, size: int) -> tuple[int, int] | None:

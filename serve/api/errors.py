@@ -25,6 +25,7 @@ from serve.logs import describe
 from serve.records.enrolment_rows import EnrolmentError
 from serve.records.job_limits import CapacityError
 from serve.records.jobs import NotFound
+from serve.slow_work import Overloaded
 
 _log = logging.getLogger("magicid.serve")
 
@@ -71,13 +72,14 @@ ERROR_CODES: dict[str, tuple[int, str]] = {
     "quota_exceeded": (429, "The request would exceed the tenant's `max_open`, `max_identities` or `max_trainings`."),
     "rate_limit_exceeded": (
         429,
-        "The tenant exceeded its requests per minute, or has too many uploads or moderation checks at once.",
+        "The tenant exceeded its requests per minute, or has too many uploads, checks or new previews at once.",
     ),
     "headers_too_large": (431, "The request has more than 100 headers, or more than 16 KiB of headers."),
     "internal_error": (500, "The endpoint failed unexpectedly. Search its log for the response's `x-request-id`."),
     "unavailable": (
         503,
-        "The database, the storage, the photo check or moderation is unavailable. Retry after `Retry-After` seconds.",
+        "The database, the storage, the photo check or moderation is unavailable, or the endpoint is overloaded. "
+        "Retry after `Retry-After` seconds.",
     ),
     "starting": (503, "The endpoint is starting. Retry after `Retry-After` seconds."),
     "interrupted": (503, "The API stopped before it responded. Check whether the request took effect before retrying."),
@@ -159,6 +161,9 @@ def from_exception(error: BaseException) -> ApiError:
             return ApiError(ERROR_CODES[error.code][0], error.code, str(error))
         case PhotoCheckUnavailable():
             return ApiError(503, "unavailable", str(error), retry_after_s=_BUSY_RETRY_S)
+        case Overloaded():
+            code = "rate_limit_exceeded" if error.is_tenant_limit else "unavailable"
+            return ApiError(ERROR_CODES[code][0], code, str(error), retry_after_s=error.retry_after_s)
         case CapacityError():
             return ApiError(429, error.code, str(error), retry_after_s=error.retry_after_s)
         case RequestValidationError() if error.errors()[0]["type"] == "json_invalid":
@@ -189,7 +194,7 @@ def install(app: FastAPI) -> None:
     async def handle_error(request: Request, error: Exception) -> JSONResponse:
         return from_exception(error).response()
 
-    expected = (NotFound, UnknownModel, Refused, CapacityError, EnrolmentError, PhotoCheckUnavailable)
+    expected = (NotFound, UnknownModel, Refused, CapacityError, EnrolmentError, PhotoCheckUnavailable, Overloaded)
     for kind in (ApiError, *expected, RequestValidationError, HTTPException):
         app.add_exception_handler(kind, handle_error)
 

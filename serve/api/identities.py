@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from typing import Annotated
 
 from fastapi import APIRouter, Path
+from fastapi.concurrency import run_in_threadpool
 
 from magicid import adapters, ids
 from magicid.people import blocks, permission
@@ -15,10 +19,12 @@ from serve.api.errors import ApiError
 from serve.api.model_photos import may_see_photos
 from serve.api.models import IdentityDeleted, ModelList
 from serve.api.repeated_deletions import IdempotencyKey
+from serve.api.takedown import REMOVAL_WAIT_S
 from serve.catalog import Model
 from serve.deletion import Removed, Status
 from serve.records.deletion_requests import DeletionRequest
 from serve.records.tenants import may_use
+from serve.slow_work import Overloaded
 
 router = APIRouter(tags=["identities"])
 
@@ -40,7 +46,7 @@ def retrieve_model(
 
 
 @router.delete("/v1/identities/{identity_id}")
-def delete_identity(
+async def delete_identity(
     call: Authorized,
     identity_id: Annotated[
         str, Path(description="The `id` of an enrolled identity, or the `identity` field of the person's model.")
@@ -51,7 +57,7 @@ def delete_identity(
 
     Only the identity's owner or an admin may do this. Videos in progress and an unfinished training are stopped.
 
-    While a training job is running, the `status` may be `pending`, because the job can still write files of the person.
+    The person is denied at once. The `status` may be `pending` if a running job can still write files, or many remain.
     The deletion then completes by itself, and a repeated request returns its current `status`. Send an
     `Idempotency-Key` if you repeat a request with your own `id`, which is free for a new person at once. Without a key,
     the repetition of a request that was `complete` at once returns 404. The endpoint also finishes a deletion whose
@@ -63,6 +69,15 @@ def delete_identity(
     found, only an admin may delete the person.
     """
     removed = Removed()
+    name, remove = await run_in_threadpool(_record, call, identity_id, idempotency_key)
+    status: Status = "pending"
+    with suppress(Overloaded):  # The dispatcher then removes the data.
+        status = await call.context.queues.removals.run(call.tenant.name, partial(remove, removed), REMOVAL_WAIT_S)
+    return await run_in_threadpool(_describe, call, name, status, removed)
+
+
+def _record(call: Call, identity_id: str, idempotency_key: str | None) -> tuple[str, Callable[[Removed], Status]]:
+    """Deny a person and record that. Return the caller's id for them, and the function that removes their data."""
     earlier = repeated_deletions.by_key(call, identity_id, idempotency_key)
     try:
         request = _new_request(call, identity_id)
@@ -73,23 +88,24 @@ def delete_identity(
             raise
         repeated_deletions.remember_key(call, identity_id, idempotency_key, earlier)
     if request is None or (earlier and blocks.id_hash(request.identity_id) not in earlier):
-        return _describe(call, identity_id, repeated_deletions.resume(call, earlier, removed), removed)
+        return identity_id, partial(repeated_deletions.resume, call, earlier)
     deleter = call.context.parts.deleter
     reenrolment.store_hashes(call, request.identity_id, request.name, request.owners)
     repeated_deletions.remember_key(call, identity_id, idempotency_key, {blocks.id_hash(request.identity_id)})
     request = deleter.requests.add(request)
-    return _describe(call, request.name, deleter.carry_out(request, removed), removed)
+    deleter.record(request)
+    return request.name, partial(deleter.carry_out, request)
 
 
 def _new_request(call: Call, requested_id: str) -> DeletionRequest:
-    """Return the request to delete the person who has this id now. Raises ApiError as `_authorize` does."""
+    """Return the request to delete the person who has this id now. Raises ApiError as `authorize_deletion` does."""
     enrolments = call.context.parts.enrolments
     if enrolment := enrolments.find(requested_id, call.tenant.name, admin=call.tenant.admin):
         enrolled.with_current_consent(call, enrolment)  # This notices a withdrawal by command.
         identity_id = enrolment.identity_id
         owners = {enrolment.tenant}
     else:
-        identity_id, owners = _authorize(call, requested_id)
+        identity_id, owners = authorize_deletion(call, requested_id)
     name = enrolment.name if enrolment else identity_id
     return DeletionRequest(identity_id, name, sorted(owners), call.tenant.name, call.request_id, enrolments.clock())
 
@@ -123,7 +139,7 @@ def _models(call: Call) -> list[Model]:
     return models
 
 
-def _authorize(call: Call, requested_id: str) -> tuple[str, set[str]]:
+def authorize_deletion(call: Call, requested_id: str) -> tuple[str, set[str]]:
     """Check that the API key may delete an identity. Return the stored spelling of its id, and its owners.
 
     Raises:

@@ -23,6 +23,7 @@ from serve.enrolment.thumbnails import MEDIA_TYPE, encode_thumbnail
 from serve.records.enrolment_photos import digest
 from serve.records.enrolment_rows import Enrolment, UnknownPhoto
 from serve.schema import Target
+from serve.take_downs.record import denied_copies, person_key
 
 ModelName = Annotated[str, Path(description="The `id` of a person's model in GET /v1/models.")]
 
@@ -98,18 +99,21 @@ def authorize_photos(call: Call, target: Target) -> Enrolment | None:
     if not may_see_photos(call, target.owner):
         message = "only the identity's owner or an admin may see or animate its photos"
         raise ApiError(403, "not_the_owner", message, param="model")
-    call.context.parts.catalog.check_permission([target])
+    call.context.check_permission([target])
     enrolment = call.context.parts.enrolments.find(target.identity_id, call.tenant.name, admin=call.tenant.admin)
     # `find` also matches own ids, and one of them may equal the id of a manifest's person.
     return enrolment if enrolment and enrolment.identity_id == target.identity_id else None
 
 
 def training_photo_paths(call: Call, target: Target) -> dict[str, str]:
-    """Return the run-relative paths of the job's copies of a person's photos, by file name. Raises StorageError."""
+    """Return the run-relative paths of the job's copies that are not taken down, by file name. Raises StorageError."""
     run, identity_id = Run(call.context.settings.adapters), str(target.identity_id)
     person = run.identity(identity_id) if run.has(identity_uri(identity_id)) else None
-    # An imported adapter may have the id of another tenant's person.
-    return {uri.rpartition("/")[2]: uri for uri in person.photos} if person and person.owner == target.owner else {}
+    if person is None or person.owner != target.owner:  # An imported adapter may have another tenant's person's id.
+        return {}
+    unrecorded = call.jobs.take_downs.find(in_run=False, holder=person_key(person.owner, identity_id))
+    denied = denied_copies(run.location, person, [each.item for each in unrecorded])
+    return {uri.rpartition("/")[2]: uri for uri in person.photos if uri not in denied}
 
 
 def _thumbnail_of_copy(call: Call, uri: str | None) -> Response:

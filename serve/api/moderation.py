@@ -1,15 +1,15 @@
-"""Applies the moderation policy to prompts, captions, photos and stills. Without a policy, all are allowed."""
+"""Applies the moderation policy to prompts, captions, photos and stills. Without a policy, all are allowed.
+
+Every check can raise `serve.slow_work.Overloaded`.
+"""
 
 from __future__ import annotations
 
 import asyncio
-import contextvars
 import hashlib
 import logging
-import threading
-import weakref
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Literal, TypeVar
 
 from fastapi.concurrency import run_in_threadpool
@@ -26,30 +26,17 @@ from serve.schema import MODERATION_BLOCKED
 TIMEOUT_S = 25.0  # This is shorter than the time that gateways usually allow.
 _RETRY_S = 5.0
 _MAX_STILL_VERDICTS = 10_000
-_THREADS_PER_TENANT = 8
-_MAX_CHECKS_PER_TENANT = 100  # This is half of the requests that an API process serves at a time.
+_CHARACTERS_PER_COST = 150  # This many characters take about as long again as a very short text.
 _log = logging.getLogger("magicid.serve")
 
-Content = TypeVar("Content")
+Content = TypeVar("Content", str, bytes)
 Result = TypeVar("Result")
-
-
-class _TenantChecks:
-    """A tenant's unfinished checks. With their own threads, slow checks delay no other tenant or route."""
-
-    def __init__(self) -> None:
-        self.slots = threading.Semaphore(_MAX_CHECKS_PER_TENANT)
-        self.threads = ThreadPoolExecutor(_THREADS_PER_TENANT, thread_name_prefix="moderation")
-
-
-# An entry and its threads end with the tenant's last check.
-_checks_by_tenant: weakref.WeakValueDictionary[str, _TenantChecks] = weakref.WeakValueDictionary()
 
 
 async def check_field(
     call: Call, field: Literal["prompt", "class_word"], text: str, subject: str, user: str | None = None
 ) -> None:
-    """Raise ApiError if the policy rejects the text of a request's field (400), or cannot check it (429 or 503).
+    """Raise ApiError if the policy rejects the text of a request's field (400), or cannot check it (503).
 
     `subject` and `user` go into the audit log if the text is rejected.
     """
@@ -65,7 +52,7 @@ async def moderate_upload(call: Call, identity_id: str, data: bytes, caption: st
     """Return the verdict that rejects an upload, or None if the policy allows its photo and caption.
 
     Raises:
-        ApiError: 429 or 503 if the upload cannot be checked.
+        ApiError: 503 if the upload cannot be checked.
     """
     moderation = call.context.parts.moderation
     if moderation is None:
@@ -86,7 +73,7 @@ async def moderate_upload(call: Call, identity_id: str, data: bytes, caption: st
 
 
 async def allows_still(call: Call, data: bytes) -> bool:
-    """Return whether the policy allows a still's JPEG. Raises ApiError (429 or 503) if it cannot be checked.
+    """Return whether the policy allows a still's JPEG. Raises ApiError (503) if it cannot be checked.
 
     The verdict is kept, so that reloading a page does not use up a service's quota.
     """
@@ -102,21 +89,19 @@ async def allows_still(call: Call, data: bytes) -> bool:
 
 
 async def _run(call: Call, check: Callable[[Content], Result], content: Content) -> Result:
-    checks = _checks_by_tenant.setdefault(call.tenant.name, _TenantChecks())
-    if not checks.slots.acquire(blocking=False):
-        message = f"{_MAX_CHECKS_PER_TENANT} of your requests are waiting for moderation: send fewer at once"
-        raise ApiError(429, "rate_limit_exceeded", message, retry_after_s=_RETRY_S)
+    queues, tenant = call.context.queues, call.tenant.name
+    if isinstance(content, str):
+        queue, cost = queues.text_moderation, 1 + len(content) / _CHARACTERS_PER_COST
+    else:
+        queue, cost = queues.image_moderation, 1.0
+    outage_s = 2 * TIMEOUT_S  # This counts from the check's start, so waiting in the queue never cuts a check short.
+    result = await queue.start(tenant, partial(on_behalf_of(tenant, outage_s)(check), content), TIMEOUT_S, cost)
     try:
-        with on_behalf_of(call.tenant.name, TIMEOUT_S):
-            result = checks.threads.submit(contextvars.copy_context().run, check, content)
-        async with asyncio.timeout(TIMEOUT_S):
-            return await asyncio.wrap_future(result)
+        return await asyncio.wait_for(result, outage_s)
     except (ModerationUnavailable, TimeoutError) as error:
-        _log.warning("moderation is unavailable: %s", str(error) or f"no result within {TIMEOUT_S:g} s")
+        _log.warning("moderation is unavailable: %s", str(error) or f"no result within {outage_s:g} s")
         call.context.parts.readiness.suspect_moderation()
         raise ApiError(503, "unavailable", "moderation is unavailable: retry later", retry_after_s=_RETRY_S) from None
-    finally:
-        checks.slots.release()
 
 
 async def _record(

@@ -21,6 +21,7 @@ from serve.api.call import Authorized, Call
 from serve.api.enrolled import IdentityId, StoredName
 from serve.api.enrolment_models import PhotoDeleted, UploadedPhoto
 from serve.api.errors import field_error
+from serve.api.photo_takedown import find_photos
 from serve.api.takedown import Cascade, take_down
 from serve.api.texts import PlainText
 from serve.enrolment.odd_photos import ODD_PHOTO
@@ -28,10 +29,12 @@ from serve.enrolment.photo_check import MESSAGES, Verdict
 from serve.records.enrolment_photos import Photo
 from serve.records.enrolment_rows import Enrolment, EnrolmentError, UnknownIdentity
 from serve.records.enrolments import check_consent
+from serve.take_downs import record
 
 NAME_PATTERN = r"^[^\x00-\x1f\x7f-\x9f]{1,100}$"
 PhotoName = Annotated[str, Path(pattern=NAME_PATTERN, description="Your name for the photo, of up to 100 characters.")]
 _CAPTION = "What the photo shows, with the class word for the person. By default, the job writes a caption."
+_CHECK_S = 45.0  # This allows for the start of the checker's replica.
 _FORM_FIELDS = {"caption": _CAPTION}
 Caption = Annotated[PlainText, Query(max_length=LONGEST_TEXT, description=_CAPTION)]
 
@@ -59,8 +62,8 @@ async def upload_photo(
     caption = (_form_caption(texts) or caption).strip()
     await run_in_threadpool(reenrolment.check_upload, call, enrolment.tenant, data)
     verdict = await moderation.moderate_upload(call, run_id, data, for_class(caption, enrolment.class_word))
-    verdict = verdict or await call.context.parts.photo_checks.check(data, others)
-    if verdict.accepted and not await run_in_threadpool(_store, call, run_id, name, caption, data, verdict):
+    verdict = verdict or await check_photo(call, data, others)
+    if verdict.accepted and not await run_in_threadpool(_store, call, enrolment, name, caption, data, verdict):
         verdict = Verdict(False, "duplicate_photo", MESSAGES["duplicate_photo"])
     stored = await run_in_threadpool(enrolled.describe_photos, call, enrolment)
     odd_photos = [photo.name for photo in stored if photo.code == ODD_PHOTO]
@@ -81,20 +84,17 @@ async def upload_photo(
 
 
 @router.delete("/v1/identities/{identity_id}/photos/{name}")
-def delete_photo(call: Authorized, identity_id: IdentityId, name: StoredName, cascade: Cascade = False) -> PhotoDeleted:
-    """Delete an uploaded photo and its thumbnail, so that further versions are trained without it.
+async def delete_photo(
+    call: Authorized, identity_id: IdentityId, name: StoredName, cascade: Cascade = False
+) -> PhotoDeleted:
+    """Take down a photo, so that the endpoint no longer shows it, animates it or compares videos with it.
 
-    Versions that were trained on it, and the job's copy of it, stay until the identity is deleted. The response
-    names the videos that begin with the photo.
+    An upload is deleted, and further versions are trained without it. During a training, that needs `cascade`, which
+    cancels the training. Versions that were trained on the photo, and the job's copy of it, stay until the identity is
+    deleted. The response names the videos that begin with the photo.
     """
-    run_id, photos = enrolled.find(call, identity_id).identity_id, call.context.parts.photos
-    photo = photos.get_removable(run_id, name)
-
-    def remove() -> None:  # If the file cannot be removed, the row stays for a repeated request.
-        storage.remove(Run(call.context.settings.adapters).path(photo.uri))
-        photos.remove(run_id, photo)
-
-    return PhotoDeleted(name=name, **asdict(take_down(call, run_id, photo.sha256, remove, cascade=cascade)))
+    items = await run_in_threadpool(find_photos, call, identity_id, name, cascade=cascade)
+    return PhotoDeleted(name=name, **asdict(await take_down(call, items)))
 
 
 router.include_router(thumbnails.router)  # The OpenAPI document lists the routes in this order.
@@ -114,6 +114,12 @@ def prepare_upload(call: Call, requested_id: str, name: str) -> tuple[Enrolment,
     return enrolment, call.context.parts.photos.other_fingerprints(enrolment, name)
 
 
+async def check_photo(call: Call, data: bytes, others: list[str]) -> Verdict:
+    """Call `PhotoChecks.check` in the tenant's turn. Raises Overloaded or PhotoCheckUnavailable."""
+    async with call.context.queues.photo_checks.turn(call.tenant.name, _CHECK_S):
+        return await call.context.parts.photo_checks.check(data, others)
+
+
 def _form_caption(texts: dict[str, str]) -> str:
     try:
         return _FormTexts.model_validate(texts).caption
@@ -121,15 +127,19 @@ def _form_caption(texts: dict[str, str]) -> str:
         raise field_error(error.errors(include_url=False, include_input=False)[0]) from None
 
 
-def _store(call: Call, identity_id: str, name: str, caption: str, data: bytes, verdict: Verdict) -> bool:
+def _store(call: Call, enrolment: Enrolment, name: str, caption: str, data: bytes, verdict: Verdict) -> bool:
     """Write an accepted photo's file and then its row. Return False if the identity already has this file."""
-    run = Run(call.context.settings.adapters)
+    run, identity_id = Run(call.context.settings.adapters), enrolment.identity_id
     uri = enrolment_queue.new_upload_uri(identity_id)
     with stored_file(run, identity_id, uri, data) as sha256:
+        item = record.photo_key(record.person_key(enrolment.tenant, identity_id), sha256)
+        taken_down = call.jobs.take_downs.find(item=item)  # A take-down of this new upload must not be lifted.
         photo = Photo(name, uri, sha256, len(data), caption)
         is_stored, unused = call.context.parts.photos.put(identity_id, photo, verdict.fingerprint, verdict.thumbnail)
     if unused:
         storage.remove(run.path(unused))
+    for earlier in taken_down:
+        record.lift(run.location, earlier)
     return is_stored
 
 

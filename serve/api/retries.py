@@ -22,6 +22,7 @@ from serve.api.errors import ApiError, from_exception
 from serve.api.models import CreateVideo
 from serve.records.job_limits import CapacityError
 from serve.records.rejected_attempts import Attempt
+from serve.slow_work import Overloaded
 
 _MAX_STORED_COUNT = 2**31 - 1  # The database stores a 32-bit integer.
 
@@ -58,7 +59,7 @@ async def track_attempt(
     may_exist = retry_count > 0 and not await run_in_threadpool(rejected.take, previous)
     try:
         yield may_exist
-    except (ApiError, CapacityError, StorageError) as error:  # None of these is raised after a video was stored.
+    except (ApiError, CapacityError, Overloaded, StorageError) as error:  # None is raised after a video was stored.
         rejection = from_exception(error)
         if may_exist or "Retry-After" not in rejection.headers or await run_in_threadpool(rejected.add, attempt):
             raise

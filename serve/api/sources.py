@@ -9,6 +9,7 @@ import io
 from collections.abc import Sequence
 from typing import Any
 
+import sqlalchemy as sa
 from PIL import Image
 
 from magicid import storage, video_models
@@ -25,6 +26,8 @@ from serve.api.prompt_tags import read_tags
 from serve.enrolment import verification
 from serve.enrolment.fingerprints import Fingerprint
 from serve.records.enrolment_rows import Enrolment
+from serve.records.jobs import NotFound
+from serve.records.take_downs import is_source_gone
 from serve.schema import COMPLETED, FAILED, Job, ScaledTarget, Source, Target
 
 _PHOTO, _VIDEO = "input_reference", "video"  # the request's fields
@@ -60,6 +63,12 @@ def resolve(call: Call, body: CreateVideo) -> Resolved:
     enrolment = authorize_photos(call, target)
     source, aspect = _uploaded_photo(call, enrolment, name) if enrolment else _trained_photo(call, target, name)
     return body.model_copy(update={"size": body.size or _size_for(call.context.parts.recipe, aspect)}), chosen, source
+
+
+def check_still_available(connection: sa.Connection, job: Job) -> None:
+    """In the transaction that creates a job, raise as `resolve` does if its source was taken down since."""
+    if (source := job.request.source) and is_source_gone(connection, job):
+        raise _unknown_photo() if source.kind == "photo" else NotFound("the video was deleted", "choose another one")
 
 
 def _uploaded_photo(call: Call, enrolment: Enrolment, name: str) -> tuple[Source, float]:
@@ -100,7 +109,7 @@ def _continuation(call: Call, body: CreateVideo, video: Job) -> Resolved:
     if video.status != COMPLETED:
         code = "video_failed" if video.status == FAILED else "video_not_ready"
         raise ApiError(409, code, "only a completed video can be continued: check its status", param=_VIDEO)
-    call.context.parts.catalog.check_permission(adapter.target for adapter in video.adapters)
+    call.context.check_permission(adapter.target for adapter in video.adapters)
     if not (video.made and video.made.verified):
         raise _invalid(_VIDEO, "it did not pass face verification: generate it again with several candidates")
     settings, made = call.context.settings, video.made  # Copied frames are not moderated or labelled again.

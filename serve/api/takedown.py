@@ -1,67 +1,133 @@
-"""Deletes a photo or a video, and names or deletes the videos that contain it."""
+"""Takes down a photo or a video by the rule of `serve.take_downs`, and names or deletes the videos that contain it."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import partial
 from typing import Annotated
 
+import sqlalchemy as sa
 from fastapi import Query
+from fastapi.concurrency import run_in_threadpool
 
+from magicid import storage_errors
 from serve.api.call import Call
-from serve.clips import remove_all
+from serve.api.errors import ApiError
+from serve.records import lineages, removals
 from serve.records.jobs import NotFound
-from serve.schema import OPEN, Job
+from serve.schema import Job
+from serve.slow_work import Overloaded
+from serve.take_downs.record import TakeDown, video_key
+from serve.take_downs.removal import Failures
 
-Cascade = Annotated[bool, Query(description="Whether to also delete every video that contains it.")]
+Cascade = Annotated[
+    bool,
+    Query(description="Whether to also delete every video that contains it. This works even if it is already gone."),
+]
+REMOVAL_WAIT_S = 25.0  # A removal that would take longer is left to the dispatcher.
+_RETRY_S = 2.0
 
 
 @dataclass(frozen=True)
-class Takedown:
+class Item:
+    """A photo or a video that a request takes down.
+
+    Attributes:
+        identity_id, part: See `lineages.videos_showing`.
+        reaches: Returns whether the request has authority over a video that contains the item.
+        discard: Deletes the item's own row and writes the audit entry, in the take-down's transaction.
+    """
+
+    record: TakeDown
+    identity_id: str | None
+    part: str
+    reaches: Callable[[Job], bool]
+    discard: Callable[[sa.Connection], None]
+
+
+@dataclass
+class Outcome:
     """The ids of the remaining and the deleted videos that the key may see, and the number of the others."""
 
-    shown_in: list[str]
-    deleted_videos: list[str]
-    unlisted_videos: int
+    shown_in: list[str] = field(default_factory=list)
+    deleted_videos: list[str] = field(default_factory=list)
+    unlisted_videos: int = 0
 
 
-def take_down(call: Call, identity_id: str | None, part: str, remove: Callable[[], None], *, cascade: bool) -> Takedown:
-    """Delete a photo or a video by calling `remove`, and with `cascade` the videos that contain it.
-
-    Args:
-        identity_id, part: See `Lineages.videos_showing`.
+async def take_down(call: Call, items: Sequence[Item]) -> Outcome:
+    """Deny and record the items, and then remove their files. Overload only postpones the removal.
 
     Raises:
-        StorageError: A file cannot be removed. The part itself goes last, so that the request can be repeated.
+        ApiError: 503 if the storage failed. The items stay denied, and the dispatcher or a repeated request continues.
     """
-    deleted = _remove_videos_showing(call, identity_id, part) if cascade else []
-    remove()
-    if cascade:  # The part could be continued until now.
-        deleted += _remove_videos_showing(call, identity_id, part)
-    remaining = call.jobs.lineages.videos_showing(identity_id, part)
-    shown_in, deleted_ids = (
-        [job.id for job in jobs if call.scope in (None, job.tenant)] for jobs in (remaining, deleted)
-    )
-    return Takedown(shown_in, deleted_ids, len(remaining + deleted) - len(shown_in + deleted_ids))
+    outcome, failures = Outcome(), Failures()
+    for item in items:
+        await run_in_threadpool(_deny, call, item, outcome)
+        await run_in_threadpool(_record, call, item, failures)
+    for item in items:
+        remove = partial(call.context.parts.deleter.remove_files, failures, item.record.item)
+        with suppress(Overloaded):
+            await call.context.queues.removals.run(call.tenant.name, remove, REMOVAL_WAIT_S)
+    if failures.first:
+        message = "the item is no longer served, but the storage failed during its deletion: repeat the request"
+        raise ApiError(503, "unavailable", message, retry_after_s=_RETRY_S)
+    return outcome
 
 
-def remove_video(call: Call, job: Job) -> None:
-    """Delete any tenant's video and its files, and write the audit entry. Raises NotFound or StorageError."""
-    location = call.context.settings.clips_location
-    # Delete the file first. If the row were deleted and the file remained, the client could not retry the deletion.
-    remove_all(location, job)
-    last = call.jobs.delete(job.id, None)
-    if last != job or last.status in OPEN:  # a clip may have been stored in between
-        remove_all(location, last)
-    call.audit_log("video.delete", job.id, model=job.target.model, status=last.status)
+def find_video(call: Call, video_id: str, *, cascade: bool) -> Item:
+    """Return a video that the caller may take down. Raises NotFound."""
+    record = TakeDown(video_key(video_id), call.request_id, call.tenant.name, cascade)
+
+    def reaches(job: Job) -> bool:
+        return call.scope in (None, job.tenant)
+
+    try:
+        job = call.jobs.get(video_id, call.scope)
+    except NotFound:
+        audit = partial(call.audit_log, "video.take_down", video_id, cascade=cascade)
+        item = Item(record, call.jobs.lineages.identity_of(video_id), video_id, reaches, audit)
+        if has_remains(call, item):
+            return item
+        raise
+    return Item(record, job.target.identity_id, job.id, reaches, partial(_discard_videos, call, record, [job]))
 
 
-def _remove_videos_showing(call: Call, identity_id: str | None, part: str) -> list[Job]:
-    deleted: list[Job] = []
-    while jobs := call.jobs.lineages.videos_showing(identity_id, part):  # Each can be continued until it is gone.
-        for job in jobs:
-            with suppress(NotFound):  # It has just expired, or another request has deleted it.
-                remove_video(call, job)
-        deleted += jobs
-    return deleted
+def has_remains(call: Call, item: Item) -> bool:
+    """Return whether an item that is gone leaves the caller an unfinished take-down, or videos for a cascade."""
+    key, store = item.record.item, call.jobs.take_downs
+    is_repeated = any(call.scope in (None, earlier.tenant) for earlier in store.find(item=key))
+    if is_repeated and (call.jobs.removals.has(key) or store.find(item=key, in_run=False)):
+        return True
+    if not (item.record.cascade and item.identity_id):
+        return False
+    return any(map(item.reaches, call.jobs.lineages.videos_showing(item.identity_id, item.part)))
+
+
+def _deny(call: Call, item: Item, outcome: Outcome) -> None:
+    with call.jobs.take_downs.adding(item.record) as connection:
+        item.discard(connection)
+        if item.record.cascade:
+            showing = list(filter(item.reaches, lineages.videos_showing(connection, item.identity_id, item.part)))
+            _discard_videos(call, item.record, showing, connection)
+    if not item.record.cascade:  # This search need not hold up the creation of videos.
+        showing = list(filter(item.reaches, call.jobs.lineages.videos_showing(item.identity_id, item.part)))
+    listed = [job.id for job in showing if call.scope in (None, job.tenant)]
+    (outcome.deleted_videos if item.record.cascade else outcome.shown_in).extend(listed)
+    outcome.unlisted_videos += len(showing) - len(listed)
+
+
+def _record(call: Call, item: Item, failures: Failures) -> None:
+    settings, attempt = call.context.settings, Failures()
+    with attempt.logged():
+        call.jobs.take_downs.copy_to_run(settings.adapters, item=item.record.item)
+    # Without enrolment, the run may be read-only. Such an endpoint must still be able to delete its videos.
+    if attempt.first and (settings.enrolment or item.record.holder or storage_errors.transient(attempt.first)):
+        failures.first = attempt.first
+
+
+def _discard_videos(call: Call, record: TakeDown, videos: Sequence[Job], connection: sa.Connection) -> None:
+    removals.discard_videos(connection, [job.id for job in videos], record.item)
+    for job in videos:
+        call.audit_log("video.delete", job.id, connection, model=job.target.model, status=job.status)

@@ -16,7 +16,7 @@ from serve.api import enrolled, moderation, photo_body
 from serve.api.call import Call, authorize_any_key
 from serve.api.enrolment_models import AttestationResult
 from serve.api.errors import ApiError
-from serve.api.photos import stored_file
+from serve.api.photos import check_photo, stored_file
 from serve.api.texts import PlainText
 from serve.enrolment import verification
 from serve.records.attestations import Attestation
@@ -47,7 +47,7 @@ async def attest_identity(
     enrolment = await run_in_threadpool(prepare_attestation, call, identity_id)
     data, _ = await photo_body.read_photo(request, {})
     verdict = await moderation.moderate_upload(call, enrolment.identity_id, data)
-    verdict = verdict or await call.context.parts.photo_checks.check(data, [])
+    verdict = verdict or await check_photo(call, data, [])
     if verdict.accepted:
         await run_in_threadpool(_store, call, enrolment.identity_id, reference.strip(), data, verdict.fingerprint)
     parts = call.context.parts

@@ -15,7 +15,7 @@ import sqlalchemy as sa
 from fastapi import APIRouter, Depends, Query, Response
 from fastapi.concurrency import run_in_threadpool
 
-from serve.api import own_ids
+from serve.api import own_ids, sources
 from serve.api.body import EXTENSIONS, read_body
 from serve.api.call import Authorized, Call, VideoId
 from serve.api.errors import ApiError
@@ -34,7 +34,7 @@ from serve.api.models import (
 from serve.api.moderation import check_field
 from serve.api.prompt_tags import without_tags
 from serve.api.retries import AuthorizedAttempt, IdempotencyKey, RetryCount, track_attempt
-from serve.api.takedown import Cascade, remove_video, take_down
+from serve.api.takedown import Cascade, find_video, take_down
 from serve.api.texts import Name
 from serve.api.video_validation import validate
 from serve.records.job_limits import CapacityError
@@ -110,6 +110,13 @@ def _queue(
     dedupe_s: float,
 ) -> Job:
     """Store the videos of a valid request, unless another attempt has done so in the meantime."""
+
+    def check_and_audit(connection: sa.Connection, job: Job) -> None:
+        sources.check_still_available(connection, job)
+        _audit_creation(call, connection, job)
+
+    if call.context.parts.moderation:  # A person may have been taken down during the wait.
+        call.context.check_permission(adapter.target for adapter in chosen)
     job, created = call.jobs.create(
         call.tenant.name,
         chosen[0].target,
@@ -126,7 +133,7 @@ def _queue(
         needs_safeguards=bool(call.context.settings.moderation) or call.context.settings.visible_label,
         limit=call.tenant.max_open,
         gpu_seconds_per_month=call.tenant.gpu_seconds_per_month,
-        note=lambda connection, job: _audit_creation(call, connection, job),
+        note=check_and_audit,
     )
     if created:
         _log_prompt(call, job)
@@ -195,14 +202,13 @@ def cancel_videos(call: Authorized, body: CancelVideos) -> VideosCancelled:
 
 
 @router.delete("/v1/videos/{video_id}")
-def delete_video(call: Authorized, video_id: VideoId, cascade: Cascade = False) -> VideoDeleted:
+async def delete_video(call: Authorized, video_id: VideoId, cascade: Cascade = False) -> VideoDeleted:
     """Delete a video and its files. An unfinished video is stopped.
 
     Its continuations hold copies of its frames, and the response names them.
     """
-    job = call.jobs.get(video_id, call.scope)
-    result = take_down(call, job.target.identity_id, job.id, partial(remove_video, call, job), cascade=cascade)
-    return VideoDeleted(id=job.id, shown_in=result.shown_in, deleted_videos=result.deleted_videos)
+    result = await take_down(call, [await run_in_threadpool(find_video, call, video_id, cascade=cascade)])
+    return VideoDeleted(id=video_id, shown_in=result.shown_in, deleted_videos=result.deleted_videos)
 
 
 @router.post("/v1/videos/edits", include_in_schema=False)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import tempfile
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import closing
 from datetime import UTC, datetime
 from pathlib import Path
@@ -26,6 +26,7 @@ from serve.records.enrolment_rows import READY
 from serve.schema import COMPLETED
 from serve.settings import ServeSettings
 from serve.tables import enrolments, jobs
+from serve.take_downs import record
 
 RUN_PARTS = ("run.json", "recipe.toml", "prompts.parquet", *PERSONAL_FOLDERS)
 """The files and folders of a run that a backup has, besides the ledger and `denials.FOLDERS`."""
@@ -75,7 +76,9 @@ def back_up_permissions(settings: ServeSettings, folder: str) -> str:
     run = _check_folder(settings, folder)
     location = join(folder, folders.SHARED)
     folders.make_private(location)
-    _copy(run.location, denials.FOLDERS, location, folders.RUN)
+    # Every deleted video has a record, and records never change, so each is copied only once.
+    copied = {f"{record.FOLDER}/{name}" for name in storage.list_relative(join(location, folders.RUN, record.FOLDER))}
+    _copy(run.location, denials.FOLDERS, location, folders.RUN, skipped=copied)
     return location
 
 
@@ -151,7 +154,7 @@ def _copy_ledger(run: Run, location: str) -> _Index:
     return {name: {"size": len(data), "sha256": storage.sha256_bytes(data)}}
 
 
-def _copy(source: str, parts: Iterable[str], location: str, folder: str) -> _Index:
+def _copy(source: str, parts: Iterable[str], location: str, folder: str, skipped: Collection[str] = ()) -> _Index:
     """Copy files and folders of `source` to a folder of the backup."""
 
     def copy(name: str) -> _Index:
@@ -162,5 +165,5 @@ def _copy(source: str, parts: Iterable[str], location: str, folder: str) -> _Ind
         return {f"{folder}/{name}": {"size": len(data), "sha256": sha256}}
 
     names = [f"{part}/{name}".strip("/") for part in parts for name in storage.list_relative(join(source, part))]
-    copied = files.for_each(copy, [name for name in names if not name.endswith(".partial")])
+    copied = files.for_each(copy, [name for name in names if not name.endswith(".partial") and name not in skipped])
     return {name: entry for index in copied for name, entry in index.items()}

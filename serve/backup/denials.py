@@ -27,9 +27,10 @@ from serve.backup.folders import Backup, Hashes
 from serve.records.audit import AuditEntry
 from serve.records.enrolment_rows import Enrolment
 from serve.records.enrolments import DELETED
+from serve.take_downs import record
 
-FOLDERS = (permission.FOLDER, TOMBSTONES)
-"""The folders of a run that record who may be used."""
+FOLDERS = (permission.FOLDER, TOMBSTONES, record.FOLDER)
+"""The folders of a run that record which people, photos and videos may be used."""
 _REFERENCE = "repeated after a restore"
 _SKEW_S = 60.0  # Times of different machines are compared with this margin.
 
@@ -53,7 +54,7 @@ def run_copies(backup: Backup, report: Callable[[str], None]) -> dict[str, Hashe
     folder = posixpath.dirname(backup.location)
     copies = Backup(join(folder, folders.SHARED)).copies_of_run(backup)
     own = backup.copies_of_run(backup)
-    known = _sources(own, permission.FOLDER).keys()
+    known = _sources(own, permission.FOLDER).keys() | _sources(own, record.FOLDER).keys()
     is_older = False
     for other in folders.subfolders(folder):
         try:
@@ -129,6 +130,17 @@ def restore_consent(run: str, copies: Mapping[str, Hashes]) -> None:
         latest[person] = max(latest[person], at)
     missing = [name for name in lacking if name not in outranked]
     files.for_each(lambda name: storage.write_bytes(join(run, name), backed_up[name]), missing)
+
+
+def restore_take_downs(run: str, copies: Mapping[str, Hashes]) -> None:
+    """Add the take-downs of photos and videos that only copies of the run have intact. Raises StorageError."""
+    sources = _sources(copies, record.FOLDER)
+
+    def restore(name: str) -> None:
+        if not files.is_valid(name, files.read_if_present(join(run, name))):
+            storage.write_bytes(join(run, name), _read_best(name, sources[name]))
+
+    files.for_each(restore, sources)
 
 
 def _was_restarted(run: str, person: str, sources: dict[str, _Copies]) -> bool:

@@ -19,7 +19,9 @@ from serve.tables import (
     former_keys,
     grants,
     rejected_attempts,
+    removals,
     retired_keys,
+    take_downs,
     tenants,
 )
 
@@ -28,13 +30,14 @@ _OVERLAP_S = 3600.0  # An entry can be committed after the backup although its t
 
 
 def carry_over(replaced: sa.Connection, restored: sa.Connection, now: float) -> list[AuditEntry]:
-    """Give the restored rows the later tenants, removals of tenants, key rotations, enrolments and audit entries.
+    """Give the restored rows the later tenants, tenant removals, rotations, enrolments, take-downs and audit log.
 
     Returns:
         The later grants, revocations and changes of tenants, which are not carried over.
     """
-    for table in (retired_keys, enrolment_hashes):
+    for table in (retired_keys, enrolment_hashes, take_downs, removals):
         _add_missing(table, replaced, restored)
+    restored.execute(sa.delete(removals).where(~removals.c.in_run))  # The restore itself decides which clips stay.
     _add_enrolments(replaced, restored)
     later_log = _add_audit_entries(replaced, restored)
     removed = {entry.subject for entry in later_log if entry.action == "tenant.remove"}

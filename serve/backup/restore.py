@@ -33,6 +33,7 @@ from serve.backup import (
     pg_dump,
     run_files,
     same_run,
+    take_downs,
     videos,
 )
 from serve.backup.folders import Backup, Hashes
@@ -90,7 +91,9 @@ def restore(
         uploads = _carry_over(database, restored, temporary / "replaced.sqlite", run, backup, copies, report)
         with restored.session() as connection:
             log = _denial_log(connection)
-            deleted = run_files.restore(backup, run, copies, log, report)
+            denials.restore_take_downs(run.location, copies)
+            taken_down = take_downs.apply(connection, run.location, report)
+            deleted = run_files.restore(backup, run, copies, log, taken_down, report)
             clips = settings.clips_location
             unused = videos.restore(connection, backup, clips, log, lambda name: id_hash(name) in deleted, report)
             _correct_people(connection, run, deleted, restored.clock(), report)

@@ -19,12 +19,18 @@ _MAX_NAMED = 10  # Naming every adapter of a large lost run would hide the other
 
 
 def restore(
-    backup: Backup, run: Run, copies: Mapping[str, Hashes], log: Iterable[AuditEntry], report: Callable[[str], None]
+    backup: Backup,
+    run: Run,
+    copies: Mapping[str, Hashes],
+    log: Iterable[AuditEntry],
+    taken_down: Collection[str],
+    report: Callable[[str], None],
 ) -> set[str]:
     """Restore the run, and complete its deletions. Return the id hashes of the backup's people who were deleted.
 
     Args:
         copies: The result of `denials.run_copies`.
+        taken_down: The paths of uploads that must not return.
         report: Receives warnings about the people who are erased from the run, and the adapters that return to it.
 
     Raises:
@@ -44,7 +50,7 @@ def restore(
     recorded.write_tombstones(deleted)
 
     _report_returning_adapters(backup, run, outdated, report)
-    _restore_files(backup, run, outdated)
+    _restore_files(backup, run, outdated, taken_down)
     _restore_ledger(backup, run)
 
     for identity_id in people.read_state(run).names:  # The ledger and the consent files may name them again.
@@ -73,11 +79,11 @@ def _report_returning_adapters(
         report(f"warning {adapter} returns and may be served: if you had deleted it, repeat `magicid adapters delete`")
 
 
-def _restore_files(backup: Backup, run: Run, outdated: Collection[str]) -> None:
+def _restore_files(backup: Backup, run: Run, outdated: Collection[str], taken_down: Collection[str]) -> None:
     names = [name for name in backup.files_in(backup.run) if name.partition("/")[0] in RUN_PARTS]
     owners = {name: layout.person_of_entry(name.split("/")[1]) for name in names if "/" in name}
     retrained = _retrained(backup, run, {person for name, person in owners.items() if name == identity_uri(person)})
-    skipped = {name for name, person in owners.items() if id_hash(person) in outdated}
+    skipped = {name for name, person in owners.items() if id_hash(person) in outdated or name in taken_down}
     skipped |= {name for name, person in owners.items() if person in retrained and name.startswith("identities/")}
     # A manifest or an identity's record marks its folder as complete, so it is written last.
     markers = {name for name in names if name.endswith(("/manifest.json", "/identity.parquet"))}

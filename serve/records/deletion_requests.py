@@ -9,6 +9,7 @@ from typing import Any
 import sqlalchemy as sa
 
 from serve.database import Database, dialect_insert
+from serve.records.audit import AuditLog
 from serve.tables import deletion_requests
 
 _NOTHING_REMOVED: dict[str, Any] = {"adapters": [], "files": 0, "videos": 0}
@@ -41,14 +42,25 @@ class DeletionRequestStore:
         self._database = database
 
     def add(self, request: DeletionRequest) -> DeletionRequest:
-        """Store a request, and return it with the owners that an earlier request for the person has recorded too."""
+        """Store and audit a request. Return it with the owners that an earlier request for the person has recorded."""
         earlier = [each.owners for each in self.unfinished() if each.identity_id == request.identity_id]
         request = replace(request, owners=sorted(set(request.owners).union(*earlier)))
         values = asdict(request)
         with self._database.session() as connection:
             statement = dialect_insert(connection, deletion_requests).values(values)
             connection.execute(statement.on_conflict_do_update(index_elements=["identity_id"], set_=values))
+            if not earlier:
+                AuditLog(self._database).write(
+                    "identity.take_down", subject=request.identity_id, tenant=request.tenant,
+                    request_id=request.request_id, connection=connection,
+                )  # fmt: skip
         return request
+
+    def has(self, identity_id: str) -> bool:
+        """Return whether a request for this person is stored."""
+        is_stored = sa.exists().where(deletion_requests.c.identity_id == identity_id)
+        with self._database.reading() as connection:
+            return bool(connection.scalar(sa.select(is_stored)))
 
     def unfinished(self) -> list[DeletionRequest]:
         """Return the stored requests, oldest first."""

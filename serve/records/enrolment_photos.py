@@ -11,7 +11,7 @@ from magicid.people.blocks import photo_hash
 from magicid.storage import sha256_json
 from serve.database import Database
 from serve.records import enrolment_hashes, enrolment_rows
-from serve.records.enrolment_rows import Enrolment, TooManyPhotos, TrainingInProgress, UnknownPhoto
+from serve.records.enrolment_rows import Enrolment, TooManyPhotos, TrainingInProgress
 from serve.tables import enrolment_photos as photos
 
 _OLDEST_FIRST = (photos.c.created_at, photos.c.name)
@@ -47,7 +47,7 @@ _SELECT = sa.select(photos.c.identity_id, *(photos.c[field.name] for field in fi
 
 
 class PhotoStore:
-    """Adds, lists and removes the rows of photos. Its callers write and remove the files.
+    """Adds, replaces and lists the rows of photos. Its callers write and remove the files.
 
     Args:
         max_photos: The maximum number of photos per identity.
@@ -120,20 +120,6 @@ class PhotoStore:
             connection.execute(sa.insert(photos).values(**asdict(photo), **values, thumbnail=thumbnail))
             enrolment_hashes.add(connection, identity_id, [photo_hash(enrolment.tenant, photo.sha256)])
             return True, replaced
-
-    def get_removable(self, identity_id: str, name: str) -> Photo:
-        """Return a photo that may be deleted now. Raises UnknownIdentity, TrainingInProgress or UnknownPhoto."""
-        with self._database.session() as connection:
-            _check_changeable(enrolment_rows.lock(connection, identity_id))
-            row = connection.execute(_SELECT.where(*_named(identity_id, name))).first()
-        if row is None:
-            raise UnknownPhoto("the identity has no photo with this name", "GET /v1/identities/{id} lists its photos")
-        return Photo(*row[1:])
-
-    def remove(self, identity_id: str, photo: Photo) -> None:
-        """Remove a photo's row, which holds its thumbnail, unless the photo has been replaced."""
-        with self._database.session() as connection:
-            connection.execute(sa.delete(photos).where(*_named(identity_id, photo.name), photos.c.uri == photo.uri))
 
     def _check_count(self, others: int) -> None:
         if others >= self._max_photos:

@@ -69,9 +69,9 @@ def has_identity(identity_id: str) -> sa.ColumnElement[bool]:
 
 
 def of_identity(identity_id: str, owner: str) -> sa.Select[Any]:
-    """Return a query for the jobs that use this owner's identity in any of their adapters, oldest first."""
+    """Return a query for the sorted ids of the jobs that use this owner's identity in any of their adapters."""
     conditions = [sa.and_(identity == identity_id, owner_column == owner) for identity, owner_column in VIDEO_PEOPLE]
-    return sa.select(jobs).where(sa.or_(*conditions)).order_by(*BY_AGE)
+    return sa.select(jobs.c.id).where(sa.or_(*conditions)).order_by(jobs.c.id)
 
 
 def owners_of(identity_id: str) -> sa.CompoundSelect[Any]:

@@ -15,14 +15,23 @@ import dataclasses
 import math
 import re
 import secrets
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 import sqlalchemy as sa
 
 from magicid.errors import MagicIDError
 from serve.database import Database
-from serve.records import lineages, personal_data, queue_statistics, replica_versions, usage, verified
+from serve.records import (
+    lineages,
+    personal_data,
+    queue_statistics,
+    removals,
+    replica_versions,
+    take_downs,
+    usage,
+    verified,
+)
 from serve.records.budget import check_budget
 from serve.records.fair_order import (
     COUNT_BEFORE,
@@ -60,13 +69,14 @@ from serve.schema import (
     IN_PROGRESS,
     OPEN,
     QUEUED,
+    SOURCE_UNAVAILABLE,
     GenerationResult,
     Job,
     ScaledTarget,
     Target,
     VideoRequest,
 )
-from serve.tables import jobs
+from serve.tables import audit, jobs
 
 _TAKES_APART_S = 1e-6  # Offsets the creation times of one request's takes, so that they keep their order.
 _ID = re.compile(r"video_[0-9a-f]{32}")
@@ -112,6 +122,8 @@ class JobStore:
         self._clock = clock or database.clock
         self.rejected_attempts = RejectedAttempts(database, self._clock)
         self.lineages = lineages.Lineages(database)
+        self.take_downs = take_downs.TakeDownStore(database)
+        self.removals = removals.RemovalQueue(database)
 
     def create(
         self,
@@ -247,21 +259,18 @@ class JobStore:
         """Return a page of jobs sorted by (created_at, id), and whether more pages follow.
 
         Args:
-            after: The id of the last job on the previous page.
+            after: The id of the last job on the previous page, which may have been deleted since.
             order: `asc` or `desc`.
 
         Raises:
-            NotFound: The job `after` does not exist.
+            NotFound: The tenant never had the job `after`.
         """
         with self._database.reading() as connection:
             query = sa.select(jobs)
             if tenant is not None:
                 query = query.where(jobs.c.tenant == tenant)
-            sort_key = sa.tuple_(*BY_AGE)
             if after is not None:
-                last = _find_row(connection, after, tenant)
-                cursor = sa.tuple_(sa.literal(last["created_at"]), sa.literal(last["id"]))
-                query = query.where(sort_key > cursor if order == "asc" else sort_key < cursor)
+                query = query.where(_follows(connection, after, tenant, is_ascending=order == "asc"))
             query = query.order_by(*(column.asc() if order == "asc" else column.desc() for column in BY_AGE))
             rows = [to_job(row) for row in fetch_rows(connection, query.limit(limit + 1))]
             return rows[:limit], len(rows) > limit
@@ -352,6 +361,8 @@ class JobStore:
         gpu_seconds: float = 0.0,
     ) -> bool:
         """Mark a job as completed. Return False if the job was cancelled or the caller no longer holds it.
+
+        A job whose source was taken down fails instead, because its worker may still have found the file.
 
         Args:
             fence: The fencing token of the caller's claim.
@@ -456,23 +467,16 @@ class JobStore:
                 note(connection, to_job(self._cancel(connection, row)))
             return len(rows)
 
-    def delete(self, job_id: str, tenant: str | None) -> Job:
-        """Delete a job and return it. The caller must remove its file. Raises NotFound."""
-        with self._database.session() as connection:
-            row = _find_row(connection, job_id, tenant, lock=True)
-            personal_data.remove_videos(connection, [row["id"]])
-            return to_job(row)
-
     def expired(self, limit: int = 100) -> Jobs:
-        """Return finished jobs whose retention time is over. Remove their files first, then call `forget`."""
+        """Return finished jobs whose retention time is over. Pass their ids to `forget`."""
         with self._database.reading() as connection:
             query = sa.select(jobs).where(jobs.c.expires_at < self._clock()).order_by(jobs.c.expires_at).limit(limit)
             return [to_job(row) for row in fetch_rows(connection, query)]
 
     def forget(self, ids: Collection[str]) -> None:
-        """Delete the rows of finished jobs whose files were removed."""
+        """Delete the rows of expired jobs, and queue their files for removal."""
         with self._database.session() as connection:
-            personal_data.remove_videos(connection, list(ids))
+            removals.discard_videos(connection, list(ids), removals.EXPIRED)
 
     def open_work(self) -> OpenWork:
         """Return the totals of the queued and running jobs."""
@@ -492,24 +496,28 @@ class JobStore:
         with self._database.reading() as connection:
             return queue_statistics.waiting_by_tenant(connection, now)
 
-    def of_identity(self, identity_id: str, owner: str) -> Jobs:
-        """Return all tenants' jobs that use this owner's identity, oldest first."""
-        with self._database.reading() as connection:
-            return [to_job(row) for row in fetch_rows(connection, of_identity(identity_id, owner))]
-
     def owners_of(self, identity_id: str) -> set[str]:
         """Return the tenants that existing jobs name as the owner of this identity."""
         with self._database.reading() as connection:
             return set(connection.execute(owners_of(identity_id)).scalars())
 
-    def purge_identity(self, identity_id: str, owner: str) -> Jobs:
-        """Delete and return all jobs of an owner's identity, oldest first. The caller must remove their files."""
+    def discard_videos_of(self, identity_id: str, owner: str) -> Iterator[int]:
+        """Delete all jobs of an owner's identity, and queue their files. Yield their number after each transaction."""
+        query, last = of_identity(identity_id, owner).limit(removals.BATCH), ""
+        while True:
+            with self._database.reading() as connection:
+                batch = connection.scalars(query.where(jobs.c.id > last)).all()
+            if not batch:
+                return
+            with self._database.session() as connection:
+                count = removals.discard_videos(connection, batch)
+            last = batch[-1]
+            yield count
+
+    def forget_person(self, identity_id: str) -> None:
+        """Delete a person's rows that belong to no video."""
         with self._database.session() as connection:
-            by_id = of_identity(identity_id, owner).order_by(None).order_by(jobs.c.id)  # The lock order of `heartbeat`.
-            rows = fetch_rows(connection, by_id.with_for_update())
-            personal_data.remove_videos(connection, [row["id"] for row in rows])
             personal_data.remove_person(connection, identity_id)
-            return [to_job(row) for row in sorted(rows, key=lambda row: row["created_at"])]
 
     def stored_ids(self, identity_id: str) -> set[str]:
         """Return the variants of a person's id, differing only in case, that are in any table except the audit log."""
@@ -548,6 +556,8 @@ class JobStore:
             row = lock_claimed(connection, job_id, fence)
             if row is None:
                 return None
+            if status == COMPLETED and take_downs.is_source_taken_down(connection, to_job(row), row["created_at"]):
+                status, made, values = FAILED, None, {"error_code": SOURCE_UNAVAILABLE}
             values["made"] = dataclasses.asdict(made) if made else None
             job = to_job(self._end(connection, row, status, **values))
             videos = 1 if job.status == COMPLETED else 0
@@ -579,6 +589,27 @@ class JobStore:
             return self._end(connection, row, FAILED, error_code=ATTEMPTS_EXHAUSTED, error_message=message)
         cleared = dict.fromkeys(("worker", "lease_until", "started_at"))
         return update(connection, row, status=QUEUED, attempt=row["attempt"] + 1, progress=0, **cleared)
+
+
+def _follows(
+    connection: sa.Connection, job_id: str, tenant: str | None, *, is_ascending: bool
+) -> sa.ColumnElement[bool]:
+    """Return the condition for the jobs that a list has after this one. Raises NotFound."""
+    sort_key = sa.tuple_(*BY_AGE)
+    try:
+        cursor = (_find_row(connection, job_id, tenant)["created_at"], job_id)
+    except NotFound:
+        entry = lineages.creation_entry(connection, job_id) if _ID.fullmatch(job_id) else None
+        if entry is None or tenant not in (None, entry.tenant):
+            raise
+        # The audit log has the jobs in their order of creation, so the next stored one marks the place.
+        later = sa.select(*BY_AGE).join_from(audit, jobs, audit.c.subject == jobs.c.id).order_by(audit.c.id)
+        successor = connection.execute(
+            later.where(audit.c.id > entry.id, audit.c.action == entry.action).limit(1)
+        ).first()
+        is_older = sort_key < tuple(successor) if successor else sa.true()
+        return ~is_older if is_ascending else is_older
+    return sort_key > cursor if is_ascending else sort_key < cursor
 
 
 def _find_row(connection: sa.Connection, job_id: str, tenant: str | None, *, lock: bool = False) -> sa.RowMapping:

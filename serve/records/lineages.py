@@ -31,21 +31,48 @@ class Lineages:
             return starting_from(connection, job.request.source)
 
     def videos_showing(self, identity_id: str | None, part: str) -> list[Job]:
-        """Return all tenants' completed and unfinished videos that contain a photo or a video, oldest first.
-
-        Args:
-            identity_id: The identity of the first adapter, which is the same along a chain.
-            part: The photo's SHA-256 or the video's id.
-        """
-        may_match = sa.or_(jobs.c.lineage.is_(None), sa.cast(jobs.c.lineage, sa.Text).contains(part))
-        query = sa.select(jobs).where(jobs.c.identity_id == identity_id, jobs.c.status != FAILED, HAS_SOURCE, may_match)
+        """Return the result of the function `videos_showing`."""
         with self._database.reading() as connection:
-            candidates = [to_job(row) for row in fetch_rows(connection, query.order_by(*BY_AGE))]
-        return [
-            job
-            for job in candidates
-            if (lineage := self.of(job)) and part in (lineage.photo_sha256, *(video.id for video in lineage.videos))
-        ]
+            return videos_showing(connection, identity_id, part)
+
+    def identity_of(self, video_id: str) -> str | None:
+        """Return the identity of a video's first adapter, even if the video is gone, or None if it is unknown."""
+        with self._database.reading() as connection:  # PostgreSQL rejects a query with a NUL character.
+            entry = creation_entry(connection, video_id) if video_id.isprintable() else None
+        return identity_in(entry.detail["model"]) if entry else None
+
+    def photos_named(self, identity_id: str, name: str) -> set[str]:
+        """Return the SHA-256 of each photo that a stored video has animated under this name."""
+        source_id, kind, sha256 = (jobs.c.request["source", field].as_string() for field in ("id", "kind", "sha256"))
+        query = sa.select(sha256).where(jobs.c.identity_id == identity_id, kind == "photo", source_id == name)
+        with self._database.reading() as connection:
+            return set(connection.scalars(query))
+
+
+def identity_in(model: str) -> str | None:
+    """Return the identity in `<base>:<identity>@<version>`, or None for the base model."""
+    return model.rpartition("@")[0].rpartition(":")[2] or None
+
+
+def of(connection: sa.Connection, job: Job) -> Lineage:
+    """Return what a video contains."""
+    return job.lineage or starting_from(connection, job.request.source)
+
+
+def videos_showing(connection: sa.Connection, identity_id: str | None, part: str) -> list[Job]:
+    """Return all tenants' completed and unfinished videos that contain a photo or a video, oldest first.
+
+    Args:
+        identity_id: The identity of the first adapter, which is the same along a chain.
+        part: The photo's SHA-256 or the video's id.
+    """
+    may_match = sa.or_(jobs.c.lineage.is_(None), sa.cast(jobs.c.lineage, sa.Text).contains(part, autoescape=True))
+    query = sa.select(jobs).where(jobs.c.identity_id == identity_id, jobs.c.status != FAILED, HAS_SOURCE, may_match)
+    return [
+        job
+        for job in map(to_job, fetch_rows(connection, query.order_by(*BY_AGE)))
+        if (lineage := of(connection, job)) and part in (lineage.photo_sha256, *(video.id for video in lineage.videos))
+    ]
 
 
 def starting_from(connection: sa.Connection, source: Source | None) -> Lineage:
@@ -59,7 +86,7 @@ def ending_with(connection: sa.Connection, video_id: str, num_frames: int | None
     """Return a video's lineage followed by the video itself, even if it was deleted. Pass its length if it is known."""
     if rows := fetch_rows(connection, sa.select(jobs).where(jobs.c.id == video_id)):
         job = to_job(rows[0])
-        earlier = job.lineage or starting_from(connection, job.request.source)
+        earlier = of(connection, job)
         models = (job.target.model, *(adapter.target.model for adapter in job.further))
         video = EarlierVideo(video_id, job.end_user, models, job.request.total_frames)
     elif entry := creation_entry(connection, video_id):

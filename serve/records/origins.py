@@ -37,7 +37,7 @@ class Origin:
     @property
     def identity_id(self) -> str | None:
         """The identity of the video's first adapter, or None for the base model."""
-        return self.models[0].rpartition("@")[0].rpartition(":")[2] or None
+        return lineages.identity_in(self.models[0])
 
 
 def find(database: Database, file_sha256: str, video_id: str | None) -> Origin | None:

@@ -44,8 +44,7 @@ class TablePeople:
 
     Attributes:
         columns: The columns that hold an identity id. A row belongs to every person who is named in any of them.
-        video: The column that holds a video's id, if any. `JobStore.purge_identity` removes these rows together with
-            the video. Its caller removes the video's files.
+        video: The column that holds a video's id, if any. These rows are removed together with the video.
         retained: The reason why the rows are preserved when a person is deleted. Empty if the rows are removed.
     """
 
@@ -72,6 +71,8 @@ TABLES: dict[str, TablePeople] = {
         (deletion_requests.c.identity_id,),
         retained="The row must outlive the others, so `serve.deletion` removes it as the deletion's last step.",
     ),
+    "take_downs": TablePeople(retained="It holds only hashes, which keep photos and videos from being restored."),
+    "removals": TablePeople(retained="A row goes with its files, and a person's deletion is pending until then."),
     "audit": TablePeople(
         (audit.c.subject, audit.c.detail["identity"].as_string()),
         retained="The audit log is append-only, and it is the evidence of the deletion.",

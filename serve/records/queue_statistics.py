@@ -23,6 +23,7 @@ _OPEN_WORK = sa.select(
     sa.func.min(jobs.c.moderation_since).filter(_UNCHECKED),
 ).where(jobs.c.status.in_(OPEN))
 _RECENT = 16  # The number of recently completed jobs from which the duration of a video is estimated.
+_SEARCHED = 1000  # A quality that none of this many recent jobs has counts as unmeasured.
 
 
 @dataclass(frozen=True)
@@ -102,8 +103,10 @@ class _Totals:
     cost: float
 
 
-def _recent_totals(connection: sa.Connection, *conditions: sa.ColumnElement[bool]) -> _Totals | None:
-    """Return the totals of the most recently completed videos that meet the conditions, or None if there are none."""
-    query = sa.select(_run_time_s(jobs.c.completed_at), COST).where(jobs.c.status == COMPLETED, *conditions)
-    rows = connection.execute(query.order_by(jobs.c.completed_at.desc()).limit(_RECENT)).all()
+def _recent_totals(connection: sa.Connection, is_quality: sa.ColumnElement[bool] | None = None) -> _Totals | None:
+    """Return the totals of the most recently completed videos, of one quality or of all, or None if there are none."""
+    query = sa.select(_run_time_s(jobs.c.completed_at), COST, sa.true() if is_quality is None else is_quality)
+    query = query.where(jobs.c.status == COMPLETED).order_by(jobs.c.completed_at.desc())
+    newest = connection.execute(query.limit(_RECENT if is_quality is None else _SEARCHED))
+    rows = [row for row in newest if row[2]][:_RECENT]
     return _Totals(len(rows), sum(row[0] for row in rows), sum(row[1] for row in rows)) if rows else None

@@ -79,7 +79,7 @@ def fits(store, videos=1, **changes):
     except BudgetSpent:
         return False
     for job_id in (*store.sibling_takes(first), first.id):
-        store.delete(job_id, None)
+        store.forget([job_id])
     return True
 
 

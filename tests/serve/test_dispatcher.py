@@ -13,14 +13,15 @@ import pytest
 
 from magicid import storage
 from magicid.errors import StorageError
-from serve import clips, dispatcher
+from serve import dispatcher
 from serve.clips import clip_uri
 from serve.dispatcher import Dispatcher, target_concurrency
 from serve.readiness import CLIPS
-from serve.records.jobs import JobStore, NotFound
+from serve.records.jobs import JobStore
 from serve.records.queue_statistics import TenantQueue
 from serve.schema import IN_PROGRESS, QUEUED, Job
 from serve.settings import ServeSettings
+from serve.take_downs.removal import Failures, remove_files
 from tests.serve.job_records import Clock, make_job, migrated_database
 
 
@@ -216,7 +217,7 @@ def test_a_dead_workers_videos_are_queued_before_their_leases_lapse(bench: Bench
     assert bench.jobs.complete(again.id, again.fence, video_uri="v", video_sha256="0")
 
 
-def test_an_expired_videos_file_is_removed_before_its_row(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_expired_videos_file_stays_queued_until_it_is_removed(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     done = []
     for number in range(2):
         make_job(bench.jobs)
@@ -235,16 +236,13 @@ def test_an_expired_videos_file_is_removed_before_its_row(bench: Bench, monkeypa
             raise StorageError("the bucket is unavailable", "wait")
         remove(location)
 
-    monkeypatch.setattr(clips, "remove", fail_for_first_clip)
+    monkeypatch.setattr(storage, "remove", fail_for_first_clip)
     bench.dispatcher.expire()
-    assert bench.jobs.get(done[0].id, None) == done[0], "the row stays while its file exists"
-    with pytest.raises(NotFound):
-        bench.jobs.get(done[1].id, None)
-    monkeypatch.setattr(clips, "remove", remove)
-    bench.dispatcher.expire()
+    assert bench.jobs.list(None) == ([], False)
+    assert [storage.exists(bench.clip(job)) for job in done] == [True, False]
+    monkeypatch.setattr(storage, "remove", remove)
+    assert remove_files(bench.jobs.removals, "", bench.settings.clips_location, Failures())
     assert not storage.exists(bench.clip(done[0]))
-    with pytest.raises(NotFound):
-        bench.jobs.get(done[0].id, None)
 
 
 def test_clips_left_by_a_dead_worker_are_removed_when_the_video_expires(bench: Bench) -> None:

@@ -20,6 +20,7 @@ from serve.tables import metadata
 from tests.report.fake_run import fill
 from tests.serve.calls import as_tenant, error_of, finished_job, post
 from tests.serve.endpoint import BASE, Endpoint, Server, publish
+from tests.serve.job_records import make_job
 
 
 def test_deleting_a_person_removes_all_their_data(tmp_path: Path) -> None:
@@ -188,7 +189,7 @@ def tables_containing(endpoint: Endpoint, text: str) -> set[str]:
     return {name for name in rows if any(text in str(cell) for row in rows[name] for cell in row)}
 
 
-def test_video_accepted_with_a_stale_catalog_is_deleted_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_stale_catalog_does_not_delay_the_denial(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     endpoint = Endpoint(tmp_path)
     endpoint.catalog.published.refresh_s = endpoint.deleter.catalog_s = 60.0
     late = []
@@ -198,7 +199,8 @@ def test_video_accepted_with_a_stale_catalog_is_deleted_too(tmp_path: Path, monk
         def during_the_wait(seconds: float) -> None:
             assert seconds == 60.0
             assert not storage.exists(endpoint.ada.location)
-            late.append(post(owner, model=f"{BASE}:ada", seed=2)["id"])
+            error_of(owner.post("/v1/videos", json={"model": f"{BASE}:ada", "prompt": "a person nods"}), 403)
+            late.append(make_job(endpoint.jobs, "team-a").id)  # An earlier version's API process accepts it.
 
         monkeypatch.setattr(deletion, "sleep", during_the_wait)
         assert owner.delete("/v1/identities/ada").json()["videos"] == 2

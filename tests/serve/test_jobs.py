@@ -59,7 +59,6 @@ def test_an_unknown_video_and_another_tenants_video_give_the_same_error(store: J
         store.get,
         store.get_with_position,
         store.cancel,
-        store.delete,
         lambda video, tenant: store.list(tenant, after=video),
     )
     for call in calls:
@@ -325,6 +324,11 @@ def test_cancel_and_delete_race_with_the_worker(database: Database) -> None:
             else:
                 store.fail(job.id, job.fence, "cancelled")
 
+    def delete(job_id: str, tenant: None) -> Job:
+        job = store.get(job_id, tenant)
+        store.forget([job_id])
+        return job
+
     def stop(call: Callable[[str, None], Job], ids: list[str], outcome: str) -> None:
         start.wait(10)
         for job_id in ids:
@@ -334,7 +338,7 @@ def test_cancel_and_delete_race_with_the_worker(database: Database) -> None:
     threads = [
         threading.Thread(target=work),
         threading.Thread(target=stop, args=(store.cancel, created[::3][::-1], CANCELLED)),
-        threading.Thread(target=stop, args=(store.delete, created[1::3][::-1], "deleted")),
+        threading.Thread(target=stop, args=(delete, created[1::3][::-1], "deleted")),
     ]
     for thread in threads:
         thread.start()
@@ -369,7 +373,7 @@ def test_a_finished_job_queues_one_webhook_in_the_same_transaction(store: JobSto
     event_id = message.pop("id")
     assert event_id.startswith("evt_")
     assert message == {"object": "event", "type": "video.completed", "created_at": 1000, "data": {"id": job.id}}
-    store.delete(job.id, "t")
+    store.forget([job.id])
     assert messages() == []
 
 
@@ -394,10 +398,7 @@ def test_purging_an_identity_deletes_all_its_jobs(store: JobStore, clock: Clock)
         created.append(make_job(store, tenant, target=target))
         clock.now += 1
     claim(store, "w")
-    assert [job.id for job in store.of_identity("ada", "team-a")] == [created[0].id, created[1].id]
-    gone = store.purge_identity("ada", "team-a")
-    assert [(job.id, job.status) for job in gone] == [(created[0].id, IN_PROGRESS), (created[1].id, QUEUED)]
-    assert store.of_identity("ada", "team-a") == store.purge_identity("ada", "team-a") == []
+    assert [sum(store.discard_videos_of("ada", "team-a")) for _ in range(2)] == [2, 0]
     assert store.heartbeat("w", {created[0].id: (1, 10)}) == {created[0].id}
     assert store.list(None) == ([created[2]], False)
 
@@ -417,7 +418,7 @@ def test_purging_an_identity_deletes_jobs_where_it_is_one_of_several_adapters(st
         {"team-b"},
         set(),
     )
-    assert [job.id for job in store.purge_identity("ada", "team-a")] == [both.id]
+    assert sum(store.discard_videos_of("ada", "team-a")) == 1
     assert [job.id for job in store.list(None)[0]] == [foreign.id]
 
 

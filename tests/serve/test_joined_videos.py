@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from unittest import mock
 
 import numpy as np
 import pytest
@@ -12,7 +11,6 @@ import sqlalchemy as sa
 from magicid import adapters, storage
 from magicid.adapters import provenance
 from magicid.clips.mp4 import encode_mp4
-from magicid.errors import StorageError
 from magicid.operations.video import _signed
 from magicid.operations.video_start import VideoStart
 from serve.api import takedown
@@ -22,6 +20,7 @@ from tests.serve.backup.site import Site, magicid
 from tests.serve.calls import error_of
 from tests.serve.endpoint import BASE, BASE_SHA256, publish, store_identity
 from tests.serve.enrolment_bench import ok
+from tests.serve.failing_storage import refuse_removal
 from tests.serve.test_animate import ADA, DEMO, VERIFIED, AcceptAll, animate, enrol, extend
 
 GREY = np.full((13, 48, 48, 3), 128, np.uint8)
@@ -131,23 +130,25 @@ def test_deleting_a_photo_names_only_the_tenants_own_videos(site, is_upgraded, c
 def test_an_interrupted_takedown_can_be_repeated_and_stays_in_force_after_a_restore(site):
     first, _, last = site.chain()
     site.back_up()
-    outcomes = [mock.DEFAULT, StorageError("the bucket is unavailable", "wait")]
-    with mock.patch.object(takedown, "remove_all", wraps=takedown.remove_all, side_effect=outcomes):
+    with pytest.MonkeyPatch.context() as patch:
+        refuse_removal(patch, last)
         error_of(site.a.delete(f"/v1/videos/{first}?cascade=true"), 503)
-    assert ok(site.a.delete(f"/v1/videos/{first}?cascade=true"))["deleted_videos"] == [last]
+    assert site.stored() == site.traces(f"{first}-") == []
+    error_of(site.b.delete(f"/v1/videos/{first}?cascade=true"), 404)
+    ok(site.a.delete(f"/v1/videos/{first}?cascade=true"))
+    assert site.traces(last) == []
     site.restore()
     assert site.stored() == site.traces(last) == []
 
 
 def test_a_continuation_that_completes_during_a_takedown_is_deleted_too(site, monkeypatch):
-    first, remove_all = site.complete(animate(site.a)), takedown.remove_all
+    first, deny = site.complete(animate(site.a)), takedown._deny
 
-    def continue_and_remove(location, job):
-        if job.id == first:
-            site.complete(extend(site.a, first))
-        remove_all(location, job)
+    def continue_and_deny(*arguments):
+        site.complete(extend(site.a, first))
+        deny(*arguments)
 
-    monkeypatch.setattr(takedown, "remove_all", continue_and_remove)
+    monkeypatch.setattr(takedown, "_deny", continue_and_deny)
     assert len(ok(site.a.delete(f"/v1/videos/{first}?cascade=true"))["deleted_videos"]) == 1
     assert site.stored() == []
 

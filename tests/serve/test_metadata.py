@@ -45,7 +45,7 @@ def test_metadata_is_deleted_with_its_video_and_never_logged(bench, caplog, endi
     if ending == "video":
         ok(bench.a.delete(f"/v1/videos/{video['id']}"))
     elif ending == "person":
-        bench.endpoint.jobs.purge_identity("ada", "team-a")
+        sum(bench.endpoint.jobs.discard_videos_of("ada", "team-a"))
     else:
         bench.endpoint.jobs.forget([video["id"]])
     assert tables_that_hold(bench, "order-9917") == set()

@@ -66,7 +66,7 @@ def test_a_deletion_during_the_rendering_leaves_no_image(site, monkeypatch):
         return render(*arguments)
 
     monkeypatch.setattr(previews, "_thumbnail", delete_and_render)
-    download(site, video_id)
+    assert site.a.get(f"/v1/videos/{video_id}/content?variant=thumbnail").status_code == 404
     assert site.traces(video_id) == []
 
 

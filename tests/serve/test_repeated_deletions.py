@@ -14,6 +14,7 @@ from serve.enrolment.reconciler import FULL_PASS_S
 from tests.serve.calls import error_of
 from tests.serve.endpoint import publish
 from tests.serve.enrolment_bench import Bench, ok
+from tests.serve.failing_storage import refuse_removal
 
 PERSON = "/v1/identities/42"
 KEY = {"Idempotency-Key": "first deletion"}
@@ -77,10 +78,9 @@ def test_the_endpoint_leaves_a_young_request_to_its_api_process(bench):
 def test_a_deletion_is_not_reported_complete_while_its_videos_cannot_be_removed(bench, monkeypatch):
     identity = bench.enrol(bench.a)
 
-    def deny(*_):
-        raise StorageError("the removal is denied", "check the permissions")
-
-    monkeypatch.setattr(deletion, "remove_all", deny)
+    bench.finish(identity)
+    ok(bench.a.post("/v1/videos", json={"model": f"face-world:{identity}", "prompt": "a person nods"}))
+    refuse_removal(monkeypatch, bench.endpoint.finish(bench.endpoint.claim()).id)
     error_of(bench.a.delete(PERSON), 503)
     bench.reconcile(after_s=FULL_PASS_S)
     assert not deletions.is_pending(bench.run, identity), "the run's own files are gone"
@@ -142,7 +142,7 @@ def test_an_old_receipt_does_not_reach_another_tenants_deletion_of_the_same_id(b
     driver.release()
 
 
-def test_a_slow_request_that_the_dispatcher_also_carries_out_has_one_audit_entry(bench, monkeypatch):
+def test_a_slow_request_that_the_dispatcher_also_carries_out_is_audited_once(bench, monkeypatch):
     def resume_meanwhile(_):
         monkeypatch.setattr(deletion, "sleep", lambda _: None)
         bench.clock.now += deletion.RESUME_AFTER_S
@@ -151,4 +151,7 @@ def test_a_slow_request_that_the_dispatcher_also_carries_out_has_one_audit_entry
 
     monkeypatch.setattr(deletion, "sleep", resume_meanwhile)
     assert ok(bench.a.delete("/v1/identities/ada"))["status"] == "complete"
-    assert [entry.action for entry in bench.endpoint.audit.read(subject="ada")] == ["identity.delete"]
+    assert [entry.action for entry in bench.endpoint.audit.read(subject="ada")] == [
+        "identity.take_down",
+        "identity.delete",
+    ]

@@ -34,7 +34,7 @@ def test_usage_is_counted_on_the_day_a_video_ends(database: Database) -> None:
     assert not store.complete(job.id, job.fence, video_uri="v", video_sha256="0", gpu_seconds=4.0)
     store.cancel(make_job(store, "c").id, "c")  # used no GPU time
     for job in store.list(None)[0]:
-        store.delete(job.id, None)
+        store.forget([job.id])
     first, second = date(1970, 1, 1), date(1970, 1, 2)
     assert usage.read(database, first, second, None) == [
         TenantUsage(tenant="a", videos=3, gpu_seconds=12.5),

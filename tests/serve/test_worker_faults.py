@@ -144,8 +144,8 @@ def test_the_gpu_time_of_an_interrupted_video_is_counted(replica, interruption):
     job = replica.queue(steps=100)
     interrupt = {
         "cancel": lambda: replica.jobs.cancel(job.id, "t"),
-        "delete": lambda: replica.jobs.delete(job.id, "t"),
-        "erase": lambda: replica.jobs.purge_identity("ada", None),
+        "delete": lambda: replica.jobs.forget([job.id]),
+        "erase": lambda: sum(replica.jobs.discard_videos_of("ada", None)),
         "lost lease": lambda: replica.jobs.reclaim(dead=["one"]),
         "broken device": raising(RuntimeError("the device is gone")),
     }[interruption]

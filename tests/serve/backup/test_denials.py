@@ -176,5 +176,8 @@ def test_a_deletion_that_has_not_reached_the_run_is_carried_out(site: Site, stor
     assert permission.is_deleted(site.run.location, "ada")
     assert site.traces("/ada/") == []
     site.reconcile(after_s=HOUR_S)
-    assert [entry.action for entry in site.endpoint.audit.read(subject="ada")] == ["identity.delete"]
+    assert [entry.action for entry in site.endpoint.audit.read(subject="ada")] == [
+        "identity.take_down",
+        "identity.delete",
+    ]
     assert requests.unfinished() == []

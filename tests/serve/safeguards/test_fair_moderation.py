@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from types import SimpleNamespace
@@ -77,7 +78,7 @@ def paused(bench, tmp_path, monkeypatch):
 
 
 def test_a_short_prompt_overtakes_another_tenants_flood_of_long_prompts(bench, paused, monkeypatch):
-    monkeypatch.setattr(api_moderation, "_MAX_CHECKS_PER_TENANT", 20)
+    monkeypatch.setattr("serve.slow_work.MAX_PER_TENANT", 20)
     flood = [paused.post(bench.a, LONG) for _ in range(21)]
     until(lambda: paused.tenants and any(request.done() for request in flood))
     (rejected,) = [request.result() for request in flood if request.done()]
@@ -92,7 +93,16 @@ def test_a_short_prompt_overtakes_another_tenants_flood_of_long_prompts(bench, p
     assert paused.tenants.count("team-a") >= 20 * 5, "the short prompt ran in the middle of the first long one"
 
 
-def test_running_and_waiting_checks_are_dropped_when_their_requests_time_out(bench, paused, monkeypatch):
+def test_two_long_prompts_that_have_started_both_finish(bench, paused, monkeypatch):
+    monkeypatch.setattr(api_moderation, "TIMEOUT_S", 2.0)
+    requests = [paused.post(client, LONG) for client in (bench.a, bench.b)]
+    until(lambda: paused.checks("team-a") and paused.checks("team-b"))
+    time.sleep(api_moderation.TIMEOUT_S)
+    paused.gate.set()
+    assert [request.result().status_code for request in requests] == [200, 200]
+
+
+def test_running_and_waiting_checks_are_dropped_when_the_classifier_hangs(bench, paused, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(api_moderation, "TIMEOUT_S", 1.0)
         requests = [paused.post(bench.a, LONG) for _ in range(10)]

@@ -1,0 +1,223 @@
+"""A take-down is recorded first, denies its item on every path, and does not depend on the removal."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from unittest import mock
+
+import numpy as np
+import pytest
+import sqlalchemy as sa
+
+from benchmarks.bench_overload import copy_video
+from magicid import storage
+from magicid.errors import StorageError
+from magicid.people import permission
+from magicid.runs import layout
+from magicid.runs.directory import identity_uri
+from magicid.schema import Identity
+from serve import deletion
+from serve.api import videos
+from serve.records import removals
+from serve.replica.photo_cache import PhotoCache, load_identity
+from serve.slow_work import Overloaded
+from serve.take_downs import record, removal
+from tests.serve.calls import error_of, post
+from tests.serve.endpoint import BASE, publish, store_identity
+from tests.serve.enrolment_bench import ok
+from tests.serve.failing_storage import refuse_removal
+from tests.serve.test_animate import ADA, animate, enrol, extend, finished
+from tests.serve.test_joined_videos import PHOTO, Studio, site
+from tests.serve.test_photo_cache import Faces
+
+__all__ = ["site"]
+COPY = "/v1/identities/ada/photos/photo-0.png"
+
+
+def actions(site):
+    return [entry.action for entry in site.endpoint.audit.read()]
+
+
+def test_a_clip_that_cannot_be_removed_holds_up_nothing_else(site, monkeypatch, caplog):
+    stuck, other = finished(site, site.a), finished(site, site.a)
+    with monkeypatch.context() as patch:
+        refuse_removal(patch, stuck)
+        error_of(site.a.delete(f"/v1/videos/{stuck}"), 503)
+        error_of(site.a.delete("/v1/identities/ada"), 503)
+    assert permission.is_deleted(site.run.location, "ada")
+    assert [animate(site.a).status_code, site.a.get(f"/v1/videos/{stuck}/content").status_code] == [404, 404]
+    assert site.traces(other) == site.traces("/ada/") == []
+    assert stuck in caplog.text
+    assert actions(site)[-1] == "identity.take_down"
+    site.reconcile(after_s=120)
+    assert (site.traces(stuck), actions(site)[-1]) == ([], "identity.delete")
+
+
+def test_no_statement_grows_with_the_number_of_a_persons_videos(tmp_path, database_url):
+    site, sizes = Studio(tmp_path, database=database_url), []
+    database = site.endpoint.database
+    copy_video(database, post(site.a, model=f"{BASE}:ada")["id"], range(3 * removals.BATCH))
+    sa.event.listen(database.engine, "before_cursor_execute", lambda *call: sizes.append(len(call[3])))
+    assert ok(site.a.delete("/v1/identities/ada"))["videos"] == 3 * removals.BATCH + 1
+    assert max(sizes) < removals.BATCH + 20
+    database.close()
+
+
+def test_a_long_removal_resumes_behind_a_failing_file(site, monkeypatch):
+    made = [finished(site, site.a) for _ in range(3)]
+    monkeypatch.setattr(removal, "_BATCH", 1)
+    monkeypatch.setattr(removal, "PASS_S", 0)
+    assert ok(site.a.delete("/v1/identities/ada"))["status"] == "pending"
+    stuck, _ = sorted(filter(site.traces, made))
+    refuse_removal(monkeypatch, stuck)
+    site.reconcile(after_s=120)
+    assert list(filter(site.traces, made)) == [stuck]
+
+
+def test_overload_and_a_database_error_only_postpone_a_removal(site, monkeypatch, caplog):
+    video = finished(site, site.a, model=BASE)
+    with mock.patch.object(site.endpoint.app.state.context.queues.removals, "run", side_effect=Overloaded("busy")):
+        ok(site.a.delete(f"/v1/videos/{video}"))
+        assert {ok(site.root.delete(f"/v1/identities/{name}"))["status"] for name in ("ada", "bruno")} == {"pending"}
+    error_of(animate(site.a), 403)
+    error = sa.exc.OperationalError("", {}, Exception("too many parameters"))
+    monkeypatch.setattr(deletion, "sleep", mock.Mock(side_effect=[error, None]))
+    site.reconcile(after_s=120)
+    assert (len(site.endpoint.deleter.requests.unfinished()), site.traces(video)) == (1, [])
+    assert "too many parameters" in caplog.text
+
+
+@pytest.mark.parametrize("lost", [(), ("data",), ("run",)])
+def test_a_restore_brings_back_no_photo_video_or_link(site, lost):
+    enrol(site, new=ADA[0])
+    (upload,) = [photo for photo in site.endpoint.photos.of(site.get()["identity"]) if photo.name == "new"]
+    first, kept = finished(site, site.a), finished(site, site.a)
+    copies = [site.complete(extend(site.a, first)), site.complete(animate(site.a, "new", "42"))]
+    links = [ok(site.a.get(f"/v1/videos/{video}"))["content_url"] for video in (first, *copies)]
+    site.back_up()
+    for path in (PHOTO, COPY, f"/v1/videos/{first}"):
+        ok(site.a.delete(f"{path}?cascade=true"))
+    site.lose(*lost)
+    site.restore()
+    assert {site.b.get(link).status_code for link in links} == {403}
+    assert [animate(site.a, "new", "42").status_code, animate(site.a).status_code] == [404, 404]
+    assert (site.stored(), site.run.has(upload.uri)) == ([kept], False)
+    assert (actions(site).count("video.delete"), "photo.delete" in actions(site)) == (3, True)
+
+
+def test_a_photo_that_is_uploaded_again_survives_a_restore(site):
+    enrol(site)
+    ok(site.a.put(PHOTO, content="a photo"))
+    ok(site.a.delete(f"{PHOTO}?cascade=true"))
+    ok(site.a.put(PHOTO, content="a photo"))
+    video = site.complete(animate(site.a, "new", "42"))
+    site.back_up()
+    site.restore()
+    assert site.download(video)[4:8] == b"ftyp"
+    ok(animate(site.a, "new", "42"))
+
+
+@pytest.mark.parametrize("has_enrolment", [True, False])
+def test_a_record_that_cannot_be_written_denies_at_once_and_is_written_later(tmp_path, has_enrolment):
+    site = Studio(tmp_path, enrolment=has_enrolment)
+    video = finished(site, site.a)
+    with mock.patch.object(record, "write", side_effect=StorageError("the run is read-only", "allow writes")):
+        assert site.a.delete(f"/v1/videos/{video}").status_code == (503 if has_enrolment else 200)
+        error_of(site.a.delete(COPY), 503)
+    assert (site.stored(), animate(site.a).status_code) == ([], 404)
+    site.reconcile()
+    names = [name for name in storage.list_relative(site.run.location) if name.startswith(record.FOLDER)]
+    assert (len(names), layout.undeclared(names)) == (2, [])
+    stored = b"".join(storage.read_bytes(site.run.path(name)) for name in names).decode()
+    assert not any(text in stored for text in (video, '"ada"', "photo-0.png"))
+
+
+@pytest.mark.parametrize("source", ["expired video", "deleted photo", "replaced photo"])
+def test_a_cascade_works_after_its_source_is_gone(tmp_path, database_url, source):
+    site = Studio(tmp_path, database=database_url)
+    enrol(site, new=ADA[0])
+    first, *later = site.chain("new", "42")
+    site.endpoint.jobs.forget([first])
+    path = f"/v1/videos/{first}"
+    if source == "deleted photo":
+        ok(site.a.delete(path := PHOTO))
+    elif source == "replaced photo":
+        ok(site.a.put(PHOTO, content="another photo"))
+        path = PHOTO.replace("new", ok(site.a.get(f"/v1/videos/{later[0]}"))["contains"]["photo_sha256"])
+    error_of(site.a.delete(path), 404)
+    error_of(site.b.delete(f"{path}?cascade=true"), 404)
+    assert ok(site.a.delete(f"{path}?cascade=true"))["deleted_videos"] == later
+    error_of(site.a.delete(f"{path}?cascade=true"), 404)
+    site.endpoint.database.close()
+
+
+def test_a_cascade_spares_the_tenant_who_had_the_id_and_the_photo_before(site):
+    video = site.complete(animate(site.a))
+    storage.remove(site.run.path("adapters/ada"))
+    publish(site.run.location, "ada", "team-b")
+    site.run.write(identity_uri("ada"), [replace(site.run.identity("ada"), owner="team-b")], Identity)
+    assert (ok(site.b.delete(f"{COPY}?cascade=true"))["unlisted_videos"], site.stored()) == (0, [video])
+
+
+def test_a_photos_take_down_cancels_a_queued_training(site):
+    enrol(site, new=ADA[0])
+    ok(site.a.post("/v1/identities/42/train"))
+    site.reconcile()
+    assert "cascade=true" in error_of(site.a.delete(PHOTO), 409)["message"]
+    assert "photo.delete" not in actions(site)
+    ok(site.a.delete(f"{PHOTO}?cascade=true"))
+    site.reconcile()
+    assert (site.get()["error"]["code"], site.queue()) == ("photo_deleted", {})
+    error_of(animate(site.a, "new", "42"), 404)
+
+
+def test_the_photo_of_a_manifests_person_is_denied_even_to_a_running_video(site):
+    site.endpoint.tenants.grant("team-b", "ada")
+    error_of(site.b.delete(COPY), 403)
+    accepted = animate(site.a)
+    ok(site.a.delete(COPY))
+    assert ok(site.a.get(f"/v1/videos/{site.complete(accepted)}"))["error"]["code"] == "source_unavailable"
+    error_of(animate(site.a), 404)
+    error_of(site.a.get(f"/v1/models/{BASE}:ada/photos/photo-0.png/thumbnail"), 404)
+    ok(animate(site.a, "photo-1.png"))
+
+
+@pytest.mark.parametrize("kind", ["photo", "video"])
+def test_a_request_that_was_validated_before_a_take_down_is_denied(site, monkeypatch, kind):
+    video, queue = site.complete(animate(site.a)), videos._queue
+    monkeypatch.setattr(videos, "_queue", lambda *call: ok(site.a.delete(f"{COPY}?cascade=true")) and queue(*call))
+    assert error_of(animate(site.a) if kind == "photo" else extend(site.a, video), 404)["code"] == f"{kind}_not_found"
+    assert site.stored() == []
+
+
+@pytest.mark.parametrize(("copies", "kept"), [([0, 1, 2, 3], [0, 2, 3]), ([1, 2, 3], [3])])
+def test_a_replica_forgets_the_embedding_of_a_deleted_upload(site, copies, kept):
+    identity, run = site.create(site.a, photos=4), site.run.location
+    store_identity(run, identity, [np.full((2, 2, 3), value, np.uint8) for value in copies])
+    originals = [photo.sha256 for photo in site.endpoint.photos.of(identity)]
+    person = replace(site.run.identity(identity), originals=originals, references=[[value] for value in copies])
+    site.run.write(identity_uri(identity), [person], Identity)
+    cache = PhotoCache(run, Faces())
+    cache.embeddings(identity)
+    ok(site.a.delete("/v1/identities/42/photos/1.jpg"))
+    cache.evict_stale()
+    assert not cache._entries
+    assert cache.embeddings(identity).tolist() == load_identity(run, identity).references == [[value] for value in kept]
+    ok(site.a.put("/v1/identities/42/photos/again", content="photo 1"))
+    assert cache.embeddings(identity).ravel().tolist() == copies
+    for name in ("again?cascade=true", "0.jpg", "2.jpg", "3.jpg"):
+        ok(site.a.delete(f"/v1/identities/42/photos/{name}"))
+    assert cache.embeddings(identity).ravel().tolist() == kept, "clearing all uploads must not end face verification"
+
+
+@pytest.mark.parametrize("order", ["asc", "desc"])
+def test_a_list_continues_after_a_deleted_video(tmp_path, database_url, order):
+    site = Studio(tmp_path, database=database_url)
+    post(site.a, n=5)
+    listed = site.stored()[:: 1 if order == "asc" else -1]
+    for position in (0, 2, 4):
+        ok(site.a.delete(f"/v1/videos/{listed[position]}"))
+        url = f"/v1/videos?order={order}&after={listed[position]}"
+        assert [video["id"] for video in ok(site.a.get(url))["data"]] == listed[position + 1 :]
+        error_of(site.b.get(url), 404)
+    site.endpoint.database.close()
