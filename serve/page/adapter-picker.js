@@ -15,6 +15,9 @@ export const selectedModel = () =>
 
 export const hasSeveralPeople = () => extraPeople.length > 0;
 
+// A continuation needs its source's people and adapters, so the controls that add or remove one are then hidden.
+export const fixAdapters = (areFixed) => $("form").classList.toggle("fixed-adapters", areFixed);
+
 // Return the request's fields `model`, `people` and `lora`.
 export function adapterFields() {
   const model = selectedModel();

@@ -1,6 +1,6 @@
 // The photo that the video form animates or the video that it continues, and the lists of photos to choose from.
 
-import { hasSeveralPeople, selectedModel } from "./adapter-picker.js";
+import { fixAdapters, hasSeveralPeople, selectedModel } from "./adapter-picker.js";
 import { callJson } from "./api.js";
 import { $, button, clear, element } from "./dom.js";
 import { emit, on } from "./events.js";
@@ -58,6 +58,7 @@ function showSource(fields, text = "", picturePath = null) {
   $("source-picture").replaceChildren(withImage(element("span"), picturePath));
   $("make").textContent = fields?.video ? "Continue video" : fields ? "Animate photo" : "Generate video";
   $("size").disabled = $("fps").disabled = Boolean(fields?.video);
+  fixAdapters(Boolean(fields?.video));
 }
 
 export const animateButton = (model, name) =>

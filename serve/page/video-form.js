@@ -132,11 +132,12 @@ async function submit(event) {
   }
 }
 
+// The seed is left out, because it would give the same video again.
 function copySettings(video) {
   startFromText();
   if (!$("quality-row").hidden) $("quality").value = video.quality;
   const clipFrames = video.num_frames - (video.extended_from?.num_frames ?? 1) + 1;
-  const requested = { ...video, num_frames: clipFrames, steering: video.steering_requested };
+  const requested = { ...video, seed: null, num_frames: clipFrames, steering: video.steering_requested };
   const { defaults } = qualitySettings();
   for (const [field, id] of Object.entries(INPUTS))
     $(id).value = requested[field] === defaults[field] ? "" : (requested[field] ?? "");
@@ -147,7 +148,7 @@ function copySettings(video) {
 }
 
 function continueVideo(video) {
-  copySettings({ ...video, seed: null });
+  copySettings(video);
   startFromVideo(video.id, Number(video.seconds));
   $("prompt").focus();
 }

@@ -128,7 +128,7 @@ def test_version_and_strength_are_sent_and_errors_are_shown(endpoint: Endpoint, 
     assert (job.target.version, job.request.lora_scale, job.request.steps) == (new.version, 0.5, 7)
 
 
-def test_use_again_restores_every_setting(endpoint: Endpoint, page: Page) -> None:
+def test_use_again_restores_every_setting_but_the_seed(endpoint: Endpoint, page: Page) -> None:
     old = endpoint.ada
     publish(endpoint.run, "ada", "team-a", value=2.0)
     target = endpoint.catalog.resolve(f"{BASE}:ada@{old.version}", endpoint.tenants.list()[1], draw=1.0)
@@ -142,7 +142,8 @@ def test_use_again_restores_every_setting(endpoint: Endpoint, page: Page) -> Non
     page.get_by_role("button", name="Generate video").click()
     expect(page.locator(".card")).to_have_count(2)
     again = endpoint.claim()
-    assert (again.target, again.request) == (before.target, before.request)
+    assert again.request.seed != request.seed
+    assert (again.target, replace(again.request, seed=request.seed)) == (before.target, before.request)
 
 
 def test_video_shows_its_likeness_and_verification(endpoint: Endpoint, page: Page) -> None:
@@ -253,7 +254,7 @@ def test_fast_quality_is_selected_shown_and_restored(browser: Browser, tmp_path:
         page.get_by_role("button", name="Generate video").click()
         expect(page.locator(".card")).to_have_count(2)
     again, first = endpoint.jobs.list("team-a")[0]
-    assert (first.request.quality, again.request) == ("fast", first.request)
+    assert (first.request.quality, replace(again.request, seed=first.request.seed)) == ("fast", first.request)
 
 
 def test_choices_follow_the_model_and_prompt_tokens_are_counted(endpoint: Endpoint, page: Page) -> None:

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import io
+from dataclasses import replace
 
 import numpy as np
 import pytest
 from PIL import Image
 from playwright.sync_api import expect
 
-from magicid.clips.mp4 import encode_mp4
+from magicid.clips.mp4 import encode_mp4, inflate_photo
+from serve.replica.clip_writer import ClipWriter
 from serve.schema import GenerationResult, Likeness
 from tests.serve.browser import browser, open_page, screenshot, sign_in
 from tests.serve.calls import post
-from tests.serve.endpoint import BASE, Server
+from tests.serve.endpoint import BASE, BASE_SHA256, SIDE, Server, publish
 from tests.serve.enrolment_bench import ok
-from tests.serve.test_animate import ADA, BRUNO, VERIFIED, animate, bench, enrol, extend, finished
+from tests.serve.test_animate import ADA, BRUNO, VERIFIED, animate, bench, distance, enrol, extend, finished
 
 __all__ = ["bench", "browser"]
 
@@ -80,6 +82,46 @@ def test_continuing_twice_gives_a_longer_video_and_remove_forgets_its_size(bench
     button(page, "Start from text alone").click()
     request = submit(bench, page, "Generate video").request
     assert (request.source, request.size, request.fps) == (None, "48x48", 8)
+
+
+def test_a_continuation_offers_no_other_people_or_adapters(bench, page):
+    for name in ("chidi", "ink"):
+        publish(bench.endpoint.run, name, "team-a")
+    finished(bench, bench.a, model=f"{BASE}:ada", lora={"name": "ink"})
+    sign_in(page, bench.endpoint.keys["team-a"])
+    page.get_by_text("Advanced settings", exact=True).click()
+    button(page.locator("#acts"), "Continue").click()
+    controls = [page.locator("#next"), page.locator("#add"), button(page, "Remove ink")]
+    for control in controls:
+        expect(control).to_be_hidden()
+    expect(page.get_by_label("Strength of ink")).to_be_visible()
+    screenshot(page, "fixed-adapters")
+    button(page, "Start from text alone").click()
+    for control in controls:
+        expect(control).to_be_visible()
+
+
+def test_another_take_of_a_continuation_has_its_own_seed_and_thumbnail(bench, page):
+    endpoint, seeds = bench.endpoint, set()
+    writer = ClipWriter(endpoint.settings.clips_location, BASE_SHA256, endpoint.signer)
+    finished(bench, bench.a)
+    sign_in(page, endpoint.keys["team-a"])
+    for action, face in (("Continue", ADA[0]), ("Use again", BRUNO[0])):
+        button(page.locator("#acts"), action).click()
+        button(page, "Continue video").click()
+        expect(page.locator("#state")).to_have_text("Queued")
+        job = endpoint.claim()
+        seeds.add(job.request.seed)
+        uri, digest = writer.write(job, inflate_photo(face, job.request.frames, SIDE, SIDE))
+        made = replace(VERIFIED, seed=job.request.seed)
+        endpoint.jobs.complete(job.id, job.fence, video_uri=uri, video_sha256=digest, made=made)
+        expect(button(page, "Download")).to_be_visible()
+    expect(page.locator(".card img")).to_have_count(3)
+    screenshot(page, "two-takes")
+    page.locator(".card img").evaluate_all("images => Promise.all(images.map((image) => image.decode()))")
+    shots = [Image.open(io.BytesIO(image.screenshot())).resize((8, 8)) for image in page.locator(".card img").all()]
+    assert len(seeds) == 2
+    assert distance(np.asarray(shots[0]), np.asarray(shots[1])) > 10
 
 
 @pytest.mark.parametrize("is_wide", [True, False])
