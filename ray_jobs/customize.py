@@ -40,7 +40,7 @@ from magicid.planning import plan
 from magicid.planning.needed_models import model_locations
 from magicid.recipe import Recipe
 from magicid.rewards import registry
-from magicid.runs import handover, ledger, prompt_file
+from magicid.runs import handover, ledger
 from magicid.runs.attempts import Attempts
 from magicid.runs.directory import Run
 from magicid.runs.lease import Lease
@@ -107,13 +107,13 @@ def customize(
     settings = distillation.pinned(settings)
     with Display(console) as display:
         stored, settings = fit_to_cluster(settings, run, explicit, display.say)
-        file_prompts = prompt_file.new_prompts(run, settings)  # before the run stores the recipe, which may be wrong
+        file_prompts = run_prompts.new_prompts(run, settings)  # before the run stores the recipe, which may be wrong
         run.open(stored, base_sha256(settings), registry.models(settings))
         if file_prompts:
             run.write("prompts.parquet", file_prompts, Prompt)
         elif "prompts.file" in explicit:
-            prompt_file.warn_if_changed(run, settings, lambda warning: display.say(warning, "yellow"))
-        prompt_file.remove_upload(run, settings)
+            run_prompts.warn_if_changed(run, settings, lambda warning: display.say(warning, "yellow"))
+        run_prompts.remove_upload(run, settings)
         for key in settings.without_effect():
             display.say(f"{key} no longer has any effect: remove it", "yellow")
         if planned := plan.of_run(settings):

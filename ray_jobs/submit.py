@@ -39,12 +39,12 @@ from rich.text import Text
 from magicid import recipe, storage
 from magicid.errors import BackboneError, MagicIDError, StorageError, cause
 from magicid.models.locations import is_remote
+from magicid.operations import run_prompts
 from magicid.operations.status import GO_ON
 from magicid.outcomes import Submission
 from magicid.people import sending
 from magicid.planning.needed_models import model_folders
 from magicid.recipe import Identities, Recipe
-from magicid.runs import prompt_file
 from magicid.runs.directory import Run
 from magicid.version import COMMIT_VARIABLE, checkout_commit
 
@@ -323,7 +323,7 @@ def submit_run(
         check_recipe(run, recipe_name, overrides)
     client = connect(address)
     if (file := str(overrides.get("prompts.file", ""))) and _is_relative(file):
-        prompt_file.upload(Run(run), file, settings if recipe_name in recipe.shipped() else None)
+        run_prompts.upload(Run(run), file, settings if recipe_name in recipe.shipped() else None)
     if _is_relative(identities):
         identities = _upload(identities, run, settings.identities, report)
     options = [*(["--strict"] if strict else []), *recipe.format_overrides(overrides)]

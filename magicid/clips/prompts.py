@@ -1,4 +1,4 @@
-"""Loads action prompts from a bundled set or a file, or samples them from a language model.
+"""Loads action prompts from a bundled set or samples them from a language model.
 
 The paper uses 20 prompts for training and 40 others for evaluation. A stored prompt contains the placeholder
 `{class_word}`, which `for_class` fills in. All people with the same class word therefore share the same base model
@@ -46,13 +46,11 @@ def load_prompts(settings: recipe.Prompts) -> list[Prompt]:
     """Return the training prompts followed by the held-out prompts, all with distinct texts.
 
     Raises:
-        RecipeError: the set or file does not exist, is too small or is invalid, or the language model is unreachable or
-            returns too few usable prompts.
+        RecipeError: the set does not exist or is too small, the language model is unreachable or returns too few
+            usable prompts, or the settings name a file, which `magicid.operations.run_prompts` reads.
     """
     if settings.file:
-        from magicid.clips import prompt_files  # It imports this module.
-
-        return prompt_files.parse_prompts(prompt_files.read_file(settings.file), settings)
+        raise RecipeError("only a training run can take its prompts from prompts.file", "remove that key")
     if settings.source == "shipped":
         texts = _shipped(settings)
     else:

@@ -21,12 +21,12 @@ from magicid.evaluation.paper import empty_columns
 from magicid.models.download import cache, sources
 from magicid.models.inspection.loaders import check_model, check_raft_file
 from magicid.models.locations import is_remote, require, resolve
+from magicid.operations import run_prompts
 from magicid.planning import memory, requirements
 from magicid.planning.findings import Finding, Level
 from magicid.planning.needed_models import OPTIONAL_FEATURES, model_locations, optional_locations
 from magicid.recipe import Recipe, shipped
 from magicid.rewards import registry
-from magicid.runs import prompt_file
 from magicid.runs.directory import Run
 from magicid.storage import check_creates_once, check_deletable, public_name
 
@@ -214,7 +214,7 @@ def _prompts(recipe: Recipe, out: str | None) -> Iterator[Finding]:
     if settings.source == "shipped":
         try:
             if settings.file:
-                prompt_file.new_prompts(Run(out) if out else None, recipe)
+                run_prompts.new_prompts(Run(out) if out else None, recipe)
             else:
                 load_prompts(settings)
         except (RecipeError, StorageError) as error:

@@ -26,7 +26,7 @@ from magicid.runs.tombstones import TOMBSTONES
 _TEXT_SUFFIXES = (".html", ".txt", ".md", ".log", ".csv")
 _HEADER_BYTES = 1 << 16
 # These files are written before any person is read, so a word in them that equals an id is a coincidence.
-_SETTINGS_FILES = frozenset({"recipe.toml", "run.json", "prompts.parquet"})
+_SETTINGS_FILES = frozenset({"recipe.toml", "run.json", "reward_models.json", "prompts.parquet"})
 
 
 @dataclass(frozen=True)
@@ -77,7 +77,8 @@ def _examine(run: Run, name: str, identity_id: str, marks: set[str]) -> tuple[st
     `marks` are the hashes of the person's clips, preference pairs and adapters.
     """
     location = run.path(name)
-    if name.startswith((f"{TOMBSTONES}/", f"{deletions.FOLDER}/")):  # They hold the marks or the id on purpose.
+    # These hold the marks or the id on purpose, or the name of a tenant, which may equal the id.
+    if name.startswith((f"{TOMBSTONES}/", f"{deletions.FOLDER}/", "taken-down/")):
         return "names alone", False
     if name in _SETTINGS_FILES:
         data = storage.read_bytes(location)

@@ -7,10 +7,8 @@ from pathlib import Path
 import pytest
 
 from magicid import recipe, storage
-from magicid.clips import prompt_files
-from magicid.clips.prompts import load_prompts
 from magicid.errors import RecipeError
-from magicid.runs import prompt_file
+from magicid.operations import prompt_files, run_prompts
 from magicid.runs.directory import Run
 from magicid.schema import Prompt
 
@@ -46,18 +44,18 @@ SAVED_FILES = {
 
 @pytest.mark.parametrize("name", SAVED_FILES)
 def test_a_file_as_people_save_it_gives_the_same_prompts(tmp_path, name):
-    prompts = load_prompts(recipe_with(tmp_path / name, SAVED_FILES[name]).prompts)
+    prompts = run_prompts.new_prompts(None, recipe_with(tmp_path / name, SAVED_FILES[name]))
     assert [(p.text, p.split) for p in prompts] == [(FIRST, "training"), (SECOND, "training"), (THIRD, "heldout")]
 
 
 def test_the_example_fits_the_demo():
     settings = recipe.load("demo", {"prompts.file": str(EXAMPLE), "prompts.heldout": 4})
-    assert [p.split for p in prompt_file.new_prompts(None, settings)] == ["training"] * 10 + ["heldout"] * 4
+    assert [p.split for p in run_prompts.new_prompts(None, settings)] == ["training"] * 10 + ["heldout"] * 4
 
 
 def test_a_bucket_is_read_and_unused_prompts_are_reported(tmp_path, caplog):
     settings = recipe_with(f"memory://{tmp_path.name}/prompts.txt", LINES + "a man talks")
-    assert [p.text for p in load_prompts(settings.prompts)] == TEXTS
+    assert [p.text for p in run_prompts.new_prompts(None, settings)] == TEXTS
     assert "uses 3 of its 4 prompts" in caplog.text
 
 
@@ -78,14 +76,14 @@ def test_a_bucket_is_read_and_unused_prompts_are_reported(tmp_path, caplog):
 )
 def test_a_fault_is_reported_with_its_position(tmp_path, name, content, problem):
     with pytest.raises(RecipeError, match=problem):
-        prompt_file.new_prompts(None, recipe_with(tmp_path / name, content))
+        run_prompts.new_prompts(None, recipe_with(tmp_path / name, content))
 
 
 def test_a_missing_or_huge_file_and_a_second_source_are_rejected(tmp_path):
     with pytest.raises(RecipeError, match=r"cannot read prompts\.file"):
         prompt_files.read_file(str(tmp_path / "missing.txt"))
     with pytest.raises(RecipeError, match="more than 10 MB"):
-        load_prompts(recipe_with(tmp_path / "huge.txt", b" " * (10**7 + 1)).prompts)
+        run_prompts.new_prompts(None, recipe_with(tmp_path / "huge.txt", b" " * (10**7 + 1)))
     with pytest.raises(RecipeError, match="exclude each other"):
         recipe_with(tmp_path / "p.txt", LINES, **{"prompts.source": "openai"})
 
@@ -93,20 +91,20 @@ def test_a_missing_or_huge_file_and_a_second_source_are_rejected(tmp_path):
 def test_a_run_reads_the_upload_and_then_needs_no_file(tmp_path):
     file, run, warnings = tmp_path / "prompts.txt", Run(str(tmp_path / "run")), []
     settings = recipe_with(file, LINES)
-    prompt_file.upload(run, str(file), settings)
+    run_prompts.upload(run, str(file), settings)
     file.unlink()
-    prompts = prompt_file.new_prompts(run, settings)
+    prompts = run_prompts.new_prompts(run, settings)
     assert [p.text for p in prompts] == TEXTS
     run.write("prompts.parquet", prompts, Prompt)
-    prompt_file.warn_if_changed(run, settings, warnings.append)
-    prompt_file.remove_upload(run, settings)
+    run_prompts.warn_if_changed(run, settings, warnings.append)
+    run_prompts.remove_upload(run, settings)
     assert not (tmp_path / "run" / "sent_prompts").exists()
 
-    prompt_file.upload(run, str(file), settings)
-    prompt_file.remove_upload(run, settings)
-    prompt_file.warn_if_changed(run, settings, warnings.append)
-    assert prompt_file.new_prompts(run, settings) == warnings == []
+    run_prompts.upload(run, str(file), settings)
+    run_prompts.remove_upload(run, settings)
+    run_prompts.warn_if_changed(run, settings, warnings.append)
+    assert run_prompts.new_prompts(run, settings) == warnings == []
 
     file.write_text(LINES.replace("jumps", "talks"), "utf-8")
-    prompt_file.warn_if_changed(run, settings, warnings.append)
+    run_prompts.warn_if_changed(run, settings, warnings.append)
     assert "keeps the prompts that it started with" in warnings[0]

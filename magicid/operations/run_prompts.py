@@ -7,8 +7,8 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from magicid import storage
-from magicid.clips.prompt_files import parse_prompts, read_file
 from magicid.errors import RecipeError
+from magicid.operations.prompt_files import parse_prompts, read_file
 from magicid.recipe import Recipe
 from magicid.runs.directory import Run
 from magicid.schema import Prompt
