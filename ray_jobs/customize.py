@@ -34,6 +34,7 @@ from magicid.clips import distillation, prompts
 from magicid.errors import AdapterError, MagicIDError, StorageError, cause
 from magicid.models.inspection.loaders import check_model
 from magicid.models.locations import is_remote, require, resolve
+from magicid.operations import run_prompts
 from magicid.outcomes import TrainResult
 from magicid.people import enrolment_queue
 from magicid.planning import plan
