@@ -11,6 +11,10 @@ on:
         description: Run `make test-gpu` on your own runner with the label `gpu`, instead of the other tests
         type: boolean
         default: false
+      recipe:
+        description: The recipe that the GPU job rehearses. The default fits a 24 GB GPU.
+        type: string
+        default: wan-trial
 
 permissions:
   contents: read
@@ -59,3 +63,5 @@ jobs:
         with:
           persist-credentials: false
       - run: make test-gpu
+        env:
+          RECIPE: ${{ inputs.recipe }}
