@@ -177,11 +177,20 @@ class Hpo(Section):
         description="Train on a further batch of pairs, which the extra rewards ranked, every N steps. A higher value "
         "saves time and weakens those rewards.",
     )
+    reward_weight: Annotated[float, AddedLater()] = Field(
+        8.0, gt=0, description="Weight of the preference loss on those pairs."
+    )
     reward_beta_factor: Annotated[float, AddedLater()] = Field(
-        0.5,
+        0.04,
         gt=0,
         description="Multiplier of `beta` for those pairs. With a lower value, their gradient is smaller, but fades "
         "only at a greater distance from the reference.",
+    )
+    reward_shift_factor: Annotated[float, AddedLater()] = Field(
+        20.0,
+        gt=0,
+        description="Multiplier of `trainer.shift` for those pairs. Higher values train at higher noise, where colours "
+        "and layout are decided. Use 1 for a reward that rates fine detail.",
     )
     face_frames: Annotated[int, AddedLater()] = Field(
         0,

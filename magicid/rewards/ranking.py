@@ -11,7 +11,8 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from itertools import combinations
-from statistics import median
+
+import numpy as np
 
 from magicid.schema import Rejected, ScoredClip
 
@@ -19,14 +20,13 @@ REWARD_WARNING = "reward"  # The `kind` of the warnings among a selection's drop
 FEW_PAIRS = 3  # A reward with fewer pairs gets a warning.
 # These three limits are estimates.
 LIKENESS_MARGIN = 0.1  # Twice the margin of validation, because the clips of a pair have different seeds.
-_TIE_FRACTION = 0.2  # Of the median difference between two clips of a prompt.
+_TIE_FRACTION = 0.3  # Of the upper quartile of the differences between two clips of a prompt.
 _ROUNDING = 1e-6  # The relative error of a score that was computed in float32.
 
 _MORE_CLIPS = "raise repository.trained_clips, so that each prompt has more clips"
 _TIE = "the scores tie", "return a continuous score that differs between clips of one prompt"
 _CANNOT_WIN = "the better clip has a cut or loses the person", "use prompts that keep the face visible"
 _LESS_ALIKE = "the better clip is clearly worse in likeness", f"check the reward's sign, or {_MORE_CLIPS}"
-_DOMINATED = "the better clip loses a Pareto pair to the other", _MORE_CLIPS
 
 
 @dataclass(frozen=True)
@@ -62,19 +62,12 @@ class Ranking:
         return Rejected(REWARD_WARNING, self.name, problem, action)
 
 
-def rank(
-    name: str,
-    clips: Sequence[ScoredClip],
-    may_win: Collection[str],
-    decided: Collection[tuple[str, str]],
-    min_difference: float,
-) -> Ranking:
+def rank(name: str, clips: Sequence[ScoredClip], may_win: Collection[str], min_difference: float) -> Ranking:
     """Compare every two clips that share a prompt by the reward `name`.
 
     Args:
         clips: The clips of the person's adapter, with their identity reward.
         may_win: The ids of the clips that may win a pair.
-        decided: The (winner id, loser id) of the Pareto pairs, which no reward pair may reverse.
         min_difference: The reward's `Reward.min_difference`.
     """
     scores = {clip.clip_id: score for clip in clips if (score := clip.reward(name)) is not None}
@@ -88,7 +81,7 @@ def rank(
         else:
             loser, winner = sorted(both, key=lambda clip: scores[clip.clip_id])
             compared.append((scores[winner.clip_id] - scores[loser.clip_id], winner, loser))
-    noise = max(min_difference, _TIE_FRACTION * median([gap for gap, _, _ in compared] or [0.0]))
+    noise = max(min_difference, _TIE_FRACTION * float(np.quantile([gap for gap, _, _ in compared] or [0.0], 0.75)))
     pairs = []
     for _, winner, loser in sorted(compared, key=lambda entry: -entry[0]):
         if math.isclose(scores[winner.clip_id], scores[loser.clip_id], rel_tol=_ROUNDING, abs_tol=noise):
@@ -97,8 +90,6 @@ def rank(
             obstacles[_CANNOT_WIN] += 1
         elif winner.identity_reward < (loser.identity_reward or 0.0) - LIKENESS_MARGIN:
             obstacles[_LESS_ALIKE] += 1
-        elif (loser.clip_id, winner.clip_id) in decided:
-            obstacles[_DOMINATED] += 1
         else:
             pairs.append((winner, loser))
     return Ranking(name, pairs, obstacles)

@@ -308,8 +308,8 @@ class _Pairing:
         """Return the pairs that one extra reward ranks by itself, and record a warning if it decides almost nothing."""
         trained = [clip for clip in clips if clip.kind == TRAINED_CLIP]
         may_win = {clip.clip_id for clip in trained if not _flaw(clip)}
-        pareto = {(pair.winner_id, pair.loser_id) for pair in dynamic if pair.loser_kind != STILL_CLIP}
-        ranked = ranking.rank(name, trained, may_win, pareto, min_difference)
+        pareto = [pair for pair in dynamic if pair.loser_kind != STILL_CLIP]
+        ranked = ranking.rank(name, trained, may_win, min_difference)
         kind, chosen, is_axis = REWARD_PAIR + name, ranked.pairs[: self.settings.reward_pairs], name in self.extra_axes
         if warning := ranked.warning(len(pareto if is_axis else chosen), is_axis=is_axis):
             self.dropped.append(warning)

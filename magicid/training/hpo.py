@@ -86,7 +86,7 @@ def optimize(
     preference = PreferenceLoss(objective.pairs, order, every=settings.pair_every if clip_losses else 1)
     terms: list[LossTerm] = [preference, clip_losses] if clip_losses else [preference]
     if reward_order:
-        terms.append(RewardPreferenceLoss(objective.pairs, reward_order, settings.reward_every))
+        terms.append(RewardPreferenceLoss(objective.pairs, reward_order, settings.reward_every, settings.reward_weight))
     rate = settings.pairs_only_rate_factor if settings.likeness and not clip_losses else 1.0
     if settings.error_level:
         context = replace(context, error_scale=settings.error_level / preference.error_level(context, progress))

@@ -31,11 +31,11 @@ def two_per_prompt(score=2.0, **better):
     ]
 
 
-@pytest.mark.parametrize("better", [{}, {"identity": 0.45}, {"motion": 0.9, "semantics": 4.9}])
-def test_ties_and_noise_in_the_other_rewards_veto_nothing(better):
+@pytest.mark.parametrize(("better", "pareto"), [({}, 0), ({"identity": 0.45, "motion": 0.9, "semantics": 4.9}, 3)])
+def test_ties_and_noise_in_the_other_rewards_veto_nothing(better, pareto):
     selection = select(two_per_prompt(**better))
     assert names(selection.pairs, KIND) == [("b1", "a1"), ("b2", "a2"), ("b3", "a3")]
-    assert describe_pairs(count_pairs(selection.pairs)) == "0 static, 0 Pareto, 6 still-copy, 3 by hands"
+    assert describe_pairs(count_pairs(selection.pairs)) == f"0 static, {pareto} Pareto, 6 still-copy, 3 by hands"
     assert warnings(selection) == []
 
 
@@ -47,7 +47,6 @@ def test_ties_and_noise_in_the_other_rewards_veto_nothing(better):
         ({"identity": 0.35}, "clearly worse in likeness"),
         ({"identity": None}, "loses the person"),
         ({"has_cut": True}, "has a cut"),
-        ({"identity": 0.45, "motion": 0.5, "semantics": 3.0}, "loses a Pareto pair"),
         ({"extra_rewards": {}, "extra_errors": {"hands": "no hand"}}, "no score (no hand)"),
     ],
 )

@@ -83,6 +83,7 @@ class PreferenceLoss:
     pairs: Pairs
     order: PairOrder
     every: int = 1
+    weight: float = 1.0
 
     norm_column = "pair_gradient_norm"
 
@@ -93,7 +94,7 @@ class PreferenceLoss:
         for batch, errors in self._micro_batches(context, progress, number):
             loss = pair_gradients(
                 context.engine, context.backbone, batch, errors, settings, context.guidance_scale,
-                short_of_memory=context.trainer.gradient_checkpointing,
+                short_of_memory=context.trainer.gradient_checkpointing, weight=self.weight,
             )  # fmt: skip
             sums += _weighted_log_sums(loss, batch.weights)
             if not settings.noise_draws:
@@ -204,8 +205,9 @@ def pair_gradients(
     guidance_scale: float,
     *,
     short_of_memory: bool,
+    weight: float = 1.0,
 ) -> HpoLoss:
-    """Accumulate the gradient of a micro-batch of pairs in the engine, and return its HPO loss.
+    """Accumulate `weight` times the gradient of a micro-batch of pairs in the engine, and return its HPO loss.
 
     The objective is HPO loss + anchor * beta * (the policy's error on the winner), with anchor and beta from
     `settings`. `reference` holds the frozen reference model's errors on the winners and on the losers.
@@ -214,7 +216,7 @@ def pair_gradients(
     so that only one clip's activations are in memory at a time. By the chain rule, the gradients of their errors are
     weighted afterwards with the objective's slopes, which autograd derives from the two errors alone.
     """
-    scale = engine.world_size / settings.batch_size
+    scale = weight * engine.world_size / settings.batch_size
 
     def objective(winner: Tensor, loser: Tensor) -> tuple[Tensor, HpoLoss]:
         loss = hpo_loss_from_errors(winner, loser, *reference, beta=settings.beta)

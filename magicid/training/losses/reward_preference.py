@@ -1,6 +1,8 @@
 """The preference loss on the pairs that extra rewards ranked.
 
-These pairs have their own batches, so they take no steps from the pairs that preserve the motion.
+These pairs have their own batches, so they take no steps from the pairs that preserve the motion. There are only a few
+of them, so they train mostly at high noise. Winner and loser look alike there, and the adapter has to change what it
+generates instead of recognising the two clips. A lower beta keeps the loss from saturating within a few steps.
 """
 
 from __future__ import annotations
@@ -25,7 +27,9 @@ class RewardPreferenceLoss(PreferenceLoss):
         hpo = context.settings
         # The adapter could memorize a few pairs with repeated noise. With 0, the other pairs' cache would be cleared.
         changes = {"noise_draws": hpo.steps * hpo.batch_size, "beta": hpo.beta * hpo.reward_beta_factor}
-        sums = super().accumulate(replace(context, settings=hpo.model_copy(update=changes)), progress, number)
+        trainer = context.trainer.model_copy(update={"shift": context.trainer.shift * hpo.reward_shift_factor})
+        context = replace(context, settings=hpo.model_copy(update=changes), trainer=trainer)
+        sums = super().accumulate(context, progress, number)
         return {f"reward_{name}": sums[name] for name in _LOGGED}
 
     def derived_metrics(self, means: LogRow) -> LogRow:
