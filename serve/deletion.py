@@ -22,7 +22,7 @@ from magicid import ids, storage
 from magicid.errors import MagicIDError, StorageError
 from magicid.operations import erasure
 from magicid.people import blocks, same_photos
-from magicid.runs import deletions, ledger, tombstones
+from magicid.runs import deletions, ledger
 from magicid.runs.directory import Run
 from magicid.runs.ledger import Record
 from serve.enrolment import progress
@@ -32,7 +32,7 @@ from serve.records.enrolment_rows import UnknownIdentity
 from serve.records.enrolments import EnrolmentStore
 from serve.records.jobs import JobStore
 from serve.records.tenants import TenantError, TenantStore
-from serve.take_downs.removal import Failures, remove_files
+from serve.removal import Failures, remove_files
 
 Status = Literal["pending", "complete"]
 RESUME_AFTER_S = 30.0  # A younger request is left to its API process, which reports what it has removed.
@@ -91,10 +91,10 @@ class Deleter:
         """Write the tombstone for a stored request, and deny the person's enrolment if they have one."""
         with suppress(UnknownIdentity):
             self.enrolments.mark_deleted(request.identity_id)
-        tombstones.create(self.run.location, request.identity_id)
+        deletions.deny(self.run, request.identity_id)
 
     def remove_files(self, failures: Failures, cause: str = "") -> bool:
-        """Call `serve.take_downs.removal.remove_files` for this endpoint."""
+        """Call `serve.removal.remove_files` for this endpoint."""
         return remove_files(self.jobs.removals, self.run.location, self.clips_location, failures, cause)
 
     def carry_out(self, request: DeletionRequest, removed: Removed, *, is_resumed: bool = False) -> Status:

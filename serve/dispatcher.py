@@ -20,8 +20,8 @@ from serve.readiness import CLIPS, MODERATION
 from serve.records.jobs import JobStore
 from serve.records.queue_statistics import TenantQueue
 from serve.records.removals import EXPIRED
+from serve.removal import Failures, remove_files
 from serve.settings import ServeSettings
-from serve.take_downs.removal import Failures, remove_files
 
 # Typically half of all videos are verified, so a rate this low over this many videos is not chance.
 LOW_VERIFIED_RATE, MIN_VIDEOS_FOR_WARNING = 0.2, 10

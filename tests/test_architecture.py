@@ -25,9 +25,9 @@ ORDER = {
         wave_loop customize evaluate submit
     """,
     "serve": """
-        tables foreign_tables database schema logs records middleware settings tracing admin catalog enrolment backup
-        moderation clips previews deletion label page name_lookup webhooks readiness metrics api parts replica
-        dispatcher app local_access local migrations
+        tables foreign_tables database schema logs slow_work clips take_downs records removal middleware settings
+        tracing admin catalog enrolment backup moderation previews deletion label page name_lookup webhooks readiness
+        metrics api parts replica dispatcher app local_access local migrations
     """,
 }
 """Each package's components, lowest layer first. `serve` may import `ray_jobs`, and both import `magicid`."""

@@ -28,8 +28,13 @@ def request(run: Run, identity_id: str) -> bool:
         StorageError: The run cannot be written.
     """
     is_new = storage.create_bytes(_file(run, identity_id), json.dumps({"identity_id": identity_id}).encode())
-    tombstones.create(run.location, identity_id)
+    deny(run, identity_id)
     return is_new
+
+
+def deny(run: Run, identity_id: str) -> None:
+    """Write only the tombstone, for a caller that has stored a request of its own. Raises StorageError."""
+    tombstones.create(run.location, identity_id)
 
 
 def is_pending(run: Run, identity_id: str) -> bool:

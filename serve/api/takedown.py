@@ -17,10 +17,10 @@ from serve.api.call import Call
 from serve.api.errors import ApiError
 from serve.records import lineages, removals
 from serve.records.jobs import NotFound
+from serve.removal import Failures
 from serve.schema import Job
 from serve.slow_work import Overloaded
 from serve.take_downs.record import TakeDown, video_key
-from serve.take_downs.removal import Failures
 
 Cascade = Annotated[
     bool,

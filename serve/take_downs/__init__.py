@@ -3,7 +3,7 @@
 1. One transaction stores the take-down with its audit entry. From then on, the database denies the item.
 2. A record goes into the run, where a restore finds it even if the database is lost. Because it follows the
    transaction, no item is ever recorded and still served.
-3. The item's files wait in a queue, from which any process removes them in batches.
+3. The item's files wait in a queue, from which any process removes them in batches (`serve.removal`).
 
 A person's record is their tombstone, and `serve.deletion` adds the steps that only people need.
 """

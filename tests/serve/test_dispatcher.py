@@ -19,9 +19,9 @@ from serve.dispatcher import Dispatcher, target_concurrency
 from serve.readiness import CLIPS
 from serve.records.jobs import JobStore
 from serve.records.queue_statistics import TenantQueue
+from serve.removal import Failures, remove_files
 from serve.schema import IN_PROGRESS, QUEUED, Job
 from serve.settings import ServeSettings
-from serve.take_downs.removal import Failures, remove_files
 from tests.serve.job_records import Clock, make_job, migrated_database
 
 

@@ -16,12 +16,12 @@ from magicid.people import permission
 from magicid.runs import layout
 from magicid.runs.directory import identity_uri
 from magicid.schema import Identity
-from serve import deletion
+from serve import deletion, removal
 from serve.api import videos
 from serve.records import removals
 from serve.replica.photo_cache import PhotoCache, load_identity
 from serve.slow_work import Overloaded
-from serve.take_downs import record, removal
+from serve.take_downs import record
 from tests.serve.calls import error_of, post
 from tests.serve.endpoint import BASE, publish, store_identity
 from tests.serve.enrolment_bench import ok
