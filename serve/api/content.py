@@ -127,8 +127,9 @@ async def _preview(context: Context, tenant: str, job: Job, variant: str) -> byt
         finally:  # The video or its person may have been taken down during the wait.
             context.check_permission(adapter.target for adapter in context.parts.jobs.get(job.id, None).adapters)
 
-    stored = await run_in_threadpool(context.previews.stored, uri, variant)
-    return stored or await context.queues.previews.run(tenant, render, _PREVIEW_S)
+    if stored := await run_in_threadpool(context.previews.stored, uri, variant):
+        return stored
+    return await context.queues.previews.run(tenant, render, _PREVIEW_S)
 
 
 def _parse_range(header: str, size: int) -> tuple[int, int] | None:
