@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 MAX_PER_TENANT = 100
+IMAGE_DEADLINE_S = 50.0  # An <img> does not retry, so it may wait almost as long as gateways often allow.
 _MIN_SAMPLES = 3  # The first task may also load a model.
 _RECENT = 15
 _RETRY_S = 5.0
@@ -170,4 +171,6 @@ class WorkQueues:
         self.image_moderation = WorkQueue("moderation", slots=32, tenant_slots=8)
         self.photo_checks = WorkQueue("the photo check", slots=8, tenant_slots=4, max_tasks=16)  # Each holds a file.
         self.previews = WorkQueue("preview images", slots=2, tenant_slots=2)  # Each decoder uses a core.
+        # These take far less time than previews, so one queue could not estimate the waits of both.
+        self.small_images = WorkQueue("stills and avatars", slots=4, tenant_slots=2)
         self.removals = WorkQueue("deletions", slots=16, tenant_slots=8)

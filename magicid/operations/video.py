@@ -21,12 +21,13 @@ from magicid.machine import local_gpus
 from magicid.operations.prompt_hints import unknown_words, vocabulary_warning
 from magicid.operations.video_start import FirstFrameLoader, VideoStart
 from magicid.out_of_memory import explained
+from magicid.people.taken_down import load_identity
 from magicid.planning import fitting
 from magicid.planning.detection import other_programs, usable_gib
 from magicid.planning.memory import Replica
 from magicid.planning.sizes import sizes
 from magicid.recipe import FAST, STANDARD, Quality, Recipe
-from magicid.runs.directory import Run, identity_uri
+from magicid.runs.directory import Run
 
 if TYPE_CHECKING:
     from magicid.backbones.pipeline import PipelineBackbone
@@ -130,18 +131,18 @@ def _apply_adapter(backbone: PipelineBackbone, weights: str, alpha: float) -> No
 def _steering(backbone: PipelineBackbone, run: Run, identity_id: str, seed: int) -> list[Steering]:
     """Return the guidance that steers sampling toward the person's face, as a list with one element.
 
-    The list is empty if the recipe disables steering, or if the run has no face embeddings of the person's photos.
+    The list is empty if the recipe disables steering, or if the run has no face embeddings that may still be used.
     """
     from magicid.clips.steering import Steerer
 
     recipe = backbone.recipe
     if not recipe.sampling.steering:
         return []
-    references = run.identity(identity_id).references if run.has(identity_uri(identity_id)) else []
-    if not references:
+    person = load_identity(run.location, identity_id)
+    if not person or not person.references:
         _log.warning("The video is not steered, because the run has no photos of %s.", identity_id)
         return []
-    return [Steerer(backbone).clip([references], recipe.sampling.steering, seed)]
+    return [Steerer(backbone).clip([person.references], recipe.sampling.steering, seed)]
 
 
 def _signed(video: bytes, recipe: Recipe, version: str, start: VideoStart | None = None) -> bytes:

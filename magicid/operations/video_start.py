@@ -19,11 +19,12 @@ from magicid.clips.mp4 import Frames, open_mp4, rgb_frames
 from magicid.errors import BackboneError, IdentityError, MagicIDError
 from magicid.people.first_frames import first_frame
 from magicid.people.photos import read_image
+from magicid.people.taken_down import allowed_copies, load_identity
 from magicid.recipe import Recipe
 from magicid.rewards.frames import evenly_spaced
 from magicid.rewards.identity import references_of
 from magicid.rewards.verification import RATED_FRAMES, evaluation_recogniser, rate_each
-from magicid.runs.directory import Run, identity_uri
+from magicid.runs.directory import Run
 
 
 @dataclass(frozen=True)
@@ -45,7 +46,8 @@ class FirstFrameLoader:
     """Provides verified first frames for the videos of one person in a run.
 
     Attributes:
-        photos: the person's accepted photos as uint8 RGB (H, W, 3), by the file names of the run's copies.
+        photos: the person's accepted photos as uint8 RGB (H, W, 3), by the file names of the run's copies. Photos
+            that were taken down are left out.
         same_person: the lowest likeness that passes face verification.
 
     Raises:
@@ -62,10 +64,12 @@ class FirstFrameLoader:
         if recipe.evaluation.same_person is None:
             raise MagicIDError("the threshold of evaluation.identity is unknown", "set evaluation.verified")
         self.same_person = recipe.evaluation.same_person
-        uris = run.identity(identity_id).photos if run.has(identity_uri(identity_id)) else []
-        self._paths = {posixpath.basename(uri): run.path(uri) for uri in uris}
-        self.photos = {name: read_image(path) for name, path in self._paths.items()}
-        references = references_of(list(self.photos.values()), self._faces)
+        person = load_identity(run.location, identity_id)
+        images = {uri: read_image(run.path(uri)) for uri in (person.photos if person else [])}
+        allowed = allowed_copies(run.location, run.identity(identity_id)) if person else []
+        self._paths = {posixpath.basename(uri): run.path(uri) for uri in allowed}
+        self.photos = {posixpath.basename(uri): image for uri, image in images.items() if uri in allowed}
+        references = references_of(list(images.values()), self._faces)
         if references is None:
             raise IdentityError(f"the run has no photos of {identity_id} to verify a face with", "generate from text")
         self._references = references
@@ -74,13 +78,12 @@ class FirstFrameLoader:
         """Start from an accepted photo, in its own aspect ratio if `keep_shape` is set and otherwise in the recipe's.
 
         Raises:
-            IdentityError: the person has no photo of this name.
+            IdentityError: the person has no photo of this name, or it was taken down.
             PhotoError: the cropped photo does not show this person alone.
         """
         if name not in self.photos:
-            raise IdentityError(
-                f"{self._identity_id} has no accepted photo {name!r}", f"give one of {', '.join(self.photos)}"
-            )
+            action = f"give one of {', '.join(self.photos)}" if self.photos else "generate from text"
+            raise IdentityError(f"{self._identity_id} has no accepted photo {name!r}", action)
         photo, sampling = self.photos[name], self._recipe.sampling
         size = sampling.height, sampling.width
         if keep_shape:

@@ -14,9 +14,9 @@ from serve.api.file_schemas import file_content
 from serve.clips import MEDIA_TYPES
 from serve.records.jobs import NotFound
 from serve.schema import FAILED, Job
+from serve.slow_work import IMAGE_DEADLINE_S
 
 _FILE_CONTENT = file_content(*MEDIA_TYPES.values())
-_PREVIEW_S = 50.0  # An <img> does not retry, so it may wait almost as long as gateways often allow.
 
 router = APIRouter(tags=["videos"])
 
@@ -129,7 +129,7 @@ async def _preview(context: Context, tenant: str, job: Job, variant: str) -> byt
 
     if stored := await run_in_threadpool(context.previews.stored, uri, variant):
         return stored
-    return await context.queues.previews.run(tenant, render, _PREVIEW_S)
+    return await context.queues.previews.run(tenant, render, IMAGE_DEADLINE_S)
 
 
 def _parse_range(header: str, size: int) -> tuple[int, int] | None:

@@ -5,13 +5,16 @@ An enrolled person's photos are their current uploads. Those of a manifest's per
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Annotated, Literal
 from urllib.parse import quote
 
 from fastapi import APIRouter, Path, Response
+from fastapi.concurrency import run_in_threadpool
 from pydantic import BaseModel, Field
 
 from magicid.people.photos import read_image
+from magicid.people.taken_down import allowed_copies, person_key
 from magicid.runs.directory import Run, identity_uri
 from serve.api import enrolled, own_ids
 from serve.api.call import Authorized, Call
@@ -23,7 +26,7 @@ from serve.enrolment.thumbnails import MEDIA_TYPE, encode_thumbnail
 from serve.records.enrolment_photos import digest
 from serve.records.enrolment_rows import Enrolment, UnknownPhoto
 from serve.schema import Target
-from serve.take_downs.record import denied_copies, person_key
+from serve.slow_work import IMAGE_DEADLINE_S
 
 ModelName = Annotated[str, Path(description="The `id` of a person's model in GET /v1/models.")]
 
@@ -45,19 +48,23 @@ class ModelPhotoList(BaseModel):
 
 
 @router.get("/v1/models/{model}/avatar", **JPEG_RESPONSE)
-def retrieve_avatar(call: Authorized, model: ModelName) -> Response:
+async def retrieve_avatar(call: Authorized, model: ModelName) -> Response:
     """Return a small square JPEG of a model's person. This requires the owner's key or an admin's.
 
     It also works for people who were trained from a manifest.
     """
+    return await _thumbnail(call, lambda: _find_avatar(call, model))
+
+
+def _find_avatar(call: Call, model: str) -> Response | str:
     target = own_ids.resolve(call, model, draw=1.0)
     if enrolment := authorize_photos(call, target):
         if photo := enrolled.avatar_photo(enrolled.describe_photos(call, enrolment)):
             return retrieve_thumbnail(call, enrolment.identity_id, photo.name)
         # Earlier versions stored no thumbnails. The job's copies stand in, unless they may include a deleted photo.
         if enrolment.trained_photos != digest(call.context.parts.photos.of(enrolment.identity_id)):
-            return _thumbnail_of_copy(call, None)
-    return _thumbnail_of_copy(call, next(iter(training_photo_paths(call, target).values()), None))
+            return _locate_copy(call, None)
+    return _locate_copy(call, next(iter(training_photo_paths(call, target).values()), None))
 
 
 @router.get("/v1/models/{model}/photos")
@@ -73,12 +80,16 @@ def list_model_photos(call: Authorized, model: ModelName) -> ModelPhotoList:
 
 
 @router.get("/v1/models/{model}/photos/{name}/thumbnail", **JPEG_RESPONSE)
-def retrieve_model_thumbnail(call: Authorized, model: ModelName, name: StoredName) -> Response:
+async def retrieve_model_thumbnail(call: Authorized, model: ModelName, name: StoredName) -> Response:
     """Return a small square JPEG of a photo of a model's person. This requires the owner's key or an admin's."""
+    return await _thumbnail(call, lambda: _find_thumbnail(call, model, name))
+
+
+def _find_thumbnail(call: Call, model: str, name: str) -> Response | str:
     target = own_ids.resolve(call, model, draw=1.0)
     if enrolment := authorize_photos(call, target):
         return retrieve_thumbnail(call, enrolment.identity_id, name)
-    return _thumbnail_of_copy(call, training_photo_paths(call, target).get(name))
+    return _locate_copy(call, training_photo_paths(call, target).get(name))
 
 
 def may_see_photos(call: Call, owner: str | None) -> bool:
@@ -112,13 +123,30 @@ def training_photo_paths(call: Call, target: Target) -> dict[str, str]:
     if person is None or person.owner != target.owner:  # An imported adapter may have another tenant's person's id.
         return {}
     unrecorded = call.jobs.take_downs.find(in_run=False, holder=person_key(person.owner, identity_id))
-    denied = denied_copies(run.location, person, [each.item for each in unrecorded])
-    return {uri.rpartition("/")[2]: uri for uri in person.photos if uri not in denied}
+    allowed = allowed_copies(run.location, person, [each.item for each in unrecorded])
+    return {uri.rpartition("/")[2]: uri for uri in allowed}
 
 
-def _thumbnail_of_copy(call: Call, uri: str | None) -> Response:
-    """Crop the job's copy of a photo. The job wrote that small PNG, so the API may decode it."""
+def _locate_copy(call: Call, uri: str | None) -> str:
     run = Run(call.context.settings.adapters)
     if uri is None or not run.has(uri):
         raise UnknownPhoto("this endpoint has no such thumbnail of the person", "show a placeholder instead")
-    return Response(encode_thumbnail(read_image(run.path(uri))), media_type=MEDIA_TYPE)
+    return run.path(uri)
+
+
+async def _thumbnail(call: Call, find: Callable[[], Response | str]) -> Response:
+    """Return a stored thumbnail at once, or crop the job's copy of the photo in the tenant's turn.
+
+    Args:
+        find: Returns the stored thumbnail or the copy's location. The job wrote that PNG, so the API may decode it.
+    """
+
+    def crop() -> Response:
+        current = find()  # The photo or its person may have been taken down during the wait.
+        if isinstance(current, Response):
+            return current
+        return Response(encode_thumbnail(read_image(current)), media_type=MEDIA_TYPE)
+
+    if isinstance(found := await run_in_threadpool(find), Response):
+        return found
+    return await call.context.queues.small_images.run(call.tenant.name, crop, IMAGE_DEADLINE_S)

@@ -2,26 +2,30 @@
 
 from __future__ import annotations
 
+import re
 from functools import partial
 
 import sqlalchemy as sa
 
 from magicid import storage
+from magicid.people.taken_down import person_key, photo_key
 from magicid.runs.directory import Run
 from serve.api.call import Call
 from serve.api.identities import authorize_deletion
 from serve.api.model_photos import training_photo_paths
-from serve.api.takedown import Item, has_remains
+from serve.api.takedown import Item, has_more_to_delete
 from serve.records import enrolment_rows, removals
 from serve.records.enrolment_rows import CANCELLED, TrainingInProgress, UnknownPhoto
 from serve.schema import Target
-from serve.take_downs.record import TakeDown, label_key, person_key, photo_key
+from serve.take_downs.record import TakeDown, label_key
 
 _CANCELLED = "The training was cancelled, because one of its photos was deleted. Train again."
 
 
 def find_photos(call: Call, requested_id: str, name: str, *, cascade: bool) -> list[Item]:
-    """Return the photo with this name, or else the earlier photos with this name or SHA-256 that have remains.
+    """Return the photo with this name, or else the deleted and replaced photos with this name or SHA-256.
+
+    A photo that is gone counts only if its take-down is unfinished, or if the cascade finds videos that contain it.
 
     Raises:
         ApiError: The identity is unknown (404), or the key is neither the owner's nor an admin's (403).
@@ -51,8 +55,8 @@ def find_photos(call: Call, requested_id: str, name: str, *, cascade: bool) -> l
         for owner, photos in by_owner.items()
         for sha256 in sorted(_earlier_hashes(call, identity_id, owner, name) - set(photos.values()))
     ]
-    if with_remains := [each for each in gone if has_remains(call, each)]:
-        return with_remains
+    if unfinished := [each for each in gone if has_more_to_delete(call, each)]:
+        return unfinished
     raise UnknownPhoto("the identity has no photo with this name", "GET /v1/identities/{id} lists its photos")
 
 
@@ -67,7 +71,9 @@ def _copies(call: Call, identity_id: str, owner: str) -> dict[str, str]:
 
 def _earlier_hashes(call: Call, identity_id: str, owner: str, name: str) -> set[str]:
     earlier = call.jobs.take_downs.find(label=label_key(person_key(owner, identity_id), name))
-    return {name, *(str(each.photo_sha256) for each in earlier)} | call.jobs.lineages.photos_named(identity_id, name)
+    hashes = {str(each.photo_sha256) for each in earlier} | call.jobs.lineages.photos_named(identity_id, name)
+    # The search for videos also matches video ids, and the person's owner has no authority over other tenants' videos.
+    return hashes | {name} if re.fullmatch("[0-9a-f]{64}", name) else hashes
 
 
 def _discard(call: Call, identity_id: str, record: TakeDown, connection: sa.Connection, *, is_enrolled: bool) -> None:

@@ -15,6 +15,7 @@ from magicid import storage
 from magicid.clips.prompts import for_class
 from magicid.people import enrolment_queue, permission
 from magicid.people.lists.rows import LONGEST_TEXT
+from magicid.people.taken_down import person_key, photo_key
 from magicid.runs.directory import Run
 from serve.api import enrolled, model_photos, moderation, photo_body, reenrolment, thumbnails
 from serve.api.call import Authorized, Call
@@ -132,7 +133,7 @@ def _store(call: Call, enrolment: Enrolment, name: str, caption: str, data: byte
     run, identity_id = Run(call.context.settings.adapters), enrolment.identity_id
     uri = enrolment_queue.new_upload_uri(identity_id)
     with stored_file(run, identity_id, uri, data) as sha256:
-        item = record.photo_key(record.person_key(enrolment.tenant, identity_id), sha256)
+        item = photo_key(person_key(enrolment.tenant, identity_id), sha256)
         taken_down = call.jobs.take_downs.find(item=item)  # A take-down of this new upload must not be lifted.
         photo = Photo(name, uri, sha256, len(data), caption)
         is_stored, unused = call.context.parts.photos.put(identity_id, photo, verdict.fingerprint, verdict.thumbnail)

@@ -25,6 +25,7 @@ from serve.api.thumbnails import JPEG_RESPONSE
 from serve.label import with_label
 from serve.records.enrolment_rows import Enrolment, UnknownPhoto
 from serve.records.enrolments import check_consent
+from serve.slow_work import IMAGE_DEADLINE_S
 
 router = APIRouter(tags=["identities"])
 
@@ -60,12 +61,23 @@ async def download_still(
     data = await run_in_threadpool(_read, call, identity_id, name)
     if not await moderation.allows_still(call, data):
         raise UnknownPhoto("this endpoint's moderation policy withholds the still", "show a placeholder instead")
-    return Response(await run_in_threadpool(_marked, call.context, data), media_type="image/jpeg")
+
+    def mark() -> bytes:
+        _consenting(call, identity_id)  # The person may have withdrawn or been deleted during the wait.
+        return _marked(call.context, data)
+
+    marked = await call.context.queues.small_images.run(call.tenant.name, mark, IMAGE_DEADLINE_S)
+    return Response(marked, media_type="image/jpeg")
+
+
+def _consenting(call: Call, requested_id: str) -> Enrolment:
+    enrolment = enrolled.with_current_consent(call, enrolled.find(call, requested_id))
+    check_consent(enrolment)
+    return enrolment
 
 
 def _stills_by_uri(call: Call, requested_id: str) -> dict[str, Still]:
-    enrolment = enrolled.with_current_consent(call, enrolled.find(call, requested_id))
-    check_consent(enrolment)
+    enrolment = _consenting(call, requested_id)
     sets = stills.read(Run(call.context.settings.adapters), enrolment.identity_id)
     return {still.uri: _describe(enrolment, each.step, still) for each in sets for still in each.stills}
 

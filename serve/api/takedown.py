@@ -88,13 +88,13 @@ def find_video(call: Call, video_id: str, *, cascade: bool) -> Item:
     except NotFound:
         audit = partial(call.audit_log, "video.take_down", video_id, cascade=cascade)
         item = Item(record, call.jobs.lineages.identity_of(video_id), video_id, reaches, audit)
-        if has_remains(call, item):
+        if has_more_to_delete(call, item):
             return item
         raise
     return Item(record, job.target.identity_id, job.id, reaches, partial(_discard_videos, call, record, [job]))
 
 
-def has_remains(call: Call, item: Item) -> bool:
+def has_more_to_delete(call: Call, item: Item) -> bool:
     """Return whether an item that is gone leaves the caller an unfinished take-down, or videos for a cascade."""
     key, store = item.record.item, call.jobs.take_downs
     is_repeated = any(call.scope in (None, earlier.tenant) for earlier in store.find(item=key))

@@ -14,6 +14,7 @@ import sqlalchemy as sa
 
 from magicid import __version__, schema, storage
 from magicid.errors import StorageError
+from magicid.people import taken_down
 from magicid.runs import ledger
 from magicid.runs.directory import Run
 from magicid.storage import join, public_name
@@ -26,7 +27,6 @@ from serve.records.enrolment_rows import READY
 from serve.schema import COMPLETED
 from serve.settings import ServeSettings
 from serve.tables import enrolments, jobs
-from serve.take_downs import record
 
 RUN_PARTS = ("run.json", "recipe.toml", "prompts.parquet", *PERSONAL_FOLDERS)
 """The files and folders of a run that a backup has, besides the ledger and `denials.FOLDERS`."""
@@ -77,7 +77,9 @@ def back_up_permissions(settings: ServeSettings, folder: str) -> str:
     location = join(folder, folders.SHARED)
     folders.make_private(location)
     # Every deleted video has a record, and records never change, so each is copied only once.
-    copied = {f"{record.FOLDER}/{name}" for name in storage.list_relative(join(location, folders.RUN, record.FOLDER))}
+    copied = {
+        f"{taken_down.FOLDER}/{name}" for name in storage.list_relative(join(location, folders.RUN, taken_down.FOLDER))
+    }
     _copy(run.location, denials.FOLDERS, location, folders.RUN, skipped=copied)
     return location
 

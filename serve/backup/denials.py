@@ -16,7 +16,7 @@ from datetime import datetime
 
 from magicid import adapters, storage, storage_errors
 from magicid.errors import StorageError
-from magicid.people import blocks, consent, permission
+from magicid.people import blocks, consent, permission, taken_down
 from magicid.people.lists.consent import GRANTED, WITHDRAWN
 from magicid.runs import deletions, tombstones
 from magicid.runs.directory import Run
@@ -27,9 +27,8 @@ from serve.backup.folders import Backup, Hashes
 from serve.records.audit import AuditEntry
 from serve.records.enrolment_rows import Enrolment
 from serve.records.enrolments import DELETED
-from serve.take_downs import record
 
-FOLDERS = (permission.FOLDER, TOMBSTONES, record.FOLDER)
+FOLDERS = (permission.FOLDER, TOMBSTONES, taken_down.FOLDER)
 """The folders of a run that record which people, photos and videos may be used."""
 _REFERENCE = "repeated after a restore"
 _SKEW_S = 60.0  # Times of different machines are compared with this margin.
@@ -54,7 +53,7 @@ def run_copies(backup: Backup, report: Callable[[str], None]) -> dict[str, Hashe
     folder = posixpath.dirname(backup.location)
     copies = Backup(join(folder, folders.SHARED)).copies_of_run(backup)
     own = backup.copies_of_run(backup)
-    known = _sources(own, permission.FOLDER).keys() | _sources(own, record.FOLDER).keys()
+    known = _sources(own, permission.FOLDER).keys() | _sources(own, taken_down.FOLDER).keys()
     is_older = False
     for other in folders.subfolders(folder):
         try:
@@ -134,7 +133,7 @@ def restore_consent(run: str, copies: Mapping[str, Hashes]) -> None:
 
 def restore_take_downs(run: str, copies: Mapping[str, Hashes]) -> None:
     """Add the take-downs of photos and videos that only copies of the run have intact. Raises StorageError."""
-    sources = _sources(copies, record.FOLDER)
+    sources = _sources(copies, taken_down.FOLDER)
 
     def restore(name: str) -> None:
         if not files.is_valid(name, files.read_if_present(join(run, name))):

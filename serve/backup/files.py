@@ -38,6 +38,20 @@ def for_each(function: Callable[[str], T], names: Iterable[str]) -> list[T]:
         return list(pool.map(function, names))
 
 
+def remove_all(locations: Iterable[str], report: Callable[[str], None]) -> int:
+    """Try to remove every file, report each failure as a warning, and return the number of failures."""
+
+    def remove(location: str) -> bool:
+        try:
+            storage.remove(location)
+        except StorageError as error:
+            report(f"warning {storage.public_name(location)} remains: {error.problem}")
+            return False
+        return True
+
+    return for_each(remove, locations).count(False)
+
+
 def read_if_present(location: str) -> bytes | None:
     """Return a file's content, or None if it does not exist. Raises StorageError."""
     try:

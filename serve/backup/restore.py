@@ -71,7 +71,7 @@ def restore(
     Raises:
         LeaseError: A job is running.
         StorageError: The endpoint is running, the database cannot be replaced, the backup is damaged or belongs to
-            another run, or a copy failed.
+            another run, or a copy or a removal failed.
     """
     run = Run(folders.absolute(settings.adapters))
     backup.check_files()
@@ -107,8 +107,11 @@ def restore(
         lease.check()
         database_copy.check_unused(database)
         database_copy.replace(database, restored, report)
-        files.for_each(storage.remove, unused)
+        remaining = files.remove_all(unused, report)
         database.vacuum()
+        if remaining:  # A repeated restore would not find the uploads, which only the replaced database knew.
+            problem = f"the backup was restored, but {remaining} of the unused files could not be removed"
+            raise StorageError(problem, "remove the files that the warnings name, because they hold personal data")
 
 
 def _fetch_database(backup: Backup, dump: str | None, temporary: Path) -> Path:

@@ -14,6 +14,7 @@ from serve.backup import denials, files, people
 from serve.backup.create import LEDGER, RUN_PARTS
 from serve.backup.folders import Backup, Hashes
 from serve.records.audit import AuditEntry
+from serve.removal import Failures
 
 _MAX_NAMED = 10  # Naming every adapter of a large lost run would hide the other warnings.
 
@@ -56,8 +57,11 @@ def restore(
     for identity_id in people.read_state(run).names:  # The ledger and the consent files may name them again.
         if id_hash(identity_id) in deleted:
             deletions.request(run, identity_id)
+    failures = Failures()
     for identity_id in deletions.pending(run):
-        erasure.finish_as_driver(run.location, identity_id)
+        with failures.logged():
+            erasure.finish_as_driver(run.location, identity_id)
+    failures.raise_first()
     return outdated
 
 

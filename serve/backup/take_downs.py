@@ -10,6 +10,7 @@ import sqlalchemy as sa
 from pydantic import TypeAdapter, ValidationError
 
 from magicid import storage
+from magicid.people import taken_down
 from serve.backup import files
 from serve.records import lineages, personal_data, removals
 from serve.records.job_rows import to_job
@@ -30,7 +31,7 @@ def apply(connection: sa.Connection, run: str, report: Callable[[str], None]) ->
         The paths in the run of the uploads that must not return.
     """
     known = {each.uri(): each for each in (TakeDown(*row) for row in connection.execute(SELECT))}
-    stored = {f"{record.FOLDER}/{name}" for name in storage.list_relative(storage.join(run, record.FOLDER))}
+    stored = {f"{taken_down.FOLDER}/{name}" for name in storage.list_relative(storage.join(run, taken_down.FOLDER))}
     files.for_each(lambda uri: record.write(run, known[uri]), known.keys() - stored)
     lost = _read(run, [uri for uri in stored - known.keys() if uri.endswith(".json")], report)
     for take_down in lost:
@@ -57,7 +58,7 @@ def apply(connection: sa.Connection, run: str, report: Callable[[str], None]) ->
     photos = enrolment_photos.c
     uploads = sa.select(photos.identity_id, photos.sha256, photos.created_at, enrolments.c.tenant).join(enrolments)
     for identity_id, sha256, created_at, owner in connection.execute(uploads).all():
-        cause = latest.get(record.photo_key(record.person_key(owner, identity_id), sha256))
+        cause = latest.get(taken_down.photo_key(taken_down.person_key(owner, identity_id), sha256))
         if cause and created_at <= cause.at:
             audit_if_lost(cause, "photo.delete", identity_id, photo_sha256=sha256, cascade=cause.cascade)
             removals.discard_upload(connection, identity_id, sha256, cause.item)
@@ -69,7 +70,10 @@ def _read(run: str, uris: Iterable[str], report: Callable[[str], None]) -> set[T
         try:
             return _RECORD.validate_json(storage.read_bytes(storage.join(run, uri)))
         except ValidationError:
-            report(f"warning {uri} is damaged, so its photo or video may return: repeat that request's deletion")
+            report(
+                f"warning the take-down record {uri} is damaged, so a deleted photo or video may return: "
+                "repeat every DELETE of a photo or video since the backup"
+            )
             return None
 
     return set(filter(None, files.for_each(read, uris)))

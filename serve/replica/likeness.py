@@ -13,13 +13,14 @@ from numpy.typing import NDArray
 from magicid.errors import MagicIDError, RewardError, StorageError
 from magicid.people.first_frames import first_frame
 from magicid.people.photos import MAX_CHECKED_PIXELS, decode_photo
+from magicid.people.taken_down import load_identity
 from magicid.recipe import Identities, Recipe
 from magicid.rewards.frames import evenly_spaced
 from magicid.rewards.identity import FloatArray, IdentityReward
 from magicid.rewards.several import likenesses
 from magicid.rewards.verification import RATED_FRAMES, evaluation_recogniser, rate_each
 from magicid.schema import PERSON_DEFINITION
-from serve.replica.photo_cache import PhotoCache, load_identity
+from serve.replica.photo_cache import PhotoCache
 from serve.replica.run_recipe import stored_recipe
 from serve.schema import Job, Likeness, SteeringStatus, Target
 

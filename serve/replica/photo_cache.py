@@ -5,33 +5,18 @@ from __future__ import annotations
 import threading
 from collections import OrderedDict
 from contextlib import suppress
-from dataclasses import asdict, replace
+from dataclasses import asdict
 
 from magicid.errors import StorageError
 from magicid.people import permission
 from magicid.people.photos import read_image
+from magicid.people.taken_down import load_identity
 from magicid.rewards.identity import FloatArray, IdentityReward, references_of
-from magicid.runs.directory import Run, identity_uri
+from magicid.runs.directory import Run
 from magicid.schema import Identity
 from magicid.storage import sha256_json
-from serve.take_downs.record import denied_copies
 
 MAX_PEOPLE = 128  # Entries are small, but `evict_stale` reads the storage for each one.
-
-
-def load_identity(run: str, identity_id: str) -> Identity | None:
-    """Return a person's record from the run directory, with the photos and `references` that are not taken down.
-
-    Returns None for an imported adapter and for a deleted person. Raises StorageError.
-    """
-    directory = Run(run)
-    if not directory.has(identity_uri(identity_id)):
-        return None
-    person = directory.identity(identity_id)
-    if denied := denied_copies(run, person):
-        references = [face for uri, face in zip(person.photos, person.references) if uri not in denied]
-        return replace(person, photos=[uri for uri in person.photos if uri not in denied], references=references)
-    return person
 
 
 class PhotoCache:

@@ -5,20 +5,16 @@
     taken-down/<person>/<item>-<request id>.lifted    if the owner has uploaded that photo again
 
 A cascade adds `-cascade` to the name. The files never change. They name items and people by hashes.
+`magicid.people.taken_down` reads the names of the photos' records.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from dataclasses import asdict, dataclass
 
-from magicid import ids, storage
-from magicid.runs.directory import Run
-from magicid.schema import Identity
+from magicid import storage
+from magicid.people.taken_down import CASCADE, FOLDER, person_key, photo_key
 from serve.schema import Job, Lineage
-
-FOLDER = "taken-down"
-_CASCADE = "-cascade"
 
 
 @dataclass(frozen=True)
@@ -45,23 +41,13 @@ class TakeDown:
 
     def uri(self, suffix: str = "json") -> str:
         """Return the path of the record's file, relative to the run."""
-        kind = _CASCADE if self.cascade else ""
+        kind = CASCADE if self.cascade else ""
         return f"{FOLDER}/{self.holder or 'videos'}/{self.item}-{self.request_id}{kind}.{suffix}"
 
 
 def video_key(video_id: str) -> str:
     """Return the hash that stands for a video."""
     return storage.sha256_json(["video", video_id])
-
-
-def person_key(owner: str | None, identity_id: str | None) -> str:
-    """Return the hash that stands for a person. It includes the owner, because an id can pass to another tenant."""
-    return storage.sha256_json(["person", owner or "", ids.key(identity_id or "")])
-
-
-def photo_key(person: str, sha256: str) -> str:
-    """Return the hash that stands for a photo's content, given the `person_key`."""
-    return storage.sha256_json(["photo", person, sha256])
 
 
 def label_key(person: str, name: str) -> str:
@@ -90,36 +76,6 @@ def write(run: str, take_down: TakeDown) -> None:
 def lift(run: str, take_down: TakeDown) -> None:
     """Allow the job's copy of a photo again. The earlier upload and its videos stay taken down."""
     storage.write_bytes(storage.join(run, take_down.uri("lifted")), b"")
-
-
-def denied_copies(run: str, person: Identity, unrecorded: Iterable[str] = ()) -> set[str]:
-    """Return the paths in `person.photos` that show a photo that was taken down.
-
-    Args:
-        unrecorded: The keys of take-downs whose record has not reached the run yet.
-    """
-    key = person_key(person.owner, person.identity_id)
-    names, _ = storage.list_folder(storage.join(run, FOLDER, key))
-    in_force = [name for name in names if name.endswith(".json") and name.replace(".json", ".lifted") not in names]
-    items = {name.partition("-")[0] for name in in_force}.union(unrecorded)
-    if not items:
-        return set()
-    if not ids.is_enrolled(person.identity_id):
-        stored = filter(Run(run).has, person.photos)
-        hashes = {uri: storage.sha256_bytes(storage.read_bytes(storage.join(run, uri))) for uri in stored}
-        return {uri for uri, sha256 in hashes.items() if photo_key(key, sha256) in items}
-    denied = _copies_of_uploads(person, key, items)
-    if denied < set(person.photos):
-        return denied
-    # Apps delete all uploads after a training or before the next, and the served version must stay verifiable.
-    return _copies_of_uploads(person, key, {name.partition("-")[0] for name in in_force if _CASCADE in name})
-
-
-def _copies_of_uploads(person: Identity, key: str, items: set[str]) -> set[str]:
-    """Return every copy that may show one of these uploads. Copies keep their order, but the job can skip some."""
-    skipped = len(person.originals) - len(person.photos)
-    positions = [index for index, sha256 in enumerate(person.originals) if photo_key(key, sha256) in items]
-    return {uri for index in positions for uri in person.photos[max(0, index - skipped) : index + 1]}
 
 
 def _photo_key_of(job: Job, sha256: str) -> str:

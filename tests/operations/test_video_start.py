@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -17,11 +19,14 @@ from magicid.clips import joining
 from magicid.clips.mp4 import encode_mp4, inflate_photo, read_clip
 from magicid.errors import MagicIDError
 from magicid.laboratory import chain
-from magicid.operations.video import _signed
+from magicid.operations.video import _signed, _steering
 from magicid.operations.video_start import FirstFrameLoader
 from magicid.people.photos import read_image
-from magicid.runs.directory import Run
+from magicid.people.taken_down import person_key, photo_key
+from magicid.runs.directory import Run, identity_uri
+from magicid.schema import Identity
 from serve.label import with_label
+from serve.take_downs import record
 from tests.serve.endpoint import store_identity
 
 PROMPT = "a person nods in the kitchen"
@@ -125,3 +130,32 @@ def test_the_chain_command_compares_the_same_seeds_with_and_without_the_adapter(
     _, with_adapter, without = np.split(read_image("sheet.png"), 3)
     assert np.array_equal(with_adapter, without)
     assert capsys.readouterr().out.count(" of 1 ") == 6
+
+
+def take_down(run, identity_id, sha256):
+    holder = person_key(run.identity(identity_id).owner, identity_id)
+    record.write(run.location, record.TakeDown(photo_key(holder, sha256), "request", "tenant", False, holder=holder))
+
+
+def test_a_photo_that_was_taken_down_is_neither_animated_nor_steered_toward(run):
+    store_identity(run.location, "ada", ADA)
+    person = replace(run.identity("ada"), references=[[0.0], [1.0], [2.0]])
+    run.write(identity_uri("ada"), [person], Identity)
+    take_down(run, "ada", storage.sha256_bytes(storage.read_bytes(run.path(person.photos[1]))))
+    with pytest.raises(MagicIDError, match="no accepted photo"):
+        api.generate(run.location, "ada", PROMPT, "a.mp4", photo="photo-1.png")
+    with mock.patch("magicid.clips.steering.Steerer") as steerer:
+        _steering(mock.Mock(), run, "ada", 0)
+    assert steerer().clip.call_args.args[0] == [[[0.0], [2.0]]]
+
+
+def test_after_all_uploads_are_deleted_faces_are_verified_but_no_photo_is_animated(run):
+    name, uploads = "enrolled-0123456789abcdef", ["a", "b", "c"]
+    store_identity(run.location, name, ADA)
+    run.write(identity_uri(name), [replace(run.identity(name), originals=uploads)], Identity)
+    for sha256 in uploads:
+        take_down(run, name, sha256)
+    loader = FirstFrameLoader(run.recipe(), run, name)
+    assert loader.likeness(still(ADA[0])) > loader.same_person
+    with pytest.raises(MagicIDError, match="no accepted photo"):
+        loader.from_photo("photo-0.png")

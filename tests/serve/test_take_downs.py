@@ -8,18 +8,21 @@ from unittest import mock
 import numpy as np
 import pytest
 import sqlalchemy as sa
+from PIL import Image
 
 from benchmarks.bench_overload import copy_video
 from magicid import storage
 from magicid.errors import StorageError
-from magicid.people import permission
-from magicid.runs import layout
+from magicid.people import permission, taken_down
+from magicid.people.taken_down import load_identity
+from magicid.runs import deletions, layout
 from magicid.runs.directory import identity_uri
 from magicid.schema import Identity
 from serve import deletion, removal
 from serve.api import videos
+from serve.backup import files
 from serve.records import removals
-from serve.replica.photo_cache import PhotoCache, load_identity
+from serve.replica.photo_cache import PhotoCache
 from serve.slow_work import Overloaded
 from serve.take_downs import record
 from tests.serve.calls import error_of, post
@@ -126,7 +129,7 @@ def test_a_record_that_cannot_be_written_denies_at_once_and_is_written_later(tmp
         error_of(site.a.delete(COPY), 503)
     assert (site.stored(), animate(site.a).status_code) == ([], 404)
     site.reconcile()
-    names = [name for name in storage.list_relative(site.run.location) if name.startswith(record.FOLDER)]
+    names = [name for name in storage.list_relative(site.run.location) if name.startswith(taken_down.FOLDER)]
     assert (len(names), layout.undeclared(names)) == (2, [])
     stored = b"".join(storage.read_bytes(site.run.path(name)) for name in names).decode()
     assert not any(text in stored for text in (video, '"ada"', "photo-0.png"))
@@ -221,3 +224,48 @@ def test_a_list_continues_after_a_deleted_video(tmp_path, database_url, order):
         assert [video["id"] for video in ok(site.a.get(url))["data"]] == listed[position + 1 :]
         error_of(site.b.get(url), 404)
     site.endpoint.database.close()
+
+
+def test_a_restore_removes_the_other_files_and_names_each_one_that_remains(site, monkeypatch):
+    site.back_up()
+    *stuck, other = sorted(finished(site, site.a) for _ in range(3))
+    monkeypatch.setattr(files, "_AT_ONCE", 1)
+    refuse_removal(monkeypatch, *stuck)
+    output = site.restore(code=2)
+    assert all(text in output for text in (*stuck, "was restored, but 2 of the unused files"))
+    assert site.stored() == site.traces(other) == []
+
+
+def test_a_restore_erases_the_other_deleted_people_behind_a_failing_one(site, monkeypatch):
+    site.back_up()
+    for name in ("ada", "bruno"):
+        deletions.request(site.run, name)
+    stuck, other = deletions.pending(site.run)
+    refuse_removal(monkeypatch, f"adapters/{stuck}")
+    site.restore(code=2)
+    assert [site.run.has(f"adapters/{name}") for name in (stuck, other)] == [True, False]
+
+
+def test_a_video_id_as_a_photos_name_reaches_no_other_tenants_videos(site):
+    video = finished(site, site.root)
+    continuation = site.complete(extend(site.root, video))
+    error_of(site.a.delete(f"/v1/identities/ada/photos/{video}?cascade=true"), 404)
+    ok(site.root.get(f"/v1/videos/{continuation}"))
+
+
+@pytest.mark.parametrize("image", ["avatar", "photos/photo-0.png/thumbnail", "still"])
+def test_a_small_image_waits_for_its_turn_and_is_denied_after_a_take_down_meanwhile(site, image):
+    person, url = "ada", f"/v1/models/{BASE}:ada/{image}"
+    if image == "still":
+        site.store_still(person := site.enrol(site.a), 20, Image.new("RGB", (96, 96)), None)
+        url = ok(site.a.get(f"/v1/identities/{person}/stills"))["data"][0]["url"]
+    queue = site.endpoint.app.state.context.queues.small_images
+    with mock.patch.object(queue, "run", side_effect=Overloaded("busy")):
+        response = site.a.get(url)
+    assert (response.status_code, "Retry-After" in response.headers) == (503, True)
+
+    async def delete_first(tenant, work, within_s, run=queue.run):
+        return await run(tenant, lambda: ok(site.a.delete(f"/v1/identities/{person}")) and work(), within_s)
+
+    with mock.patch.object(queue, "run", delete_first):
+        error_of(site.a.get(url), 404)
