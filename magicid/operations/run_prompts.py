@@ -52,7 +52,9 @@ def warn_if_changed(run: Run, recipe: Recipe, warn: Callable[[str], object]) -> 
     with suppress(RecipeError):
         if run.has(_STORED) and _read(run, recipe) != run.read(_STORED, Prompt):
             name = storage.public_name(recipe.prompts.file)
-            warn(f"{name} has changed, but this run keeps the prompts that it started with: use a new --out for new ones")
+            warn(
+                f"{name} has changed, but this run keeps the prompts that it started with: use a new --out for new ones"
+            )
 
 
 def remove_upload(run: Run, recipe: Recipe) -> None:
