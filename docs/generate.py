@@ -1,4 +1,4 @@
-"""Generates the reference pages and the tables of GPU sizes and hours from the code. `make docs` runs it."""
+"""Generates the reference pages and the tables of GPU sizes, hours and results. `make docs` runs it."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ import typer
 from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 
-from docs import first_run_needs, simulated_figures
+from docs import first_run_needs, result_tables, simulated_figures
 from magicid import markdown
 from magicid import recipe as recipes
 from magicid.planning import cards, fitting, plan
@@ -28,7 +28,14 @@ ROOT = Path(__file__).parent.parent
 NOTICE = "<!-- Generated from the code by `make docs`. Do not edit. -->"
 # The usable GiB of the smallest common GPU of each size -> the size that it is sold as
 GPU_SIZES = {cards.get(name).gib: size for name, size in {"l4": "24 GB", "l40s": "48 GB", "h100": "80 GB"}.items()}
-PAGES_WITH_TABLES = ("README.md", "docs/gpus.md", "docs/benchmarks.md", "docs/method.md", "docs/first-gpu-run.md")
+PAGES_WITH_TABLES = (
+    "README.md",
+    "docs/gpus.md",
+    "docs/benchmarks.md",
+    "docs/method.md",
+    "docs/first-gpu-run.md",
+    "docs/results.md",
+)
 _GENERATED_TABLE = re.compile(r"(<!-- generated: ([\w-]+) -->\n).*?(<!-- end -->)", re.S)
 
 
@@ -428,6 +435,7 @@ def generated_files() -> dict[str, str]:
     tables |= {"waiting-times": waiting_times(), "full-length": full_length(), "thresholds": thresholds()}
     (trial,) = (recipe for recipe in _gpu_recipes() if recipe.name == "wan-trial")
     tables["first-run-needs"] = first_run_needs.table(trial)
+    tables |= result_tables.blocks()
     tables |= simulated_figures.blocks({recipe.name: recipe for recipe in _gpu_recipes()})
     files = {
         name: _GENERATED_TABLE.sub(lambda match: f"{match[1]}{tables[match[2]]}\n{match[3]}", (ROOT / name).read_text())

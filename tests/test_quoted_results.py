@@ -1,5 +1,6 @@
-"""The README's face-world figures equal those of the stored result data."""
+"""The manual's face-world figures equal those of the stored result data, and it states their limits."""
 
+import re
 from pathlib import Path
 
 import pandas as pd
@@ -8,28 +9,48 @@ import pytest
 from magicid import recipe
 
 ROOT = Path(__file__).parent.parent
-README = " ".join((ROOT / "README.md").read_text().split())
+README, RESULTS, TROUBLESHOOTING = (
+    " ".join((ROOT / name).read_text().split()) for name in ("README.md", "docs/results.md", "docs/troubleshooting.md")
+)
 
 
-def means(name):
-    """Return the mean of each metric by method."""
+def read(name):
     clips = pd.read_parquet(ROOT / f"docs/results/{name}.parquet")
-    clips["verified"] = clips.face_sim >= recipe.load("demo").evaluation.same_person
-    return clips.groupby("method")[["verified", "dynamic_magnitude", "prompt_score"]].mean()
+    return clips.assign(verified=clips.face_sim >= recipe.load("demo").evaluation.same_person)
 
 
-@pytest.mark.parametrize(("results", "base_results"), [("test-demo", "test-demo"), ("test-recipe", "test-likeness")])
-def test_the_table_has_each_recipes_results(results, base_results):
-    found = means(results)
-    motion = found.dynamic_magnitude / means(base_results).dynamic_magnitude.base
-    cells = [*found.verified[["sft_captions", "hpo", "hpo_steered"]], motion.sft_captions, motion.hpo]
+def means(name, by="method"):
+    """Return the mean of each metric in each group of clips."""
+    return read(name).groupby(by).mean(numeric_only=True)
+
+
+@pytest.mark.parametrize("method", ["sft_captions", "hpo", "hpo_steered"])
+def test_the_readmes_generated_table_equals_plain_means(method):
+    found = means("test-demo")
+    own, shares = found.loc[method].dropna(), found.loc[method] / found.loc["base"]
+    cells = [*own.filter(["verified", "traits"]), shares.dynamic_magnitude, shares.prompt_score]
     assert " | ".join(f"{cell:.0%}" for cell in cells) in README
 
 
+def test_the_results_page_has_the_spread_between_people_and_actions():
+    people = means("test-demo", ["method", "identity_id"])
+    verified, motion = people.verified.hpo, people.dynamic_magnitude.hpo / people.dynamic_magnitude.base
+    assert f"{verified.min():.0%} to {verified.max():.0%} verified clips" in RESULTS
+    assert f"{motion.min():.0%} to {motion.max():.0%} of the base model's motion" in RESULTS
+    clips = read("test-demo").query("method == 'hpo'")
+    for action in ("jumps", "walks"):
+        assert f"{clips.verified[clips.prompt.str.contains(action)].mean():.0%} of the {action}" in RESULTS
+
+
+@pytest.mark.parametrize("page", [README, TROUBLESHOOTING], ids=["README", "troubleshooting"])
+def test_the_limits_of_verification_are_stated(page):
+    assert '"Verified" checks the face, not the hair or the skin tone.' in page
+    assert re.search(r"Other people in a prompt .{0,100}we have not measured", page)
+
+
 def test_the_text_has_the_contribution_of_each_loss():
-    parts, prompt = means("dev-parts"), means("test-demo").prompt_score
+    parts = means("dev-parts")
     verified, motion = parts.verified, parts.dynamic_magnitude / parts.dynamic_magnitude.base
-    assert f"{prompt.hpo / prompt.base:.0%} of the base model's prompt score" in README
     assert f"{verified.no_face_loss:.0%} of the clips are verified instead of {verified.hpo:.0%}" in README
     assert f"motion from {motion.no_motion_guidance:.0%} to {motion.hpo:.0%}" in README
     assert f"verified clips from {verified.no_motion_guidance:.0%} to {verified.hpo:.0%}" in README

@@ -1,0 +1,94 @@
+"""Builds the tables of face-world results from the per-clip measurements in docs/results/."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from functools import cache
+from pathlib import Path
+
+from magicid import markdown
+from magicid.evaluation import results
+from magicid.evaluation.intervals import Interval, ratio
+from magicid.recipe.recognisers import SAME_PERSON
+from magicid.schema import MetricRow
+
+# Each table maps the label of a row to its file and its method.
+STAGES = {
+    "Base model": ("test-demo", "base"),
+    "After SFT": ("test-demo", "sft_captions"),
+    "**After HPO**": ("test-demo", "hpo"),
+    "With steering": ("test-demo", "hpo_steered"),
+}
+LOSSES = {
+    "SFT": ("dev-parts", "sft_captions"),
+    "**HPO with all parts**": ("dev-parts", "hpo"),
+    "Without the face-identity loss": ("dev-parts", "no_face_loss"),
+    "Without motion guidance": ("dev-parts", "no_motion_guidance"),
+    "Without the preference loss": ("dev-parts", "no_pairs"),
+}
+CONDITIONS = {
+    "Single frames: SFT": ("dev-single-frames", "sft_captions"),
+    "**Single frames: HPO**": ("dev-single-frames", "hpo"),
+    "True CFG: SFT": ("dev-true-cfg", "sft_captions"),
+    "**True CFG: HPO**": ("dev-true-cfg", "hpo"),
+    "True CFG: HPO without motion guidance": ("dev-true-cfg", "no_motion_guidance"),
+}
+_MEANS = {  # heading -> the metric and its format
+    "Face similarity": ("face_sim", ".2f"),
+    "Traits": ("traits", ".0%"),
+    "Face consistency": ("face_consistency", ".2f"),
+    "Action accuracy": ("action", ".0%"),
+}
+_SHARES_OF_BASE = {
+    "Motion": "dynamic_magnitude",
+    "Head motion": "head_motion",
+    "Warp error": "warp_error",
+    "Prompt score": "prompt_score",
+}
+_UNMEASURED = "–"
+
+
+def blocks() -> dict[str, str]:
+    """Return each table by the name of its generated block."""
+    columns = ["Face similarity", "Verified", "Traits", *_SHARES_OF_BASE]
+    return {
+        "results-summary": _table(STAGES, ["Verified", "Traits", "Motion", "Prompt score"]),
+        "results": _table(STAGES, [*columns, "Face consistency", "Action accuracy"], intervals_for="hpo"),
+        "results-losses": _table(LOSSES, columns),
+        "results-conditions": _table(CONDITIONS, columns),
+    }
+
+
+def _table(rows: Mapping[str, tuple[str, str]], columns: Sequence[str], intervals_for: str = "") -> str:
+    """Return a table without the columns that no row has measured, and with intervals for one method."""
+    cells = {
+        column: [_cell(file, method, column, method == intervals_for) for file, method in rows.values()]
+        for column in columns
+    }
+    measured = {column: values for column, values in cells.items() if set(values) != {_UNMEASURED}}
+    return markdown.table(["Model", *measured], zip(rows, *measured.values()))
+
+
+def _cell(file: str, method: str, column: str, with_interval: bool) -> str:
+    value, form = _estimate(_clips(file)[method], _clips(file)["base"], column)
+    if value is None:
+        return _UNMEASURED
+    interval = f" [{value.low:{form}}, {value.high:{form}}]".replace("%", "") if with_interval else ""
+    return f"{value.mean:{form}}{interval}"
+
+
+def _estimate(clips: Sequence[MetricRow], base: Sequence[MetricRow], column: str) -> tuple[Interval | None, str]:
+    """Return a column's value and its format."""
+    if column == "Verified":
+        return results.share_above(clips, "face_sim", SAME_PERSON), ".0%"
+    if column in _SHARES_OF_BASE:
+        return results.compare(clips, base, _SHARES_OF_BASE[column], ratio), ".0%"
+    metric, form = _MEANS[column]
+    return results.estimate(clips, metric), form
+
+
+@cache
+def _clips(file: str) -> dict[str, list[MetricRow]]:
+    """Return a file's clips by method."""
+    rows = results.read([str(Path(__file__).parent / "results" / f"{file}.parquet")])
+    return {method: clips for (method,), clips in results.grouped(rows, ["method"]).items()}
