@@ -60,33 +60,37 @@ def publish(job: Job, person: WaveMember) -> None:
     manifest = replace(manifest, retention=_retention(job, person))
     rounds = range(person.revision.first_round, person.last_accepted_round + 1)
     start = job.run.retention(person.id, rounds[-1]) if rounds else None
-    revision = job.call(short_tasks.publish, person.id, person.adapter, manifest, rounds)
+    warnings = _warnings(person, start, is_held=manifest.release == adapters.HELD)
+    revision = job.call(short_tasks.publish, person.id, person.adapter, manifest, rounds, warnings)
     job.accounts.published(
         person.id, revision.published, revision.number, promoted=revision.promoted, sft_fallback=person.sft_fallback
     )
+    for warning in warnings:
+        job.accounts.reject("adapter", person.id, MagicIDError(*warning))
+    if not revision.promoted:
+        job.accounts.reject("adapter", person.id, revisions.held_back(person.id, revision.published))
+
+
+def _warnings(person: WaveMember, start: Retention | None, *, is_held: bool) -> list[list[str]]:
+    """Return the warnings about the quality of the person's adapter, each as [problem, action]."""
+    warnings: list[MagicIDError | None] = []
     least = person.recipe.identities.outlier_similarity
     was_validated = person.recipe.hpo.steps and person.recipe.hpo.validates
     if person.sft_fallback:
         problem = f"the SFT adapter was published, because {person.sft_fallback}"
         action = "lower hpo.learning_rate in the person's overrides and run `magicid retrain`, which reuses their SFT"
-        job.accounts.reject("adapter", person.id, MagicIDError(problem, action))
+        warnings.append(MagicIDError(problem, action))
     if person.loss_to_sft:
         problem = f"published, but HPO's first round validated worse than SFT: {person.loss_to_sft}"
         action = (
             f"compare their clips in report.html; with {FALLBACK_CLIPS} or more hpo.validation_clips and "
             "repository.trained_clips, the job would publish the SFT adapter instead"
         )
-        job.accounts.reject("adapter", person.id, MagicIDError(problem, action))
-    if not revision.promoted:
-        problem = f"version {revision.published} is kept but not served, because it validates worse than the served one"
-        action = f"to serve it anyway, run `magicid adapters alias RUN {person.id}@{revision.published} prod`"
-        job.accounts.reject("adapter", person.id, MagicIDError(problem, action))
-    elif was_validated and (warning := candidates.not_learnt(person.scores, least)):
-        job.accounts.reject("adapter", person.id, warning)
-    if warning := retention.lost_motion(person.scores, person.recipe.hpo, start):
-        job.accounts.reject("adapter", person.id, warning)
-    if warning := retention.lost_prompt(person.scores):
-        job.accounts.reject("adapter", person.id, warning)
+        warnings.append(MagicIDError(problem, action))
+    if was_validated and not is_held:
+        warnings.append(candidates.not_learnt(person.scores, least))
+    warnings += [retention.lost_motion(person.scores, person.recipe.hpo, start), retention.lost_prompt(person.scores)]
+    return [[warning.problem, warning.action] for warning in warnings if warning]
 
 
 def _is_worse(job: Job, person: WaveMember) -> bool:

@@ -7,7 +7,7 @@ starts in about a second.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -167,7 +167,14 @@ def publish_preview(run: str, identity_id: str, adapter: AdapterFile, manifest: 
     return adapters.publish(run, identity_id, storage.read_bytes(storage.join(run, adapter.uri)), manifest).version
 
 
-def publish(run: str, identity_id: str, adapter: AdapterFile, manifest: AdapterManifest, rounds: range) -> Revision:
+def publish(
+    run: str,
+    identity_id: str,
+    adapter: AdapterFile,
+    manifest: AdapterManifest,
+    rounds: range,
+    warnings: Sequence[list[str]] = (),
+) -> Revision:
     """Publish a finished adapter, and return the identity's revision with the version that it published.
 
     A further version is promoted unless it is marked as held. If the revision has already published this adapter,
@@ -176,6 +183,7 @@ def publish(run: str, identity_id: str, adapter: AdapterFile, manifest: AdapterM
 
     Args:
         rounds: the HPO rounds whose pairs the manifest records.
+        warnings: see `Revision.warnings`. They are stored now, so that a report has them even if the job is killed.
     """
     directory = Run(run)
     revision, version = revisions.read(directory, identity_id), adapter.sha256[:VERSION_LENGTH]
@@ -193,7 +201,7 @@ def publish(run: str, identity_id: str, adapter: AdapterFile, manifest: AdapterM
     alias_names_preview = has_alias and not served
     if promoted and (alias_names_preview or (served and revision.number > 1)):
         serve(version)
-    revision = replace(revision, published=version, promoted=promoted)
+    revision = replace(revision, published=version, promoted=promoted, warnings=list(warnings))
     revisions.write(directory, identity_id, revision)
     return revision
 

@@ -15,6 +15,7 @@ import math
 from collections.abc import Awaitable, Callable, Collection, Sequence
 
 from magicid.errors import StorageError
+from magicid.evaluation.verified import LOW_VERIFIED_RATE
 from serve.database import UNAVAILABLE_ERRORS
 from serve.readiness import CLIPS, MODERATION
 from serve.records.jobs import JobStore
@@ -24,7 +25,7 @@ from serve.removal import Failures, remove_files
 from serve.settings import ServeSettings
 
 # Typically half of all videos are verified, so a rate this low over this many videos is not chance.
-LOW_VERIFIED_RATE, MIN_VIDEOS_FOR_WARNING = 0.2, 10
+MIN_VIDEOS_FOR_WARNING = 10
 
 _log = logging.getLogger("magicid.serve")
 POLL_S = 0.1

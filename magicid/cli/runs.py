@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import typer
@@ -17,6 +18,9 @@ if TYPE_CHECKING:
 SOME = typer.Argument(None, metavar="[ID]...", help="The ids to retry. Alternatively, give --failed or --all.")
 THESE = typer.Argument(..., metavar="ID...", help="The ids of one or more waiting or running identities.")
 ENDED = typer.Argument(..., metavar="ID...", help="The ids of one or more done, failed or cancelled identities.")
+DETAILS = typer.Option(
+    None, "--details", metavar="ID", help="Show this identity in full, besides the worst ones. It can be repeated."
+)
 
 
 def register(app: typer.Typer) -> None:
@@ -35,7 +39,7 @@ def status(
     failed: bool = typer.Option(False, "--failed", help="Show only failures: counts by reason, then 100 per page."),
     page: int = typer.Option(1, "--page", min=1, help="The page of failures to show with --failed."),
 ) -> None:
-    """Show a run's state, progress per tenant, remaining time, cost and failures.
+    """Show a run's state, progress per tenant, remaining time, verified clips, cost and failures.
 
     This command reads only the run directory, so it needs no cluster. A dash means that there is no data yet.
 
@@ -143,22 +147,28 @@ def cancel(run: str = RUN, identities: list[str] = THESE) -> None:
 
 @exits_on_error
 def report(
-    run: str = RUN, open_path: bool = typer.Option(False, "--open-path", help="Open the report in a browser.")
+    run: str = RUN,
+    open_path: bool = typer.Option(False, "--open-path", help="Open the report in a browser."),
+    details: list[str] = DETAILS,
 ) -> None:
     """Rebuild a run's report.html."""
     from magicid import storage
-    from magicid.errors import StorageError
+    from magicid.errors import MagicIDError, StorageError
     from magicid.people import permission
+    from magicid.recipe.cluster import Fleet
     from magicid.report import build_report
     from magicid.runs.directory import Run
 
     directory = Run(run)
     if not directory.has("run.json"):
         raise StorageError(f"{run} is not a run directory: it has no run.json", "give the --out of a run")
+    limit = Fleet.model_fields["report_identities"].default
+    with suppress(MagicIDError):  # The report names an unreadable recipe.
+        limit = directory.recipe().fleet.report_identities
     location = directory.path("report.html")
     while True:
         deleted_before = permission.read_deletions(run).deleted
-        storage.write_bytes(location, build_report(directory).encode())
+        storage.write_bytes(location, build_report(directory, limit, details or ()).encode())
         if permission.read_deletions(run).deleted == deleted_before:  # Otherwise the page may show a deleted person.
             break
     typer.echo(location)

@@ -25,13 +25,13 @@ def cells(retention: Mapping[str, float], rows: Sequence[MetricRow]) -> list[str
     """
     shares = [[retention.get(f"{stage}_{reward}") for stage in _STAGES] for reward in ("motion", "prompt")]
     for metric in ("dynamic_magnitude", "prompt_score"):
-        shares.append([_held_out_share(rows, stage, metric) for stage in _STAGES])
+        shares.append([held_out_share(rows, stage, metric) for stage in _STAGES])
     if all(share is None for column in shares for share in column):
         return []
     return [" → ".join("–" if share is None else f"{share:.0%}" for share in column) for column in shares]
 
 
-def _held_out_share(rows: Sequence[MetricRow], method: str, metric: str) -> float | None:
+def held_out_share(rows: Sequence[MetricRow], method: str, metric: str) -> float | None:
     """Return a method's mean metric divided by the base model's, over the prompts and seeds that both have."""
     groups = [[row for row in rows if row.method == name] for name in (method, "base")]
     matched = [values for _, _, values in results.matched(groups, [metric])]

@@ -8,12 +8,12 @@ nor mistakes an earlier revision's files for its own. An identity without the fi
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 
 from magicid import adapters, schema, storage
 from magicid.adapters.versions import VERSION_LENGTH
 from magicid.clips.wanted import AdapterFile
-from magicid.errors import IdentityError
+from magicid.errors import IdentityError, MagicIDError
 from magicid.recipe import Recipe
 from magicid.runs.directory import Run, revision_uri
 
@@ -32,6 +32,8 @@ class Revision:
         published: The finished version that it has published; empty until then, and in runs of earlier releases.
         promoted: Whether that version became the served one.
         keeps_sft: Whether the restart keeps the SFT adapter and its clips, and therefore checks no photos.
+        warnings: The job's warnings about the published version, each as [problem, action]. It is None until then, and
+            in runs of earlier releases, which stored them only in `rejected.parquet` when the job ended.
     """
 
     number: int = 1
@@ -42,6 +44,7 @@ class Revision:
     published: str = ""
     promoted: bool = True
     keeps_sft: bool = False
+    warnings: list[list[str]] | None = field(default=None, compare=False)
 
     @property
     def has_outdated_sft(self) -> bool:
@@ -109,6 +112,14 @@ def plan_next(run: Run, recipe: Recipe, identity_id: str, owner: str, number: in
     steps = manifest.get("steps") or recipe.sft.steps + recipe.hpo.steps  # earlier releases did not store the steps
     last_round = max(run.hpo_rounds(identity_id), default=1)
     return Revision(number, first_round=last_round + 1, continues=served.sha256, steps=steps)
+
+
+def held_back(identity_id: str, version: str) -> MagicIDError:
+    """Return the warning about a version that was not promoted."""
+    return MagicIDError(
+        f"version {version} is kept but not served, because it validates worse than the served one",
+        f"to serve it anyway, run `magicid adapters alias RUN {identity_id}@{version} prod`",
+    )
 
 
 def retention_of(run: Run, identity_id: str, version: str) -> dict[str, float]:

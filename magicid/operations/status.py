@@ -12,14 +12,17 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
-from functools import cached_property
+from functools import cached_property, lru_cache
 from typing import Any
 
 from magicid import storage
 from magicid.adapters import refusals
 from magicid.errors import FaceNotLearned, MagicIDError, StorageError
+from magicid.evaluation import verified
+from magicid.evaluation.verified import VerifiedShare
 from magicid.planning.plan import Plan, of_run
 from magicid.runs import lease, ledger, stills
 from magicid.runs.directory import Run
@@ -32,6 +35,7 @@ STATES = (ledger.WAITING, ledger.RUNNING, INTERRUPTED, ledger.DONE, ledger.FAILE
 NEVER, DRIVING, STOPPED, ENDED, LOST = "never started", "running", "stopped", "ended", "lost"
 GO_ON = "run the same command again to resume"
 MAX_WITH_STILLS = 16  # the most identities whose stills are read, because each takes a request to the storage
+MAX_WITH_VERIFIED = 50  # the same for the verified share; the report has it for everyone
 _RATE_FROM_S = 60.0  # no remaining time is estimated earlier, because start-up would distort the rate
 
 
@@ -97,6 +101,7 @@ class Status:
         planned: the cost per person estimated from FLOP counts, or None for a run without GPUs.
         not_consented: the identities whose adapters may not be used, each with the reason.
         stills: the SFT stills of up to `MAX_WITH_STILLS` identities that are running or were stopped after SFT.
+        verified: the verified share of the `MAX_WITH_VERIFIED` identities that finished last; None if not measured.
     """
 
     location: str
@@ -110,6 +115,7 @@ class Status:
     planned: Plan | None = None
     not_consented: Mapping[str, str] = field(default_factory=dict)
     stills: Mapping[str, list[StillSet]] = field(default_factory=dict)
+    verified: Mapping[str, VerifiedShare | None] = field(default_factory=dict)
 
     @cached_property  # a run may have thousands of tenants to sum over
     def states(self) -> Counter[str]:
@@ -179,7 +185,31 @@ def read(run: Run, now: float | None = None, not_consented: Mapping[str, str] | 
         planned=_planned(run),
         not_consented=not_consented or {},
         stills=_stills(run, records),
+        verified=_verified(run, records),
     )
+
+
+def _verified(run: Run, records: list[Record]) -> dict[str, VerifiedShare | None]:
+    """Read the verified shares of the identities that finished last. Without a threshold, there are none."""
+    done = sorted((r for r in records if r.state == ledger.DONE), key=lambda record: -(record.ended or 0.0))
+    if not done or (threshold := verified.threshold_of(run)) is None:
+        return {}
+
+    def share(record: Record) -> tuple[str, VerifiedShare | None]:
+        name = record.identity_id
+        try:
+            return name, _final_share(run.location, name, record.adapter or "", threshold, record.ended)
+        except StorageError:  # the report names the unreadable file
+            return name, None
+
+    with ThreadPoolExecutor() as pool:
+        return dict(pool.map(share, done[:MAX_WITH_VERIFIED]))
+
+
+@lru_cache(maxsize=4 * MAX_WITH_VERIFIED)
+def _final_share(run: str, name: str, version: str, threshold: float, _ended: float | None) -> VerifiedShare | None:
+    """Read a share once per finished training, which `_ended` identifies, instead of at every refresh of `--watch`."""
+    return verified.read(Run(run), name, version, threshold)
 
 
 def _stills(run: Run, records: list[Record]) -> dict[str, list[StillSet]]:
@@ -295,6 +325,8 @@ def to_json(status: Status) -> dict[str, Any]:
                       stills of up to 16 running or stopped identities; uri is relative to the run
     not_consented     [{identity, problem, action}]: identities whose adapters may not be used; omitted if empty
     sft_fallbacks     [{identity, version, reason}]: versions that are the SFT adapter despite HPO; omitted if empty
+    verified          [{identity, share, verified, clips}]: the verified held-out clips of the 50 identities that
+                      finished last; share is null and the counts are 0 if not measured; omitted if empty
     """
     driver = status.driver
     not_consented = [
@@ -303,6 +335,12 @@ def to_json(status: Status) -> dict[str, Any]:
     ]
     fallbacks = [
         {"identity": r.identity_id, "version": r.adapter, "reason": r.sft_fallback} for r in status.sft_fallbacks
+    ]
+    shares = [
+        {"identity": name, "share": found.share, "verified": found.verified, "clips": found.clips}
+        if found
+        else {"identity": name, "share": None, "verified": 0, "clips": 0}
+        for name, found in status.verified.items()
     ]
     return {
         "format": FORMAT,
@@ -353,4 +391,5 @@ def to_json(status: Status) -> dict[str, Any]:
         ],
         **({"not_consented": not_consented} if not_consented else {}),
         **({"sft_fallbacks": fallbacks} if fallbacks else {}),
+        **({"verified": shares} if shares else {}),
     }  # fmt: skip

@@ -13,6 +13,7 @@ from rich.table import Table
 from rich.text import Text
 
 from magicid.adapters import refusals
+from magicid.evaluation.table import render_verified
 from magicid.operations.status import DRIVING, ENDED, INTERRUPTED, STATES, STOPPED, NoRun, Status, Tenant, duration
 from magicid.planning.plan import Plan
 from magicid.runs import ledger, stills
@@ -22,6 +23,7 @@ from magicid.terminal import by_reason
 
 EVERY_S = 2.0
 SHOWN_UNDER_WAY, SHOWN_FAILED, SHOWN_TENANTS, SHOWN_REASONS = 16, 8, 20, 10
+SHOWN_VERIFIED = 10
 FAILED_EACH_PAGE = 100
 DASH = "-"
 _COLOURS = {ledger.DONE: "green", ledger.FAILED: "red", INTERRUPTED: "yellow", ledger.RUNNING: "cyan"}
@@ -34,6 +36,8 @@ def render(status: Status) -> RenderableType:
         parts += [Text(), _running(status)]
     if status.stills:
         parts += [Text(), _stills(status)]
+    if status.verified:
+        parts += [Text(), _verified(status)]
     if status.seconds:
         parts += [Text(), _cost(status)]
     if status.planned:
@@ -131,6 +135,17 @@ def _stills(status: Status) -> RenderableType:
     run = public_name(status.location)
     where = f"images: {run}/{stills.folder_uri('ID')}, or `magicid report {run}`"
     return Group(_table(["stills", "face similarity during SFT"], rows), Text(where, style="dim"))
+
+
+def _verified(status: Status) -> RenderableType:
+    """Return a table of the lowest verified shares, and where to find the others."""
+    table = render_verified(status.verified, SHOWN_VERIFIED)
+    if len(status.done) <= SHOWN_VERIFIED:
+        return table
+    command = f"magicid report {public_name(status.location)}"
+    return Group(
+        table, Text(f"the lowest of the last {len(status.verified)} finished; for all: {command}", style="dim")
+    )
 
 
 def _cost(status: Status) -> Table:

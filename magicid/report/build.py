@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -13,9 +13,10 @@ import jinja2
 from magicid.evaluation import extra_rewards, retention
 from magicid.evaluation.cells import number
 from magicid.evaluation.names import MEASURES, method_name, order
-from magicid.report import comparison, curves, pareto, plane
-from magicid.report.media import Media, Video
-from magicid.report.reading import STAGES, Contents, IdentityData, read
+from magicid.report import comparison, curves, losses, pareto, plane
+from magicid.report.media import THUMBNAIL_SIDE, Media, Video
+from magicid.report.readiness import Readiness, State
+from magicid.report.reading import STAGES, IdentityData, read
 from magicid.report.scale import Scale, ends
 from magicid.rewards.frames import evenly_spaced
 from magicid.rewards.pair_kinds import count_pairs, describe_pairs
@@ -26,6 +27,8 @@ from magicid.schema import BASE_CLIP, STATIC_CLIP, STILL_CLIP, TRAINED_CLIP, Met
 
 ROWS_SHOWN = 6  # The maximum number of held-out prompts, of pairs, and of a step's stills shown per identity.
 ROWS_OF_ALL = 96  # The same limit, summed over all identities. Each identity gets at least one row.
+PEOPLE_LISTED = 20  # The number of rows that the opening table shows at first.
+PEOPLE_PICTURED = 1000  # Later rows have no photo and no clip, which bounds the page's size and its time to build.
 REASONS_SHOWN = 14
 CANDIDATES_SHOWN = 8  # The maximum number of validation clips shown per identity.
 SIDES = {  # Maps a clip kind to its colour class in style.css.jinja and its display name.
@@ -45,6 +48,7 @@ TEMPLATES.globals |= {
     "measures": MEASURES, "method_name": method_name, "number": number, "sign": comparison.sign,
     "difference": comparison.difference, "sides": SIDES, "baseline_names": comparison.BASELINE_NAMES,
     "describe_pairs": describe_pairs, "reward_changes": extra_rewards.describe_changes,
+    "describe_losses": losses.describe, "people_listed": PEOPLE_LISTED,
 }  # fmt: skip
 
 
@@ -94,11 +98,9 @@ class PersonView:
     person: IdentityData
     anchor: str
     photos: list[tuple[str, str | None]]
-    troubles: list[Rejected]
     methods: list[str]
     takes: list[tuple[str, int, list[Shot]]]  # Each entry has a prompt, a seed and one clip per method.
     prompts: int  # The total number of held-out prompts.
-    hero: Video | None
     validation: list[tuple[int, Video | str]]
     plot: pareto.Plot | None
     outcome: pareto.Outcome | None
@@ -116,13 +118,27 @@ class PersonView:
     reward_warnings: list[Rejected] = field(default_factory=list)
 
 
-def build_report(run: Run, limit: int = 50) -> str:
+@dataclass(frozen=True)
+class RowView:
+    """One row of the opening table. `view` is None if the person is not shown in full."""
+
+    readiness: Readiness
+    photo: str | None
+    clip: Video | str
+    view: PersonView | None
+
+
+def build_report(run: Run, limit: int = 50, details: Collection[str] = ()) -> str:
     """Return the run's report as self-contained HTML that loads no external resources.
 
-    The report covers the first `limit` identities. It also works for unfinished runs: the page states which parts are
-    missing or unreadable.
+    Every person gets a row. The worst `limit` identities and those in `details` are also shown in full. The run may be
+    unfinished: the page states which parts are missing or unreadable.
+
+    Raises:
+        IdentityError: `details` has an unknown id.
+        StorageError: The consent state cannot be read.
     """
-    contents = read(run, limit)
+    contents = read(run, limit, details)
     media = Media(run)
     rows_shown = max(1, min(ROWS_SHOWN, ROWS_OF_ALL // max(1, len(contents.people))))
     differences = comparison.differences(contents.evaluation)
@@ -133,11 +149,15 @@ def build_report(run: Run, limit: int = 50) -> str:
     people = []
     for index, person in enumerate(contents.people):
         media.share(len(contents.people) - index)
-        people.append(_person_view(person, index, contents, media, rows_shown))
+        people.append(_person_view(person, index, media, rows_shown))
+    rows = _row_views(contents.readiness, people, media)
+    states = Counter(row.state for row in contents.readiness)
     headline, sentences = comparison.verdict(differences, contents.evaluation)
     return TEMPLATES.get_template("report.html.jinja").render(
         contents=contents,
-        people=people,
+        rows=rows,
+        states=states,
+        ready=states[State.READY],
         lines=lines,
         headline=headline,
         sentences=sentences,
@@ -159,6 +179,17 @@ def build_report(run: Run, limit: int = 50) -> str:
     )
 
 
+def _row_views(rows: Sequence[Readiness], people: Sequence[PersonView], media: Media) -> list[RowView]:
+    views = {view.person.identity.identity_id: view for view in people}
+    shown = []
+    for index, row in enumerate(rows):
+        is_pictured = index < PEOPLE_PICTURED
+        photo = media.photo(row.photo_uri, THUMBNAIL_SIDE) if row.photo_uri and is_pictured else None
+        clip = (media.thumbnail(row.clip_uri) if is_pictured else "not shown") if row.clip_uri else "no clip"
+        shown.append(RowView(row, photo, clip, views.get(row.identity_id)))
+    return shown
+
+
 def _retention_cells(people: Sequence[IdentityData]) -> dict[str, list[str]]:
     """Return the shares of the base model's values that each person's newest adapter keeps, where they are known."""
     return {
@@ -168,7 +199,7 @@ def _retention_cells(people: Sequence[IdentityData]) -> dict[str, list[str]]:
     }
 
 
-def _person_view(person: IdentityData, index: int, contents: Contents, media: Media, rows_shown: int) -> PersonView:
+def _person_view(person: IdentityData, index: int, media: Media, rows_shown: int) -> PersonView:
     identity = person.identity
     methods = sorted({row.method for row in person.evaluation}, key=order)
     takes = _comparison_rows(person.evaluation, methods, media, rows_shown)
@@ -179,13 +210,9 @@ def _person_view(person: IdentityData, index: int, contents: Contents, media: Me
         person=person,
         anchor=f"person-{index}",
         photos=[(uri.rsplit("/", 1)[-1], media.photo(uri)) for uri in identity.photos],
-        troubles=[
-            row for row in contents.rejected if row.kind in ("identity", "adapter") and row.name == identity.identity_id
-        ],
         methods=methods,
         takes=takes,
         prompts=len({(row.prompt, row.seed) for row in person.evaluation}),
-        hero=_cover_clip(takes),
         validation=[(step, media.video(uri)) for step, uri in validation],
         plot=pareto.plot(person.clips, pairs),
         outcome=pareto.outcome(person.evaluation),
@@ -248,19 +275,6 @@ def _side(latents_uri: str, kind: str, rewards: list[float | None], media: Media
     if kind not in (STATIC_CLIP, STILL_CLIP):
         return Side(kind, rewards, media.video(uri))
     return Side(kind, rewards, "the clip cannot be read", media.still(uri))
-
-
-def _cover_clip(takes: Sequence[tuple[str, int, list[Shot]]]) -> Video | None:
-    """Return the clip that represents an identity in the report's overview, or None if there is no suitable clip.
-
-    `takes` holds the rows of the side-by-side comparison. The clip comes from the first row with a playable clip from
-    an adapter. Within that row, the latest training stage is preferred.
-    """
-    for _, _, shots in takes:
-        for shot in reversed(shots):
-            if shot.method not in ("base", *comparison.FAST_METHODS) and isinstance(shot.video, Video):
-                return shot.video
-    return None
 
 
 def _reasons(rows: Sequence[Rejected]) -> list[Reason]:

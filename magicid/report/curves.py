@@ -57,7 +57,7 @@ class Chart:
 
 _HPO = (
     Group(
-        "HPO loss",
+        "Preference loss",
         ("loss",),
         "At ln 2 the policy equals the reference. Below it, the policy prefers winners.",
         (LN2, "ln 2"),
@@ -72,7 +72,7 @@ _HPO = (
     ),
     Group(
         "Gradient norm of each loss term",
-        ("pair_gradient_norm", "face_gradient_norm"),
+        ("pair_gradient_norm", "face_gradient_norm", "reward_gradient_norm"),
         "The face norm includes the reference loss. The pair norm is averaged over the steps that train on pairs.",
         None,
         (0, 0),
@@ -85,6 +85,10 @@ _HPO = (
         (0, 1),
     ),
     Group("Velocity errors", _ERRORS, "Solid lines are the policy. Dashed lines are the frozen reference."),
+    Group("Likeness in the face-identity loss", ("likeness",), "The loss is 1 minus this face similarity."),
+    Group("Reference loss", ("held",), "The distance from the frozen SFT model's target, with any motion guidance."),
+    Group("Preference loss on reward pairs", ("reward_loss",), "Extra rewards rank these pairs.", (LN2, "ln 2")),
+    Group("Accuracy on reward pairs", ("reward_accuracy", "reward_gradient_factor"), bounds=(0, 1)),
 )
 _SFT = (Group("SFT loss", ("loss",), "The velocity prediction error on clips made from the photos."),)
 

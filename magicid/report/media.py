@@ -20,6 +20,8 @@ PREVIEW_SIDE = 320  # The longer side of re-encoded clips, in pixels.
 _PREVIEW_CRF = 26
 PHOTO_SIDE = 240
 POSTER_SIDE = 192
+THUMBNAIL_SIDE = 128  # For the photo and the clip in each row of the opening table.
+_THUMBNAIL_S = 3  # Such a clip is cut to this length.
 
 
 @dataclass(frozen=True)
@@ -64,6 +66,20 @@ class Media:
             self._cache[uri] = self._load(uri)
         return self._cache[uri]
 
+    def thumbnail(self, uri: str) -> Video | str:
+        """Return a clip that is already embedded, or embed a small copy of its start outside the size budget.
+
+        If that fails, return a short message.
+        """
+        if isinstance(embedded := self._cache.get(uri), Video):
+            return embedded
+        try:
+            frames, fps = decode_mp4(storage.read_bytes(self.run.path(uri)))
+        except MagicIDError:
+            return "cannot be read"
+        frames = frames[: _THUMBNAIL_S * fps]
+        return self._embed(preview(frames, fps, THUMBNAIL_SIDE), frames, fps, THUMBNAIL_SIDE)
+
     def still(self, uri: str) -> str | None:
         """Return a clip's first frame as a data URI, or None if the clip cannot be read."""
         try:
@@ -72,11 +88,11 @@ class Media:
             return None
         return picture(Image.fromarray(frames[0]), POSTER_SIDE)
 
-    def photo(self, uri: str) -> str | None:
+    def photo(self, uri: str, side: int = PHOTO_SIDE) -> str | None:
         """Return a reference photo or a still as a data URI, or None if it cannot be read."""
         try:
             with Image.open(io.BytesIO(storage.read_bytes(self.run.path(uri)))) as image:
-                return picture(image.convert("RGB"), PHOTO_SIDE)
+                return picture(image.convert("RGB"), side)
         except (MagicIDError, OSError, ValueError):
             return None
 
@@ -95,10 +111,13 @@ class Media:
             self.left_out += 1
             return f"omitted to keep the report small; see {uri}"
         self.spent += len(data)
+        return self._embed(data, frames, fps, POSTER_SIDE)
+
+    def _embed(self, data: bytes, frames: Frames, fps: int, poster_side: int) -> Video:
         key = f"c{len(self.clips)}"
         self.clips[key] = data_uri("video/mp4", data)
         height, width = frames.shape[1:3]
-        return Video(key, picture(Image.fromarray(frames[0]), POSTER_SIDE), len(frames), fps, width, height)
+        return Video(key, picture(Image.fromarray(frames[0]), poster_side), len(frames), fps, width, height)
 
 
 def data_uri(kind: str, data: bytes) -> str:
@@ -122,10 +141,10 @@ def picture(image: Image.Image, side: int) -> str:
     return data_uri("image/jpeg", buffer.getvalue())
 
 
-def preview(frames_FHWC: Frames, fps: int) -> bytes:
-    """Re-encode a clip as a small MP4 with even dimensions and a longer side of at most `PREVIEW_SIDE` pixels."""
+def preview(frames_FHWC: Frames, fps: int, longer_side: int = PREVIEW_SIDE) -> bytes:
+    """Re-encode a clip as a small MP4 with even dimensions of at most `longer_side` pixels."""
     height, width = frames_FHWC.shape[1:3]
-    scale = min(1.0, PREVIEW_SIDE / max(height, width))
+    scale = min(1.0, longer_side / max(height, width))
     new_height, new_width = (max(2, round(side * scale / 2) * 2) for side in (height, width))
     small = [Image.fromarray(frame).resize((new_width, new_height), Image.Resampling.LANCZOS) for frame in frames_FHWC]
     return encode_mp4(np.array(small), fps, crf=_PREVIEW_CRF)

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from functools import partial
+from functools import cache, partial
 from typing import Any, TypeVar
 
 from magicid import adapters, storage
-from magicid.errors import FaceNotLearned, MagicIDError
-from magicid.evaluation.results import grouped, without_superseded
+from magicid.errors import IdentityError, MagicIDError
+from magicid.evaluation import verified
 from magicid.operations import revisions
 from magicid.people import permission
 from magicid.recipe import FAST, STANDARD
+from magicid.report import losses
+from magicid.report.losses import Losses
+from magicid.report.readiness import Assessor, Readiness, State
 from magicid.runs import ledger, stills
 from magicid.runs.directory import Run, candidates_uri, training_uri
 from magicid.runs.stills import StillSet
@@ -21,6 +25,7 @@ from magicid.schema import STILL_CLIP, Candidate, Identity, MetricRow, Pair, Rej
 from magicid.version import describe
 
 STAGES = ("sft", "hpo")
+_THREADS = 8  # Each person takes several requests to the storage.
 LogRows = list[dict[str, float]]
 T = TypeVar("T")
 
@@ -59,6 +64,9 @@ class Contents:
     """All data that a run's report shows.
 
     `begun` and `ended` are the run's start and end times in UTC. They are None if the storage provides no time.
+
+    `readiness` has everyone, worst first. `people` has those who are shown in full, by id. `evaluation` has the rows of
+    the first identities by id instead, because the worst people would distort the comparison of the methods.
     """
 
     run: Run
@@ -73,9 +81,12 @@ class Contents:
     clips: int
     rejected: list[Rejected]
     unreadable: list[str] = field(default_factory=list)
-    left_out: int = 0  # The number of identities that the report omits.
+    left_out: int = 0  # The number of identities that the report does not show in full.
     quality: str = STANDARD  # The recipe's `evaluation.quality`.
     passes: tuple[int, ...] = ()  # The transformer passes of a standard and a fast clip, if the run has fast clips.
+    readiness: list[Readiness] = field(default_factory=list)
+    threshold: float | None = None  # The face similarity from which a clip is verified.
+    losses: dict[str, Losses] = field(default_factory=dict)  # Everyone's, by id.
 
     @property
     def bases(self) -> list[str]:
@@ -89,12 +100,13 @@ class Contents:
         return sorted(set(hashes))
 
 
-def read(run: Run, limit: int) -> Contents:
+def read(run: Run, limit: int, details: Collection[str] = ()) -> Contents:
     """Read the report's data from a run, which may be unfinished.
 
-    Only the first `limit` identities are read. People who withdrew consent are excluded.
+    The worst `limit` identities and those in `details` are read in full. People who withdrew consent are excluded.
 
     Raises:
+        IdentityError: `details` has an unknown id.
         StorageError: The consent state cannot be read.
     """
     unreadable: list[str] = []
@@ -114,6 +126,22 @@ def read(run: Run, limit: int) -> Contents:
 
     settings = attempt(run.recipe, None) if toml else None
     rejected = table("rejected.parquet", Rejected)
+    no_ids: list[str] = []
+    refusals = permission.read(run.location)
+    names = {name for name in attempt(run.identity_ids, no_ids) if refusals.denial_reason(name) is None}
+    if unknown := sorted(set(details) - names):
+        action = "give an id that has a photo in the report's first table"
+        raise IdentityError(f"the run has no usable identity {', '.join(unknown)}", action)
+    by_name: dict[str, list[Rejected]] = {}
+    for row in rejected:
+        by_name.setdefault(row.name, []).append(row)
+    assessor = Assessor(run, attempt(partial(ledger.read, run), {}), by_name, refusals, verified.threshold_of(run))
+    readiness = _assess_everyone(assessor, names)
+    versions = {row.identity_id: row.version for row in readiness}
+
+    @cache
+    def held_out(name: str) -> list[MetricRow]:
+        return attempt(partial(verified.read_held_out, run, name, versions[name]), [])
 
     def person(name: str) -> IdentityData | None:
         identity = attempt(lambda: run.identity(name), None)
@@ -134,7 +162,7 @@ def read(run: Run, limit: int) -> Contents:
             validation=[(candidate.step, candidate.video_uri) for candidate in candidates if candidate.video_uri]
             or steps,
             undecoded=undecoded,
-            evaluation=_held_out(attempt(lambda: run.read_parts(f"evaluation/{name}", MetricRow), [])),
+            evaluation=held_out(name),
             manifests=sorted(
                 (manifest for manifest in manifests if isinstance(manifest, dict) and manifest),
                 key=lambda manifest: adapters.version_order(manifest, str(manifest.get("version"))),
@@ -145,14 +173,13 @@ def read(run: Run, limit: int) -> Contents:
             retention=attempt(lambda: revisions.retention_of(run, name, revisions.read(run, name).published), {}),
         )
 
-    no_ids: list[str] = []
-    refusals = permission.read(run.location)
-    names = [name for name in attempt(run.identity_ids, no_ids) if refusals.denial_reason(name) is None]
-    no_rows: list[Rejected] = []
-    stopped = attempt(partial(_stopped_after_sft, run), no_rows)
-    rejected += [row for row in stopped if row.name in names and row not in rejected]
-    people = [data for name in names[:limit] if (data := person(name)) is not None]
-    evaluation = [row for data in people for row in data.evaluation]
+    def losses_of(name: str) -> Losses:
+        return attempt(lambda: losses.read(run, run.identity(name), settings) if settings else {}, {})
+
+    with ThreadPoolExecutor(_THREADS) as pool:
+        used_losses = dict(zip(sorted(names), pool.map(losses_of, sorted(names))))
+    worst = [row.identity_id for row in readiness if row.identity_id in names][:limit]
+    people = [data for name in sorted({*worst, *details}) if (data := person(name)) is not None]
     return Contents(
         run=run,
         recipe_name=str(marker.get("recipe", "unknown recipe")),
@@ -162,36 +189,37 @@ def read(run: Run, limit: int) -> Contents:
         begun=_modified(run, "run.json"),
         ended=_modified(run, "rejected.parquet"),
         people=people,
-        evaluation=evaluation,
+        evaluation=[row for name in sorted(names)[:limit] for row in held_out(name)],
         clips=len({clip.clip_id for data in people for clip in data.clips if clip.kind != STILL_CLIP})
-        + len({row.clip_id for row in evaluation if row.error is None}),
-        rejected=rejected,
-        unreadable=unreadable,
+        + len({row.clip_id for data in people for row in data.evaluation if row.error is None}),
+        rejected=list(dict.fromkeys([*rejected, *_failures(readiness)])),
+        unreadable=sorted(set(unreadable)),
         left_out=len(names) - len(people),
         quality=settings.evaluation.quality if settings else STANDARD,
         passes=(settings.passes(STANDARD), settings.passes(FAST)) if settings and settings.makes_fast_clips else (),
+        readiness=readiness,
+        threshold=assessor.threshold,
+        losses=used_losses,
     )
 
 
-def _stopped_after_sft(run: Run) -> list[Rejected]:
-    """Return the people whose face SFT did not learn. `rejected.parquet` has them only once the job has ended."""
+def _assess_everyone(assessor: Assessor, checked: set[str]) -> list[Readiness]:
+    """Return a row for each person, worst first. `checked` has the ids of those whose photos passed the check."""
+    skipped = {name for name, rows in assessor.rejected.items() if any(row.kind == "identity" for row in rows)}
+    others = {*assessor.records, *skipped} - checked
+    rows = [assessor.without_files(name) for name in others if assessor.permissions.denial_reason(name) is None]
+    with ThreadPoolExecutor(_THREADS) as pool:
+        return sorted([*rows, *pool.map(assessor.assess, checked)], key=lambda row: row.rank)
+
+
+def _failures(rows: list[Readiness]) -> list[Rejected]:
+    """Return the people who failed. `rejected.parquet` has them only once the job has ended."""
     return [
-        Rejected("identity", record.identity_id, str(record.problem), str(record.action))
-        for record in ledger.read(run).values()
-        if record.error_code == FaceNotLearned.code
+        Rejected("identity", row.identity_id, problem.problem, problem.action)
+        for row in rows
+        for problem in row.problems
+        if problem.state == State.FAILED
     ]
-
-
-def _held_out(rows: list[MetricRow]) -> list[MetricRow]:
-    """Return one evaluation row per method, prompt and seed, sorted by seed.
-
-    If a clip was measured more than once, a successful attempt is preferred to a failed one. Validation clips are
-    excluded, because the report shows them with the training curves.
-    """
-    current = without_superseded([row for row in rows if row.method != "validation"])
-    clips = grouped(current, ["identity_id", "method", "prompt", "seed"])
-    kept = [next((row for row in attempts if row.error is None), attempts[-1]) for attempts in clips.values()]
-    return sorted(kept, key=lambda row: (row.identity_id, row.seed, row.prompt))
 
 
 def _read_log(attempt: Callable[..., Any], run: Run, name: str) -> LogRows:

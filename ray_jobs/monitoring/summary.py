@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from magicid import storage
 from magicid.errors import MagicIDError, cause
-from magicid.evaluation import results, retention, table
+from magicid.evaluation import retention, table, verified
 from magicid.operations import revisions
 from magicid.runs import ledger
 from magicid.runs.directory import Run
@@ -70,7 +70,7 @@ def _retention_cells(run: Run, record: ledger.Record, measured: Sequence[MetricR
 
 
 def summarise(accounts: Accounts, manifest: str, report: str) -> int:
-    """Print the metrics table and the locations of the adapters and the report. Return the number of adapters.
+    """Print the tables of results and the locations of the adapters and the report. Return the number of adapters.
 
     Raises:
         MagicIDError: no identity of the manifest could be used.
@@ -80,15 +80,22 @@ def summarise(accounts: Accounts, manifest: str, report: str) -> int:
     if not done and all(record.stage in ("", "check") for record in records):
         raise MagicIDError(f"no identity of {manifest} can be used", "correct the problems listed above")
     shown = done[: accounts.recipe.fleet.report_identities]
-    measured = [row for r in shown for row in accounts.run.read_parts(f"evaluation/{r.identity_id}", MetricRow)]
-    measured = results.without_superseded([row for row in measured if row.method != "validation"])
+    held_out = {r.identity_id: verified.read_held_out(accounts.run, r.identity_id, r.adapter or "") for r in shown}
+    measured = [row for rows in held_out.values() for row in rows]
     if measured:
         console.print(table.render(measured))
     shares = {
         record.identity_id: cells for record in shown if (cells := _retention_cells(accounts.run, record, measured))
     }
     if shares:
-        console.print("", table.render_retention(shares), "")
+        console.print("", table.render_retention(shares))
+    if measured:
+        threshold = verified.threshold_of(accounts.run)
+        published = {r.identity_id: verified.of_version(held_out[r.identity_id], r.adapter or "") for r in shown}
+        counts = {name: verified.count(rows, threshold) for name, rows in published.items()}
+        console.print("", table.render_verified(counts))
+    if measured or shares:
+        console.print()
     for record in shown:
         if not record.adapter:  # older runs measured extended tokens without publishing an adapter
             continue

@@ -80,8 +80,8 @@ def fill(location: str, names: tuple[str, ...] = ("ada", "bruno"), *, takes: int
         for method in ("base", "sft", "hpo"):
             rows = [_measured(run, person, method, k, rng) for k in range(takes)]
             run.append(f"evaluation/{person.identity_id}", rows, MetricRow)
-        _log(run, person.identity_id, "sft", [_sft_row(k, rng) for k in range(5, 85, 5)])
-        _log(run, person.identity_id, "hpo", [_hpo_row(k, rng) for k in range(5, 125, 5)])
+        write_log(run, person.identity_id, "sft", [_sft_row(k, rng) for k in range(5, 85, 5)])
+        write_log(run, person.identity_id, "hpo", [_hpo_row(k, rng) for k in range(5, 125, 5)])
         for step in (60, 120):
             uri = training_uri(person.identity_id, "hpo", f"validation/step-{step:06d}.mp4")
             storage.write_bytes(run.path(uri), _mp4(person.identity_id, step / 20))
@@ -190,7 +190,7 @@ def _candidates(run: Run) -> list[Candidate]:
     return candidates
 
 
-def _log(run: Run, name: str, stage: str, rows: list[dict[str, float]]) -> None:
+def write_log(run: Run, name: str, stage: str, rows: list[dict[str, float]]) -> None:
     schema = pa.schema([(column, pa.float64()) for column in rows[0]])
     storage.write_table(run.path(training_uri(name, stage, "log.parquet")), rows, schema)
 

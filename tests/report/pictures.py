@@ -19,25 +19,26 @@ from tests.serve.browser import launch_browser
 DOCS = Path(__file__).parents[2] / "docs"
 TAKES, PAIRS = 2, 3  # The number of before-and-after rows, and of preference pairs, in the screenshots.
 HIDE_EXTRAS = f"""
-.controls, .person .note, .preferences > p, .take:nth-child(n + {TAKES + 2}),
+.controls, .readiness .note, .person-head, .preferences > p, .take:nth-child(n + {TAKES + 2}),
 :is(.preference-list article, .numbers text):nth-child(n + {PAIRS + 1}) {{ display: none !important; }}
 .panel {{ box-shadow: none !important; }}
 """
 
 
 def take(report: Path, out: Path) -> None:
-    """Write the first person's preference pairs to `pairs.png`, and their photos and clips to `report.png`."""
+    """Write the first person's preference pairs to `pairs.png`, and the table with their clips to `report.png`."""
     with launch_browser() as chromium:
         page = chromium.new_page(
-            viewport={"width": 1000, "height": 1600}, device_scale_factor=1.5, reduced_motion="reduce"
+            viewport={"width": 1050, "height": 1600}, device_scale_factor=1.5, reduced_motion="reduce"
         )
         page.set_default_timeout(120_000)
         page.goto(report.resolve().as_uri())
         page.add_style_tag(content=HIDE_EXTRAS)
-        person = page.locator(".person").first
+        page.locator("details:has(> #person-0) > summary").click()
+        person = page.locator("#person-0")
         _save(person.locator(".preferences"), out / "pairs.png")
         page.add_style_tag(content=".preferences, .preferences ~ * { display: none !important; }")
-        _save(person, out / "report.png")
+        _save(page.locator(".readiness"), out / "report.png")
 
 
 def _save(part: Locator, file: Path) -> None:
@@ -47,7 +48,7 @@ def _save(part: Locator, file: Path) -> None:
         "part => [...part.querySelectorAll('.group video')].every(v => v.readyState > 1 || !v.checkVisibility())",
         arg=part.element_handle(),
     )
-    part.locator(".scrub").first.evaluate(
+    part.locator("details[open] .scrub, :scope > .group .scrub").first.evaluate(
         "bar => { bar.value = Math.floor(bar.max / 2); bar.dispatchEvent(new Event('input')); }"
     )
     part.page.wait_for_timeout(1000)

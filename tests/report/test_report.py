@@ -40,6 +40,11 @@ def page(run: Run) -> str:
     return build_report(run)
 
 
+def row_of(page: str, name: str) -> str:
+    """Return the markup of a person's row, with their details."""
+    return page.split(f'class="who"><b>{name}</b>')[1].split("</details>")[0]
+
+
 def test_the_numbers_of_the_table_are_in_the_page(run: Run, page: str) -> None:
     rows = run.read_parts("evaluation", MetricRow)
     lines = comparison.lines(rows, comparison.differences(rows))
@@ -68,7 +73,8 @@ def test_reasons_and_counts_are_in_the_page(run: Run, page: str) -> None:
 
 
 def test_every_pair_and_both_fronts_are_drawn(run: Run, page: str) -> None:
-    for name, section in zip(("ada", "bruno"), page.split('id="person-')[1:]):
+    for name in ("ada", "bruno"):
+        section = row_of(page, name)
         pairs = run.read(f"pairs/{name}.parquet", Pair)
         assert {pair.kind for pair in pairs} == {"P_id", "P_dy"}
         for pair in pairs:
@@ -137,6 +143,7 @@ def test_a_browser_plays_the_pairs_and_highlights_the_hovered_pair(page: str, tm
         tab.on("pageerror", lambda error: problems.append(str(error)))
         tab.on("console", lambda line: problems.append(line.text) if line.type == "error" else None)
         tab.goto((tmp_path / "report.html").as_uri())
+        tab.locator(".row summary").first.click()
         assert tab.evaluate("document.documentElement.scrollWidth") == 390
         pairs = tab.locator(".preferences").first
         pair = pairs.locator("article").nth(1)
@@ -162,7 +169,8 @@ def test_every_metric_fits_the_screen_and_the_main_table_has_the_prompt_score(tm
         tab.set_content(build_report(run))
         assert "prompt score" in tab.locator(".estimates thead").first.inner_text()
         tab.get_by_text("Further metrics").click()
-        assert tab.locator(".estimates thead th:nth-child(n + 4)").count() == len(REPORTED)
+        assert tab.locator(".estimates thead th:nth-child(n + 4):visible").count() == len(REPORTED)
+        tab.get_by_text("Results by identity").click()
         overflowing = """cells => cells.filter(cell =>
             cell.scrollWidth > cell.clientWidth || cell.getBoundingClientRect().right > innerWidth
         ).map(cell => cell.innerText)"""
@@ -172,7 +180,7 @@ def test_every_metric_fits_the_screen_and_the_main_table_has_the_prompt_score(tm
 
 
 def test_the_curve_names_the_chosen_adapter(page: str) -> None:
-    ada, bruno = page.split('id="person-0"')[1].split('id="person-1"')
+    ada, bruno = row_of(page, "ada"), row_of(page, "bruno")
     assert ada.count(">chosen</text>") == 2  # likeness and motion
     assert "step 60 <b>0.55</b>" in ada
     assert "chosen</text>" not in bruno, "older runs have no candidates to plot"
@@ -189,7 +197,7 @@ def test_further_rounds_get_a_table(run: Run, page: str, tmp_path: Path) -> None
 def test_nothing_outside_the_file_is_referenced(page: str) -> None:
     markup = re.sub(r"data:[a-z/0-9]+;base64,[A-Za-z0-9+/=]*", "data:", page)
     assert re.findall(r"https?:|//[a-z]+\.", markup) == []
-    assert set(re.findall(r'\b(?:src|poster|href)="([^"]*)"', markup)) <= {"data:", "data:,", "#person-0", "#person-1"}
+    assert set(re.findall(r'\b(?:src|poster|href)="([^"]*)"', markup)) <= {"data:", "data:,"}
     assert "@import" not in markup
     assert "url(" not in re.sub(r"\burl\((?:key|video\.dataset\.clip)\)", "", markup)
 
@@ -298,7 +306,9 @@ def test_large_clips_are_downscaled_and_the_size_budget_is_enforced(
     assert (first.frames, first.fps, first.width, first.height) == (5, 24, 640, 360)
     small, fps = decode_mp4(base64.b64decode(collected.clips[first.key].split(",")[1]))
     assert (small.shape, fps) == ((5, 180, 320, 3), 24)
-    assert collected.video("0.mp4") is first
+    assert collected.video("0.mp4") is collected.thumbnail("0.mp4") is first
+    thumbnail = collected.clips[collected.thumbnail("1.mp4").key]
+    assert decode_mp4(base64.b64decode(thumbnail.split(",")[1]))[0].shape == (5, 72, 128, 3)
     monkeypatch.setattr(media, "BUDGET", 3 * collected.spent)
     collected.share(3)  # Each of three people gets two thirds of a clip's size.
     assert "omitted to keep the report small" in str(collected.video("1.mp4"))
@@ -311,7 +321,7 @@ def test_unknown_log_columns_get_a_chart(page: str) -> None:
     titles = re.findall("<h4>([^<]+)</h4>", page.split("<h3>Training</h3>")[1])
     assert titles[:7] == [
         "SFT loss",
-        "HPO loss",
+        "Preference loss",
         "Preference margin (inside)",
         "Accuracy and gradient factor",
         "Velocity errors",
@@ -321,7 +331,7 @@ def test_unknown_log_columns_get_a_chart(page: str) -> None:
     assert "2.5 steps per second" in page
 
 
-def test_the_page_leads_with_the_headline_and_no_column_names(page: str) -> None:
+def test_the_results_lead_with_the_headline_and_no_column_names(page: str) -> None:
     (lead,) = re.findall('<p class="lead">(.*)</p>', page)
     assert re.match(
         r"From SFT to HPO across all identities, face similarity .*0\.\d\d to 0\.\d\d.*; motion rose by \d+%", lead

@@ -40,7 +40,7 @@ def test_a_stop_is_shown_while_the_job_still_runs(tmp_path) -> None:
     writer.apply("ada", lifecycle.Listed("team", 0, None, 1, 0.0))
     writer.apply("ada", lifecycle.Failed(FaceNotLearned("SFT has not learned the face", "add photos"), 1.0))
     writer.close()
-    assert "<b>Skipped.</b> SFT has not learned the face" in build_report(run)
+    assert 'failed</span>\n<p>SFT has not learned the face<br><span class="dim">Next: add photos' in build_report(run)
 
 
 def test_the_gradient_norms_share_a_chart_if_they_were_logged() -> None:

@@ -253,6 +253,7 @@ def test_each_reward_of_a_pair_has_its_own_row_in_a_browser(report_without_impor
     with launch_browser() as chromium:
         tab = chromium.new_page(reduced_motion="reduce")
         tab.set_content(report_without_import)
+        tab.get_by_text("Clips and training of").click()
         labels = tab.locator(".preference-list article").first.locator(".reward")
         assert labels.all_inner_texts() == ["likeness", "motion", "prompt", NAME]
         boxes = [label.bounding_box() for label in labels.all()]

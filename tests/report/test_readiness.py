@@ -1,0 +1,195 @@
+"""The report's opening table says whose adapter is ready, and the summary and the status agree with it."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from dataclasses import replace
+
+import pytest
+from typer.testing import CliRunner
+
+from magicid import adapters, storage
+from magicid.cli import app
+from magicid.evaluation import verified
+from magicid.evaluation.verified import VerifiedShare
+from magicid.operations import revisions, status
+from magicid.report import build_report, reading
+from magicid.report.readiness import State
+from magicid.runs import ledger
+from magicid.runs.directory import Run
+from magicid.schema import MetricRow, Rejected
+from ray_jobs.monitoring.summary import summarise
+from tests.ray_jobs import instant
+from tests.report.fake_run import fill
+from tests.serve.browser import launch_browser
+
+HELD_OUT = {"ada": [0.9] * 4, "bruno": [0.9, 0.545, 0.544, 0.9], "chidi": [0.4] * 4, "dana": [0.9] * 4}
+
+
+@pytest.fixture(scope="module")
+def job(tmp_path_factory):
+    """The run and the output of a job that warns about dana. As if it had been killed, it leaves no report."""
+    folder, output = tmp_path_factory.mktemp("job"), []
+
+    def likeness(clip):
+        if clip.kind == "evaluation":
+            return HELD_OUT[clip.identity_id][clip.seed % 4] if clip.method == "hpo" else 0.1
+        return 0.1 if clip.identity_id == "dana" else 0.9
+
+    def report(accounts):
+        summarise(accounts, "people", "none")
+        output.append(accounts.display.console.file.getvalue())
+
+    people = instant.manifest(folder, [instant.person(name) for name in HELD_OUT])
+    instant.start(people, folder / "run", instant.settings(evaluation__clips=4), likeness=likeness, report=report)
+    return Run(str(folder / "run")), output[0]
+
+
+@pytest.fixture
+def run(job, tmp_path):
+    return Run(str(shutil.copytree(job[0].location, tmp_path / "run")))
+
+
+def rows_of(run):
+    return {row.identity_id: row for row in reading.read(run, 0).readiness}
+
+
+def set_records(run, names, **fields):
+    writer = ledger.Ledger(run, 9, every_s=0)
+    for name in names:
+        writer.update(name, owner="a", **fields)
+    writer.close()
+
+
+def change_metrics(run, change):
+    rows = run.read_parts("evaluation/ada", MetricRow)
+    storage.remove(run.path("evaluation/ada"))
+    run.append("evaluation/ada", filter(None, map(change, rows)), MetricRow)
+
+
+def test_the_report_the_summary_and_the_status_give_one_share(job):
+    run, summary = job
+    assert "<b>75%</b> <span>3 of 4 clips</span>" in build_report(run, 0)
+    for text in (summary, CliRunner().invoke(app, ["status", run.location]).output):
+        assert "chidi 0% (0 of 4 clips): too few, see the report bruno 75% (3 of 4 clips)" in " ".join(text.split())
+    shares = json.loads(CliRunner().invoke(app, ["status", run.location, "--json"]).output)["verified"]
+    assert {"identity": "bruno", "share": 0.75, "verified": 3, "clips": 4} in shares
+
+
+def test_the_status_reads_a_share_again_only_after_another_training(run):
+    before = status.read(run).verified
+    storage.remove(run.path("evaluation"))
+    set_records(run, ["ada"], ended=1.0)
+    assert status.read(run).verified == {**before, "ada": None} != before
+
+
+def test_everyone_has_a_row_and_the_worst_comes_first(run):
+    set_records(run, ["eve"], state=ledger.FAILED, problem="no face", action="add photos")
+    set_records(run, ["finn"], state=ledger.WAITING)
+    run.write("rejected.parquet", [Rejected("identity", "../gus", "invalid id", "rename it")], Rejected)
+    rows = rows_of(run)
+    assert [(name, row.state.label) for name, row in rows.items()] == [
+        ("../gus", "failed"), ("eve", "failed"), ("chidi", "flagged"), ("dana", "flagged"), ("finn", "unfinished"),
+        ("bruno", "ready"), ("ada", "ready"),
+    ]  # fmt: skip
+    assert "does not resemble the person" in rows["dana"].problems[0].problem
+    assert "2 of 7 people are ready" in build_report(run, 0)
+
+
+@pytest.mark.parametrize("state", [ledger.WAITING, ledger.RUNNING, ledger.CANCELLED])
+def test_an_unfinished_person_is_not_ready(run, state):
+    set_records(run, ["ada"], state=state)
+    assert rows_of(run)["ada"].state == State.UNFINISHED
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda row: None,
+        lambda row: None if row.method == "hpo" else row,
+        lambda row: replace(row, adapter_sha256="another"),
+        lambda row: replace(row, face_sim=None, error="out of memory"),
+        lambda row: replace(row, face_sim=None, error="out of memory") if row.seed % 4 else row,
+    ],
+    ids=["no clips", "only SFT", "another version", "all failed", "most failed"],
+)
+def test_an_unmeasured_person_is_not_ready(run, change):
+    change_metrics(run, change)
+    assert rows_of(run)["ada"].state == State.NOT_MEASURED
+
+
+@pytest.mark.parametrize("file", ["recipe.toml", "evaluation/ada/part-0.parquet", "training/ada/revision.json"])
+def test_a_person_with_an_unreadable_file_is_not_ready(run, file):
+    storage.write_bytes(run.path(file), b"broken")
+    assert rows_of(run)["ada"].state == State.NOT_MEASURED
+
+
+def test_a_clip_without_a_face_counts_and_a_failed_one_does_not():
+    results = [(0.5, 1.0), (None, 0.0), (None, None)]
+    rows = [MetricRow("c", "ada", "hpo", "p", 1, *faces, None, None, 8, 13, 48, 48, None) for faces in results]
+    assert verified.count(rows, 0.5) == VerifiedShare(verified=1, clips=2, failed=1)
+
+
+def test_the_kept_shares_compare_the_published_adapter_with_the_base_model(run):
+    levels = {"base": (8.0, 0.8), "sft": (2.0, 0.2), "hpo": (6.0, 0.4)}
+    change_metrics(run, lambda r: replace(r, dynamic_magnitude=levels[r.method][0], prompt_score=levels[r.method][1]))
+    row = rows_of(run)["ada"]
+    assert (row.motion.held_out, row.prompt.held_out) == (0.75, 0.5)
+
+
+def test_the_rejected_table_decides_only_for_earlier_releases(run):
+    run.write("rejected.parquet", [Rejected("adapter", "ada", "it froze", "retrain")], Rejected)
+    assert rows_of(run)["ada"].state == State.READY, "the warning is about an earlier training"
+    revisions.write(run, "ada", replace(revisions.read(run, "ada"), warnings=None))
+    assert [problem.problem for problem in rows_of(run)["ada"].problems] == ["it froze"]
+
+
+@pytest.mark.parametrize(("promoted", "text"), [(True, "this row describes version"), (False, "kept but not served")])
+def test_a_version_is_ready_only_while_it_is_served(run, promoted, text):
+    revision = replace(revisions.read(run, "ada"), promoted=promoted)
+    revisions.write(run, "ada", revision)
+    other = adapters.served(run.location, "bruno")
+    shutil.copytree(other.location, run.path("adapters", "ada", other.version))
+    adapters.set_alias(run.location, "ada", "prod", other.version, verify_weights=False)
+    assert text in rows_of(run)["ada"].problems[0].problem
+    adapters.set_alias(run.location, "ada", "prod", revision.published)
+    assert rows_of(run)["ada"].state == State.READY
+
+
+def test_the_worst_and_the_requested_people_are_shown_in_full_without_biasing_the_results(run):
+    contents = reading.read(run, 1, ["bruno"])
+    assert [person.identity.identity_id for person in contents.people] == ["bruno", "chidi"]
+    assert {row.identity_id for row in contents.evaluation} == {"ada"}
+    assert "no usable identity zoe" in CliRunner().invoke(app, ["report", run.location, "--details", "zoe"]).output
+
+
+@pytest.mark.process_timing
+def test_the_page_opens_short_fits_a_phone_and_finds_a_person_among_many(tmp_path):
+    run = fill(str(tmp_path), takes=2, pairs=False)
+    with launch_browser() as chromium:
+        tab = chromium.new_page(reduced_motion="reduce")
+        tab.set_content(build_report(run))
+        for width in (1280, 360):
+            tab.set_viewport_size({"width": width, "height": 800})
+            assert tab.evaluate("document.documentElement.scrollHeight") <= 5000
+        assert tab.locator(".solo :is(img, video):visible").count() == 4
+        assert not tab.locator(".take:visible, .curve:visible").count()
+        tab.get_by_text("Clips and training of ada").click()
+        assert tab.locator("#person-0 .curve").first.is_visible()
+        assert tab.evaluate("document.documentElement.scrollWidth") == 360
+
+        set_records(run, [f"waiting-{number}" for number in range(200)])
+        prompt = "</noscript><b>a</b>"
+        change_metrics(run, lambda row: replace(row, prompt=prompt))
+        tab.set_content(build_report(run))
+        assert tab.locator(".row:visible").count() == 20
+        tab.get_by_text("Show more").click()
+        assert tab.locator(".row:visible").count() == 120
+        tab.get_by_role("searchbox").fill("Ready")
+        assert tab.locator(".who b:visible").all_inner_texts() == ["ada"]
+        tab.get_by_text("Clips and training of ada").click()
+        assert prompt in tab.locator(".take .prompt").first.inner_text()
+        for video in (tab.locator(".solo video:visible"), tab.locator(".take video").first):
+            video.scroll_into_view_if_needed()
+            tab.wait_for_function("video => video.readyState > 1", arg=video.element_handle())
