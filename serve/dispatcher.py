@@ -24,7 +24,7 @@ from serve.records.removals import EXPIRED
 from serve.removal import Failures, remove_files
 from serve.settings import ServeSettings
 
-# Typically half of all videos are verified, so a rate this low over this many videos is not chance.
+# Typically half of all videos are verified, so a rate below `LOW_VERIFIED_RATE` over this many videos is not chance.
 MIN_VIDEOS_FOR_WARNING = 10
 
 _log = logging.getLogger("magicid.serve")
