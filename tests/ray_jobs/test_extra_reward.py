@@ -20,6 +20,7 @@ SETTINGS = {
     "selection.static_pairs": 0, "sampling.frames": 5, "rewards.semantics_frames": 5, "sampling.steps": 4,
     "sft.steps": 1, "hpo.steps": 1, "hpo.validate_every": 1, "stills.times": 0, "evaluation.clips": 1,
     "selection.rewards": "id+dy", "selection.reward_pairs": 2,
+    "evaluation.classifier": "",  # Its video features need ten frames.
 }  # fmt: skip
 
 

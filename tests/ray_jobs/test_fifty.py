@@ -99,7 +99,7 @@ def test_fifty_people_survive_a_lost_machine(tmp_path: Path) -> None:
     )
     print(shown.stdout)
     assert shown.returncode == 0, shown.stderr
-    assert "ended   50 of 50 identities" in shown.stdout
+    assert "finished  50 of 50 identities" in shown.stdout
     final_status = status.read(run)
     assert dict(final_status.states) == {ledger.DONE: 50}
     assert Counter(record.owner for record in final_status.records) == TENANTS
