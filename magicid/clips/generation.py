@@ -24,6 +24,7 @@ from magicid.clips import distillation
 from magicid.clips.framing import clip_size
 from magicid.clips.model_lock import ModelLock
 from magicid.clips.mp4 import Frames, decode_mp4, encode_mp4, inflate_photo
+from magicid.clips.prompts import NEUTRAL_PROMPT
 from magicid.clips.shared_clips import SharedClips
 from magicid.clips.wanted import quality_of, sampling_steps, text_settings_sha256
 from magicid.errors import GenerationError, GpuMemoryError, MagicIDError, StorageError
@@ -225,6 +226,8 @@ class Generator:
         together with the photo.
         """
         if clip.kind == STATIC_CLIP:
+            if self.recipe.hpo.prompt_contrast:  # HPO has no text encoder, and every person's photos come before it.
+                self.store_prompt(NEUTRAL_PROMPT)
             return self._write_embeddings(clip_file(clip, CAPTION_SUFFIX), clip.prompt)
         return self.store_prompt(clip.prompt)
 

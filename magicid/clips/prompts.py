@@ -25,6 +25,7 @@ from magicid.storage import sha256_json
 TOKEN = "{class_word}"
 # Words that captions use for a person, regardless of the class word.
 PEOPLE = ("person", "woman", "man", "girl", "boy")
+NEUTRAL_PROMPT = "a person"  # It names no action, and the motion guidance contrasts each prompt with it.
 
 _BATCH = 20  # The number of prompts per request.
 _MAX_LENGTH = 400

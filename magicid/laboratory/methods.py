@@ -116,6 +116,8 @@ ONE_ROUND: Mapping[str, Any] = {
 
 UNMASKED: Mapping[str, Any] = {
     "sft.masked": False, "sft.steps": 40, "sft.frames": 0, "sft.picture_shift": 0.0, "hpo.face_max_noise": 0.9,
+    "hpo.prompt_contrast": 0.0, "hpo.spare_fast_clips": False, "hpo.likeness": 5.0, "hpo.motion_guidance": 2.25,
+    "hpo.face_frames": 9, "hpo.steps": 180, "hpo.validate_every": 90, "hpo.pair_every": 5,
 }  # fmt: skip
 """Overrides for the settings that `demo` has in version 0.3.0, with SFT on whole photos."""
 
@@ -309,9 +311,8 @@ DEV_SINGLE_FRAMES = Plan(
 # Sampling as with Wan, whose classifier-free guidance has a negative prompt that describes a still picture.
 DEV_TRUE_CFG = Plan(
     variants=(Variant("hpo"), NO_GUIDANCE),
-    hpo_steps=(180,),
+    hpo_steps=(150,),
     overrides={
-        **UNMASKED,
         "sampling.guidance_scale": 1.0,
         "sampling.true_cfg_scale": 3.0,
         "sampling.negative_prompt": "a person",
@@ -319,7 +320,7 @@ DEV_TRUE_CFG = Plan(
 )
 
 # Masked SFT, and the same on uncaptioned photos of one room, with and without masks.
-DEV_MASKS = Plan(variants=(Variant("hpo"),), hpo_steps=(180,))
+DEV_MASKS = Plan(variants=(Variant("hpo"),), hpo_steps=(150,))
 DEV_ONE_ROOM = dataclasses.replace(DEV_MASKS, one_room=True)
 DEV_ONE_ROOM_UNMASKED = dataclasses.replace(DEV_ONE_ROOM, overrides={"sft.masked": False})
 

@@ -20,7 +20,7 @@ from magicid.rewards.selection import with_identity_reward
 from magicid.schema import Candidate, Identity, ScoredClip
 from magicid.training.lora import LoraState
 from magicid.training.objective import RoundData
-from magicid.training.own_clips import OwnClips
+from magicid.training.own_clips import OwnClips, read_neutral_text
 from magicid.training.pairs import PairStore
 
 
@@ -129,6 +129,9 @@ class Rounds:
             frame_step=self.repositories.backbone.model.frame_step,
             load_face=lambda: (self._likeness, person_of(self.person.references)),
             motion_weight=guidance_weight(data.retention, hpo),
+            neutral_text=read_neutral_text(
+                self.repositories.run, self.settings, self.repositories.backbone.base_sha256
+            ),
         )
         return self.trainer.hpo_round(self.name, adapter, round_data, hpo, at)
 

@@ -135,12 +135,13 @@ class Costs:
         """Return the FLOPs of a batch of the face-identity and reference losses, which use `hpo.face_frames` frames.
 
         A clip takes one training pass and one forward pass of the reference. The motion guidance adds a forward pass of
-        the base model, which is counted for every person.
+        the base model, and its prompt contrast another of the reference. Both are counted for every person.
         """
         hpo = self.recipe.hpo
         forward = self.forward(min(hpo.face_frames, self.recipe.sampling.frames))
         training = training_flops(forward, checkpointing=self.recipe.trainer.gradient_checkpointing)
-        return hpo.batch_size * (training + (2 if hpo.motion_guidance else 1) * forward.total)
+        guidance_passes = 1 + bool(hpo.prompt_contrast) if hpo.motion_guidance else 0
+        return hpo.batch_size * (training + (1 + guidance_passes) * forward.total)
 
     def _experts(self) -> int:
         return len(video_models.get(self.recipe.backbone.kind).experts)

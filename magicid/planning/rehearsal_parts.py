@@ -279,7 +279,14 @@ def _round_data(costs: Costs, device: torch.device, shape: tuple[int, ...]) -> R
     landmarks = np.full((min(FACE_LOSS_FRAMES, costs.recipe.sampling.frames), 5, 2), np.nan, np.float32)
     landmarks[-1] = [[16, 16], [240, 16], [128, 128], [16, 240], [240, 240]]
     clip = OwnClip("clip", torch.randn(shape), _text(costs, torch.device("cpu")), landmarks)
-    return RoundData(_RandomPairs(costs, shape), {"clip": clip}, costs.sizes.temporal, load_face, motion_weight=1.0)
+    return RoundData(
+        _RandomPairs(costs, shape),
+        {"clip": clip},
+        costs.sizes.temporal,
+        load_face,
+        motion_weight=1.0,
+        neutral_text=clip.text,
+    )
 
 
 def _hpo(costs: Costs, device: torch.device) -> tuple[Call, int]:

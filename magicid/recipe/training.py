@@ -165,6 +165,19 @@ class Hpo(Section):
         "value at 50%. It shrinks if noise could explain the lost motion. "
         "Above 0, checkpoint selection also compares with the base model. The paper uses 0.",
     )
+    prompt_contrast: Annotated[float, AddedLater()] = Field(
+        0.0,
+        ge=0,
+        le=1,
+        description="Share of the motion guidance that comes from the reference adapter itself, as the difference "
+        "between its predictions for the clip's prompt and for a prompt without an action. The rest comes from the "
+        "base model. Higher values keep more of the person's hair and skin, and add jitter.",
+    )
+    spare_fast_clips: Annotated[bool, AddedLater()] = Field(
+        False,
+        description="Reduce the motion guidance for clips that already move more than the person's median clip, "
+        "where it would bring back the base model's hair and skin.",
+    )
     pair_every: Annotated[int, AddedLater()] = Field(
         1,
         ge=1,

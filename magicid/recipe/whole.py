@@ -224,7 +224,7 @@ class Recipe(Section):
         """Return a copy of the recipe with one person's overrides from the manifest applied.
 
         `overrides` maps dotted keys to values in TOML syntax. A key outside the sections `sft`, `hpo` and `selection`
-        raises RecipeError, and so does `sft.segmenter`.
+        raises RecipeError, and so do changing `sft.segmenter` and turning on `hpo.prompt_contrast`.
         """
         parsed = {}
         for key, text in overrides.items():
@@ -238,6 +238,10 @@ class Recipe(Section):
         if own.sft.segmenter != self.sft.segmenter:
             raise RecipeError(
                 "an identity cannot override 'sft.segmenter'", "change the run's recipe, which names all models"
+            )
+        if own.hpo.prompt_contrast and not self.hpo.prompt_contrast:  # The run has not encoded the second prompt.
+            raise RecipeError(
+                "an identity cannot turn on 'hpo.prompt_contrast' in a run without it", "set it in a new run's recipe"
             )
         return own
 

@@ -10,12 +10,13 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
+from magicid.backbones.base import TextEmbeddings
 from magicid.rewards.likeness import Likeness
 from magicid.training.losses.base import TrainingContext
 from magicid.training.losses.clip_loss import ClipLoss, ClipLosses
 from magicid.training.losses.face_identity import FaceIdentityLoss
 from magicid.training.losses.preference import Pairs
-from magicid.training.losses.reference import ReferenceLoss
+from magicid.training.losses.reference import ReferenceLoss, fast_clip_factors
 from magicid.training.own_clips import OwnClip
 
 
@@ -28,6 +29,7 @@ class RoundData:
         frame_step: the video frames per latent frame.
         load_face: returns the face scorer and the person's unit embedding (D,). Only the face-identity loss calls it.
         motion_weight: the person's weight of the motion guidance, from `magicid.adapters.retention`.
+        neutral_text: the embeddings of `NEUTRAL_PROMPT`, without which `hpo.prompt_contrast` has no effect.
     """
 
     pairs: Pairs
@@ -35,6 +37,7 @@ class RoundData:
     frame_step: int
     load_face: Callable[[], tuple[Likeness, Tensor]]
     motion_weight: float
+    neutral_text: TextEmbeddings | None = None
 
 
 @dataclass(frozen=True)
@@ -59,8 +62,11 @@ def build_objective(context: TrainingContext, data: RoundData) -> Objective:
         losses.append(FaceIdentityLoss(hpo.likeness, *data.load_face(), hpo.seed, hpo.face_max_noise))
         hashed_inputs["followed"] = list(data.clips)
     is_guided = bool(data.clips and hpo.hold and hpo.motion_guidance)
-    losses.append(ReferenceLoss(hpo.hold, data.motion_weight if is_guided else None))
+    motion_weight = data.motion_weight if is_guided else None
+    clip_factors = fast_clip_factors(data.clips) if motion_weight and hpo.spare_fast_clips else None
+    losses.append(ReferenceLoss(hpo.hold, motion_weight, hpo.prompt_contrast, clip_factors))
     if is_guided:
         hashed_inputs["hold"] = [list(data.clips), data.motion_weight]
-    clip_losses = ClipLosses(losses, data.clips, data.frame_step, context.trainer.noise_range)
+    neutral_text = data.neutral_text if motion_weight and hpo.prompt_contrast else None
+    clip_losses = ClipLosses(losses, data.clips, data.frame_step, context.trainer.noise_range, neutral_text)
     return Objective(data.pairs, clip_losses, hashed_inputs)

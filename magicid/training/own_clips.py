@@ -11,6 +11,10 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from magicid.backbones.base import TextEmbeddings
+from magicid.clips.prompts import NEUTRAL_PROMPT
+from magicid.clips.wanted import text_settings_sha256
+from magicid.recipe import Recipe
+from magicid.runs.directory import Run, text_uri
 from magicid.schema import FaceClip
 from magicid.training.pairs import read_latents, read_text
 
@@ -55,6 +59,17 @@ class OwnClips(Mapping[str, OwnClip]):
                 landmarks_of(clip),
             )
         return self._loaded[clip_id]
+
+
+def read_neutral_text(run: Run, recipe: Recipe, base_sha256: str) -> TextEmbeddings | None:
+    """Return the embeddings of `NEUTRAL_PROMPT`, or None if the recipe has no `hpo.prompt_contrast`.
+
+    Raises:
+        StorageError: they cannot be read. They are stored when the photos are encoded.
+    """
+    if not recipe.hpo.prompt_contrast:
+        return None
+    return read_text(run.location, text_uri(NEUTRAL_PROMPT, text_settings_sha256(recipe, base_sha256)))
 
 
 def landmarks_of(clip: FaceClip) -> NDArray[np.float32]:

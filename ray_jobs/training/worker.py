@@ -36,7 +36,7 @@ from magicid.training.loop import LogRow, TrainingResult
 from magicid.training.lora import LoraState
 from magicid.training.losses.base import TrainingContext
 from magicid.training.objective import RoundData, build_objective
-from magicid.training.own_clips import OwnClips
+from magicid.training.own_clips import OwnClips, read_neutral_text
 from magicid.training.pairs import PairStore
 from magicid.training.sft import read_examples, read_masks, train_sft
 from ray_jobs import process_limits
@@ -194,6 +194,7 @@ class TrainingWorker:
             frame_step=self.backbone.model.frame_step,
             load_face=lambda: (self._likeness, person_of(run.identity(task.identity_id).references)),
             motion_weight=guidance_weight(run.retention(*key), recipe.hpo),
+            neutral_text=read_neutral_text(run, recipe, run.stored_base_sha256() or self.backbone.base_sha256),
         )
 
     def _hpo(

@@ -10,9 +10,9 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor
 
-from magicid.backbones.base import add_noise, stack_text
+from magicid.backbones.base import TextEmbeddings, add_noise, stack_text
 from magicid.training.loop import LogRow, Progress, to_device
-from magicid.training.lora import AdapterName
+from magicid.training.lora import REFERENCE, AdapterName
 from magicid.training.losses.base import TrainingContext
 from magicid.training.own_clips import OwnClip
 from magicid.training.pairs import Visit, draws, first_frames, visits_of_step
@@ -44,11 +44,13 @@ class Prediction:
         velocity: the trained adapter's velocity, with a gradient.
         clean: the clean latents that follow from it, with a gradient.
         frozen: the velocity of each model that a loss names in `frozen_models`.
+        neutral: the reference's velocity for a prompt without an action, if `ClipLosses` has that prompt.
     """
 
     velocity: Tensor
     clean: Tensor
     frozen: Mapping[AdapterName, Tensor]
+    neutral: Tensor | None = None
 
 
 class ClipLoss(ABC):
@@ -87,12 +89,14 @@ class ClipLosses:
     Attributes:
         clips: the reference adapter's clips by id.
         frame_step: the video frames per latent frame.
+        neutral_text: the embeddings of a prompt without an action, with batch size 1, if a loss needs them.
     """
 
     losses: Sequence[ClipLoss]
     clips: Mapping[str, OwnClip]
     frame_step: int
     noise_range: NoiseRange
+    neutral_text: TextEmbeddings | None = None
 
     every = 1
     norm_column = "face_gradient_norm"
@@ -146,14 +150,18 @@ class ClipLosses:
         sigma = drawn.sigma.to(device)
         noisy = add_noise(clean.to(device), drawn.noise.to(device), sigma)
         inputs = (noisy, sigma, to_device(stack_text([clip.text for clip in clips]), device), context.guidance_scale)
-        frozen = {}
+        frozen, neutral = {}, None
         with engine.autocast():
             # The frozen models run first, while the trained adapter's activations take no memory.
             for name in dict.fromkeys(name for loss in self.losses for name in loss.frozen_models):
                 with engine.frozen(name):
                     frozen[name] = context.backbone.predict_velocity(*inputs)
+            if self.neutral_text is not None:
+                text = to_device(stack_text([self.neutral_text] * len(clips)), device)
+                with engine.frozen(REFERENCE):
+                    neutral = context.backbone.predict_velocity(noisy, sigma, text, context.guidance_scale)
             velocity = context.backbone.predict_velocity(*inputs)
-        prediction = Prediction(velocity, noisy - sigma.view(-1, 1, 1, 1, 1) * velocity, frozen)
+        prediction = Prediction(velocity, noisy - sigma.view(-1, 1, 1, 1, 1) * velocity, frozen, neutral)
         return ClipBatch(clips, visits, noisy, sigma), prediction
 
     def derived_metrics(self, means: LogRow) -> LogRow:

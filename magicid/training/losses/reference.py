@@ -3,20 +3,28 @@
 The loss is the mean squared difference between the trained adapter's velocity and a target. Without motion guidance,
 the target is the frozen reference's velocity, which has already lost motion during SFT. With it, the target is
 
-    reference + weight * (difference - mean of the difference over the frames),    difference = base model - reference.
+    reference + weight * (difference - mean of the difference over the frames).
 
-The part of the difference that all frames share is mostly the person's appearance, so it is left out. The rest is
-mostly the motion that SFT suppressed. The guidance costs one forward pass without gradients and needs no second prompt.
+The part of the difference that all frames share is appearance, so it is left out. The difference mixes two estimates of
+the lost motion, each of which costs one forward pass without gradients:
+
+- The base model minus the reference is smooth, but contains a stranger's hair and skin wherever the head moves far.
+- The reference minus the reference for a prompt without an action shows the person on both sides, but adds jitter.
+
 `magicid.adapters.retention` derives each person's weight from the motion that they lost.
 """
 
 from __future__ import annotations
+
+from collections.abc import Mapping
+from statistics import median
 
 from torch import Tensor
 
 from magicid.training.lora import BASE, REFERENCE
 from magicid.training.loss import velocity_error
 from magicid.training.losses.clip_loss import ClipBatch, ClipLoss, Prediction
+from magicid.training.own_clips import OwnClip
 
 
 class ReferenceLoss(ClipLoss):
@@ -26,13 +34,23 @@ class ReferenceLoss(ClipLoss):
         weight: the recipe's `hpo.hold`.
         motion_weight: the weight of the motion guidance, or None if the recipe has none. With 0, the base model is
             not run, but the loss still stabilizes the preference loss where no other clip loss applies.
+        prompt_contrast: the recipe's `hpo.prompt_contrast`. It applies if the prediction has a `neutral` velocity.
+        clip_factors: multipliers of `motion_weight` by clip id, such as those of `fast_clip_factors`. The default is 1.
     """
 
     is_velocity_error = True
 
-    def __init__(self, weight: float, motion_weight: float | None) -> None:
+    def __init__(
+        self,
+        weight: float,
+        motion_weight: float | None,
+        prompt_contrast: float = 0.0,
+        clip_factors: Mapping[str, float] | None = None,
+    ) -> None:
         self.weight = weight
         self.motion_weight = motion_weight
+        self.prompt_contrast = prompt_contrast
+        self.clip_factors = clip_factors or {}
         self.frozen_models = (REFERENCE, BASE) if motion_weight else (REFERENCE,)
         self.needs_other_loss = motion_weight is None
 
@@ -40,12 +58,30 @@ class ReferenceLoss(ClipLoss):
         """Return each clip's mean squared distance (B,), as the loss and as its metric."""
         target = prediction.frozen[REFERENCE]
         if self.motion_weight:
-            target = guided_target(target, prediction.frozen[BASE], self.motion_weight)
+            guide = prediction.frozen[BASE]
+            if prediction.neutral is not None:
+                guide = guide.lerp(2 * target - prediction.neutral, self.prompt_contrast)
+            weights = [self.motion_weight * self.clip_factors.get(visit.pair_id, 1.0) for visit in batch.visits]
+            target = guided_target(target, guide, target.new_tensor(weights).view(-1, 1, 1, 1, 1))
         distance = velocity_error(prediction.velocity, target)
         return distance, {"held": distance}
 
 
-def guided_target(reference_BCFHW: Tensor, base_BCFHW: Tensor, weight: float) -> Tensor:
+def guided_target(reference_BCFHW: Tensor, base_BCFHW: Tensor, weight: float | Tensor) -> Tensor:
     """Move the reference's velocity toward the base model's, without changing its mean over the frames."""
     difference = base_BCFHW - reference_BCFHW
     return reference_BCFHW + weight * (difference - difference.mean(dim=2, keepdim=True))
+
+
+def fast_clip_factors(clips: Mapping[str, OwnClip]) -> dict[str, float]:
+    """Return a factor below 1 for each clip whose latents vary more over time than those of the median clip.
+
+    The mean over the frames removes appearance only where the picture stays in place. The appearance that remains grows
+    with the variance over time, so the factor is the median variance divided by the clip's own. This also weakens the
+    guidance for camera moves and cuts.
+    """
+    # A causal VAE encodes the first frame differently from the others, even in a still clip.
+    later_frames = {name: clip.latents[:, 1:] for name, clip in clips.items() if clip.latents.shape[1] > 2}
+    variances = {name: latents.double().var(dim=1).mean().item() for name, latents in later_frames.items()}
+    typical = median(variances.values()) if variances else 0.0
+    return {name: typical / variance for name, variance in variances.items() if variance > typical}
