@@ -31,8 +31,6 @@ REASONS = {
     "hpo.learning_rate": "After a long SFT, it is a tenth to a third of SFT's rate, as the test below checks.",
     "hpo.batch_size": "A second pair per step would add 20 minutes per person to `wan-480p`.",
     "hpo.face_frames": "The demo's clips have only 13 frames. A whole real clip would multiply the cost of a step.",
-    "hpo.steps": "The demo's steps see two whole clips each, so it takes fewer.",
-    "hpo.validate_every": "It is half of each recipe's steps.",
     "hpo.rounds": "A further round costs hours on a real model, so the user decides whether to pay for it.",
     "hpo.target_likeness": "It decides only about further rounds, and its scale depends on the face recogniser.",
     "trainer.shift": "Each model trains with the shift that its authors sample with.",

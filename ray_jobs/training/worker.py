@@ -188,13 +188,16 @@ class TrainingWorker:
         """Return the pairs and clips of the task's HPO round, which load their tensors on first use."""
         run, key = self.run, (task.identity_id, task.hpo_round)
         faces = run.read(faces_uri(*key), FaceClip) if run.has(faces_uri(*key)) else []
+        motion_weight, neutral_text = guidance_weight(run.retention(*key), recipe.hpo), None
+        if faces and motion_weight:
+            neutral_text = read_neutral_text(run, recipe, run.stored_base_sha256() or self.backbone.base_sha256)
         return RoundData(
             pairs=PairStore(run.read(pairs_uri(*key), Pair), run.location),
             clips=OwnClips(faces, run.location),
             frame_step=self.backbone.model.frame_step,
             load_face=lambda: (self._likeness, person_of(run.identity(task.identity_id).references)),
-            motion_weight=guidance_weight(run.retention(*key), recipe.hpo),
-            neutral_text=read_neutral_text(run, recipe, run.stored_base_sha256() or self.backbone.base_sha256),
+            motion_weight=motion_weight,
+            neutral_text=neutral_text,
         )
 
     def _hpo(

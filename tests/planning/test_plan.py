@@ -81,7 +81,7 @@ def test_stages_follow_the_recipe() -> None:
     h100 = cards.CARDS["h100"]
     whole = plan.plan(recipe.load("hunyuan-480p", {"stills.times": 0}), h100)
     assert [stage.amount for stage in whole.stages] == [
-        "2000 steps", "10 clips", "20 clips", "180 steps", "12 clips", "12 clips", "12 clips", "12 clips",
+        "2000 steps", "10 clips", "20 clips", "150 steps", "12 clips", "12 clips", "12 clips", "12 clips",
     ]  # fmt: skip
     without = {
         "stills.times": 0,

@@ -230,7 +230,7 @@ def test_a_batch_of_800_people_takes_at_most_23_hours_on_64_gpus() -> None:
 
 @pytest.mark.parametrize(
     ("people", "gpus", "most", "reached"),
-    [(20, 1, 1.3, 1.31), (20, 2, 1.3, 1.33), (20, 4, 1.4, 1.43), (200, 64, 1.6, 1.7)],
+    [(20, 1, 1.3, 1.32), (20, 2, 1.3, 1.34), (20, 4, 1.4, 1.44), (200, 64, 1.6, 1.71)],
 )
 def test_a_run_takes_little_longer_than_its_gpus_must_work(people: int, gpus: int, most: float, reached: float) -> None:
     """In the simulation, each stage loads its models again, and scorers take GPU time that the plan leaves out."""

@@ -143,7 +143,7 @@ def trainer(recipe: Recipe, face_frames: int) -> Peaks:
             landmarks[:-4] = np.nan  # The loss then has to use the last latent frame.
             clips = {"clip": OwnClip("clip", clip, text, landmarks)}
         context = TrainingContext(engine, backbone, hpo, recipe.trainer, 6.0)
-        data = RoundData(pairs, clips, backbone.model.frame_step, lambda: (likeness, PERSON), 1.0)
+        data = RoundData(pairs, clips, backbone.model.frame_step, lambda: (likeness, PERSON), 1.0, text)
         objective = build_objective(context, data)
         peaks.count("HPO", lambda: optimize(context, objective, reference))
     return peaks

@@ -49,7 +49,7 @@ def test_training_changes_every_tensor_and_resumes_exactly(folders, tmp_path, na
     checkpoints = CheckpointStore(str(tmp_path), "hpo")
     context = TrainingContext(engine, backbone, recipe.hpo, recipe.trainer, 6.0)
     face = worker._likeness, TARGET_EMBEDDING
-    data = RoundData(pairs, face_clips, backbone.model.frame_step, lambda: face, 2.0)
+    data = RoundData(pairs, face_clips, backbone.model.frame_step, lambda: face, 2.0, text)
 
     def run_hpo():
         return optimize(context, build_objective(context, data), after_sft, checkpoints).lora_state
