@@ -206,7 +206,7 @@ def test_an_evaluation_leaves_enough_gpus_to_train_one_person() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("gpus", "load", "busy", "shorter", "reached"),
-    [(64, 0.55, 0.55, 0.85, (0.85, 1.06)), (8, 0.27, 0.3, 0.7, (0.77, 1.02))],
+    [(64, 0.55, 0.55, 0.85, (0.85, 1.06)), (8, 0.27, 0.3, 0.7, (0.79, 1.02))],
 )
 def test_people_who_enrol_at_random_wait_little_longer_than_one_person_alone(
     gpus, load, busy, shorter, reached
