@@ -9,7 +9,7 @@ The part of the difference that all frames share is appearance, so it is left ou
 the lost motion, each of which costs one forward pass without gradients:
 
 - The base model minus the reference is smooth, but contains a stranger's hair and skin wherever the head moves far.
-- The reference minus the reference for a prompt without an action shows the person on both sides, but adds jitter.
+- The reference's velocity with the prompt's action minus that without it contains no stranger, but adds jitter.
 
 `magicid.adapters.retention` derives each person's weight from the motion that they lost.
 """
@@ -68,7 +68,7 @@ class ReferenceLoss(ClipLoss):
 
 
 def guided_target(reference_BCFHW: Tensor, base_BCFHW: Tensor, weight: float | Tensor) -> Tensor:
-    """Move the reference's velocity toward the base model's, without changing its mean over the frames."""
+    """Move the reference's velocity toward a guide, such as the base model's, but keep its mean over the frames."""
     difference = base_BCFHW - reference_BCFHW
     return reference_BCFHW + weight * (difference - difference.mean(dim=2, keepdim=True))
 
