@@ -7,8 +7,8 @@ from typer.testing import CliRunner
 
 from magicid import cli
 from magicid.adapters.rounds import training_data
-from magicid.runs.directory import Run, candidates_uri, pairs_uri
-from magicid.schema import Candidate, Pair, ScoredClip
+from magicid.runs.directory import Run, candidates_uri, clip_uri, pairs_uri
+from magicid.schema import Candidate, MetricRow, Pair, ScoredClip
 from tests.ray_jobs import job
 from tests.runs.declared import check_declared
 
@@ -48,4 +48,9 @@ def test_the_example_adds_its_own_pairs_and_its_run_opens_without_it(tmp_path, m
     for file in (log, out / "report.html"):
         for text in (f"still-copy, {len(own)} by exposure", "the reward exposure ranks", " before HPO, "):
             assert text in " ".join(file.read_text().split())
+
+    # The base model's evaluation clip is shared and survives a deletion, but here only this person's table names it.
+    (base,) = (row for row in run.read_parts("evaluation/ada", MetricRow) if row.method == "base")
+    for suffix in (".mp4", ".safetensors"):
+        (out / clip_uri(base.clip_id, suffix)).unlink()
     check_declared(out, tmp_path, "ada", "bruno")
