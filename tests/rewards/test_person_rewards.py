@@ -12,6 +12,7 @@ from examples.head_similarity import HeadSimilarity
 from magicid import recipe, storage
 from magicid.clips.mp4 import encode_mp4
 from magicid.errors import RewardError
+from magicid.operations import erasure
 from magicid.report import build_report
 from magicid.rewards import registry
 from magicid.rewards.person import PersonReward, with_person_rewards
@@ -85,6 +86,16 @@ def test_selection_validation_and_the_report_compare_with_each_persons_photos(ru
     page = build_report(run)
     for text in (change, "0 Pareto, 0 still-copy, 1 by shade", "the reward shade ranks 1 pair"):
         assert text in page
+
+
+def test_a_persons_features_are_deleted_with_them(run):
+    def owners():
+        return {row.identity_id for row in run.read_parts("scored", ScoredClip) if row.extra_features}
+
+    before = owners()
+    erasure.delete(run.location, "ann")
+    assert before - owners() == {"ann"}
+    assert "bob" in owners()
 
 
 @pytest.mark.parametrize(("features", "problem"), [([np.nan], "returned nan"), ([[1]], "shape"), ([], "shape")])
