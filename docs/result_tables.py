@@ -27,11 +27,12 @@ LOSSES = {
     "Without the preference loss": ("dev-parts", "no_pairs"),
 }
 CONDITIONS = {
+    "**One room, with masks: HPO**": ("dev-one-room", "hpo"),
+    "One room, without masks: HPO": ("dev-one-room-unmasked", "hpo"),
     "Single frames: SFT": ("dev-single-frames", "sft_captions"),
     "**Single frames: HPO**": ("dev-single-frames", "hpo"),
     "True CFG: SFT": ("dev-true-cfg", "sft_captions"),
     "**True CFG: HPO**": ("dev-true-cfg", "hpo"),
-    "True CFG: HPO without motion guidance": ("dev-true-cfg", "no_motion_guidance"),
 }
 _MEANS = {  # heading -> the metric and its format
     "Face similarity": ("face_sim", ".2f"),
