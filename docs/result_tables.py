@@ -29,8 +29,6 @@ LOSSES = {
 CONDITIONS = {
     "**One room, with masks: HPO**": ("dev-one-room", "hpo"),
     "One room, without masks: HPO": ("dev-one-room-unmasked", "hpo"),
-    "Single frames: SFT": ("dev-single-frames", "sft_captions"),
-    "**Single frames: HPO**": ("dev-single-frames", "hpo"),
     "True CFG: SFT": ("dev-true-cfg", "sft_captions"),
     "**True CFG: HPO**": ("dev-true-cfg", "hpo"),
 }
