@@ -18,7 +18,6 @@ from magicid.recipe import Hpo
 from magicid.schema import BASE_CLIP, TRAINED_CLIP, Candidate, Retention, ScoredClip
 
 INTACT_MOTION = 0.9  # From this share on, the motion counts as intact: another face alone changes a clip's motion.
-FULLY_GUIDED_MOTION = 0.5  # Below this share, the weight rises no further, because that would cost much likeness.
 LOW_MOTION = 0.7  # A published adapter that keeps less gets a warning.
 LOW_PROMPT = 0.8  # The same for the prompt reward. In the face world, a third of the clips then show a wrong place.
 MIN_CLIPS = 4  # Fewer matched clips of the base model decide nothing.
@@ -71,7 +70,7 @@ def guidance_weight(start: Retention, hpo: Hpo) -> float:
     """
     if start.motion is None or not hpo.hold:  # The guidance acts through the reference loss.
         return 0.0
-    weight = float(np.interp(start.motion, [FULLY_GUIDED_MOTION, INTACT_MOTION], [hpo.motion_guidance, 0.0]))
+    weight = float(np.interp(start.motion, [hpo.fully_guided_motion, INTACT_MOTION], [hpo.motion_guidance, 0.0]))
     return weight * _confidence(start)
 
 

@@ -60,7 +60,7 @@ class Plan:
     Attributes:
         variants: The preference training configurations to compare.
         hpo_steps: The HPO steps after which adapters are evaluated. The largest replaces the recipe's `hpo.steps`.
-        group: `dev` or `test`, which selects the people and the half of the held-out prompts.
+        group: `dev`, `test` or `retest`, which selects the people and the half of the held-out prompts.
         people: The number of people.
         prompts: The number of held-out prompts.
         train_seeds: The training seeds. Every person is trained once per seed.
@@ -114,10 +114,11 @@ ONE_ROUND: Mapping[str, Any] = {
 }  # fmt: skip
 """Overrides for one HPO round of 60 steps and 20 base model clips, which the ablations call the short schedule."""
 
-UNMASKED: Mapping[str, Any] = {
+DEMO_0_3_0: Mapping[str, Any] = {
     "sft.masked": False, "sft.steps": 40, "sft.frames": 0, "sft.picture_shift": 0.0, "hpo.face_max_noise": 0.9,
     "hpo.prompt_contrast": 0.0, "hpo.spare_fast_clips": False, "hpo.likeness": 5.0, "hpo.motion_guidance": 2.25,
     "hpo.face_frames": 9, "hpo.steps": 180, "hpo.validate_every": 90, "hpo.pair_every": 5,
+    "hpo.fully_guided_motion": 0.5,
 }  # fmt: skip
 """Overrides for the settings that `demo` has in version 0.3.0, with SFT on whole photos."""
 
@@ -281,7 +282,7 @@ DEV_LOSSES = Plan(
     sft_steps=(180,),
     paper_sft=False,
     overrides={
-        **UNMASKED,
+        **DEMO_0_3_0,
         "prompts.training": 20, "repository.trained_clips": 36, "repository.base_clips": 4, "sft.steps": 60,
         "hpo.steps": 120, "hpo.validate_every": 60, "hpo.learning_rate": 1e-3, "hpo.pair_every": 1,
         "hpo.motion_guidance": 0.0,
@@ -298,14 +299,14 @@ DEV_PARTS = Plan(
         Variant("no_face_loss", {"hpo.likeness": 0.0}, named=False),
     ),
     hpo_steps=(180,),
-    overrides=UNMASKED,
+    overrides=DEMO_0_3_0,
 )
 
 # Unmasked SFT with the GPU recipes' noise levels, with nearly all steps on single frames.
 DEV_SINGLE_FRAMES = Plan(
     variants=(Variant("hpo"),),
     hpo_steps=(180,),
-    overrides={**UNMASKED, "sft.steps": 200, "sft.pictures": 0.96, "sft.picture_shift": 1.0},
+    overrides={**DEMO_0_3_0, "sft.steps": 200, "sft.pictures": 0.96, "sft.picture_shift": 1.0},
 )
 
 # Sampling as with Wan, whose classifier-free guidance has a negative prompt that describes a still picture.
@@ -440,7 +441,8 @@ PLANS = {
     "dev-one-room": DEV_ONE_ROOM,
     "dev-one-room-unmasked": DEV_ONE_ROOM_UNMASKED,
     "recipe": RECIPE,
-    "recipe-unmasked": dataclasses.replace(RECIPE, overrides=UNMASKED),
+    "recipe-retest": dataclasses.replace(RECIPE, group="retest"),
+    "recipe-unmasked": dataclasses.replace(RECIPE, overrides=DEMO_0_3_0),
     "cheaper": CHEAPER,
     "likeness": LIKENESS,
     "pairs": PAIRS,

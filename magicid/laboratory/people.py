@@ -40,10 +40,10 @@ class StudySubject:
 def people(group: str, count: int, photos: int = 6) -> list[StudySubject]:
     """Create `count` cartoon people with `photos` photos each.
 
-    `group` is `dev` for the people used to tune settings, or `test` for those used in reported results. The two groups
-    do not overlap.
+    `group` is `dev` for the people used to tune settings, or `test` for those used in reported results. `retest` is
+    for settings that were chosen after a result of `test` was known. The groups do not overlap.
     """
-    offset = {"dev": 0, "test": 1}[group]
+    offset = {"dev": 0, "test": 1, "retest": 2}[group]
     looks = sample_people(count, SEED + offset)
     subjects = []
     for i, look in enumerate(looks):
@@ -68,7 +68,7 @@ def acting(person: StudySubject, prompts: Sequence[str], seeds: Sequence[int]) -
 
 
 def heldout_prompts(recipe: Recipe, group: str) -> list[str]:
-    """Return the first half of the recipe's held-out prompts if `group` is `dev`, or the second half for `test`."""
+    """Return the first half of the recipe's held-out prompts if `group` is `dev`, and otherwise the second half."""
     heldout = [for_class(p.text, CLASS_WORD) for p in load_prompts(recipe.prompts) if p.split == "heldout"]
     half = len(heldout) // 2
     return heldout[:half] if group == "dev" else heldout[half:]

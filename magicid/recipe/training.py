@@ -162,8 +162,14 @@ class Hpo(Section):
         ge=0,
         description="Maximum weight of the motion guidance, which changes the reference loss's target. The weight is "
         "0 if a round's starting adapter keeps at least 90% of the base model's motion, and rises linearly to this "
-        "value at 50%. It shrinks if noise could explain the lost motion. "
+        "value at `fully_guided_motion`. It shrinks if noise could explain the lost motion. "
         "Above 0, checkpoint selection also compares with the base model. The paper uses 0.",
+    )
+    fully_guided_motion: Annotated[float, AddedLater()] = Field(
+        0.5,
+        ge=0,
+        lt=0.9,
+        description="Share of the base model's motion at and below which the motion guidance has its maximum weight.",
     )
     prompt_contrast: Annotated[float, AddedLater()] = Field(
         0.0,

@@ -125,6 +125,12 @@ def test_noise_rarely_earns_strong_guidance_but_a_clear_loss_does(share, spread,
     assert least <= np.mean([weight() > 0.5 for _ in range(200)]) <= most
 
 
+@pytest.mark.parametrize(("share", "weight"), [(0.9, 0), (0.8, 1), (0.7, 2), (0.3, 2)])
+def test_the_recipe_sets_where_the_weight_reaches_its_maximum(share, weight):
+    settings = Hpo(motion_guidance=2, fully_guided_motion=0.7)
+    assert retention.guidance_weight(Retention(share, 1.0), settings) == pytest.approx(weight)
+
+
 def test_a_round_stored_without_an_uncertainty_keeps_its_exact_weight():
     stored = from_row(Retention, {"motion": 0.83, "prompt": 0.9})
     assert retention.guidance_weight(stored, GUIDED) == np.interp(0.83, [0.5, 0.9], [2, 0])
