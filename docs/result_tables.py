@@ -14,10 +14,10 @@ from magicid.schema import MetricRow
 
 # Each table maps the label of a row to its file and its method.
 STAGES = {
-    "Base model": ("test-demo", "base"),
-    "After SFT": ("test-demo", "sft_captions"),
-    "**After HPO**": ("test-demo", "hpo"),
-    "With steering": ("test-demo", "hpo_steered"),
+    "Base model": ("retest-demo", "base"),
+    "After SFT": ("retest-demo", "sft_captions"),
+    "**After HPO**": ("retest-demo", "hpo"),
+    "With steering": ("retest-demo", "hpo_steered"),
 }
 LOSSES = {
     "SFT": ("dev-parts", "sft_captions"),

@@ -26,20 +26,28 @@ def means(name, by="method"):
 
 @pytest.mark.parametrize("method", ["sft_captions", "hpo", "hpo_steered"])
 def test_the_readmes_generated_table_equals_plain_means(method):
-    found = means("test-demo")
+    found = means("retest-demo")
     own, shares = found.loc[method].dropna(), found.loc[method] / found.loc["base"]
     cells = [*own.filter(["verified", "traits"]), shares.dynamic_magnitude, shares.prompt_score]
     assert " | ".join(f"{cell:.0%}" for cell in cells) in README
 
 
 def test_the_results_page_has_the_spread_between_people_and_actions():
-    people = means("test-demo", ["method", "identity_id"])
+    people = means("retest-demo", ["method", "identity_id"])
     verified, motion = people.verified.hpo, people.dynamic_magnitude.hpo / people.dynamic_magnitude.base
     assert f"{verified.min():.0%} to {verified.max():.0%} verified clips" in RESULTS
     assert f"{motion.min():.0%} to {motion.max():.0%} of the base model's motion" in RESULTS
-    clips = read("test-demo").query("method == 'hpo'")
+    clips = read("retest-demo").query("method == 'hpo'")
     for action in ("jumps", "walks"):
         assert f"{clips.verified[clips.prompt.str.contains(action)].mean():.0%} of the {action}" in RESULTS
+
+
+def test_the_result_of_the_first_test_set_is_stated():
+    page = " ".join((ROOT / "docs/results/README.md").read_text().split())
+    found = means("test-demo")
+    shares = found.loc["hpo"] / found.loc["base"]
+    assert f"{found.verified.hpo:.0%} verified clips and {found.traits.hpo:.0%} right traits" in page
+    assert f"{shares.dynamic_magnitude:.0%} of the base model's motion and {shares.prompt_score:.0%} of its" in page
 
 
 @pytest.mark.parametrize("page", [README, TROUBLESHOOTING], ids=["README", "troubleshooting"])
