@@ -19,12 +19,20 @@ from typing import Any, cast
 _CLI = "magicid.cli"
 _TRAINING = "magicid.world.training"
 PLACES = {
+    **{
+        f"magicid.rewards.{name}": f"magicid.method.{name}"
+        for name in ("fronts", "pair_kinds", "ranking", "scale", "selection")
+    },
+    **{
+        f"magicid.adapters.{name}": f"magicid.method.{name}"
+        for name in ("candidates", "framing", "retention", "rounds", "shares")
+    },
     "magicid.attempts": "magicid.runs.attempts",
     "magicid.backbones.hunyuan": "magicid.backbones.pipeline",
     "magicid.backbones.random_weights": "magicid.planning.random_weights",
     "magicid.backbones.wan": "magicid.backbones.pipeline",
     "magicid.backbones.whole_text": "magicid.video_models.whole_text",
-    "magicid.candidates": "magicid.adapters.candidates",
+    "magicid.candidates": "magicid.method.candidates",
     "magicid.captions": "magicid.people.captions",
     "magicid.cards": "magicid.planning.cards",
     "magicid.certificates": "magicid.adapters.certificates",
@@ -71,10 +79,10 @@ PLACES = {
     "magicid.rehearsal_parts": "magicid.planning.rehearsal_parts",
     "magicid.repository": "magicid.clips.wanted",
     "magicid.rewards.raft_weights": "magicid.models.download.raft_weights",
-    "magicid.rewards.rows": "magicid.rewards.scale",
+    "magicid.rewards.rows": "magicid.method.scale",
     "magicid.run": "magicid.runs.directory",
     "magicid.same_photos": "magicid.people.same_photos",
-    "magicid.selection": "magicid.rewards.selection",
+    "magicid.selection": "magicid.method.selection",
     "magicid.shared_clips": "magicid.clips.shared_clips",
     "magicid.status": "magicid.operations.status",
     "magicid.status_view": "magicid.operations.status_view",
@@ -155,7 +163,7 @@ ALIASES = {
     },
     "magicid.recipe.needed": {"USED": "magicid.recipe.clips:USED", "rewarded": "magicid.rewards.registry:rewarded"},
     "magicid.report.reading": {"Person": "IdentityData"},
-    "magicid.rewards.selection": {
+    "magicid.method.selection": {
         "LOOKED_AT": "magicid.recipe.training:FACE_LOSS_FRAMES",
         "USED": "magicid.recipe.clips:USED",
     },

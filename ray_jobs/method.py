@@ -3,7 +3,7 @@
 It processes one group of people (a wave) at a time. Each stage checks which of its outputs are missing from the run
 directory, computes them, and writes them there. Resuming therefore needs no extra logic. Ray Data generates and scores
 the clips. Ray Train runs SFT and HPO, which is a variant of Diffusion-DPO. If a person fails, the reason is recorded
-and the others continue. `magicid.clips.wanted` lists the clips, and `magicid.adapters.rounds` decides each round.
+and the others continue. `magicid.clips.wanted` lists the clips, and `magicid.method.rounds` decides each round.
 """
 
 from __future__ import annotations
@@ -12,13 +12,13 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
-from magicid.adapters import candidates, retention, rounds
 from magicid.clips import wanted
 from magicid.errors import SelectionError
+from magicid.method import candidates, retention, rounds
+from magicid.method.pair_kinds import describe_pairs
+from magicid.method.ranking import REWARD_WARNING
 from magicid.people.manifests import ManifestRow
 from magicid.recipe.needed import needs_base_clips
-from magicid.rewards.pair_kinds import describe_pairs
-from magicid.rewards.ranking import REWARD_WARNING
 from magicid.runs.directory import dropped_uri, faces_uri, hpo_folder
 from magicid.schema import Clip, Rejected
 from ray_jobs import measuring, publishing, short_tasks

@@ -11,11 +11,11 @@ from __future__ import annotations
 from dataclasses import replace
 
 from magicid import adapters
-from magicid.adapters import candidates, retention
-from magicid.adapters.candidates import FALLBACK_CLIPS
 from magicid.adapters.versions import VERSION_LENGTH
 from magicid.clips import wanted
 from magicid.errors import MagicIDError
+from magicid.method import candidates, retention
+from magicid.method.candidates import FALLBACK_CLIPS
 from magicid.operations import revisions
 from magicid.schema import Clip, Retention
 from ray_jobs import short_tasks

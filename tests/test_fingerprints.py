@@ -107,7 +107,7 @@ def test_if_changed_passes_other_options_on_and_still_skips(long_tests, tmp_path
 def test_everything_that_computes_a_result_is_covered(source_names: set[str]) -> None:
     assert source_names >= {
         "magicid/training/loss.py",
-        "magicid/rewards/selection.py",
+        "magicid/method/selection.py",
         "magicid/backbones/pipeline.py",
         "magicid/video_models/wan21.py",
         "magicid/clips/steering.py",

@@ -5,10 +5,10 @@ from dataclasses import replace
 import pytest
 
 from magicid import recipe
-from magicid.adapters import retention, rounds
+from magicid.method import retention, rounds
+from magicid.method.selection import select_pairs
 from magicid.planning import cards, plan
-from magicid.rewards.selection import select_pairs
-from tests.rewards.test_selection import clip
+from tests.method.test_selection import clip
 
 TRIAL, FULL = recipe.load("wan-trial"), recipe.load("wan-480p")
 

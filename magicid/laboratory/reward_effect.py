@@ -19,7 +19,6 @@ from numpy.typing import NDArray
 from PIL import Image, ImageDraw
 
 from magicid import recipe, storage
-from magicid.adapters.rounds import training_data
 from magicid.backbones import load_backbone
 from magicid.devices import device_name
 from magicid.errors import MagicIDError, RecipeError, RewardError, SelectionError
@@ -33,10 +32,11 @@ from magicid.laboratory.rounds import Rounds
 from magicid.laboratory.study import clock
 from magicid.laboratory.training import Trainer
 from magicid.markdown import table
+from magicid.method.pair_kinds import REWARD_PAIR, count_pairs, describe_pairs
+from magicid.method.rounds import training_data
 from magicid.recipe.recognisers import SAME_PERSON
 from magicid.recipe.whole import parse_value
 from magicid.rewards import registry
-from magicid.rewards.pair_kinds import REWARD_PAIR, count_pairs, describe_pairs
 from magicid.rewards.person import with_person_rewards
 from magicid.runs import reward_models
 from magicid.runs.directory import Run

@@ -1,4 +1,4 @@
-"""Runs the HPO rounds of one person, one after the other. `magicid.adapters.rounds` makes every decision."""
+"""Runs the HPO rounds of one person, one after the other. `magicid.method.rounds` makes every decision."""
 
 from __future__ import annotations
 
@@ -6,17 +6,17 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 
-from magicid.adapters.retention import describe, guidance_weight
-from magicid.adapters.rounds import TrainingData, accept, checkpoint_steps, choose, judge, may_fall_back, training_data
 from magicid.laboratory.repositories import Repositories
 from magicid.laboratory.training import Trainer
+from magicid.method.retention import describe, guidance_weight
+from magicid.method.rounds import TrainingData, accept, checkpoint_steps, choose, judge, may_fall_back, training_data
+from magicid.method.selection import with_identity_reward
 from magicid.models import locations
 from magicid.recipe import Recipe
 from magicid.rewards import registry
 from magicid.rewards.likeness import Likeness, person_of
 from magicid.rewards.person import with_person_rewards
 from magicid.rewards.recogniser import Recogniser
-from magicid.rewards.selection import with_identity_reward
 from magicid.schema import Candidate, Identity, ScoredClip
 from magicid.training.lora import LoraState
 from magicid.training.objective import RoundData

@@ -13,8 +13,8 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from magicid import schema, video_models
-from magicid.adapters.rounds import checkpoint_steps
 from magicid.errors import MagicIDError
+from magicid.method.rounds import checkpoint_steps
 from magicid.planning import cards, fitting
 from magicid.planning.cards import Card
 from magicid.planning.costs import Costs

@@ -13,14 +13,14 @@ import jinja2
 from magicid.evaluation import extra_rewards, retention
 from magicid.evaluation.cells import number
 from magicid.evaluation.names import MEASURES, method_name, order
+from magicid.method.pair_kinds import count_pairs, describe_pairs
+from magicid.method.ranking import REWARD_WARNING
 from magicid.report import comparison, curves, losses, pareto, plane
 from magicid.report.media import THUMBNAIL_SIDE, Media, Video
 from magicid.report.readiness import Readiness, State
 from magicid.report.reading import STAGES, IdentityData, read
 from magicid.report.scale import Scale, ends
 from magicid.rewards.frames import evenly_spaced
-from magicid.rewards.pair_kinds import count_pairs, describe_pairs
-from magicid.rewards.ranking import REWARD_WARNING
 from magicid.runs.directory import Run
 from magicid.runs.stills import Still, StillSet
 from magicid.schema import BASE_CLIP, STATIC_CLIP, STILL_CLIP, TRAINED_CLIP, MetricRow, Pair, Rejected

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Sequence
 
 from magicid import storage
-from magicid.adapters.retention import guidance_weight
+from magicid.method.retention import guidance_weight
 from magicid.recipe import Recipe
 from magicid.runs.directory import Run, hpo_folder, training_uri
 from magicid.schema import Identity

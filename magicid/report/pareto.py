@@ -12,9 +12,9 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from magicid.method.pair_kinds import REWARD_PAIR
 from magicid.report.scale import Scale
 from magicid.rewards.built_in import BUILT_IN
-from magicid.rewards.pair_kinds import REWARD_PAIR
 from magicid.schema import REWARD_NAMES, MetricRow, Pair, RewardRow
 
 LEFT, RIGHT, TOP, BOTTOM = 40.0, 432.0, 20.0, 300.0  # The plot area of both charts, in pixels.

@@ -10,7 +10,7 @@ from magicid.schema import CANDIDATE_CLIP, FRAME_DEFINITION, REWARDED, ScoredCli
 
 
 class BuiltInReward(Reward):
-    """A reward with its own recipe keys and columns, and with its own rule in `magicid.adapters.candidates`."""
+    """A reward with its own recipe keys and columns, and with its own rule in `magicid.method.candidates`."""
 
     label = ""  # its name in the report
 

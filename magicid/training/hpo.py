@@ -16,8 +16,8 @@ import torch
 
 from magicid import recipe
 from magicid.backbones.base import VideoBackbone
+from magicid.method.pair_kinds import REWARD_PAIR
 from magicid.recipe.hashing import Hash
-from magicid.rewards.pair_kinds import REWARD_PAIR
 from magicid.storage import sha256_json
 from magicid.training.checkpoint import CheckpointStore
 from magicid.training.engine import Engine

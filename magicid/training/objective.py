@@ -28,7 +28,7 @@ class RoundData:
         clips: the reference adapter's clips that show a face, by id.
         frame_step: the video frames per latent frame.
         load_face: returns the face scorer and the person's unit embedding (D,). Only the face-identity loss calls it.
-        motion_weight: the person's weight of the motion guidance, from `magicid.adapters.retention`.
+        motion_weight: the person's weight of the motion guidance, from `magicid.method.retention`.
         neutral_text: the embeddings of `NEUTRAL_PROMPT`, without which `hpo.prompt_contrast` has no effect.
     """
 

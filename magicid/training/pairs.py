@@ -17,7 +17,7 @@ from torch import Tensor
 
 from magicid.backbones.base import TextEmbeddings, generator, shifted_sigma
 from magicid.errors import TrainingError
-from magicid.rewards.selection import STATIC_PAIR
+from magicid.method.selection import STATIC_PAIR
 from magicid.schema import Pair
 from magicid.storage import join, read_arrays, sha256_json
 from magicid.video_models.base import VideoModel

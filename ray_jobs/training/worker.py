@@ -14,12 +14,12 @@ import pyarrow as pa
 import torch
 
 from magicid import adapters, storage
-from magicid.adapters.retention import guidance_weight
-from magicid.adapters.rounds import checkpoint_steps
 from magicid.backbones import load_backbone
 from magicid.backbones.pipeline import PipelineBackbone
 from magicid.backbones.shared_reading import move_together
 from magicid.backbones.token_parallel import split_tokens
+from magicid.method.retention import guidance_weight
+from magicid.method.rounds import checkpoint_steps
 from magicid.models.locations import resolve
 from magicid.out_of_memory import explained
 from magicid.recipe import Fleet, Recipe

@@ -13,13 +13,13 @@ import torch
 from PIL import Image
 
 from magicid import adapters, recipe
-from magicid.adapters import retention
 from magicid.backbones import base_sha256
 from magicid.clips.prompts import load_prompts
 from magicid.laboratory import measuring
 from magicid.laboratory.methods import Plan, Variant
 from magicid.laboratory.people import CLASS_WORD, people
 from magicid.laboratory.study import Study
+from magicid.method import retention
 from magicid.people.manifests import ManifestRow
 from magicid.runs.directory import Run, faces_uri
 from ray_jobs import method

@@ -6,7 +6,7 @@ import pytest
 from typer.testing import CliRunner
 
 from magicid import cli
-from magicid.adapters.rounds import training_data
+from magicid.method.rounds import training_data
 from magicid.runs.directory import Run, candidates_uri, clip_uri, pairs_uri
 from magicid.schema import Candidate, MetricRow, Pair, ScoredClip
 from tests.ray_jobs import job

@@ -21,10 +21,10 @@ from numpy.typing import NDArray
 from PIL import Image
 
 from magicid import recipe, storage
-from magicid.adapters.candidates import not_learnt
 from magicid.clips.mp4 import encode_mp4
-from magicid.rewards.scale import reward_rows
-from magicid.rewards.selection import select_pairs, with_identity_reward, with_stills
+from magicid.method.candidates import not_learnt
+from magicid.method.scale import reward_rows
+from magicid.method.selection import select_pairs, with_identity_reward, with_stills
 from magicid.runs.directory import STILL_SUFFIX, Run, candidates_uri, clip_uri, identity_uri, training_uri
 from magicid.schema import (
     BASE_CLIP,

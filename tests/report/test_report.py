@@ -14,10 +14,10 @@ import numpy as np
 import pytest
 
 from magicid import storage
-from magicid.adapters.candidates import not_learnt
 from magicid.clips.mp4 import decode_mp4, encode_mp4
 from magicid.evaluation.intervals import Interval
 from magicid.evaluation.names import MEASURES
+from magicid.method.candidates import not_learnt
 from magicid.report import build, build_report, comparison, curves, media, pareto, plane
 from magicid.report.comparison import REPORTED, Line, shown
 from magicid.report.scale import Scale

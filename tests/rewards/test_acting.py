@@ -10,14 +10,14 @@ import numpy as np
 import pytest
 
 from magicid import recipe
-from magicid.adapters.rounds import training_data
+from magicid.method.rounds import training_data
 from magicid.models.locations import resolve
 from magicid.rewards.dynamics import Motion, MotionReward
 from magicid.world.language import ACTIONS
 from magicid.world.renderer import render_clips, sample_people
+from tests.method.test_selection import clip
 from tests.real_faces import photo
 from tests.rewards.footage import DisFlow, shot
-from tests.rewards.test_selection import clip
 
 ACTING = MotionReward(DisFlow(), window=3, definition="acting")
 PERSON = MotionReward(DisFlow(), window=3, definition="person")

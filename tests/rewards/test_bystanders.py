@@ -10,17 +10,17 @@ import torch
 from PIL import Image
 
 from magicid import recipe
-from magicid.adapters.rounds import training_data
 from magicid.clips.steering import Steering
 from magicid.evaluation.metrics import Sample
 from magicid.evaluation.metrics.faces import FaceMetrics
 from magicid.evaluation.metrics.pose import LandmarkPose
+from magicid.method.rounds import training_data
+from magicid.method.selection import with_faces, with_identity_reward
 from magicid.models.face_detector import FaceDetector
 from magicid.rewards.identity import IdentityReward, references_of
 from magicid.rewards.likeness import person_of
 from magicid.rewards.recogniser import Recogniser
 from magicid.rewards.scoring import with_embeddings
-from magicid.rewards.selection import with_faces, with_identity_reward
 from magicid.schema import TRAINED_CLIP, Identity, ScoredClip
 from serve.replica.likeness import Judge
 from tests.real_faces import identity_folder, photo

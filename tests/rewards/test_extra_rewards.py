@@ -10,25 +10,25 @@ import pytest
 
 from examples.exposure import Exposure
 from magicid import external, recipe, storage
-from magicid.adapters import rounds
 from magicid.cli.recipes import keys
 from magicid.clips.mp4 import encode_mp4
 from magicid.errors import RecipeError, RewardError, SelectionError, StorageError
+from magicid.method import rounds
+from magicid.method.selection import select_pairs, with_stills
 from magicid.operations import check, sft_reuse
 from magicid.planning import downloads, fitting, plan
 from magicid.planning.sizes import published_sizes
 from magicid.report import build_report
 from magicid.rewards import registry
 from magicid.rewards.built_in import BUILT_IN
-from magicid.rewards.selection import select_pairs, with_stills
 from magicid.runs.directory import Run, candidates_uri, identity_uri
 from magicid.schema import REWARD_NAMES, Candidate, Identity, ScoredClip
 from ray_jobs import customize, short_tasks
 from ray_jobs.clips import layout, passes, rows, stages
 from serve import local
 from serve.enrolment import schedule
+from tests.method.test_selection import clip, names, rules
 from tests.rewards.outside import Brightness
-from tests.rewards.test_selection import clip, names, rules
 from tests.serve.browser import launch_browser
 
 NAME = Brightness.name

@@ -10,12 +10,12 @@ import numpy as np
 import pytest
 
 from magicid import recipe
-from magicid.adapters.rounds import training_data
+from magicid.method.rounds import training_data
+from magicid.method.selection import select_pairs
 from magicid.rewards.built_in import OpticalFlow
 from magicid.rewards.camera import camera_motion
 from magicid.rewards.dynamics import MotionReward
 from magicid.rewards.scoring import with_motion
-from magicid.rewards.selection import select_pairs
 from magicid.schema import TRAINED_CLIP, ScoredClip
 from magicid.world.language import ACTIONS
 from magicid.world.renderer import render_clips, sample_people

@@ -20,9 +20,9 @@ from magicid.runs.directory import Run, identity_uri, rewards_uri
 from magicid.schema import Identity, RewardRow, ScoredClip
 from ray_jobs import short_tasks
 from ray_jobs.clips import rows, stages
+from tests.method.test_selection import clip
 from tests.real_faces import identity_folder, photo
 from tests.real_vision import hub_folder
-from tests.rewards.test_selection import clip
 
 GUIDE = (Path(__file__).parents[2] / "docs/extending.md").read_text()
 

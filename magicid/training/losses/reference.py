@@ -11,7 +11,7 @@ the lost motion, each of which costs one forward pass without gradients:
 - The base model minus the reference is smooth, but contains a stranger's hair and skin wherever the head moves far.
 - The reference's velocity with the prompt's action minus that without it contains no stranger, but adds jitter.
 
-`magicid.adapters.retention` derives each person's weight from the motion that they lost.
+`magicid.method.retention` derives each person's weight from the motion that they lost.
 """
 
 from __future__ import annotations

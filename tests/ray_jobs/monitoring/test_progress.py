@@ -6,7 +6,7 @@ import io
 
 from rich.console import Console
 
-from magicid.rewards.pair_kinds import describe_pairs
+from magicid.method.pair_kinds import describe_pairs
 from ray_jobs.monitoring.progress import Display, describe_metrics
 
 

@@ -11,11 +11,11 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from magicid.adapters import candidates, retention
+from magicid.method import candidates, retention
+from magicid.method.selection import Selection, select_pairs, with_faces, with_identity_reward, with_stills
 from magicid.recipe import FAST, Hpo, Recipe
 from magicid.rewards import registry
 from magicid.rewards.person import with_person_rewards
-from magicid.rewards.selection import Selection, select_pairs, with_faces, with_identity_reward, with_stills
 from magicid.schema import TRAINED_CLIP, Candidate, FaceClip, Identity, Retention, ScoredClip
 
 

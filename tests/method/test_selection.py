@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from magicid import recipe
-from magicid.rewards.selection import (
+from magicid.method.selection import (
     dominates,
     lower_front,
     select_pairs,

@@ -7,8 +7,8 @@ import math
 import pytest
 
 from magicid import recipe
+from magicid.method.scale import scaled_rewards, to_scale
 from magicid.rewards.frames import evenly_spaced
-from magicid.rewards.scale import scaled_rewards, to_scale
 from magicid.schema import REWARD_NAMES
 
 

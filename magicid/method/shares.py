@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from magicid.adapters.framing import framing_gain
+from magicid.method.framing import framing_gain
 from magicid.schema import ScoredClip
 
 _MAX_RATIO = 10.0  # Limits a clip's ratio in both directions, so that one frozen or broken clip cannot decide the mean.

@@ -6,8 +6,8 @@ import cv2
 import numpy as np
 import pytest
 
-from magicid.adapters.framing import framing_gain
-from magicid.adapters.retention import measure
+from magicid.method.framing import framing_gain
+from magicid.method.retention import measure
 from magicid.rewards.dynamics import MotionReward
 from magicid.rewards.scoring import with_motion
 from magicid.schema import BASE_CLIP, ScoredClip

@@ -8,12 +8,12 @@ import numpy as np
 import pytest
 
 from magicid import recipe
+from magicid.method.selection import select_pairs, with_identity_reward, with_stills
 from magicid.rewards.built_in import PromptFollowing
-from magicid.rewards.selection import select_pairs, with_identity_reward, with_stills
 from magicid.runs.directory import Run, identity_uri
 from magicid.schema import Identity
 from ray_jobs.clips.stages import ScoreSemantics
-from tests.rewards.test_selection import clip, names, rules
+from tests.method.test_selection import clip, names, rules
 
 
 def trained(name, **columns):

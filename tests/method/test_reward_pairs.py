@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 
 from magicid import recipe
-from magicid.rewards.pair_kinds import count_pairs, describe_pairs
-from magicid.rewards.selection import select_pairs, with_stills
-from tests.rewards.test_selection import clip, names
+from magicid.method.pair_kinds import count_pairs, describe_pairs
+from magicid.method.selection import select_pairs, with_stills
+from tests.method.test_selection import clip, names
 
 RULES = recipe.load("wan-480p").selection
 KIND = "P_reward:hands"

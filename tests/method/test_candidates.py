@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from magicid.adapters.candidates import (
+from magicid.method.candidates import (
     best,
     is_worse,
     judge,

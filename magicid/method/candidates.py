@@ -1,6 +1,6 @@
 """Decides which HPO (preference training) checkpoint to publish, and whether a person needs another HPO round.
 
-`magicid.adapters.rounds` applies these rules to a round. The best checkpoint of a round is not always the last. Each
+`magicid.method.rounds` applies these rules to a round. The best checkpoint of a round is not always the last. Each
 saved checkpoint generates a few validation clips with the same prompts and seeds as the clips of the adapter from which
 the round started, so that adapters are compared on matched clips. All rounds use the same prompts and seeds, so the
 estimates of different rounds are comparable too.

@@ -18,7 +18,7 @@ moves wins against its own copy, so that winner and loser differ in nothing but 
 compete in the Pareto fronts like any other clip.
 
 A clip that has a cut or loses the person never wins a pair. Each of the recipe's `rewards.extra` ranks its own pairs
-(`magicid.rewards.ranking`). With `selection.reward_pairs = 0`, it is a further axis of the fronts instead.
+(`magicid.method.ranking`). With `selection.reward_pairs = 0`, it is a further axis of the fronts instead.
 
 Stored tables and messages use these symbols:
 
@@ -40,10 +40,10 @@ from numpy.typing import NDArray
 
 from magicid import recipe
 from magicid.errors import SelectionError
+from magicid.method import ranking
+from magicid.method.fronts import dominance, dominates, lower_front, upper_front
+from magicid.method.pair_kinds import DYNAMIC_PAIR, REWARD_PAIR, STATIC_PAIR, STILL_PAIR
 from magicid.recipe.clips import USED
-from magicid.rewards import ranking
-from magicid.rewards.fronts import dominance, dominates, lower_front, upper_front
-from magicid.rewards.pair_kinds import DYNAMIC_PAIR, REWARD_PAIR, STATIC_PAIR, STILL_PAIR
 from magicid.rewards.still_copies import least_motion, with_stills
 from magicid.rewards.stored_faces import with_faces, with_identity_reward
 from magicid.schema import BASE_CLIP, REWARD_NAMES, STATIC_CLIP, STILL_CLIP, TRAINED_CLIP, Pair, Rejected, ScoredClip

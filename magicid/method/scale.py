@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
+from magicid.method.selection import Selection
 from magicid.recipe import Rewards
-from magicid.rewards.selection import Selection
 from magicid.schema import REWARD_NAMES, RewardRow, ScoredClip, from_row, to_row
 
 LOWEST, HIGHEST = 1.0, 10.0

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from magicid.adapters.candidates import judge_round
-from magicid.adapters.rounds import accept, choose
+from magicid.method.candidates import judge_round
+from magicid.method.rounds import accept, choose
+from magicid.method.selection import with_identity_reward
 from magicid.recipe import Hpo
-from magicid.rewards.selection import with_identity_reward
 from magicid.schema import CANDIDATE_CLIP, Candidate, ScoredClip
 
 SFT = Candidate(0, 0.6, 4.0, semantics=9.0, clips=4)

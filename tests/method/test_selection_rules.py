@@ -9,8 +9,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from magicid import recipe
-from magicid.rewards.selection import select_pairs
-from tests.rewards.test_selection import clip, names, rules
+from magicid.method.selection import select_pairs
+from tests.method.test_selection import clip, names, rules
 
 
 def rewards(clip):

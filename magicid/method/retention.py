@@ -12,8 +12,8 @@ from dataclasses import replace
 
 import numpy as np
 
-from magicid.adapters.shares import has_reward, motion_share, prompt_share
 from magicid.errors import MagicIDError
+from magicid.method.shares import has_reward, motion_share, prompt_share
 from magicid.recipe import Hpo
 from magicid.schema import BASE_CLIP, TRAINED_CLIP, Candidate, Retention, ScoredClip
 

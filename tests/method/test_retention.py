@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from magicid import recipe
-from magicid.adapters import retention, rounds
+from magicid.method import retention, rounds
 from magicid.recipe import Hpo
 from magicid.schema import BASE_CLIP, CANDIDATE_CLIP, TRAINED_CLIP, Candidate, Identity, Retention, ScoredClip, from_row
 
