@@ -26,7 +26,7 @@ from magicid.clips.model_lock import ModelLock
 from magicid.clips.mp4 import Frames, decode_mp4, encode_mp4, inflate_photo
 from magicid.clips.prompts import NEUTRAL_PROMPT
 from magicid.clips.shared_clips import SharedClips
-from magicid.clips.wanted import quality_of, sampling_steps, text_settings_sha256
+from magicid.clips.wanted import frames_of, quality_of, sampling_steps, text_settings_sha256
 from magicid.errors import GenerationError, GpuMemoryError, MagicIDError, StorageError
 from magicid.out_of_memory import explained
 from magicid.recipe import Recipe
@@ -188,7 +188,9 @@ class Generator:
             text = self._read_tensors(self.store_prompt(clip.prompt))
         quality = quality_of(self.recipe, clip.kind, clip.method)
         steps = sampling_steps(self.recipe, clip.kind, quality)
-        backbone = self.backbone.with_quality(quality).with_sampling(steps=steps)
+        backbone = self.backbone.with_quality(quality).with_sampling(
+            steps=steps, frames=frames_of(self.recipe, clip.kind)
+        )
         with explained("generation", self.recipe):
             self._use_adapter(clip)
             return backbone.sample_text(text, [clip.seed])
@@ -207,8 +209,8 @@ class Generator:
         data = storage.read_bytes(self.run.path(str(clip.photo_uri)))
         photo = np.asarray(Image.open(io.BytesIO(data)).convert("RGB"))
         step = self.backbone.model.pixel_step
-        size = (sampling.frames, *clip_size(photo.shape[0], photo.shape[1], sampling.height, sampling.width, step))
-        return self._encode_video(inflate_photo(photo, *size))
+        size = clip_size(photo.shape[0], photo.shape[1], sampling.height, sampling.width, step)
+        return self._encode_video(inflate_photo(photo, frames_of(self.recipe, clip.kind), *size))
 
     def _use_adapter(self, clip: Clip) -> None:
         if clip.adapter_sha256 == self._adapter:

@@ -116,7 +116,8 @@ def evaluation_clips(
 def static_clips(recipe: Recipe, base_sha256: str, identity: Identity) -> list[Clip]:
     """Return the requests for one static clip per photo. The prompt is the photo's caption, or else `sft.prompt`."""
     captions = identity.captions if recipe.sft.captions else []
-    pixels = {key: getattr(recipe.sampling, key) for key in ("frames", "height", "width", "fps")}
+    pixels = {key: getattr(recipe.sampling, key) for key in ("height", "width", "fps")}
+    pixels["frames"] = frames_of(recipe, schema.STATIC_CLIP)
     # These ids omit the model's revision. Photo clips are not sampled and never leave their run, and an SFT checkpoint
     # resumes only with the caption embeddings that it started from.
     clips = []
@@ -167,6 +168,11 @@ def quality_of(recipe: Recipe, kind: str, method: str = "") -> Quality:
     return FAST if method.endswith(FAST_SUFFIX) or recipe.evaluation.quality == FAST else STANDARD
 
 
+def frames_of(recipe: Recipe, kind: str) -> int:
+    """Return the number of frames of a kind of clip. A photo's clip is as long as the clips that it is paired with."""
+    return recipe.training_frames if kind in (*_COMPARED, schema.STATIC_CLIP) else recipe.sampling.frames
+
+
 def sampling_steps(recipe: Recipe, kind: str, quality: Quality | None = None) -> int:
     """Return the number of sampling steps for a kind of clip. If `quality` is None, the recipe decides the mode.
 
@@ -210,7 +216,8 @@ def _settings(recipe: Recipe, kind: str, method: str, revision: int) -> dict[str
     The model's `revision` is omitted if it is 0, so that ids from before revisions existed stay the same.
     """
     quality = quality_of(recipe, kind, method)
-    sampling = recipe.sampling_for(quality).hashed(Hash.CLIP) | {"steps": sampling_steps(recipe, kind, quality)}
+    sampling = recipe.sampling_for(quality).hashed(Hash.CLIP)
+    sampling |= {"frames": frames_of(recipe, kind), "steps": sampling_steps(recipe, kind, quality)}
     if quality == FAST:
         sampling["fast"] = recipe.fast.of_clips()
     return {**sampling, **recipe.backbone.of_clips(), **({"revision": revision} if revision else {})}

@@ -66,7 +66,7 @@ class Repositories:
         self._device = str(backbone.device)
         self._motion = OpticalFlow(backbone.recipe, self._device).network
         self._prompts = [prompt for prompt in load_prompts(backbone.recipe.prompts) if prompt.split == "training"]
-        self._generators: dict[int, Generator] = {}  # by `repository.sampling_steps`
+        self._generators: dict[tuple[int, int], Generator] = {}  # by the clips' sampling steps and frames
         self._scored: dict[tuple[Clip, _Scoring], ScoredClip] = {}
 
     def add(self, person: StudySubject, references: list[list[float]]) -> Identity:
@@ -121,11 +121,11 @@ class Repositories:
         return file
 
     def _generate(self, settings: Recipe, clips: Sequence[Clip]) -> list[Clip]:
-        steps = settings.repository.sampling_steps
-        if steps not in self._generators:
+        key = settings.repository.sampling_steps, settings.training_frames
+        if key not in self._generators:
             settings = settings.with_overrides(_STANDARD_MODE)
-            self._generators[steps] = Generator(settings, self.run, job="study", device=self._device)
-        made = list(self._generators[steps].make(clips))
+            self._generators[key] = Generator(settings, self.run, job="study", device=self._device)
+        made = list(self._generators[key].make(clips))
         for clip in made:
             if clip.error:
                 raise GenerationError(f"the clip {clip.prompt!r} {clip.error}", "check the plan's settings")

@@ -57,6 +57,12 @@ class Repository(Section):
     base_clips: int = Field(
         20, ge=1, description="Number of clips that the base model generates for each class word (V_s in the paper)."
     )
+    frames: Annotated[int, StoredIfUsed()] = Field(
+        0,
+        ge=0,
+        description="Frames of the clips for training and validation, of the form 4k+1 and at least 5. 0, or a value "
+        "above `sampling.frames`, uses `sampling.frames`, which evaluated and served videos always have.",
+    )
     sampling_steps: int = Field(
         0, ge=0, description="Denoising steps for the SFT and base-model clips. 0 uses `sampling.steps`."
     )
@@ -74,6 +80,13 @@ class Repository(Section):
         description="Attempts per clip before it is recorded as failed. With 1, a GPU waits while each clip is "
         "encoded and scored.",
     )
+
+    @pydantic.field_validator("frames")
+    @classmethod
+    def _can_show_motion(cls, value: int) -> int:
+        if 0 < value < 5:
+            raise ValueError("must be 0 or at least 5")
+        return value
 
 
 class Rewards(ImportingSection):

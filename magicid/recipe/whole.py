@@ -121,7 +121,7 @@ class Recipe(Section):
         }
         return _with_defaults(value, model_defaults[str(info.field_name)])
 
-    @pydantic.field_validator("sampling", "sft", "stills", "hpo")
+    @pydantic.field_validator("sampling", "repository", "sft", "stills", "hpo")
     @classmethod
     def _whole_latent_frames(cls, value: Section, info: pydantic.ValidationInfo) -> Section:
         key = "face_frames" if isinstance(value, Hpo) else "frames"
@@ -160,6 +160,11 @@ class Recipe(Section):
     def makes_fast_clips(self) -> bool:
         """Whether a run generates some of its own clips in fast mode, and therefore needs `fast.lora`."""
         return self.repository.quality == FAST or bool(self.evaluation.clips and self.evaluation.quality != STANDARD)
+
+    @property
+    def training_frames(self) -> int:
+        """The number of frames of the photo clips, the clips for pairs and the validation clips."""
+        return min(self.repository.frames or self.sampling.frames, self.sampling.frames)
 
     @property
     def uses_segmenter(self) -> bool:

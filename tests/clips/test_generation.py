@@ -1,4 +1,4 @@
-"""Running out of GPU memory stops the generator without failing the clip."""
+"""The generator's clip lengths and files, and its behaviour when GPU memory runs out."""
 
 from __future__ import annotations
 
@@ -7,12 +7,16 @@ from unittest import mock
 
 import pytest
 import torch
+from PIL import Image
 
+from magicid import storage
+from magicid.clips import wanted
 from magicid.clips.generation import Generator
+from magicid.clips.mp4 import read_clip
 from magicid.clips.wanted import base_clips
 from magicid.errors import GpuMemoryError
 from magicid.runs.directory import Run
-from magicid.schema import Prompt
+from magicid.schema import Identity, Prompt
 from tests.tiny_models import tiny_folder, tiny_recipe
 
 
@@ -47,3 +51,26 @@ def test_a_persons_clip_is_stored_under_their_id_unless_an_earlier_version_has_m
     reused, new = generator.make([replace(clip, identity_id="ada", method="sft") for clip in clips])
     assert (reused.video_uri, reused.attempts) == (earlier.video_uri, 0)
     assert new.video_uri == f"personal/ada/{new.clip_id}.mp4"
+
+
+def test_training_clips_are_shorter_and_evaluation_clips_stay_the_same(tmp_path) -> None:
+    counts = {"repository__base_clips": 1, "repository__trained_clips": 1, "evaluation__clips": 1}
+    full = tiny_recipe("wan-480p", tiny_folder("wan-480p", tmp_path / "model"), sampling__frames=9, **counts)
+    short = full.with_overrides({"repository.frames": 5})
+    Image.new("RGB", (48, 32)).save(tmp_path / "photo.png")
+    ada, prompts = Identity("ada", "", ["photo.png"], "woman"), [Prompt("p", "a person nods", "training")]
+
+    def requests(recipe):
+        return [
+            *wanted.static_clips(recipe, "base", ada),
+            *wanted.round_clips(recipe, "base", prompts, ada, None),
+            *wanted.candidate_clips(recipe, "base", prompts, ada, None, step=1),
+            *wanted.evaluation_clips(recipe, "base", prompts, "woman", "base", None, None),
+        ]
+
+    run = Run(str(tmp_path))
+    clips = list(Generator(short, run, job="1").make(requests(short)))
+    assert [len(read_clip(run.path(clip.video_uri))[0]) for clip in clips] == [5, 5, 5, 5, 9]
+    assert storage.read_arrays(run.path(clips[1].still_uri))["latents"].shape[1] == 2
+    assert [new == old for new, old in zip(requests(short), requests(full))] == [False] * 4 + [True]
+    assert requests(full.with_overrides({"repository.frames": 13})) == requests(full)
