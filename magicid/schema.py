@@ -325,6 +325,8 @@ class MetricRow:
     definition: str = FRAME_DEFINITION  # which face the face metrics measure
     traits: float | None = None  # 1 if hair, skin, beard and glasses are all the person's, else 0; face world only
     rewards: dict[str, float] = field(default_factory=dict, hash=False)  # the extra rewards, which training did use
+    face_sim_first_third: float | None = None  # as face_sim_missing0, over that third of the clip
+    face_sim_last_third: float | None = None
 
 
 T = TypeVar("T")

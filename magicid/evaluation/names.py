@@ -48,6 +48,8 @@ MOTIONS = ("dynamic_magnitude", "head_motion")  # Optical flow, which jitter als
 MEASURES = {
     "face_sim": Measure("face similarity", 3),
     "face_sim_missing0": Measure("face similarity (no face = 0)", 3),
+    "face_sim_first_third": Measure("face similarity, first third", 3),
+    "face_sim_last_third": Measure("face similarity, last third", 3),
     "face_detect_rate": Measure("face detection rate", 3),
     "face_consistency": Measure("face consistency", 3),
     "traits": Measure("all traits right", 2),

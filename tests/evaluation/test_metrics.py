@@ -142,6 +142,13 @@ def test_face_metrics_match_known_values(definition, face_sim) -> None:
     assert row["face_detect_rate"] == 0.5
 
 
+@pytest.mark.parametrize("definition", ["frame", "person"])
+@pytest.mark.parametrize(("ending", "likeness"), [((60, 60), 0.5), ((0, 255), 0.5), ((255, 255), 0)])
+def test_a_late_loss_of_likeness_shows_in_the_last_third(definition, ending, likeness) -> None:
+    (row,) = faces(definition=definition).measure([Sample(angles(0, 0, 0, 0, *ending), 8, "", REFERENCES[:1])])
+    assert (row["face_sim_first_third"], row["face_sim_last_third"]) == pytest.approx((1, likeness), abs=1e-6)
+
+
 def test_face_consistency_drops_when_the_face_changes() -> None:
     clips = [angles(0, 0, 90, 255), angles(60, 60), angles(60, 255)]
     rows = faces().measure([Sample(clip, 8, "", REFERENCES) for clip in clips])

@@ -4,6 +4,8 @@
 |------------------------|------------|-----------------------------------------------------------------------------|
 | `face_sim`             | faces.py   | Cosine similarity of the face to the photos; see `rewards.definition`       |
 | `face_sim_missing0`    | faces.py   | Mean similarity over all frames; a frame without a face counts as 0         |
+| `face_sim_first_third` | faces.py   | The same mean over the first third of the frames                            |
+| `face_sim_last_third`  | faces.py   | The same mean over the last third of the frames                             |
 | `face_detect_rate`     | faces.py   | Fraction of the sampled frames in which a face was detected                 |
 | `face_consistency`     | faces.py   | Mean cosine similarity between the faces in two frames of the clip          |
 | `traits`               | traits.py  | 1 if hair, skin, beard and glasses are all the person's, else 0             |

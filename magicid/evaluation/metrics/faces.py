@@ -19,12 +19,13 @@ if TYPE_CHECKING:
     from magicid.rewards.identity import IdentityReward
 
 FACE_FRAMES = 16
+_THIRDS = ("face_sim_first_third", "face_sim_last_third")
 
 
 class FaceMetrics:
     """Measures how closely the face in a clip matches the person's photos, and how stable it is across frames.
 
-    The columns are `face_sim`, `face_sim_missing0`, `face_detect_rate` and `face_consistency`.
+    `face_columns` describes the columns.
 
     Args:
         recogniser: A face recogniser loaded with `IdentityReward.from_pretrained`.
@@ -33,7 +34,7 @@ class FaceMetrics:
             reference photos, the largest face is always measured.
     """
 
-    columns = ("face_sim", "face_sim_missing0", "face_detect_rate", "face_consistency")
+    columns = ("face_sim", "face_sim_missing0", "face_detect_rate", "face_consistency", *_THIRDS)
 
     def __init__(self, recogniser: IdentityReward, threads: int = 1, definition: str = PERSON_DEFINITION) -> None:
         self.recogniser = recogniser
@@ -95,12 +96,13 @@ def face_columns(embeddings: NDArray[Any], references: NDArray[Any] | None) -> C
 
     Args:
         embeddings: Unit-norm embeddings (F, D) of one face in each frame. A frame without a face has a NaN row.
-        references: Unit-norm embeddings (N, D) of the person's photos, or None to skip the two similarity columns.
+        references: Unit-norm embeddings (N, D) of the person's photos, or None to skip the similarity columns.
 
     Returns:
         face_sim (-1..1): Mean cosine similarity between the photos and the frames with a face. Absent if no frame has
             a face.
         face_sim_missing0 (-1..1): The same mean over all frames, where a frame without a face counts as 0.
+        face_sim_first_third, face_sim_last_third (-1..1): `face_sim_missing0` of that third of the frames.
         face_detect_rate (0..1): Fraction of frames with a face.
         face_consistency (-1..1): Mean cosine similarity between two frames' faces. None with fewer than two faces.
 
@@ -120,6 +122,8 @@ def face_columns(embeddings: NDArray[Any], references: NDArray[Any] | None) -> C
     if references is None:
         return columns
     similarity = identity_reward(embeddings, references)
+    per_frame, third = (np.nan_to_num(faces) @ np.transpose(references)).mean(axis=1), max(1, len(faces) // 3)
+    columns.update(zip(_THIRDS, (float(per_frame[:third].mean()), float(per_frame[-third:].mean()))))
     if similarity is None:
         problem = "face_sim: no face was found in any frame"
         return {**columns, "face_sim_missing0": 0.0, "error": problem}
