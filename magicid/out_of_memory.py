@@ -7,16 +7,26 @@ import sys
 import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from types import ModuleType
 from typing import Literal
 
-from magicid.errors import GpuMemoryError, RecipeError
+from magicid.errors import GpuMemoryError, MagicIDError, RecipeError
 from magicid.recipe import Recipe
 from magicid.recipe.cluster import gpus_key
 
 Stage = Literal["generation", "decoding", "video encoding", "text encoding", "training", "steering", "evaluation"]
 
-# An allocation that CUDA or one of its libraries makes itself fails with a plain RuntimeError.
-_LIBRARY_ERROR = re.compile(r"CUDA (driver )?error: out of memory|_STATUS_ALLOC_FAILED|DEVICE_ALLOCATION_FAILED")
+# An allocation that CUDA or one of its libraries makes itself fails with that library's own error.
+_LIBRARY_ERROR = re.compile(r"(?i:\bCUDA\b.{0,20}out of memory)|_STATUS_ALLOC_FAILED|DEVICE_ALLOCATION_FAILED")
+# These have other causes too. The first two end torch's search for a convolution, which hides each attempt's error.
+_AMBIGUOUS_ERROR = re.compile(
+    r"unable to find an engine|Unable to find a valid cuDNN algorithm|Failed to allocate memory for requested buffer"
+    r"|CU(BLAS|DNN|SOLVER)_STATUS_(NOT_INITIALIZED|INTERNAL_ERROR|EXECUTION_FAILED)"
+)
+_FULL_BELOW_BYTES = 4 << 30  # an assumed upper limit for the workspace that a library asks for
+
+SFT_CHECKPOINTING = "memory.sft_checkpointing"
+_UNCHECKPOINTED_SFT = "SFT without gradient checkpointing"
 _TEXT_ENCODER = ("memory.offload_text_encoder", True)
 _ACTIVATIONS = ("memory.offload_activations", True)
 _WHOLE_GPU = ("resources.generator.gpus", 1)
@@ -28,6 +38,7 @@ _SETTINGS: dict[str, tuple[tuple[str, object], ...]] = {  # lossless settings fi
     "video encoding": (_TEXT_ENCODER, _WHOLE_GPU, _TILES, _FLOAT8),
     "text encoding": (_TEXT_ENCODER, _WHOLE_GPU, _FLOAT8),
     "training": (_ACTIVATIONS, ("trainer.gradient_checkpointing", True), _FLOAT8),
+    _UNCHECKPOINTED_SFT: ((SFT_CHECKPOINTING, True), _ACTIVATIONS),
     "steering": (_ACTIVATIONS, _TEXT_ENCODER, ("sampling.steering", 0)),
     "evaluation": (("resources.motion.gpus", 1),),
 }
@@ -35,7 +46,7 @@ _SETTINGS: dict[str, tuple[tuple[str, object], ...]] = {  # lossless settings fi
 
 @contextmanager
 def explained(stage: Stage | str, recipe: Recipe) -> Iterator[None]:
-    """Convert `torch.OutOfMemoryError` into `GpuMemoryError`, and free the tensors of the failed attempt.
+    """Convert a library's out-of-memory error into `GpuMemoryError`, and free the tensors of the failed attempt.
 
     `stage` is a `Stage` or the name of a reward.
 
@@ -46,12 +57,25 @@ def explained(stage: Stage | str, recipe: Recipe) -> Iterator[None]:
         yield
     except Exception as error:
         original = _out_of_memory_cause(error)
-        if original is None:
+        if original is None or isinstance(original, GpuMemoryError):
             raise
         for raised in (error, original):
             traceback.clear_frames(raised.__traceback__)  # their local variables hold the tensors
         detail = ". ".join(str(original).partition("\n")[0].split(". ")[:2]).rstrip(".")
         raise _error(stage, detail, recipe) from None
+
+
+def is_out_of_memory(error: BaseException) -> bool:
+    """Return whether an error, or one of its causes, means that the GPU lacks memory.
+
+    Call this while handling the error, because some messages count only if the GPU is still nearly full.
+    """
+    return _out_of_memory_cause(error) is not None
+
+
+def training_stage(stage: str, recipe: Recipe) -> str:
+    """Return the stage for `explained` and `helpful_settings` of a training whose `stage` is "sft" or "hpo"."""
+    return _UNCHECKPOINTED_SFT if stage == "sft" and recipe.sft_skips_checkpointing else "training"
 
 
 def helpful_settings(stage: Stage | str) -> tuple[tuple[str, object], ...]:
@@ -68,13 +92,22 @@ def _error(stage: str, detail: str, recipe: Recipe) -> GpuMemoryError:
 def _out_of_memory_cause(error: BaseException | None) -> BaseException | None:
     """Return the out-of-memory error in an exception's chain of causes, or None if there is none."""
     torch = sys.modules.get("torch")  # a process without torch cannot raise its errors
-    while torch is not None and error is not None:
-        if isinstance(error, torch.OutOfMemoryError):
+    while error is not None:
+        if isinstance(error, GpuMemoryError) or (torch and isinstance(error, torch.OutOfMemoryError)):
             return error
-        if isinstance(error, RuntimeError) and _LIBRARY_ERROR.search(str(error)):
+        # The other errors of magicid may quote a user's text, such as a prompt.
+        message = "" if isinstance(error, MagicIDError) else str(error)
+        if _LIBRARY_ERROR.search(message) or (torch and _AMBIGUOUS_ERROR.search(message) and _is_gpu_full(torch)):
             return error
         error = error.__cause__
     return None
+
+
+def _is_gpu_full(torch: ModuleType) -> bool:
+    try:
+        return bool(torch.cuda.mem_get_info()[0] < _FULL_BELOW_BYTES)
+    except (RuntimeError, AssertionError):  # There is no working GPU, or torch was built without CUDA.
+        return False
 
 
 def _advice(stage: str, recipe: Recipe) -> str:

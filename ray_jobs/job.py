@@ -15,6 +15,7 @@ import ray
 
 from magicid.adapters import WEIGHTS_NAME
 from magicid.errors import LeaseError, MagicIDError, TrainingError, cause
+from magicid.out_of_memory import training_stage
 from magicid.people.manifests import ManifestRow
 from magicid.recipe import Recipe
 from magicid.runs import ledger
@@ -207,7 +208,7 @@ class Job:
             def end_or_retry(name: str, outcome: Ended) -> None:
                 if outcome.out_of_memory and not outcome.tries:
                     return  # It was handed back before it started.
-                if outcome.out_of_memory and self.fallback.recover(attempted, "training"):
+                if outcome.out_of_memory and self.fallback.recover(attempted, training_stage(stage, attempted)):
                     self.accounts.add_training(name, stage, outcome.tries, outcome.seconds)
                 else:
                     on_end(name, outcome)

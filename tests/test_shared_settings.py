@@ -16,6 +16,7 @@ NOT_LEARNING = {
 
 REASONS = {
     "prompts.name": "The face world's model knows only its own actions and places.",
+    "repository.frames": "Two seconds are cheaper than a real clip, but longer than the demo's.",
     "repository.sampling_steps": "It is about the same fraction of each model's own number of steps.",
     "selection.min_motion_factor": "A real smile moves a far smaller part of the frame than a cartoon's action does.",
     "rewards.detection_size": "The face world's frames have 48 pixels.",
@@ -29,7 +30,7 @@ REASONS = {
     "hpo.face_max_noise": "The demo's model decides the face at high noise, which is not reported for real models.",
     "sft.picture_shift": "Real models learn facial detail at low noise levels, which their video shift rarely reaches.",
     "hpo.learning_rate": "After a long SFT, it is a tenth to a third of SFT's rate, as the test below checks.",
-    "hpo.batch_size": "A second pair per step would add 20 minutes per person to `wan-480p`.",
+    "hpo.batch_size": "A second pair per step would double the cost of HPO.",
     "hpo.face_frames": "The demo's clips have only 13 frames. A whole real clip would multiply the cost of a step.",
     "hpo.rounds": "A further round costs hours on a real model, so the user decides whether to pay for it.",
     "hpo.target_likeness": "It decides only about further rounds, and its scale depends on the face recogniser.",
@@ -51,7 +52,7 @@ def learning_settings(name):
 def test_every_difference_from_the_demo_has_a_reason():
     measured = learning_settings("demo")
     others = [learning_settings(name) for name in GPU_RECIPES if name != "wan-trial"]
-    different = {key for key, value in measured.items() if any(other[key] != value for other in others)}
+    different = {key for other in others for key in {*measured, *other} if other.get(key) != measured.get(key)}
     assert different == set(REASONS)
 
 

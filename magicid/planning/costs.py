@@ -10,7 +10,7 @@ import math
 from dataclasses import dataclass
 
 from magicid import schema, video_models
-from magicid.clips.wanted import passes
+from magicid.clips.wanted import frames_of, passes
 from magicid.planning.sizes import Sizes
 from magicid.recipe import Quality, Recipe
 from magicid.video_models.base import Flops
@@ -47,9 +47,14 @@ class Costs:
         """Return the FLOPs of one forward pass over a clip of `frames` frames. 0 uses `sampling.frames`."""
         return self.sizes.model.forward_flops(self.sizes.transformer, *self.sizes.tokens(self.recipe, frames))
 
+    def _training_forward(self, frames: int = 0) -> Flops:
+        """Return the FLOPs of one forward pass over the first `frames` frames of a training clip. 0 uses all."""
+        length = self.recipe.training_frames
+        return self.forward(min(frames or length, length))
+
     def clip(self, kind: str = schema.EVALUATION_CLIP, quality: Quality | None = None) -> float:
         """Return the FLOPs of sampling one of a run's clips. If `quality` is None, the recipe decides the mode."""
-        return passes(self.recipe, kind, quality) * self.forward().total
+        return passes(self.recipe, kind, quality) * self.forward(frames_of(self.recipe, kind)).total
 
     def video(self, quality: Quality) -> float:
         """Return the FLOPs of sampling one video that a user requests with the recipe's defaults."""
@@ -100,8 +105,9 @@ class Costs:
 
     def _sft_batch(self, frames: int) -> float:
         """Return the FLOPs of an SFT batch. Masks add a forward pass of the base model, without gradients."""
-        sft, forward = self.recipe.sft, self.forward(frames)
-        training = training_flops(forward, checkpointing=self.recipe.trainer.gradient_checkpointing)
+        sft, forward = self.recipe.sft, self._training_forward(frames)
+        skips = frames == 1 and self.recipe.sft_skips_checkpointing
+        training = training_flops(forward, checkpointing=self.recipe.trainer.gradient_checkpointing and not skips)
         return sft.batch_size * (training + (forward.total if sft.masked else 0.0))
 
     def hpo_step(self) -> float:
@@ -128,7 +134,7 @@ class Costs:
 
     def _pair_loss(self) -> float:
         """Return the FLOPs of a batch of pairs: one training pass for each winner and one for each loser."""
-        clip = training_flops(self.forward(), checkpointing=self.recipe.trainer.gradient_checkpointing)
+        clip = training_flops(self._training_forward(), checkpointing=self.recipe.trainer.gradient_checkpointing)
         return self.recipe.hpo.batch_size * 2 * clip
 
     def _own_clip_loss(self) -> float:
@@ -138,7 +144,7 @@ class Costs:
         the base model, and its prompt contrast another of the reference. Both are counted for every person.
         """
         hpo = self.recipe.hpo
-        forward = self.forward(min(hpo.face_frames, self.recipe.sampling.frames))
+        forward = self._training_forward(hpo.face_frames)
         training = training_flops(forward, checkpointing=self.recipe.trainer.gradient_checkpointing)
         guidance_passes = 1 + bool(hpo.prompt_contrast) if hpo.motion_guidance else 0
         return hpo.batch_size * (training + (1 + guidance_passes) * forward.total)
@@ -155,7 +161,7 @@ class Costs:
 
         This takes two forward passes. Training caches the result, so the cost is paid once per pair and noise sample.
         """
-        return 2 * self.forward().total
+        return 2 * self._training_forward().total
 
 
 def new_draws(recipe: Recipe, steps: int | None = None) -> int:

@@ -16,6 +16,7 @@ from typing import Any
 
 from magicid import recipe as recipes
 from magicid.errors import GpuMemoryError, RecipeError
+from magicid.out_of_memory import SFT_CHECKPOINTING
 from magicid.planning import memory
 from magicid.planning.memory import MemoryNeed, Replica
 from magicid.planning.sizes import Sizes, published_sizes
@@ -29,6 +30,7 @@ TRAINER, GENERATOR = "a training worker", "a generator of clips"  # keys of `mag
 MOTION, SEMANTICS, REPLICA = "the motion scorer", "the semantics scorer", "a serving replica"
 CACHE_BYTES = "cache_bytes"  # a setting of the endpoint, not of the recipe
 HEADROOM_GIB = 3.0  # No estimate has been compared with a real GPU, so some will be too low.
+_TIGHT_GIB = 1.0  # A job that leaves less memory free gets a warning.
 
 _FLOAT8 = "backbone.storage_dtype"
 LOSSLESS: Mapping[str, Any] = {"memory.offload_text_encoder": True, "memory.offload_activations": True}
@@ -90,12 +92,14 @@ class Fit:
             f"{f'Enabled {enabled}' if enabled else 'No further memory-saving setting is needed'} for a GPU with "
             f"{self.gpu_gib:g} GiB. The estimated peak is {self.peak_gib:.1f} GiB of GPU memory and "
             f"{math.ceil(self.host_gib)} GiB of host memory per GPU."
+            f"{' SFT runs without gradient checkpointing.' if self.recipe.sft_skips_checkpointing else ''}"
         )
 
     def warnings(self) -> list[str]:
-        """Return a warning for each user setting that may make the GPU run out of memory.
+        """Return a warning for each reason why the GPU may run out of memory.
 
-        For a job, this is a GPU fraction smaller than the process needs. For a replica, it is a `max_batch` too large.
+        For a job, these are too little headroom and a GPU fraction that is smaller than its process needs. For a
+        replica, it is a `max_batch` that is too large.
         """
         if self.replica is not None:
             too_large = (
@@ -103,7 +107,11 @@ class Fit:
                 "A batch that runs out of memory is retried one video at a time; lower max_batch to avoid that."
             )
             return [] if self.fits else [too_large]
-        return [
+        tight = (
+            f"Only an estimated {self.headroom_gib:.2f} GiB of GPU memory stay free, so the job may fail after most of "
+            "its work. Run `magicid rehearse` with the same recipe first, or use a larger GPU."
+        )
+        return ([tight] if self.headroom_gib < _TIGHT_GIB else []) + [
             f"{key}={share:g} reserves less than the {self.needs[name].total:.1f} of {self.gpu_gib:g} GiB that {name} "
             "needs, so the processes on one GPU may run out of memory. Remove the setting to have it chosen."
             for name, key, share in _requested_shares(self.recipe)
@@ -118,7 +126,8 @@ def fit(
 
     A setting that changes results is enabled only if the recipe fits with no combination of less harmful settings. The
     other settings are enabled until `HEADROOM_GIB` stay free. For a job, the fraction of a GPU that each process
-    requests is then raised to match its memory, so that Ray never places too many processes on one GPU.
+    requests is then raised to match its memory, so that Ray never places too many processes on one GPU. SFT skips
+    gradient checkpointing if the headroom allows it.
 
     Args:
         gpu_gib: usable memory of one GPU.
@@ -143,7 +152,7 @@ def fit(
             if candidate.headroom_gib >= HEADROOM_GIB:
                 break
         if tried[-1].fits:
-            return tried[-1] if replica else _with_shares(tried[-1], explicit)
+            return tried[-1] if replica else _with_shares(_with_faster_sft(tried[-1], sizes, explicit), explicit)
     return min(tried, key=lambda candidate: candidate.peak_gib)
 
 
@@ -272,6 +281,21 @@ def _requested_shares(recipe: Recipe) -> Iterator[tuple[str, str, float]]:
     yield GENERATOR, "resources.generator.gpus", recipe.resources.generator.gpus
     for name, reward in _gpu_scorers(recipe).items():
         yield name, gpus_key(reward.name), reward.pool(recipe).gpus
+
+
+def _with_faster_sft(found: Fit, sizes: Sizes, explicit: Collection[str]) -> Fit:
+    """Turn gradient checkpointing off for SFT's single-frame steps, if the trainer still has `HEADROOM_GIB` free."""
+    recipe = found.recipe
+    is_set = recipe.memory.sft_checkpointing is not None or "trainer.gradient_checkpointing" in explicit
+    would_gain = recipe.trainer.gradient_checkpointing and (recipe.sft.trained_frames == 1 or recipe.sft.pictures)
+    saves_memory = recipe.memory.offload_activations or recipe.backbone.storage_dtype or recipe.trainer.zero_stage == 3
+    if is_set or saves_memory or not would_gain:
+        return found
+    faster = recipe.with_overrides({SFT_CHECKPOINTING: False})
+    need = memory.training_memory(faster, sizes)
+    if need.total + HEADROOM_GIB > min(1, recipe.resources.worker_gpus) * found.gpu_gib:
+        return found
+    return replace(found, recipe=faster, needs={**found.needs, TRAINER: need})
 
 
 def _with_shares(found: Fit, explicit: Collection[str]) -> Fit:

@@ -77,17 +77,18 @@ class Replica:
 
 
 def training_memory(recipe: Recipe, size: Sizes) -> MemoryNeed:
-    """Estimate a training worker's peak memory. The estimate is for HPO, which needs more memory than SFT.
+    """Estimate a training worker's peak memory in SFT and HPO.
 
-    The peak occurs either in the backward pass of one transformer block, or when the face-identity loss decodes a face
-    region of the maximum size. SFT's stills are decoded between steps, so their activations add to neither.
+    HPO's peak occurs either in the backward pass of one transformer block, or when the face-identity loss decodes a
+    face region of the maximum size. SFT needs more only without gradient checkpointing. Its stills are decoded between
+    steps, so their activations add to none of these.
     """
     trainer, profile = recipe.trainer, size.model.memory_profile(size.transformer)
     weights = loaded = transformer_bytes(recipe, size)
     if trainer.zero_stage == 3:
         gathered = _ZERO_3_LIVE_PARAMETERS * _BYTES[recipe.backbone.dtype]
         weights = min(weights, weights / recipe.resources.workers_per_slot + gathered)
-    unit = _activation_unit(recipe, size)
+    unit = _activation_unit(recipe, size, recipe.training_frames)
     backward = profile.backward + (profile.feed_forward_adapters if recipe.lora.layers == "all" else 0)
     if trainer.gradient_checkpointing:
         saved = 2 * size.blocks * unit  # each block's input, for one clip
@@ -106,6 +107,8 @@ def training_memory(recipe: Recipe, size: Sizes) -> MemoryNeed:
         activations, offloaded = max(working, _OFFLOADED_FACE * face), saved + profile.forward / 2 * unit + face
     else:  # the layers before and after the blocks keep at most half of a forward pass
         activations, offloaded = saved + max(working, profile.forward / 2 * unit + face), 0.0
+    if recipe.sft_skips_checkpointing:  # The batch still passes one frame at a time.
+        activations = max(activations, backward * size.blocks * _activation_unit(recipe, size, frames=1))
     if recipe.stills.times:
         activations = max(activations, _still_bytes(recipe, size))
     adapters = _adapter_parameters(recipe, size) * _TRAINED_ADAPTER_BYTES
@@ -215,12 +218,12 @@ def _pipeline_bytes(recipe: Recipe, size: Sizes) -> tuple[float, float, float]:
     return video + text, 0.0, host
 
 
-def _activation_unit(recipe: Recipe, size: Sizes) -> float:
+def _activation_unit(recipe: Recipe, size: Sizes, frames: int = 0) -> float:
     """Return the factor that converts a `MemoryProfile` coefficient into the activation bytes of one clip.
 
     factor = tokens * hidden size * bytes per value / 2, because the coefficients assume 2-byte values.
     """
-    return sum(size.tokens(recipe)) * size.width * _BYTES[recipe.backbone.dtype] / 2
+    return sum(size.tokens(recipe, frames)) * size.width * _BYTES[recipe.backbone.dtype] / 2
 
 
 def _forward_bytes(recipe: Recipe, size: Sizes) -> float:

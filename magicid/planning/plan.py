@@ -13,6 +13,7 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from magicid import schema, video_models
+from magicid.clips.wanted import frames_of
 from magicid.errors import MagicIDError
 from magicid.method.rounds import checkpoint_steps
 from magicid.planning import cards, fitting
@@ -93,9 +94,10 @@ def stages(recipe: Recipe, costs: Costs) -> list[Stage]:
     sft, hpo, evaluation = recipe.sft, recipe.hpo, recipe.evaluation
     experts = len(video_models.get(recipe.backbone.kind).experts)  # each is trained for all steps
 
-    def with_vae(stage: Stage, decoded: int, encoded: int) -> Stage:
-        flops = decoded * costs.decoding() + encoded * costs.encoding()
-        return replace(stage, vae_flops=flops, vae_speed=costs.vae_speed(), mp4_s=costs.mp4_seconds())
+    def with_vae(stage: Stage, kind: str, decoded: int, encoded: int) -> Stage:
+        length = frames_of(recipe, kind) / recipe.sampling.frames
+        flops = length * (decoded * costs.decoding() + encoded * costs.encoding())
+        return replace(stage, vae_flops=flops, vae_speed=costs.vae_speed(), mp4_s=length * costs.mp4_seconds())
 
     def clips(
         name: str, count: int, per: str, kind: str = schema.EVALUATION_CLIP, quality: Quality | None = None
@@ -105,7 +107,7 @@ def stages(recipe: Recipe, costs: Costs) -> list[Stage]:
         flops = count * costs.clip(kind, quality)
         stage = Stage(name, f"{count} clips", flops, count, CLIPS, per, kind != schema.EVALUATION_CLIP)
         still_copies = count if kind == schema.TRAINED_CLIP and needs_still(recipe.selection) else 0
-        return [with_vae(stage, count, still_copies)]
+        return [with_vae(stage, kind, count, still_copies)]
 
     def training(name: str, amount: str, flops: float, batch_size: int, busy: str) -> Stage:
         workers = recipe.resources.workers_per_slot
@@ -117,7 +119,7 @@ def stages(recipe: Recipe, costs: Costs) -> list[Stage]:
 
     base = recipe.repository.base_clips if hpo.steps and needs_base_clips(recipe) else 0
     sft_stage = training("SFT", f"{sft.steps} steps", experts * sft.steps * costs.sft_step(), sft.batch_size, SFT)
-    work = [with_vae(sft_stage, PHOTOS, PHOTOS)]
+    work = [with_vae(sft_stage, schema.STATIC_CLIP, PHOTOS, PHOTOS)]
     if stills := len(recipe.stills.due_steps(sft.steps)) * recipe.stills.count:
         workers = recipe.resources.workers_per_slot  # each of them takes the same forward passes
         work.append(Stage(STILLS, f"{stills} stills", workers * stills * costs.still(), workers, SFT, PERSON))
@@ -261,7 +263,7 @@ def plan(
     model_sizes = sizes(recipe)
     job, endpoint = fitting.fit_job_and_endpoint(recipe, model_sizes, card.gib, explicit)
     needs = {**job.needs, **endpoint.needs}
-    costs = Costs(recipe, model_sizes)
+    costs = Costs(job.recipe, model_sizes)
     videos = {quality: costs.video(quality) for quality in qualities(recipe)}
     return Plan(recipe, model_sizes.source, stages(recipe, costs), card, share, needs, job, endpoint, videos)
 
@@ -269,7 +271,9 @@ def plan(
 def without_imports(recipe: Recipe) -> Plan:
     """Plan without the extra rewards' packages. The times include the training on their pairs. Raises like `plan`."""
     plain = recipe.without_extra_rewards()
-    return replace(plan(plain), stages=stages(plain, Costs(recipe, sizes(plain))))
+    planned = plan(plain)
+    fitted = recipe.model_copy(update={"memory": planned.job.recipe.memory}) if planned.job else recipe
+    return replace(planned, stages=stages(plain, Costs(fitted, sizes(plain))))
 
 
 def qualities(recipe: Recipe) -> list[Quality]:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
 from pydantic import Field
 
+from magicid.recipe.hashing import StoredIfUsed
 from magicid.recipe.section import Section
 
 
@@ -20,4 +23,9 @@ class Memory(Section):
         None,
         description="Keep the activations that the backward pass of training or steering needs in host memory. If not "
         "given, it is enabled when GPU memory is short.",
+    )
+    sft_checkpointing: Annotated[bool | None, StoredIfUsed()] = Field(
+        None,
+        description="Whether `trainer.gradient_checkpointing` also applies to SFT's single-frame steps, as it always "
+        "does with `offload_activations`. If not given, it is turned off when GPU memory allows.",
     )

@@ -167,6 +167,12 @@ class Recipe(Section):
         return min(self.repository.frames or self.sampling.frames, self.sampling.frames)
 
     @property
+    def sft_skips_checkpointing(self) -> bool:
+        """Whether SFT's single-frame steps are exempt from `trainer.gradient_checkpointing`."""
+        # Copying all activations to the host would take longer than recomputing them.
+        return self.memory.sft_checkpointing is False and not self.memory.offload_activations
+
+    @property
     def uses_segmenter(self) -> bool:
         """Whether the photo check loads the model of `sft.segmenter`."""
         return self.sft.masked and bool(self.sft.segmenter)

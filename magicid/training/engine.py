@@ -76,6 +76,9 @@ class Engine:
         self._has_gradient = False  # whether any gradient in `_sum` was non-zero before it was weighted
         self._max_grad_norm, self._learning_rate, self._weight_decay = 1.0, 0.0, 0.0
         self._optimizer = torch.optim.AdamW(list(self._policy.values()), lr=0.0, betas=BETAS, eps=EPSILON)
+        self._checkpointed: list[Any] = [
+            module for module in transformer.modules() if getattr(module, "gradient_checkpointing", False)
+        ]
         self._build()
 
     def _build(self) -> None:
@@ -98,6 +101,17 @@ class Engine:
                 yield
         finally:
             self.use(POLICY)
+
+    @contextmanager
+    def without_checkpointing(self) -> Iterator[None]:
+        """Keep the activations of this block's forward passes, so that the backward pass need not recompute them."""
+        for module in self._checkpointed:
+            module.gradient_checkpointing = False
+        try:
+            yield
+        finally:
+            for module in self._checkpointed:
+                module.gradient_checkpointing = True
 
     def autocast(self) -> AbstractContextManager[Any]:
         """Return a context that enables bfloat16 autocast if the recipe asks for it. The LoRA stays in float32."""

@@ -52,6 +52,7 @@ def train_sft(
     checkpoints: CheckpointStore | None = None,
     *,
     masks: Mapping[str, Tensor] | None = None,
+    skip_checkpointing: bool = False,
     on_log: Callable[[LogRow], None] = lambda row: None,
     on_step: Callable[[int], None] = lambda step: None,
     on_start: Callable[[], None] = lambda: None,
@@ -66,6 +67,7 @@ def train_sft(
         texts: the caption embeddings, keyed by clip id, with batch dimension 1.
         masks: the photos' weights (height, width) from 0 to 1, keyed by clip id, at any resolution. A photo without a
             mask is learned whole.
+        skip_checkpointing: whether single-frame steps run without gradient checkpointing. The result is the same.
         on_log: called on rank 0 with a log row every `trainer.log_every` steps.
         on_step: called on every worker after each step, with the number of steps done.
         on_start: called on every worker while the LoRA is untrained, and therefore not if the training resumes.
@@ -91,8 +93,12 @@ def train_sft(
         step_latents = shown_in_step(clips, settings, step)
         shift = (settings.picture_shift or trainer.shift) if is_picture_step(settings, step) else trainer.shift
         sums = torch.zeros(1, dtype=torch.float64)
+        single_frames = _has_single_frames(settings, step)
         # A single frame has too few tokens to gain from splitting them, so the workers divide the batch instead.
-        with unsplit(engine.transformer) if _has_single_frames(settings, step) else nullcontext():
+        with (
+            unsplit(engine.transformer) if single_frames else nullcontext(),
+            engine.without_checkpointing() if single_frames and skip_checkpointing else nullcontext(),
+        ):
             for micro_batch in progress.shares(batch, lambda visit: clips[visit.pair_id].shape):
                 clean = torch.stack([step_latents[visit.pair_id].float() for visit, _ in micro_batch]).to(device)
                 keys = [(visit.pair_id, visit.number) for visit, _ in micro_batch]

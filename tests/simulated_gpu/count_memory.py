@@ -35,6 +35,7 @@ from magicid.training.losses.base import TrainingContext
 from magicid.training.objective import RoundData, build_objective
 from magicid.training.own_clips import OwnClip
 from magicid.training.pairs import PairTensors
+from magicid.training.sft import train_sft
 from serve.replica.sampler import BatchSampler
 from serve.schema import VideoRequest
 from tests.simulated_gpu import full_size
@@ -123,7 +124,7 @@ def _clip(recipe: Recipe) -> np.ndarray:
 
 
 def trainer(recipe: Recipe, face_frames: int) -> Peaks:
-    """Count a training worker under DeepSpeed in an HPO step, which makes every pass that an SFT step makes.
+    """Count a training worker under DeepSpeed in an HPO step, and in an SFT step if that skips checkpointing.
 
     Args:
         face_frames: the face loss decodes the largest face that is permitted in so many frames.
@@ -132,7 +133,7 @@ def trainer(recipe: Recipe, face_frames: int) -> Peaks:
         backbone = _backbone(recipe, "transformer", expert=0)
         modules = backbone.lora_target_modules()
         engine = create_engine(backbone.transformer, modules, recipe.lora, recipe.trainer, device=DEVICE)
-        clip = torch.empty(backbone.latent_shape())
+        clip = torch.empty(backbone.with_sampling(frames=recipe.training_frames).latent_shape())
         tokens = recipe.backbone.max_sequence_length
         text = backbone.model.random_text(backbone.transformer.config, tokens, torch.device("cpu"))
         hpo, reference = recipe.hpo.model_copy(update={"steps": 1}), lora.initial_state(engine.shapes, 0)
@@ -146,6 +147,10 @@ def trainer(recipe: Recipe, face_frames: int) -> Peaks:
         data = RoundData(pairs, clips, backbone.model.frame_step, lambda: (likeness, PERSON), 1.0, text)
         objective = build_objective(context, data)
         peaks.count("HPO", lambda: optimize(context, objective, reference))
+        if recipe.sft_skips_checkpointing:
+            sft, masks = recipe.sft.model_copy(update={"steps": 1}), {"photo": torch.ones(8, 8)}
+            inputs = (engine, backbone, {"photo": clip[:, :1]}, {"photo": text}, sft, recipe.trainer)
+            peaks.count("SFT", lambda: train_sft(*inputs, masks=masks, skip_checkpointing=True))
     return peaks
 
 
