@@ -327,6 +327,8 @@ class MetricRow:
     rewards: dict[str, float] = field(default_factory=dict, hash=False)  # the extra rewards, which training did use
     face_sim_first_third: float | None = None  # as face_sim_missing0, over that third of the clip
     face_sim_last_third: float | None = None
+    colours: dict[str, list[float]] = field(default_factory=dict, hash=False)  # CIELAB of the skin and the hair
+    photo_colours: dict[str, list[list[float]]] = field(default_factory=dict, hash=False)  # the same of each photo
 
 
 T = TypeVar("T")

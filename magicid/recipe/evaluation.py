@@ -41,6 +41,13 @@ class Evaluation(Section):
         description="Cosine similarity from which that recogniser takes two faces for the same person. If not "
         "given, its published threshold is used where one is known.",
     )
+    ready_share: Annotated[float, StoredIfUsed(), NotHashed()] = Field(
+        0.75,
+        gt=0,
+        le=1,
+        description="Share of the held-out clips that must be verified for the verdict `ready`. To change it after a "
+        "run has started, set it in the run's `recipe.toml`.",
+    )
     detection_size: int = Field(
         0, ge=0, description="Side of its face detector's square input, in pixels. 0 uses `rewards.detection_size`."
     )

@@ -26,7 +26,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import pyarrow as pa
@@ -37,6 +37,7 @@ from magicid.clips.model_lock import ModelLock
 from magicid.clips.mp4 import Frames, decode_mp4
 from magicid.clips.wanted import FAST_SUFFIX
 from magicid.errors import GpuMemoryError, MagicIDError, RewardError, StorageError, described
+from magicid.people.masks import read_mask
 from magicid.people.photos import read_image
 from magicid.recipe import Pool, Recipe
 from magicid.recipe.needed import rates_still_copies
@@ -53,6 +54,9 @@ from ray_jobs.clips.rows import MeasuredClip, best, is_measured, keep, metric_ro
 from ray_jobs.cluster import own_device
 from ray_jobs.imports import preload
 from ray_jobs.ray_data import packed, unpacked
+
+if TYPE_CHECKING:
+    from magicid.evaluation.metrics import Sample
 
 _log = logging.getLogger(__name__)
 _last_decoded = threading.local()
@@ -305,20 +309,27 @@ class MeasureClips(Scorer):
         self.base_sha256 = str(storage.read_json(self.run.path("run.json")).get("base_sha256", ""))
         self.person = functools.lru_cache(maxsize=1000)(self._person)
 
-    def _person(self, identity_id: str) -> tuple[np.ndarray, list[np.ndarray]]:
-        """Return a person's reference embeddings and, if a metric needs them, their photos."""
+    def _person(self, identity_id: str) -> Callable[[np.ndarray, int, str], Sample]:
+        """Return a function that combines a clip's frames, frame rate and prompt with a person's references."""
+        from magicid.evaluation.metrics import Sample
+
         person = self.run.identity(identity_id)
-        photos = [read_image(self.run.path(uri)) for uri in person.photos] if self.metrics.looks_at_photos else []
-        return np.asarray(person.metric_references, np.float32), photos
+        photos = [read_image(self.run.path(uri)) for uri in person.photos]
+        masks = [read_mask(self.run.path(uri)) if uri else None for uri in person.masks]
+        return functools.partial(
+            Sample,
+            references=np.asarray(person.metric_references, np.float32),
+            photos=photos if self.metrics.looks_at_photos else [],  # The cache holds many people.
+            photo_colours=self.metrics.photo_colours(photos, masks),
+        )
 
     @classmethod
     def concerns(cls, recipe: Recipe, clip: Clip) -> bool:
         return is_measured(clip)
 
     def score(self, clip: ScoredClip, frames: np.ndarray, fps: int) -> MeasuredClip:
-        return self._with_metrics(
-            clip, self.metrics.measure(frames, fps, clip.prompt, *self.person(str(clip.identity_id)))
-        )
+        (values,) = self.metrics.measure_many([self.person(str(clip.identity_id))(frames, fps, clip.prompt)])
+        return self._with_metrics(clip, values)
 
     def failed(self, clip: ScoredClip, reason: str) -> MeasuredClip:
         sizes = {key: getattr(self.recipe.sampling, key) for key in ("fps", "frames", "height", "width")}

@@ -38,6 +38,9 @@ class KnownFaces:
         rows[degrees == 255] = np.nan
         return rows.astype(np.float32)
 
+    def largest(self, frames):
+        return self.embed(frames), np.tile(np.eye(5, 2), (len(frames), 1, 1))
+
     def detect_all(self, frames, limit):
         return [[] if np.isnan(row).any() else [Face(np.ones(4), np.eye(5, 2), 1.0, row)] for row in self.embed(frames)]
 

@@ -8,6 +8,7 @@
 | `face_sim_last_third`  | faces.py   | The same mean over the last third of the frames                             |
 | `face_detect_rate`     | faces.py   | Fraction of the sampled frames in which a face was detected                 |
 | `face_consistency`     | faces.py   | Mean cosine similarity between the faces in two frames of the clip          |
+| `colours`              | faces.py   | CIELAB colours of the skin and the hair, beside the `photo_colours`         |
 | `traits`               | traits.py  | 1 if hair, skin, beard and glasses are all the person's, else 0             |
 | `dynamic_degree`       | motion.py  | As in VBench: 1 if enough frame pairs have large optical flow, else 0       |
 | `..._vbench`           | vbench.py  | `dynamic_degree` computed by the VBench package, if it is installed         |

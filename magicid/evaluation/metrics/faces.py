@@ -8,10 +8,11 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
+from magicid.evaluation import head_colours
 from magicid.evaluation.metrics.sample import Columns, Sample, map_samples
 from magicid.rewards.frames import evenly_spaced
 from magicid.rewards.identity import identity_reward
-from magicid.rewards.matching import MAX_FACES, FrameFaces, embeddings_of, match_person
+from magicid.rewards.matching import MAX_FACES, FrameFaces, Match, embeddings_of, landmarks_of, match_person
 from magicid.rewards.several import Likenesses, likenesses
 from magicid.schema import FRAME_DEFINITION, PERSON_DEFINITION
 
@@ -53,20 +54,28 @@ class FaceMetrics:
                 faces = [self.recogniser.detect(frame) for frame in frames]
                 return people_columns(likenesses(faces, people, self.definition, duration_s))
             if sample.references is None or self.definition == FRAME_DEFINITION:
-                return face_columns(self.recogniser.embed(frames), sample.references)
+                embeddings, landmarks = self.recogniser.largest(frames)
+                return face_columns(embeddings, sample.references) | _colour_columns(sample, frames, landmarks)
             found = [FrameFaces.of(faces) for faces in self.recogniser.detect_all(frames, MAX_FACES)]
-            return person_columns(found, sample.references, duration_s)
+            match = match_person(found, sample.references, duration_s)
+            colours = _colour_columns(sample, frames, landmarks_of(found, match.scored_faces if match else {}))
+            return person_columns(found, sample.references, match) | colours
         except Exception as error:
             return {"error": f"face_sim: {error}"}
 
 
-def person_columns(frames: Sequence[FrameFaces], references: NDArray[Any], duration_s: float) -> Columns:
+def _colour_columns(sample: Sample, frames: NDArray[np.uint8], landmarks_F52: NDArray[Any]) -> Columns:
+    if (photos := sample.photo_colours) is None:
+        return {}
+    return {"colours": head_colours.of_clip(frames, landmarks_F52, photos), "photo_colours": photos.colours}
+
+
+def person_columns(frames: Sequence[FrameFaces], references: NDArray[Any], match: Match | None) -> Columns:
     """Compute the columns of `face_columns` for the face that matches the person, given all faces of each frame.
 
     `face_sim` is lowered if the person is absent for more than a moment, so such a clip does not count as verified.
     """
     embeddings = np.full((len(frames), references.shape[-1]), np.nan)
-    match = match_person(frames, references, duration_s)
     if match is None:
         return face_columns(embeddings, references)
     embeddings[list(match.scored_faces)] = embeddings_of(frames, match.scored_faces)

@@ -10,6 +10,8 @@ from typing import Any, Protocol, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
+from magicid.evaluation.head_colours import PhotoColours
+
 Columns = dict[str, Any]
 T = TypeVar("T")
 
@@ -27,6 +29,7 @@ class Sample:
         photos: The person's reference photos, each uint8 RGB (H, W, 3). If empty, `clip_i` is skipped.
         further: The face embeddings of each additional person in the clip, in the same form as `references`.
         look: The renderer's parameters of a face-world person. If None, `traits` compares the clip with the photos.
+        photo_colours: The result of `Metrics.photo_colours`. If None, `colours` is skipped.
     """
 
     frames: NDArray[np.uint8]
@@ -36,6 +39,7 @@ class Sample:
     photos: Sequence[NDArray[np.uint8]] = field(default=())
     further: Sequence[NDArray[np.floating[Any]]] = field(default=())
     look: NDArray[np.floating[Any]] | None = None
+    photo_colours: PhotoColours | None = None
 
 
 class Metric(Protocol):

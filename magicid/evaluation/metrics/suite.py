@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 
 from magicid import out_of_memory
 from magicid.errors import GpuMemoryError, RewardError
+from magicid.evaluation import head_colours
 from magicid.evaluation.metrics.actions import ActionMetrics
 from magicid.evaluation.metrics.clip import ClassifierEmbedder, ClipEmbedder, EmbeddingMetrics
 from magicid.evaluation.metrics.faces import FaceMetrics
@@ -102,6 +103,18 @@ class Metrics:
     def looks_at_photos(self) -> bool:
         """Whether any configured metric needs the reference photos themselves, and not only their face embeddings."""
         return any(isinstance(part, EmbeddingMetrics | TraitMetrics) for part in self.parts)
+
+    def photo_colours(
+        self, photos: Sequence[NDArray[np.uint8]], masks: Sequence[NDArray[np.uint8] | None] = ()
+    ) -> head_colours.PhotoColours | None:
+        """Measure the largest head in each photo as `head_colours.of_photos` does, or return None without face models.
+
+        Raises:
+            RewardError: A photo is not uint8 RGB (H, W, 3), or a face model fails.
+        """
+        if self.faces is None:
+            return None
+        return head_colours.of_photos(photos, [self.faces.largest(photo[None])[1][0] for photo in photos], masks)
 
     def measure(
         self,

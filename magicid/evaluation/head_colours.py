@@ -1,0 +1,93 @@
+"""Measures the colours of the skin and the hair, at fixed places relative to a face's five landmarks.
+
+"Hair" is whatever covers the top of the head, so it may also be a scalp or a scarf. No training loss may use this
+module, because it checks their result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import cv2
+import numpy as np
+from numpy.typing import NDArray
+
+SKIN, HAIR = "skin", "hair"
+Lab = list[float]  # CIELAB: L* from 0 to 100, a* and b*.
+Floats = NDArray[np.floating[Any]]
+Pixels = NDArray[np.uint8]
+
+# Each place is (right, down) from the point between the eyes, in eye distances and eye-to-mouth distances.
+_PLACES = {
+    # The cheeks and the nose. Glasses and a beard rarely cover half of them, so the median ignores both.
+    SKIN: np.array([(x, y) for x in np.linspace(-0.7, 0.7, 13) for y in np.linspace(0.3, 0.8, 5)]),
+    # An arc above the usual hairline, but within the outline of a bald head.
+    HAIR: np.array([(x, y + 0.3 * x**2) for x in np.linspace(-0.6, 0.6, 13) for y in np.linspace(-1.55, -1.3, 5)]),
+}
+_MIN_PLACES = 16  # A part with fewer visible places is not measured.
+
+
+@dataclass(frozen=True)
+class PhotoColours:
+    """The colours of a person's photos, by part.
+
+    Attributes:
+        colours: One colour for each photo that shows the part.
+        places: The places (N, 2) that most photos' masks count as the person. Clips have no masks, and use these.
+    """
+
+    colours: dict[str, list[Lab]]
+    places: dict[str, Floats]
+
+
+def of_photos(
+    photos: Sequence[Pixels], landmarks: Sequence[Floats], masks: Sequence[Pixels | None] = ()
+) -> PhotoColours:
+    """Measure a person's RGB photos (H, W, 3).
+
+    Args:
+        landmarks: The person's landmarks (5, 2) in each photo, in pixels, or NaN if it shows no face.
+        masks: Each photo's mask (H, W), which is 0 on the background, or None. It may be empty.
+    """
+    colours, places = {}, {}
+    for part, grid in _PLACES.items():
+        samples = [
+            _sample(photo, points, grid, mask)
+            for photo, points, mask in zip(photos, landmarks, masks or [None] * len(photos), strict=True)
+        ]
+        if visible := [np.isfinite(sample[:, 0]) for sample in samples if _medians([sample])]:
+            on_person = np.mean(visible, axis=0) > 0.5
+            colours[part], places[part] = _medians([sample[on_person] for sample in samples]), grid[on_person]
+    return PhotoColours(colours, places)
+
+
+def of_clip(frames_FHWC: Pixels, landmarks_F52: Floats, photos: PhotoColours) -> dict[str, Lab]:
+    """Return the median colour of each part that a clip shows. Frames whose landmarks are NaN do not count."""
+    colours = {}
+    for part, places in photos.places.items():
+        if by_frame := _medians([_sample(frame, points, places) for frame, points in zip(frames_FHWC, landmarks_F52)]):
+            colours[part] = np.median(by_frame, axis=0).tolist()
+    return colours
+
+
+def _sample(image: Pixels, landmarks_52: Floats, places: Floats, mask: Pixels | None = None) -> Floats:
+    """Return the colours (N, 3) at a head's places, with NaN outside the image or the mask."""
+    eyes = landmarks_52[:2].mean(axis=0)
+    down = landmarks_52[3:].mean(axis=0) - eyes
+    right = landmarks_52[1] - landmarks_52[0]
+    points = np.rint(eyes + places @ np.stack([right, down]))
+    inside = ((points >= 0) & (points < image.shape[1::-1])).all(axis=1)
+    colours = np.full((len(places), 3), np.nan)
+    if inside.any():
+        x, y = points[inside].astype(int).T
+        lab = cv2.cvtColor(image[None, y, x].astype(np.float32) / 255, cv2.COLOR_RGB2Lab)[0]
+        colours[inside] = lab if mask is None else np.where(mask[y, x, None] > 0, lab, np.nan)
+    return colours
+
+
+def _medians(samples: Sequence[Floats]) -> list[Lab]:
+    """Return the median colour of each sample that has enough visible places."""
+    visible = (sample[np.isfinite(sample[:, 0])] for sample in samples)
+    return [np.median(colours, axis=0).tolist() for colours in visible if len(colours) >= _MIN_PLACES]
