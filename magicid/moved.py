@@ -89,6 +89,8 @@ PLACES = {
     "magicid.study.commands": f"{_CLI}.study",
     "magicid.tokenizers": "magicid.models.tokenizers",
     "magicid.torch_files": "magicid.models.torch_files",
+    "magicid.training.hold": "magicid.compat.hold",
+    "magicid.training.likeness": "magicid.compat.likeness",
     "magicid.training.tokens": "magicid.laboratory.tokens",
     "magicid.training.torch_engine": "magicid.training.engine",
     "magicid.weights": "magicid.models.locations",
@@ -170,12 +172,15 @@ ALIASES = {
     "magicid.storage": {"T": "magicid.storage.connection:T", "told": "wrap_storage_errors"},
     "magicid.terminal": {"told_plainly": "exits_on_error"},
     "magicid.training": {"FACE_PIXELS": "magicid.rewards:FACE_PIXELS"},
-    "magicid.training.hold": {"guided_target": "magicid.training.losses.reference:guided_target"},
+    "magicid.compat.hold": {"guided_target": "magicid.training.losses.reference:guided_target"},
     "magicid.training.hpo": {
-        name: f"magicid.training.losses.preference:{name}"
-        for name in ("LOGGED", "PairBatch", "load_batch", "pair_gradients", "reference_errors")
+        **{name: f"magicid.compat.hpo:{name}" for name in ("FOLLOWED", "train_hpo")},
+        **{
+            name: f"magicid.training.losses.preference:{name}"
+            for name in ("LOGGED", "PairBatch", "load_batch", "pair_gradients", "reference_errors")
+        },
     },
-    "magicid.training.likeness": {
+    "magicid.compat.likeness": {
         **{name: f"magicid.rewards.likeness:{name}" for name in ("FaceNetwork", "Look", "look", "person_of")},
         **{name: f"magicid.training.own_clips:{name}" for name in ("OwnClips", "landmarks_of")},
         "MOST_NOISE": "FACE_MAX_NOISE",

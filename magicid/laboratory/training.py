@@ -14,12 +14,13 @@ from torch import Tensor
 from magicid import recipe
 from magicid.backbones import load_backbone
 from magicid.backbones.base import TextEmbeddings, VideoBackbone
+from magicid.compat.hold import Hold
+from magicid.compat.hpo import train_hpo
+from magicid.compat.likeness import Followed, likeness_gradients
 from magicid.storage import sha256_json
 from magicid.training.engine import Engine
 from magicid.training.engines import create_engine
-from magicid.training.hold import Hold
-from magicid.training.hpo import optimize, rate_factor, train_hpo
-from magicid.training.likeness import Followed, likeness_gradients
+from magicid.training.hpo import optimize, rate_factor
 from magicid.training.loop import TrainingResult
 from magicid.training.lora import LoraState
 from magicid.training.losses.base import TrainingContext

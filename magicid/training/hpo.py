@@ -15,28 +15,19 @@ from functools import partial
 import torch
 
 from magicid import recipe
-from magicid.backbones.base import VideoBackbone
 from magicid.method.pair_kinds import REWARD_PAIR
 from magicid.recipe.hashing import Hash
 from magicid.storage import sha256_json
 from magicid.training.checkpoint import CheckpointStore
-from magicid.training.engine import Engine
-from magicid.training.hold import Hold
-from magicid.training.likeness import Followed
 from magicid.training.loop import SPEED_COLUMN, LogRow, Progress, TrainingResult, noise_levels
 from magicid.training.lora import LoraState, state_sha256
 from magicid.training.losses.base import LossTerm, TrainingContext
-from magicid.training.losses.clip_loss import ClipLoss, ClipLosses
-from magicid.training.losses.face_identity import FaceIdentityLoss
 from magicid.training.losses.preference import Pairs, PreferenceLoss
-from magicid.training.losses.reference import ReferenceLoss
 from magicid.training.losses.reward_preference import RewardPreferenceLoss
 from magicid.training.objective import Objective
 from magicid.training.pairs import PairOrder
 
-__all__ = ["FOLLOWED", "Pairs", "optimize", "rate_factor", "train_hpo"]
-
-FOLLOWED = ("likeness", "held")  # a released name for the log columns of the face-identity and reference losses
+__all__ = ["Pairs", "optimize", "rate_factor"]
 
 
 def optimize(
@@ -153,41 +144,3 @@ def _settings_sha256(
             **inputs,
         }
     )
-
-
-def train_hpo(
-    engine: Engine,
-    backbone: VideoBackbone,
-    pairs: Pairs,
-    reference: LoraState,
-    settings: recipe.Hpo,
-    trainer: recipe.Trainer,
-    guidance_scale: float,
-    checkpoints: CheckpointStore | None = None,
-    *,
-    followed: Followed | None = None,
-    hold: Hold | None = None,
-    on_log: Callable[[LogRow], None] = lambda row: None,
-    on_step: Callable[[int], None] = lambda step: None,
-    validate: Callable[[int], None] = lambda step: None,
-) -> TrainingResult:
-    """Call `optimize` with the released arguments, which choose the losses themselves.
-
-    Args:
-        followed: the inputs of the face-identity loss, or None without it.
-        hold: the inputs of the motion guidance, or None without it.
-    """
-    hold = hold if settings.hold else None
-    losses: list[ClipLoss] = [ReferenceLoss(settings.hold, hold.motion_weight if hold else None)]
-    inputs: dict[str, object] = {"hold": [list(hold.clips), hold.motion_weight]} if hold else {}
-    clips, frame_step = (hold.own_clips, hold.frame_step) if hold else ({}, 1)
-    if followed:
-        face = FaceIdentityLoss(
-            settings.likeness, followed.likeness, followed.person, settings.seed, settings.face_max_noise
-        )
-        inputs["followed"] = list(followed.clips)
-        if face.usable_noise(trainer.noise_range):
-            losses, clips, frame_step = [face, *losses], followed.clips, followed.likeness.temporal
-    objective = Objective(pairs, ClipLosses(losses, clips, frame_step, trainer.noise_range), inputs)
-    context = TrainingContext(engine, backbone, settings, trainer, guidance_scale)
-    return optimize(context, objective, reference, checkpoints, on_log=on_log, on_step=on_step, validate=validate)

@@ -11,12 +11,12 @@ import torch
 from magicid import recipe
 from magicid.backbones import load_backbone
 from magicid.backbones.base import generator
+from magicid.compat.likeness import OwnClip
 from magicid.models.locations import resolve
 from magicid.rewards import FACE_PIXELS
 from magicid.rewards.identity import IdentityReward
 from magicid.rewards.likeness import Likeness, Look, look
 from magicid.rewards.recogniser import Recogniser
-from magicid.training.likeness import OwnClip
 from magicid.world.renderer import render_clips, sample_people
 
 

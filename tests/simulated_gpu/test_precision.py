@@ -8,9 +8,9 @@ from diffusers.models import attention_dispatch
 
 from magicid import recipe as recipes
 from magicid.backbones import load_backbone
+from magicid.compat.hpo import train_hpo
 from magicid.training import lora
 from magicid.training.engines import create_engine
-from magicid.training.hpo import train_hpo
 from magicid.training.pairs import PairTensors
 from magicid.training.sft import train_sft
 from tests.simulated_gpu.device import DEVICE

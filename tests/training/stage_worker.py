@@ -27,11 +27,11 @@ from tiny_backbone import (
 from torch import Tensor
 
 from magicid import recipe
+from magicid.compat.hpo import train_hpo
 from magicid.errors import NonFiniteLossError, StorageError, TrainingError
 from magicid.training import lora
 from magicid.training.engine import Engine
 from magicid.training.engines import create_engine
-from magicid.training.hpo import train_hpo
 from magicid.training.pairs import PairTensors
 from magicid.training.sft import train_sft
 

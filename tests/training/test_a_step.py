@@ -14,11 +14,11 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from magicid.backbones import load_backbone
+from magicid.compat.hpo import train_hpo
+from magicid.compat.likeness import Followed, Likeness, OwnClip
 from magicid.models.locations import resolve
 from magicid.rewards.recogniser import OnnxNetwork
 from magicid.training.engines import create_engine
-from magicid.training.hpo import train_hpo
-from magicid.training.likeness import Followed, Likeness, OwnClip
 from magicid.training.pairs import PairTensors
 from magicid.training.sft import train_sft
 from tests.tiny_models import DEVICE, tiny_folder, tiny_recipe

@@ -11,7 +11,7 @@ from tiny_backbone import MemoryPairs, hpo_settings
 from tiny_training import CLIPS, SFT, TEXTS, make_engine, reference_of
 from torch.overrides import TorchFunctionMode
 
-from magicid.training.hpo import train_hpo
+from magicid.compat.hpo import train_hpo
 from magicid.training.sft import train_sft
 
 READS = {"item", "tolist", "numpy", "cpu", "__bool__", "__float__", "__int__"}

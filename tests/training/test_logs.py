@@ -8,9 +8,9 @@ import pytest
 from tiny_backbone import MemoryPairs, followed, hpo_settings
 from tiny_training import CLIPS, SFT, TEXTS, Killed, kill_at, make_engine, reference_of
 
+from magicid.compat.hpo import train_hpo
 from magicid.training import sft
 from magicid.training.checkpoint import CheckpointStore
-from magicid.training.hpo import train_hpo
 
 
 def sft_history(log_every, store=None, **callbacks):

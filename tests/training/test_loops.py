@@ -23,12 +23,13 @@ from tiny_backbone import (
 from tiny_training import CLIPS, SFT, TEXTS, Killed, equal, kill_at, make_engine, reference_of
 
 from magicid.backbones.base import add_noise
+from magicid.compat.hpo import train_hpo
 from magicid.errors import NonFiniteLossError, ReferenceMovedError, StorageError, TrainingError
 from magicid.storage import sha256_json
 from magicid.training import lora
 from magicid.training.checkpoint import CheckpointStore
 from magicid.training.engines import create_engine
-from magicid.training.hpo import rate_factor, train_hpo
+from magicid.training.hpo import rate_factor
 from magicid.training.loop import Progress
 from magicid.training.losses.preference import LOGGED, load_batch, reference_errors
 from magicid.training.pairs import Visit, draw

@@ -7,11 +7,11 @@ import torch
 from tiny_backbone import LORA, SHAPE, MemoryPairs, TinyBackbone, hpo_settings, tiny_text, trainer_settings
 
 from magicid import recipe
+from magicid.compat.hpo import train_hpo
 from magicid.errors import TrainingError
 from magicid.training import lora
 from magicid.training.checkpoint import CheckpointStore
 from magicid.training.engines import create_engine
-from magicid.training.hpo import train_hpo
 from magicid.training.sft import train_sft
 
 FAULTS = {

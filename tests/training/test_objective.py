@@ -6,8 +6,9 @@ import pytest
 from tiny_backbone import MemoryPairs, followed, hold, hpo_settings
 from tiny_training import Killed, equal, kill_at, make_engine, reference_of
 
+from magicid.compat.hpo import train_hpo
 from magicid.training.checkpoint import CheckpointStore
-from magicid.training.hpo import optimize, train_hpo
+from magicid.training.hpo import optimize
 from magicid.training.losses.base import TrainingContext
 from magicid.training.losses.clip_loss import ClipLoss
 from magicid.training.objective import RoundData, build_objective

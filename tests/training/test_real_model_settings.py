@@ -7,11 +7,11 @@ from tiny_backbone import MemoryPairs, followed, hpo_settings, tiny_text
 from tiny_training import CLIPS, SFT, TEXTS, Killed, equal, kill_at, make_engine, reference_of
 
 from magicid import recipe
+from magicid.compat.hpo import train_hpo
+from magicid.compat.likeness import Followed, OwnClip
 from magicid.errors import RecipeError
 from magicid.training import loop, loss
 from magicid.training.checkpoint import CheckpointStore
-from magicid.training.hpo import train_hpo
-from magicid.training.likeness import Followed, OwnClip
 from magicid.training.losses import reference as reference_loss
 from magicid.training.sft import train_sft
 

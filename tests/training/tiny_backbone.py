@@ -10,9 +10,9 @@ from diffusers import HunyuanVideoTransformer3DModel
 from torch import Tensor
 
 from magicid import recipe
+from magicid.compat.hold import Hold
+from magicid.compat.likeness import Followed, OwnClip
 from magicid.storage import sha256_json
-from magicid.training.hold import Hold
-from magicid.training.likeness import Followed, OwnClip
 from magicid.training.pairs import PairTensors, generator
 
 SHAPE = (4, 2, 4, 4)  # C, F, H, W
