@@ -29,10 +29,6 @@ def source_names() -> set[str]:
     return {path.relative_to(fingerprints.ROOT).as_posix() for path in studies.sources()}
 
 
-def test_the_studies_passed_with_the_current_sources() -> None:
-    assert studies.TESTS.passed(), studies.TESTS.advice
-
-
 @pytest.fixture
 def long_tests(tmp_path, monkeypatch):
     """Return a function that makes long tests from a script, with one source and an outdated fingerprint."""

@@ -50,8 +50,6 @@ jobs:
         env:
           TARGET: ${{ matrix.target }}
           STRICT_SKIPS: "1"
-          # Every target runs here, so no fingerprint needs to be current.
-          PYTEST: --deselect tests/test_fingerprints.py::test_the_studies_passed_with_the_current_sources
 
   gpu:
     name: make test-gpu
