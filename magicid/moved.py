@@ -185,6 +185,7 @@ ALIASES = {
         **{name: f"magicid.training.own_clips:{name}" for name in ("OwnClips", "landmarks_of")},
         "MOST_NOISE": "FACE_MAX_NOISE",
     },
+    "magicid.training.losses.face_identity": {"noise_with_faces": "magicid.training.losses.face_loss:noise_with_faces"},
     "magicid.training.pairs": {"FRAMES_PER_LATENT": "VideoModel.frame_step"},
     "magicid.training.sft": {"FRAMES_PER_LATENT": "magicid.training.pairs:FRAMES_PER_LATENT"},
     "magicid.video_models.external": {"ALLOWED_VARIABLE": "VIDEO_MODELS.variable"},

@@ -15,7 +15,8 @@ from magicid.rewards.likeness import Likeness
 from magicid.training.engine import Engine
 from magicid.training.losses.base import TrainingContext
 from magicid.training.losses.clip_loss import ClipLosses
-from magicid.training.losses.face_identity import FaceIdentityLoss, noise_with_faces
+from magicid.training.losses.face_identity import FaceIdentityLoss
+from magicid.training.losses.face_loss import noise_with_faces
 from magicid.training.losses.reference import ReferenceLoss
 from magicid.training.own_clips import OwnClip
 from magicid.training.pairs import Visit

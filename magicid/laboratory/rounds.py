@@ -12,8 +12,11 @@ from magicid.method.retention import describe, guidance_weight
 from magicid.method.rounds import TrainingData, accept, checkpoint_steps, choose, judge, may_fall_back, training_data
 from magicid.method.selection import with_identity_reward
 from magicid.models import locations
+from magicid.people.heads import read_heads
 from magicid.recipe import Recipe
 from magicid.rewards import registry
+from magicid.rewards.built_in import FaceSimilarity
+from magicid.rewards.head_colours import HeadColours
 from magicid.rewards.likeness import Likeness, person_of
 from magicid.rewards.person import with_person_rewards
 from magicid.rewards.recogniser import Recogniser
@@ -131,6 +134,9 @@ class Rounds:
             motion_weight=guidance_weight(data.retention, hpo),
             neutral_text=read_neutral_text(
                 self.repositories.run, self.settings, self.repositories.backbone.base_sha256
+            ),
+            load_head_colours=lambda: HeadColours.of(
+                read_heads(self.repositories.run, self.person, FaceSimilarity(self.settings).network)
             ),
         )
         return self.trainer.hpo_round(self.name, adapter, round_data, hpo, at)

@@ -26,8 +26,7 @@ class TrainingData:
     Attributes:
         clips: The round's clips and their still copies, with the person's identity reward.
         selection: The preference pairs, and the reasons for everything that was dropped.
-        faces: The clips for the face-identity loss and the motion guidance. The list is empty if both are off or no
-            clip shows a face.
+        faces: The adapter's clips that show a face, for the losses on single clips.
         retention: The shares of the base model's rewards that the round's starting adapter keeps.
     """
 
@@ -98,9 +97,8 @@ def training_data(recipe: Recipe, identity: Identity, clips: Sequence[ScoredClip
         extra=list(noise),
         min_differences=noise,
     )
-    faces = with_faces(scored) if recipe.hpo.trains_on_own_clips else []
     start = replace(retention.at_start(scored), is_fast=recipe.repository.quality == FAST)
-    return TrainingData(scored, selection, faces, start)
+    return TrainingData(scored, selection, with_faces(scored), start)
 
 
 def checkpoint_steps(steps: int, every: int) -> range:

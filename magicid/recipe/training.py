@@ -151,6 +151,12 @@ class Hpo(Section):
         description="Weight of the face-identity loss, which backpropagates the face recogniser's similarity on the"
         " adapter's own clips. The paper uses 0.",
     )
+    head_colour: Annotated[float, AddedLater()] = Field(
+        0.0,
+        ge=0,
+        description="Weight of the head-colour loss, which acts where the colours of the skin and the hair leave the "
+        "range of the person's photos. It can flatten a scene's light. `demo` uses 80, and the paper 0.",
+    )
     hold: Annotated[float, NotHashed(Hash.CHECKPOINT, when=lambda hpo: not hpo.trains_on_own_clips)] = Field(
         1.0,
         ge=0,
@@ -284,8 +290,8 @@ class Hpo(Section):
 
     @property
     def trains_on_own_clips(self) -> bool:
-        """Whether HPO also trains on single clips of the adapter, for the face-identity loss or the motion guidance."""
-        return bool(self.likeness or self.motion_guidance)
+        """Whether HPO also trains on single clips of the adapter, for a loss on faces or the motion guidance."""
+        return bool(self.likeness or self.head_colour or self.motion_guidance)
 
     @property
     def validates(self) -> bool:

@@ -14,6 +14,8 @@ from magicid.method.retention import guidance_weight
 from magicid.recipe import Recipe
 from magicid.runs.directory import Run, hpo_folder, training_uri
 from magicid.schema import Identity
+from magicid.training.losses.reference import ReferenceLoss
+from magicid.training.losses.registry import enabled_losses
 
 Losses = dict[str, list[str]]
 """Maps `sft` and `hpo` to the names of their losses. A stage without a log is missing."""
@@ -29,13 +31,13 @@ def read(run: Run, identity: Identity, recipe: Recipe) -> Losses:
     for number in run.hpo_rounds(name):
         if not (columns := _logged_columns(run, name, hpo_folder(number))):
             continue
-        has_reference_loss = "held" in columns and own.hpo.hold > 0
+        clip_losses = {loss.title: loss.column in columns for loss in enabled_losses(own.hpo)}
+        has_reference_loss = clip_losses.get(ReferenceLoss.title, False)
         used = {
             "preference loss (Diffusion-DPO)": True,
             "reconstruction loss on the winners": own.hpo.anchor > 0,
             "preference loss on reward pairs": any(column.startswith("reward_") for column in columns),
-            "face-identity loss": "likeness" in columns,
-            "reference loss": has_reference_loss,
+            **clip_losses,
             "motion guidance": has_reference_loss and guidance_weight(run.retention(name, number), own.hpo) > 0,
         }
         losses["hpo"] = [loss for loss, is_used in used.items() if is_used or loss in losses.get("hpo", ())]

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
@@ -23,6 +23,7 @@ from torch.nn import functional as F
 from magicid.backbones.base import generator
 from magicid.backbones.offload import saved_activations
 from magicid.rewards import FACE_PIXELS
+from magicid.rewards.head_colours import head_box
 
 if TYPE_CHECKING:
     from magicid.backbones.pipeline import PipelineBackbone
@@ -45,6 +46,22 @@ class Look:
     frames: tuple[int, ...]
     landmarks: NDArray[np.float32]
     random: torch.Generator
+
+
+@dataclass(frozen=True)
+class DecodedFaces:
+    """The decoded pixels around the faces of a `Look`.
+
+    Attributes:
+        pictures: the same window of N frames, as RGB (N, 3, H, W) from 0 to 255, with a gradient.
+        frames: the indices of these frames in the clip.
+        corner: the position (x, y) of the window's top left pixel in the frame.
+    """
+
+    look: Look
+    pictures: Tensor
+    frames: list[int]
+    corner: NDArray[np.int64]
 
 
 def look(landmarks_F52: NDArray[np.float32], temporal: int, random: torch.Generator) -> Look:
@@ -175,45 +192,53 @@ class Likeness:
 
         `clean_BCFHW` holds the clips' latents, `looks` the faces selected in each clip, and `person_BD` one unit face
         embedding per clip. The result has shape (B,).
-
-        Only the latents around the face are decoded, starting from the first frame because the VAEs are causal.
         """
-        windows = [self._window(selected, *clean_BCFHW.shape[-2:]) for selected in looks]
-        groups: dict[tuple[int, ...], list[int]] = {}  # Windows of the same shape are decoded together.
-        for row, (frames, rows, columns) in enumerate(windows):
-            shape = (frames.stop - frames.start, rows.stop - rows.start, columns.stop - columns.start)
-            groups.setdefault(shape, []).append(row)
-        cosines: dict[int, Tensor] = {}
-        for members in groups.values():
+        return self.similarity(self.decode(clean_BCFHW, looks), person_BD)
+
+    def decode(self, clean_BCFHW: Tensor, looks: Sequence[Look], with_hair: bool = False) -> list[DecodedFaces]:
+        """Decode the latents around each clip's selected faces, from the first frame on because the VAEs are causal.
+
+        Args:
+            with_hair: whether to decode as much of the whole head as `FACE_PIXELS` allows.
+        """
+        height, width = clean_BCFHW.shape[-2:]
+        windows = [self._window(selected, height, width, with_hair) for selected in looks]
+        decoded = {}
+        for members in _grouped(tuple(side.stop - side.start for side in window) for window in windows):
             latents = torch.stack([clean_BCFHW[row][:, *windows[row]] for row in members])
             with _untiled(self.autoencoder.pipeline.vae):
                 video = self.autoencoder.pixels(latents)
-            pictures, landmarks = [], []
             for row, clip in zip(members, video):
                 corner = np.array([windows[row][2].start, windows[row][1].start]) * self.spatial
-                pictures += [clip[:, frame] for frame in looks[row].frames]
-                landmarks.append(looks[row].landmarks - corner)
-            counts = [len(looks[row].frames) for row in members]
-            with torch.autocast(clean_BCFHW.device.type, enabled=False), saved_activations(self.autoencoder.recipe):
-                faces = self.recogniser.align(torch.stack(pictures), np.concatenate(landmarks)).split(counts)
-                augmented = torch.cat(
-                    [_augmented(row_values, looks[row].random) for row, row_values in zip(members, faces)]
-                )
+                frames = [frame % clip.shape[1] for frame in looks[row].frames]
+                decoded[row] = DecodedFaces(looks[row], torch.stack([clip[:, k] for k in frames]), frames, corner)
+        return [decoded[row] for row in range(len(looks))]
+
+    def similarity(self, decoded: Sequence[DecodedFaces], person_BD: Tensor) -> Tensor:
+        """Return the mean cosine similarity (B,) between each clip's decoded faces and its person's unit embedding."""
+        cosines: dict[int, Tensor] = {}
+        for members in _grouped((faces.look.latent, faces.pictures.shape[1:]) for faces in decoded):
+            group = [decoded[row] for row in members]
+            pictures, counts = torch.cat([faces.pictures for faces in group]), [len(faces.frames) for faces in group]
+            landmarks = np.concatenate([faces.look.landmarks - faces.corner for faces in group])
+            with torch.autocast(pictures.device.type, enabled=False), saved_activations(self.autoencoder.recipe):
+                crops = self.recogniser.align(pictures, landmarks).split(counts)
+                augmented = torch.cat([_augmented(own, faces.look.random) for faces, own in zip(group, crops)])
                 embeddings = F.normalize(self.recogniser.embed_crops(augmented))
             for row, row_values in zip(members, embeddings.split(counts)):
                 cosines[row] = (row_values @ person_BD[row]).mean()
-        return torch.stack([cosines[row] for row in range(len(looks))])
+        return torch.stack([cosines[row] for row in range(len(decoded))])
 
-    def _window(self, selected: Look, height: int, width: int) -> tuple[slice, slice, slice]:
+    def _window(self, selected: Look, height: int, width: int, with_hair: bool = False) -> tuple[slice, slice, slice]:
         """Return the frame, row and column slices of the latents that must be decoded to see the selected faces.
 
         The region is trimmed so that it decodes to at most `FACE_PIXELS` pixels.
         """
         x1, y1, x2, y2 = (side / self.spatial for side in self.recogniser.region(selected.landmarks))
 
-        def within(first: float, last: float, size: int) -> range:
-            start = min(max(0, math.floor(first) - MARGIN), size - 1)
-            return range(start, max(start + 1, min(size, math.ceil(last) + MARGIN)))
+        def within(first: float, last: float, size: int, margin: int = MARGIN) -> range:
+            start = min(max(0, math.floor(first) - margin), size - 1)
+            return range(start, max(start + 1, min(size, math.ceil(last) + margin)))
 
         sides = [within(y1, y2, height), within(x1, x2, width)]
         # Random jitter and rounding to whole latents can enlarge a window that `_fits` accepted. Trim its edges.
@@ -221,8 +246,32 @@ class Likeness:
         while len(sides[0]) * len(sides[1]) > limit:
             longer = int(len(sides[1]) > len(sides[0]))
             sides[longer] = sides[longer][1:] if len(sides[longer]) % 2 else sides[longer][:-1]
+        if with_hair:
+            x1, y1, x2, y2 = (side / self.spatial for side in head_box(selected.landmarks))
+            sides = _grown(sides, [within(y1, y2, height, 0), within(x1, x2, width, 0)], limit)
         rows, columns = (slice(side.start, side.stop) for side in sides)
         return slice(0, selected.latent + 1), rows, columns
+
+
+def _grown(sides: Sequence[range], wanted: Sequence[range], limit: int) -> list[range]:
+    """Extend a window's rows and then its columns toward `wanted`, while its area stays within `limit`."""
+    (rows, columns), (wanted_rows, wanted_columns) = sides, wanted
+    # The hair above the face comes first.
+    rows = range(max(min(rows.start, wanted_rows.start), rows.stop - limit // len(columns)), rows.stop)
+    spare = (limit // len(rows) - len(columns)) // 2
+    left, right = (
+        min(max(0, gap), spare) for gap in (columns.start - wanted_columns.start, wanted_columns.stop - columns.stop)
+    )
+    columns = range(columns.start - left, columns.stop + right)
+    return [range(rows.start, min(max(rows.stop, wanted_rows.stop), rows.start + limit // len(columns))), columns]
+
+
+def _grouped(keys: Iterable[Hashable]) -> list[list[int]]:
+    """Return the positions of equal keys."""
+    groups: dict[Hashable, list[int]] = {}
+    for position, key in enumerate(keys):
+        groups.setdefault(key, []).append(position)
+    return list(groups.values())
 
 
 @contextmanager

@@ -22,7 +22,9 @@ from magicid.method.retention import guidance_weight
 from magicid.method.rounds import checkpoint_steps
 from magicid.models.locations import resolve
 from magicid.out_of_memory import explained
+from magicid.people.heads import read_heads
 from magicid.recipe import Fleet, Recipe
+from magicid.rewards.head_colours import HeadColours
 from magicid.rewards.identity import IdentityReward
 from magicid.rewards.likeness import Likeness, person_of
 from magicid.rewards.recogniser import Recogniser
@@ -93,7 +95,7 @@ class TrainingWorker:
 
     @cached_property
     def _faces(self) -> IdentityReward:
-        """The face detector and recogniser that score the stills on the CPU, loaded on first use."""
+        """The face detector and recogniser for the stills and the photos, on the CPU, loaded on first use."""
         return IdentityReward.from_pretrained(
             resolve(self.recipe.rewards.identity),
             detection_size=self.recipe.rewards.detection_size,
@@ -198,6 +200,7 @@ class TrainingWorker:
             load_face=lambda: (self._likeness, person_of(run.identity(task.identity_id).references)),
             motion_weight=motion_weight,
             neutral_text=neutral_text,
+            load_head_colours=lambda: HeadColours.of(read_heads(run, run.identity(task.identity_id), self._faces)),
         )
 
     def _hpo(

@@ -12,7 +12,6 @@ from magicid.compat.likeness import Followed, OwnClip
 from magicid.errors import RecipeError
 from magicid.training import loop, loss
 from magicid.training.checkpoint import CheckpointStore
-from magicid.training.losses import reference as reference_loss
 from magicid.training.sft import train_sft
 
 
@@ -59,8 +58,9 @@ def test_pictures_train_at_lower_noise_levels_than_clips():
 def test_hpo_does_not_depend_on_the_scale_of_the_models_errors(scale, monkeypatch):
     fixed = flat(hpo_change(followed()))
     measured = flat(hpo_change(followed(), error_level=1.0))
-    for module in (loop, reference_loss):
-        monkeypatch.setattr(module, "velocity_error", lambda *velocities: scale * loss.velocity_error(*velocities))
+    unscaled = loss.velocity_error
+    for module in (loop, loss):
+        monkeypatch.setattr(module, "velocity_error", lambda *velocities: scale * unscaled(*velocities))
     assert torch.dist(flat(hpo_change(followed(), error_level=1.0)), measured) < 0.01 * measured.norm()
     assert torch.dist(flat(hpo_change(followed())), fixed) > 0.1 * fixed.norm()
 

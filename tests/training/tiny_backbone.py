@@ -110,8 +110,11 @@ class Bright:
     def look(self, clip_id: str, landmarks_F52: np.ndarray, seed: int, number: int) -> int:
         return number
 
-    def __call__(self, clean_BCFHW: Tensor, looks: list[int], person_BD: Tensor) -> Tensor:
-        return torch.cosine_similarity(clean_BCFHW[:, :, 0, 0, 0], person_BD)
+    def decode(self, clean_BCFHW: Tensor, looks: list[int], with_hair: bool) -> list[Tensor]:
+        return list(clean_BCFHW[:, :, 0, 0, 0])
+
+    def similarity(self, decoded: list[Tensor], person_BD: Tensor) -> Tensor:
+        return torch.cosine_similarity(torch.stack(decoded), person_BD)
 
 
 def followed() -> Followed:

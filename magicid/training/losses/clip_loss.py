@@ -1,8 +1,7 @@
-"""The base class of losses on single clips, and the forward passes that these losses share."""
+"""The forward passes that the losses on single clips share."""
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -12,74 +11,13 @@ from torch import Tensor
 
 from magicid.backbones.base import TextEmbeddings, add_noise, stack_text
 from magicid.training.loop import LogRow, Progress, to_device
-from magicid.training.lora import REFERENCE, AdapterName
+from magicid.training.lora import REFERENCE
 from magicid.training.losses.base import TrainingContext
+from magicid.training.losses.interface import ClipBatch, ClipLoss, NoiseRange, Prediction
 from magicid.training.own_clips import OwnClip
 from magicid.training.pairs import Visit, draws, first_frames, visits_of_step
 
-NoiseRange = tuple[float, float]
-
-
-@dataclass(frozen=True)
-class ClipBatch:
-    """B clips of one shape, cut to their first `hpo.face_frames` frames and noised.
-
-    Attributes:
-        visits: each clip's id and how often training has used it, from which a loss can seed its random numbers.
-        noisy: the noised latents (B, C, F, H, W).
-        sigma: the noise levels (B,).
-    """
-
-    clips: Sequence[OwnClip]
-    visits: Sequence[Visit]
-    noisy: Tensor
-    sigma: Tensor
-
-
-@dataclass(frozen=True)
-class Prediction:
-    """The models' outputs for a `ClipBatch`, all of shape (B, C, F, H, W).
-
-    Attributes:
-        velocity: the trained adapter's velocity, with a gradient.
-        clean: the clean latents that follow from it, with a gradient.
-        frozen: the velocity of each model that a loss names in `frozen_models`.
-        neutral: the reference's velocity for a prompt without an action, if `ClipLosses` has that prompt.
-    """
-
-    velocity: Tensor
-    clean: Tensor
-    frozen: Mapping[AdapterName, Tensor]
-    neutral: Tensor | None = None
-
-
-class ClipLoss(ABC):
-    """A loss on the trained adapter's prediction for single clips.
-
-    Attributes:
-        weight: the multiplier of the loss.
-        frozen_models: the frozen models whose velocities the loss reads, among "reference" and "base".
-        is_velocity_error: whether the loss is a squared velocity error. Its weight then follows `hpo.error_level`, and
-            its gradient may be zero.
-        needs_other_loss: whether the loss only restrains other clip losses, and is skipped without them.
-    """
-
-    weight: float
-    frozen_models: tuple[AdapterName, ...] = ()
-    is_velocity_error = False
-    needs_other_loss = False
-
-    @abstractmethod
-    def __call__(self, batch: ClipBatch, prediction: Prediction) -> tuple[Tensor, dict[str, Tensor]]:
-        """Return each clip's unweighted loss (B,), and its metrics (B,) by log column."""
-
-    def usable_noise(self, noise_range: NoiseRange) -> NoiseRange | None:
-        """Return the part of the noise levels at which the loss applies, or None if there is none."""
-        return noise_range
-
-    def usable_clips(self, clips: Mapping[str, OwnClip]) -> Mapping[str, OwnClip]:
-        """Return the clips to which the loss applies."""
-        return clips
+__all__ = ["ClipBatch", "ClipLoss", "ClipLosses", "NoiseRange", "Prediction"]
 
 
 @dataclass(frozen=True)
@@ -112,6 +50,8 @@ class ClipLosses:
         """
         kept = replace(self, losses=[])
         for loss in self.losses:
+            if not loss.weight:
+                continue
             if (noise_range := loss.usable_noise(kept.noise_range)) and (clips := loss.usable_clips(kept.clips)):
                 kept = replace(kept, losses=[*kept.losses, loss], clips=clips, noise_range=noise_range)
         return None if all(loss.needs_other_loss for loss in kept.losses) else replace(kept, clips=dict(kept.clips))
@@ -162,7 +102,7 @@ class ClipLosses:
                     neutral = context.backbone.predict_velocity(noisy, sigma, text, context.guidance_scale)
             velocity = context.backbone.predict_velocity(*inputs)
         prediction = Prediction(velocity, noisy - sigma.view(-1, 1, 1, 1, 1) * velocity, frozen, neutral)
-        return ClipBatch(clips, visits, noisy, sigma), prediction
+        return ClipBatch(clips, visits, noisy, sigma, any(loss.needs_hair for loss in self.losses)), prediction
 
     def derived_metrics(self, means: LogRow) -> LogRow:
         """Return no further log columns."""

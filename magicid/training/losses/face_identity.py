@@ -13,32 +13,28 @@ Source: Xu et al., ImageReward (reward feedback learning), arXiv:2304.05977; Li 
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import TYPE_CHECKING, Self
 
-from torch import Tensor
+from magicid.recipe.training import FACE_MAX_NOISE, Hpo
+from magicid.training.losses.face_loss import FaceLoss
+from magicid.training.losses.interface import ClipBatch, Prediction, RoundData
 
-from magicid.errors import TrainingError
-from magicid.recipe.training import FACE_MAX_NOISE
-from magicid.rewards.likeness import Likeness
-from magicid.training.losses.clip_loss import ClipBatch, ClipLoss, NoiseRange, Prediction
-from magicid.training.own_clips import OwnClip
+if TYPE_CHECKING:
+    from torch import Tensor
 
-_log = logging.getLogger(__name__)
+    from magicid.rewards.likeness import Likeness
 
 
 @dataclass
-class FaceIdentityLoss(ClipLoss):
+class FaceIdentityLoss(FaceLoss):
     """One minus the similarity between the predicted faces and the person. The similarity is logged as `likeness`.
 
     Attributes:
-        weight: the recipe's `hpo.likeness`.
-        scorer: decodes and embeds the faces.
         embedding: the person's unit face embedding (D,).
-        seed: the seed for choosing and augmenting the faces.
-        max_noise: the highest noise level at which the loss applies.
     """
+
+    key, title, column = "likeness", "face-identity loss", "likeness"
 
     weight: float
     scorer: Likeness
@@ -46,37 +42,13 @@ class FaceIdentityLoss(ClipLoss):
     seed: int = 0
     max_noise: float = FACE_MAX_NOISE
 
+    @classmethod
+    def build(cls, hpo: Hpo, data: RoundData) -> Self:
+        """Create the loss with the person's face embedding."""
+        return cls(hpo.likeness, *data.load_face(), hpo.seed, hpo.face_max_noise)
+
     def __call__(self, batch: ClipBatch, prediction: Prediction) -> tuple[Tensor, dict[str, Tensor]]:
         """Return each clip's loss and cosine similarity (B,). Raises TrainingError for a clip that is not usable."""
-        faces = []
-        for clip, visit in zip(batch.clips, batch.visits):
-            chosen = self.scorer.look(clip.clip_id, clip.landmarks, self.seed, visit.number)
-            if chosen is None:
-                raise TrainingError(
-                    f"clip {clip.clip_id} has no face that can be decoded within the memory limit",
-                    "select the clips with `usable_clips` or `with_decodable_faces` first",
-                )
-            faces.append(chosen)
-        cosine = self.scorer(prediction.clean, faces, self.embedding.to(batch.noisy.device).expand(len(faces), -1))
-        return 1 - cosine, {"likeness": cosine}
-
-    def usable_noise(self, noise_range: NoiseRange) -> NoiseRange | None:
-        """Return the noise levels up to `max_noise`, or None if too few remain."""
-        return noise_with_faces(noise_range, self.max_noise)
-
-    def usable_clips(self, clips: Mapping[str, OwnClip]) -> Mapping[str, OwnClip]:
-        """Return the clips whose faces can be decoded within the memory limit, and warn about the others."""
-        kept = {name: clip for name, clip in clips.items() if self.scorer.look(name, clip.landmarks, 0, 0) is not None}
-        if skipped := len(clips) - len(kept):
-            _log.warning(
-                "The face-identity loss skips %d of %d clips, whose close-up appears too late to be decoded.",
-                skipped,
-                len(clips),
-            )
-        return kept
-
-
-def noise_with_faces(noise_range: NoiseRange, max_noise: float) -> NoiseRange | None:
-    """Cut a range of noise levels off at `max_noise`. Return None if the rest is at most 0.1 wide."""
-    low, high = noise_range[0], min(noise_range[1], max_noise)
-    return (low, high) if high - low > 0.1 else None
+        faces = self.faces(batch, prediction)
+        cosine = self.scorer.similarity(faces, self.embedding.to(batch.noisy.device).expand(len(faces), -1))
+        return 1 - cosine, {self.column: cosine}

@@ -18,13 +18,15 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from statistics import median
+from typing import TYPE_CHECKING, Self
 
-from torch import Tensor
+from magicid.training.losses.interface import ClipBatch, ClipLoss, Prediction, RoundData
 
-from magicid.training.lora import BASE, REFERENCE
-from magicid.training.loss import velocity_error
-from magicid.training.losses.clip_loss import ClipBatch, ClipLoss, Prediction
-from magicid.training.own_clips import OwnClip
+if TYPE_CHECKING:
+    from torch import Tensor
+
+    from magicid.recipe import Hpo
+    from magicid.training.own_clips import OwnClip
 
 
 class ReferenceLoss(ClipLoss):
@@ -38,6 +40,7 @@ class ReferenceLoss(ClipLoss):
         clip_factors: multipliers of `motion_weight` by clip id, such as those of `fast_clip_factors`. The default is 1.
     """
 
+    key, title, column = "hold", "reference loss", "held"
     is_velocity_error = True
 
     def __init__(
@@ -51,20 +54,41 @@ class ReferenceLoss(ClipLoss):
         self.motion_weight = motion_weight
         self.prompt_contrast = prompt_contrast
         self.clip_factors = clip_factors or {}
-        self.frozen_models = (REFERENCE, BASE) if motion_weight else (REFERENCE,)
+        self.frozen_models = ("reference", "base") if motion_weight else ("reference",)
         self.needs_other_loss = motion_weight is None
+
+    @classmethod
+    def build(cls, hpo: Hpo, data: RoundData) -> Self:
+        """Create the loss with the person's weight of the motion guidance."""
+        motion_weight = data.motion_weight if hpo.motion_guidance else None
+        factors = fast_clip_factors(data.clips) if motion_weight and hpo.spare_fast_clips else None
+        return cls(hpo.hold, motion_weight, hpo.prompt_contrast, factors)
+
+    @classmethod
+    def planned_passes(cls, hpo: Hpo) -> set[str]:
+        """Name the passes of a person who needs the motion guidance."""
+        if not hpo.motion_guidance:
+            return {"reference"}
+        return {"reference", "base", "neutral"} if hpo.prompt_contrast else {"reference", "base"}
+
+    @classmethod
+    def planned_experts(cls, hpo: Hpo, experts: int) -> int:
+        """Return `experts` with motion guidance, and 0 if the loss only restrains the others."""
+        return experts if hpo.motion_guidance else 0
 
     def __call__(self, batch: ClipBatch, prediction: Prediction) -> tuple[Tensor, dict[str, Tensor]]:
         """Return each clip's mean squared distance (B,), as the loss and as its metric."""
-        target = prediction.frozen[REFERENCE]
+        from magicid.training.loss import velocity_error
+
+        target = prediction.frozen["reference"]
         if self.motion_weight:
-            guide = prediction.frozen[BASE]
+            guide = prediction.frozen["base"]
             if prediction.neutral is not None:
                 guide = guide.lerp(2 * target - prediction.neutral, self.prompt_contrast)
             weights = [self.motion_weight * self.clip_factors.get(visit.pair_id, 1.0) for visit in batch.visits]
             target = guided_target(target, guide, target.new_tensor(weights).view(-1, 1, 1, 1, 1))
         distance = velocity_error(prediction.velocity, target)
-        return distance, {"held": distance}
+        return distance, {self.column: distance}
 
 
 def guided_target(reference_BCFHW: Tensor, base_BCFHW: Tensor, weight: float | Tensor) -> Tensor:
