@@ -2,6 +2,9 @@
 
 Work waits in a queue without holding a thread, and tenants take turns. Work that is not expected to finish in time is
 rejected at once, so that no capacity goes to requests that would time out. Work that has started is finished.
+
+Single tasks do not show how well the work runs in parallel. A task that is in time only at the queue's throughput
+under load is therefore admitted tentatively: it waits until starting it cannot make the running tasks late.
 """
 
 from __future__ import annotations
@@ -38,6 +41,8 @@ class Overloaded(Exception):
 class _Task:
     tenant: str
     cost: float
+    within_s: float
+    is_tentative: bool = False
     used_s: float = 0.0
     turn: Future[None] = field(default_factory=Future)
 
@@ -67,6 +72,7 @@ class WorkQueue:
         self._tasks: dict[str, list[_Task]] = {}  # The unfinished tasks by tenant, in the order of the tenants' turns.
         self._running: set[_Task] = set()
         self._seconds_per_cost: deque[float] = deque(maxlen=_RECENT)
+        self._seconds_under_load: deque[float] = deque(maxlen=_RECENT)  # The same, from times when tasks waited.
 
     async def start(
         self, tenant: str, work: Callable[[], Result], within_s: float, cost: float = 1.0
@@ -79,7 +85,7 @@ class WorkQueue:
         Raises:
             Overloaded: The work is not expected to finish within `within_s` seconds, or has not started by then.
         """
-        task = await self._wait(_Task(tenant, cost), within_s)
+        task = await self._wait(_Task(tenant, cost, within_s))
         future = self._threads.submit(work)
         future.add_done_callback(lambda _: self._leave(task))  # The slot stays taken even if the client disconnects.
         return asyncio.wrap_future(future)
@@ -91,20 +97,20 @@ class WorkQueue:
     @asynccontextmanager
     async def turn(self, tenant: str, within_s: float) -> AsyncIterator[None]:
         """Hold a slot for asynchronous work. Raises Overloaded as `start` does."""
-        task = await self._wait(_Task(tenant, 1.0), within_s)
+        task = await self._wait(_Task(tenant, 1.0, within_s))
         try:
             yield
         finally:
             self._leave(task)
 
-    async def _wait(self, task: _Task, within_s: float) -> _Task:
+    async def _wait(self, task: _Task) -> _Task:
         with self._lock:
-            self._check_admission(task, within_s)
+            self._admit(task)
             self._tasks.setdefault(task.tenant, []).append(task)
             self._give_turns()
         try:
             if not task.turn.done():
-                await asyncio.wait([asyncio.wrap_future(task.turn)], timeout=within_s)
+                await asyncio.wait([asyncio.wrap_future(task.turn)], timeout=task.within_s)
             if not task.turn.done():
                 raise self._overloaded()
         except BaseException:
@@ -112,7 +118,7 @@ class WorkQueue:
             raise
         return task
 
-    def _check_admission(self, task: _Task, within_s: float) -> None:
+    def _admit(self, task: _Task) -> None:
         own = self._tasks.get(task.tenant, [])
         if len(own) >= MAX_PER_TENANT:
             message = f"{len(own)} of your requests are waiting for {self._name}: send fewer at once"
@@ -124,8 +130,17 @@ class WorkQueue:
             backlogs = {tenant: sum(each.cost for each in tasks) for tenant, tasks in self._tasks.items()}
             needed = backlogs.pop(task.tenant, 0.0) + task.cost
             total = needed + sum(min(needed, backlog) for backlog in backlogs.values())  # Each gets an equal share.
-            if (late_s := total * statistics.median(self._seconds_per_cost) - within_s) > 0:
-                raise self._overloaded(min(late_s + _RETRY_S, within_s))
+            recent_s, under_load = statistics.median(self._seconds_per_cost), self._seconds_under_load
+            loaded_s = statistics.median(under_load) if len(under_load) >= _MIN_SAMPLES else recent_s / self._slots
+            if (late_s := total * min(recent_s, loaded_s) - task.within_s) > 0:
+                raise self._overloaded(min(late_s + _RETRY_S, task.within_s))
+            task.is_tentative = total * recent_s > task.within_s
+
+    def _may_start(self, task: _Task) -> bool:
+        if not (task.is_tentative and self._running):
+            return True
+        total = task.cost + sum(each.cost for each in self._running)
+        return total * statistics.median(self._seconds_per_cost) <= task.within_s
 
     def _overloaded(self, retry_after_s: float = _RETRY_S) -> Overloaded:
         return Overloaded(f"too many requests are waiting for {self._name}: retry later", retry_after_s)
@@ -135,6 +150,7 @@ class WorkQueue:
         while len(self._running) < self._slots:
             running = {tenant: len(self._running.intersection(tasks)) for tenant, tasks in self._tasks.items()}
             ready = [name for name, count in running.items() if count < min(self._tenant_slots, len(self._tasks[name]))]
+            ready = [name for name in ready if self._may_start(self._tasks[name][running[name]])]
             if not ready:
                 return
             tenant = min(ready, key=running.__getitem__)
@@ -146,6 +162,8 @@ class WorkQueue:
         with self._lock:
             self._charge_running()
             if task in self._running:
+                if sum(map(len, self._tasks.values())) > len(self._running):
+                    self._seconds_under_load.append(task.used_s / task.cost)
                 self._running.remove(task)
                 self._seconds_per_cost.append(task.used_s / task.cost)
                 self._tasks[task.tenant] = self._tasks.pop(task.tenant)  # The tenant has had its turn.

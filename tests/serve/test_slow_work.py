@@ -20,9 +20,11 @@ from tests.serve.test_animate import finished
 from tests.serve.test_database import _database_at_revision
 from tests.serve.worker_bench import until
 
+QUIET = ["a", ""] * 20  # These requests never overlap.
 
-async def simulate(queue, clock, arrivals):
-    """Send each second's requests to a classifier that checks one per second. Return the accepted and the refused."""
+
+async def simulate(queue, clock, arrivals, per_second=1):
+    """Send each second's requests to a classifier that needs a second. Return the accepted and the refused."""
     accepted, refused, started, requests = [], [], [], []
 
     async def request(tenant):
@@ -40,18 +42,50 @@ async def simulate(queue, clock, arrivals):
         for _ in range(10):
             await asyncio.sleep(0)
         clock.now += 1
-        if started:
+        for _ in started[:per_second]:
             started.pop(0).set()
     return accepted, refused
 
 
 @pytest.mark.parametrize("load", [2, 10])
-def test_a_busy_classifier_works_at_its_capacity_and_the_rest_is_refused_at_once(clock, load):
+@pytest.mark.parametrize("before", [[], QUIET])
+def test_a_busy_classifier_works_at_its_capacity_and_the_rest_is_refused_at_once(clock, load, before):
     arrivals = [["flood"] * load + ["quiet"] * (second % 10 == 0) for second in range(200)]
-    accepted, refused = asyncio.run(simulate(WorkQueue("checks", 32, 8, clock=clock), clock, arrivals))
-    assert len(accepted) == len(arrivals)
+    accepted, refused = asyncio.run(simulate(WorkQueue("checks", 32, 8, clock=clock), clock, before + arrivals))
+    assert len(accepted) == sum(map(len, before)) + len(arrivals)
     assert max(waited_s for _, waited_s in accepted[-100:]) <= 30
     assert set(refused) == {("flood", 0)}
+
+
+@pytest.mark.parametrize("burst", ["a" * 80, "abcdefghij" * 8])
+def test_every_burst_that_a_parallel_service_can_finish_is_accepted_after_single_requests(clock, burst):
+    arrivals = [*QUIET, burst, *[""] * 25] * 2
+    accepted, refused = asyncio.run(simulate(WorkQueue("checks", 32, 8, clock=clock), clock, arrivals, per_second=4))
+    assert (len(accepted), refused) == (200, [])
+    assert max(waited_s for _, waited_s in accepted) <= 25
+
+
+def test_a_queue_remembers_that_its_work_does_not_run_in_parallel(clock):
+    arrivals = ["a" * 30, *[""] * 30, *QUIET, "b" * 40, *[""] * 30]
+    _, refused = asyncio.run(simulate(WorkQueue("checks", 32, 8, clock=clock), clock, arrivals))
+    assert refused == [("b", 0)] * 15
+
+
+def test_long_tasks_do_not_start_together_in_the_hope_that_they_run_in_parallel(clock):
+    queue, started = WorkQueue("checks", 32, 8, clock=clock), []
+
+    async def request(tenant):
+        async with queue.turn(tenant, 25):
+            started.append(clock.now)
+            await asyncio.sleep(0)
+            clock.now += 15
+
+    async def scenario():
+        for tenants in ("a", "a", "a", "abc"):
+            await asyncio.gather(*map(request, tenants))
+
+    asyncio.run(scenario())
+    assert [at - started[0] for at in started] == [0, 15, 30, 45, 60, 75]
 
 
 def test_tenants_take_turns(clock):
