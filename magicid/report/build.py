@@ -209,7 +209,7 @@ def _person_view(person: IdentityData, index: int, media: Media, rows_shown: int
     return PersonView(
         person=person,
         anchor=f"person-{index}",
-        photos=[(uri.rsplit("/", 1)[-1], media.photo(uri)) for uri in identity.photos],
+        photos=[(uri.rsplit("/", 1)[-1], media.photo(uri)) for uri in identity.photos if uri not in person.taken_down],
         methods=methods,
         takes=takes,
         prompts=len({(row.prompt, row.seed) for row in person.evaluation}),
@@ -219,8 +219,8 @@ def _person_view(person: IdentityData, index: int, media: Media, rows_shown: int
         preferences={
             pair.pair_id: (
                 pair,
-                _side(pair.loser_latents_uri, pair.loser_kind, pair.loser_rewards, media),
-                _side(pair.winner_latents_uri, pair.winner_kind, pair.winner_rewards, media),
+                _side(pair.loser_latents_uri, pair.loser_kind, pair.loser_rewards, media, person),
+                _side(pair.winner_latents_uri, pair.winner_kind, pair.winner_rewards, media, person),
             )
             for pair in pareto.shown(pairs, rows_shown)
         },
@@ -269,7 +269,9 @@ def _shot(method: str, row: MetricRow | None, media: Media) -> Shot:
     return Shot(method, media.video(row.video_uri), caption or row.error or "not measured")
 
 
-def _side(latents_uri: str, kind: str, rewards: list[float | None], media: Media) -> Side:
+def _side(latents_uri: str, kind: str, rewards: list[float | None], media: Media, person: IdentityData) -> Side:
+    if kind == STATIC_CLIP and person.taken_down:  # A pair does not record which photo it shows.
+        return Side(kind, rewards, "not shown, because a photo was taken down")
     # The clip `ID-still` repeats the first frame of the clip `ID`. Older runs store it as a separate file.
     uri = latents_uri.removesuffix(".safetensors").removesuffix("-still") + ".mp4"
     if kind not in (STATIC_CLIP, STILL_CLIP):

@@ -15,6 +15,7 @@ from magicid.operations import revisions
 from magicid.operations.status import GO_ON
 from magicid.people.enrolment_queue import is_enrolled
 from magicid.people.permission import Refusals
+from magicid.people.taken_down import allowed_copies
 from magicid.runs import ledger
 from magicid.runs.directory import Run, identity_uri
 from magicid.runs.ledger import Record
@@ -115,7 +116,7 @@ class Assessor:
         run, record, revision = self.run, self.records.get(name), revisions.read(self.run, name)
         manifests = {ref.version: manifest for ref, manifest in adapters.list_manifests(run.location, name)}
         version = revision.published or (record.adapter if record else next(reversed(manifests), "")) or ""
-        photos = run.identity(name).photos if run.has(identity_uri(name)) else []
+        photos = allowed_copies(run.location, run.identity(name)) if run.has(identity_uri(name)) else []
         problems = self._training_problems(name, has_adapter=version in manifests)
         row = Readiness(name, problems, photo_uri=next(iter(photos), None))
         if version not in manifests:

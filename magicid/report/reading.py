@@ -14,6 +14,7 @@ from magicid.errors import IdentityError, MagicIDError
 from magicid.evaluation import verified
 from magicid.operations import revisions
 from magicid.people import permission
+from magicid.people.taken_down import allowed_copies
 from magicid.recipe import FAST, STANDARD
 from magicid.report import losses
 from magicid.report.losses import Losses
@@ -42,6 +43,7 @@ class IdentityData:
         rounds: The scores of each HPO round's starting adapter and of its chosen checkpoint, by round.
         stills: The stills that SFT has generated so far.
         retention: The entry of that name in the manifest of the version that the latest training published.
+        taken_down: The paths of the photos that must not be shown.
     """
 
     identity: Identity
@@ -57,6 +59,7 @@ class IdentityData:
     rounds: dict[int, tuple[Candidate, Candidate]] = field(default_factory=dict)
     stills: list[StillSet] = field(default_factory=list)
     retention: dict[str, float] = field(default_factory=dict)
+    taken_down: set[str] = field(default_factory=set)
 
 
 @dataclass(frozen=True)
@@ -171,6 +174,7 @@ def read(run: Run, limit: int, details: Collection[str] = ()) -> Contents:
             rounds={number: (rows[0], row) for number, rows in rounds.items() for row in rows if row.chosen},
             stills=attempt(partial(stills.read, run, name), []),
             retention=attempt(lambda: revisions.retention_of(run, name, revisions.read(run, name).published), {}),
+            taken_down=set(identity.photos).difference(attempt(partial(allowed_copies, run.location, identity), [])),
         )
 
     def losses_of(name: str) -> Losses:

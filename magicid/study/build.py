@@ -27,6 +27,7 @@ from magicid import storage
 from magicid.errors import StorageError
 from magicid.evaluation import results
 from magicid.people import permission
+from magicid.people.taken_down import allowed_copies
 from magicid.runs.directory import Run
 
 QUESTIONS = {
@@ -128,7 +129,8 @@ def comparisons(run: str, methods: Sequence[str], others: Sequence[str] = ()) ->
             f"evaluate all methods on the same prompts and seeds (found clips of: {', '.join(available) or 'none'})",
         )
     photos = {
-        person: [directory.path(uri) for uri in directory.identity(person).photos[:PHOTOS]] for person, _, _ in complete
+        person: [directory.path(uri) for uri in allowed_copies(run, directory.identity(person))[:PHOTOS]]
+        for person in {key[0] for key in complete}
     }
     return [Comparison(key[0], key[1], photos[key[0]], complete[key]) for key in sorted(complete)]
 

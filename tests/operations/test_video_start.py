@@ -133,8 +133,9 @@ def test_the_chain_command_compares_the_same_seeds_with_and_without_the_adapter(
 
 
 def take_down(run, identity_id, sha256):
-    holder = person_key(run.identity(identity_id).owner, identity_id)
-    record.write(run.location, record.TakeDown(photo_key(holder, sha256), "request", "tenant", False, holder=holder))
+    owner = run.identity(identity_id).owner
+    holder = person_key(owner, identity_id)
+    record.write(run.location, record.TakeDown(photo_key(holder, sha256), "request", owner, False, holder=holder))
 
 
 def test_a_photo_that_was_taken_down_is_neither_animated_nor_steered_toward(run):
