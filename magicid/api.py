@@ -7,7 +7,7 @@ or torch only when it needs them. docs/python-api.md has an example of each.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal
 
 from magicid.outcomes import Submission, TrainResult
@@ -109,6 +109,7 @@ def generate(
     quality: Literal["standard", "fast"] = "standard",
     photo: str | None = None,
     continue_video: Location | None = None,
+    people: Sequence[str | None] | None = None,
 ) -> str:
     """Generate one video of a person in this process, write it to `out` as MP4, and return that location.
 
@@ -124,17 +125,31 @@ def generate(
         photo: the accepted photo with which the video begins, by its name in the run, such as `photo-1.png`. The video
             has the photo's aspect ratio, unless `overrides` set a size.
         continue_video: an MP4 that the person's adapter generated. `out` is that video followed by the new clip.
+        people: everyone in the video from left to right, including `identity`, as in `["ada", None]`. None is a
+            stranger, whom the base model draws. `photo` excludes it, and `continue_video` allows only strangers
+            beside `identity`.
 
     Raises:
         AdapterError: the adapter does not exist, is damaged, or belongs to another base model.
-        IdentityError: the person withdrew consent or was deleted.
+        IdentityError: a person withdrew consent or was deleted.
         MagicIDError: the model or fast mode's LoRA cannot be loaded, the GPU is too small, or `out` cannot be written.
-            Also raised if the model cannot start from a frame, or the photo or video fails face verification.
+            Also raised if the model cannot start from a frame, the photo or video fails face verification, or the
+            clip shows fewer faces than `people` has entries.
     """
     from magicid.operations.video import generate_video
 
     source = None if continue_video is None else os.fspath(continue_video)
     generate_video(
-        os.fspath(run), identity, prompt, os.fspath(out), seed, dict(overrides or {}), device, quality, photo, source
+        os.fspath(run),
+        identity,
+        prompt,
+        os.fspath(out),
+        seed,
+        dict(overrides or {}),
+        device,
+        quality,
+        photo,
+        source,
+        people,
     )
     return os.fspath(out)

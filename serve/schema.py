@@ -6,8 +6,11 @@ see a status that they do not know.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
-from typing import Literal
+from typing import Literal, TypeVar
+
+T = TypeVar("T")
 
 QUEUED, IN_PROGRESS, COMPLETED, FAILED = "queued", "in_progress", "completed", "failed"
 OPEN = (QUEUED, IN_PROGRESS)
@@ -44,7 +47,7 @@ MAX_SEED = 2**53 - 1  # The largest integer that every JSON parser represents ex
 MAX_TAKES = 50  # Videos per request.
 MAX_CANDIDATES = 8  # Candidate clips per video.
 MAX_ADAPTERS = 4  # Adapters per video.
-MAX_PEOPLE = 3  # People side by side in one video.
+MAX_PEOPLE = 3  # People side by side in one video, including strangers.
 
 # Whether a clip was steered, and otherwise why not. `serve.api.models.Video.steering_status` explains the values.
 SteeringStatus = Literal["applied", "not_requested", "no_face", "no_photos", "blend", "other_recogniser", "unavailable"]
@@ -106,10 +109,11 @@ class VideoRequest:
         guidance_scale: The guidance scale: embedded guidance for HunyuanVideo, classifier-free guidance for Wan.
         seed: The seed of the initial noise.
         lora_scale: The strength of the first adapter, from 0 to 2; 1 is the strength it was trained at.
-        people: The number of people shown side by side. The first `people` adapters render one person each, from left
-            to right. If it is 0, all adapters apply to the whole clip.
-        candidates: The maximum number of clips to generate. Generation stops at the first clip that passes face
-            verification, and the clip with the highest likeness is delivered.
+        people: The number of named people shown side by side. The first `people` adapters render one person each, from
+            left to right. If it is 0, all adapters apply to the whole clip.
+        strangers: The places of further people, whom the base model renders, counted from 0 on the left.
+        candidates: The maximum number of clips to generate. Generation stops at the first verified clip without a
+            duplicate face, and the clip with the highest `GenerationResult.preference` is delivered.
         require_verified: Whether the job fails if no clip passes face verification.
         steering: How strongly the clip is steered toward its people's faces during denoising, from 0 to 1.
         quality: `fast` samples with the recipe's distillation LoRA and its schedule.
@@ -134,6 +138,14 @@ class VideoRequest:
     quality: Literal["standard", "fast"] = "standard"
     cost: float | None = field(default=None, compare=False)  # It is derived, and earlier versions did not store it.
     source: Source | None = None
+    strangers: tuple[int, ...] = ()
+
+    def with_strangers(self, people: Iterable[T]) -> list[T | None]:
+        """Return one value per place from left to right, given those of the named people. A stranger's is None."""
+        places: list[T | None] = list(people)
+        for place in sorted(self.strangers):
+            places.insert(place, None)
+        return places
 
     def candidate(self, number: int) -> VideoRequest:
         """Return a copy of this request with the seed for candidate clip `number`. Candidate 0 uses the original seed.
@@ -214,10 +226,13 @@ class Likeness:
         likeness: The mean cosine similarity between the clip's faces and the person's photos, from -1 to 1. It is 0
             if no face is found.
         verified: Whether the similarity reaches the recogniser's same-person threshold; None if no threshold is set.
+        duplicate_face: Whether the person's face appears more than once at the same time; None if no threshold is set,
+            or if an older release rated the clip.
     """
 
     likeness: float
     verified: bool | None
+    duplicate_face: bool | None = None
 
 
 @dataclass(frozen=True)
@@ -254,6 +269,17 @@ class GenerationResult:
         """
         verdicts = [person.verified for person in self.people if person]
         return None if None in verdicts or not verdicts else all(verdicts)
+
+    @property
+    def duplicate_face(self) -> bool | None:
+        """Whether any scored person's face appears more than once at the same time, or None if that is unknown."""
+        verdicts = [person.duplicate_face for person in self.people if person]
+        return None if None in verdicts or not verdicts else any(verdicts)
+
+    @property
+    def preference(self) -> tuple[bool, bool, float]:
+        """The key that ranks candidates. Verification comes first, because `require_verified` depends on it."""
+        return bool(self.verified), not self.duplicate_face, self.likeness or 0.0
 
 
 @dataclass(frozen=True)

@@ -58,6 +58,7 @@ def frames(path):
 
 def test_the_generate_example_writes_the_adapter_s_video(run):
     exec(example("generate"))
+    assert frames("two.mp4").shape == (13, 48, 96, 3)
     adapter = adapters.find(run.location, "ada")
     assert difference(frames("ada.mp4"), people.expected(adapter, PROMPT, seed=1, steps=4)) < ROUNDING
     marked = provenance.read(Path("ada.mp4").read_bytes())
@@ -86,7 +87,19 @@ def test_generate_rejects_bad_input_before_it_loads_the_model(run, monkeypatch):
     ):
         with pytest.raises(error, match=message):
             api.generate(run.location, *arguments)
+    for message, options in (
+        ("must list ada", {"people": [None, None]}),
+        ("must list ada", {"people": ["ada"]}),
+        ("twice", {"people": ["ada", "ada@latest"]}),
+        ("shows one person", {"people": ["ada", None], "photo": "photo-1.png"}),
+        ("cannot be continued", {"people": ["ada", "eve"], "continue_video": "b.mp4"}),
+    ):
+        with pytest.raises(MagicIDError, match=message):
+            api.generate(run.location, "ada", PROMPT, "a.mp4", **options)
+    people.publish(run.location, "eve", seed=1, owner="team")
     consent.withdraw(run.location, "ada")
+    with pytest.raises(IdentityError):
+        api.generate(run.location, "eve", PROMPT, "a.mp4", people=["eve", None, "ada"])
     with pytest.raises(IdentityError):
         api.generate(run.location, "ada", PROMPT, "a.mp4")
     assert not Path("a.mp4").exists()

@@ -8,6 +8,9 @@ one forward pass, as for one person. The extra cost is three VAE decodes for fac
 0.6% to the cost of a clip for the recipe wan-480p, 4% for hunyuan-480p and 15% for wan22-5b.
 
 Only face positions are used, without face recognition. People are assigned from left to right in request order.
+
+A stranger is a person with an empty adapter, so their tokens use the base model. The text and the background are
+shared, and keep the mean of all adapters, including the empty ones.
 """
 
 from __future__ import annotations
@@ -25,6 +28,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from magicid.backbones.experts import Experts
+from magicid.backbones.mixed_lora import LoraWeights
 from magicid.backbones.regions import Grid, boxes_of, follow, regions
 from magicid.errors import GenerationError
 
@@ -33,6 +37,13 @@ LOOKS = (0.98, 0.92, 0.8)
 
 FindFaces = Callable[[NDArray[np.uint8]], NDArray[np.floating[Any]]]
 """A face detector that maps an RGB image to boxes with scores (N, 5)."""
+
+_STRANGER = LoraWeights({}, 0.0)
+
+
+def averaged(people: Sequence[LoraWeights | None]) -> tuple[LoraWeights, ...]:
+    """Return one LoRA per person, scaled so that their sum is the mean of the adapters. None is a stranger."""
+    return tuple((lora or _STRANGER).scaled(1 / len(people)) for lora in people)
 
 
 class PeopleNotFound(GenerationError):

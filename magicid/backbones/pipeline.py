@@ -20,13 +20,15 @@ from magicid.backbones.base import Steers
 from magicid.backbones.denoising import ClipState
 from magicid.backbones.lora_loading import LoraMixin
 from magicid.backbones.mixed_lora import LoraWeights, MixedLora
-from magicid.backbones.people import Origins, People
+from magicid.backbones.people import Origins, People, averaged
 from magicid.backbones.sampling import SamplingMixin
 from magicid.errors import BackboneError
 from magicid.models.face_detector import FaceDetector
 from magicid.models.locations import resolve
 
 __all__ = ["PipelineBackbone"]
+
+PersonAdapter = dict[str, Tensor] | LoraWeights | None
 
 
 class PipelineBackbone(SamplingMixin, LoraMixin):
@@ -39,7 +41,7 @@ class PipelineBackbone(SamplingMixin, LoraMixin):
         self,
         prompts: Sequence[str],
         seeds: Sequence[int],
-        people: Sequence[dict[str, Tensor]] = (),
+        people: Sequence[PersonAdapter] = (),
         steering: Sequence[Steers] = (),
         first_frames: Sequence[np.ndarray | None] = (),
     ) -> Tensor:
@@ -47,7 +49,8 @@ class PipelineBackbone(SamplingMixin, LoraMixin):
 
         Args:
             people: the published adapters of the people that every clip shows, from left to right. If any are given,
-                they replace the active adapter, and `Recipe.width_for` determines the clips' width.
+                they replace the active adapter, and `Recipe.width_for` determines the clips' width. None is a
+                stranger, whom the base model draws. Pass `LoraWeights` if an adapter's alpha is not the recipe's.
             steering: one object per clip, such as `magicid.clips.steering.Steering`, or empty for no steering.
             first_frames: for each clip, the uint8 RGB frame (H, W, 3) with which it begins, or None.
 
@@ -63,15 +66,17 @@ class PipelineBackbone(SamplingMixin, LoraMixin):
             return backbone._sample_people(backbone.start_batch(text, seeds, steering, first_frames), people)
         return self.sample_text(text, seeds, steering=steering, first_frames=first_frames)
 
-    def _sample_people(self, clips: Sequence[ClipState], people: Sequence[dict[str, Tensor]]) -> Tensor:
+    def _sample_people(self, clips: Sequence[ClipState], people: Sequence[PersonAdapter]) -> Tensor:
         self.load_adapter(None)
         for transformer in self._transformers(self.pipeline):
             if getattr(transformer, "peft_config", None):
                 transformer.unload_lora()
         alpha, transformer = self.recipe.lora.alpha, self.transformer
-        loras = [LoraWeights.from_published(state, alpha, transformer).scaled(1 / len(people)) for state in people]
+        loras = [
+            LoraWeights.from_published(each, alpha, transformer) if isinstance(each, dict) else each for each in people
+        ]
         for clip in clips:
-            clip.loras, clip.people = tuple(loras), self.people(len(people))
+            clip.loras, clip.people = averaged(loras), self.people(len(people))
         mixed = MixedLora(transformer, ".*", text_layers=self.model.text_layers)
         try:
             return self._denoise(clips, lora=mixed)

@@ -49,6 +49,8 @@ class Steering:
         seed: the seed for the random augmentations of the faces.
         definition: with "person", the faces that match the people are steered, and bystanders are left alone. With
             "frame", a single person's face is each frame's largest.
+        strangers: the places of the clip's strangers, counted from 0 on the left. `people` fill the other places.
+            Faces are then chosen by place, because in a noisy clip a stranger can be the best match.
 
     Attributes:
         moved_toward: positions in `people` of the people whose gradient has moved the clip so far.
@@ -62,12 +64,14 @@ class Steering:
         strength: float,
         seed: int = 0,
         definition: str = PERSON_DEFINITION,
+        strangers: Sequence[int] = (),
     ) -> None:
         self._likeness = likeness
         self._find = find
         self._people = people
         self._strength = strength
         self._definition = definition
+        self._strangers = strangers
         self._levels = list(LEVELS)
         self._random = torch.Generator().manual_seed(seed)
         self.moved_toward: set[int] = set()
@@ -103,10 +107,10 @@ class Steering:
         """Return each person's face landmarks (F, 5, 2), with NaN for frames in which they are not visible."""
         frames = self._likeness.autoencoder.decode(clean)[0]
         detections = [self._find(frame) for frame in frames]
-        if self._definition != FRAME_DEFINITION and self._may_show_others(detections):
+        if not self._strangers and self._definition != FRAME_DEFINITION and self._may_show_others(detections):
             kept = self._faces_of_people(frames, detections)
             detections = [(boxes[indices], marks[indices]) for (boxes, marks), indices in zip(detections, kept)]
-        count = len(self._people)
+        count = len(self._people) + len(self._strangers)
         if count == 1:
             face_indices = np.array([[0 if len(boxes) else -1 for boxes, _ in detections]])
         else:
@@ -115,7 +119,8 @@ class Steering:
         missing = np.full((5, 2), np.nan, np.float32)
         return [
             np.stack([marks[i] if i >= 0 else missing for i, (_, marks) in zip(track, detections)])
-            for track in face_indices
+            for place, track in enumerate(face_indices)
+            if place not in self._strangers
         ]
 
     def _may_show_others(self, detections: Sequence[Detections]) -> bool:
@@ -173,12 +178,14 @@ class Steerer:
         )
 
     def clip(
-        self, people: Sequence[Sequence[Sequence[float]] | NDArray[np.float32]], strength: float, seed: int
+        self, people: Sequence[Sequence[Sequence[float]] | NDArray[np.float32] | None], strength: float, seed: int
     ) -> Steering:
         """Create the steering for one clip.
 
         `people` holds each person's face embeddings, one row per photo, with the people ordered left to right.
-        `strength` is the root-mean-square change of the clean latents in each steering step.
+        None is a stranger, who is not steered. `strength` is the root-mean-square change of the clean latents in each
+        steering step.
         """
-        known = torch.stack([person_of(photos) for photos in people])
-        return Steering(self._likeness, self._detector.boxes, known, strength, seed, self._definition)
+        known = torch.stack([person_of(photos) for photos in people if photos is not None])
+        strangers = [place for place, photos in enumerate(people) if photos is None]
+        return Steering(self._likeness, self._detector.boxes, known, strength, seed, self._definition, strangers)

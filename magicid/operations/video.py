@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import posixpath
 import tempfile
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
@@ -30,6 +30,7 @@ from magicid.recipe import FAST, STANDARD, Quality, Recipe
 from magicid.runs.directory import Run
 
 if TYPE_CHECKING:
+    from magicid.backbones.mixed_lora import LoraWeights
     from magicid.backbones.pipeline import PipelineBackbone
     from magicid.clips.steering import Steering
 
@@ -47,6 +48,7 @@ def generate_video(
     quality: Quality = STANDARD,
     photo: str | None = None,
     continue_video: str | None = None,
+    people: Sequence[str | None] | None = None,
 ) -> None:
     """Generate a video and write it to `out`. `magicid.api.generate` documents the arguments and errors."""
     if not prompt.strip():
@@ -57,11 +59,15 @@ def generate_video(
         raise MagicIDError(f"the seed {seed} is out of range", "give a seed from 0 to 2**63 - 1")
     if quality not in (STANDARD, FAST):
         raise MagicIDError(f"there is no quality {quality!r}", f"give {STANDARD} or {FAST}")
-    adapter = adapters.resolve(run, identity)
-    refusals.check(adapter.location)
+    if people is not None:
+        _check_people(people, identity, photo, continue_video)
+    places = [None if name is None else adapters.resolve(run, name) for name in people or [identity]]
+    named = [adapter for adapter in places if adapter]
+    for adapter in named:
+        refusals.check(adapter.location)
     storage.check_writable(posixpath.dirname(out) or ".")
     recipe, device = Run(run).recipe().with_overrides(overrides), device_name(device)
-    start = _start(recipe, Run(run), adapter.identity_id, overrides, photo, continue_video)
+    start = _start(recipe, Run(run), named[0].identity_id, overrides, photo, continue_video)
     if start:
         recipe = recipe.with_overrides(start.overrides)
     if warning := vocabulary_warning(unknown_words(recipe, prompt)):
@@ -70,7 +76,7 @@ def generate_video(
         distillation.check(recipe)
     else:
         recipe = recipe.without_fast_mode()  # so that no GPU memory is planned for it
-    manifest = adapters.verify(adapter.location, base_sha256(recipe))
+    alphas = {adapter.weights: adapters.verify(adapter.location, base_sha256(recipe))["alpha"] for adapter in named}
     if device.startswith("cuda"):
         recipe = _fit_to_gpu(recipe, int(device.partition(":")[2] or 0), overrides)
 
@@ -78,15 +84,31 @@ def generate_video(
         backbone = load_backbone(recipe, device=device, only_clips=True)
         if quality == FAST:
             backbone.load_distillation(distillation.load(recipe, backbone.transformer))
-        _apply_adapter(backbone, adapter.weights, manifest["alpha"])
+        loras = {weights: _load_adapter(backbone, weights, alpha) for weights, alpha in alphas.items()}
         backbone = backbone.with_quality(quality)
-        steering = _steering(backbone, Run(run), adapter.identity_id, seed)
-        latents = backbone.sample([prompt], [seed], steering=steering, first_frames=[start.frame] if start else [])
+        steering = _steering(backbone, Run(run), [each.identity_id if each else None for each in places], seed)
+        side_by_side = [loras[each.weights] if each else None for each in places] if people else []
+        if not people:
+            _apply_adapter(backbone, loras[named[0].weights])
+        latents = backbone.sample([prompt], [seed], side_by_side, steering, first_frames=[start.frame] if start else [])
     with explained("decoding", recipe):
         frames = backbone.decode(latents)[0]
-    refusals.check(adapter.location)  # the person may have withdrawn during the minutes of sampling
+    for adapter in named:
+        refusals.check(adapter.location)  # the person may have withdrawn during the minutes of sampling
     video = encode_for_delivery(frames, recipe.sampling.fps, after=start.video if start else b"")
-    storage.write_bytes(out, _signed(video, recipe, adapter.version, start))
+    storage.write_bytes(out, _signed(video, recipe, "+".join(adapter.version for adapter in named), start))
+
+
+def _check_people(people: Sequence[str | None], identity: str, photo: str | None, video: str | None) -> None:
+    if isinstance(people, str) or len(people) < 2 or identity not in people:
+        raise MagicIDError(f"people must list {identity} and someone else", f"give a list such as {[identity, None]}")
+    names = [name.partition("@")[0] for name in people if name is not None]
+    if len(set(names)) < len(names):
+        raise MagicIDError("people lists a person twice", "name each person once, and give None for a stranger")
+    if photo is not None:
+        raise MagicIDError("a photo shows one person", "leave out people or the photo")
+    if video is not None and len(names) > 1:
+        raise MagicIDError("a video of several named people cannot be continued here", "use the endpoint")
 
 
 def _fit_to_gpu(recipe: Recipe, index: int, explicit: Collection[str]) -> Recipe:
@@ -120,16 +142,21 @@ def _start(
     return start
 
 
-def _apply_adapter(backbone: PipelineBackbone, weights: str, alpha: float) -> None:
-    """Apply an adapter as the endpoint does. PEFT cannot load imported LoRAs that change biases or norms."""
-    from magicid.backbones.mixed_lora import LoraWeights, MixedLora
+def _load_adapter(backbone: PipelineBackbone, weights: str, alpha: float) -> LoraWeights:
+    from magicid.backbones.mixed_lora import LoraWeights
 
-    lora = LoraWeights.from_published(adapters.load(weights), alpha, backbone.transformer)
+    return LoraWeights.from_published(adapters.load(weights), alpha, backbone.transformer)
+
+
+def _apply_adapter(backbone: PipelineBackbone, lora: LoraWeights) -> None:
+    """Apply an adapter as the endpoint does. PEFT cannot load imported LoRAs that change biases or norms."""
+    from magicid.backbones.mixed_lora import MixedLora
+
     MixedLora(backbone.transformer, ".*").set_rows([[lora]])
 
 
-def _steering(backbone: PipelineBackbone, run: Run, identity_id: str, seed: int) -> list[Steering]:
-    """Return the guidance that steers sampling toward the person's face, as a list with one element.
+def _steering(backbone: PipelineBackbone, run: Run, people: Sequence[str | None], seed: int) -> list[Steering]:
+    """Return the guidance that steers sampling toward the named people's faces, as a list with one element.
 
     The list is empty if the recipe disables steering, or if the run has no face embeddings that may still be used.
     """
@@ -138,11 +165,14 @@ def _steering(backbone: PipelineBackbone, run: Run, identity_id: str, seed: int)
     recipe = backbone.recipe
     if not recipe.sampling.steering:
         return []
-    person = load_identity(run.location, identity_id)
-    if not person or not person.references:
-        _log.warning("The video is not steered, because the run has no photos of %s.", identity_id)
-        return []
-    return [Steerer(backbone).clip([person.references], recipe.sampling.steering, seed)]
+    references: dict[str | None, list[list[float]]] = {}
+    for identity_id in filter(None, people):
+        person = load_identity(run.location, identity_id)
+        if not person or not person.references:
+            _log.warning("The video is not steered, because the run has no photos of %s.", identity_id)
+            return []
+        references[identity_id] = person.references
+    return [Steerer(backbone).clip([references.get(name) for name in people], recipe.sampling.steering, seed)]
 
 
 def _signed(video: bytes, recipe: Recipe, version: str, start: VideoStart | None = None) -> bytes:

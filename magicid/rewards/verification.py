@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 from magicid.errors import MagicIDError
 from magicid.models.locations import resolve
 from magicid.recipe import Recipe
-from magicid.rewards.identity import FloatArray, IdentityReward, identity_reward
+from magicid.rewards.identity import Face, FloatArray, IdentityReward, identity_reward
 from magicid.rewards.matching import MAX_FACES, FrameFaces, match_person
 from magicid.schema import FRAME_DEFINITION
 
@@ -56,13 +56,16 @@ def rate_each(
         photos: each person's photo embeddings (N, D). A person without any gets None.
         definition: the recipe's `rewards.definition`.
     """
+    found = faces.detect_all(frames, 1 if definition == FRAME_DEFINITION else MAX_FACES)
+    return [None if person is None else rate_faces(found, person, definition, duration_s) for person in photos]
+
+
+def rate_faces(
+    frames: Sequence[Sequence[Face]], photos: FloatArray, definition: str, duration_s: float | None
+) -> float:
+    """Rate one person as `rate_each` does, given the detected faces of each frame, largest first."""
     if definition == FRAME_DEFINITION:
-        largest = faces.embed(frames)
-        return [None if person is None else identity_reward(largest, person) or 0.0 for person in photos]
-    found = [FrameFaces.of(detected) for detected in faces.detect_all(frames, MAX_FACES)]
-
-    def likeness(person: FloatArray) -> float:
-        match = match_person(found, person, duration_s)
-        return match.likeness if match else 0.0
-
-    return [None if person is None else likeness(person) for person in photos]
+        largest = [faces[0].embedding for faces in frames if faces]
+        return (identity_reward(np.stack(largest), photos) or 0.0) if largest else 0.0
+    match = match_person([FrameFaces.of(faces) for faces in frames], photos, duration_s)
+    return match.likeness if match else 0.0

@@ -24,11 +24,11 @@ def resolve_adapters(call: Call, body: CreateVideo) -> list[ScaledTarget]:
     """
     base = call.context.base
     if body.people:
-        _check_people(call, body.people, base_model_only=body.model in (None, base), base=base)
+        _check_people(call, body.named_people, base_model_only=body.model in (None, base), base=base)
     requested = [(f"{base}:{lora.name}", lora.scale) for lora in body.loras if lora.name is not None]
     unnamed_scales = [lora.scale for lora in body.loras if lora.name is None]
     if body.people:
-        requested = [(f"{base}:{name}", 1.0) for name in body.people] + requested
+        requested = [(f"{base}:{name}", 1.0) for name in body.named_people] + requested
     elif body.model not in (None, base) or not requested:
         requested.insert(0, (body.model or base, unnamed_scales.pop(0) if unnamed_scales else 1.0))
     check_adapter_count(len(requested))
@@ -53,6 +53,9 @@ def check_adapter_count(count: int) -> None:
 
 
 def _check_people(call: Call, people: list[str], *, base_model_only: bool, base: str) -> None:
+    if not people:
+        message = "people: name at least one person, or omit people for a video of strangers"
+        raise ApiError(400, "invalid_value", message, param="people")
     names = [own_ids.identity_id(call, name.partition("@")[0]) for name in people]
     if len(set(names)) < len(names):
         raise ApiError(400, "invalid_value", "people: name each person once", param="people")
@@ -60,9 +63,10 @@ def _check_people(call: Call, people: list[str], *, base_model_only: bool, base:
         raise ApiError(400, "invalid_value", f"people: leave out model, or make it {base}", param="people")
 
 
-def class_words_of_people(call: Call, people: list[ScaledTarget]) -> list[str]:
-    """Return the noun that stands for each person in prompts, such as "man". Raises StorageError."""
-    return [class_word(call, [adapter]) for adapter in people]
+def class_words_of_people(call: Call, people: list[str | None], chosen: list[ScaledTarget]) -> list[str]:
+    """Return the noun in prompts for each entry of `people`, which is "person" for a stranger. Raises StorageError."""
+    adapters = iter(chosen)
+    return [CLASS_WORD if name is None else class_word(call, [next(adapters)]) for name in people]
 
 
 def class_word(call: Call, chosen: list[ScaledTarget]) -> str:

@@ -55,8 +55,7 @@ class Limits:
         sampling = self._recipe.sampling_for(quality)
         fps = body.fps or sampling.fps
         frames = self._resolve_frames(body, fps)
-        people = len(body.people or ())
-        height, width = self._resolve_size(body.size, people)
+        height, width = self._resolve_size(body.size, len(body.people or ()))
         if source and source.kind == "video":
             if body.size != f"{width}x{height}":
                 _reject("video", "has a size that this server no longer offers: start a new video")
@@ -88,7 +87,8 @@ class Limits:
             seed=seeds[0],
             negative_prompt=body.negative_prompt or None,
             lora_scale=lora_scale,
-            people=people,
+            people=len(body.named_people),
+            strangers=body.strangers,
             candidates=body.candidates,
             require_verified=body.require_verified,
             steering=sampling.steering if body.steering is None else body.steering,

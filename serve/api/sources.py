@@ -126,8 +126,9 @@ def _continuation(call: Call, body: CreateVideo, video: Job) -> Resolved:
         inherited |= _adapter_fields(call, video)
     body = body.model_copy(update=inherited)
     chosen = resolve_adapters(call, body)
+    has_same_places = (len(body.named_people), body.strangers) == (video.request.people, video.request.strangers)
     # Consent, blocks and deletion find a video by its adapters, so these must cover the earlier frames too.
-    if _identities(chosen) != _identities(video.adapters) or len(body.people or ()) != video.request.people:
+    if _identities(chosen) != _identities(video.adapters) or not has_same_places:
         raise _invalid("model", "a continuation needs the same people and styles: omit model, people and lora")
     source = Source(
         "video",
@@ -145,7 +146,10 @@ def _adapter_fields(call: Call, video: Job) -> dict[str, Any]:
     """Return the request fields that select a video's adapters, with their versions and strengths."""
     loras = [Lora(name=_inherited_name(call, each.target), scale=each.scale) for each in video.adapters]
     people = video.request.people
-    return {"people": [lora.name for lora in loras[:people]] or None, "lora": loras[people:]}
+    return {
+        "people": video.request.with_strangers(lora.name for lora in loras[:people]) or None,
+        "lora": loras[people:],
+    }
 
 
 def _inherited_name(call: Call, target: Target) -> str:

@@ -26,7 +26,7 @@ def validate(call: Call, body: CreateVideo) -> tuple[list[ScaledTarget], list[Vi
     if body.people:
         _check_detector(call)
     if body.require_verified:
-        _check_verifiable(call, chosen, len(body.people or ()))
+        _check_verifiable(call, chosen, len(body.named_people))
     call.check_webhook(body.webhook_url)
     return chosen, takes
 
@@ -41,7 +41,7 @@ def _fill_class_words(call: Call, body: CreateVideo, chosen: list[ScaledTarget])
     templates = {field: text for field, text in texts.items() if text and TOKEN in text}
     if not templates:
         return body
-    words = class_words_of_people(call, chosen[: len(body.people)]) if body.people else [class_word(call, chosen)]
+    words = class_words_of_people(call, body.people, chosen) if body.people else [class_word(call, chosen)]
     together = not call.context.parts.recipe.backbone.person_width
     return body.model_copy(
         update={field: for_people(text, words, together=together) for field, text in templates.items()}

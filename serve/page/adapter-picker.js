@@ -6,14 +6,17 @@ import { emit, on } from "./events.js";
 import { avatar } from "./images.js";
 
 const MAX_WITHOUT_SEARCH = 10; // A longer list of people gets a search box.
+const STRANGER = ":stranger"; // Menu values. No identity contains a colon.
+const LEFT_STRANGER = ":left-stranger";
 
+let leftStrangers = []; // The entries of `people` before the selected person. A stranger is null.
 let extraPeople = []; // The entries of `people` that follow the selected person.
 let extraAdapters = []; // The entries of `lora` that are no people of the video, as {name, scale}.
 
 export const selectedModel = () =>
   catalog.models.find((model) => model.id === $("people").querySelector(":checked")?.value);
 
-export const hasSeveralPeople = () => extraPeople.length > 0;
+export const hasSeveralPeople = () => leftStrangers.length + extraPeople.length > 0;
 
 // A continuation needs its source's people and adapters, so the controls that add or remove one are then hidden.
 export const fixAdapters = (areFixed) => $("form").classList.toggle("fixed-adapters", areFixed);
@@ -25,20 +28,23 @@ export function adapterFields() {
   const [base] = model.id.split(":");
   const name = model.identity + suffix;
   const scale = Number($("strength").value);
-  if (extraPeople.length) {
-    return { model: base, people: [name, ...extraPeople], ...(extraAdapters.length ? { lora: extraAdapters } : {}) };
+  if (hasSeveralPeople()) {
+    const people = [...leftStrangers, name, ...extraPeople];
+    return { model: base, people, ...(extraAdapters.length ? { lora: extraAdapters } : {}) };
   }
   if (extraAdapters.length)
     return { model: base, lora: [...(model.identity ? [{ name, scale }] : []), ...extraAdapters] };
   return { model: model.id + suffix, ...(model.identity && scale !== 1 ? { lora: { scale } } : {}) };
 }
 
-// Select a model, given as `base:identity` or `base:identity@version`, with further people and adapters.
+// Select a model, given as `base:identity` or `base:identity@version`, with a video's `people` and further adapters.
 export function selectAdapters(model, { people = [], adapters = [], scale = 1 } = {}) {
   const [id, version] = model.split("@");
   const radio = [...$("people").querySelectorAll("input")].find((input) => input.value === id);
   if (radio) radio.checked = true;
-  extraPeople = people.map(withoutDefaultVersion);
+  const place = people.findIndex(Boolean);
+  leftStrangers = people.slice(0, place);
+  extraPeople = people.slice(place + 1).map((name) => name && withoutDefaultVersion(name));
   extraAdapters = adapters.map(({ name, scale }) => ({ name: withoutDefaultVersion(name), scale }));
   $("strength").value = scale;
   showStrength();
@@ -121,40 +127,55 @@ function showExtras() {
   const { identity } = selectedModel() ?? {};
   const isAvailable = (name, taken) => modelOf(identityOf(name)) && !taken.includes(identityOf(name));
 
-  extraPeople = identity ? extraPeople.filter((name) => isAvailable(name, [identity])) : [];
-  const people = identity ? [identity, ...extraPeople.map(identityOf)] : [];
-  $("neighbours").replaceChildren(...extraPeople.map(extraPersonItem));
-  offerOthers($("next"), "Add a person", people, catalog.limits.max_people);
-  $("next-row").hidden = !identity || (!extraPeople.length && $("next").hidden);
-  $("strength-row").hidden = !identity || extraPeople.length > 0;
+  if (!identity) leftStrangers = [];
+  extraPeople = identity ? extraPeople.filter((name) => !name || isAvailable(name, [identity])) : [];
+  const people = identity ? [identity, ...extraPeople.filter(Boolean).map(identityOf)] : [];
+  const neighbours = [
+    ...personItems(leftStrangers, "A stranger on the left"),
+    ...personItems(extraPeople, "A stranger"),
+  ];
+  $("neighbours").replaceChildren(...neighbours);
+  const strangers = [option(STRANGER, "A stranger"), option(LEFT_STRANGER, "A stranger on the left")];
+  const hasFreePlace = 1 + neighbours.length < catalog.limits.max_people;
+  offer($("next"), "Add a person", hasFreePlace ? [...otherIdentities(people), ...strangers] : []);
+  $("next-row").hidden = !identity;
+  $("strength-row").hidden = !identity || hasSeveralPeople();
 
   extraAdapters = extraAdapters.filter(({ name }) => isAvailable(name, people));
   const adapters = [...people, ...extraAdapters.map(({ name }) => identityOf(name))];
   $("beside").replaceChildren(...extraAdapters.map(extraAdapterItem));
-  offerOthers($("add"), "Add a style or blend in a person", adapters, catalog.limits.max_adapters);
+  const hasFreeAdapter = adapters.length < catalog.limits.max_adapters;
+  offer($("add"), "Add a style or blend in a person", hasFreeAdapter ? otherIdentities(adapters) : []);
   $("beside-row").hidden = !extraAdapters.length && $("add").hidden;
   emit("request-changed");
 }
 
-// Fill a menu with the identities that are not taken, and hide it if no further one can be added.
-function offerOthers(select, title, taken, limit) {
-  const others = catalog.models.filter(({ identity }) => identity && !taken.includes(identity));
-  select.replaceChildren(option("", title), ...others.map(({ identity }) => option(identity, displayName(identity))));
-  select.hidden = taken.length >= limit || !others.length;
+const otherIdentities = (taken) =>
+  catalog.models
+    .filter(({ identity }) => identity && !taken.includes(identity))
+    .map(({ identity }) => option(identity, displayName(identity)));
+
+// Fill a menu, and hide it if there is nothing to choose.
+function offer(select, title, options) {
+  select.replaceChildren(option("", title), ...options);
+  select.hidden = !options.length;
 }
 
-function removeButton(name, items, item) {
+function removeButton(label, items, index) {
   const remove = () => {
-    items.splice(items.indexOf(item), 1);
+    items.splice(index, 1);
     showExtras();
   };
-  return button("Remove", remove, { className: "quiet", ariaLabel: `Remove ${displayName(name)}` });
+  return button("Remove", remove, { className: "quiet", ariaLabel: `Remove ${label}` });
 }
 
-const extraPersonItem = (name) =>
-  element("li", {}, element("span", {}, displayName(name)), removeButton(name, extraPeople, name));
+const personItems = (people, strangerLabel) =>
+  people.map((name, index) => {
+    const label = name ? displayName(name) : strangerLabel;
+    return element("li", {}, element("span", {}, label), removeButton(label, people, index));
+  });
 
-function extraAdapterItem(lora) {
+function extraAdapterItem(lora, index) {
   const name = displayName(lora.name);
   const scale = element("output", {}, lora.scale.toFixed(2));
   const oninput = (event) => {
@@ -163,7 +184,7 @@ function extraAdapterItem(lora) {
   };
   const range = { type: "range", min: 0, max: 2, step: 0.05, value: lora.scale };
   const slider = element("input", { ...range, ariaLabel: `Strength of ${name}`, oninput });
-  return element("li", {}, element("span", {}, name, " ", scale), removeButton(lora.name, extraAdapters, lora), slider);
+  return element("li", {}, element("span", {}, name, " ", scale), removeButton(name, extraAdapters, index), slider);
 }
 
 function showStrength() {
@@ -174,7 +195,9 @@ $("find").addEventListener("input", findPeople);
 $("find").addEventListener("keydown", (event) => event.key === "Enter" && event.preventDefault()); // Do not submit.
 $("strength").addEventListener("input", showStrength);
 $("next").addEventListener("change", () => {
-  extraPeople.push($("next").value);
+  const { value } = $("next");
+  if (value === LEFT_STRANGER) leftStrangers.push(null);
+  else extraPeople.push(value === STRANGER ? null : value);
   showExtras();
 });
 $("add").addEventListener("change", () => {
@@ -183,6 +206,7 @@ $("add").addEventListener("change", () => {
 });
 on("models-changed", showPeople);
 on("signed-out", () => {
+  leftStrangers = [];
   extraPeople = [];
   extraAdapters = [];
   $("find").value = "";

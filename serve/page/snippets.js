@@ -7,8 +7,9 @@ const COPIED_MS = 1500;
 
 const shellQuoted = (text) => `'${text.replaceAll("'", "'\\''")}'`;
 
-// JSON is also valid Python, except for `true`. With indentation, only a value can end a line with it.
-const pythonLiteral = (value) => JSON.stringify(value, null, 4).replace(/: true(,?)$/gm, ": True$1");
+// JSON is also valid Python, except for `true` and `null`. With indentation, only a value can end a line with them.
+const pythonLiteral = (value) =>
+  JSON.stringify(value, null, 4).replace(/(true|null)(?=,?$)/gm, (word) => (word === "true" ? "True" : "None"));
 
 export function showSnippets(path, body) {
   const address = API_URL.href.replace(/\/$/, "");

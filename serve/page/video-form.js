@@ -16,7 +16,7 @@ import {
 import "./prompt-field.js";
 import { showSnippets } from "./snippets.js";
 import { addVideo } from "./video-list.js";
-import { WITHHELD_NOTE, extraPeople, isRefusal, styles } from "./video-text.js";
+import { WITHHELD_NOTE, isRefusal, styles } from "./video-text.js";
 
 // Request field -> the id of its input. An empty input uses the server's default.
 const INPUTS = {
@@ -144,7 +144,7 @@ function copySettings(video) {
   showQuality();
   $("prompt").value = video.prompt;
   $("strict").checked = video.require_verified;
-  selectAdapters(video.model, { people: extraPeople(video), adapters: styles(video), scale: video.lora_scale ?? 1 });
+  selectAdapters(video.model, { people: video.people, adapters: styles(video), scale: video.lora_scale ?? 1 });
 }
 
 function continueVideo(video) {

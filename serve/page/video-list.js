@@ -104,6 +104,7 @@ function updateCard(video) {
     video.tenant,
     isOpen(video) ? statusNote(video) : ago(video.created_at),
     video.verified === false && "not verified",
+    video.duplicate_face && "duplicate face",
   ];
   showStatus(card.tag, video);
   card.title.textContent = title(video);

@@ -27,17 +27,15 @@ export const showsWithheldPerson = (video) => (video.lora ?? []).some(({ name })
 
 export const isOpen = (video) => video.status === "queued" || video.status === "in_progress";
 
-// A video's `lora` lists its first person, then its further people, and then its styles.
-const extraAdapters = (video) => (video.lora ?? []).slice(1);
-export const extraPeople = (video) => (video.people ?? []).slice(1);
-export const styles = (video) => extraAdapters(video).slice(extraPeople(video).length);
+// A video's `lora` lists its named people, or else the person in `model`, and then its styles.
+export const styles = (video) => (video.lora ?? []).slice(video.people?.filter(Boolean).length || 1);
 
-const personName = (name) => displayName(identityOf(name));
+const personName = (name) => (name ? displayName(identityOf(name)) : "a stranger");
 
-export const title = (video) =>
-  [video.model.split(":")[1] ?? "Base model", ...extraAdapters(video).map(({ name }) => name)]
-    .map(personName)
-    .join(" + ");
+export function title(video) {
+  const people = video.people?.length ? video.people : [video.model.split(":")[1] ?? "Base model"];
+  return [...people, ...styles(video).map(({ name }) => name)].map(personName).join(" + ");
+}
 
 // The API reports a cancelled video as failed.
 const displayStatus = (video) => (video.error?.code === "cancelled" ? "cancelled" : video.status);
@@ -54,7 +52,9 @@ export function statusNote(video) {
   }
   if (video.status === "in_progress") return `${video.progress} %`;
   if (video.status === "failed") return displayStatus(video) === "cancelled" ? "" : asSentence(video.error.message);
-  const warning = video.verified === false ? ", but may not look like the person" : "";
+  let warning = "";
+  if (video.verified === false) warning = ", but may not look like the person";
+  else if (video.duplicate_face) warning = ", but shows the same face more than once";
   return `in ${Math.max(1, video.completed_at - video.created_at)} s${warning}`;
 }
 
@@ -88,7 +88,8 @@ function steering({ steering, steering_status: status, steered_toward: people })
 function likeness(video) {
   const describe = (score) => {
     const verdict = { true: "verified, ", false: "not verified, " }[score.verified] ?? "";
-    return `${video.people.length ? `${personName(score.name)} ` : ""}${verdict}${score.likeness.toFixed(2)}`;
+    const copy = score.duplicate_face ? ", duplicate face" : "";
+    return `${video.people.length ? `${personName(score.name)} ` : ""}${verdict}${score.likeness.toFixed(2)}${copy}`;
   };
   return (video.likenesses ?? [])
     .filter((score) => score.likeness !== null)

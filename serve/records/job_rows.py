@@ -37,7 +37,7 @@ def enqueue_webhook(connection: sa.Connection, row: sa.RowMapping) -> None:
     Call this in the transaction that ends the job, so that the job's status and its webhook are committed together.
     """
     result = to_job(row).made
-    scores = {"likeness": result.likeness, "verified": result.verified} if result else {}
+    scores = {name: getattr(result, name) for name in ("likeness", "verified", "duplicate_face")} if result else {}
     labels = {"user": row["end_user"], "metadata": row["client_metadata"]}
     data = {"id": row["id"], **scores} | {name: value for name, value in labels.items() if value}
     events.enqueue(connection, row["webhook_url"], row["id"], f"video.{row['status']}", data, row["completed_at"])

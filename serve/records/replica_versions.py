@@ -14,7 +14,7 @@ import sqlalchemy as sa
 from serve.schema import VideoRequest
 from serve.tables import GUARDS, jobs
 
-REPLICA_VERSION = 6
+REPLICA_VERSION = 7
 IS_SUPPORTED = jobs.c.replica_version <= REPLICA_VERSION
 
 
@@ -27,6 +27,7 @@ def needed_version(request: VideoRequest, *, has_safeguards: bool, has_webhook_m
         4: has_safeguards,
         5: has_webhook_metadata,
         6: request.source,
+        7: request.strangers,
     }
     return max((version for version, needed in is_needed.items() if needed), default=0)
 

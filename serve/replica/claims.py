@@ -78,7 +78,7 @@ class Claim:
         first_frame: The frame (height, width, 3) with which each candidate begins, if the request has a source.
         percent: The progress that was last reported.
         candidates: The number of candidates whose denoising has finished or failed.
-        best: The frames and scores of the candidate with the highest face similarity so far. The frames have the shape
+        best: The frames and scores of the preferred candidate so far. The frames have the shape
             (frames, height, width, 3).
         waiting_since: The monotonic time at which the finished clip started to wait for moderation, if it has.
         needs_slot: Whether a candidate clip is waiting for the GPU, or is being denoised or decoded.
@@ -108,10 +108,11 @@ class Claim:
     def has_enough_candidates(self) -> bool:
         """Whether to stop generating candidate clips.
 
-        This is true if the best clip passed face verification, if it could not be scored, or if the request's maximum
-        number of candidates is reached.
+        This is true if the best clip is verified and has no duplicate face, if it could not be scored, or if the
+        request's maximum number of candidates is reached.
         """
-        is_final = self.best is not None and (self.best[1].verified or self.best[1].likeness is None)
+        best = self.best[1] if self.best else None
+        is_final = best is not None and ((best.verified and not best.duplicate_face) or best.likeness is None)
         return is_final or self.candidates >= self.job.request.candidates
 
     def advance(self, candidate_percent: int) -> None:

@@ -96,7 +96,8 @@ class DenoisingLoop:
     def _add_to_batch(self, claim: Claim) -> None:
         request, people = claim.next_request, list(claim.steering_targets)
         steerer = self._steerer.get() if people else None
-        claim.steering = steerer.clip(people, request.steering, request.seed) if steerer else None
+        places = request.with_strangers(people)
+        claim.steering = steerer.clip(places, request.steering, request.seed) if steerer else None
         self._sampler.admit(claim.job.id, request, *claim.loras, steering=claim.steering, first_frame=claim.first_frame)
 
     def _step(self) -> None:

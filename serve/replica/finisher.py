@@ -205,7 +205,7 @@ class Finisher:
         seed = claim.job.request.candidate(claim.candidates - 1).seed
         status, steered = claim.steering_targets.outcome(claim.steering)
         made = GenerationResult(seed, claim.candidates, self._rate(claim, frames), status, steered)
-        if claim.best is None or (made.likeness or 0) > (claim.best[1].likeness or 0):
+        if claim.best is None or made.preference > claim.best[1].preference:
             claim.best = (frames, made)
 
     def _rate(self, claim: Claim, frames: np.ndarray) -> tuple[Likeness | None, ...]:

@@ -15,10 +15,12 @@ from magicid.people.first_frames import first_frame
 from magicid.people.photos import MAX_CHECKED_PIXELS, decode_photo
 from magicid.people.taken_down import load_identity
 from magicid.recipe import Identities, Recipe
+from magicid.rewards.duplicates import duplicate_faces
 from magicid.rewards.frames import evenly_spaced
-from magicid.rewards.identity import FloatArray, IdentityReward
+from magicid.rewards.identity import Face, FloatArray, IdentityReward
+from magicid.rewards.matching import MAX_FACES
 from magicid.rewards.several import likenesses
-from magicid.rewards.verification import RATED_FRAMES, evaluation_recogniser, rate_each
+from magicid.rewards.verification import RATED_FRAMES, evaluation_recogniser, rate_faces
 from magicid.schema import PERSON_DEFINITION
 from serve.replica.photo_cache import PhotoCache
 from serve.replica.run_recipe import stored_recipe
@@ -167,14 +169,16 @@ class Judge:
         sampled = frames[evenly_spaced(len(frames), RATED_FRAMES)]
         people = job.request.people
         duration_s = len(frames) / self.fps if self.fps else None
-        cosines: list[float | None] = [None] * len(photos)
-        if people:
-            known = [person for person in photos[:people] if person is not None]
-            if len(known) == people:  # Otherwise the faces cannot be assigned to the people.
-                cosines[:people] = self._rate_side_by_side(sampled, known, duration_s)
-        elif any(person is not None for person in photos):
-            cosines = rate_each(self.faces, sampled, photos, self.definition, duration_s)
-        return tuple(None if cosine is None else self._likeness(cosine) for cosine in cosines)
+        known = [person for person in photos[: people or None] if person is not None]
+        if len(known) < (people or 1):  # Faces can be assigned to people side by side only if all have photos.
+            return (None,) * len(photos)
+        found = self.faces.detect_all(sampled, None if people else MAX_FACES)
+        if not people:
+            return tuple(None if person is None else self._rate_alone(found, person, duration_s) for person in photos)
+        # The definition "frame" could take a stranger's face for the person's.
+        scores = likenesses(found, known, PERSON_DEFINITION if job.request.strangers else self.definition, duration_s)
+        cosines = [0.0] * people if scores is None else scores.right.tolist()
+        return (*self._verify(found, known, cosines), *(None for _ in photos[people:]))
 
     def prepare(self, job: Job) -> None:
         """Embed the photos of a job's people before its clip exists. Raises the same errors as `rate`."""
@@ -188,11 +192,15 @@ class Judge:
     def _photos(self, target: Target) -> FloatArray | None:
         return self._cache.embeddings(str(target.identity_id))
 
-    def _rate_side_by_side(
-        self, frames: NDArray[np.uint8], photos: Sequence[FloatArray], duration_s: float | None
-    ) -> list[float]:
-        scores = likenesses(self.faces.detect_all(frames), photos, self.definition, duration_s)
-        return [0.0] * len(photos) if scores is None else scores.right.tolist()
+    def _rate_alone(self, found: Sequence[Sequence[Face]], photos: FloatArray, duration_s: float | None) -> Likeness:
+        return self._verify(found, [photos], [rate_faces(found, photos, self.definition, duration_s)])[0]
 
-    def _likeness(self, cosine: float) -> Likeness:
-        return Likeness(round(cosine, 3), None if self.same_person is None else cosine >= self.same_person)
+    def _verify(
+        self, found: Sequence[Sequence[Face]], people: Sequence[FloatArray], cosines: Sequence[float]
+    ) -> list[Likeness]:
+        if self.same_person is None:
+            return [Likeness(round(cosine, 3), None) for cosine in cosines]
+        return [
+            Likeness(round(cosine, 3), cosine >= self.same_person, is_duplicate)
+            for cosine, is_duplicate in zip(cosines, duplicate_faces(found, people, self.same_person))
+        ]

@@ -22,6 +22,7 @@ from torch import Tensor
 from magicid.backbones.base import Steers
 from magicid.backbones.denoising import ClipState, guided_velocity
 from magicid.backbones.mixed_lora import LoraWeights
+from magicid.backbones.people import averaged
 from magicid.backbones.pipeline import PipelineBackbone
 from magicid.errors import GenerationError, GpuMemoryError, MagicIDError
 from magicid.out_of_memory import explained
@@ -117,10 +118,7 @@ class BatchSampler:
                 raise BatchFull(problem, "admit it when another has left")
             loras = (*([] if lora is None else [lora.scaled(request.lora_scale)]), *further)
             if request.people:  # Average the people's adapters until their positions are known.
-                loras = (
-                    *(adapter.scaled(1 / request.people) for adapter in loras[: request.people]),
-                    *loras[request.people :],
-                )
+                loras = (*averaged(request.with_strangers(loras[: request.people])), *loras[request.people :])
             if request.is_fast:
                 if self._distillation is None:
                     raise FastUnavailable("this replica has no distillation LoRA", "see the log of its start")
@@ -137,7 +135,7 @@ class BatchSampler:
         backbone = self._backbone.with_quality(request.quality).with_sampling(**_sampling(request))
         with explained("text encoding", self._backbone.recipe):
             row = backbone.start_clip(backbone.encode_prompts([request.prompt]), request.seed)
-            row.people = backbone.people(request.people) if request.people else None
+            row.people = backbone.people(request.people + len(request.strangers)) if request.people else None
         if first_frame is not None:
             with self._decoding, explained("video encoding", self._backbone.recipe):
                 row.first_frame = backbone.encode_first_frame(first_frame)

@@ -17,6 +17,7 @@ from magicid.evaluation.metrics.pose import LandmarkPose
 from magicid.method.rounds import training_data
 from magicid.method.selection import with_faces, with_identity_reward
 from magicid.models.face_detector import FaceDetector
+from magicid.rewards.duplicates import duplicate_faces
 from magicid.rewards.identity import IdentityReward, references_of
 from magicid.rewards.likeness import person_of
 from magicid.rewards.recogniser import Recogniser
@@ -28,7 +29,7 @@ from tests.real_faces import identity_folder, photo
 FPS = 2
 PLACE = 260  # The width of each of a frame's three places, in pixels.
 # A frame is named by the photos in its places. The person is a2, and b1 and c are larger.
-FACE_WIDTHS = {"a2": 90, "b1": 105, "c": 120}
+FACE_WIDTHS = {"a1": 100, "a2": 90, "b1": 105, "c": 120}
 ALONE = "a2 - -"
 TOGETHER = "a2 b1 -"
 STRANGER = "- b1 -"
@@ -138,12 +139,37 @@ def test_evaluation_and_the_endpoint_verify_the_person_only_if_they_stay(studio)
         judge._photos = lambda target: studio.references
         job = SimpleNamespace(adapters=[SimpleNamespace(target=None)], request=SimpleNamespace(people=0, source=None))
         (likeness,) = judge.rate(job, frames)
-        assert likeness == judge._likeness(columns["face_sim"])
+        assert likeness.likeness == round(columns["face_sim"], 3)
+        assert likeness.verified == (columns["face_sim"] >= 0.363)
         return columns["face_sim"] >= 0.363, columns["face_detect_rate"]
 
     assert rated(studio.frames(TOGETHER), studio.model, "person") == (True, 1)
     assert rated(studio.frames(TOGETHER), studio.model, "frame") == (False, 1)
     assert rated(studio.frames(TOGETHER, STRANGER, STRANGER, STRANGER), studio, "person") == (False, 0.25)
+
+
+@pytest.mark.parametrize(("definition", "strangers"), [("person", ()), ("person", (1,)), ("frame", (1,))])
+def test_the_endpoint_reports_a_face_that_appears_twice_at_the_same_time(studio, definition, strangers):
+    judge = Judge(studio, 0.363, "", definition, FPS)
+    judge._photos = lambda target: studio.references
+    request = SimpleNamespace(people=len(strangers), strangers=strangers, source=None)
+    job = SimpleNamespace(adapters=[SimpleNamespace(target=None)], request=request)
+    for names, is_duplicate in (
+        (["a2 b1 c"], False),
+        (["a2 a1 c"], True),
+        (["a2 b1 b1"], False),
+        ([ALONE, "- a2 -"], False),
+        ([TOGETHER] * 15 + ["a2 a2 -"], False),
+        ([TOGETHER] * 14 + ["a2 a2 -"] * 2, True),
+    ):
+        (rating,) = judge.rate(job, studio.frames(*names))
+        assert (rating.verified, rating.duplicate_face) == (True, is_duplicate), names
+
+
+def test_two_named_people_who_look_alike_are_not_copies(studio):
+    twins = [studio.detect(photo(name))[0].embedding[None] for name in ("a1", "a2")]
+    assert duplicate_faces([studio.detect(studio.frame("a2 a1 c"))], twins, 0.363) == [False, False]
+    assert duplicate_faces([studio.detect(studio.frame("a2 a2 -"))], twins, 0.363) == [False, True]
 
 
 def test_two_people_are_evaluated_beside_a_bystander(studio):
@@ -164,13 +190,16 @@ def test_steering_leaves_bystanders_alone(studio):
     recogniser = Recogniser(studio.model.recogniser)
     find = FaceDetector.from_pretrained(studio.folder).boxes
 
-    def steered(names, people, definition="person"):
+    def steered(names, people, definition="person", strangers=()):
         autoencoder = SimpleNamespace(decode=lambda clean: [studio.frames(*names)], device="cpu")
         likeness = SimpleNamespace(autoencoder=autoencoder, recogniser=recogniser)
         known = torch.stack([person_of([studio.detect(photo(name))[0].embedding]) for name in people])
-        return [places(track) for track in Steering(likeness, find, known, 0.1, 0, definition)._faces(None)]
+        return [places(track) for track in Steering(likeness, find, known, 0.1, 0, definition, strangers)._faces(None)]
 
     assert steered([TOGETHER, STRANGER], ["a1"]) == [[0, None]]
     assert steered([ALONE, STRANGER], ["a1"]) == [[0, None]]
     assert steered([TOGETHER], ["a1"], "frame") == [[1]]
     assert steered(["c a2 b1"], ["a1", "b2"]) == [[1], [2]]
+    assert steered([TOGETHER], ["a1"], strangers=[0]) == [[1]], "the place decides, even if the stranger matches better"
+    assert steered(["c a2 b1"], ["a1", "b2"], strangers=[1]) == [[0], [2]]
+    assert steered([STRANGER], ["a1"], strangers=[1]) == [[None]]

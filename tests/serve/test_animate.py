@@ -269,7 +269,9 @@ def test_a_continuation_needs_a_verified_video_of_the_same_people_within_the_lim
     for video_id in unverified:
         assert "face verification" in error_of(extend(bench.root, video_id), 400)["message"]
     single, pair = finished(bench, bench.root), finished(bench, bench.root, people=["ada", "bruno"])
+    with_stranger = finished(bench, bench.root, people=[None, "ada"])
     for video_id, fields, param in (
+        (with_stranger, {"people": ["ada", None]}, "model"),
         (single, {"model": f"{BASE}:bruno"}, "model"),
         (single, {"model": BASE}, "model"),
         (single, {"prompt": "a person nods <lora:bruno:1>"}, "model"),
@@ -281,6 +283,7 @@ def test_a_continuation_needs_a_verified_video_of_the_same_people_within_the_lim
     ):
         assert error_of(extend(bench.root, video_id, **fields), 400)["param"] == param
     newer = publish(bench.endpoint.run, "ada", "team-a", 2.0)
+    assert ok(extend(bench.root, with_stranger))["people"] == [None, f"ada@{bench.endpoint.ada.version}"]
     queued = ok(extend(bench.root, pair))
     assert queued["people"] == ok(bench.root.get(f"/v1/videos/{pair}"))["people"]
     assert ok(extend(bench.root, single, model=f"{BASE}:ada"))["lora_version"] == newer.version

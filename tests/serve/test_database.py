@@ -150,6 +150,7 @@ def _is_claimable_before_0008(database: Database, job_id: str) -> bool:
 
 def test_an_old_replica_cannot_claim_a_video_with_a_field_that_it_would_ignore(database: Database) -> None:
     later_fields = {"people": 2, "candidates": 2, "require_verified": True, "steering": 0.4, "quality": "fast"}
+    later_fields["strangers"] = (1,)
     later_fields["source"] = Source("photo", "1.jpg", "uploads/ada/1", "0")
     first_fields = [
         "prompt",

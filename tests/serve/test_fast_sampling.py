@@ -126,6 +126,26 @@ def test_the_distillation_lora_applies_to_all_people_of_a_video(family, monkeypa
     assert_same(fast.sample([PROMPT], [SEED], people=people), expected)
 
 
+def test_strangers_equal_adapters_of_zeros_in_a_batch_with_an_ordinary_video(family, monkeypatch):
+    monkeypatch.setattr(pipeline, "_face_detector", lambda folder, size, threshold: Detector(3))
+    monkeypatch.setattr(pipeline, "resolve", Path)
+    monkeypatch.setattr("magicid.backbones.people.LOOKS", (0.98,))  # Each detection decodes the clip.
+    (person, style), engine, wide = family.loras, family.engine, {"width": 96, "height": 32}
+    fast, ordinary = replace(family.fast, **wide), replace(family.standard, **wide)
+    engine.admit("zeros", replace(fast, people=3), person.scaled(0), person, person.scaled(0), style, steering=Push())
+    engine.admit("ordinary", ordinary, person)
+    expected = finish(engine)
+    engine.admit("styled", replace(fast, people=1, strangers=(0, 2)), person, style, steering=Push())
+    engine.admit("standard", replace(ordinary, people=1, strangers=(1, 2)), person)
+    engine.admit("ordinary", ordinary, person)
+    made = finish(engine)
+    assert_same(made["styled"], expected["zeros"])
+    assert_same(made["ordinary"], expected["ordinary"])
+    backbone = family.backbone.with_sampling(**wide)
+    assert_same(made["standard"], backbone.sample([PROMPT], [SEED], people=[family.states[0], None, None]))
+    assert (made["standard"] - made["ordinary"]).abs().max() > 1e-3
+
+
 @pytest.mark.slow
 def test_compiled_blocks_switch_between_the_modes_and_fast_clips_skip_the_step_cache(tmp_path, monkeypatch):
     monkeypatch.setattr(faster, "COMPILER", "eager")

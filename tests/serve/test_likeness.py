@@ -90,7 +90,7 @@ def test_a_clip_is_compared_with_the_photos_of_the_run_until_the_person_is_delet
     assert other is not None
     assert ada_score.likeness > 0.7 > 0.4 > other.likeness
     assert (ada_score.verified, other.verified) == (True, False)
-    assert judge.rate(job_of("ada"), np.zeros_like(ada)) == (Likeness(0.0, False),), "the clip shows no face"
+    assert judge.rate(job_of("ada"), np.zeros_like(ada)) == (Likeness(0.0, False, False),), "the clip shows no face"
 
     both = np.concatenate([bruno, ada], axis=2)
     score = judge.rate(job_of("ada", "bruno", side_by_side=True), both)
@@ -155,6 +155,17 @@ def test_candidates_are_generated_until_one_is_verified(
     assert bench.take().result(30) == "completed"
     clips = [bench.clips.kept[str(bench.job_row(item).video_uri)] for item in (job, again)]
     assert np.array_equal(*clips), "the reported seed reproduces the clip"
+
+
+def test_a_verified_candidate_without_a_copy_is_preferred(bench: Bench) -> None:
+    copied, single, unlike = Likeness(0.9, True, True), Likeness(0.6, True, False), Likeness(0.3, False, False)
+    ratings = iter([copied, single, unlike, copied, unlike])
+    bench.restart(judge=JudgeWithoutPhotos(rate=lambda job, frames: (next(ratings),)))
+    for delivered, candidates in ((single, 2), (copied, 3)):
+        job = bench.create_job(1, steps=1, candidates=3, require_verified=True)
+        assert bench.take().result(30) == "completed"
+        made = bench.job_row(job).made
+        assert (made.people, made.candidates) == ((delivered,), candidates)
 
 
 @pytest.mark.parametrize(("verdict", "code"), [(0.3, NOT_VERIFIED), (None, LIKENESS_UNKNOWN)])
@@ -301,10 +312,11 @@ def test_the_api_reports_likeness_per_video_and_per_model(
     assert (made["candidates"], made["candidates_made"], made["likeness"], made["verified"]) == (3, None, None, None)
     job = trained.claim()
     assert job.request.candidates == 3
-    trained.finish(job, GenerationResult(57, 2, (Likeness(0.61, True),)))
+    trained.finish(job, GenerationResult(57, 2, (Likeness(0.61, True, True),)))
     video = client.get(f"/v1/videos/{job.id}").json()
     name = f"ada@{trained.ada.version}"
-    assert video["likenesses"] == [{"name": name, "likeness": 0.61, "verified": True}]
+    assert video["likenesses"] == [{"name": name, "likeness": 0.61, "verified": True, "duplicate_face": True}]
+    assert video["duplicate_face"] is True
     reported = ("seed", "candidates", "candidates_made", "likeness", "verified")
     assert [video[field] for field in reported] == [57, 3, 2, 0.61, True]
 
@@ -322,11 +334,11 @@ def test_the_api_reports_likeness_per_video_and_per_model(
 def test_the_webhook_reports_the_lowest_likeness(store: JobStore, database: Database) -> None:
     make_job(store, webhook_url="https://example.com")
     job = claim(store)
-    made = GenerationResult(7, 1, (Likeness(0.61, True), None, Likeness(0.5, False)))
+    made = GenerationResult(7, 1, (Likeness(0.61, True, True), None, Likeness(0.5, False, False)))
     store.complete(job.id, job.fence, video_uri="v", video_sha256="0", made=made)
     with database.reading() as connection:
         body = json.loads(connection.execute(sa.select(outbox.c.body)).scalar_one())
-    assert body["data"] == {"id": job.id, "likeness": 0.5, "verified": False}
+    assert body["data"] == {"id": job.id, "likeness": 0.5, "verified": False, "duplicate_face": True}
 
 
 def test_require_verified_needs_one_person_with_photos(trained: Endpoint, client: httpx.Client) -> None:

@@ -53,10 +53,25 @@ def test_people_are_stored_from_left_to_right(endpoint: Endpoint, client: httpx.
     assert client.get("/v1/limits").json()["max_people"] == 3
 
 
+def test_strangers_keep_their_places(endpoint: Endpoint, client: httpx.Client) -> None:
+    Run(endpoint.run).write(identity_uri("ada"), [Identity("ada", "team-a", [], class_word="woman")], Identity)
+    ada, prompt = f"ada@{endpoint.ada.version}", "a {class_word} and a {class_word}"
+    made = post(client, prompt=prompt, people=[None, "ada", None], lora={"name": "oil"}, require_verified=True)
+    assert (made["people"], made["size"], made["prompt"]) == ([None, ada, None], "144x48", "a person and a woman")
+    job = endpoint.claim()
+    assert (job.request.people, job.request.strangers) == (1, (0, 2))
+    assert [adapter.target.identity_id for adapter in job.adapters] == ["ada", "oil"]
+    form, key = {"prompt": (None, "a"), "people": (None, '["ada", null]')}, {"Idempotency-Key": "k"}
+    assert client.post("/v1/videos", files=form, headers=key).json()["people"] == [ada, None]
+    error_of(client.post("/v1/videos", json={"prompt": "a", "people": [None, "ada"]}, headers=key), 422)
+
+
 @pytest.mark.parametrize(
     ("fields", "param", "message"),
     [
-        ({"people": ["ada"]}, "people", "at least 2"),
+        ({"people": ["ada"]}, "people", "at least 2 entries; form data drops null"),
+        ({"people": [None, None]}, "people", "name at least one person"),
+        ({"people": ["ada", None, None, None]}, "people", "at most 3"),
         ({"people": ["ada", "eve", "oil", "bob"]}, "people", "at most 3"),
         ({"people": ["ada", "ada@latest"]}, "people", "name each person once"),
         ({"people": ["ada", "eve"], "model": f"{BASE}:oil"}, "people", f"leave out model, or make it {BASE}"),

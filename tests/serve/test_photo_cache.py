@@ -1,6 +1,7 @@
 """A replica embeds a person's photos once, and keeps the embeddings only while they are current and permitted."""
 
 from dataclasses import replace
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -34,6 +35,9 @@ class Faces:
         if frames.shape[1:] == PHOTO:
             self.photos.append(frames[0, 0, 0, 0])
         return frames[:, 0, 0, :1].astype(np.float32)
+
+    def detect_all(self, frames, limit):
+        return [[SimpleNamespace(embedding=embedding)] for embedding in self.embed(frames)]
 
 
 def enrol(run, name, value, **changes):

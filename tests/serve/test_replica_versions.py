@@ -60,3 +60,11 @@ def test_a_job_of_a_later_version_needs_no_migration_and_does_not_hold_up_the_qu
     assert store.claim("w") is None
     with pytest.raises(sa.exc.IntegrityError):
         claim_as_last_release(database, too_new)
+
+
+def test_a_replica_that_would_ignore_strangers_claims_no_such_job(store, monkeypatch):
+    job = create(store, people=1, strangers=(0,))
+    with monkeypatch.context() as older:
+        older.setattr(replica_versions, "IS_SUPPORTED", jobs.c.replica_version <= 6)
+        assert store.claim("w") is None
+    assert claim(store).request == job.request

@@ -103,7 +103,7 @@ def test_embeddings_of_another_recogniser_are_not_used_and_an_outage_is_not_take
         steered_toward(str(tmp_path), job_of("person-0"), RECOGNISER)
 
 
-def test_a_video_records_the_steering_of_the_clip_that_was_delivered(bench):
+def test_a_video_records_the_steering_of_the_clip_that_was_delivered(bench, monkeypatch):
     def steering_of(person, further=(), **request):
         job = bench.create_job(person, further, steps=2, **request)
         assert bench.take().result(30) == "completed"
@@ -118,6 +118,11 @@ def test_a_video_records_the_steering_of_the_clip_that_was_delivered(bench):
     assert steering_of(1, [ScaledTarget(bench.targets[2], 1.0)], steering=0.1) == ("applied", (1,))
     assert steerer.calls == [([PHOTOS["person-1"]], 0.1, 7)]
     assert steering_of(2, steering=0.1) == ("no_face", ())
+
+    monkeypatch.setattr(type(bench.backbone), "people", lambda self, count: None)  # This model draws no faces.
+    bench.restart(steerer=(steerer := Steerer({0})))
+    assert steering_of(2, steering=0.1, people=1, strangers=(0, 2)) == ("applied", (0,))
+    assert steerer.calls == [([None, PHOTOS["person-1"], None], 0.1, 7)]
 
     bench.restart(steerer=Steerer(set(), {0}), judge=FakeJudge(0.4, 0.2))
     assert steering_of(2, steering=0.1, candidates=2) == ("no_face", ()), "the first candidate was the better one"

@@ -54,6 +54,7 @@ def test_post_returns_a_stored_queued_video(endpoint: Endpoint, client: httpx.Cl
         "prompt_warning": None,
         "likeness": None,
         "verified": None,
+        "duplicate_face": None,
         "likenesses": [],
         "negative_prompt": None,
         "lora": [{"name": f"ada@{endpoint.ada.version}", "scale": 1.0}],

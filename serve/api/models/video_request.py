@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, Any, get_args
 
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field, model_validator
+from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, model_validator
 from pydantic.json_schema import SkipJsonSchema
 
 from magicid.recipe import Quality
@@ -31,7 +31,21 @@ def _has_boolean(annotation: object) -> bool:
     return annotation is bool or isinstance(annotation, bool) or any(map(_has_boolean, get_args(annotation)))
 
 
-People = Annotated[list[Name], Field(min_length=2, max_length=MAX_PEOPLE), from_json('a list such as ["ada", "bruno"]')]
+def _not_alone(people: Any) -> Any:
+    """Explain a list of one person, which is what the `openai` client sends for a person and a stranger."""
+    if isinstance(people, list) and len(people) == 1:
+        raise ValueError(
+            'needs at least 2 entries; form data drops null, so send a stranger in JSON text: ["ada", null]'
+        )
+    return people
+
+
+People = Annotated[
+    list[Name | None],
+    Field(min_length=2, max_length=MAX_PEOPLE),
+    BeforeValidator(_not_alone),
+    from_json('a list such as ["ada", "bruno"]'),
+]
 Metadata = Annotated[
     dict[
         Annotated[str, Field(min_length=1, max_length=MAX_METADATA_KEY), PLAIN],
@@ -112,7 +126,8 @@ class CreateVideo(BaseModel):
         ge=1,
         le=MAX_CANDIDATES,
         description="The maximum number of clips to generate for each video. Generation stops at the first clip that "
-        "passes face verification, and the clip with the highest likeness is delivered. Every clip uses GPU time.",
+        "is `verified` and has no `duplicate_face`. Otherwise the clips are ranked by these two fields, in this order, "
+        "and then by likeness. Every clip uses GPU time.",
     )
     require_verified: bool = Field(
         False, description="If true, the video fails with `not_verified` unless a clip passes face verification."
@@ -135,7 +150,9 @@ class CreateVideo(BaseModel):
     people: People | None = Field(
         None,
         description="The people to show side by side, from left to right, each as `<identity>` or "
-        "`<identity>@<version or alias>`. Use this instead of naming a person in `model`. Styles still go in `lora`.",
+        "`<identity>@<version or alias>`, or null for a stranger, whom the base model draws. Use this instead of "
+        "naming a person in `model`. Styles still go in `lora`. In a multipart body, send a list with null as JSON "
+        "text.",
     )
     webhook_url: Annotated[Text, Field(min_length=1, max_length=2000)] | None = Field(
         None, description="A URL that receives a signed webhook when the video completes or fails."
@@ -160,6 +177,16 @@ class CreateVideo(BaseModel):
     def sha256(self) -> str:
         """Return a hash of the fields, which does not depend on the media type in which they were sent."""
         return sha256_json(self.model_dump(mode="json", exclude_none=True))
+
+    @property
+    def named_people(self) -> list[str]:
+        """The entries of `people` that are not strangers."""
+        return [name for name in self.people or () if name is not None]
+
+    @property
+    def strangers(self) -> tuple[int, ...]:
+        """The indices of the strangers in `people`."""
+        return tuple(place for place, name in enumerate(self.people or ()) if name is None)
 
     @property
     def loras(self) -> list[Lora]:

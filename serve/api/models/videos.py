@@ -63,6 +63,9 @@ class PersonLikeness(BaseModel):
     name: str = Field(description="The person's adapter, as `<identity>@<version>`.")
     likeness: float | None = Field(description="The cosine similarity to the person's photos, or null without photos.")
     verified: bool | None = Field(description="Whether the person passed face verification, or null if unknown.")
+    duplicate_face: bool | None = Field(
+        None, description="Whether the person's face appears more than once at the same time, or null if unknown."
+    )
 
 
 class SourceVideo(BaseModel):
@@ -114,7 +117,12 @@ class Video(BaseModel):
         "An animated photo and a source video's frames do not count. Null if there are no photos to compare with.",
     )
     verified: bool | None = Field(
-        None, description="Whether every person in the video passed face verification, or null if unknown."
+        None, description="Whether every named person in the video passed face verification, or null if unknown."
+    )
+    duplicate_face: bool | None = Field(
+        None,
+        description="Whether a named person's face appears more than once at the same time, or null if unknown. It "
+        "covers the same frames as `likeness`, and does not affect `verified`. A mirror image counts too.",
     )
     likenesses: list[PersonLikeness] = Field([], description="The likeness and verification of each entry of `lora`.")
     seed: int = Field(description="The seed of the delivered clip. Until there is one, the requested seed.")
@@ -145,7 +153,9 @@ class Video(BaseModel):
     lora: list[UsedLora] = Field(
         [], description="All adapters of the video, starting with the one in `model`. Empty for the base model."
     )
-    people: list[str] = Field([], description="The people from left to right, if the request used `people`.")
+    people: list[str | None] = Field(
+        [], description="The people from left to right, if the request used `people`. A stranger is null."
+    )
     lora_scale: float | None = Field(None, description="The first adapter's strength, or null for the base model.")
     lora_version: str | None = Field(None, description="The first adapter's version, or null for the base model.")
     attempt: int = Field(ge=1, description="Starts at 1 and increases each time the video returns to the queue.")
@@ -211,8 +221,14 @@ class Video(BaseModel):
                 "size": job.request.size,
                 "likeness": result and result.likeness,
                 "verified": result and result.verified,
+                "duplicate_face": result and result.duplicate_face,
                 "likenesses": [
-                    {"name": name, "likeness": score and score.likeness, "verified": score and score.verified}
+                    {
+                        "name": name,
+                        "likeness": score and score.likeness,
+                        "verified": score and score.verified,
+                        "duplicate_face": score and score.duplicate_face,
+                    }
                     for name, score in zip(names, result.people if result else ())
                 ],
                 "seed": result.seed if result else job.request.seed,
@@ -230,7 +246,7 @@ class Video(BaseModel):
                 "guidance_scale": job.request.guidance_scale,
                 "negative_prompt": job.request.negative_prompt,
                 "lora": [{"name": name, "scale": adapter.scale} for name, adapter in zip(names, job.adapters)],
-                "people": names[: job.request.people],
+                "people": job.request.with_strangers(names[: job.request.people]),
                 "lora_scale": job.request.lora_scale if job.target.identity_id else None,
                 "lora_version": job.target.version,
                 "attempt": job.attempt,
