@@ -5,7 +5,7 @@ from __future__ import annotations
 import multiprocessing
 import os
 from collections.abc import Iterator, Mapping, Sequence
-from concurrent.futures import Executor, Future, ProcessPoolExecutor
+from concurrent.futures import Executor, Future, ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import Any
 
@@ -75,7 +75,15 @@ def measuring(recipe: Recipe, workers: int | None = None) -> Iterator[Measuring]
     """
     count = workers or max(1, (os.cpu_count() or 1) - 1)
     context = multiprocessing.get_context("spawn")
-    with ProcessPoolExecutor(count, context, _load_networks, (recipe,)) as pool:
+    with ProcessPoolExecutor(count, context, _start_worker, (recipe,)) as pool:
+        yield Measuring(pool)
+
+
+@contextmanager
+def measuring_in_process(recipe: Recipe) -> Iterator[Measuring]:
+    """Yield a pool that measures in this process, which saves a short experiment the workers' start-up."""
+    _load_networks(recipe)
+    with ThreadPoolExecutor(1) as pool:
         yield Measuring(pool)
 
 
@@ -83,12 +91,16 @@ def _batch_slices(count: int) -> list[slice]:
     return [slice(start, start + _BATCH) for start in range(0, count, _BATCH)]
 
 
-def _load_networks(recipe: Recipe) -> None:
-    global _rewards, _metrics
+def _start_worker(recipe: Recipe) -> None:
     import torch
 
     torch.set_num_threads(1)
     os.environ["CUDA_VISIBLE_DEVICES"] = ""
+    _load_networks(recipe)
+
+
+def _load_networks(recipe: Recipe) -> None:
+    global _rewards, _metrics
     _rewards = {name: reward(recipe) for name, reward in registry.declared(recipe).items() if reward is not OpticalFlow}
     _metrics = Metrics.from_recipe(recipe)
 

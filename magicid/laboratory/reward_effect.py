@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 import torch
 from numpy.typing import NDArray
-from PIL import Image, ImageDraw
+from PIL import Image
 
 from magicid import recipe, storage
 from magicid.backbones import load_backbone
@@ -28,7 +28,8 @@ from magicid.laboratory.clips import Sampler
 from magicid.laboratory.measuring import Measuring, measuring
 from magicid.laboratory.people import StudySubject, heldout_prompts, people
 from magicid.laboratory.repositories import Repositories
-from magicid.laboratory.rounds import Rounds
+from magicid.laboratory.rounds import Rounds, train_on_photos
+from magicid.laboratory.sheet import labelled_rows
 from magicid.laboratory.study import clock
 from magicid.laboratory.training import Trainer
 from magicid.markdown import table
@@ -42,12 +43,11 @@ from magicid.runs import reward_models
 from magicid.runs.directory import Run
 from magicid.schema import EVALUATION_CLIP, Identity, ScoredClip
 from magicid.training.lora import LoraState
-from magicid.training.sft import read_examples
 
 PEOPLE = 4
 SIGNS = {"with": 1, "without": 0, "reversed": -1}
 _LABELS = {"with": "With the reward", "without": "Without it", "reversed": "Sign reversed"}
-_SHOWN_CLIPS, _TILE, _LABEL_WIDTH = 3, 96, 130  # The clips per person in the picture, and two sizes in pixels.
+_SHOWN_CLIPS = 3  # The clips per person in the picture.
 
 Result = Mapping[str, NDArray[Any]]  # One training's `pairs` (1,), and each held-out clip's values and last frame.
 Results = Sequence[Mapping[str, Result]]  # For each person, the result of each variant in `SIGNS`.
@@ -86,14 +86,9 @@ class Experiment:
             self.say(f"{label}: {name} {result['reward'].mean():.4g}, face similarity {result['face_sim'].mean():.3f}")
 
     def _sft(self, identity: Identity) -> LoraState:
-        file, sft = _file(self.out, identity.identity_id, "sft"), self.settings.sft
+        file = _file(self.out, identity.identity_id, "sft")
         if not storage.exists(file):
-            photos = self.repositories.photo_clips(self.settings, identity)
-            clips, texts = read_examples(self.repositories.run.location, map(vars, photos), sft)
-            adapter = self.trainer.sft(
-                f"SFT of {identity.identity_id}", torch.stack(list(clips.values())), list(texts.values()), sft,
-                [sft.steps], list(clips), self.repositories.photo_masks(self.settings, identity),
-            )[sft.steps]  # fmt: skip
+            adapter = train_on_photos(identity, self.settings, self.trainer, self.repositories)
             storage.write_arrays(file, {name: tensor.cpu().numpy() for name, tensor in adapter.items()})
         return {name: torch.from_numpy(array) for name, array in storage.read_arrays(file).items()}
 
@@ -146,13 +141,7 @@ def markdown(results: Results) -> str:
 def picture(results: Results) -> Image.Image:
     """Show each person's first held-out clips, with one row per variant. A column shares its prompt and seed."""
     rows = [[frame for person in results for frame in person[name]["frames"][:_SHOWN_CLIPS]] for name in SIGNS]
-    sheet = Image.new("RGB", (_LABEL_WIDTH + _TILE * len(rows[0]), _TILE * len(rows)), "white")
-    for row, (variant, frames) in enumerate(zip(SIGNS, rows)):
-        ImageDraw.Draw(sheet).text((8, (row + 0.5) * _TILE), _LABELS[variant], "black", anchor="lm", font_size=15)
-        for place, frame in enumerate(frames):
-            tile = Image.fromarray(frame).resize((_TILE - 2, _TILE - 2), Image.Resampling.LANCZOS)
-            sheet.paste(tile, (_LABEL_WIDTH + place * _TILE, row * _TILE))
-    return sheet
+    return labelled_rows({_LABELS[variant]: frames for variant, frames in zip(SIGNS, rows)})
 
 
 def _signed(clip: ScoredClip, sign: int) -> ScoredClip:

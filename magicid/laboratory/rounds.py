@@ -6,6 +6,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 
+import torch
+
 from magicid.laboratory.repositories import Repositories
 from magicid.laboratory.training import Trainer
 from magicid.method.retention import describe, guidance_weight
@@ -25,6 +27,17 @@ from magicid.training.lora import LoraState
 from magicid.training.objective import RoundData
 from magicid.training.own_clips import OwnClips, read_neutral_text
 from magicid.training.pairs import PairStore
+from magicid.training.sft import read_examples
+
+
+def train_on_photos(person: Identity, settings: Recipe, trainer: Trainer, repositories: Repositories) -> LoraState:
+    """Run SFT as a run does, and return the adapter from which the person's rounds start."""
+    photos, sft = repositories.photo_clips(settings, person), settings.sft
+    clips, texts = read_examples(repositories.run.location, map(vars, photos), sft)
+    return trainer.sft(
+        f"SFT of {person.identity_id}", torch.stack(list(clips.values())), list(texts.values()), sft, [sft.steps],
+        list(clips), repositories.photo_masks(settings, person),
+    )[sft.steps]  # fmt: skip
 
 
 @dataclass(frozen=True)

@@ -21,7 +21,7 @@ from magicid.storage import sha256_json
 from magicid.training.engine import Engine
 from magicid.training.engines import create_engine
 from magicid.training.hpo import optimize, rate_factor
-from magicid.training.loop import TrainingResult
+from magicid.training.loop import LogRow, TrainingResult
 from magicid.training.lora import LoraState
 from magicid.training.losses.base import TrainingContext
 from magicid.training.objective import RoundData, build_objective
@@ -95,12 +95,14 @@ class Trainer:
         backbone: The video model.
         settings: The recipe from which the model was loaded.
         say: A callback that receives a message after each completed training.
+        on_log: A callback that receives a log row every `trainer.log_every` steps.
     """
 
     engine: Engine
     backbone: VideoBackbone
     settings: recipe.Recipe
     say: Say
+    on_log: Callable[[LogRow], None] = lambda row: None
 
     @classmethod
     def load(cls, settings: recipe.Recipe, device: torch.device, say: Say) -> Trainer:
@@ -179,7 +181,7 @@ class Trainer:
             if step in at:
                 snapshots[step] = self.engine.lora_state()
 
-        result = train(on_step=take_snapshot)
+        result = train(on_step=take_snapshot, on_log=self.on_log)
         loss = next(row["loss"] for row in reversed(result.history) if "loss" in row)
         self.say(f"{name}: loss {loss:.4f} after {result.steps} steps")
         return snapshots

@@ -1,0 +1,33 @@
+"""The command that tries a recipe on one person without Ray."""
+
+import re
+
+import pytest
+from PIL import Image
+
+from magicid.laboratory import trial
+
+
+@pytest.mark.studies
+def test_the_trial_prints_losses_and_metrics_and_saves_the_frames(tmp_path, capsys):
+    short = [
+        "sft.steps=5",
+        "hpo.steps=5",
+        "evaluation.clips=1",
+        "repository.trained_clips=2",
+        "repository.base_clips=1",
+    ]
+    trial.main(["--out", str(tmp_path), "--device", "cpu", "--set", *short])
+    printed = capsys.readouterr().out
+    assert re.search(r"step 5, loss \S+ likeness \S+ head_colour \S+ held", printed)
+    assert re.search(r"After HPO( \| -?\d+\.\d\d){5}", printed)
+    assert Image.open(tmp_path / "frames.png").height == 4 * 96
+
+
+@pytest.mark.parametrize(
+    ("arguments", "advice"), [(["--recipe", "wan-480p"], 'extends = "demo"'), (["--set", "hpo.stps=1"], "hpo.steps")]
+)
+def test_an_unusable_recipe_is_rejected_with_advice(arguments, advice, capsys):
+    with pytest.raises(SystemExit):
+        trial.main(arguments)
+    assert advice in capsys.readouterr().err
