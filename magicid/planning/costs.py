@@ -13,6 +13,7 @@ from magicid import schema, video_models
 from magicid.clips.wanted import frames_of, passes
 from magicid.planning.sizes import Sizes
 from magicid.recipe import Quality, Recipe
+from magicid.training.losses.registry import enabled_losses
 from magicid.video_models.base import Flops
 
 # Attention's backward pass takes five matrix products to its forward pass's two, because it recomputes the scores
@@ -138,23 +139,22 @@ class Costs:
         return self.recipe.hpo.batch_size * 2 * clip
 
     def _own_clip_loss(self) -> float:
-        """Return the FLOPs of a batch of the face-identity and reference losses, which use `hpo.face_frames` frames.
+        """Return the FLOPs of a batch of the losses on single clips, which use `hpo.face_frames` frames.
 
-        A clip takes one training pass and one forward pass of the reference. The motion guidance adds a forward pass of
-        the base model, and its prompt contrast another of the reference. Both are counted for every person.
+        They share one training pass and the frozen models' passes. Those of the motion guidance count for every person.
         """
         hpo = self.recipe.hpo
         forward = self._training_forward(hpo.face_frames)
         training = training_flops(forward, checkpointing=self.recipe.trainer.gradient_checkpointing)
-        guidance_passes = 1 + bool(hpo.prompt_contrast) if hpo.motion_guidance else 0
-        return hpo.batch_size * (training + (1 + guidance_passes) * forward.total)
+        frozen_passes = {name for loss in enabled_losses(hpo) for name in loss.planned_passes(hpo)}
+        return hpo.batch_size * (training + len(frozen_passes) * forward.total)
 
     def _experts(self) -> int:
         return len(video_models.get(self.recipe.backbone.kind).experts)
 
     def _experts_with_own_clips(self) -> int:
-        """The motion guidance trains every expert, but the face-identity loss only the one for low noise."""
-        return self._experts() if self.recipe.hpo.motion_guidance else int(bool(self.recipe.hpo.likeness))
+        hpo = self.recipe.hpo
+        return max((loss.planned_experts(hpo, self._experts()) for loss in enabled_losses(hpo)), default=0)
 
     def reference_errors(self) -> float:
         """Return the FLOPs of computing the frozen reference model's errors for one pair and one noise sample.

@@ -18,6 +18,7 @@ from magicid.recipe import Recipe
 from magicid.rewards import FACE_PIXELS
 from magicid.rewards.base import Reward
 from magicid.rewards.built_in import OpticalFlow, PromptFollowing
+from magicid.training.losses.registry import decodes_faces
 
 GIB = 2**30
 CUDA_OVERHEAD_GIB = 1.5  # per process: the CUDA context, cuDNN's workspaces and fragmentation
@@ -98,7 +99,7 @@ def training_memory(recipe: Recipe, size: Sizes) -> MemoryNeed:
     working = backward * unit
     if recipe.backbone.storage_dtype:  # the backward pass keeps one block's weights in 16 bits
         working += size.parameters.transformer / size.blocks * _BYTES[recipe.backbone.dtype]
-    face = _face_bytes(recipe, size) if recipe.hpo.likeness else 0.0
+    face = _face_bytes(recipe, size) if decodes_faces(recipe.hpo) else 0.0
     if face or recipe.stills.times:
         weights += vae_bytes(recipe, size)
     if face:

@@ -18,6 +18,7 @@ from torch.nn import functional as F
 _CELLS, _SAMPLES = 8, 4  # Along each side of the grid, and of a cell.
 _HALF_WIDTH, _HALF_HEIGHT = 2.4, 2.6  # Around the point between the eyes.
 _FACE_CELLS = np.s_[4:6, 3:5]  # The cheeks, the nose and the mouth.
+_COLLAR_CELLS = np.s_[7, 2:6]
 _MIN_MASK_WEIGHT = 0.7
 _MIN_PHOTOS = 2
 # A cell shows the same thing in all photos if it varies by less than this, or by less than twice as much as the face,
@@ -53,7 +54,14 @@ class HeadColours:
         deviation = (colours - colours.nanmedian(0).values).abs().nanmean((0, 1))
         used = deviation <= max(_SAME_COLOUR, 2 * float(deviation[_FACE_CELLS].nanmean().nan_to_num()))
         used &= (weights.nanmean(0) > _MIN_MASK_WEIGHT) & (weights.isfinite().sum(0) >= _MIN_PHOTOS)
+        used[_COLLAR_CELLS] = False
         return cls(colours.nan_to_num(1).amin(0), colours.nan_to_num(0).amax(0), used) if used.any() else None
+
+    @classmethod
+    def plain_grey(cls) -> HeadColours:
+        """Return a range of one colour, for measuring time and memory without photos."""
+        grey = torch.full((3, _CELLS, _CELLS), 0.5)
+        return cls(grey, grey, grey[0].bool())
 
     def distance(self, pictures_NCHW: Tensor, landmarks_N52: NDArray[np.floating]) -> Tensor:
         """Return the mean distance of N heads (RGB, 0..255) from the range. Cells beyond the pictures do not count."""

@@ -5,6 +5,7 @@ import pytest
 import torch
 
 from magicid.backbones import load_backbone
+from magicid.rewards.head_colours import HeadColours
 from magicid.training.checkpoint import CheckpointStore
 from magicid.training.hpo import optimize
 from magicid.training.losses.base import TrainingContext
@@ -28,7 +29,9 @@ CASES = [
 @pytest.mark.usefixtures("deepspeed_on_device")
 @pytest.mark.parametrize(("name", "storage_dtype", "zero_stage"), CASES)
 def test_training_changes_every_tensor_and_resumes_exactly(folders, tmp_path, name, storage_dtype, zero_stage):
-    recipe = bfloat16_recipe(folders, name, storage_dtype, trainer__zero_stage=zero_stage, **TWO_STEPS)
+    recipe = bfloat16_recipe(
+        folders, name, storage_dtype, trainer__zero_stage=zero_stage, hpo__head_colour=1, **TWO_STEPS
+    )
     text = load_backbone(recipe, parts=("text",), device=DEVICE).encode_prompts(["a man jumps"])
     worker = TrainingWorker(recipe, None, DEVICE)
     engine, backbone = worker.engine, worker.backbone
@@ -49,7 +52,7 @@ def test_training_changes_every_tensor_and_resumes_exactly(folders, tmp_path, na
     checkpoints = CheckpointStore(str(tmp_path), "hpo")
     context = TrainingContext(engine, backbone, recipe.hpo, recipe.trainer, 6.0)
     face = worker._likeness, TARGET_EMBEDDING
-    data = RoundData(pairs, face_clips, backbone.model.frame_step, lambda: face, 2.0, text)
+    data = RoundData(pairs, face_clips, backbone.model.frame_step, lambda: face, 2.0, text, HeadColours.plain_grey)
 
     def run_hpo():
         return optimize(context, build_objective(context, data), after_sft, checkpoints).lora_state

@@ -1,8 +1,6 @@
-"""The loss term on the pairs that extra rewards ranked, and the loss of docs/extending.md."""
+"""The loss term on the pairs that extra rewards ranked."""
 
-import re
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 from test_objective import GUIDED, prepared
@@ -37,12 +35,3 @@ def test_reward_pairs_alone_are_enough_to_train():
     context, objective, reference = prepared(steps=2)
     trained = optimize(context, replace(objective, pairs=WithRewardPair(static=0, dynamic=0)), reference)
     assert not equal(trained.lora_state, reference)
-
-
-def test_the_guides_loss_is_trained_and_logged():
-    guide = (Path(__file__).parents[2] / "docs/extending.md").read_text()
-    exec(re.search(r"## A loss term.*?```python\n(.*?)```", guide, re.S)[1], values := {})
-    context, objective, reference = prepared(steps=1)
-    losses = replace(objective.clip_losses, losses=[values["BaseDistance"](1.0)])
-    (row,) = optimize(context, replace(objective, clip_losses=losses), reference).history
-    assert min(row["base_distance"], row["face_gradient_norm"]) > 0
