@@ -79,7 +79,7 @@ test-studies: $(READY)  ## Measure the shipped networks and repeat the small stu
 test-all: lint test-studies test test-simulated-gpu test-gpu-memory test-jobs test-distributed  ## Run all of the above, before a release.
 
 test-gpu: $(READY)  ## Test this machine's GPU, and measure its speed on RECIPE=wan-480p.
-	@$(BIN)/python -m tests.gpu && $(BIN)/magicid rehearse --recipe $(RECIPE)
+	@$(BIN)/python -m tests.gpu; tests=$$?; $(BIN)/magicid rehearse --recipe $(RECIPE) && exit $$tests
 
 soak: $(READY)  ## Run the fault-injection and load tests, which take hours.
 	@$(BIN)/python -m pytest -m soak --timeout 3600 $(PYTEST)

@@ -5,9 +5,14 @@ job is in `ray_jobs` and the endpoint in `serve`. Data flows one way:
 Identity + Prompt -> Clip -> Rewards -> Pair -> Adapter -> Video.
 """
 
+import os
+
 from magicid import moved
 from magicid.version import VERSION
 
 __version__ = VERSION
 
 moved.install()
+
+# CUDA would number the fastest GPU first, unlike nvidia-smi, from which magicid plans. It reads this only once.
+os.environ.setdefault("CUDA_DEVICE_ORDER", "PCI_BUS_ID")

@@ -56,9 +56,11 @@ def cuda_error() -> MagicIDError | None:
     if torch.cuda.is_available():  # NVIDIA's forward-compatibility package can make an old driver work.
         return None
     if is_too_old:
+        runs_cuda_12 = int(driver.partition(".")[0]) >= machine.minimum_driver("12")
+        otherwise = "install a CUDA 12 build of torch (docs/install.md)" if runs_cuda_12 else "use another machine"
         return MagicIDError(
             f"the NVIDIA driver is {driver}, but the installed torch (CUDA {cuda}) needs {minimum} or later",
-            f"update the driver{' in Windows' if machine.is_wsl() else ''}, or use a machine with a newer one",
+            f"update the driver{' in Windows' if machine.is_wsl() else ''}, or {otherwise}",
         )
     if not cuda:
         return MagicIDError("the installed torch was built without CUDA", "install a CUDA build of torch")

@@ -63,6 +63,12 @@ def gpus_are_hidden() -> bool:
     return os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1", "NoDevFiles")  # Slurm may set the last value.
 
 
+def gpu_numbers_may_differ() -> bool:
+    """Return whether the numbers in CUDA_VISIBLE_DEVICES may mean other GPUs to CUDA than to `local_gpus`."""
+    has_numbers = os.environ.get("CUDA_VISIBLE_DEVICES", "")[:1].isdecimal()
+    return has_numbers and os.environ.get("CUDA_DEVICE_ORDER") != "PCI_BUS_ID"
+
+
 def local_gpus() -> list[Gpu]:
     """Return this machine's NVIDIA GPUs, limited to CUDA_VISIBLE_DEVICES if it is set, or [] if nvidia-smi fails."""
     if gpus_are_hidden():

@@ -8,7 +8,7 @@ import torch
 
 from magicid import recipe
 from magicid.errors import GpuMemoryError, RewardError
-from magicid.out_of_memory import Stage, explained
+from magicid.out_of_memory import Stage, explained, is_out_of_memory
 
 CUDA_MESSAGE = "CUDA out of memory. Tried to allocate 2.00 GiB. GPU 0 has a total capacity of 22.05 GiB."
 
@@ -67,3 +67,21 @@ def test_an_allocation_of_a_cuda_library_counts_too(message):
     with pytest.raises(GpuMemoryError) as caught, explained("decoding", recipe.load("wan22-5b")):
         raise RuntimeError(message)
     assert caught.value.stage == "decoding"
+
+
+@pytest.mark.parametrize(
+    ("error", "if_full", "if_empty"),
+    [
+        (RuntimeError("GET was unable to find an engine to execute this computation"), True, False),
+        (RuntimeError("cuDNN error: CUDNN_STATUS_NOT_INITIALIZED"), True, False),
+        (RuntimeError("Triton Error [CUDA]: out of memory"), True, True),
+        (RuntimeError("ncclUnhandledCudaError\nCuda failure 2 'out of memory'"), True, True),
+        (GpuMemoryError("too small", "use a larger GPU"), True, True),
+        (RuntimeError("CUDA error: an illegal memory access was encountered"), False, False),
+        (RewardError("cannot rate the prompt 'CUDA out of memory'", "change it"), False, False),
+    ],
+)
+def test_an_error_with_other_causes_counts_only_on_a_full_gpu(monkeypatch, error, if_full, if_empty):
+    for free, expected in ((8 << 20, if_full), (20 << 30, if_empty)):
+        monkeypatch.setattr(torch.cuda, "mem_get_info", lambda free=free: (free, 24 << 30))
+        assert is_out_of_memory(error) == expected

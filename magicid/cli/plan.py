@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 from dataclasses import asdict, replace
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import typer
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
     from magicid.planning.video_time import VideoTime
 
 _RECIPE = typer.Option("hunyuan-480p", "--recipe", help="The name of a shipped recipe, or a .toml file.")
+_REHEARSAL_FILE = "rehearsal.jsonl"
 _PARTS = typer.Option(
     [], "--part", help="A part to run: transformer, vae, sft, hpo or mp4. May be repeated. The default is all parts."
 )
@@ -37,37 +39,57 @@ def plan(
     recipe_name: str = _RECIPE,
     people: int = typer.Option(1, min=1, help="The number of people to train adapters for."),
     gpus: int = typer.Option(1, min=1, help="The number of GPUs."),
-    gpu: str = typer.Option("h100", help=f"The GPU model: {', '.join(CARDS)}."),
+    gpu: str = typer.Option("h100", help=f"The GPU model: {', '.join(CARDS)}. A rehearsed one replaces the default."),
     share: float | None = typer.Option(
-        None, min=0.01, max=1, help="The fraction of the GPU's peak FLOP/s that is reached. The default is 0.4."
+        None,
+        min=0.01,
+        max=1,
+        help="The fraction of the GPU's peak FLOP/s on clips; single frames get half of it. It replaces a "
+        "rehearsal's measurements. The default is 0.4.",
     ),
     as_json: bool = typer.Option(
         False, "--json", help="Print JSON. `magicid.planning.plan.to_json` documents the keys."
+    ),
+    rehearsal_file: str = typer.Option(
+        "", "--rehearsal", help=f"The results of `magicid rehearse`. The default is {_REHEARSAL_FILE}, if it exists."
     ),
 ) -> None:
     """Estimate a run's GPU-hours per stage and its memory per process.
 
     The estimate is based on FLOP counts and needs no weights, GPU or cluster. If the model folder exists, the model's
-    sizes are read from it. On a machine with a GPU, the command also says whether the job fits there. Override any
+    sizes are read from it. On a machine with a GPU, the command also says whether the job fits there. Speeds that
+    `magicid rehearse` has measured for the same settings and GPU model replace the assumed ones. Override any
     recipe key with --section.key=value.
     """
     from magicid import machine
-    from magicid.planning import cards
+    from magicid.planning import cards, rehearsal
     from magicid.planning import plan as planning
     from magicid.planning.detection import planned_gib
     from magicid.planning.scaling import speedup
 
     settings = load_recipe(recipe_name, context)
-    card, explicit = cards.get(gpu), explicit_keys(recipe_name, context)
-    local_gpus = machine.local_gpus()
-    of_this_model = [local for local in local_gpus if cards.called(local.name) == card]
-    card = replace(card, gib=planned_gib(settings, of_this_model) or card.gib)
-    planned = planning.plan(settings, card, share or planning.SHARE, explicit)
+    explicit, local_gpus = explicit_keys(recipe_name, context), machine.local_gpus()
+    file = Path(rehearsal_file or _REHEARSAL_FILE)
+    rows = rehearsal.read(file) if not share and (rehearsal_file or file.exists()) else []
+    source = context.get_parameter_source("gpu")
+    rehearsed = rehearsal.measured_card(settings, rows) if source and source.name == "DEFAULT" else None
+
+    def plan_for(card: cards.Card) -> Plan:
+        of_this_model = [local for local in local_gpus if cards.called(local.name) == card]
+        card = replace(card, gib=planned_gib(settings, of_this_model) or card.gib)
+        return rehearsal.with_measurements(planning.plan(settings, card, share or planning.SHARE, explicit), rows)
+
+    planned = plan_for(rehearsed or cards.get(gpu))
+    if rehearsed and not planned.measured:  # It was rehearsed with other settings.
+        planned = plan_for(cards.get(gpu))
+    card = planned.card
     if as_json:
         typer.echo(json.dumps(planning.to_json(planned, people, gpus), indent=2))
         return
-    speed = f"{planned.share:.0%} of its {card.tflops:.0f} TFLOP/s"
-    typer.echo(f"{settings.name}: {planned.source}. {card.title} at {speed}\n")
+    typer.echo(f"{settings.name}: {planned.source}. {card.title} {_format_speed(planned)}")
+    if rows and not planned.measured:
+        typer.echo(f"{file} has no measurements for these settings on this GPU model.")
+    typer.echo()
     show(["stage", "amount", "GPU-hours", "with cache"], _stage_rows(planned, people))
     if sample := max(stage.max_people for stage in planned.stages):
         typer.echo(f"SFT is evaluated only for the first {sample} people (evaluation.sft_identities).")
@@ -90,12 +112,24 @@ def plan(
     if largest > 1:
         typer.echo(f"{largest} GPUs of one node are assumed to be {speedup(largest):.1f} times as fast as one.")
     typer.echo("The times include the VAE and MP4 encoding, but not model loading and the reward models.")
-    typer.echo('"with cache" means --backbone.cache=first-block. It assumes that clips are')
-    typer.echo(f"generated {planning.CACHE_FACTOR} times as fast, as published for HunyuanVideo.\n")
+    typer.echo('"with cache" means --backbone.cache=first-block.')
+    if cached := [stage.name for stage in planned.stages if stage.cache_factor > 1]:
+        typer.echo(f"Its published speed-up of {planning.CACHE_FACTOR} is assumed for: {', '.join(cached)}.\n")
+    else:
+        typer.echo("No gain is assumed, because we know of none for this model with these steps.\n")
     _show_memory(planned, explicit)
     if local_gpus:
         typer.echo(f"\nOn this machine ({', '.join(dict.fromkeys(local.name for local in local_gpus))}):")
         _show_machine(planned, explicit)
+
+
+def _format_speed(planned: Plan) -> str:
+    from magicid.planning.plan import SINGLE_FRAME_SPEED
+
+    if planned.measured:
+        return f"at {planned.speed / 1e12:.0f} TFLOP/s on clips, with measurements of: {', '.join(planned.measured)}"
+    single = SINGLE_FRAME_SPEED * planned.share
+    return f"at {planned.share:.0%} of its {planned.card.tflops:.0f} TFLOP/s, and {single:.0%} on single frames"
 
 
 def _show_machine(planned: Plan, explicit: set[str]) -> None:
@@ -150,7 +184,7 @@ def rehearse(
     context: typer.Context,
     recipe_name: str = _RECIPE,
     parts: list[str] = _PARTS,
-    out: str = typer.Option("rehearsal.jsonl", help="A local JSON Lines file that receives one result per part."),
+    out: str = typer.Option(_REHEARSAL_FILE, help="A local JSON Lines file that receives one result per part."),
 ) -> None:
     """Measure this machine's speed and memory by running each stage once with random weights.
 
@@ -159,17 +193,16 @@ def rehearse(
     --out file into estimates of the hours per person and the seconds per served video.
 
     On a GPU, a part runs with the memory-saving settings that the job would choose, and also holds the memory of the
-    other models in the job's process.
+    other models in the job's process. Training uses the engine of a job's single worker. The HPO step decodes the
+    largest permitted faces, and uses the recipe's face recogniser once `magicid models fetch` has downloaded it.
 
     Without a GPU, only one model block of each kind is run, on a short clip, and the full cost is extrapolated.
 
     The exit code is 1 if a part ran out of memory. Override any recipe key with --section.key=value.
     """
-    from pathlib import Path
-
     from magicid.errors import MagicIDError
-    from magicid.planning import cards, rehearsal
     from magicid.planning import plan as planning
+    from magicid.planning import rehearsal
 
     settings, file = load_recipe(recipe_name, context), Path(out)
     if unknown := sorted(set(parts) - set(rehearsal.PARTS)):
@@ -185,15 +218,16 @@ def rehearse(
         row = rehearsal.rehearse(part, settings)
         rehearsal.keep(row, file)
         typer.echo(_format_result(row))
+        if row.warning:
+            typer.echo(f"warning: {row.warning}")
         failed |= bool(row.problem)
     rows = rehearsal.read(file)
     for quality, seconds in rehearsal.served_videos(settings, rows).items():
         typer.echo(f"a {quality} video takes {_format_video(seconds)}")
     if hours := rehearsal.hours_of_a_person(settings, rows):
         typer.echo(f"one person takes {planning.format_hours(hours)} hours on this device, including the evaluation")
-        if card := cards.called(next(row.device for row in reversed(rows) if row.tflops)):
-            share = planning.plan(settings, card, 1.0).hours(planning.PERSON, planning.EVALUATION) / hours
-            typer.echo(f"that is {share:.0%} of its peak speed; use `magicid plan --share {share:.2f}`")
+    if rehearsal.measured_card(settings, rows):
+        typer.echo(f"`magicid plan --recipe {recipe_name} --rehearsal {file}` uses these measurements")
     if failed:
         raise typer.Exit(1)
 

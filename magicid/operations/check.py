@@ -1,7 +1,8 @@
 """Checks a run's prerequisites before it starts: weights, licences, the machine, storage and prompts.
 
 The checks are fast and need no GPU. They read only the headers of weight files and write only a small probe file.
-The exception is a reward from another package, which is loaded, because only its own code knows what it needs.
+Two things are loaded: a reward from another package, because only its own code knows what it needs, and the face
+recogniser, which a run would first try in torch during HPO.
 """
 
 from __future__ import annotations
@@ -20,19 +21,21 @@ from magicid.errors import BackboneError, RecipeError, RewardError, StorageError
 from magicid.evaluation.paper import empty_columns
 from magicid.models.download import cache, sources
 from magicid.models.inspection.loaders import check_model, check_raft_file
-from magicid.models.locations import is_remote, require, resolve
+from magicid.models.locations import is_only_remote, is_remote, require, resolve
 from magicid.operations import run_prompts
 from magicid.planning import memory, requirements
 from magicid.planning.findings import Finding, Level
 from magicid.planning.needed_models import OPTIONAL_FEATURES, model_locations, optional_locations
+from magicid.planning.sizes import published_sizes
 from magicid.recipe import Recipe, shipped
-from magicid.rewards import registry
+from magicid.rewards import largest_face_px, registry
 from magicid.runs.directory import Run
 from magicid.storage import check_creates_once, check_deletable, public_name
 
 __all__ = ["Finding", "Level", "check", "licences", "machine_gib", "smallest_gpu_gib"]
 
 _LOW_DISK_GIB = 1
+_CLOSE_UP = 0.5  # A close-up's face is assumed to fill this fraction of the frame's shorter side.
 
 
 def check(
@@ -62,6 +65,10 @@ def check(
         findings.append(Finding("error", "rewards.extra", error.problem, error.action))
         recipe = recipe.without_extra_rewards()
     findings += [*licences(recipe), *_weights(recipe), *_evaluation(recipe)]
+    if recipe.hpo.steps and recipe.hpo.likeness:
+        if not any(found.subject == "rewards.identity" and found.level == "error" for found in findings):
+            findings += _recogniser_in_torch(recipe.rewards.identity)
+        findings += _close_ups(recipe)
     findings += _speedups(recipe)
     findings += requirements.findings(recipe, explicit, cluster_cpus=cpus, cluster_gpu_gib=gpu_gib)
     findings += _prompts(recipe, out)
@@ -145,6 +152,30 @@ def _check_location(key: str, location: str, kind: str) -> str:
         require(location)
         check_model(key, location, kind)
     return f"found {public_name(location)}; each node fetches a copy when it first needs it"
+
+
+def _recogniser_in_torch(location: str) -> Iterator[Finding]:
+    """Run the face recogniser in torch, as the face-identity loss does, unless it is bundled or not on this machine."""
+    if location.startswith("world:") or is_only_remote(location):
+        return
+    from magicid.rewards.recogniser import Recogniser
+
+    try:
+        Recogniser.from_pretrained(resolve(location))
+    except RewardError as error:
+        yield Finding("error", "face-identity loss", error.problem, error.action)
+    else:
+        yield Finding("ok", "face-identity loss", "the recogniser gives the same embeddings in torch", "")
+
+
+def _close_ups(recipe: Recipe) -> Iterator[Finding]:
+    """Warn if the frames are so large that the face-identity loss can decode only the first frame of a close-up."""
+    size = published_sizes(recipe)
+    share = largest_face_px(size.temporal + 1, size.spatial) / min(recipe.sampling.height, recipe.sampling.width)
+    if share < _CLOSE_UP:
+        problem = f"if a face fills over {share:.0%} of the shorter side, the face-identity loss sees only frame 0"
+        action = "if the report shows less face similarity in the clips' last third, train with prompts for wider shots"
+        yield Finding("warning", "close-ups", problem, action)
 
 
 def _evaluation(recipe: Recipe) -> Iterator[Finding]:

@@ -153,7 +153,7 @@ def _open(data: bytes, decoder: str) -> Image.Image:
     if decoder != "HEIF":
         return Image.open(io.BytesIO(data), formats=(decoder,))
     # Not registered with Pillow, which would then try it on every image in the process.
-    from pi_heif import HeifImageFile
+    from pillow_heif import HeifImageFile
 
     try:
         return HeifImageFile(io.BytesIO(data))

@@ -13,7 +13,7 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from magicid import schema, video_models
-from magicid.clips.wanted import frames_of
+from magicid.clips.wanted import frames_of, quality_of, sampling_steps
 from magicid.errors import MagicIDError
 from magicid.method.rounds import checkpoint_steps
 from magicid.planning import cards, fitting
@@ -23,11 +23,12 @@ from magicid.planning.memory import MemoryNeed
 from magicid.planning.scaling import EFFICIENCY, group_sizes, speedup
 from magicid.planning.sizes import sizes
 from magicid.planning.splitting import gpu_counts
-from magicid.planning.video_time import VideoTime, video_time
-from magicid.recipe import Quality, Recipe
+from magicid.planning.video_time import VideoTime, on_gpus, video_time
+from magicid.recipe import STANDARD, Quality, Recipe
 from magicid.recipe.needed import needs_base_clips, needs_still
 
 SHARE = 0.4  # the assumed fraction of the GPU's peak speed, which is typical of large training jobs
+SINGLE_FRAME_SPEED = 0.5  # the assumed speed on one frame, whose few tokens do not fill a GPU, relative to a clip
 # HunyuanVideo with a first-block cache, by huggingface.co/docs/diffusers/optimization/para_attn: 2271 s instead of 3676
 CACHE_FACTOR = 1.62
 SFT, HPO, CLIPS = "sft", "hpo", "GenerateClips"  # the ledger's categories of device-seconds
@@ -54,6 +55,9 @@ class Stage:
         vae_flops, vae_speed: the VAE's FLOPs, and its speed as a fraction of the transformer's.
         mp4_s: the seconds of encoding one clip as MP4. Only the last clip's count: the others overlap with sampling.
         max_people: the most people of a run for whom it runs, or 0 for no limit.
+        single_frame_flops: the part of `flops` that is assumed to run at `SINGLE_FRAME_SPEED`.
+        speed_factor: the transformer's measured speed in this stage, relative to its speed while sampling a clip.
+        cache_factor: the published speed-up of its clips by the first-block cache, or 1 if there is none.
     """
 
     name: str
@@ -69,19 +73,26 @@ class Stage:
     vae_speed: float = 1.0
     mp4_s: float = 0.0
     max_people: int = 0
+    single_frame_flops: float = 0.0
+    speed_factor: float = 1.0
+    cache_factor: float = 1.0
 
     def repeats(self, people: int) -> int:
         """Return how often the stage runs for `people` people who share a class word."""
         return 1 if self.per == CLASS_WORD else min(people, self.max_people or people)
 
+    def transformer_seconds(self, speed: float) -> float:
+        """Return the transformer's GPU-seconds, if it samples clips at `speed` FLOPs per second."""
+        return (self.flops + self.single_frame_flops * (1 / SINGLE_FRAME_SPEED - 1)) / (self.speed_factor * speed)
+
     def hours(self, speed: float) -> float:
-        """Return the GPU-hours if the transformer reaches `speed` FLOPs per second."""
-        return ((self.flops + self.vae_flops / self.vae_speed) / speed + self.mp4_s) / 3600
+        """Return the GPU-hours if the transformer samples clips at `speed` FLOPs per second."""
+        return (self.transformer_seconds(speed) + self.vae_flops / self.vae_speed / speed + self.mp4_s) / 3600
 
     def wall_hours(self, speed: float, gpus: int) -> float:
         """Return the wall-clock hours on idle GPUs, assuming that a node holds the largest token group."""
         group = max((size for size in self.group_sizes if size <= gpus), default=1)
-        saved = self.split_flops * (1 - 1 / speedup(group)) / speed / 3600
+        saved = self.split_flops * (1 - 1 / speedup(group)) / (self.speed_factor * speed) / 3600
         return (self.hours(speed) - saved) / min(gpus, self.gpus)
 
 
@@ -106,15 +117,18 @@ def stages(recipe: Recipe, costs: Costs) -> list[Stage]:
             return []
         flops = count * costs.clip(kind, quality)
         stage = Stage(name, f"{count} clips", flops, count, CLIPS, per, kind != schema.EVALUATION_CLIP)
+        is_standard = (quality or quality_of(recipe, kind)) == STANDARD  # Fast clips skip the cache.
+        if is_standard and 0 < costs.sizes.model.cache_steps <= sampling_steps(recipe, kind, quality):
+            stage = replace(stage, cache_factor=CACHE_FACTOR)
         still_copies = count if kind == schema.TRAINED_CLIP and needs_still(recipe.selection) else 0
         return [with_vae(stage, kind, count, still_copies)]
 
     def training(name: str, amount: str, flops: float, batch_size: int, busy: str) -> Stage:
         workers = recipe.resources.workers_per_slot
+        on_clips = flops * (costs.sft_clip_share() if busy == SFT and flops else 1.0)
         return Stage(
             name, amount, flops, batch_size / -(-batch_size // workers), busy, PERSON,
-            split_flops=flops * (costs.sft_clip_share() if busy == SFT and flops else 1.0),
-            group_sizes=tuple(group_sizes(recipe, busy)),
+            split_flops=on_clips, single_frame_flops=flops - on_clips, group_sizes=tuple(group_sizes(recipe, busy)),
         )  # fmt: skip
 
     base = recipe.repository.base_clips if hpo.steps and needs_base_clips(recipe) else 0
@@ -122,7 +136,8 @@ def stages(recipe: Recipe, costs: Costs) -> list[Stage]:
     work = [with_vae(sft_stage, schema.STATIC_CLIP, PHOTOS, PHOTOS)]
     if stills := len(recipe.stills.due_steps(sft.steps)) * recipe.stills.count:
         workers = recipe.resources.workers_per_slot  # each of them takes the same forward passes
-        work.append(Stage(STILLS, f"{stills} stills", workers * stills * costs.still(), workers, SFT, PERSON))
+        stage = Stage(STILLS, f"{stills} stills", workers * stills * costs.still(), workers, SFT, PERSON)
+        work.append(replace(stage, single_frame_flops=stage.flops) if recipe.stills.frames == 1 else stage)
     work += clips("clips of the base model", base, CLASS_WORD, schema.BASE_CLIP)
     if hpo.steps:
         work += clips("clips of the SFT model", recipe.repository.trained_clips, PERSON, schema.TRAINED_CLIP)
@@ -151,10 +166,12 @@ class Plan:
 
     Attributes:
         source: where the model's sizes were read.
-        share: the assumed fraction of the GPU's peak speed.
+        share: the fraction of the GPU's peak speed at which the transformer samples a clip.
         memory: the estimated memory of each process with the chosen memory-saving settings, by process name.
         job, endpoint: the memory-saving settings chosen for the training job and for a serving replica.
         video_flops: the FLOPs of sampling one served video, by the qualities that the recipe offers.
+        measured: the parts of a rehearsal whose measurements have replaced the assumed speeds.
+        measured_videos: one GPU's times for a served video according to that rehearsal, by quality.
     """
 
     recipe: Recipe
@@ -166,6 +183,8 @@ class Plan:
     job: fitting.Fit | None = None
     endpoint: fitting.Fit | None = None
     video_flops: Mapping[Quality, float] = field(default_factory=dict)
+    measured: tuple[str, ...] = ()
+    measured_videos: Mapping[Quality, VideoTime] = field(default_factory=dict)
 
     def hours(self, *per: str) -> float:
         """Return the GPU-hours of the stages of the given kinds: PERSON, EVALUATION or CLASS_WORD."""
@@ -173,18 +192,15 @@ class Plan:
 
     @property
     def speed(self) -> float:
-        """The assumed speed in FLOPs per second."""
+        """The transformer's FLOPs per second while it samples a clip."""
         return self.share * self.card.tflops * 1e12
 
     def with_cache(self) -> Plan:
         """Return a copy of the plan in which clips are generated with `backbone.cache = "first-block"`.
 
-        The copy assumes the speed-up that diffusers has published for this cache.
+        The copy assumes diffusers' published speed-up, but only for the same model and at least as many steps.
         """
-        stages = [
-            replace(stage, flops=stage.flops / CACHE_FACTOR) if stage.busy == CLIPS else stage for stage in self.stages
-        ]
-        return replace(self, stages=stages)
+        return replace(self, stages=[replace(stage, flops=stage.flops / stage.cache_factor) for stage in self.stages])
 
     def total(self, people: int) -> float:
         """Return the GPU-hours to train and evaluate `people` people who share the base model's clips."""
@@ -224,6 +240,8 @@ class Plan:
     def served_videos(self, gpus: int = 1) -> dict[Quality, VideoTime]:
         """Return the seconds from a request to its video by quality, for one of the `replica_sizes`."""
         costs = Costs(self.endpoint.recipe if self.endpoint else self.recipe, sizes(self.recipe))
+        if self.measured_videos:
+            return {quality: on_gpus(video, costs.recipe, gpus) for quality, video in self.measured_videos.items()}
         return {quality: video_time(costs, quality, self.speed, gpus) for quality in self.video_flops}
 
     def round_hours(self) -> float:
@@ -306,7 +324,8 @@ def sentence(planned: Plan) -> str:
     hours, once = planned.hours(PERSON, EVALUATION), planned.hours(CLASS_WORD)
     return (
         f"about {hours:.3g} {planned.card.title}-hours for each person and {once:.2g} for each class word, "
-        f"estimated at {planned.share:.0%} of the GPU's peak speed; `magicid plan` lists them by stage"
+        f"estimated at {planned.share:.0%} of the GPU's peak speed ({SINGLE_FRAME_SPEED * planned.share:.0%} on single "
+        "frames); `magicid plan` lists them by stage"
     )
 
 
@@ -314,11 +333,12 @@ def to_json(planned: Plan, people: int, gpus: int) -> dict[str, Any]:
     """Return the plan as JSON values for scripts. Keys are never removed, but new ones may be added.
 
     recipe, sizes     the recipe's name; where the model's sizes were read
-    gpu, share        {name, tflops, gib}; the assumed fraction of that peak
+    gpu, share        {name, tflops, gib}; the fraction of that peak on clips. An unlisted GPU's tflops are measured
+    measured          the parts of `magicid rehearse` whose measurements were used
     stages            [{name, amount, per, busy_with, flops, vae_flops, gpu_hours, max_people}]; per: person,
                       evaluation or class word; max_people: the most people for whom it runs, or 0 for all
     gpu_hours         {person, evaluation, class_word, all}; all is for `people` who share a class word
-    gpu_hours_cached  the same with `backbone.cache` enabled, assuming its published speed-up
+    gpu_hours_cached  the same with `backbone.cache` enabled, for the clips with a published speed-up
     people, gpus      the arguments of this function
     hours             a lower bound on the time until all are finished on `gpus` GPUs
     first_adapter_hours  {final, preview}: the time until a run of one person publishes on `gpus` GPUs
@@ -336,6 +356,7 @@ def to_json(planned: Plan, people: int, gpus: int) -> dict[str, Any]:
         "sizes": planned.source,
         "gpu": {"name": card.title, "tflops": card.tflops, "gib": card.gib},
         "share": planned.share,
+        "measured": list(planned.measured),
         "stages": [
             {
                 "name": stage.name, "amount": stage.amount, "per": stage.per, "busy_with": stage.busy,

@@ -9,7 +9,8 @@ Such a benchmark is called a rehearsal. It has five parts:
     mp4           encoding one clip as MP4, on the CPU
 
 Each part runs in its own process (`rehearsal_parts`), so that running out of memory ends only that part. A rehearsal
-needs torch, diffusers and peft, but no Ray, DeepSpeed, weights or network. Only the last part needs PyAV and OpenCV.
+needs torch, diffusers and peft, but no Ray, DeepSpeed or weights. Only the last part needs PyAV and OpenCV. The HPO
+step uses the recipe's face recogniser if that is available.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from dataclasses import replace
 from importlib.util import find_spec
 
 from magicid.machine import local_gpus
-from magicid.planning import fitting, plan
+from magicid.planning import cards, fitting, plan
 from magicid.planning.costs import Costs
 from magicid.planning.detection import planned_gib
 from magicid.planning.rehearsal_rows import Row, keep, prepare, read
@@ -37,11 +38,13 @@ __all__ = [
     "fit_to_local_gpu",
     "hours_of_a_person",
     "keep",
+    "measured_card",
     "prepare",
     "read",
     "rehearse",
     "runnable_parts",
     "served_videos",
+    "with_measurements",
 ]
 
 PARTS = ("transformer", "vae", "sft", "hpo", "mp4")
@@ -89,15 +92,60 @@ def hours_of_a_person(recipe: Recipe, rows: list[Row]) -> float | None:
     plan's assumptions stand in until they are measured.
     """
     latest, costs = _latest(recipe, rows), Costs(recipe, sizes(recipe))
-    speeds = {busy: latest[part].tflops * 1e12 for part, busy in _BUSY.items() if part in latest}
-    if len(speeds) < len(_BUSY):
+    if not _BUSY.keys() <= latest.keys():
         return None
-    vae_speed, mp4_s = _vae_and_mp4(costs, latest)
-    stages = [
-        replace(stage, vae_speed=vae_speed / speeds[stage.busy], mp4_s=mp4_s if stage.mp4_s else 0.0)
-        for stage in plan.stages(recipe, costs)
+    speed = latest["transformer"].tflops * 1e12
+    stages = _measured_stages(plan.stages(recipe, costs), costs, latest, speed)
+    return sum(stage.hours(speed) for stage in stages if stage.per != plan.CLASS_WORD)
+
+
+def measured_card(recipe: Recipe, rows: list[Row]) -> cards.Card | None:
+    """Return the GPU on which a recipe of this name was last rehearsed, or None if there is none.
+
+    A model that `cards` does not list must be in this machine. Its measured speed on clips stands in for its peak.
+    """
+    local = {gpu.name: gpu for gpu in local_gpus()}
+    for row in reversed(rows):
+        if row.recipe[0] == recipe.name and row.tflops:
+            if card := cards.called(row.device):
+                return card
+            if row.part == "transformer" and row.device in local and (gib := planned_gib(recipe, [local[row.device]])):
+                return cards.Card(row.device, row.tflops, gib)
+    return None
+
+
+def with_measurements(planned: plan.Plan, rows: list[Row]) -> plan.Plan:
+    """Replace a plan's assumed speeds with those that were measured for the same settings on the same GPU model."""
+
+    def applies(row: Row) -> bool:
+        card = cards.called(row.device)
+        return row.part == "mp4" or (card.title if card else row.device) == planned.card.title
+
+    recipe, rows = planned.job.recipe if planned.job else planned.recipe, list(filter(applies, rows))
+    latest = _latest(recipe, rows)
+    if latest.keys() <= {"mp4"}:  # It says nothing about this GPU.
+        return planned
+    if "transformer" in latest:
+        planned = replace(planned, share=latest["transformer"].tflops / planned.card.tflops)
+    stages = _measured_stages(planned.stages, Costs(recipe, sizes(recipe)), latest, planned.speed)
+    return replace(planned, stages=stages, measured=tuple(latest), measured_videos=served_videos(recipe, rows))
+
+
+def _measured_stages(stages: list[plan.Stage], costs: Costs, latest: dict[str, Row], speed: float) -> list[plan.Stage]:
+    """Return the stages with their measured speeds, as fractions of `speed`, which is that of sampling a clip."""
+    factors = {busy: latest[part].tflops * 1e12 / speed for part, busy in _BUSY.items() if part in latest}
+    vae_speed, mp4_s = _vae_and_mp4(costs, latest, speed)
+    has_timed_single_frames = "sft" in latest and costs.recipe.sft.trained_frames == 1
+    return [
+        replace(
+            stage,
+            speed_factor=factors.get(stage.busy, 1.0),
+            single_frame_flops=0.0 if has_timed_single_frames else stage.single_frame_flops,
+            vae_speed=vae_speed / speed,
+            mp4_s=stage.mp4_s * mp4_s / costs.mp4_seconds(),
+        )
+        for stage in stages
     ]
-    return sum(stage.hours(speeds[stage.busy]) for stage in stages if stage.per != plan.CLASS_WORD)
 
 
 def served_videos(recipe: Recipe, rows: list[Row]) -> dict[Quality, VideoTime]:
@@ -105,7 +153,7 @@ def served_videos(recipe: Recipe, rows: list[Row]) -> dict[Quality, VideoTime]:
     latest, costs = _latest(recipe, rows), Costs(recipe, sizes(recipe))
     if "transformer" not in latest:
         return {}
-    vae_speed, mp4_s = _vae_and_mp4(costs, latest)
+    vae_speed, mp4_s = _vae_and_mp4(costs, latest, latest["transformer"].tflops * 1e12)
     return {
         quality: VideoTime(
             TEXT_S,
@@ -124,9 +172,9 @@ def _latest(recipe: Recipe, rows: list[Row]) -> dict[str, Row]:
     return {row.part: row for row in measured if row.recipe[1] == recipe.content_sha256}
 
 
-def _vae_and_mp4(costs: Costs, latest: dict[str, Row]) -> tuple[float, float]:
+def _vae_and_mp4(costs: Costs, latest: dict[str, Row], speed: float) -> tuple[float, float]:
     """Return the VAE's FLOPs per second, as the plan counts them, and the seconds of one MP4."""
-    vae_speed = costs.vae_speed() * latest["transformer"].tflops * 1e12
+    vae_speed = costs.vae_speed() * speed
     if (vae := latest.get("vae")) and vae.seconds and (flops := costs.encoding() + costs.decoding()):
         vae_speed = flops / vae.seconds
     return vae_speed, latest["mp4"].seconds if "mp4" in latest else costs.mp4_seconds()

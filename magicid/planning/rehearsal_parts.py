@@ -10,6 +10,8 @@ import resource
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import cache, partial
+from typing import Literal
 
 import numpy as np
 import torch
@@ -20,6 +22,8 @@ from torch.utils.flop_counter import FlopCounterMode, conv_flop_count
 
 from magicid import video_models
 from magicid.devices import device_name
+from magicid.errors import BackboneError, StorageError
+from magicid.out_of_memory import is_out_of_memory
 from magicid.planning import memory
 from magicid.planning.costs import Costs
 from magicid.planning.memory import GIB
@@ -27,9 +31,8 @@ from magicid.planning.random_weights import RandomBackbone
 from magicid.planning.rehearsal_rows import Row
 from magicid.planning.sizes import sizes
 from magicid.recipe import Recipe
-from magicid.recipe.training import FACE_LOSS_FRAMES
-from magicid.rewards import registry
-from magicid.rewards.likeness import Likeness
+from magicid.rewards import largest_face_px, registry
+from magicid.rewards.likeness import FaceNetwork, Likeness
 from magicid.training import lora
 from magicid.training.engine import Engine
 from magicid.training.engines import create_engine
@@ -43,6 +46,8 @@ from magicid.training.sft import train_sft
 _CPU_FLOPS = 2e12  # per part: half a minute on two cores
 _VAE_FLOPS = 6e7  # roughly, to encode and decode one pixel of a frame; only used to size the CPU's clip
 _SDPA = "aten::_scaled_dot_product_"
+# ArcFace's five landmarks, as fractions of the side of its crop.
+_LANDMARKS = np.array([[38.3, 51.7], [73.5, 51.5], [56.0, 71.7], [41.5, 92.4], [70.7, 92.2]]) / 112
 
 Call = Callable[[int], tuple[float, float]]
 """Runs a part on the given number of latent frames, and returns its seconds and FLOPs."""
@@ -54,7 +59,7 @@ def measure(part: str, recipe: Recipe) -> Row:
     Running out of memory raises no error; it is reported in the result's `problem` field.
 
     Raises:
-        MagicIDError: the machine has a GPU that torch cannot use.
+        MagicIDError: the machine has a GPU that torch cannot use, or the face recogniser does not run in torch.
     """
     if part == "mp4":
         return _mp4(recipe)
@@ -65,17 +70,23 @@ def measure(part: str, recipe: Recipe) -> Row:
     reduced_costs = full_costs if on_gpu else _for_cpu(part, full_costs)
     row = Row(part, (recipe.name, recipe.content_sha256), _name(device), _describe_reduction(reduced_costs, full_costs))
     try:
-        call, frames = _PARTS[part](reduced_costs, device)
-        if on_gpu:
-            _other_models = torch.empty(other_models_bytes(part, full_costs), dtype=torch.uint8, device=device)
-            call(2)  # libraries load their kernels at the first call
-            torch.cuda.reset_peak_memory_stats()
+        prepare = _PARTS[part]
+        if part == "hpo" and recipe.hpo.likeness:
+            recogniser, warning = _load_recogniser(recipe, device)
+            prepare, row = partial(_hpo, recogniser=recogniser), replace(row, warning=warning)
+        call, frames = prepare(reduced_costs, device)
         with profile(activities=[ProfilerActivity.CPU]) as profiler:
+            seconds, flops = call(2 if on_gpu else frames)
+        if on_gpu:  # The first call has loaded the kernels. The profiler would slow down their launches.
+            _other_models = torch.empty(other_models_bytes(part, full_costs), dtype=torch.uint8, device=device)
+            torch.cuda.reset_peak_memory_stats()
             seconds, flops = call(frames)
-    except (RuntimeError, MemoryError) as error:
-        if not isinstance(error, MemoryError) and "memory" not in str(error):
+    except Exception as error:
+        is_host_full = isinstance(error, MemoryError) or "DefaultCPUAllocator" in str(error)
+        if not (is_host_full or is_out_of_memory(error)):
             raise
-        return replace(row, problem=f"out of memory: {str(error).splitlines()[0]}", peak_gib=_peak_gib(on_gpu))
+        detail = str(error).partition("\n")[0]
+        return replace(row, problem=f"out of memory: {detail}", peak_gib=_peak_gib(on_gpu))
     names = {event.name for event in profiler.events() or () if event.name.startswith(_SDPA)}
     return replace(
         row,
@@ -215,10 +226,19 @@ def _sft(costs: Costs, device: torch.device) -> tuple[Call, int]:
     def call(frames: int) -> tuple[float, float]:
         clip = first_frames(torch.randn(_shape(backbone, frames)), settings.frames, backbone.model.frame_step)
         masks = {"photo": torch.rand(clip.shape[-2:])} if settings.masked else None
-        done = train_sft(engine, backbone, {"photo": clip}, {"photo": text}, settings, recipe.trainer, masks=masks)
+        done = train_sft(
+            engine,
+            backbone,
+            {"photo": clip},
+            {"photo": text},
+            settings,
+            recipe.trainer,
+            masks=masks,
+            skip_checkpointing=recipe.sft_skips_checkpointing,
+        )
         return 1 / done.history[-1]["steps_per_second"], _part_flops("sft", costs)
 
-    return call, backbone.latent_shape()[1]
+    return call, _training_latent_frames(costs)
 
 
 def _onednn(clip: list[int], weight: list[int], *rest: object, out_shape: list[int], **named: object) -> int:
@@ -250,15 +270,14 @@ class _RandomPairs:
 
 
 class _RandomRecogniser:
-    """A trivial stand-in for the face recogniser in benchmarks.
-
-    The real one is not needed, because the VAE's decoding dominates the cost of the face-identity loss.
-    """
+    """A stand-in for a face recogniser that is unavailable. The VAE's decoding dominates the cost of the face loss."""
 
     def region(self, landmarks_N52: np.ndarray) -> tuple[float, float, float, float]:
-        """Return the bounding box of the landmarks."""
+        """Return about the box of ArcFace's crop."""
         points = landmarks_N52.reshape(-1, 2)
-        return (*points.min(0).tolist(), *points.max(0).tolist())
+        side = np.ptp(points[:, 1]) / np.ptp(_LANDMARKS[:, 1])
+        corner = points.min(0) - side * _LANDMARKS.min(0)
+        return (*corner.tolist(), *(corner + side).tolist())
 
     def align(self, pictures_NCHW: Tensor, landmarks_N52: np.ndarray) -> Tensor:
         """Downsample each picture to 16x16 pixels, ignoring the landmarks."""
@@ -269,15 +288,30 @@ class _RandomRecogniser:
         return crops_NCHW.flatten(1)
 
 
-def _round_data(costs: Costs, device: torch.device, shape: tuple[int, ...]) -> RoundData:
-    """Return random pairs, and a random clip with a face of 224 px in its ninth frame."""
+def _load_recogniser(recipe: Recipe, device: torch.device) -> tuple[FaceNetwork | None, str]:
+    """Return the job's face recogniser, or None and a warning if its files or packages are missing."""
+    try:
+        from magicid.models.locations import resolve
+        from magicid.rewards.recogniser import Recogniser
 
-    def load_face() -> tuple[Likeness, Tensor]:
-        autoencoder = RandomBackbone(costs.recipe, costs.sizes, parts=("vae",), device=device)
-        return Likeness(autoencoder, _RandomRecogniser()), torch.ones(3 * 16 * 16)
+        return Recogniser.from_pretrained(resolve(recipe.rewards.identity), device), ""
+    except (ImportError, BackboneError, StorageError) as error:
+        return None, f"a stand-in replaced the face recogniser ({error}); repeat `--part hpo` once it is available"
 
-    landmarks = np.full((min(FACE_LOSS_FRAMES, costs.recipe.sampling.frames), 5, 2), np.nan, np.float32)
-    landmarks[-1] = [[16, 16], [240, 16], [128, 128], [16, 240], [240, 240]]
+
+def largest_face(recipe: Recipe, spatial: int, frames: int) -> np.ndarray:
+    """Return the landmarks (frames, 5, 2) of the largest face that is still decoded through so many frames."""
+    size = np.array([recipe.sampling.width, recipe.sampling.height])
+    side = largest_face_px(frames, spatial) - 2 if frames > 1 else size.max()
+    return np.stack([(_LANDMARKS - 0.5) * side + size / 2] * frames).astype(np.float32)
+
+
+def _round_data(
+    costs: Costs, shape: tuple[int, ...], load_face: Callable[[], tuple[Likeness, Tensor]], face_frames: int
+) -> RoundData:
+    """Return random pairs, and a random clip whose face makes the loss decode `face_frames` frames."""
+    landmarks = largest_face(costs.recipe, costs.sizes.spatial, face_frames)
+    landmarks[: -costs.sizes.temporal] = np.nan
     clip = OwnClip("clip", torch.randn(shape), _text(costs, torch.device("cpu")), landmarks)
     return RoundData(
         _RandomPairs(costs, shape),
@@ -289,22 +323,37 @@ def _round_data(costs: Costs, device: torch.device, shape: tuple[int, ...]) -> R
     )
 
 
-def _hpo(costs: Costs, device: torch.device) -> tuple[Call, int]:
+def _hpo(costs: Costs, device: torch.device, recogniser: FaceNetwork | None = None) -> tuple[Call, int]:
     """Return a function that runs and times one HPO step, and the clip's number of latent frames."""
     backbone, engine = _trainer(costs, device)
     recipe = costs.recipe
     settings = recipe.hpo.model_copy(update={"steps": 1, "validate_every": 0})
 
+    @cache
+    def load_face() -> tuple[Likeness, Tensor]:
+        network = recogniser or _RandomRecogniser()
+        crop = network.align(torch.zeros(1, 3, 16, 16, device=device), (16 * _LANDMARKS[None]).astype(np.float32))
+        autoencoder = RandomBackbone(recipe, costs.sizes, parts=("vae",), device=device)
+        return Likeness(autoencoder, network), F.normalize(torch.ones(network.embed_crops(crop).shape))[0]
+
     def call(frames: int) -> tuple[float, float]:
         context = TrainingContext(engine, backbone, settings, recipe.trainer, recipe.sampling.guidance_scale)
-        objective = build_objective(context, _round_data(costs, device, _shape(backbone, frames)))
-        done = optimize(context, objective, lora.initial_state(engine.shapes, 0))
+        # Either a close-up in the first frame or a smaller face in several frames needs the most GPU memory.
+        several = min(costs.sizes.temporal + 1, settings.face_frames or recipe.training_frames)
+        for face_frames in [several] if device.type == "cpu" else [1, several]:
+            objective = build_objective(context, _round_data(costs, _shape(backbone, frames), load_face, face_frames))
+            done = optimize(context, objective, lora.initial_state(engine.shapes, 0))
         return 1 / done.history[-1]["steps_per_second"], _part_flops("hpo", costs)
 
-    return call, backbone.latent_shape()[1]
+    return call, _training_latent_frames(costs)
 
 
-_PARTS = {"transformer": _transformer, "vae": _vae, "sft": _sft, "hpo": _hpo}
+_PARTS: dict[str, Callable[[Costs, torch.device], tuple[Call, int]]] = {
+    "transformer": _transformer,
+    "vae": _vae,
+    "sft": _sft,
+    "hpo": _hpo,
+}
 
 
 # ---- helpers -----------------------------------------------------------------------------------------------------
@@ -314,9 +363,13 @@ def _trainer(costs: Costs, device: torch.device) -> tuple[RandomBackbone, Engine
     recipe = costs.recipe
     backbone = RandomBackbone(recipe, costs.sizes, parts=("transformer",), device=device)
     modules = backbone.lora_target_modules()
-    return backbone, create_engine(
-        backbone.transformer, modules, recipe.lora, recipe.trainer, kind="torch", device=device
-    )
+    # On a GPU, this is the job's own call. A CPU's figures are only extrapolated, and should need no DeepSpeed.
+    kind: Literal["deepspeed", "torch"] = "torch" if device.type == "cpu" else "deepspeed"
+    return backbone, create_engine(backbone.transformer, modules, recipe.lora, recipe.trainer, kind=kind, device=device)
+
+
+def _training_latent_frames(costs: Costs) -> int:
+    return (costs.recipe.training_frames - 1) // costs.sizes.temporal + 1
 
 
 def _text(costs: Costs, device: torch.device) -> dict[str, torch.Tensor]:

@@ -23,6 +23,7 @@ class Row:
         peak_gib: peak GPU memory, or the whole process's memory on a CPU.
         attention: the scaled-dot-product attention kernels that torch used.
         problem: why there are no measurements, or "".
+        warning: what the part could not try, or "".
     """
 
     part: str
@@ -35,6 +36,7 @@ class Row:
     peak_gib: float = 0.0
     attention: tuple[str, ...] = ()
     problem: str = ""
+    warning: str = ""
 
 
 def prepare(file: Path) -> None:
@@ -65,4 +67,4 @@ def read(file: Path) -> list[Row]:
         rows = [json.loads(line) for line in file.read_text().splitlines()]
         return [Row(**{**row, "recipe": tuple(row["recipe"]), "attention": tuple(row["attention"])}) for row in rows]
     except (OSError, ValueError, TypeError, KeyError) as error:
-        raise StorageError(f"{file} holds no rows of a rehearsal: {error}", "name another file with --out") from error
+        raise StorageError(f"{file} holds no rows of a rehearsal: {error}", "name another file") from error

@@ -83,6 +83,9 @@ def findings(
     if not cluster_gpu_gib and (error := devices.cuda_error()):
         on_cpu = "" if requests_gpus(recipe) else f"; {devices.CPU_ADVICE}"
         yield Finding("error", "NVIDIA driver", error.problem, error.action + on_cpu)
+    if gpus and machine.gpu_numbers_may_differ():
+        problem = f"CUDA numbers the GPUs differently from nvidia-smi, so it may not use the {gpus[0].name}"
+        yield Finding("warning", "GPU", problem, "set CUDA_DEVICE_ORDER=PCI_BUS_ID")
     try:
         if recipe.backbone.path.startswith("world:"):
             resolve(recipe.backbone.path)  # a missing face-world model has no published sizes

@@ -56,11 +56,15 @@ class Sizes:
         return int(self.vae.get("temporal_compression_ratio", self.vae.get("scale_factor_temporal", 4)))
 
     @property
+    def spatial(self) -> int:
+        """Pixels per latent pixel, along one side."""
+        return int(self.vae.get("spatial_compression_ratio", self.vae.get("scale_factor_spatial", 8)))
+
+    @property
     def patch(self) -> int:
         """The side length, in pixels, of the square image area that one transformer token covers."""
-        spatial = self.vae.get("spatial_compression_ratio", self.vae.get("scale_factor_spatial", 8))
         patch = self.transformer.get("patch_size", 2)
-        return int(spatial * (patch if isinstance(patch, int) else patch[-1]))
+        return int(self.spatial * (patch if isinstance(patch, int) else patch[-1]))
 
     def tokens(self, recipe: Recipe, frames: int = 0) -> tuple[int, int]:
         """Return (video tokens, prompt tokens) for a clip of `frames` frames. 0 uses `sampling.frames`."""

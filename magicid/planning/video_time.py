@@ -5,7 +5,7 @@ It leaves out the safeguards and the storage's latency, which depend on the endp
 
 from __future__ import annotations
 
-from dataclasses import astuple, dataclass
+from dataclasses import astuple, dataclass, replace
 
 from magicid.planning.costs import Costs
 from magicid.planning.scaling import speedup
@@ -42,8 +42,17 @@ def rating_seconds(recipe: Recipe, cores: int = 1) -> float:
 
 def video_time(costs: Costs, quality: Quality, speed: float, gpus: int = 1) -> VideoTime:
     """Estimate one video with `replica_gpus=gpus`, where each GPU runs the transformer at `speed` FLOPs per second."""
-    backbone = costs.recipe.backbone
-    transformer = costs.video(quality) / speed / speedup(gpus) / (COMPILE_FACTOR if backbone.compile else 1.0)
-    decoding = costs.decoding() / (costs.vae_speed() * speed) / (1.0 if backbone.tile_vae else speedup(gpus))
-    rating = rating_seconds(costs.recipe, cores=gpus)  # A replica rates on at least one core per GPU.
-    return VideoTime(TEXT_S, transformer, decoding, costs.mp4_seconds(), rating)
+    recipe = costs.recipe
+    transformer = costs.video(quality) / speed / (COMPILE_FACTOR if recipe.backbone.compile else 1.0)
+    decoding = costs.decoding() / (costs.vae_speed() * speed)
+    return on_gpus(VideoTime(TEXT_S, transformer, decoding, costs.mp4_seconds()), recipe, gpus)
+
+
+def on_gpus(video: VideoTime, recipe: Recipe, gpus: int) -> VideoTime:
+    """Convert a video's times on one GPU to those with `replica_gpus=gpus`."""
+    return replace(
+        video,
+        transformer=video.transformer / speedup(gpus),
+        decoding=video.decoding / (1.0 if recipe.backbone.tile_vae else speedup(gpus)),
+        rating=rating_seconds(recipe, cores=gpus),  # A replica rates on at least one core per GPU.
+    )

@@ -61,7 +61,7 @@ class Sft(Section):
         0,
         ge=0,
         description="Number of frames to which each photo is repeated. 1 trains on single frames, as DreamBooth "
-        "does; 0 uses `sampling.frames`. Masked SFT always trains on single frames.",
+        "does. 0 uses the most, which `repository.frames` sets. Masked SFT always trains on single frames.",
     )
     pictures: Annotated[float, AddedLater(Hash.CHECKPOINT)] = Field(
         0.0,

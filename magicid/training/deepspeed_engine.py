@@ -66,8 +66,7 @@ class DeepSpeedEngine(Engine):
         device: torch.device,
     ) -> None:
         if not dist.is_initialized():  # DeepSpeed needs a process group even for a single worker without a launcher.
-            backend = "nccl" if device.type == "cuda" else "gloo"
-            dist.init_process_group(backend, store=dist.HashStore(), rank=0, world_size=1)
+            dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
         self.zero_stage = zero_stage
         super().__init__(transformer, precision=precision, device=device)
 

@@ -7,6 +7,7 @@ from functools import partial
 from typing import Literal
 
 import torch
+import torch.distributed as dist
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
@@ -31,6 +32,8 @@ def create_engine(
     Args:
         transformer: the backbone's transformer, without adapters.
         target_modules: the result of `backbone.lora_target_modules()`.
+        kind: a GPU worker without peers always gets the plain engine. It has nothing to shard, and DeepSpeed would
+            need NCCL, which fails on some virtual GPUs.
         device: defaults to this process's current CUDA device, or to the CPU if there is none.
     """
     if device is None:
@@ -44,7 +47,8 @@ def create_engine(
             partial(checkpoint, use_reentrant=False, determinism_check="none")
         )
     target_device = torch.device(device)
-    if kind == "torch":
+    has_peers = dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
+    if kind == "torch" or (target_device.type == "cuda" and not has_peers):
         return Engine(transformer, precision=trainer.precision, device=target_device)
     os.environ.setdefault("DS_ACCELERATOR", target_device.type)  # Otherwise DeepSpeed would use any visible GPU.
     from magicid.training.deepspeed_engine import DeepSpeedEngine  # This import takes seconds.

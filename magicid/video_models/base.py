@@ -166,6 +166,7 @@ class VideoModel(ABC):
         sampling: the authors' sampling settings, which are the defaults for recipes.
         full_frames: the length of the authors' own videos, if an endpoint may serve more frames than the shipped recipe
             trains on; otherwise 0.
+        cache_steps: the fewest sampling steps for which the first-block cache has a published gain; otherwise 0.
         decoding_passes: the FLOPs of decoding one clip of the shipped recipe's size, in transformer passes.
         vae_flops: the FLOPs of encoding and of decoding, per pixel of a frame, with the published VAE.
         revision: a version number that increases whenever a fix changes this model's clips or text embeddings by more
@@ -195,6 +196,7 @@ class VideoModel(ABC):
     text_tokens: int
     sampling: Mapping[str, Any]
     full_frames: int = 0
+    cache_steps: int = 0
     decoding_passes: float = 0.0
     vae_flops: tuple[float, float] = (0.0, 0.0)
     revision: int = 0

@@ -87,6 +87,7 @@ class HunyuanVideo(VideoModel):
         "true_cfg_scale": 1.0,  # cfg-scale
         "shift": 7.0,  # flow-shift. For training, musubi-tuner suggests 3 if facial details are not learned.
     }
+    cache_steps = 30  # huggingface.co/docs/diffusers/optimization/para_attn
     decoding_passes = 0.7
     vae_flops = (12e6, 23e6)  # with the overlap of its tiles
     comfyui: Mapping[str, tuple[str, Layers]] = {

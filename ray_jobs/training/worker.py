@@ -21,7 +21,7 @@ from magicid.backbones.token_parallel import split_tokens
 from magicid.method.retention import guidance_weight
 from magicid.method.rounds import checkpoint_steps
 from magicid.models.locations import resolve
-from magicid.out_of_memory import explained
+from magicid.out_of_memory import explained, training_stage
 from magicid.people.heads import read_heads
 from magicid.recipe import Fleet, Recipe
 from magicid.rewards.head_colours import HeadColours
@@ -153,7 +153,7 @@ class TrainingWorker:
             trainer = recipe.trainer.model_copy(update={"noise_range": self.backbone.noise_range})
             recipe = recipe.model_copy(update={"trainer": trainer})
         checkpoints = CheckpointStore(self._path(task, _name("checkpoints", expert)), task.stage)
-        with explained("training", recipe):
+        with explained(training_stage(task.stage, recipe), recipe):
             return train(task, recipe, checkpoints, monitor)
 
     def _curves(self, task: Training) -> Curves:
@@ -181,6 +181,7 @@ class TrainingWorker:
         result = train_sft(
             self.engine, self.backbone, clips, texts, recipe.sft, recipe.trainer, checkpoints,
             masks=read_masks(self.run.location, task.examples), on_log=monitor.log, on_step=on_step, on_start=on_start,
+            skip_checkpointing=recipe.sft_skips_checkpointing,
         )  # fmt: skip
         monitor.between_steps()
         stills.after_expert()

@@ -89,7 +89,9 @@ def of_recipe(recipe: Recipe) -> Schedule:
         if work.busy == plan.CLIPS:
             seconds["validation clips" if work.name == plan.VALIDATION else _ROUND_START] += work.flops / speed
         else:
-            seconds[work.busy] += work.flops / speed / work.gpus
+            # A single frame leaves a GPU partly idle, but not a CPU.
+            busy_s = work.transformer_seconds(speed) if recipe.resources.worker_gpus else work.flops / speed
+            seconds[work.busy] += busy_s / work.gpus
     return Schedule(seconds, recipe.hpo.rounds)
 
 

@@ -251,6 +251,19 @@ def test_unavailable_prompts_are_an_error(changes: dict[str, Any]) -> None:
     assert findings_for(check(recipe.load("wan-480p")), "prompts") == []
 
 
+def test_a_recogniser_that_torch_cannot_run_is_an_error(folders, monkeypatch) -> None:
+    settings = complete(folders, "wan-480p")
+    assert only(check(settings), "face-identity loss").level == "ok"
+    monkeypatch.setattr("magicid.rewards.recogniser.OPERATORS", {})
+    assert only(check(settings), "face-identity loss").level == "error"
+    assert findings_for(check(settings.with_overrides({"hpo.steps": 0})), "face-identity loss") == []
+
+
+def test_large_frames_get_a_warning_about_close_ups() -> None:
+    assert "over 40%" in only(check(recipe.load("wan22-5b")), "close-ups").problem
+    assert findings_for(check(recipe.load("wan-480p")), "close-ups") == []
+
+
 def test_checking_imports_no_model_code() -> None:
     script = (
         "import sys; from magicid import recipe; from magicid.operations.check import check;"

@@ -60,6 +60,32 @@ def test_lossless_settings_keep_three_gib_free_and_lossy_ones_never_serve_that(n
             assert bool(found.lossy) == (lossless_peak > card.gib)
 
 
+@pytest.mark.parametrize(
+    ("name", "gpu_gib", "overrides", "skips"),
+    [
+        ("wan-480p", 79, {}, True),
+        ("wan-trial", 22, {}, True),
+        ("wan-480p", 55, {}, False),
+        ("wan-480p", 79, {ACTIVATIONS: True}, False),
+        ("wan-480p", 79, {"memory.sft_checkpointing": True}, False),
+        ("wan-480p", 79, {"trainer.gradient_checkpointing": True}, False),
+        ("wan-480p", 110, {"resources.worker_gpus": 0.5}, False),
+        ("hunyuan-paper", 139, {}, False),
+    ],
+)
+def test_sft_skips_checkpointing_where_memory_and_the_user_allow_it(name, gpu_gib, overrides, skips):
+    found = fitted(name, gpu_gib, overrides)
+    assert found.recipe.sft_skips_checkpointing == skips == ("without gradient checkpointing" in found.summary())
+    assert found.headroom_gib >= 3
+    assert found.recipe.content_sha256 == recipes.load(name).content_sha256
+
+
+def test_a_job_without_headroom_is_told_to_rehearse():
+    (warning,) = fitted("wan-480p", 44.5, {"repository.frames": 0}).warnings()
+    assert "magicid rehearse" in warning
+    assert fitted("wan-480p", 44.5, {"repository.frames": 33}).headroom_gib == pytest.approx(5.3, abs=0.1)
+
+
 def test_only_lossy_settings_change_the_content_hash():
     assert fitted("wan-480p", 44).recipe.content_sha256 == recipes.load("wan-480p").content_sha256
     assert fitted("wan22-5b", 22).recipe.changes(recipes.load("wan22-5b")) == ["backbone.tile_vae = true (was null)"]

@@ -114,7 +114,9 @@ def test_choosing_the_best_adapter_takes_a_quarter_at_most(name: str) -> None:
 
 def test_the_first_wan_adapter_spends_nearly_all_of_its_time_in_the_transformer() -> None:
     planned = plan.plan(recipe.load("wan-480p"))
-    transformer_hours = sum(stage.flops for stage in planned.stages if stage.before_publication) / planned.speed / 3600
+    transformer_hours = (
+        sum(each.transformer_seconds(planned.speed) for each in planned.stages if each.before_publication) / 3600
+    )
     assert transformer_hours < planned.hours_to_first_adapter() < 1.05 * transformer_hours
 
 
@@ -162,7 +164,7 @@ def test_stills_are_counted_as_sft_on_every_worker() -> None:
     def added_flops(workers: int = 1) -> float:
         common = {"sft.steps": 100, "resources.workers_per_slot": workers, "stills.count": 3}
         on, off = (plan.plan(recipe.load("wan-480p", common | {"stills.times": n, "stills.steps": 10})) for n in (4, 0))
-        return (on.person_seconds()["sft"] - off.person_seconds()["sft"]) * on.speed
+        return (on.person_seconds()["sft"] - off.person_seconds()["sft"]) * on.speed * plan.SINGLE_FRAME_SPEED
 
     settings = recipe.load("wan-480p")
     picture = costs.Costs(settings, costs.sizes(settings)).forward(1).total
@@ -187,11 +189,14 @@ def test_fast_mode_costs_its_share_of_the_passes() -> None:
     assert (fast.flops, fast.vae_flops) == pytest.approx((usual.flops * 4 / 100, usual.vae_flops))
 
 
-def test_a_cache_makes_clips_cheaper_and_no_training() -> None:
+def test_the_cache_gains_only_on_the_model_and_the_steps_of_its_source() -> None:
+    for name, keys in (("wan-480p", {}), ("hunyuan-480p", {"fast.lora": "lora", "evaluation.quality": "fast"})):
+        unsupported = plan.plan(recipe.load(name, keys))
+        assert unsupported.with_cache() == unsupported
     counted = plan.plan(recipe.load("hunyuan-480p"))
     cached = {stage.name: (stage.flops, stage.vae_flops) for stage in counted.with_cache().stages}
     for stage in counted.stages:
-        factor = 1.0 if stage.name in ("SFT", plan.STILLS, "HPO") else plan.CACHE_FACTOR
+        factor = plan.CACHE_FACTOR if stage.name.startswith("evaluation") else 1.0  # The other clips have 20 steps.
         assert cached[stage.name] == pytest.approx((stage.flops / factor, stage.vae_flops))
     as_json = plan.to_json(counted, people=10, gpus=1)
     assert as_json["gpu_hours_cached"]["all"] < as_json["gpu_hours"]["all"]
@@ -267,10 +272,10 @@ def test_the_command_says_whether_five_second_videos_fit(gpu: str, outcome: str)
     assert f"Videos of 5 seconds: {outcome}" in cli.invoke(app, ["plan", "--recipe", "wan22-5b", "--gpu", gpu]).output
 
 
-def test_a_wan_adapter_stays_within_its_budget_alone_and_in_a_batch() -> None:
+def test_the_hours_of_a_wan_adapter_alone_and_in_a_batch() -> None:
     planned = plan.plan(recipe.load("wan-480p"))
-    assert planned.hours_to_first_adapter() <= 2.0
-    assert planned.total(100) / 100 <= 3.2
+    assert planned.hours_to_first_adapter() == pytest.approx(1.21, abs=0.01)
+    assert planned.total(100) / 100 == pytest.approx(2.12, abs=0.01)
 
 
 @pytest.mark.parametrize("quality", ["standard", "both"])
@@ -289,3 +294,19 @@ def test_a_masked_step_adds_one_forward_pass_and_single_frames_are_not_split() -
     masked, plain = (costs.Costs(each, sizes(wan)) for each in (wan, unmasked))
     assert masked.sft_step() - plain.sft_step() == pytest.approx(wan.sft.batch_size * masked.forward(1).total)
     assert masked.sft_clip_share() == 0
+
+
+def test_shorter_training_clips_leave_the_evaluation_and_served_videos_unchanged() -> None:
+    short, full, all_short = (
+        plan.plan(recipe.load("wan-480p", {"repository.frames": trained, "sampling.frames": served}))
+        for trained, served in ((33, 61), (0, 61), (0, 33))
+    )
+    assert short.hours_to_first_adapter() == pytest.approx(all_short.hours_to_first_adapter())
+    assert (short.hours(plan.EVALUATION), short.served_videos()) == (full.hours(plan.EVALUATION), full.served_videos())
+
+
+def test_single_frames_are_assumed_to_reach_a_fifth_of_the_peak() -> None:
+    planned = plan.plan(recipe.load("wan-480p"))
+    for stage in planned.stages:
+        share = stage.flops / stage.transformer_seconds(planned.speed) / (planned.card.tflops * 1e12)
+        assert share == pytest.approx(0.2 if stage.busy == plan.SFT else 0.4)

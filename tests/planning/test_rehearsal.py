@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
 from dataclasses import replace
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from typer.testing import CliRunner
@@ -69,6 +71,7 @@ def test_it_runs_without_ray_and_reward_models(tmp_path: Path) -> None:
     assert "TFLOP/s" in run_without(ABSENT, tmp_path, *command)
     (row,) = rehearsal.read(file)
     assert row.part == "hpo"
+    assert "stand-in" in row.warning
     assert_measured_at_full_size(row)
 
 
@@ -112,6 +115,34 @@ def test_the_measured_vae_and_mp4_times_count_for_a_person_and_a_video() -> None
     for row in (rows[1], mp4):
         slower = [*rows, replace(row, seconds=60.0)]
         assert rehearsal.hours_of_a_person(settings, slower) > rehearsal.hours_of_a_person(settings, rows) + 1 / 60
+
+
+def test_the_hpo_step_differentiates_the_recipes_recogniser() -> None:
+    from magicid.rewards.recogniser import Recogniser
+
+    with mock.patch.object(Recogniser, "embed_crops", autospec=True, side_effect=Recogniser.embed_crops) as embed:
+        row = measure("hpo", recipe.load("demo"))
+    assert (row.problem, row.warning) == ("", "")
+    assert embed.call_args.args[1].requires_grad
+
+
+@pytest.mark.parametrize(("device", "title"), [("NVIDIA A100-SXM4-80GB", "A100"), ("NVIDIA H100 PCIe",) * 2])
+def test_the_plan_uses_the_measurements_of_its_settings_and_gpu(fake_gpus, tmp_path, monkeypatch, device, title):  # noqa: F811
+    def planned(*options: str) -> dict:
+        return json.loads(CliRunner().invoke(app, ["plan", "--recipe", "wan-480p", "--json", *options]).output)
+
+    monkeypatch.chdir(tmp_path)
+    fake_gpus(f"{device}, 81559, 9.0")
+    name = ("wan-480p", recipe.load("wan-480p").content_sha256)
+    for part, tflops in (("transformer", 200.0), ("sft", 30.0)):
+        rehearsal.keep(Row(part, name, device, seconds=5.0, tflops=tflops), Path("rehearsal.jsonl"))
+    found = planned()
+    assert (found["gpu"]["name"], found["measured"]) == (title, ["transformer", "sft"])
+    speeds = {stage["name"]: stage["flops"] / stage["gpu_hours"] / 3600e12 for stage in found["stages"]}
+    assert (speeds["SFT"], speeds["HPO"]) == pytest.approx((30, 200), rel=0.01)
+    assert found["served_videos"][0]["transformer"] == 100 * 5.0
+    for other in map(planned, ("--gpu=h100", "--share=0.3", "--sampling.height=320")):
+        assert (other["gpu"]["name"], other["measured"]) == ("H100", [])
 
 
 def test_bad_input_is_rejected_at_once(tmp_path: Path) -> None:

@@ -28,7 +28,7 @@ def desktop(fake_gpus, monkeypatch):  # noqa: F811
 @pytest.mark.parametrize(
     ("flaw", "problem"),
     [
-        ({"driver": "570.86"}, r"driver is 570\.86.* needs 580"),
+        ({"driver": "570.86"}, r"driver is 570\.86.* needs 580.*CUDA 12 build"),
         ({"gib": 16}, r"needs about 27 GiB, and may use 16\.0"),
         ({"cpus": 2}, "needs 4 of this machine's 2 CPUs"),
         ({"used_mib": 24100}, "does not fit.*Other programs hold"),
@@ -69,3 +69,12 @@ def test_the_cpus_are_those_of_the_largest_phase(name, gpu_gib):
         *layout.phases(fitted, [stages.EncodePhotos, stages.ScoreIdentity]),
     ]
     assert requirements._phase_cpus(settings) == max(sum(each.cpus for each in phase.processes) for phase in phases)
+
+
+def test_cuda_numbers_the_gpus_as_nvidia_smi_does_or_the_user_is_warned(desktop, monkeypatch):
+    desktop()
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "1")
+    assert requirements.require_machine(recipe.load("wan-trial")) == []
+    monkeypatch.setenv("CUDA_DEVICE_ORDER", "FASTEST_FIRST")
+    (warning,) = requirements.require_machine(recipe.load("wan-trial"))
+    assert "CUDA_DEVICE_ORDER=PCI_BUS_ID" in warning

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from magicid import recipe
-from magicid.out_of_memory import explained
+from magicid.out_of_memory import SFT_CHECKPOINTING, explained, training_stage
 from magicid.runs import layout
 from magicid.runs.directory import Run
 from magicid.schema import TRAINED_CLIP, Clip
@@ -39,6 +39,15 @@ def test_each_lossless_setting_is_enabled_and_reported_once_and_remembered(run, 
     assert [line.partition("=")[0].split()[-1] for line in lines] == keys
     assert failed.content_sha256 == SETTINGS.content_sha256
     assert MemoryFallback(run, print).apply(SETTINGS) == failed
+
+
+@pytest.mark.parametrize(("stage", "keys"), [("sft", [SFT_CHECKPOINTING, ACTIVATIONS]), ("hpo", [ACTIVATIONS])])
+def test_a_training_that_runs_out_of_memory_turns_sfts_checkpointing_back_on(run, stage, keys):
+    planned, lines = SETTINGS.with_overrides({SFT_CHECKPOINTING: False}), []
+    fallback = MemoryFallback(run, lines.append)
+    while fallback.recover(failed := fallback.apply(planned), training_stage(stage, failed)):
+        assert not MemoryFallback(run, print).apply(planned).sft_skips_checkpointing
+    assert [line.partition("=")[0].split()[-1] for line in lines] == keys
 
 
 def test_the_users_settings_win_over_new_and_remembered_ones(run):

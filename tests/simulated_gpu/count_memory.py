@@ -25,9 +25,9 @@ from magicid.backbones.people import Apart
 from magicid.clips.steering import Steering
 from magicid.errors import RewardError
 from magicid.planning.memory import Replica
+from magicid.planning.rehearsal_parts import largest_face
 from magicid.recipe import Recipe
-from magicid.rewards import FACE_PIXELS
-from magicid.rewards.likeness import MARGIN, Likeness
+from magicid.rewards.likeness import Likeness
 from magicid.training import lora
 from magicid.training.engines import create_engine
 from magicid.training.hpo import optimize
@@ -44,8 +44,6 @@ from tests.simulated_gpu.shapes_only import GIB, ShapesOnly
 from tests.training.test_a_step import Pairs
 
 PERSON = torch.ones(512)
-# ArcFace's five landmarks, as fractions of the side of its crop.
-LANDMARKS = np.float32([[38.3, 51.7], [73.5, 51.5], [56.0, 71.7], [41.5, 92.4], [70.7, 92.2]]) / 112
 
 
 class Peaks(dict[str, float]):
@@ -92,13 +90,6 @@ def _backbone(recipe: Recipe, *parts: str, **options) -> full_size.FullSizeBackb
     return full_size.FullSizeBackbone(recipe, Path(recipe.backbone.path), parts=parts, device=DEVICE, **options)
 
 
-def _largest_face(likeness: Likeness, recipe: Recipe, frames: int) -> np.ndarray:
-    """Return landmarks (frames, 5, 2) of the largest face that is still decoded through so many frames."""
-    height, width = recipe.sampling.height, recipe.sampling.width
-    side = (FACE_PIXELS / frames) ** 0.5 - 2 * MARGIN * likeness.spatial - 2 if frames > 1 else max(height, width)
-    return np.stack([(LANDMARKS - 0.5) * side + np.float32([width, height]) / 2] * frames)
-
-
 def _adapter(backbone: full_size.FullSizeBackbone) -> dict[str, torch.Tensor]:
     """Return an adapter of the recipe's rank for all experts, under its published names."""
     rank, state = backbone.recipe.lora.rank, {}
@@ -140,7 +131,7 @@ def trainer(recipe: Recipe, face_frames: int) -> Peaks:
         pairs, clips = Pairs(pair=PairTensors("pair", "P_dy", clip, clip, text)), {}
         if hpo.likeness:
             likeness = Likeness(_backbone(recipe, "vae"), full_size.FullSizeRecogniser())
-            landmarks = _largest_face(likeness, recipe, face_frames)
+            landmarks = largest_face(recipe, likeness.spatial, face_frames)
             landmarks[:-4] = np.nan  # The loss then has to use the last latent frame.
             clips = {"clip": OwnClip("clip", clip, text, landmarks)}
         context = TrainingContext(engine, backbone, hpo, recipe.trainer, 6.0)
@@ -212,7 +203,7 @@ def replica(recipe: Recipe, settings: Replica) -> Peaks:
         for frames in sorted({1, 5, clip.frames}):
             steering = Steering(likeness, lambda picture: None, PERSON[None], 0.1)
             # The search for faces decodes the whole clip, which is counted above.
-            steering._faces = lambda clean, frames=frames: [_largest_face(likeness, recipe, frames)]
+            steering._faces = lambda clean, frames=frames: [largest_face(recipe, likeness.spatial, frames)]
             peaks.count("steering", partial(steering.move, latents, latents, 0.5))
     return peaks
 

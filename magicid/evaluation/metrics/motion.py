@@ -22,6 +22,7 @@ from numpy.typing import NDArray
 
 from magicid.evaluation.metrics.flicker import warp_error
 from magicid.evaluation.metrics.sample import Columns, Sample, map_samples
+from magicid.out_of_memory import is_out_of_memory
 from magicid.rewards.frames import checked_frames
 
 MOTION_FPS = 8
@@ -64,9 +65,7 @@ class MotionMetrics:
                 "warp_error": warp_error(frames, flow),
             }
         except Exception as error:
-            import torch
-
-            if isinstance(error.__cause__ or error, torch.OutOfMemoryError):
+            if is_out_of_memory(error):
                 raise  # the clip is not at fault
             return {"error": f"dynamic_magnitude: {error}"}
 
