@@ -32,8 +32,8 @@ def blocks(recipes: Mapping[str, Recipe]) -> dict[str, str]:
         ),
         "headline-times": "The job spreads one person's training over [idle GPUs](docs/fleet.md#idle-gpus).\nIn "
         "[a simulation](docs/benchmarks.md#time-to-the-first-adapter), a `wan-480p` adapter takes\n"
-        f"{_minutes(wan, 8, Nodes())} minutes on a running [node with eight H100s]"
-        f"(docs/runbook.md#a-node-with-eight-gpus), and {_minutes(wan, 64, Nodes())} on eight such nodes.\n"
+        f"{_minutes(wan, 8, Nodes())} minutes from the photos to publication on a running [node with eight H100s]"
+        "(docs/runbook.md#a-node-with-eight-gpus), with loading and scoring.\n"
         "In [fast mode](docs/fast-mode.md), a compiled replica on four H100s\n"
         f"needs [an estimated {video_s:.1f} seconds](docs/benchmarks.md#one-fast-video) from a request to a verified "
         "480p video.\n",

@@ -31,6 +31,7 @@ from magicid.recipe import Recipe, shipped
 from magicid.rewards import largest_face_px, registry
 from magicid.runs.directory import Run
 from magicid.storage import check_creates_once, check_deletable, public_name
+from magicid.training.losses.registry import decodes_faces
 
 __all__ = ["Finding", "Level", "check", "licences", "machine_gib", "smallest_gpu_gib"]
 
@@ -65,7 +66,7 @@ def check(
         findings.append(Finding("error", "rewards.extra", error.problem, error.action))
         recipe = recipe.without_extra_rewards()
     findings += [*licences(recipe), *_weights(recipe), *_evaluation(recipe)]
-    if recipe.hpo.steps and recipe.hpo.likeness:
+    if recipe.hpo.steps and decodes_faces(recipe.hpo):
         if not any(found.subject == "rewards.identity" and found.level == "error" for found in findings):
             findings += _recogniser_in_torch(recipe.rewards.identity)
         findings += _close_ups(recipe)

@@ -38,6 +38,7 @@ from magicid.training.engine import Engine
 from magicid.training.engines import create_engine
 from magicid.training.hpo import optimize
 from magicid.training.losses.base import TrainingContext
+from magicid.training.losses.registry import decodes_faces
 from magicid.training.objective import RoundData, build_objective
 from magicid.training.own_clips import OwnClip
 from magicid.training.pairs import PairTensors, first_frames
@@ -71,7 +72,7 @@ def measure(part: str, recipe: Recipe) -> Row:
     row = Row(part, (recipe.name, recipe.content_sha256), _name(device), _describe_reduction(reduced_costs, full_costs))
     try:
         prepare = _PARTS[part]
-        if part == "hpo" and recipe.hpo.likeness:
+        if part == "hpo" and decodes_faces(recipe.hpo):
             recogniser, warning = _load_recogniser(recipe, device)
             prepare, row = partial(_hpo, recogniser=recogniser), replace(row, warning=warning)
         call, frames = prepare(reduced_costs, device)
@@ -108,7 +109,7 @@ def other_models_bytes(part: str, costs: Costs) -> int:
     transformer, vae = memory.transformer_bytes(recipe, size), memory.vae_bytes(recipe, size)
     if part in ("sft", "hpo"):
         held_gib = memory.training_memory(recipe, size).weights
-        built = transformer + (vae if part == "hpo" and recipe.hpo.likeness else 0)
+        built = transformer + (vae if part == "hpo" and decodes_faces(recipe.hpo) else 0)
     else:
         generator, share = memory.sampling_memory(recipe, size), recipe.resources.generator.gpus
         held_gib, built = generator.weights + generator.adapters, vae if part == "vae" else transformer

@@ -22,13 +22,13 @@ from torch.nn import functional as F
 
 from magicid.backbones.base import generator
 from magicid.backbones.offload import saved_activations
-from magicid.rewards import FACE_PIXELS
+from magicid.rewards import FACE_MARGIN, FACE_PIXELS
 from magicid.rewards.head_colours import head_box
 
 if TYPE_CHECKING:
     from magicid.backbones.pipeline import PipelineBackbone
 
-MARGIN = 2  # The margin, in latent pixels, that is decoded around the recogniser's crop.
+MARGIN = FACE_MARGIN
 
 
 @dataclass(frozen=True)

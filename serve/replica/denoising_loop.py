@@ -8,8 +8,9 @@ import time
 from typing import TYPE_CHECKING
 
 from magicid.errors import MagicIDError
+from magicid.out_of_memory import is_out_of_memory
 from serve.replica.claims import Claim, Claims
-from serve.replica.finisher import OUT_OF_MEMORY, Denoised, Finisher
+from serve.replica.finisher import Denoised, Finisher
 from serve.replica.gpu_time import GpuTime
 from serve.replica.job_adapters import JobAdapters
 from serve.replica.optional_model import OptionalModel
@@ -82,8 +83,10 @@ class DenoisingLoop:
                 self._add_to_batch(claim)
         except FastUnavailable as error:
             self._claims.fail(claim, FAST_UNAVAILABLE, error)
-        except (MagicIDError, *OUT_OF_MEMORY) as error:
-            ran_out_of_memory = isinstance(error, OUT_OF_MEMORY)
+        except Exception as error:
+            ran_out_of_memory = is_out_of_memory(error)
+            if not (ran_out_of_memory or isinstance(error, MagicIDError)):
+                raise
             if ran_out_of_memory and not is_retry:
                 self._waiting_for_memory = claim
             else:

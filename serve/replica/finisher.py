@@ -17,13 +17,13 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import numpy as np
-import torch
 from torch import Tensor
 
 from magicid import storage
 from magicid.backbones.people import PeopleNotFound
-from magicid.errors import GpuMemoryError, MagicIDError, RewardError, StorageError
+from magicid.errors import MagicIDError, RewardError, StorageError
 from magicid.moderation.interface import ModerationUnavailable
+from magicid.out_of_memory import is_out_of_memory
 from serve.records.jobs import JobStore
 from serve.replica.claims import LOST, OUTAGE, Claim, Claims
 from serve.replica.gpu_time import GpuTime
@@ -48,7 +48,6 @@ if TYPE_CHECKING:
     from serve.replica.likeness import Judge
     from serve.replica.metrics import EngineMetrics
 
-OUT_OF_MEMORY = (GpuMemoryError, torch.OutOfMemoryError)
 _log = logging.getLogger("magicid.serve")
 
 Denoised = tuple[Claim, Tensor]  # a claim and the latents (1, C, F, H, W) of its newest candidate
@@ -185,8 +184,11 @@ class Finisher:
 
     def _decode_with_retry(self, candidate: Denoised) -> list[tuple[Claim, np.ndarray]]:
         """Decode one candidate. If memory runs out, try once more while the denoising loop pauses."""
-        with suppress(*OUT_OF_MEMORY):
+        try:
             return self._decode([candidate])
+        except Exception as error:
+            if not is_out_of_memory(error):
+                raise
         gc.collect()
         with self.gpu_turn:
             return self._decode([candidate])

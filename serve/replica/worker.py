@@ -16,12 +16,13 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from magicid.errors import MagicIDError, RewardError
+from magicid.out_of_memory import is_out_of_memory
 from serve.records.jobs import JobStore
 from serve.replica.adapter_cache import AdapterCache, CacheFull
 from serve.replica.claims import OUTAGE, Claim, ClaimOutcome, Claims
 from serve.replica.denoising_loop import DenoisingLoop
 from serve.replica.eviction import keep_evicting
-from serve.replica.finisher import OUT_OF_MEMORY, Finisher
+from serve.replica.finisher import Finisher
 from serve.replica.gpu_time import GpuTime
 from serve.replica.job_adapters import JobAdapters
 from serve.replica.likeness import SteeringTargets, steered_toward
@@ -198,7 +199,7 @@ class Worker:
         except (CacheFull, ModelUnavailable):  # another replica may be able to run the job now
             self._claims.requeue(claim, broken=self.failure is not None)
         except Exception as error:
-            if isinstance(error, MagicIDError) and not isinstance(error, OUT_OF_MEMORY):
+            if isinstance(error, MagicIDError) and not is_out_of_memory(error):
                 self._claims.end_after_error(claim, error, default_code="adapter_unusable")
             else:  # the job may succeed later or elsewhere, so it is retried up to `max_attempts`
                 _log.exception("job %s could not be prepared", job.id, extra=claim.log_context(error))

@@ -92,7 +92,7 @@ def test_only_lossy_settings_change_the_content_hash():
 
 
 def test_explicit_settings_win():
-    assert set(fitted("wan-480p", 44, {ACTIVATIONS: False}).chosen) == {TEXT, FLOAT8}
+    assert set(fitted("wan-480p", 44, {ACTIVATIONS: False}).chosen) == {FLOAT8}
     assert fitted("wan-480p", 139, {TEXT: True}).recipe.memory.offload_text_encoder
     with pytest.raises(GpuMemoryError, match=r"a generator of clips needs.*set backbone.tile_vae=true in a new run"):
         fitted("wan22-5b", 22, {TILES: False, ACTIVATIONS: True, TEXT: True})

@@ -117,6 +117,7 @@ def test_the_measured_vae_and_mp4_times_count_for_a_person_and_a_video() -> None
         assert rehearsal.hours_of_a_person(settings, slower) > rehearsal.hours_of_a_person(settings, rows) + 1 / 60
 
 
+@pytest.mark.slow
 def test_the_hpo_step_differentiates_the_recipes_recogniser() -> None:
     from magicid.rewards.recogniser import Recogniser
 
