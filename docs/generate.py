@@ -281,7 +281,7 @@ def metrics_page() -> str:
 
     from serve.metrics import queue_metrics
 
-    exposed = queue_metrics(mock.MagicMock(), 0, ()).decode()
+    exposed = queue_metrics(mock.MagicMock(), 0, (), {"record": 0}).decode()
     queue = [
         [f"`{family.name}`", family.type, _choices(family.samples[0].labels), family.documentation]
         for family in text_string_to_metric_families(exposed)

@@ -7,7 +7,7 @@ dies in between, a repeated request or the dispatcher carries it out again. The 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -21,18 +21,25 @@ import sqlalchemy as sa
 from magicid import ids, storage
 from magicid.errors import MagicIDError, StorageError
 from magicid.operations import erasure
-from magicid.people import blocks, same_photos
+from magicid.people import blocks, consent, permission, same_photos
+from magicid.people.taken_down import person_key
 from magicid.runs import deletions, ledger
 from magicid.runs.directory import Run
 from magicid.runs.ledger import Record
+from serve import run_people
 from serve.enrolment import progress
+from serve.enrolment.consent import refreshed
+from serve.media_deletion import Item, MediaDeletion
 from serve.records.audit import AuditLog
+from serve.records.deferred_take_downs import Deferred
 from serve.records.deletion_requests import DeletionRequest, DeletionRequestStore
 from serve.records.enrolment_rows import UnknownIdentity
 from serve.records.enrolments import EnrolmentStore
 from serve.records.jobs import JobStore
+from serve.records.take_downs import AdminsTakeDown
 from serve.records.tenants import TenantError, TenantStore
 from serve.removal import Failures, remove_files
+from serve.take_downs.sender import Sender
 
 Status = Literal["pending", "complete"]
 RESUME_AFTER_S = 30.0  # A younger request is left to its API process, which reports what it has removed.
@@ -88,10 +95,37 @@ class Deleter:
     audit: AuditLog
 
     def record(self, request: DeletionRequest) -> None:
-        """Write the tombstone for a stored request, and deny the person's enrolment if they have one."""
-        with suppress(UnknownIdentity):
-            self.enrolments.mark_deleted(request.identity_id)
+        """Deny the enrolment of a stored request's person, even if the run is unavailable, and write the tombstone."""
+        try:
+            self._store_hashes(request)
+        finally:
+            with suppress(UnknownIdentity):
+                self.enrolments.mark_deleted(request.identity_id)
         deletions.deny(self.run, request.identity_id)
+
+    def media(self, sender: Sender, *, cascade: bool) -> MediaDeletion:
+        """Return a request to take down a photo or a video of this endpoint."""
+        return MediaDeletion(self.jobs, self.enrolments, self.audit, sender, cascade)
+
+    def find_copies(self, request: MediaDeletion, identity_id: str, owners: Iterable[str], name: str) -> list[Item]:
+        """Call `MediaDeletion.find_photos` for a manifest's person, whose photos are the job's copies."""
+        copies = {owner: run_people.photo_hashes(self.run, self.jobs, identity_id, owner) for owner in owners}
+        return [item for owner in copies for item in request.find_photos(identity_id, owner, copies[owner], name)]
+
+    def settle(self, deferred: Deferred) -> None:
+        """Turn a deferred request into an ordinary take-down, or drop it if the endpoint would have rejected it."""
+        sender = deferred.sender
+        found = run_people.find_owners(self.run, self.jobs, deferred.identity_id, sender)
+        if found and sender.may_delete(found.owners):
+            name, owners = found.identity_id, sorted(found.owners)
+            if deferred.photo:
+                request = self.media(sender, cascade=deferred.cascade)
+                request.deny(self.find_copies(request, name, owners, deferred.photo))
+            else:
+                self.enrolments.hashes.add(name, [deferred.receipt] if deferred.receipt else [])
+                overdue_at = self.enrolments.clock() - RESUME_AFTER_S  # No API process is carrying it out.
+                self.requests.add(DeletionRequest(name, name, owners, sender.tenant, sender.request_id, overdue_at))
+        self.jobs.take_downs.deferred.remove(deferred)
 
     def remove_files(self, failures: Failures, cause: str = "") -> bool:
         """Call `serve.removal.remove_files` for this endpoint."""
@@ -106,6 +140,7 @@ class Deleter:
         identity_id, failures = request.identity_id, Failures()
         with failures.logged():
             self.record(request)
+        is_recorded = failures.first is None
         with failures.logged():
             self._discard_videos(request, removed)
         records: dict[str, Record] = {}
@@ -114,8 +149,9 @@ class Deleter:
         if ids.is_enrolled(identity_id) and (record := records.get(identity_id)):
             with suppress(MagicIDError):  # This charges the GPU time that the reconciler has not seen yet.
                 progress.apply(self.enrolments, self.run, record, [])
-        with failures.logged():
-            self.sweep(identity_id, removed)
+        if is_recorded:  # The sweep erases the sources of the person's hashes.
+            with failures.logged():
+                self.sweep(identity_id, removed)
         file_failures, person = Failures(), blocks.id_hash(identity_id)
         are_files_gone = self.remove_files(file_failures, person)
         self._revoke_grants(identity_id)
@@ -129,6 +165,7 @@ class Deleter:
         are_files_gone = are_files_gone and self.remove_files(file_failures, person)
         self.jobs.forget_person(identity_id)
         file_failures.raise_first()
+        self._lift_photos(request)
         is_erased = self.requests.erase_deleted_rows() and are_files_gone
         status: Status = self.status_in_run(identity_id) if is_erased else "pending"
         if status == "pending" or is_resumed:
@@ -152,7 +189,11 @@ class Deleter:
 
     def resume_all(self) -> None:
         """Continue every unfinished take-down, and the run's pending deletions. Their errors are logged."""
-        failures, overdue_at = Failures(), self.enrolments.clock() - RESUME_AFTER_S
+        failures = Failures()
+        for deferred in self.jobs.take_downs.deferred.find():
+            with failures.logged():
+                self.settle(deferred)
+        overdue_at = self.enrolments.clock() - RESUME_AFTER_S
         with failures.logged():
             self.jobs.take_downs.copy_to_run(self.run.location)
         for request in self.requests.unfinished():
@@ -163,6 +204,31 @@ class Deleter:
             erasure.resume_all(self.run.location)
         self.remove_files(failures)
         self.requests.erase_deleted_rows()  # This covers deletions by command, and those of single photos.
+
+    def _store_hashes(self, request: DeletionRequest) -> None:
+        """Record the hashes that keep the operator's block or withdrawal in force if the person enrols again."""
+        run, identity_id, name, owners = self.run.location, request.identity_id, request.name, request.owners
+        if enrolment := self.enrolments.find(identity_id, "", admin=True):  # This notices a withdrawal by command.
+            with suppress(UnknownIdentity):
+                refreshed(self.enrolments, enrolment, permission.read(run, only=[identity_id]))
+        photos, references = same_photos.photos_of(self.run, identity_id), consent.revoked_references(run, identity_id)
+        hashes = {blocks.name_hash(owner, name) for owner in owners}
+        hashes |= {blocks.photo_hash(owner, photo) for owner in owners for photo in photos}
+        hashes |= {blocks.reference_hash(owner, name, reference) for owner in owners for reference in references}
+        self.enrolments.hashes.add(identity_id, hashes)
+
+    def _lift_photos(self, request: DeletionRequest) -> None:
+        """Let a later person with this id start without the take-downs that the request's sender may lift."""
+        if ids.is_enrolled(request.identity_id):  # Such an id is never used again.
+            return
+        # Only an admin can have deleted another tenant's person.
+        sender = Sender(request.tenant, request.tenant not in request.owners, request.request_id)
+        store = self.jobs.take_downs
+        for holder in (person_key(owner, request.identity_id) for owner in request.owners):
+            for take_down in store.find(holder=holder, lifted=False):
+                with suppress(AdminsTakeDown):
+                    store.lift(sender, request.identity_id, take_down.item)
+            store.copy_to_run(self.run.location, holder=holder)
 
     def _with_same_photos(self, identity_id: str, records: Mapping[str, Record]) -> dict[str, int]:
         """Return `same_photos.kept_with`, without reading the records of enrolled people who never had these photos."""

@@ -6,7 +6,7 @@ in Ray's export.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from prometheus_client import CollectorRegistry, Gauge, generate_latest
 
@@ -52,12 +52,15 @@ class TenantMetrics:
             self.oldest_s.set(oldest_s, tags={"tenant": label})
 
 
-def queue_metrics(work: OpenWork | None, replicas: int, failures: Collection[str]) -> bytes:
+def queue_metrics(
+    work: OpenWork | None, replicas: int, failures: Collection[str], take_downs: Mapping[str, int]
+) -> bytes:
     """Return the queue size, the number of live replicas and the readiness failures in Prometheus text format.
 
     Args:
         work: The totals of the queued and running jobs, or None while the database is unavailable.
         failures: The names of the failing `serve.readiness` checks.
+        take_downs: The number of unfinished take-downs, by step.
     """
     registry = CollectorRegistry()
     failing = Gauge(
@@ -70,6 +73,15 @@ def queue_metrics(work: OpenWork | None, replicas: int, failures: Collection[str
     for reason in FAILURE_DESCRIPTIONS:
         failing.labels(reason).set(reason in failures)
     Gauge("magicid_replicas", "Number of engine replicas that have loaded the model.", registry=registry).set(replicas)
+    unfinished = Gauge(
+        "magicid_unfinished_take_downs",
+        "Number of take-downs that wait at `step`: requests from a storage outage (lookup), records that the run lacks "
+        "(record), deleted or expired items whose files remain (removal), and deletions of people (person).",
+        ["step"],
+        registry=registry,
+    )
+    for step, count in take_downs.items():
+        unfinished.labels(step).set(count)
     gauges = (
         ()
         if work is None

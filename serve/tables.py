@@ -306,8 +306,23 @@ take_downs = sa.Table(
     sa.Column("photo_sha256", sa.String),
     sa.Column("label", sa.String),
     sa.Column("in_run", sa.Boolean, nullable=False),
+    sa.Column("lifted", sa.Boolean, nullable=False, server_default=sa.false()),  # Lifting resets `in_run`.
+    sa.Index("take_downs_by_holder", "holder"),
     sa.Index("take_downs_by_label", "label"),
     sa.Index("take_downs_in_run", "in_run"),
+)
+
+# The DELETEs that wait until the run can be read again (see `serve.records.deferred_take_downs`).
+deferred_take_downs = sa.Table(
+    "deferred_take_downs",
+    metadata,
+    sa.Column("identity_id", sa.String, primary_key=True),
+    sa.Column("photo", sa.String, primary_key=True),
+    sa.Column("cascade", sa.Boolean, primary_key=True),
+    sa.Column("tenant", sa.String, primary_key=True),
+    sa.Column("admin", sa.Boolean, nullable=False),
+    sa.Column("request_id", sa.String, nullable=False),
+    sa.Column("receipt", sa.String),
 )
 
 # The files that are still to be removed (see `serve.records.removals`).

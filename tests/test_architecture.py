@@ -26,8 +26,8 @@ ORDER = {
     """,
     "serve": """
         tables foreign_tables database schema logs slow_work clips take_downs records removal middleware settings
-        tracing admin catalog enrolment backup moderation previews deletion label page name_lookup webhooks readiness
-        metrics api parts replica dispatcher app local_access local migrations
+        tracing admin catalog enrolment backup moderation previews run_people media_deletion deletion label page
+        name_lookup webhooks readiness metrics api parts replica dispatcher app local_access local migrations
     """,
 }
 """Each package's components, lowest layer first. `serve` may import `ray_jobs`, and both import `magicid`."""

@@ -89,6 +89,12 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: Finished clips are waiting for moderation. Check the service's rate limit and the replicas' log.
+        - alert: MagicidTakeDownsWait
+          expr: max by (step) (magicid_unfinished_take_downs) > 0
+          for: 30m  # the dispatcher tries again every minute
+          labels: {severity: warning}
+          annotations:
+            summary: Take-downs have been unfinished for 30 minutes. Search the endpoint's log for "a deletion stays pending".
         - alert: MagicidVideosFail
           expr: >-
             sum(increase(ray_magicid_videos_total{outcome!~"completed|cancelled|lost"}[30m]))

@@ -123,4 +123,5 @@ def _metrics(request: Request) -> Response:
     parts = request.app.state.context.parts
     failures = parts.readiness.failures()
     work = None if DATABASE in failures else parts.jobs.open_work()
-    return Response(queue_metrics(work, parts.engine().alive, failures), media_type=_PROMETHEUS_MEDIA_TYPE)
+    take_downs = {} if DATABASE in failures else parts.jobs.take_downs.count_unfinished()
+    return Response(queue_metrics(work, parts.engine().alive, failures, take_downs), media_type=_PROMETHEUS_MEDIA_TYPE)

@@ -13,7 +13,7 @@ from fastapi import Depends, Path, Request
 from fastapi.security import HTTPAuthorizationCredentials, HTTPBearer
 
 from magicid.adapters.provenance import Signer
-from magicid.errors import MagicIDError
+from magicid.errors import MagicIDError, StorageError
 from magicid.operations.prompt_hints import unknown_words
 from magicid.people.consent import actor_of_key
 from magicid.recipe import Recipe
@@ -37,6 +37,7 @@ from serve.records.usage import TenantUsage
 from serve.schema import COMPLETED, QUEUED, Job, Target
 from serve.settings import ServeSettings
 from serve.slow_work import WorkQueues
+from serve.take_downs.sender import Sender
 from serve.webhooks import address_policy, check_url
 
 VideoId = Annotated[str, Path(description="The video's `id`.")]
@@ -86,11 +87,21 @@ class Context:
         self.queues = WorkQueues()
 
     def check_permission(self, targets: Iterable[Target]) -> None:
-        """Do what `Catalog.check_permission` does, and deny at once a person whose deletion has been requested."""
+        """Do what `Catalog.check_permission` does, and deny at once a person whose deletion has been requested.
+
+        Raises:
+            StorageError: Also while a photo's take-down is deferred, because its videos are not known yet.
+        """
         for target in targets:
             self.parts.catalog.check_permission([target])
-            if target.identity_id and self.parts.deleter.requests.has(target.identity_id):
+            if not target.identity_id:
+                continue
+            deferred = self.parts.jobs.take_downs.deferred.find(target.identity_id)
+            deferred = [each for each in deferred if each.sender.acts_for(target.owner)]
+            if any(not each.photo for each in deferred) or self.parts.deleter.requests.has(target.identity_id):
                 raise Refused(f"{target.identity_id} was deleted", "choose another model from GET /v1/models")
+            if deferred:
+                raise StorageError("the take-down of a photo waits for the storage", "retry in a minute")
 
 
 @dataclass(frozen=True)
@@ -115,6 +126,11 @@ class Call:
     def scope(self) -> str | None:
         """The tenant whose videos this API key may access. None for an admin key, which may access every video."""
         return None if self.tenant.admin else self.tenant.name
+
+    @property
+    def sender(self) -> Sender:
+        """This request as the sender of a take-down."""
+        return Sender(self.tenant.name, self.tenant.admin, self.request_id)
 
     @property
     def actor(self) -> str:

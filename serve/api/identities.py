@@ -3,27 +3,28 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Annotated
 
 from fastapi import APIRouter, Path
 from fastapi.concurrency import run_in_threadpool
 
-from magicid import adapters, ids
-from magicid.people import blocks, permission
-from magicid.runs.directory import Run, identity_uri
-from serve.api import enrolled, own_ids, reenrolment, repeated_deletions, sources
+from magicid.errors import StorageError
+from magicid.people import blocks
+from serve.api import own_ids, repeated_deletions, sources
 from serve.api.call import Authorized, Call
 from serve.api.errors import ApiError
 from serve.api.model_photos import may_see_photos
 from serve.api.models import IdentityDeleted, ModelList
 from serve.api.repeated_deletions import IdempotencyKey
-from serve.api.takedown import REMOVAL_WAIT_S
+from serve.api.takedown import REMOVAL_WAIT_S, deferring
 from serve.catalog import Model
-from serve.deletion import Removed, Status
+from serve.deletion import Removed, Status, receipt
+from serve.records.deferred_take_downs import Deferred
 from serve.records.deletion_requests import DeletionRequest
 from serve.records.tenants import may_use
+from serve.run_people import find_owners, recorded_owners
 from serve.slow_work import Overloaded
 
 router = APIRouter(tags=["identities"])
@@ -61,7 +62,7 @@ async def delete_identity(
     The deletion then completes by itself, and a repeated request returns its current `status`. Send an
     `Idempotency-Key` if you repeat a request with your own `id`, which is free for a new person at once. Without a key,
     the repetition of a request that was `complete` at once returns 404. The endpoint also finishes a deletion whose
-    request was interrupted.
+    request was interrupted, or returned 503 because the storage was unavailable.
 
     An enrolled identity belongs to the tenant that created it. Otherwise, the owner is read from the manifests of the
     person's adapters. If no manifest is readable, the owner is read from the person's record in the run directory. If
@@ -79,21 +80,24 @@ async def delete_identity(
 def _record(call: Call, identity_id: str, idempotency_key: str | None) -> tuple[str, Callable[[Removed], Status]]:
     """Deny a person and record that. Return the caller's id for them, and the function that removes their data."""
     earlier = repeated_deletions.by_key(call, identity_id, idempotency_key)
-    try:
-        request = _new_request(call, identity_id)
-    except ApiError:
-        request = None
-        earlier = earlier or repeated_deletions.by_id(call, identity_id)
-        if not earlier:
-            raise
-        repeated_deletions.remember_key(call, identity_id, idempotency_key, earlier)
-    if request is None or (earlier and blocks.id_hash(request.identity_id) not in earlier):
-        return identity_id, partial(repeated_deletions.resume, call, earlier)
     deleter = call.context.parts.deleter
-    reenrolment.store_hashes(call, request.identity_id, request.name, request.owners)
-    repeated_deletions.remember_key(call, identity_id, idempotency_key, {blocks.id_hash(request.identity_id)})
-    request = deleter.requests.add(request)
-    deleter.record(request)
+    key_receipt = receipt(call.tenant.name, identity_id, idempotency_key) if idempotency_key else None
+    # A known key's deletion is already stored, and its id may belong to another person by now.
+    with nullcontext() if earlier else deferring(call, Deferred(call.sender, identity_id, receipt=key_receipt)):
+        try:
+            request = _new_request(call, identity_id)
+        except ApiError:
+            request = None
+            earlier = earlier or repeated_deletions.by_id(call, identity_id)
+            if not earlier:
+                raise
+            repeated_deletions.remember_key(call, identity_id, idempotency_key, earlier)
+        if request is None or (earlier and blocks.id_hash(request.identity_id) not in earlier):
+            return identity_id, partial(repeated_deletions.resume, call, earlier)
+        repeated_deletions.remember_key(call, identity_id, idempotency_key, {blocks.id_hash(request.identity_id)})
+        request = deleter.requests.add(request)
+    with suppress(StorageError):  # `carry_out` tries again, and deletes the videos before it reports the error.
+        deleter.record(request)
     return request.name, partial(deleter.carry_out, request)
 
 
@@ -101,7 +105,6 @@ def _new_request(call: Call, requested_id: str) -> DeletionRequest:
     """Return the request to delete the person who has this id now. Raises ApiError as `authorize_deletion` does."""
     enrolments = call.context.parts.enrolments
     if enrolment := enrolments.find(requested_id, call.tenant.name, admin=call.tenant.admin):
-        enrolled.with_current_consent(call, enrolment)  # This notices a withdrawal by command.
         identity_id = enrolment.identity_id
         owners = {enrolment.tenant}
     else:
@@ -146,41 +149,16 @@ def authorize_deletion(call: Call, requested_id: str) -> tuple[str, set[str]]:
         ApiError: 404 if the identity is unknown or this key may not use it. 403 if the key may use the identity but its
             tenant does not own it.
     """
-    run, tenant = call.context.settings.adapters, call.tenant
-    unknown = ApiError(
-        404,
-        "identity_not_found",
-        "the identity does not exist or this key may not use it: GET /v1/models lists the available ones",
-        param="identity_id",
-    )
-    folders = adapters.list_folders(run)
-    identity_id = ids.known_as(requested_id, folders)
-    if identity_id not in folders:  # The id is only looked up here. It does not become part of a path.
-        # A person who was deleted from the run first still has rows in the database.
-        stored = call.jobs.stored_ids(identity_id) if permission.is_deleted(run, identity_id) else set()
-        owners = {owner for spelling in stored for owner in call.jobs.owners_of(spelling)}
-        if stored and (tenant.admin or owners == {tenant.name}):
-            return ids.known_as(identity_id, sorted(stored)), owners
-        raise unknown
-    refs = adapters.list_versions(run, identity_id)
-    published = {str(adapters.read_manifest(ref.location).get("owner") or "") for ref in refs}
-    owners = published or _recorded_owners(run, identity_id)
-    if tenant.admin:
-        return identity_id, owners or call.jobs.owners_of(identity_id)
-    if owners == {tenant.name}:
-        return identity_id, owners
-    if any(may_use(tenant, identity_id, owner) for owner in published):
+    found = find_owners(call.context.parts.deleter.run, call.jobs, requested_id, call.sender)
+    if found and call.sender.may_delete(found.owners):
+        return found.identity_id, found.owners
+    if found and found.is_published and any(may_use(call.tenant, found.identity_id, owner) for owner in found.owners):
         raise ApiError(403, "not_the_owner", "only the identity's owner or an admin may delete it", param="identity_id")
-    raise unknown
+    message = "the identity does not exist or this key may not use it: GET /v1/models lists the available ones"
+    raise ApiError(404, "identity_not_found", message, param="identity_id")
 
 
 def _is_visible(call: Call, identity_id: str) -> bool:
     """Return whether the API key may know that an identity of the run exists."""
-    owners = _recorded_owners(call.context.settings.adapters, identity_id) or {""}
+    owners = recorded_owners(call.context.parts.deleter.run, identity_id) or {""}
     return any(may_use(call.tenant, identity_id, owner) for owner in owners)
-
-
-def _recorded_owners(run: str, identity_id: str) -> set[str]:
-    """Return a set with the owner from the person's record in the run directory. It is empty if there is no record."""
-    directory = Run(run)
-    return {directory.identity(identity_id).owner} if directory.has(identity_uri(identity_id)) else set()

@@ -14,8 +14,7 @@ from fastapi.concurrency import run_in_threadpool
 from pydantic import BaseModel, Field
 
 from magicid.people.photos import read_image
-from magicid.people.taken_down import allowed_copies, person_key
-from magicid.runs.directory import Run, identity_uri
+from magicid.runs.directory import Run
 from serve.api import enrolled, own_ids
 from serve.api.call import Authorized, Call
 from serve.api.enrolled import StoredName
@@ -25,6 +24,7 @@ from serve.api.thumbnails import JPEG_RESPONSE, retrieve_thumbnail
 from serve.enrolment.thumbnails import MEDIA_TYPE, encode_thumbnail
 from serve.records.enrolment_photos import digest
 from serve.records.enrolment_rows import Enrolment, UnknownPhoto
+from serve.run_people import photo_paths
 from serve.schema import Target
 from serve.slow_work import IMAGE_DEADLINE_S
 
@@ -118,13 +118,7 @@ def authorize_photos(call: Call, target: Target) -> Enrolment | None:
 
 def training_photo_paths(call: Call, target: Target) -> dict[str, str]:
     """Return the run-relative paths of the job's copies that are not taken down, by file name. Raises StorageError."""
-    run, identity_id = Run(call.context.settings.adapters), str(target.identity_id)
-    person = run.identity(identity_id) if run.has(identity_uri(identity_id)) else None
-    if person is None or person.owner != target.owner:  # An imported adapter may have another tenant's person's id.
-        return {}
-    unrecorded = call.jobs.take_downs.find(in_run=False, holder=person_key(person.owner, identity_id))
-    allowed = allowed_copies(run.location, person, [each.item for each in unrecorded])
-    return {uri.rpartition("/")[2]: uri for uri in allowed}
+    return photo_paths(Run(call.context.settings.adapters), call.jobs, str(target.identity_id), target.owner)
 
 
 def _locate_copy(call: Call, uri: str | None) -> str:

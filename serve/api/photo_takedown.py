@@ -1,88 +1,95 @@
-"""Finds the photos that a DELETE names: an upload, the job's copy for a manifest's person, or a photo that is gone."""
+"""Routes that take down a photo of an enrolled or a manifest's person, and that lift such a take-down."""
 
 from __future__ import annotations
 
-import re
-from functools import partial
+from dataclasses import asdict
+from typing import Literal
 
-import sqlalchemy as sa
+from fastapi import APIRouter
+from fastapi.concurrency import run_in_threadpool
+from pydantic import BaseModel, Field
 
-from magicid import storage
 from magicid.people.taken_down import person_key, photo_key
-from magicid.runs.directory import Run
-from serve.api.call import Call
+from serve.api.call import Authorized, Call
+from serve.api.enrolled import IdentityId, StoredName
+from serve.api.enrolment_models import PhotoDeleted
+from serve.api.errors import ApiError
 from serve.api.identities import authorize_deletion
-from serve.api.model_photos import training_photo_paths
-from serve.api.takedown import Item, has_more_to_delete
-from serve.records import enrolment_rows, removals
-from serve.records.enrolment_rows import CANCELLED, TrainingInProgress, UnknownPhoto
-from serve.schema import Target
-from serve.take_downs.record import TakeDown, label_key
+from serve.api.models.fields import constant
+from serve.api.takedown import Cascade, deferring, record_and_remove
+from serve.media_deletion import Item, Outcome
+from serve.records.deferred_take_downs import Deferred
+from serve.records.enrolment_rows import UnknownPhoto
+from serve.records.take_downs import AdminsTakeDown
+from serve.take_downs.record import label_key
 
-_CANCELLED = "The training was cancelled, because one of its photos was deleted. Train again."
+router = APIRouter()
 
 
-def find_photos(call: Call, requested_id: str, name: str, *, cascade: bool) -> list[Item]:
-    """Return the photo with this name, or else the deleted and replaced photos with this name or SHA-256.
+class PhotoAllowed(BaseModel):
+    """Confirmation that a photo's take-down was lifted."""
 
-    A photo that is gone counts only if its take-down is unfinished, or if the cascade finds videos that contain it.
+    object: Literal["photo.allowed"] = constant("photo.allowed")
+    sha256: str = Field(description="The SHA-256 of the photo.")
 
-    Raises:
-        ApiError: The identity is unknown (404), or the key is neither the owner's nor an admin's (403).
-        UnknownPhoto: There is nothing to take down.
+
+@router.delete("/v1/identities/{identity_id}/photos/{name}")
+async def delete_photo(
+    call: Authorized, identity_id: IdentityId, name: StoredName, cascade: Cascade = False
+) -> PhotoDeleted:
+    """Take down a photo, so that the endpoint no longer shows it, animates it or compares videos with it.
+
+    An upload is deleted, and further versions are trained without it. During a training, that needs `cascade`, which
+    cancels the training. Versions that were trained on the photo, and the job's copy of it, stay until the identity is
+    deleted. The response names the videos that begin with the photo.
     """
-    parts = call.context.parts
-    if enrolment := parts.enrolments.find(requested_id, call.tenant.name, admin=call.tenant.admin):
-        identity_id = enrolment.identity_id
-        by_owner = {enrolment.tenant: {photo.name: photo.sha256 for photo in parts.photos.of(identity_id)}}
+    items, outcome = await run_in_threadpool(_deny, call, identity_id, name, cascade=cascade)
+    if not items:
+        raise UnknownPhoto("the identity has no photo with this name", "GET /v1/identities/{id} lists its photos")
+    await record_and_remove(call, items)
+    return PhotoDeleted(name=name, **asdict(outcome))
+
+
+@router.delete("/v1/identities/{identity_id}/photos/{name}/take-down")
+def allow_photo(call: Authorized, identity_id: IdentityId, name: StoredName) -> PhotoAllowed:
+    """Allow the photo again that was last taken down under this name, or that has this SHA-256.
+
+    Only an admin key can lift an admin's take-down. The job's copy is used again, and the photo may be uploaded again.
+    Deleted uploads and videos do not return.
+    """
+    parts, store = call.context.parts, call.jobs.take_downs
+    if enrolment := parts.enrolments.find(identity_id, call.tenant.name, admin=call.tenant.admin):
+        identity_id, owners = enrolment.identity_id, {enrolment.tenant}
     else:
-        identity_id, owners = authorize_deletion(call, requested_id)
-        by_owner = {owner: _copies(call, identity_id, owner) for owner in owners}
-
-    def item(owner: str, sha256: str) -> Item:
-        person = person_key(owner, identity_id)
-        record = TakeDown(
-            photo_key(person, sha256), call.request_id, call.tenant.name, cascade, holder=person, photo_sha256=sha256,
-            label=label_key(person, name),
-        )  # fmt: skip
-        discard = partial(_discard, call, identity_id, record, is_enrolled=enrolment is not None)
-        return Item(record, identity_id, sha256, lambda job: job.target.owner == owner, discard)
-
-    if current := [item(owner, photos[name]) for owner, photos in by_owner.items() if name in photos]:
-        return current
-    gone = [
-        item(owner, sha256)
-        for owner, photos in by_owner.items()
-        for sha256 in sorted(_earlier_hashes(call, identity_id, owner, name) - set(photos.values()))
+        identity_id, owners = authorize_deletion(call, identity_id)
+    for deferred in store.deferred.find(identity_id):  # These came first.
+        parts.deleter.settle(deferred)
+    named = [
+        take_down
+        for person in (person_key(owner, identity_id) for owner in owners)
+        for take_down in store.find(label=label_key(person, name)) or store.find(item=photo_key(person, name))
     ]
-    if unfinished := [each for each in gone if has_more_to_delete(call, each)]:
-        return unfinished
-    raise UnknownPhoto("the identity has no photo with this name", "GET /v1/identities/{id} lists its photos")
+    if not named:
+        raise UnknownPhoto("no photo with this name was taken down", "give its earlier name or its SHA-256")
+    last = max(named, key=lambda each: each.at)
+    try:
+        store.lift(call.sender, identity_id, last.item)
+    except AdminsTakeDown:
+        raise ApiError(403, "not_an_admin", "an admin took this photo down: ask the operator to allow it") from None
+    store.copy_to_run(call.context.settings.adapters, item=last.item)
+    return PhotoAllowed(sha256=str(last.photo_sha256))
 
 
-def _copies(call: Call, identity_id: str, owner: str) -> dict[str, str]:
-    """Return the SHA-256 of each of the job's copies, by file name."""
-    run = Run(call.context.settings.adapters)
-    paths = training_photo_paths(call, Target("", identity_id, owner=owner))
-    return {
-        name: storage.sha256_bytes(storage.read_bytes(run.path(uri))) for name, uri in paths.items() if run.has(uri)
-    }
-
-
-def _earlier_hashes(call: Call, identity_id: str, owner: str, name: str) -> set[str]:
-    earlier = call.jobs.take_downs.find(label=label_key(person_key(owner, identity_id), name))
-    hashes = {str(each.photo_sha256) for each in earlier} | call.jobs.lineages.photos_named(identity_id, name)
-    # The search for videos also matches video ids, and the person's owner has no authority over other tenants' videos.
-    return hashes | {name} if re.fullmatch("[0-9a-f]{64}", name) else hashes
-
-
-def _discard(call: Call, identity_id: str, record: TakeDown, connection: sa.Connection, *, is_enrolled: bool) -> None:
-    call.audit_log("photo.delete", identity_id, connection, photo_sha256=record.photo_sha256, cascade=record.cascade)
-    if not is_enrolled:
-        return
-    enrolment = enrolment_rows.lock(connection, identity_id)
-    if removals.discard_upload(connection, identity_id, str(record.photo_sha256), record.item) and enrolment.is_open:
-        if not record.cascade:
-            action = "wait, cancel the training, or add cascade=true, which cancels it and deletes the photo's videos"
-            raise TrainingInProgress(f"the photos cannot change while the identity is {enrolment.status}", action)
-        call.context.parts.enrolments.end(connection, enrolment, CANCELLED, "photo_deleted", _CANCELLED)
+def _deny(call: Call, requested_id: str, name: str, *, cascade: bool) -> tuple[list[Item], Outcome]:
+    parts = call.context.parts
+    request = parts.deleter.media(call.sender, cascade=cascade)
+    if enrolment := parts.enrolments.find(requested_id, call.tenant.name, admin=call.tenant.admin):
+        uploads = {photo.name: photo.sha256 for photo in parts.photos.of(enrolment.identity_id)}
+        items = request.find_photos(enrolment.identity_id, enrolment.tenant, uploads, name)
+        return items, request.deny(items)
+    deferred = Deferred(call.sender, requested_id, name, cascade)
+    with deferring(call, deferred):
+        items = parts.deleter.find_copies(request, *authorize_deletion(call, requested_id), name)
+    outcome = request.deny(items)
+    call.jobs.take_downs.deferred.remove(deferred)  # This request may repeat one from an outage.
+    return items, outcome

@@ -1,10 +1,10 @@
-"""Routes that add, replace and delete the photos of an enrolled identity."""
+"""Routes that add and replace the photos of an enrolled identity."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import asdict
+from functools import partial
 from typing import Annotated
 
 from fastapi import APIRouter, Path, Query, Request
@@ -17,20 +17,19 @@ from magicid.people import enrolment_queue, permission
 from magicid.people.lists.rows import LONGEST_TEXT
 from magicid.people.taken_down import person_key, photo_key
 from magicid.runs.directory import Run
-from serve.api import enrolled, model_photos, moderation, photo_body, reenrolment, thumbnails
+from serve.api import enrolled, model_photos, moderation, photo_body, photo_takedown, reenrolment, thumbnails
 from serve.api.call import Authorized, Call
-from serve.api.enrolled import IdentityId, StoredName
-from serve.api.enrolment_models import PhotoDeleted, UploadedPhoto
+from serve.api.enrolled import IdentityId
+from serve.api.enrolment_models import UploadedPhoto
 from serve.api.errors import field_error
-from serve.api.photo_takedown import find_photos
-from serve.api.takedown import Cascade, take_down
 from serve.api.texts import PlainText
 from serve.enrolment.odd_photos import ODD_PHOTO
 from serve.enrolment.photo_check import MESSAGES, Verdict
 from serve.records.enrolment_photos import Photo
 from serve.records.enrolment_rows import Enrolment, EnrolmentError, UnknownIdentity
 from serve.records.enrolments import check_consent
-from serve.take_downs import record
+from serve.records.removals import Removal
+from serve.records.take_downs import AdminsTakeDown
 
 NAME_PATTERN = r"^[^\x00-\x1f\x7f-\x9f]{1,100}$"
 PhotoName = Annotated[str, Path(pattern=NAME_PATTERN, description="Your name for the photo, of up to 100 characters.")]
@@ -55,7 +54,8 @@ async def upload_photo(
     """Check a photo, and store it if it is usable. The same name replaces a photo.
 
     The photo is the request's whole body, or the only file of a multipart form. A rejected photo also has the status
-    200: `accepted` is false, and `code` and `message` say why.
+    200: `accepted` is false, and `code` and `message` say why. Uploading a deleted photo lifts its take-down, but only
+    an admin key lifts an admin's.
     """
     enrolment, others = await run_in_threadpool(prepare_upload, call, identity_id, name)
     run_id = enrolment.identity_id
@@ -64,8 +64,8 @@ async def upload_photo(
     await run_in_threadpool(reenrolment.check_upload, call, enrolment.tenant, data)
     verdict = await moderation.moderate_upload(call, run_id, data, for_class(caption, enrolment.class_word))
     verdict = verdict or await check_photo(call, data, others)
-    if verdict.accepted and not await run_in_threadpool(_store, call, enrolment, name, caption, data, verdict):
-        verdict = Verdict(False, "duplicate_photo", MESSAGES["duplicate_photo"])
+    if verdict.accepted and (code := await run_in_threadpool(_store, call, enrolment, name, caption, data, verdict)):
+        verdict = Verdict(False, code, MESSAGES[code])
     stored = await run_in_threadpool(enrolled.describe_photos, call, enrolment)
     odd_photos = [photo.name for photo in stored if photo.code == ODD_PHOTO]
     for photo in stored:
@@ -84,21 +84,8 @@ async def upload_photo(
     )
 
 
-@router.delete("/v1/identities/{identity_id}/photos/{name}")
-async def delete_photo(
-    call: Authorized, identity_id: IdentityId, name: StoredName, cascade: Cascade = False
-) -> PhotoDeleted:
-    """Take down a photo, so that the endpoint no longer shows it, animates it or compares videos with it.
-
-    An upload is deleted, and further versions are trained without it. During a training, that needs `cascade`, which
-    cancels the training. Versions that were trained on the photo, and the job's copy of it, stay until the identity is
-    deleted. The response names the videos that begin with the photo.
-    """
-    items = await run_in_threadpool(find_photos, call, identity_id, name, cascade=cascade)
-    return PhotoDeleted(name=name, **asdict(await take_down(call, items)))
-
-
-router.include_router(thumbnails.router)  # The OpenAPI document lists the routes in this order.
+router.include_router(photo_takedown.router)  # The OpenAPI document lists the routes in this order.
+router.include_router(thumbnails.router)
 router.include_router(model_photos.router)
 
 
@@ -128,20 +115,24 @@ def _form_caption(texts: dict[str, str]) -> str:
         raise field_error(error.errors(include_url=False, include_input=False)[0]) from None
 
 
-def _store(call: Call, enrolment: Enrolment, name: str, caption: str, data: bytes, verdict: Verdict) -> bool:
-    """Write an accepted photo's file and then its row. Return False if the identity already has this file."""
+def _store(call: Call, enrolment: Enrolment, name: str, caption: str, data: bytes, verdict: Verdict) -> str:
+    """Write an accepted photo's file and then its row. Return the code that rejects it after all, if any."""
     run, identity_id = Run(call.context.settings.adapters), enrolment.identity_id
     uri = enrolment_queue.new_upload_uri(identity_id)
     with stored_file(run, identity_id, uri, data) as sha256:
         item = photo_key(person_key(enrolment.tenant, identity_id), sha256)
-        taken_down = call.jobs.take_downs.find(item=item)  # A take-down of this new upload must not be lifted.
-        photo = Photo(name, uri, sha256, len(data), caption)
-        is_stored, unused = call.context.parts.photos.put(identity_id, photo, verdict.fingerprint, verdict.thumbnail)
+        lift = partial(call.jobs.take_downs.lift, call.sender, identity_id, item)
+        photo, photos = Photo(name, uri, sha256, len(data), caption), call.context.parts.photos
+        try:
+            is_stored, unused = photos.put(identity_id, photo, verdict.fingerprint, verdict.thumbnail, lift)
+            code = "" if is_stored else "duplicate_photo"
+        except AdminsTakeDown:
+            code, unused = "photo_taken_down", uri
     if unused:
         storage.remove(run.path(unused))
-    for earlier in taken_down:
-        record.lift(run.location, earlier)
-    return is_stored
+        call.jobs.removals.finish([Removal(unused, True, [unused])])
+    call.jobs.take_downs.copy_to_run(run.location, item=item)
+    return code
 
 
 @contextmanager

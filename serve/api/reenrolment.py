@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
-
 from magicid import storage
-from magicid.people import blocks, consent, same_photos
-from magicid.runs.directory import Run
+from magicid.people import blocks
 from serve.api.call import Call
 from serve.enrolment import blocked_copies
 from serve.records.enrolment_rows import Enrolment, IdentityBlocked, NotConsented
@@ -47,17 +44,6 @@ def check_training(call: Call, enrolment: Enrolment) -> None:
     photos = parts.photos.of(enrolment.identity_id)
     if blocked_copies.is_blocked_copy(parts.enrolments, call.context.settings.adapters, enrolment, photos):
         raise IdentityBlocked("the operator has blocked a person with the same id or photo")
-
-
-def store_hashes(call: Call, identity_id: str, name: str, owners: Collection[str]) -> None:
-    """Record the hashes of a person who is about to be deleted. `name` is their owners' id for them."""
-    run = call.context.settings.adapters
-    photos = same_photos.photos_of(Run(run), identity_id)
-    references = consent.revoked_references(run, identity_id)
-    hashes = {blocks.name_hash(owner, name) for owner in owners}
-    hashes |= {blocks.photo_hash(owner, photo) for owner in owners for photo in photos}
-    hashes |= {blocks.reference_hash(owner, name, reference) for owner in owners for reference in references}
-    call.context.parts.enrolments.hashes.add(identity_id, hashes)
 
 
 def _is_blocked(call: Call, value: str) -> bool:

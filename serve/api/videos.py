@@ -34,7 +34,7 @@ from serve.api.models import (
 from serve.api.moderation import check_field
 from serve.api.prompt_tags import without_tags
 from serve.api.retries import AuthorizedAttempt, IdempotencyKey, RetryCount, track_attempt
-from serve.api.takedown import Cascade, find_video, take_down
+from serve.api.takedown import Cascade, take_down_video
 from serve.api.texts import Name
 from serve.api.video_validation import validate
 from serve.records.job_limits import CapacityError
@@ -207,7 +207,7 @@ async def delete_video(call: Authorized, video_id: VideoId, cascade: Cascade = F
 
     Its continuations hold copies of its frames, and the response names them.
     """
-    result = await take_down(call, [await run_in_threadpool(find_video, call, video_id, cascade=cascade)])
+    result = await take_down_video(call, video_id, cascade=cascade)
     return VideoDeleted(id=video_id, shown_in=result.shown_in, deleted_videos=result.deleted_videos)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import tempfile
 import time
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Iterable
 from contextlib import closing
 from datetime import UTC, datetime
 from pathlib import Path
@@ -14,12 +14,11 @@ import sqlalchemy as sa
 
 from magicid import __version__, schema, storage
 from magicid.errors import StorageError
-from magicid.people import taken_down
 from magicid.runs import ledger
 from magicid.runs.directory import Run
 from magicid.storage import join, public_name
 from magicid.version import commit
-from serve.backup import database_copy, denials, files, folders
+from serve.backup import database_copy, denials, files, folders, take_down_archive
 from serve.backup.folders import Backup
 from serve.backup.people import PERSONAL_FOLDERS
 from serve.database import Database
@@ -29,7 +28,7 @@ from serve.settings import ServeSettings
 from serve.tables import enrolments, jobs
 
 RUN_PARTS = ("run.json", "recipe.toml", "prompts.parquet", *PERSONAL_FOLDERS)
-"""The files and folders of a run that a backup has, besides the ledger and `denials.FOLDERS`."""
+"""The files and folders of a run that a backup has, besides the ledger, the take-downs and `denials.FOLDERS`."""
 LEDGER = "ledger/snapshot-00000000-00000000.parquet"  # Lease numbers start at 1, so every driver's files sort later.
 
 _Index = dict[str, dict[str, Any]]  # The size and the SHA-256 of each file, by its path in the backup.
@@ -45,7 +44,8 @@ def back_up(settings: ServeSettings, folder: str, report: Callable[[str], None] 
         StorageError: The run, the database or all clips are missing, the folder belongs to another run, or a copy
             failed.
     """
-    run = _check_folder(settings, folder)
+    previous = folders.newest_complete(folder)
+    run = _check_folder(settings, folder, previous)
     with tempfile.TemporaryDirectory() as temporary:
         # The order matters. Files are written before the rows and the ledger records that refer to them.
         file = Path(temporary, folders.DATABASE)
@@ -61,6 +61,7 @@ def back_up(settings: ServeSettings, folder: str, report: Callable[[str], None] 
     index |= _copy(join(settings.data, folders.CERTIFICATE), [""], location, folders.CERTIFICATE)
     index |= _copy(run.location, RUN_PARTS, location, folders.RUN)
     index |= _copy(run.location, denials.FOLDERS, location, folders.RUN)
+    index |= _copy_take_downs(run, location, previous.run_location if previous else None)
     _check_clips(videos, index, settings.clips_location, report)
     _check_adapters(ready, index, run, report)
     storage.write_json(join(location, folders.INDEX), header | {"files": index})
@@ -73,18 +74,15 @@ def back_up_permissions(settings: ServeSettings, folder: str) -> str:
     Raises:
         StorageError: The run does not exist, the folder belongs to another run, or a copy failed.
     """
-    run = _check_folder(settings, folder)
+    run = _check_folder(settings, folder, folders.newest_complete(folder))
     location = join(folder, folders.SHARED)
     folders.make_private(location)
-    # Every deleted video has a record, and records never change, so each is copied only once.
-    copied = {
-        f"{taken_down.FOLDER}/{name}" for name in storage.list_relative(join(location, folders.RUN, taken_down.FOLDER))
-    }
-    _copy(run.location, denials.FOLDERS, location, folders.RUN, skipped=copied)
+    _copy(run.location, denials.FOLDERS, location, folders.RUN)
+    _copy_take_downs(run, location, join(location, folders.RUN))
     return location
 
 
-def _check_folder(settings: ServeSettings, folder: str) -> Run:
+def _check_folder(settings: ServeSettings, folder: str, previous: Backup | None) -> Run:
     run = Run(folders.absolute(settings.adapters))
     if not storage.exists(run.location):
         raise StorageError(f"there is no run {public_name(settings.adapters)}", "add the server's adapters=RUN")
@@ -92,7 +90,7 @@ def _check_folder(settings: ServeSettings, folder: str) -> Run:
         if f"{folders.absolute(folder)}/".startswith(f"{source}/"):
             raise StorageError(f"{public_name(folder)} is inside {public_name(source)}", "choose a separate folder")
     # A restore applies the deletions in all backups of a folder, and two runs can use one id for different people.
-    owner = folders.backed_up_run(folder)
+    owner = previous.index["run"] if previous else None
     if owner not in (None, public_name(run.location)):
         raise StorageError(f"{public_name(folder)} has the backups of {owner}", "give each run its own folder")
     return run
@@ -156,7 +154,12 @@ def _copy_ledger(run: Run, location: str) -> _Index:
     return {name: {"size": len(data), "sha256": storage.sha256_bytes(data)}}
 
 
-def _copy(source: str, parts: Iterable[str], location: str, folder: str, skipped: Collection[str] = ()) -> _Index:
+def _copy_take_downs(run: Run, location: str, earlier_copy: str | None) -> _Index:
+    data, name = take_down_archive.pack(run.location, earlier_copy), f"{folders.RUN}/{take_down_archive.NAME}"
+    return {name: {"size": len(data), "sha256": storage.write_bytes(join(location, name), data)}} if data else {}
+
+
+def _copy(source: str, parts: Iterable[str], location: str, folder: str) -> _Index:
     """Copy files and folders of `source` to a folder of the backup."""
 
     def copy(name: str) -> _Index:
@@ -167,5 +170,5 @@ def _copy(source: str, parts: Iterable[str], location: str, folder: str, skipped
         return {f"{folder}/{name}": {"size": len(data), "sha256": sha256}}
 
     names = [f"{part}/{name}".strip("/") for part in parts for name in storage.list_relative(join(source, part))]
-    copied = files.for_each(copy, [name for name in names if not name.endswith(".partial") and name not in skipped])
+    copied = files.for_each(copy, [name for name in names if not name.endswith(".partial")])
     return {name: entry for index in copied for name, entry in index.items()}

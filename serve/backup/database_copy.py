@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import sqlite3
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager
 from pathlib import Path
 
@@ -84,8 +84,20 @@ def snapshot(database: Database, file: Path) -> None:
         names = TABLES.keys() & inspector.get_table_names()
         columns = {name: [column["name"] for column in inspector.get_columns(name)] for name in names}
         with open_file(file) as copy, copy.session() as target:
-            for table in create_plain_tables(target, columns).values():
+            tables = create_plain_tables(target, columns).values()
+            for table in () if database.is_sqlite else tables:
                 _copy_rows(table, source, target)
+        if database.is_sqlite:
+            _copy_within_sqlite(tables, source, file)
+
+
+def _copy_within_sqlite(tables: Iterable[sa.Table], source: sa.Connection, file: Path) -> None:
+    """Copy the rows without decoding them, because the audit log and the take-downs grow for good."""
+    source.detach()  # The connection then closes the file, instead of returning to the pool.
+    source.exec_driver_sql("attach database ? as snapshot", (str(file),))
+    for table in tables:
+        copy = sa.table(table.name, *map(sa.column, table.c.keys()), schema="snapshot")
+        source.execute(sa.insert(copy).from_select(table.c.keys(), sa.select(table)))
 
 
 def create_plain_tables(connection: sa.Connection, columns: Mapping[str, Collection[str]]) -> dict[str, sa.Table]:

@@ -22,14 +22,14 @@ from magicid.runs import deletions, tombstones
 from magicid.runs.directory import Run
 from magicid.runs.tombstones import TOMBSTONES, tombstone
 from magicid.storage import join, public_name
-from serve.backup import files, folders
+from serve.backup import files, folders, take_down_archive
 from serve.backup.folders import Backup, Hashes
 from serve.records.audit import AuditEntry
 from serve.records.enrolment_rows import Enrolment
 from serve.records.enrolments import DELETED
 
-FOLDERS = (permission.FOLDER, TOMBSTONES, taken_down.FOLDER)
-"""The folders of a run that record which people, photos and videos may be used."""
+FOLDERS = (permission.FOLDER, TOMBSTONES)
+"""The folders of a run that record which people may be used."""
 _REFERENCE = "repeated after a restore"
 _SKEW_S = 60.0  # Times of different machines are compared with this margin.
 
@@ -74,7 +74,9 @@ def run_copies(backup: Backup, report: Callable[[str], None]) -> dict[str, Hashe
 
 def _check_readable(copies: Mapping[str, Hashes], known: Collection[str]) -> None:
     """Raise StorageError unless the denials of these copies can be read. The `known` files are not needed from them."""
-    for folder in FOLDERS:
+    for copy in copies:
+        files.read_if_present(join(copy, take_down_archive.NAME))
+    for folder in (*FOLDERS, taken_down.FOLDER):
         needed = [file for name, found in _sources(copies, folder).items() if name not in known for file in found]
         files.for_each(storage.read_bytes, needed)
 
@@ -131,15 +133,26 @@ def restore_consent(run: str, copies: Mapping[str, Hashes]) -> None:
     files.for_each(lambda name: storage.write_bytes(join(run, name), backed_up[name]), missing)
 
 
-def restore_take_downs(run: str, copies: Mapping[str, Hashes]) -> None:
+def restore_take_downs(run: str, copies: Mapping[str, Hashes], report: Callable[[str], None]) -> None:
     """Add the take-downs of photos and videos that only copies of the run have intact. Raises StorageError."""
-    sources = _sources(copies, taken_down.FOLDER)
+    sources = _sources(copies, taken_down.FOLDER)  # Version 0.4.0 backed up single files.
+    archived: dict[str, bytes] = {}
+    for copy in copies:
+        if (records := take_down_archive.unpack(copy)) is None:
+            report(
+                f"warning {public_name(join(copy, take_down_archive.NAME))} is damaged: if the run and the database "
+                "were both lost, repeat every DELETE of a photo or video since the backup"
+            )
+        for name, data in (records or {}).items():
+            if archived.setdefault(name, data) != data and files.is_valid(name, data):
+                archived[name] = data
 
     def restore(name: str) -> None:
         if not files.is_valid(name, files.read_if_present(join(run, name))):
-            storage.write_bytes(join(run, name), _read_best(name, sources[name]))
+            is_archived = name not in sources or files.is_valid(name, archived.get(name))
+            storage.write_bytes(join(run, name), archived[name] if is_archived else _read_best(name, sources[name]))
 
-    files.for_each(restore, sources)
+    files.for_each(restore, sources.keys() | archived.keys())
 
 
 def _was_restarted(run: str, person: str, sources: dict[str, _Copies]) -> bool:

@@ -160,12 +160,12 @@ def subfolders(folder: str) -> list[Backup]:
     return backups
 
 
-def backed_up_run(folder: str) -> str | None:
-    """Return the run of the folder's newest backup that is complete and readable, if any. Raises StorageError."""
+def newest_complete(folder: str) -> Backup | None:
+    """Return the folder's newest backup that is complete and readable, if any. Raises StorageError."""
     for backup in subfolders(folder):
         try:
             if "files" in backup.index:
-                return str(backup.index["run"])
+                return backup
         except StorageError as error:
             if storage_errors.transient(error):
                 raise

@@ -7,11 +7,14 @@ from typing import Any
 
 import sqlalchemy as sa
 
+from serve.backup.take_downs import mark_lifted
 from serve.records.audit import AuditEntry
+from serve.records.take_downs import SELECT
 from serve.records.tenants import rename_former_tenant
 from serve.tables import (
     attestations,
     audit,
+    deferred_take_downs,
     deletion_requests,
     enrolment_hashes,
     enrolment_photos,
@@ -24,6 +27,7 @@ from serve.tables import (
     take_downs,
     tenants,
 )
+from serve.take_downs.record import TakeDown
 
 _ACCESS_CHANGES = ("tenant.grant", "tenant.revoke", "tenant.set")
 _OVERLAP_S = 3600.0  # An entry can be committed after the backup although its time is earlier.
@@ -37,6 +41,7 @@ def carry_over(replaced: sa.Connection, restored: sa.Connection, now: float) -> 
     """
     for table in (retired_keys, enrolment_hashes, take_downs, removals):
         _add_missing(table, replaced, restored)
+    mark_lifted(restored, (TakeDown(*row) for row in replaced.execute(SELECT.filter_by(lifted=True))))
     restored.execute(sa.delete(removals).where(~removals.c.in_run))  # The restore itself decides which clips stay.
     _add_enrolments(replaced, restored)
     later_log = _add_audit_entries(replaced, restored)
@@ -50,16 +55,16 @@ def carry_over(replaced: sa.Connection, restored: sa.Connection, now: float) -> 
 def carry_over_deletions(
     replaced: sa.Connection, restored: sa.Connection, is_outdated: Callable[[str], bool]
 ) -> list[str]:
-    """Give the restored rows the unfinished deletion requests, and return the ids of their people.
+    """Give the restored rows the unfinished and the deferred requests. Return the ids of the former's people.
 
     Args:
         is_outdated: Returns whether to drop the backup's own request for an identity id.
     """
-    identity_ids = sa.select(deletion_requests.c.identity_id)
-    outdated = list(filter(is_outdated, restored.execute(identity_ids).scalars()))
-    restored.execute(sa.delete(deletion_requests).where(deletion_requests.c.identity_id.in_(outdated)))
-    _add_missing(deletion_requests, replaced, restored)
-    return list(restored.execute(identity_ids).scalars())
+    for table in (deletion_requests, deferred_take_downs):
+        outdated = list(filter(is_outdated, restored.scalars(sa.select(table.c.identity_id))))
+        restored.execute(sa.delete(table).where(table.c.identity_id.in_(outdated)))
+        _add_missing(table, replaced, restored)
+    return list(restored.scalars(sa.select(deletion_requests.c.identity_id)))
 
 
 def continues(replaced: sa.Connection, restored: sa.Connection) -> bool:

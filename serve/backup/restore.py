@@ -91,7 +91,7 @@ def restore(
         uploads = _carry_over(database, restored, temporary / "replaced.sqlite", run, backup, copies, report)
         with restored.session() as connection:
             log = _denial_log(connection)
-            denials.restore_take_downs(run.location, copies)
+            denials.restore_take_downs(run.location, copies, report)
             taken_down = take_downs.apply(connection, run.location, report)
             deleted = run_files.restore(backup, run, copies, log, taken_down, report)
             clips = settings.clips_location

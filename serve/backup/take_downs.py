@@ -32,10 +32,12 @@ def apply(connection: sa.Connection, run: str, report: Callable[[str], None]) ->
     """
     known = {each.uri(): each for each in (TakeDown(*row) for row in connection.execute(SELECT))}
     stored = {f"{taken_down.FOLDER}/{name}" for name in storage.list_relative(storage.join(run, taken_down.FOLDER))}
-    files.for_each(lambda uri: record.write(run, known[uri]), known.keys() - stored)
+    unmarked = {uri for uri, each in known.items() if each.lifted and each.uri("lifted") not in stored}
+    files.for_each(lambda uri: record.write(run, known[uri]), (known.keys() - stored) | unmarked)
     lost = _read(run, [uri for uri in stored - known.keys() if uri.endswith(".json")], report)
     for take_down in lost:
         connection.execute(sa.insert(take_downs).values(**asdict(take_down), in_run=True))
+    mark_lifted(connection, (each for each in (*known.values(), *lost) if each.uri("lifted") in stored))
 
     def audit_if_lost(take_down: TakeDown, action: str, subject: str, **detail: Any) -> None:
         if take_down in lost:
@@ -62,7 +64,16 @@ def apply(connection: sa.Connection, run: str, report: Callable[[str], None]) ->
         if cause and created_at <= cause.at:
             audit_if_lost(cause, "photo.delete", identity_id, photo_sha256=sha256, cascade=cause.cascade)
             removals.discard_upload(connection, identity_id, sha256, cause.item)
+    # A photo that was only replaced since the backup returns, so its queued file has to stay.
+    connection.execute(sa.delete(removals_table).where(removals_table.c.id.in_(sa.select(photos.uri))))
     return set(connection.scalars(sa.select(removals_table.c.id).where(removals_table.c.in_run)))
+
+
+def mark_lifted(connection: sa.Connection, lifted: Iterable[TakeDown]) -> None:
+    """Mark the restored rows of these take-downs as lifted."""
+    for each in lifted:
+        this = sa.update(take_downs).filter_by(item=each.item, request_id=each.request_id)
+        connection.execute(this.values(lifted=True))
 
 
 def _read(run: str, uris: Iterable[str], report: Callable[[str], None]) -> set[TakeDown]:

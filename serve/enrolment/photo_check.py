@@ -29,6 +29,7 @@ MESSAGES = {
     "face_too_small": "The face in this photo is too small. Crop the photo around the head, or use a closer shot.",
     "rotated": "This photo is sideways or upside down. Rotate it and upload it again.",
     "duplicate_photo": "This photo has already been uploaded. Use a different photo.",
+    "photo_taken_down": "The operator has taken this photo down. Use a different photo.",
     "different_person": "This photo seems to show a different person than the other photos. Use photos of one person.",
     "mixed_people": "This photo and another one seem to show different people. Keep only one person's photos.",
     "odd_photo": "The photo {name} seems to show a different person than most of the others. Delete or replace it.",

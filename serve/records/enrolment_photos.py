@@ -8,9 +8,10 @@ from dataclasses import asdict, dataclass, fields
 import sqlalchemy as sa
 
 from magicid.people.blocks import photo_hash
+from magicid.people.taken_down import person_key, photo_key
 from magicid.storage import sha256_json
 from serve.database import Database
-from serve.records import enrolment_hashes, enrolment_rows
+from serve.records import enrolment_hashes, enrolment_rows, removals
 from serve.records.enrolment_rows import Enrolment, TooManyPhotos, TrainingInProgress
 from serve.tables import enrolment_photos as photos
 
@@ -90,15 +91,23 @@ class PhotoStore:
         return fingerprints
 
     def put(
-        self, identity_id: str, photo: Photo, fingerprint: str, thumbnail: bytes | None = None
+        self,
+        identity_id: str,
+        photo: Photo,
+        fingerprint: str,
+        thumbnail: bytes | None = None,
+        on_storing: Callable[[sa.Connection], None] = lambda _: None,
     ) -> tuple[bool, str | None]:
         """Add a photo, or replace the photo with the same name.
 
         If that photo has the same content, only its caption and thumbnail change, so that it is no new photo.
 
+        Args:
+            on_storing: Runs inside the transaction, while the enrolment is locked. Its errors reject the photo.
+
         Returns:
             (stored, unused). `stored` is False if the identity has the same file under another name. `unused` is the
-            path of the file that the caller must remove, if any.
+            path of the file that the caller should remove, if any. A replaced file is also queued for removal.
 
         Raises:
             UnknownIdentity, TrainingInProgress, TooManyPhotos: Nothing was changed.
@@ -111,15 +120,19 @@ class PhotoStore:
             if photo.sha256 in other_hashes:  # Two uploads were checked at the same time.
                 return False, photo.uri
             self._check_count(len(other_hashes))
+            on_storing(connection)
             this = _named(identity_id, photo.name)
             repeated = sa.update(photos).where(*this, photos.c.sha256 == photo.sha256)
             if connection.execute(repeated.values(caption=photo.caption, thumbnail=thumbnail)).rowcount:
                 return True, photo.uri
-            replaced = connection.execute(sa.delete(photos).where(*this).returning(photos.c.uri)).scalar()
+            replaced = connection.execute(sa.select(photos.c.uri, photos.c.sha256).where(*this)).first()
+            if replaced:
+                key = photo_key(person_key(enrolment.tenant, identity_id), replaced.sha256)
+                removals.discard_upload(connection, identity_id, replaced.sha256, key)
             values = {"identity_id": identity_id, "fingerprint": fingerprint, "created_at": self._clock()}
             connection.execute(sa.insert(photos).values(**asdict(photo), **values, thumbnail=thumbnail))
             enrolment_hashes.add(connection, identity_id, [photo_hash(enrolment.tenant, photo.sha256)])
-            return True, replaced
+            return True, replaced.uri if replaced else None
 
     def _check_count(self, others: int) -> None:
         if others >= self._max_photos:

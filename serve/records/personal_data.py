@@ -15,6 +15,7 @@ from serve.schema import MAX_ADAPTERS
 from serve.tables import (
     attestations,
     audit,
+    deferred_take_downs,
     deletion_requests,
     enrolment_photos,
     enrolments,
@@ -71,6 +72,7 @@ TABLES: dict[str, TablePeople] = {
         (deletion_requests.c.identity_id,),
         retained="The row must outlive the others, so `serve.deletion` removes it as the deletion's last step.",
     ),
+    "deferred_take_downs": TablePeople((deferred_take_downs.c.identity_id,)),
     "take_downs": TablePeople(retained="It holds only hashes, which keep photos and videos from being restored."),
     "removals": TablePeople(retained="A row goes with its files, and a person's deletion is pending until then."),
     "audit": TablePeople(

@@ -3,26 +3,34 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import asdict, fields, replace
 
 import sqlalchemy as sa
 
 from magicid import ids
-from serve.database import Database
+from serve.database import Database, dialect_insert
+from serve.records.audit import AuditLog
+from serve.records.deferred_take_downs import DeferredStore
 from serve.schema import Job
-from serve.tables import enrolment_photos, jobs, take_downs
+from serve.tables import deferred_take_downs, deletion_requests, enrolment_photos, jobs, removals, take_downs
 from serve.take_downs import record
 from serve.take_downs.record import TakeDown
+from serve.take_downs.sender import Sender
 
 SELECT = sa.select(*(take_downs.c[field.name] for field in fields(TakeDown)))
 
 
+class AdminsTakeDown(Exception):
+    """An admin has taken the photo down, so its owner cannot allow it again."""
+
+
 class TakeDownStore:
-    """Adds and finds take-downs, and copies them to the run."""
+    """Adds, finds and lifts take-downs, and copies them to the run."""
 
     def __init__(self, database: Database) -> None:
         self._database = database
+        self.deferred = DeferredStore(database)
 
     @contextmanager
     def adding(self, take_down: TakeDown) -> Iterator[sa.Connection]:
@@ -31,7 +39,40 @@ class TakeDownStore:
             self._database.exclusively(connection, "create")
             yield connection
             values = asdict(replace(take_down, at=self._database.clock()))
-            connection.execute(sa.insert(take_downs).values(**values, in_run=False))
+            insert = dialect_insert(connection, take_downs).values(**values, in_run=False)
+            connection.execute(insert.on_conflict_do_nothing())  # Two processes may settle one deferred request.
+
+    def lift(self, sender: Sender, identity_id: str, item: str, connection: sa.Connection | None = None) -> None:
+        """Lift a photo's take-downs, if it has any, with an audit entry. Use the transaction of `connection` if given.
+
+        Raises:
+            AdminsTakeDown: The sender lacks the authority for one of them, so none was lifted.
+        """
+        with self._database.session() if connection is None else nullcontext(connection) as session:
+            in_force = session.execute(SELECT.filter_by(item=item, lifted=False).with_for_update()).all()
+            if not in_force:
+                return
+            if not all(sender.acts_for(each.tenant) for each in in_force):
+                raise AdminsTakeDown
+            requests = sorted(each.request_id for each in in_force)
+            these = sa.update(take_downs).where(take_downs.c.item == item, take_downs.c.request_id.in_(requests))
+            session.execute(these.values(lifted=True, in_run=False))
+            AuditLog(self._database).write(
+                "photo.allow", subject=identity_id, tenant=sender.tenant, request_id=sender.request_id,
+                detail={"photo_sha256": in_force[0].photo_sha256, "lifted_requests": requests}, connection=session,
+            )  # fmt: skip
+
+    def count_unfinished(self) -> dict[str, int]:
+        """Return the number of rows that wait at each step of the rule, for the metrics."""
+        count = sa.select(sa.func.count())
+        queries = {
+            "lookup": count.select_from(deferred_take_downs),
+            "record": count.select_from(take_downs).filter_by(in_run=False),
+            "removal": count.select_from(removals),
+            "person": count.select_from(deletion_requests),
+        }
+        with self._database.reading() as connection:
+            return {step: connection.execute(query).scalar_one() for step, query in queries.items()}
 
     def find(self, **values: str | bool) -> list[TakeDown]:
         """Return the take-downs whose columns have these values."""
@@ -43,14 +84,16 @@ class TakeDownStore:
         for take_down in self.find(in_run=False, **values):
             record.write(run, take_down)
             this = sa.update(take_downs).filter_by(item=take_down.item, request_id=take_down.request_id)
-            with self._database.session() as connection:
-                connection.execute(this.values(in_run=True))
+            with self._database.session() as connection:  # A take-down that was lifted meanwhile is written again.
+                connection.execute(this.filter_by(lifted=take_down.lifted).values(in_run=True))
 
 
 def is_source_taken_down(connection: sa.Connection, job: Job, since: float) -> bool:
     """Return whether the photo or video from which a job starts was taken down at or after a Unix time."""
     key = record.source_key(job)
-    return key is not None and _exists(connection, take_downs.c.item == key, take_downs.c.at >= since)
+    return key is not None and _exists(
+        connection, take_downs.c.item == key, take_downs.c.at >= since, ~take_downs.c.lifted
+    )
 
 
 def is_source_gone(connection: sa.Connection, job: Job) -> bool:

@@ -5,5 +5,8 @@
    transaction, no item is ever recorded and still served.
 3. The item's files wait in a queue, from which any process removes them in batches (`serve.removal`).
 
-A person's record is their tombstone, and `serve.deletion` adds the steps that only people need.
+A person's record is their tombstone, and `serve.deletion` adds the steps that only people need. If the run cannot be
+read to look up a manifest's person, the request itself is stored (`serve.records.deferred_take_downs`).
+
+Only a photo's take-down can be lifted, by its own sender or an admin. That also goes to the database first.
 """

@@ -2,7 +2,7 @@
 
     taken-down/videos/<item>-<request id>.json
     taken-down/<person>/<item>-<request id>.json      for a photo
-    taken-down/<person>/<item>-<request id>.lifted    if the owner has uploaded that photo again
+    taken-down/<person>/<item>-<request id>.lifted    if that take-down was lifted
 
 A cascade adds `-cascade` to the name. The files never change. They name items and people by hashes.
 `magicid.people.taken_down` reads the names of the photos' records.
@@ -28,6 +28,7 @@ class TakeDown:
         at: The time in Unix seconds. A later upload of the same photo, and its videos, are not affected.
         holder, photo_sha256, label: For a photo, its `person_key`, its file's hash and its `label_key`. With these, a
             later cascade finds its videos.
+        lifted: Whether the photo is allowed again. Its earlier upload and the cascade's videos stay deleted.
     """
 
     item: str
@@ -38,6 +39,7 @@ class TakeDown:
     holder: str | None = None
     photo_sha256: str | None = None
     label: str | None = None
+    lifted: bool = False
 
     def uri(self, suffix: str = "json") -> str:
         """Return the path of the record's file, relative to the run."""
@@ -69,13 +71,11 @@ def contained_keys(job: Job, lineage: Lineage) -> list[str]:
 
 
 def write(run: str, take_down: TakeDown) -> None:
-    """Store a record in the run."""
-    storage.write_json(storage.join(run, take_down.uri()), asdict(take_down))
-
-
-def lift(run: str, take_down: TakeDown) -> None:
-    """Allow the job's copy of a photo again. The earlier upload and its videos stay taken down."""
-    storage.write_bytes(storage.join(run, take_down.uri("lifted")), b"")
+    """Store a record in the run, and mark it if it is lifted."""
+    values = asdict(take_down)
+    if values.pop("lifted"):
+        storage.write_bytes(storage.join(run, take_down.uri("lifted")), b"")
+    storage.write_json(storage.join(run, take_down.uri()), values)
 
 
 def _photo_key_of(job: Job, sha256: str) -> str:

@@ -64,6 +64,7 @@ def test_a_long_wait_is_reported_unless_the_gpus_are_busy(tmp_path, waited_hours
         ("MagicidVideosRefused", 'magicid_trouble{reason="database"}', "0+0", "1+0"),
         ("MagicidNoMachine", 'magicid_trouble{reason="machine"}', "0+0", "1+0"),
         ("MagicidClipsWait", 'magicid_trouble{reason="moderation_backlog"}', "0+0", "1+0"),
+        ("MagicidTakeDownsWait", 'magicid_unfinished_take_downs{step="removal"}', "0+0", "1+0"),
         ("MagicidEndpointAway", 'up{job="magicid/magicid-endpoint"}', "1+0", "0+0"),
         ("MagicidVideosWait", "magicid_queue_oldest_seconds", "600+0", "0+60"),
         ("MagicidVideosFail", 'ray_magicid_videos_total{outcome="generation_failed"}', "0+1", "0+10"),

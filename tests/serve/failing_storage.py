@@ -1,6 +1,7 @@
-"""Makes the local disk refuse to remove some files."""
+"""Makes the local disk refuse to remove some files, or refuse everything."""
 
 import errno
+from contextlib import contextmanager
 
 from fsspec.implementations.local import LocalFileSystem
 
@@ -15,3 +16,15 @@ def refuse_removal(monkeypatch, *texts):
         return remove(self, path, **options)
 
     monkeypatch.setattr(LocalFileSystem, "rm", refuse)
+
+
+@contextmanager
+def outage(folder):
+    """Make every read, listing and write in a folder fail, even for root, by linking its path to itself."""
+    moved = folder.rename(folder.with_suffix(".unavailable"))
+    folder.symlink_to(folder)
+    try:
+        yield
+    finally:
+        folder.unlink()
+        moved.rename(folder)

@@ -49,6 +49,7 @@ OPERATIONS = [
     ("PUT", "/v1/identities/{identity_id}/verification"),
     ("PUT", "/v1/identities/{identity_id}/photos/{name}"),
     ("DELETE", "/v1/identities/{identity_id}/photos/{name}"),
+    ("DELETE", "/v1/identities/{identity_id}/photos/{name}/take-down"),
     ("GET", "/v1/identities/{identity_id}/photos/{name}/thumbnail"),
     ("GET", "/v1/identities/{identity_id}/stills"),
     ("GET", "/v1/identities/{identity_id}/stills/{name}"),

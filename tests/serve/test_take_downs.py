@@ -269,3 +269,34 @@ def test_a_small_image_waits_for_its_turn_and_is_denied_after_a_take_down_meanwh
 
     with mock.patch.object(queue, "run", delete_first):
         error_of(site.a.get(url), 404)
+
+
+def test_after_a_take_down_the_other_photos_are_hashed_only_if_they_change(site):
+    def listed():
+        return [photo["file_id"] for photo in ok(site.a.get(f"/v1/models/{BASE}:ada/photos"))["data"]]
+
+    ok(site.a.delete(COPY))
+    with mock.patch.object(storage, "read_bytes", wraps=storage.read_bytes) as read:
+        assert listed() == ["photo-1.png", "photo-2.png"]
+    assert ".png" not in str(read.call_args_list)
+    store_identity(site.run.location, "ada", ADA[::-1])
+    assert listed() == ["photo-0.png", "photo-1.png"]
+
+
+def test_a_backup_reads_only_new_records_into_one_file_and_forgets_none(site):
+    made = [finished(site, site.a) for _ in range(4)]
+    first, reads = site.back_up(), []
+    for video in made[:3]:
+        ok(site.a.delete(f"/v1/videos/{video}"))
+        with mock.patch.object(storage, "read_bytes", wraps=storage.read_bytes) as read:
+            (archive,) = site.back_up().rglob("taken-down*")
+        reads.append(str(read.call_args_list).count("taken-down/"))
+        if video == made[1]:
+            archive.write_bytes(archive.read_bytes()[:-1])
+    assert reads == [1, 1, 3]
+    ok(site.a.delete(f"/v1/videos/{made[3]}"))
+    (last,) = site.endpoint.jobs.take_downs.find(item=record.video_key(made[3]))
+    record.write(str(site.folder / "backup/permission/run"), last)  # Version 0.4.0 copied single files.
+    site.lose("data", "run")
+    assert "taken-down.parquet is damaged" in site.restore(first)
+    assert site.stored() == []

@@ -1,0 +1,59 @@
+"""Reads the owners and the photos of a person whom no enrolment describes. Functions raise StorageError."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from magicid import adapters, ids
+from magicid.people import permission
+from magicid.people.taken_down import allowed_copies, copy_hashes, person_key
+from magicid.runs.directory import Run, identity_uri
+from serve.records.jobs import JobStore
+from serve.take_downs.sender import Sender
+
+
+@dataclass(frozen=True)
+class Ownership:
+    """The stored spelling of a person's id, their owners, and whether their published adapters name those owners."""
+
+    identity_id: str
+    owners: set[str]
+    is_published: bool = False
+
+
+def find_owners(run: Run, jobs: JobStore, requested_id: str, sender: Sender) -> Ownership | None:
+    """Return a person's owners, or None if the id is unknown. The requested id does not become part of a path."""
+    folders = adapters.list_folders(run.location)
+    identity_id = ids.known_as(requested_id, folders)
+    if identity_id not in folders:  # A person who was deleted from the run first still has rows in the database.
+        stored = jobs.stored_ids(identity_id) if permission.is_deleted(run.location, identity_id) else set()
+        owners = {owner for spelling in stored for owner in jobs.owners_of(spelling)}
+        return Ownership(ids.known_as(identity_id, sorted(stored)), owners) if stored else None
+    refs = adapters.list_versions(run.location, identity_id)
+    published = {str(adapters.read_manifest(ref.location).get("owner") or "") for ref in refs}
+    owners = published or recorded_owners(run, identity_id)
+    if sender.admin and not owners:  # Videos may name an earlier owner of the id, so they give no tenant authority.
+        owners = jobs.owners_of(identity_id)
+    return Ownership(identity_id, owners, bool(published))
+
+
+def recorded_owners(run: Run, identity_id: str) -> set[str]:
+    """Return a set with the owner from the person's record in the run directory. It is empty if there is no record."""
+    return {run.identity(identity_id).owner} if run.has(identity_uri(identity_id)) else set()
+
+
+def photo_paths(run: Run, jobs: JobStore, identity_id: str, owner: str | None) -> dict[str, str]:
+    """Return the run-relative paths of the job's copies that are not taken down, by file name."""
+    person = run.identity(identity_id) if run.has(identity_uri(identity_id)) else None
+    if person is None or person.owner != owner:  # An imported adapter may have another tenant's person's id.
+        return {}
+    unrecorded = jobs.take_downs.find(in_run=False, lifted=False, holder=person_key(owner, identity_id))
+    allowed = allowed_copies(run.location, person, [each.item for each in unrecorded])
+    return {uri.rpartition("/")[2]: uri for uri in allowed}
+
+
+def photo_hashes(run: Run, jobs: JobStore, identity_id: str, owner: str) -> dict[str, str]:
+    """Return the SHA-256 of each stored file of `photo_paths`, by file name."""
+    paths = photo_paths(run, jobs, identity_id, owner)
+    hashes = copy_hashes(run.location, run.identity(identity_id)) if paths else {}
+    return {name: hashes[uri] for name, uri in paths.items() if uri in hashes}
