@@ -14,7 +14,7 @@ from magicid.evaluation.head_colours import HAIR, SKIN, Floats, Lab
 from magicid.schema import MetricRow
 
 MIN_CLIPS = 3  # With fewer, one dim scene would decide the median.
-_MARGIN = 1 / 3  # A clear step beyond the photos' range, as a fraction of an axis's tolerance.
+_MARGIN = 1 / 3  # A clear step beyond the photos' range or from SFT, as a fraction of an axis's tolerance.
 _MOVED_SHARE = 0.75  # HPO must have moved this share of the clips in the same direction.
 _MIN_CHROMA = 5.0  # A greyer colour, as in a black-and-white photo, has no hue.
 
@@ -59,7 +59,7 @@ class Reading:
         low, high: The photos' range.
         clips, sft: The median clip of the adapter, and of SFT if that was measured on the same prompts and seeds.
         is_outside: Whether the median clip lies clearly outside the photos' range.
-        is_moved: Whether HPO moved the clips clearly away from that range.
+        is_moved: Whether HPO moved the clips clearly away from the photos, to a median outside that range.
     """
 
     axis: Axis
@@ -125,18 +125,14 @@ def _read(axis: Axis, photos: Floats, clips: Floats, sft: Floats) -> Reading | N
     if not len(photos) or np.isfinite(clips).sum() < MIN_CLIPS:
         return None
     low, high, median = float(photos.min()), float(photos.max()), float(np.nanmedian(clips))
-    margin = _MARGIN * axis.tolerance
-
-    def beyond_range(values: Floats) -> Floats:
-        return np.asarray(np.abs(values - values.clip(low, high)))
-
-    is_beyond = not low - margin <= median <= high + margin
-    is_outside = is_beyond and abs(median - float(np.median(photos))) > axis.tolerance
+    centre, margin = float(np.median(photos)), _MARGIN * axis.tolerance
+    is_outside = abs(median - centre) > axis.tolerance and not low - margin <= median <= high + margin
     paired = np.isfinite(clips - sft)
     if paired.sum() < MIN_CLIPS:
         return Reading(axis, low, high, median, None, is_outside, is_moved=False)
     # Two clips of one prompt and seed have a similar light, so a smaller difference counts here.
     after, before = clips[paired], sft[paired]
     is_consistent = np.mean(after > before if median > high else after < before) >= _MOVED_SHARE
-    is_moved = is_beyond and is_consistent and np.median(beyond_range(after) - beyond_range(before)) > margin
+    step = np.median(np.abs(after - centre) - np.abs(before - centre))
+    is_moved = is_consistent and step > margin and not low <= median <= high
     return Reading(axis, low, high, median, float(np.median(before)), is_outside, bool(is_moved))

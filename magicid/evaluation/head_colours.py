@@ -1,4 +1,4 @@
-"""Measures the colours of the skin and the hair, at fixed places relative to a face's five landmarks.
+"""Measures the colours of the skin and the hair, at places relative to a face's five landmarks.
 
 "Hair" is whatever covers the top of the head, so it may also be a scalp or a scarf. No training loss may use this
 module, because it checks their result.
@@ -19,13 +19,17 @@ Lab = list[float]  # CIELAB: L* from 0 to 100, a* and b*.
 Floats = NDArray[np.floating[Any]]
 Pixels = NDArray[np.uint8]
 
-# Each place is (right, down) from the point between the eyes, in eye distances and eye-to-mouth distances.
-_PLACES = {
-    # The cheeks and the nose. Glasses and a beard rarely cover half of them, so the median ignores both.
-    SKIN: np.array([(x, y) for x in np.linspace(-0.7, 0.7, 13) for y in np.linspace(0.3, 0.8, 5)]),
-    # An arc above the usual hairline, but within the outline of a bald head.
-    HAIR: np.array([(x, y + 0.3 * x**2) for x in np.linspace(-0.6, 0.6, 13) for y in np.linspace(-1.55, -1.3, 5)]),
-}
+
+def _region(half_width: float, top: float, bottom: float, bend: float = 0.0) -> Floats:
+    """Return places (65, 2) as (right, down) from between the eyes, in eye distances and eye-to-mouth distances."""
+    columns, rows = np.linspace(-half_width, half_width, 13), np.linspace(top, bottom, 5)
+    return np.array([(x, y + bend * x**2) for x in columns for y in rows])
+
+
+_CHEEKS, _FOREHEAD = _region(0.7, 0.3, 0.8), _region(0.45, -0.95, -0.55)
+_NOSE = _region(0.12, -0.5, 0.4)  # Too narrow and shiny to measure, but some of it is always bare.
+_CROWN = _region(0.6, -1.55, -1.3, bend=0.3)  # Above the usual hairline, but within the outline of a bald head.
+_UNEVEN = 12.0  # Cheeks whose colours typically lie this far from their median, in CIELAB, are partly covered.
 _MIN_PLACES = 16  # A part with fewer visible places is not measured.
 
 
@@ -52,7 +56,7 @@ def of_photos(
         masks: Each photo's mask (H, W), which is 0 on the background, or None. It may be empty.
     """
     colours, places = {}, {}
-    for part, grid in _PLACES.items():
+    for part, grid in ((SKIN, _bare_skin(photos, landmarks)), (HAIR, _CROWN)):
         samples = [
             _sample(photo, points, grid, mask)
             for photo, points, mask in zip(photos, landmarks, masks or [None] * len(photos), strict=True)
@@ -70,6 +74,21 @@ def of_clip(frames_FHWC: Pixels, landmarks_F52: Floats, photos: PhotoColours) ->
         if by_frame := _medians([_sample(frame, points, places) for frame, points in zip(frames_FHWC, landmarks_F52)]):
             colours[part] = np.median(by_frame, axis=0).tolist()
     return colours
+
+
+def _bare_skin(photos: Sequence[Pixels], landmarks: Sequence[Floats]) -> Floats:
+    """Return the cheeks, or the forehead if a beard or glasses cover the cheeks and the forehead is bare."""
+
+    def distances(sample: Floats, to: Lab) -> Floats:
+        return np.asarray(np.linalg.norm(sample - np.array(to), axis=1))
+
+    votes = []
+    for photo, points in zip(photos, landmarks):
+        cheeks, forehead, nose = (_sample(photo, points, region) for region in (_CHEEKS, _FOREHEAD, _NOSE))
+        if len(medians := _medians([cheeks, forehead, nose])) == 3:
+            to_cheeks, to_forehead = (np.nanquantile(distances(nose, median), 0.25) for median in medians[:2])
+            votes.append(bool(np.nanmedian(distances(cheeks, medians[0])) > _UNEVEN and to_forehead < to_cheeks))
+    return _FOREHEAD if 2 * sum(votes) > len(votes) else _CHEEKS
 
 
 def _sample(image: Pixels, landmarks_52: Floats, places: Floats, mask: Pixels | None = None) -> Floats:

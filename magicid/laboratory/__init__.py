@@ -17,6 +17,7 @@ selects pairs and checkpoints, and trains with the code of a production run, so 
     measuring.py     computes rewards and metrics in worker processes
     rows.py          stores each clip's metrics in Parquet files
     ceiling.py       measures the highest face similarity that the VAE allows
+    colours.py       compares the colour flag with the traits network
     jitter.py        measures whether the motion reward favours jitter
     face_world.py    compares the base model's clips with rendered clips
     together.py      evaluates clips that show two people

@@ -116,6 +116,14 @@ def test_a_smaller_difference_counts_if_hpo_caused_it(head, name, gain, directio
     assert warnings(right, off) == warnings(right, off, sft=off) == warnings(right, right, sft=off) == {}
 
 
+def test_a_full_beard_is_not_taken_for_skin(head):
+    image, landmarks = head("b2")
+    bearded, (eyes, mouth) = image.copy(), landmarks[[0, 3], 1]
+    beard = bearded[int(eyes + 0.4 * (mouth - eyes)) :]
+    beard[:] = np.random.default_rng(0).integers(0, 110, (*beard.shape[:2], 1))
+    assert warnings([(bearded, landmarks)], scenes(head("b1"))) == {}
+
+
 def test_a_black_and_white_photo_has_no_hue_to_compare(head):
     image, landmarks = head("a2")
     grey = cv2.cvtColor(image, cv2.COLOR_RGB2GRAY)[..., None].repeat(3, axis=2)
