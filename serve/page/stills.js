@@ -28,11 +28,14 @@ export async function showStills(identity) {
 }
 
 function render(stills) {
-  $("stills-section").hidden = !stills.length;
-  replaceIfChanged($("stills"), stills, () => stills.map(stillItem));
+  // Step 0 shows strangers, which makes sense only beside a later step.
+  const shown = stills.some(({ step }) => step > 0) ? [...stills].sort((a, b) => b.step - a.step) : [];
+  $("stills-section").hidden = !shown.length;
+  replaceIfChanged($("stills"), shown, () => shown.map(stillItem));
 }
 
 function stillItem({ step, prompt, likeness, url }) {
   const picture = withImage(element("span", { className: "picture", title: prompt }), url);
-  return element("li", {}, picture, `Step ${step} · ${likeness === null ? "no face" : likeness.toFixed(2)}`);
+  const result = likeness === null ? "no face" : `likeness ${likeness.toFixed(2)}`;
+  return element("li", {}, picture, step ? `Step ${step} · ${result}` : "Before training");
 }

@@ -72,16 +72,17 @@ function render() {
   const isAdmin = videos.some((video) => video.tenant); // Only admins see tenants.
   $("history-title").textContent = isAdmin ? "All videos" : "Your videos";
   $("older").hidden = !state.hasMore;
-  for (const id of cards.keys()) if (!videos.some((video) => video.id === id)) removeCard(id);
-  for (const [index, video] of videos.entries()) {
-    const { item } = updateCard(video);
-    if ($("cards").children[index] !== item) $("cards").insertBefore(item, $("cards").children[index] ?? null);
-  }
+  // The stage comes first, so that its video does not wait for a connection behind the cards' thumbnails.
   showStage(
     videos.find(({ id }) => id === state.selectedId),
     state.delayReason,
     refreshVideos,
   );
+  for (const id of cards.keys()) if (!videos.some((video) => video.id === id)) removeCard(id);
+  for (const [index, video] of videos.entries()) {
+    const { item } = updateCard(video);
+    if ($("cards").children[index] !== item) $("cards").insertBefore(item, $("cards").children[index] ?? null);
+  }
 }
 
 function createCard(video) {
