@@ -197,7 +197,8 @@ def publish(
         serve(served.sha256[:VERSION_LENGTH])
     if not _is_finished(run, identity_id, version):
         weights = storage.read_bytes(directory.path(adapter.uri))
-        adapters.publish(run, identity_id, weights, replace(manifest, pairs_sha256=storage.sha256_json(pairs)))
+        manifest = replace(manifest, pairs_sha256=storage.sha256_json(pairs), warnings=list(warnings))
+        adapters.publish(run, identity_id, weights, manifest)
     promoted = manifest.release == adapters.FINAL
     alias_names_preview = has_alias and not served
     if promoted and (alias_names_preview or (served and revision.number > 1)):

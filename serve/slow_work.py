@@ -191,4 +191,5 @@ class WorkQueues:
         self.previews = WorkQueue("preview images", slots=2, tenant_slots=2)  # Each decoder uses a core.
         # These take far less time than previews, so one queue could not estimate the waits of both.
         self.small_images = WorkQueue("stills and avatars", slots=4, tenant_slots=2)
+        self.verdicts = WorkQueue("verdicts", slots=8, tenant_slots=4)  # Each reads several files of the run.
         self.removals = WorkQueue("deletions", slots=16, tenant_slots=8)

@@ -50,6 +50,7 @@ class AdapterManifest:
         sft_fallback: Why the job published the SFT adapter although it ran HPO. It is empty for all other versions.
         retention: The shares of the base model's motion and prompt reward that remained after SFT (`sft_motion`,
             `sft_prompt`) and after HPO (`hpo_motion`, `hpo_prompt`). A share that was not measured is omitted.
+        warnings: The job's warnings about this version, each as [problem, action]. They outlast further trainings.
     """
 
     base_sha256: str
@@ -67,6 +68,7 @@ class AdapterManifest:
     steps: int = 0
     sft_fallback: str = ""
     retention: dict[str, float] = field(default_factory=dict)
+    warnings: list[list[str]] = field(default_factory=list)
 
 
 _DEFAULTS = AdapterManifest("", "", 0, 0)  # for the keys that manifests from earlier releases lack

@@ -51,20 +51,23 @@ def status(
     GPU-seconds, or worker-seconds in a run without GPUs. The cost of clips that several identities share is not charged
     to any of them.
     """
-    from dataclasses import replace
     from functools import partial
 
     from rich.console import Console
 
-    from magicid import api
     from magicid.adapters import refusals
     from magicid.operations import status_view
+    from magicid.operations.status import read as read_status
     from magicid.operations.status import to_json
+    from magicid.runs.directory import Run
 
     not_consented = refusals.refused(run)  # read once, because it is too slow for every refresh of --watch
+    latest: Status | None = None
 
     def read() -> Status:
-        return replace(api.status(run, check_consent=False), not_consented=not_consented)
+        nonlocal latest
+        latest = read_status(Run(run), not_consented=not_consented, earlier=latest)
+        return latest
 
     if as_json:
         typer.echo(json.dumps(to_json(read()), indent=2))

@@ -1,19 +1,13 @@
-"""Counts the held-out clips of a published adapter that pass face verification.
-
-The report, the job's summary and `magicid status` all take the share from here.
-"""
+"""Counts the held-out clips of a published adapter that pass face verification."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from magicid.errors import MagicIDError
 from magicid.evaluation import results
 from magicid.runs.directory import Run
 from magicid.schema import MetricRow
-
-LOW_VERIFIED_RATE = 0.2  # An adapter with a lower share gets a warning, after training and at the endpoint.
 
 
 @dataclass(frozen=True)
@@ -34,11 +28,6 @@ class VerifiedShare:
     def share(self) -> float:
         """The fraction of the measured clips that are verified."""
         return self.verified / self.clips
-
-    @property
-    def is_low(self) -> bool:
-        """Whether the share deserves a warning."""
-        return self.share < LOW_VERIFIED_RATE
 
     @property
     def counts(self) -> str:
@@ -77,16 +66,3 @@ def count(rows: Sequence[MetricRow], threshold: float | None) -> VerifiedShare |
         return None
     verified = sum(row.face_sim is not None and row.face_sim >= threshold for row in measured)
     return VerifiedShare(verified, len(measured), len(rows) - len(measured))
-
-
-def read(run: Run, identity_id: str, version: str, threshold: float | None) -> VerifiedShare | None:
-    """Read the verified share of a published version, or None if it was not measured. Raises StorageError."""
-    return count(of_version(read_held_out(run, identity_id, version), version), threshold)
-
-
-def threshold_of(run: Run) -> float | None:
-    """Return the face similarity from which the run's clips are verified, or None if its recipe gives none."""
-    try:
-        return run.recipe().evaluation.same_person
-    except MagicIDError:  # For example, another release wrote the recipe.
-        return None

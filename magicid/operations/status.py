@@ -15,14 +15,14 @@ from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
-from functools import cached_property, lru_cache
+from functools import cached_property
 from typing import Any
 
 from magicid import storage
 from magicid.adapters import refusals
 from magicid.errors import FaceNotLearned, MagicIDError, StorageError
-from magicid.evaluation import verified
 from magicid.evaluation.verified import VerifiedShare
+from magicid.operations.verdict import GO_ON, Assessor, Verdict
 from magicid.planning.plan import Plan, of_run
 from magicid.runs import lease, ledger, stills
 from magicid.runs.directory import Run
@@ -33,9 +33,9 @@ FORMAT = 1  # the version of `to_json`'s output; it increases when a key changes
 INTERRUPTED = "interrupted"  # running according to the ledger, but no driver is alive; the next job resumes it
 STATES = (ledger.WAITING, ledger.RUNNING, INTERRUPTED, ledger.DONE, ledger.FAILED, ledger.CANCELLED)
 NEVER, DRIVING, STOPPED, ENDED, LOST = "never started", "running", "stopped", "ended", "lost"
-GO_ON = "run the same command again to resume"
 MAX_WITH_STILLS = 16  # the most identities whose stills are read, because each takes a request to the storage
-MAX_WITH_VERIFIED = 50  # the same for the verified share; the report has it for everyone
+MAX_WITH_VERIFIED = 50  # the same for the verdict; the report has it for everyone
+_VERDICT_PERIOD_S = 60.0  # a watched status reads all verdicts again this often, because an alias may have moved
 _RATE_FROM_S = 60.0  # no remaining time is estimated earlier, because start-up would distort the rate
 
 
@@ -102,6 +102,7 @@ class Status:
         not_consented: the identities whose adapters may not be used, each with the reason.
         stills: the SFT stills of up to `MAX_WITH_STILLS` identities that are running or were stopped after SFT.
         verified: the verified share of the `MAX_WITH_VERIFIED` identities that finished last; None if not measured.
+        verdicts: whether the adapters of the same identities are ready.
     """
 
     location: str
@@ -116,6 +117,7 @@ class Status:
     not_consented: Mapping[str, str] = field(default_factory=dict)
     stills: Mapping[str, list[StillSet]] = field(default_factory=dict)
     verified: Mapping[str, VerifiedShare | None] = field(default_factory=dict)
+    verdicts: Mapping[str, Verdict] = field(default_factory=dict)
 
     @cached_property  # a run may have thousands of tenants to sum over
     def states(self) -> Counter[str]:
@@ -148,13 +150,16 @@ class Status:
         return [record for record in self.records if record.state == ledger.RUNNING]
 
 
-def read(run: Run, now: float | None = None, not_consented: Mapping[str, str] | None = None) -> Status:
+def read(
+    run: Run, now: float | None = None, not_consented: Mapping[str, str] | None = None, earlier: Status | None = None
+) -> Status:
     """Read a run's status from storage.
 
     Args:
         now: the current time in Unix seconds. None reads the clock.
         not_consented: maps each identity whose adapters may not be used to the reason, as `refusals.refused` returns
             it. With None, the status reports nothing about consent.
+        earlier: the run's previous status, whose verdicts are reused for up to a minute.
 
     Raises:
         NoRun: no run has started at this location.
@@ -173,6 +178,7 @@ def read(run: Run, now: float | None = None, not_consented: Mapping[str, str] | 
     owners: dict[str, list[Record]] = {}
     for record in records:
         owners.setdefault(record.owner, []).append(record)
+    verdicts = _verdicts(run, records, now, earlier)
     return Status(
         location=run.location,
         at=now,
@@ -185,31 +191,23 @@ def read(run: Run, now: float | None = None, not_consented: Mapping[str, str] | 
         planned=_planned(run),
         not_consented=not_consented or {},
         stills=_stills(run, records),
-        verified=_verified(run, records),
+        verified={name: verdict.verified for name, verdict in verdicts.items()},
+        verdicts=verdicts,
     )
 
 
-def _verified(run: Run, records: list[Record]) -> dict[str, VerifiedShare | None]:
-    """Read the verified shares of the identities that finished last. Without a threshold, there are none."""
+def _verdicts(run: Run, records: list[Record], now: float, earlier: Status | None) -> dict[str, Verdict]:
+    """Return the verdicts on the identities that finished last."""
     done = sorted((r for r in records if r.state == ledger.DONE), key=lambda record: -(record.ended or 0.0))
-    if not done or (threshold := verified.threshold_of(run)) is None:
-        return {}
-
-    def share(record: Record) -> tuple[str, VerifiedShare | None]:
-        name = record.identity_id
-        try:
-            return name, _final_share(run.location, name, record.adapter or "", threshold, record.ended)
-        except StorageError:  # the report names the unreadable file
-            return name, None
-
-    with ThreadPoolExecutor() as pool:
-        return dict(pool.map(share, done[:MAX_WITH_VERIFIED]))
-
-
-@lru_cache(maxsize=4 * MAX_WITH_VERIFIED)
-def _final_share(run: str, name: str, version: str, threshold: float, _ended: float | None) -> VerifiedShare | None:
-    """Read a share once per finished training, which `_ended` identifies, instead of at every refresh of `--watch`."""
-    return verified.read(Run(run), name, version, threshold)
+    last = {record.identity_id: record for record in done[:MAX_WITH_VERIFIED]}
+    known = {}
+    if earlier and earlier.at // _VERDICT_PERIOD_S == now // _VERDICT_PERIOD_S:
+        unchanged = {record.identity_id for record in earlier.records if record == last.get(record.identity_id)}
+        known = {name: verdict for name, verdict in earlier.verdicts.items() if name in unchanged}
+    if missing := [name for name in last if name not in known]:
+        with ThreadPoolExecutor() as pool:
+            known.update(zip(missing, pool.map(Assessor(run, last).assess, missing)))
+    return known
 
 
 def _stills(run: Run, records: list[Record]) -> dict[str, list[StillSet]]:
@@ -327,6 +325,8 @@ def to_json(status: Status) -> dict[str, Any]:
     sft_fallbacks     [{identity, version, reason}]: versions that are the SFT adapter despite HPO; omitted if empty
     verified          [{identity, share, verified, clips}]: the verified held-out clips of the 50 identities that
                       finished last; share is null and the counts are 0 if not measured; omitted if empty
+    verdicts          [{identity, version, state, problems: [{code, problem, action}]}] of the same identities; state:
+                      ready, flagged, not_measured or unfinished; omitted if empty
     """
     driver = status.driver
     not_consented = [
@@ -341,6 +341,10 @@ def to_json(status: Status) -> dict[str, Any]:
         if found
         else {"identity": name, "share": None, "verified": 0, "clips": 0}
         for name, found in status.verified.items()
+    ]
+    verdicts = [
+        {"identity": name, "version": v.version, "state": v.state.code, "problems": [asdict(p) for p in v.problems]}
+        for name, v in status.verdicts.items()
     ]
     return {
         "format": FORMAT,
@@ -392,4 +396,5 @@ def to_json(status: Status) -> dict[str, Any]:
         **({"not_consented": not_consented} if not_consented else {}),
         **({"sft_fallbacks": fallbacks} if fallbacks else {}),
         **({"verified": shares} if shares else {}),
+        **({"verdicts": verdicts} if verdicts else {}),
     }  # fmt: skip

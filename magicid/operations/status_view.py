@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 
 from rich.console import Console, Group, RenderableType
@@ -13,8 +13,8 @@ from rich.table import Table
 from rich.text import Text
 
 from magicid.adapters import refusals
-from magicid.evaluation.table import render_verified
 from magicid.operations.status import DRIVING, ENDED, INTERRUPTED, STATES, STOPPED, NoRun, Status, Tenant, duration
+from magicid.operations.verdict import State, Verdict
 from magicid.planning.plan import Plan
 from magicid.runs import ledger, stills
 from magicid.runs.ledger import Record
@@ -36,8 +36,8 @@ def render(status: Status) -> RenderableType:
         parts += [Text(), _running(status)]
     if status.stills:
         parts += [Text(), _stills(status)]
-    if status.verified:
-        parts += [Text(), _verified(status)]
+    if status.verdicts:
+        parts += [Text(), _verdicts(status)]
     if status.seconds:
         parts += [Text(), _cost(status)]
     if status.planned:
@@ -137,15 +137,27 @@ def _stills(status: Status) -> RenderableType:
     return Group(_table(["stills", "face similarity during SFT"], rows), Text(where, style="dim"))
 
 
-def _verified(status: Status) -> RenderableType:
-    """Return a table of the lowest verified shares, and where to find the others."""
-    table = render_verified(status.verified, SHOWN_VERIFIED)
+def render_verdicts(verdicts: Iterable[Verdict], limit: int | None = None) -> Table:
+    """Render the `limit` worst verdicts. The report also says what to do about each problem."""
+    rows: list[list[str | Text]] = [
+        [
+            verdict.identity_id,
+            Text(verdict.state.label, style="green" if verdict.state == State.READY else "yellow"),
+            f"{verdict.verified.share:.0%} ({verdict.verified.counts})" if verdict.verified else DASH,
+            "; ".join(problem.problem for problem in verdict.problems),
+        ]
+        for verdict in sorted(verdicts, key=lambda verdict: verdict.rank)[:limit]
+    ]
+    return _table(["identity", "verdict", "verified", "reason"], rows)
+
+
+def _verdicts(status: Status) -> RenderableType:
+    """Return a table of the worst verdicts, and where to find the others."""
+    table = render_verdicts(status.verdicts.values(), SHOWN_VERIFIED)
     if len(status.done) <= SHOWN_VERIFIED:
         return table
     command = f"magicid report {public_name(status.location)}"
-    return Group(
-        table, Text(f"the lowest of the last {len(status.verified)} finished; for all: {command}", style="dim")
-    )
+    return Group(table, Text(f"the worst of the last {len(status.verdicts)} finished; for all: {command}", style="dim"))
 
 
 def _cost(status: Status) -> Table:

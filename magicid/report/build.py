@@ -15,10 +15,10 @@ from magicid.evaluation.cells import number
 from magicid.evaluation.names import MEASURES, method_name, order
 from magicid.method.pair_kinds import count_pairs, describe_pairs
 from magicid.method.ranking import REWARD_WARNING
+from magicid.operations.verdict import State, Verdict
 from magicid.report import comparison, curves, losses, pareto, plane
 from magicid.report.media import THUMBNAIL_SIDE, Media, Video
-from magicid.report.readiness import Readiness, State
-from magicid.report.reading import STAGES, IdentityData, read
+from magicid.report.reading import STAGES, Contents, IdentityData, read
 from magicid.report.scale import Scale, ends
 from magicid.rewards.frames import evenly_spaced
 from magicid.runs.directory import Run
@@ -122,7 +122,8 @@ class PersonView:
 class RowView:
     """One row of the opening table. `view` is None if the person is not shown in full."""
 
-    readiness: Readiness
+    verdict: Verdict
+    has_photo: bool
     photo: str | None
     clip: Video | str
     view: PersonView | None
@@ -150,7 +151,7 @@ def build_report(run: Run, limit: int = 50, details: Collection[str] = ()) -> st
     for index, person in enumerate(contents.people):
         media.share(len(contents.people) - index)
         people.append(_person_view(person, index, media, rows_shown))
-    rows = _row_views(contents.readiness, people, media)
+    rows = _row_views(contents, people, media)
     states = Counter(row.state for row in contents.readiness)
     headline, sentences = comparison.verdict(differences, contents.evaluation)
     return TEMPLATES.get_template("report.html.jinja").render(
@@ -179,14 +180,15 @@ def build_report(run: Run, limit: int = 50, details: Collection[str] = ()) -> st
     )
 
 
-def _row_views(rows: Sequence[Readiness], people: Sequence[PersonView], media: Media) -> list[RowView]:
+def _row_views(contents: Contents, people: Sequence[PersonView], media: Media) -> list[RowView]:
     views = {view.person.identity.identity_id: view for view in people}
     shown = []
-    for index, row in enumerate(rows):
+    for index, row in enumerate(contents.readiness):
+        photo_uri = contents.first_photos.get(row.identity_id)
         is_pictured = index < PEOPLE_PICTURED
-        photo = media.photo(row.photo_uri, THUMBNAIL_SIDE) if row.photo_uri and is_pictured else None
+        photo = media.photo(photo_uri, THUMBNAIL_SIDE) if photo_uri and is_pictured else None
         clip = (media.thumbnail(row.clip_uri) if is_pictured else "not shown") if row.clip_uri else "no clip"
-        shown.append(RowView(row, photo, clip, views.get(row.identity_id)))
+        shown.append(RowView(row, bool(photo_uri), photo, clip, views.get(row.identity_id)))
     return shown
 
 

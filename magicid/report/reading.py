@@ -13,12 +13,12 @@ from magicid import adapters, storage
 from magicid.errors import IdentityError, MagicIDError
 from magicid.evaluation import verified
 from magicid.operations import revisions
+from magicid.operations.verdict import Assessor, State, Verdict
 from magicid.people import permission
 from magicid.people.taken_down import allowed_copies
 from magicid.recipe import FAST, STANDARD
 from magicid.report import losses
 from magicid.report.losses import Losses
-from magicid.report.readiness import Assessor, Readiness, State
 from magicid.runs import ledger, stills
 from magicid.runs.directory import Run, candidates_uri, training_uri
 from magicid.runs.stills import StillSet
@@ -87,9 +87,11 @@ class Contents:
     left_out: int = 0  # The number of identities that the report does not show in full.
     quality: str = STANDARD  # The recipe's `evaluation.quality`.
     passes: tuple[int, ...] = ()  # The transformer passes of a standard and a fast clip, if the run has fast clips.
-    readiness: list[Readiness] = field(default_factory=list)
+    readiness: list[Verdict] = field(default_factory=list)
     threshold: float | None = None  # The face similarity from which a clip is verified.
     losses: dict[str, Losses] = field(default_factory=dict)  # Everyone's, by id.
+    ready_share: float | None = None  # The recipe's `evaluation.ready_share`.
+    first_photos: dict[str, str | None] = field(default_factory=dict)  # Everyone's, by id.
 
     @property
     def bases(self) -> list[str]:
@@ -135,11 +137,9 @@ def read(run: Run, limit: int, details: Collection[str] = ()) -> Contents:
     if unknown := sorted(set(details) - names):
         action = "give an id that has a photo in the report's first table"
         raise IdentityError(f"the run has no usable identity {', '.join(unknown)}", action)
-    by_name: dict[str, list[Rejected]] = {}
-    for row in rejected:
-        by_name.setdefault(row.name, []).append(row)
-    assessor = Assessor(run, attempt(partial(ledger.read, run), {}), by_name, refusals, verified.threshold_of(run))
-    readiness = _assess_everyone(assessor, names)
+    assessor = Assessor(run, attempt(partial(ledger.read, run), {}), refusals)
+    published = attempt(partial(adapters.list_identities, run.location), no_ids)
+    readiness = _assess_everyone(assessor, {*names, *published}, refusals)
     versions = {row.identity_id: row.version for row in readiness}
 
     @cache
@@ -180,7 +180,11 @@ def read(run: Run, limit: int, details: Collection[str] = ()) -> Contents:
     def losses_of(name: str) -> Losses:
         return attempt(lambda: losses.read(run, run.identity(name), settings) if settings else {}, {})
 
+    def first_photo(name: str) -> str | None:
+        return attempt(lambda: next(iter(allowed_copies(run.location, run.identity(name))), None), None)
+
     with ThreadPoolExecutor(_THREADS) as pool:
+        first_photos = dict(zip(names, pool.map(first_photo, names)))
         used_losses = dict(zip(sorted(names), pool.map(losses_of, sorted(names))))
     worst = [row.identity_id for row in readiness if row.identity_id in names][:limit]
     people = [data for name in sorted({*worst, *details}) if (data := person(name)) is not None]
@@ -202,21 +206,23 @@ def read(run: Run, limit: int, details: Collection[str] = ()) -> Contents:
         quality=settings.evaluation.quality if settings else STANDARD,
         passes=(settings.passes(STANDARD), settings.passes(FAST)) if settings and settings.makes_fast_clips else (),
         readiness=readiness,
-        threshold=assessor.threshold,
+        threshold=assessor.settings.same_person,
+        ready_share=assessor.settings.ready_share,
+        first_photos=first_photos,
         losses=used_losses,
     )
 
 
-def _assess_everyone(assessor: Assessor, checked: set[str]) -> list[Readiness]:
-    """Return a row for each person, worst first. `checked` has the ids of those whose photos passed the check."""
+def _assess_everyone(assessor: Assessor, stored: set[str], refusals: permission.Refusals) -> list[Verdict]:
+    """Return a row for each person, worst first. `stored` has the ids of those with checked photos or an adapter."""
     skipped = {name for name, rows in assessor.rejected.items() if any(row.kind == "identity" for row in rows)}
-    others = {*assessor.records, *skipped} - checked
-    rows = [assessor.without_files(name) for name in others if assessor.permissions.denial_reason(name) is None]
+    everyone = {name for name in (*stored, *assessor.records, *skipped) if refusals.denial_reason(name) is None}
+    rows = [assessor.without_files(name) for name in everyone - stored]
     with ThreadPoolExecutor(_THREADS) as pool:
-        return sorted([*rows, *pool.map(assessor.assess, checked)], key=lambda row: row.rank)
+        return sorted([*rows, *pool.map(assessor.assess, everyone & stored)], key=lambda row: row.rank)
 
 
-def _failures(rows: list[Readiness]) -> list[Rejected]:
+def _failures(rows: list[Verdict]) -> list[Rejected]:
     """Return the people who failed. `rejected.parquet` has them only once the job has ended."""
     return [
         Rejected("identity", row.identity_id, problem.problem, problem.action)

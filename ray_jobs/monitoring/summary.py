@@ -9,6 +9,8 @@ from magicid import storage
 from magicid.errors import MagicIDError, cause
 from magicid.evaluation import retention, table, verified
 from magicid.operations import revisions
+from magicid.operations.status_view import render_verdicts
+from magicid.operations.verdict import Assessor
 from magicid.runs import ledger
 from magicid.runs.directory import Run
 from magicid.runs.lock import rewriting
@@ -89,12 +91,9 @@ def summarise(accounts: Accounts, manifest: str, report: str) -> int:
     }
     if shares:
         console.print("", table.render_retention(shares))
-    if measured:
-        threshold = verified.threshold_of(accounts.run)
-        published = {r.identity_id: verified.of_version(held_out[r.identity_id], r.adapter or "") for r in shown}
-        counts = {name: verified.count(rows, threshold) for name, rows in published.items()}
-        console.print("", table.render_verified(counts))
-    if measured or shares:
+    if shown:
+        assessor = Assessor(accounts.run, accounts.ledger.records)
+        console.print("", render_verdicts(assessor.assess(record.identity_id) for record in shown))
         console.print()
     for record in shown:
         if not record.adapter:  # older runs measured extended tokens without publishing an adapter

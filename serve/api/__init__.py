@@ -22,6 +22,7 @@ from serve.api import (
     photos,
     stills,
     usage,
+    verdicts,
     verification,
     videos,
 )
@@ -64,6 +65,7 @@ def create_api(settings: ServeSettings, parts: Parts) -> FastAPI:
     app.include_router(videos.router)
     app.include_router(content.router)
     app.include_router(identities.router)
+    app.include_router(verdicts.router)
     app.include_router(enrolment.router)
     app.include_router(photos.router)
     app.include_router(stills.router)

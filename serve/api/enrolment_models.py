@@ -145,7 +145,8 @@ class Identity(BaseModel):
     verification: IdentityVerification = Field(description="The state of the person's verification.")
     status: TrainingStatus = Field(
         description="`created` until the first training is requested, then `queued` and `training`, and finally "
-        "`ready`, `failed` or `cancelled`."
+        "`ready`, `failed` or `cancelled`. Here, `ready` only means that the training has published a version. "
+        "`GET /v1/models/{model}/verdict` says whether that version is good."
     )
     stage: str | None = Field(description="The job's current stage, such as `sft`. Its values may change.")
     step: int | None = Field(description="The finished steps or clips of `stage`, or null if it has none.")

@@ -20,6 +20,7 @@ from magicid.people import permission
 from serve.catalog.class_words import CLASS_WORD, ClassWords
 from serve.catalog.near_names import nearest
 from serve.catalog.published import PublishedAdapters, PublishedIdentity
+from serve.catalog.verdicts import Verdicts
 from serve.records.enrolment_rows import IdentityBlocked
 from serve.records.tenants import Tenant
 from serve.schema import Target
@@ -104,6 +105,7 @@ class Catalog:
 
     Attributes:
         class_words: The class word of each person, such as "man".
+        verdicts: Whether each person's adapter is ready.
     """
 
     def __init__(
@@ -121,6 +123,7 @@ class Catalog:
         self.base_sha256 = base_sha256
         self.published = PublishedAdapters(run, base_sha256, refresh_s=refresh_s, clock=clock, is_enrolled=is_enrolled)
         self.class_words = ClassWords(run)
+        self.verdicts = Verdicts(run, refresh_s, clock)
         self._permission = permission.Watch(run, clock)
         self._warned: set[str] = set()
 

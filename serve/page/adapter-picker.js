@@ -1,9 +1,12 @@
 // The part of the video form that selects the person, the version, further people and further adapters.
 
+import { asSentence } from "./api.js";
 import { avatarPath, catalog, defaultVersion, displayName, identityOf, modelOf } from "./catalog.js";
 import { $, button, clear, element, option, show } from "./dom.js";
 import { emit, on } from "./events.js";
+import { showStatus } from "./identity-text.js";
 import { avatar } from "./images.js";
+import { refreshVerdict, verdictOf, verdictStatus } from "./verdicts.js";
 
 const MAX_WITHOUT_SEARCH = 10; // A longer list of people gets a search box.
 const STRANGER = ":stranger"; // Menu values. No identity contains a colon.
@@ -97,6 +100,7 @@ function findPeople() {
 function showSelection(version = "") {
   const model = selectedModel();
   showVersions(model, version);
+  showSelectedVerdict();
   showVerificationRate(model);
   showExtras();
 }
@@ -111,6 +115,15 @@ function showVersions(model, selected) {
   $("version").replaceChildren(...options);
   $("version").value = options.some(({ value }) => value === selected) ? selected : "";
   $("version-row").hidden = options.length < 3; // With a single version, there is nothing to choose.
+}
+
+function showSelectedVerdict() {
+  const model = selectedModel()?.identity ? selectedModel() : undefined;
+  const problem = verdictOf(model)?.problems[0];
+  $("verdict").hidden = !model;
+  showStatus($("verdict-state"), verdictStatus(model));
+  $("verdict-reason").textContent = problem ? asSentence(problem.message) : "";
+  refreshVerdict($("verdict"), model);
 }
 
 // Show how many of this person's videos passed face verification, so that users know what to expect.
@@ -205,6 +218,7 @@ $("add").addEventListener("change", () => {
   showExtras();
 });
 on("models-changed", showPeople);
+for (const name of ["verdict-loaded", "videos-loaded", "signed-out"]) on(name, showSelectedVerdict);
 on("signed-out", () => {
   leftStrangers = [];
   extraPeople = [];

@@ -3,6 +3,7 @@
 //   key-rejected       The API responded with 401.
 //   signed-out         Every module must forget the tenant's data.
 //   models-changed     The models, or their people's names or faces, have changed.
+//   verdict-loaded     A person's verdict has arrived.
 //   request-changed    The video form now describes another request.
 //   videos-loaded      A poll has returned this list of videos.
 //   videos-deleted     The user has deleted the videos with these ids.

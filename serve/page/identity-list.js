@@ -2,14 +2,15 @@
 
 import { callJson, errorMessage, list, session } from "./api.js";
 import { showBudget } from "./budget.js";
-import { avatarPath, loadCatalog, rememberEnrolled, unenrolledModels } from "./catalog.js";
+import { avatarPath, isWithheld, loadCatalog, rememberEnrolled, unenrolledModels } from "./catalog.js";
 import { $, button, clear, element, replaceIfChanged, scrollToIfStacked, show } from "./dom.js";
 import { on } from "./events.js";
 import { showIdentity } from "./identity-panel.js";
-import { displayStatus, isBusy, isModelPending, pathOf, showStatus } from "./identity-text.js";
+import { displayStatus, isBusy, isModelPending, pathOf, showStatus, trainedModel } from "./identity-text.js";
 import { avatar } from "./images.js";
 import { Poller } from "./poller.js";
 import { showUnenrolled } from "./unenrolled-panel.js";
+import { refreshVerdict, verdictStatus } from "./verdicts.js";
 
 const SELECTED_POLL_MS = 1000; // Only the selected identity is polled this often, and only while it trains.
 const LIST_POLL_MS = 10000;
@@ -55,7 +56,7 @@ async function load() {
     listedAt = Date.now();
   }
   const modelsKey = JSON.stringify(
-    identities.map((each) => [each.model, each.versions, displayStatus(each)]),
+    identities.map((each) => [each.model, each.versions, each.status, isWithheld(each)]),
   );
   const hasChanged = state.modelsKey !== null && modelsKey !== state.modelsKey;
   if (hasChanged || identities.some(isModelPending)) await Promise.all([loadCatalog(), showBudget()]);
@@ -77,7 +78,13 @@ function render() {
   const entries = [...enrolledEntries(), ...unenrolled.map(unenrolledEntry)];
   const shown = entries.slice(0, state.limit);
   const hadFocus = $("identities").contains(document.activeElement);
-  replaceIfChanged($("identities"), [state.selectedId, shown], () => shown.map(listItem));
+  const key = [state.selectedId, shown.map(({ id, name, facePath }) => [id, name, facePath])];
+  replaceIfChanged($("identities"), key, () => shown.map(listItem));
+  // Verdicts arrive one by one, so the tags change in place and no click is lost.
+  for (const [index, tag] of $("identities").querySelectorAll(".tag").entries()) {
+    showStatus(tag, shown[index].status);
+    refreshVerdict(tag, shown[index].model);
+  }
   if (hadFocus && !$("identities").contains(document.activeElement))
     $("identities").querySelector("[aria-pressed=true]")?.focus();
   $("no-identities").hidden = entries.length > 0;
@@ -93,6 +100,7 @@ function enrolledEntries() {
     id: each.identity,
     name: state.limits.admin ? `${each.id} (${each.tenant})` : each.id,
     status: displayStatus(each),
+    model: trainedModel(each),
     facePath: each.avatar_url,
   }));
 }
@@ -100,13 +108,13 @@ function enrolledEntries() {
 const unenrolledEntry = (model) => ({
   id: model.identity,
   name: model.identity,
-  status: "ready",
+  status: verdictStatus(model),
+  model,
   facePath: avatarPath(model),
 });
 
-function listItem({ id, name, status, facePath }) {
-  const tag = element("span");
-  showStatus(tag, status);
+function listItem({ id, name, facePath }) {
+  const tag = element("span", { className: "tag" });
   const choice = button("", () => select(id), { ariaPressed: String(id === state.selectedId) });
   choice.append(avatar(name, facePath), element("span", { className: "name" }, name), tag);
   return element("li", {}, choice);
@@ -156,7 +164,7 @@ on("identity-changed", ({ id, identity, isDeleted }) => {
   render();
   poller.refresh();
 });
-on("models-changed", () => state.limits && render());
+for (const name of ["models-changed", "verdict-loaded"]) on(name, () => state.limits && render());
 on("signed-out", () => {
   state = initialState();
   clear($("identities"));

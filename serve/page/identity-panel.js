@@ -12,10 +12,12 @@ import {
   pathOf,
   showStatus,
   statusNote,
+  trainedModel,
   trainingFigures,
 } from "./identity-text.js";
 import { isUploading, showPhotos } from "./photos.js";
 import { showStills } from "./stills.js";
+import { showVerdict } from "./verdicts.js";
 
 const RELEASE_NOTES = { preview: "a preview from the first training stage", held: "validated worse" };
 
@@ -30,6 +32,7 @@ export function showIdentity(identity, limits) {
   shown = identity;
   $("identity").hidden = !identity;
   showStills(identity);
+  showVerdict($("identity-verdict"), trainedModel(identity));
   showBlock(limits?.admin ? identity : null);
   if (!identity) return;
   $("identity-name").textContent = identity.id;

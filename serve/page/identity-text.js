@@ -2,12 +2,17 @@
 
 import { asSentence } from "./api.js";
 import { isWithdrawn, isWithheld, modelOf } from "./catalog.js";
+import { verdictStatus } from "./verdicts.js";
 
 const STATUS_LABELS = {
   created: "Needs training",
   queued: "Queued",
   training: "Training",
+  loading: "…",
   ready: "Ready",
+  flagged: "Flagged",
+  not_measured: "Not measured",
+  unfinished: "Unfinished",
   failed: "Failed",
   cancelled: "Cancelled",
   withdrawn: "Withdrawn",
@@ -34,9 +39,13 @@ export const isModelPending = (identity) =>
 // The path of an identity's routes. The run-wide id is used because an admin may see one `id` in several tenants.
 export const pathOf = (identity) => `identities/${encodeURIComponent(identity.identity)}`;
 
+// The status "ready" only says that a training has ended. From then on, the verdict on this model is shown.
+export const trainedModel = (identity) => (identity?.status === "ready" ? modelOf(identity.identity) : undefined);
+
 export function displayStatus(identity) {
   if (identity.blocked) return "blocked";
-  return isWithdrawn(identity) ? "withdrawn" : identity.status;
+  if (isWithdrawn(identity)) return "withdrawn";
+  return identity.status === "ready" ? verdictStatus(trainedModel(identity)) : identity.status;
 }
 
 export function showStatus(tag, status) {
@@ -49,7 +58,7 @@ export function statusNote(identity, minPhotos) {
   if (identity.blocked) return "The operator has blocked all training and videos of this person.";
   if (isWithdrawn(identity)) return "Consent was withdrawn, so this person is neither trained nor shown in videos.";
   if (isBusy(identity))
-    return activity(identity) + (identity.model ? " Videos use the current version until the new one is ready." : "");
+    return activity(identity) + (identity.model ? " Videos use the current version until the new one is trained." : "");
   const missing = minPhotos - identity.photos.length;
   if (missing > 0)
     return `Add ${missing}${identity.photos.length ? " more" : ""} ${missing > 1 ? "photos" : "photo"} to start training.`;
@@ -61,7 +70,7 @@ export function statusNote(identity, minPhotos) {
   const newest = identity.versions.at(-1);
   if (newest?.release === "held" && !newest.default)
     return "The newest version validated worse, so videos still use an earlier one.";
-  return "This person is ready for videos.";
+  return "The training has ended, and videos can be generated.";
 }
 
 function activity({ waiting_for: waitingFor, status, stage, progress }) {

@@ -177,6 +177,8 @@ def _measured(run: Run, person: Identity, method: str, k: int, rng: np.random.Ge
         video_uri=uri, face_sim_missing0=face, dynamic_degree=1.0, head_motion=motion / 5 + float(rng.normal(0, 0.1)),
         temporal_flickering=0.97 - motion / 500, warp_error=3.0, temporal_consistency=0.98, action=float(k % 3 > 0),
         place=1.0, step={"base": 0, "sft": 60}.get(method, 160),
+        colours={"skin": [52 if (person.identity_id, method) == ("bruno", "hpo") else 70, 14, 24], "hair": [30, 9, 12]},
+        photo_colours={"skin": [[68, 15, 22], [76, 13, 25]], "hair": [[26, 8, 10], [31, 10, 14]]},
     )  # fmt: skip
 
 

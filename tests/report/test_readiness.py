@@ -14,8 +14,8 @@ from magicid.cli import app
 from magicid.evaluation import verified
 from magicid.evaluation.verified import VerifiedShare
 from magicid.operations import revisions, status
+from magicid.operations.verdict import Assessor, State
 from magicid.report import build_report, reading
-from magicid.report.readiness import State
 from magicid.runs import ledger
 from magicid.runs.directory import Run
 from magicid.schema import MetricRow, Rejected
@@ -68,20 +68,52 @@ def change_metrics(run, change):
     run.append("evaluation/ada", filter(None, map(change, rows)), MetricRow)
 
 
-def test_the_report_the_summary_and_the_status_give_one_share(job):
+def test_the_report_the_summary_and_the_status_give_one_verdict(job):
     run, summary = job
     assert "<b>75%</b> <span>3 of 4 clips</span>" in build_report(run, 0)
     for text in (summary, CliRunner().invoke(app, ["status", run.location]).output):
-        assert "chidi 0% (0 of 4 clips): too few, see the report bruno 75% (3 of 4 clips)" in " ".join(text.split())
-    shares = json.loads(CliRunner().invoke(app, ["status", run.location, "--json"]).output)["verified"]
-    assert {"identity": "bruno", "share": 0.75, "verified": 3, "clips": 4} in shares
+        table = " ".join(text.split())
+        assert "chidi flagged 0% (0 of 4 clips) fewer than 75%" in table
+        assert "bruno ready 75% (3 of 4 clips) ada ready" in table
+    output = json.loads(CliRunner().invoke(app, ["status", run.location, "--json"]).output)
+    assert {"identity": "bruno", "share": 0.75, "verified": 3, "clips": 4} in output["verified"]
+    states = {each["identity"]: each["state"] for each in output["verdicts"]}
+    assert states == {name: row.state.code for name, row in rows_of(run).items()}
 
 
-def test_the_status_reads_a_share_again_only_after_another_training(run):
-    before = status.read(run).verified
+def test_a_watched_status_reads_a_verdict_again_after_another_training_or_a_minute(run):
+    before = status.read(run, now=0)
     storage.remove(run.path("evaluation"))
     set_records(run, ["ada"], ended=1.0)
-    assert status.read(run).verified == {**before, "ada": None} != before
+    assert status.read(run, now=2, earlier=before).verified == {**before.verified, "ada": None} != before.verified
+    assert not any(status.read(run, now=60, earlier=before).verified.values())
+
+
+def test_the_recipe_sets_the_share_that_ready_needs(run):
+    change_metrics(run, lambda row: replace(row, face_sim=0.1) if row.seed % 2 else row)
+    assert [problem.code for problem in rows_of(run)["ada"].problems] == ["few_verified"]
+    lenient = run.recipe().with_overrides({"evaluation.ready_share": 0.5})
+    assert lenient.content_sha256 == run.recipe().content_sha256
+    storage.write_bytes(run.path("recipe.toml"), lenient.to_toml().encode())
+    assert rows_of(run)["ada"].state == State.READY
+
+
+def test_a_colour_that_hpo_has_moved_is_flagged_and_shown_beside_that_of_the_photos(run):
+    skin, photos = {"base": 30, "sft": 70, "hpo": 60}, {"skin": [[70, 15, 20]]}
+    change_metrics(run, lambda row: replace(row, colours={"skin": [skin[row.method], 15, 20]}, photo_colours=photos))
+    assert rows_of(run)["ada"].state == State.FLAGGED
+    page = build_report(run, 0)
+    for text in ("HPO made the skin darker", "in the photos: lab(70 15 20)", "in the clips: lab(60 15 20)"):
+        assert text in page
+
+
+def test_a_version_keeps_its_verdict_during_and_after_a_further_training(run):
+    for name, expected in (("ada", State.READY), ("dana", State.FLAGGED)):
+        version = revisions.read(run, name).published
+        set_records(run, [name], state=ledger.RUNNING)
+        for revision in (revisions.Revision(2), revisions.Revision(2, published="0" * 12, warnings=[])):
+            revisions.write(run, name, revision)
+            assert Assessor(run, ledger.read(run)).assess(name, version).state == expected
 
 
 def test_everyone_has_a_row_and_the_worst_comes_first(run):
@@ -110,9 +142,9 @@ def test_an_unfinished_person_is_not_ready(run, state):
         lambda row: None if row.method == "hpo" else row,
         lambda row: replace(row, adapter_sha256="another"),
         lambda row: replace(row, face_sim=None, error="out of memory"),
-        lambda row: replace(row, face_sim=None, error="out of memory") if row.seed % 4 else row,
+        lambda row: replace(row, face_sim=None, error="out of memory") if row.seed % 2 else row,
     ],
-    ids=["no clips", "only SFT", "another version", "all failed", "most failed"],
+    ids=["no clips", "only SFT", "another version", "all failed", "half failed"],
 )
 def test_an_unmeasured_person_is_not_ready(run, change):
     change_metrics(run, change)
@@ -135,7 +167,7 @@ def test_the_kept_shares_compare_the_published_adapter_with_the_base_model(run):
     levels = {"base": (8.0, 0.8), "sft": (2.0, 0.2), "hpo": (6.0, 0.4)}
     change_metrics(run, lambda r: replace(r, dynamic_magnitude=levels[r.method][0], prompt_score=levels[r.method][1]))
     row = rows_of(run)["ada"]
-    assert (row.motion.held_out, row.prompt.held_out) == (0.75, 0.5)
+    assert (row.motion, row.prompt) == (0.75, 0.5)
 
 
 def test_the_rejected_table_decides_only_for_earlier_releases(run):
@@ -145,7 +177,7 @@ def test_the_rejected_table_decides_only_for_earlier_releases(run):
     assert [problem.problem for problem in rows_of(run)["ada"].problems] == ["it froze"]
 
 
-@pytest.mark.parametrize(("promoted", "text"), [(True, "this row describes version"), (False, "kept but not served")])
+@pytest.mark.parametrize(("promoted", "text"), [(True, "the last trained version is"), (False, "kept but not served")])
 def test_a_version_is_ready_only_while_it_is_served(run, promoted, text):
     revision = replace(revisions.read(run, "ada"), promoted=promoted)
     revisions.write(run, "ada", revision)
@@ -181,7 +213,7 @@ def test_the_page_opens_short_fits_a_phone_and_finds_a_person_among_many(tmp_pat
 
         set_records(run, [f"waiting-{number}" for number in range(200)])
         prompt = "</noscript><b>a</b>"
-        change_metrics(run, lambda row: replace(row, prompt=prompt))
+        change_metrics(run, lambda row: replace(row, prompt=prompt, face_sim=0.9))
         tab.set_content(build_report(run))
         assert tab.locator(".row:visible").count() == 20
         tab.get_by_text("Show more").click()

@@ -119,7 +119,8 @@ class Bench:
     def finish(self, identity: str, revision: int = 1, **changes) -> str:
         """Publish a version as the job does, wait until the identity is ready, and return the version."""
         version = publish(self.endpoint.run, identity, self.queue()[identity].owner, revision).version
-        self.record(identity, **{"state": "done", "revision": revision, "published_revision": revision, **changes})
+        done = {"state": "done", "adapter": version, "revision": revision, "published_revision": revision}
+        self.record(identity, **done | changes)
         self.reconcile(after_s=CATALOG_S)
         return version
 

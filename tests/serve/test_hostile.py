@@ -35,6 +35,7 @@ OPERATIONS = [
     ("GET", "/v1/usage.csv"),
     ("GET", "/v1/models"),
     ("GET", "/v1/models/{model}"),
+    ("GET", "/v1/models/{model}/verdict"),
     ("DELETE", "/v1/identities/{identity_id}"),
     ("GET", "/v1/enrolment"),
     ("POST", "/v1/identities"),

@@ -54,6 +54,8 @@ def test_video_is_generated_played_and_downloaded(endpoint: Endpoint, page: Page
     endpoint.jobs.heartbeat("worker", {job.id: (job.fence, 42)})
     expect(page.locator("#state-note")).to_have_text("42 %")
     assert page.locator("#progress").evaluate("bar => bar.value") == 42
+    requested: list[str] = []
+    page.on("request", lambda request: requested.append(request.url))
     endpoint.finish(job)
     player = page.locator("#player")
     expect(player).to_be_visible()
@@ -66,6 +68,8 @@ def test_video_is_generated_played_and_downloaded(endpoint: Endpoint, page: Page
     expect(picture).to_be_visible()
     page.wait_for_function("() => document.querySelector('.card img').complete")
     assert picture.evaluate("image => [image.naturalWidth, image.naturalHeight]") == [48, 48]
+    assert [url.split("/")[-1] for url in requested if "/content" in url] == ["content", "content?variant=thumbnail"]
+    expect(page.locator("#verdict-state")).to_have_text("Not measured")
     with page.expect_download() as download:
         page.get_by_role("button", name="Download").click()
     assert download.value.path().read_bytes() == Path(endpoint.file(endpoint.jobs.get(job.id, None))).read_bytes()

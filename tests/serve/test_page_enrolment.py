@@ -13,12 +13,14 @@ from playwright.sync_api import Browser, Locator, Page, expect
 
 from magicid import adapters, recipe, storage
 from magicid.people import consent
+from magicid.report import build_report
 from magicid.runs.lease import Lease
 from serve.enrolment.photo_check import MESSAGES, InProcessPhotoChecks
 from serve.enrolment.progress import GPU, JOB, WAIT_REASONS
 from tests.serve.browser import browser, open_page, screenshot, sign_in
 from tests.serve.endpoint import BASE, BASE_SHA256, Server, store_identity
 from tests.serve.enrolment_bench import Bench, ok
+from tests.serve.test_verdicts import STATES, store_people
 
 __all__ = ["browser"]
 
@@ -165,7 +167,7 @@ def test_training_is_watched_cancelled_retried_and_used(bench: Bench, page: Page
     expect(state).to_have_text("Queued")
     bench.reconcile()
     bench.finish(identity, revision=3)
-    expect(state).to_have_text("Ready")
+    expect(state).to_have_text("Not measured")
     screenshot(page, "people-ready")
     button(page, "Generate a video").click()
     expect(page.get_by_role("radio", name="42", exact=True)).to_be_checked()
@@ -181,7 +183,9 @@ def test_further_versions_are_trained_and_rolled_back(bench: Bench, page: Page) 
     first = bench.finish(identity)
     open_people(page, bench.endpoint.keys["team-a"])
     button(page, "Continue training").click()
-    expect(page.locator("#identity-note")).to_contain_text("Videos use the current version until the new one is ready.")
+    expect(page.locator("#identity-note")).to_contain_text(
+        "Videos use the current version until the new one is trained."
+    )
     bench.reconcile()
     second = bench.finish(identity, revision=2)
     expect(page.locator("#versions li")).to_have_text([re.compile(f"^{second}.*In use"), re.compile(f"^{first}")])
@@ -313,7 +317,7 @@ def test_an_admin_tells_apart_two_tenants_people_with_one_id(bench: Bench, page:
     open_people(page, bench.endpoint.keys["root"])
     page.get_by_role("button", name="42 (team-a)").click()
     button(page, "Start training").click()
-    expect(page.locator("#identities .tag")).to_have_text(["Needs training", "Queued", "Ready", "Ready"])
+    expect(page.locator("#identities .tag")).to_have_text(["Needs training", "Queued", *["Not measured"] * 2])
     assert [ok(client.get("/v1/identities/42"))["status"] for client in (bench.a, bench.b)] == ["queued", "created"]
     screenshot(page, "people-admin")
 
@@ -329,10 +333,11 @@ def test_an_owner_retries_an_upload_and_sees_stills_until_an_admin_blocks_the_pe
     button(page, "Retry new.jpg").click()
     button(page, "Start training").click()
     expect(page.locator("#identity-state")).to_have_text("Queued")
-    for step, likeness in ((20, None), (40, 0.416)):
+    for step, likeness in ((0, -0.08), (20, None), (40, 0.416)):
         bench.store_still(identity, step, Image.open(PHOTOS / "ada/01.png"), likeness)
     bench.record(identity, state="running", stage="sft", done=40, total=60)
-    expect(page.locator("#stills li:has(img)")).to_have_text(["Step 20 · no face", "Step 40 · 0.42"])
+    labels = ["Step 40 · likeness 0.42", "Step 20 · no face", "Before training"]
+    expect(page.locator("#stills li:has(img)")).to_have_text(labels)
     expect(page.locator("#block")).to_be_hidden()
     button(page, "Sign out").click()
     expect(page.locator("#stills li")).to_have_count(0)
@@ -355,3 +360,23 @@ def test_the_page_links_to_the_api_and_shows_whole_code_samples(bench: Bench, pa
         expect(sample).to_contain_text("MAGICID_API_KEY")
         assert sample.evaluate("node => node.scrollWidth <= node.clientWidth")
     screenshot(page, "code")
+
+
+def test_the_page_and_the_report_give_the_same_verdict_for_every_person(bench: Bench, page: Page) -> None:
+    store_people(bench)
+    report = page.context.new_page()
+    report.set_content(build_report(bench.run))
+    reported = dict(zip(*(report.locator(cell).all_inner_texts() for cell in (".who b", ".finding .state"))))
+    report.close()
+    assert reported == {name: state.replace("_", " ") for name, state in STATES.items()}
+
+    open_people(page, bench.endpoint.keys["root"])
+    expect(page.locator("#identities .name")).to_have_text(sorted(reported))
+    expect(page.locator("#identities .tag")).to_have_text([reported[name].capitalize() for name in sorted(reported)])
+    page.get_by_role("button", name="bruno").click()
+    expect(page.locator("#unenrolled-state")).to_have_text("Flagged")
+    expect(page.locator("#unenrolled-verdict")).to_contain_text("The skin is darker in the clips than in the photos.")
+    screenshot(page, "people-verdict")
+    button(page, "Generate a video").click()
+    expect(page.locator("#verdict-state")).to_have_text("Flagged")
+    screenshot(page, "verdict")

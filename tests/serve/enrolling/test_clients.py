@@ -63,8 +63,9 @@ def enrol_and_generate(page: Page, key: str, photos: list[Path]) -> bytes:
     screenshot(page, "enrolling-photos")
     page.get_by_role("button", name="Start training").click()
     state = page.locator("#identity-state")
-    state.filter(has_text=re.compile("Ready|Failed")).wait_for()
-    assert state.inner_text() == "Ready", page.locator("#identity-error").inner_text()
+    state.filter(has_text=re.compile("Ready|Flagged|Not measured|Failed")).wait_for()
+    # The recipe has no held-out clips, and its short training may get a warning.
+    assert state.inner_text() in ("Not measured", "Flagged"), page.locator("#identity-error").inner_text()
     screenshot(page, "enrolling-ready")
     page.get_by_role("button", name="Generate a video").click()
     page.get_by_label("Prompt", exact=True).fill("a person nods in the kitchen")

@@ -1,0 +1,29 @@
+"""Reads verdicts for the API. Requests share what concerns the whole run, because a ledger can be large."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+
+from magicid.operations.verdict import Assessor, Verdict
+from magicid.runs import ledger
+from magicid.runs.directory import Run
+
+
+class Verdicts:
+    """The verdicts of a run, whose ledger and recipe are cached for `refresh_s` seconds. It is thread-safe."""
+
+    def __init__(self, run: str, refresh_s: float, clock: Callable[[], float]) -> None:
+        self._run, self._refresh_s, self._clock = Run(run), refresh_s, clock
+        self._lock = threading.Lock()
+        self._assessor: Assessor | None = None
+        self._read_at = 0.0
+
+    def of(self, identity_id: str, version: str = "") -> Verdict:
+        """Return the result of `Assessor.assess` for an id from the catalogue. Raises StorageError."""
+        with self._lock:
+            if self._assessor is None or self._clock() - self._read_at >= self._refresh_s:
+                self._assessor = Assessor(self._run, ledger.read(self._run))
+                self._read_at = self._clock()
+            assessor = self._assessor
+        return assessor.assess(identity_id, version)

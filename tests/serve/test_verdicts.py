@@ -1,0 +1,77 @@
+"""The API gives the report's verdict, without the operator's details, and never rejects a video because of it."""
+
+from __future__ import annotations
+
+import pytest
+
+from magicid import adapters, recipe, storage
+from magicid.report import reading
+from magicid.schema import MetricRow
+from tests.serve.endpoint import BASE, publish
+from tests.serve.enrolment_bench import Bench, ok
+
+STATES = {
+    "ada": "ready", "bruno": "flagged", "chidi": "flagged", "dana": "unfinished", "eve": "failed",
+    "imported": "not_measured",
+}  # fmt: skip
+
+
+def store_people(bench: Bench) -> None:
+    """Give the run the people of `STATES`. Bruno's skin is too dark, and 8 of chidi's 12 clips are verified."""
+    run = bench.run
+    storage.write_bytes(run.path("recipe.toml"), recipe.load(BASE).to_toml().encode())
+    publish(run.location, "imported", "team-a")
+    for name in STATES.keys() - {"imported"}:
+        adapter = publish(run.location, name, "team-b" if name == "bruno" else "team-a")
+        columns = {
+            "colours": {"skin": [45 if name == "bruno" else 70, 15, 20]},
+            "photo_colours": {"skin": [[72, 15, 20]]},
+        }
+        likenesses = [0.9] * 8 + [0.1 if name == "chidi" else 0.9] * 4
+        rows = [
+            MetricRow("c", name, "hpo", "p", seed, face, 1, 1, 1, 8, 13, 48, 48, None,
+                      adapter_sha256=adapter.sha256, **columns)
+            for seed, face in enumerate(likenesses)
+        ]  # fmt: skip
+        run.append(f"evaluation/{name}", rows, MetricRow)
+        state = {"dana": "running", "eve": "failed"}.get(name, "done")
+        bench.record(name, state=state, adapter=adapter.version, problem=f"cannot read {run.location}")
+
+
+@pytest.fixture
+def bench(tmp_path):
+    store_people(created := Bench(tmp_path))
+    return created
+
+
+def verdict(client, name):
+    return client.get(f"/v1/models/{BASE}:{name}/verdict")
+
+
+def test_the_api_gives_the_reports_verdict_and_accepts_videos_of_everyone(bench):
+    assert {row.identity_id: row.state.code for row in reading.read(bench.run, 0).readiness} == STATES
+    assert {name: ok(verdict(bench.root, name))["state"] for name in STATES} == STATES
+    chidi = ok(verdict(bench.a, "chidi"))
+    assert (chidi["verified"], chidi["clips"], chidi["problems"][0]["code"]) == (8, 12, "few_verified")
+    for name in STATES:
+        assert bench.root.post("/v1/videos", json={"model": f"{BASE}:{name}", "prompt": "a person nods"}).is_success
+
+
+def test_each_version_has_its_own_verdict(bench):
+    trained, added = bench.endpoint.ada.version, publish(bench.run.location, "ada", "team-a", 2).version
+    names = ["ada", f"ada@{trained}", f"ada@{added}"]
+    assert [ok(verdict(bench.a, name))["state"] for name in names] == ["flagged", "ready", "not_measured"]
+    adapters.set_alias(bench.run.location, "ada", "prod", trained)
+    assert ok(verdict(bench.a, "ada"))["state"] == "ready"
+
+
+def test_a_tenant_sees_neither_other_tenants_nor_the_runs_files(bench):
+    assert verdict(bench.a, "bruno").status_code == verdict(bench.a, "nobody").status_code == 404
+    assert bench.a.get(f"/v1/models/{BASE}/verdict").status_code == 400
+    own = publish(bench.run.location, "bruno", "team-a", 2).version
+    assert ok(verdict(bench.a, "bruno"))["version"] == own
+    storage.write_bytes(bench.run.path("evaluation/ada/broken.parquet"), b"broken")
+    for name, code in (("ada", "unreadable"), ("eve", "training_failed")):
+        response = verdict(bench.a, name)
+        assert ok(response)["problems"][0]["code"] == code
+        assert bench.run.location not in response.text
