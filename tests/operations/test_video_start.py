@@ -70,6 +70,15 @@ def test_the_command_starts_from_a_photo(run):
     assert difference(frames[0], still(ADA[1])[0]) < 10 < difference(frames[0], still(ADA[0])[0])
 
 
+def test_a_video_with_a_stranger_is_continued(run):
+    source = write_video(run, "a.mp4", np.concatenate([still(BRUNO[0]), still(ADA[0])], axis=2))
+    frames, _ = read_clip(
+        api.generate(run.location, "ada", PROMPT, "b.mp4", continue_video=source, people=[None, "ada"])
+    )
+    assert frames.shape == (25, 48, 96, 3)
+    assert difference(frames[13], frames[12]) < difference(frames[13], np.roll(frames[12], 48, axis=1))
+
+
 def test_a_continuation_is_one_signed_video_without_a_repeated_frame(run):
     source = write_video(run, "a.mp4", np.concatenate([still(ADA[0], 6), still(ADA[1], 7)]))
     frames, fps = read_clip(api.generate(run.location, "ada", PROMPT, "b.mp4", continue_video=Path(source)))
@@ -146,7 +155,7 @@ def test_a_photo_that_was_taken_down_is_neither_animated_nor_steered_toward(run)
     with pytest.raises(MagicIDError, match="no accepted photo"):
         api.generate(run.location, "ada", PROMPT, "a.mp4", photo="photo-1.png")
     with mock.patch("magicid.clips.steering.Steerer") as steerer:
-        _steering(mock.Mock(), run, "ada", 0)
+        _steering(mock.Mock(), run, ["ada"], 0)
     assert steerer().clip.call_args.args[0] == [[[0.0], [2.0]]]
 
 

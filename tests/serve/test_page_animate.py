@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import io
 from dataclasses import replace
 
@@ -17,9 +18,21 @@ from tests.serve.browser import browser, open_page, screenshot, sign_in
 from tests.serve.calls import post
 from tests.serve.endpoint import BASE, BASE_SHA256, SIDE, Server, publish
 from tests.serve.enrolment_bench import ok
-from tests.serve.test_animate import ADA, BRUNO, VERIFIED, animate, bench, distance, enrol, extend, finished
+from tests.serve.test_animate import (
+    ADA,
+    BRUNO,
+    VERIFIED,
+    animate,
+    bench,
+    distance,
+    enrol,
+    extend,
+    finished,
+    models,
+    replica,
+)
 
-__all__ = ["bench", "browser"]
+__all__ = ["bench", "browser", "models", "replica"]
 
 pytestmark = [pytest.mark.slow, pytest.mark.process_timing]
 
@@ -82,6 +95,42 @@ def test_continuing_twice_gives_a_longer_video_and_remove_forgets_its_size(bench
     button(page, "Start from text alone").click()
     request = submit(bench, page, "Generate video").request
     assert (request.source, request.size, request.fps) == (None, "48x48", 8)
+
+
+def test_a_user_makes_a_video_of_ada_beside_a_stranger(bench, replica, page):
+    sign_in(page, bench.endpoint.keys["team-a"])
+    page.get_by_label("Prompt", exact=True).fill("a person nods on the beach")
+    menu = page.get_by_label("Additional people")
+    menu.select_option(label="A stranger")
+    page.get_by_text("Advanced settings", exact=True).click()
+    for field, value in (("#steps", "3"), ("#seed", "1"), ("#steering", "0")):
+        page.locator(field).fill(value)
+    page.get_by_text("Code", exact=True).click()
+    expect(page.locator("#python")).to_contain_text("people")
+    body = ast.parse(page.locator("#python").text_content()).body[1].value
+    assert ast.literal_eval(body)["people"] == ["ada", None]
+    button(page, "Generate video").click()
+    expect(page.locator(".card")).to_contain_text("ada + a stranger")
+    assert replica.run_next() == "completed"
+    page.locator("#player").scroll_into_view_if_needed()  # Chromium starts a video only when it is on the screen.
+    page.wait_for_function("() => document.querySelector('#player').currentTime > 0")
+    assert page.locator("#player").evaluate("video => video.videoWidth") == 2 * SIDE
+    assert ok(bench.a.get("/v1/videos"))["data"][0]["duplicate_face"] is False
+    expect(page.locator(".card")).not_to_contain_text("duplicate face")
+    screenshot(page, "stranger")
+
+    menu.select_option(label="A stranger on the left")
+    expect(menu).to_be_hidden()
+    button(page, "Generate video").click()
+    expect(page.locator(".card").first).to_contain_text("a stranger + ada + a stranger")
+    bench.endpoint.finish(bench.endpoint.claim(), GenerationResult(1, 1, (Likeness(0.8, True, True),)))
+    page.reload()
+    expect(page.locator("#facts")).to_contain_text("ada verified, 0.80, duplicate face")
+    button(page, "Use again").click()
+    button(page, "Remove A stranger").click()
+    button(page, "Generate video").click()
+    expect(page.locator(".card")).to_have_count(3)
+    assert bench.endpoint.claim().request.strangers == (0,)
 
 
 def test_a_continuation_offers_no_other_people_or_adapters(bench, page):
