@@ -1,11 +1,13 @@
-"""Evaluates clips of two people whose adapters were trained separately: ``python -m magicid.laboratory.together OUT``.
+"""Evaluates clips of two people, and of a person among strangers: ``python -m magicid.laboratory.together OUT``.
 
-Each person is paired with the next person in the group. The same prompts and seeds are sampled in four modes:
+Each person is paired with the next person in the group. The same prompts and seeds are sampled in these modes:
 
 - `together`: both people in one clip, using `backbone.sample(people=...)`.
 - `steered`: both people in one clip, with sampling guided toward their faces.
 - `added`: the sum of both adapters, applied to the whole clip.
 - `alone`: each person in a separate clip.
+- `stranger`, `stranger_steered` and `two_strangers`: each person beside strangers, in changing places.
+- `whole_clip`: a person beside a stranger, with the person's adapter on the whole clip.
 
 The face recogniser that scores the clips is not used for training or for guiding the sampling. Results already in OUT
 are reused.
@@ -28,6 +30,7 @@ from numpy.typing import NDArray
 from PIL import Image
 
 from magicid import recipe as recipes
+from magicid import storage
 from magicid.backbones import load_backbone
 from magicid.backbones import people as multi_person
 from magicid.backbones.people import PeopleNotFound
@@ -47,10 +50,13 @@ from magicid.markdown import table
 from magicid.models import locations
 from magicid.recipe import Recipe
 from magicid.recipe.training import FACE_LOSS_FRAMES
-from magicid.rewards.identity import IdentityReward
+from magicid.rewards.duplicates import duplicate_faces
+from magicid.rewards.identity import Face, IdentityReward
 from magicid.rewards.likeness import Likeness, person_of
 from magicid.rewards.recogniser import Recogniser
 from magicid.rewards.several import likenesses
+from magicid.rewards.verification import rate_faces
+from magicid.schema import FRAME_DEFINITION
 from magicid.training.likeness import Followed
 from magicid.training.own_clips import OwnClip
 from magicid.world import SAME_PERSON
@@ -60,13 +66,24 @@ WAYS = {
     "steered": "the same, steered",
     "added": "sum of both adapters",
     "alone": "each person alone",
+    "stranger": "beside a stranger",
+    "stranger_steered": "beside a stranger, steered",
+    "two_strangers": "beside two strangers",
+    "whole_clip": "beside a stranger, adapter on the whole clip",
 }
+_STRANGERS = {"alone": 0, "stranger": 1, "stranger_steered": 1, "two_strangers": 2, "whole_clip": 1}
+"""The number of strangers in each mode that has only one named person."""
+_PICTURED = ("together", "stranger", "whole_clip")
+_PREVIEW_FRAMES = 4
 MEASURED = {
     "right": ("similarity to own face", 2),
     "wrong": ("similarity to other face", 2),
     "verified": ("all verified", 2),
     "each_verified": ("verified, per person", 2),
-    "found": ("both faces found", 2),
+    "stranger": ("stranger's similarity to the person", 2),
+    "stranger_verified": ("stranger verified as the person", 2),
+    "duplicate_face": ("duplicate face", 2),
+    "found": ("all faces found", 2),
     "flow": ("flow", 1),
     "warp_error": ("warp error", 1),
     "action": ("actions", 2),
@@ -109,19 +126,51 @@ def adapters(recipe: Recipe, who: Sequence[StudySubject], following: int, file: 
     return stack
 
 
+def read_adapters(pattern: str, who: Sequence[StudySubject]) -> Stack:
+    """Load and stack trained adapters. `{person}` in the path `pattern` stands for a name such as `dev-0`.
+
+    Raises:
+        MagicIDError: The pattern lacks `{person}`, or a person has no file.
+    """
+    if "{person}" not in pattern:
+        raise MagicIDError(f"{pattern} names only one file", "write {person} in place of the person's name")
+    files = [Path(pattern.replace("{person}", person.name)) for person in who]
+    if missing := [file for file in files if not file.is_file()]:
+        raise MagicIDError(f"there is no adapter {missing[0]}", "finish the study, or correct --group and --people")
+    return stacked([safetensors.torch.load_file(file) for file in files])
+
+
+def _check_folder(out: Path, recipe: Recipe, stack: Stack) -> None:
+    """Raise MagicIDError if `out` holds the clips of other adapters or sampling settings."""
+    settings = {
+        "adapters": storage.sha256_bytes(safetensors.torch.save(stack)),
+        "sampling": recipe.sampling.model_dump(mode="json"),
+    }
+    file = str(out / "settings.json")
+    if not storage.exists(file):
+        storage.write_json(file, settings)
+    elif storage.read_json(file) != settings:
+        raise MagicIDError(f"{out} contains results from other adapters or settings", "choose another output folder")
+
+
 @dataclass(frozen=True)
 class Asked:
     """A clip to generate.
 
     Attributes:
-        way: The sampling mode: `together`, `steered`, `added` or `alone`.
-        who: The indices of the people in the clip, from left to right.
+        way: The sampling mode, as a key of `WAYS`.
+        who: The indices of the people in the clip, from left to right. None is a stranger.
     """
 
     way: str
-    who: tuple[int, ...]
+    who: tuple[int | None, ...]
     prompt: str
     seed: int
+
+    @property
+    def named(self) -> list[int]:
+        """The indices of the people who are not strangers."""
+        return [person for person in self.who if person is not None]
 
     @property
     def name(self) -> str:
@@ -138,14 +187,19 @@ def asked(recipe: Recipe, group: str, count: int, clips: int, ways: Sequence[str
     prompts, requests = heldout_prompts(recipe, group), []
     for number in range(clips):
         for left in range(count):
-            pair, clip_index = (left, (left + 1) % count), number * count + left
+            clip_index = number * count + left
             prompt_and_seed = prompts[clip_index % len(prompts)], recipe.evaluation.seed + clip_index
-            requests += [Asked(way, pair[:1] if way == "alone" else pair, *prompt_and_seed) for way in ways]
+            for way in ways:
+                who: list[int | None] = [left, (left + 1) % count]
+                if way in _STRANGERS:
+                    who = [None] * _STRANGERS[way]
+                    who.insert(number % (len(who) + 1), left)
+                requests.append(Asked(way, tuple(who), *prompt_and_seed))
     return requests
 
 
 class Studio:
-    """Generates and evaluates clips of one or two people."""
+    """Generates and evaluates clips of one or several people."""
 
     def __init__(self, recipe: Recipe, who: Sequence[StudySubject], stack: Stack) -> None:
         self.recipe, self.stack = recipe, stack
@@ -160,42 +214,67 @@ class Studio:
         self.known = [photos[~np.isnan(photos).any(1)] for photos in reward_embeddings]
 
     def make(self, clip: Asked) -> NDArray[np.uint8]:
-        """Generate the clip's frames (F, H, W, 3). Raise PeopleNotFound if the sampler cannot locate both people."""
-        states = [{f"transformer.{name}": tensors[k] for name, tensors in self.stack.items()} for k in clip.who]
+        """Generate the clip's frames (F, H, W, 3). Raise PeopleNotFound if the sampler cannot locate all people."""
+        states = {
+            k: self.backbone.lora_state_dict({name: tensors[k] for name, tensors in self.stack.items()})
+            for k in clip.named
+        }
         if clip.way == "alone":
-            self.backbone.load_adapter(states[0])
+            self.backbone.load_adapter(states[clip.named[0]])
             return self.backbone.decode(self.backbone.sample([clip.prompt], [clip.seed]))[0]
         looks: tuple[float, ...] = multi_person.LOOKS
-        # Without face detection, every step averages both adapters. Doubling each one gives their sum.
-        if clip.way == "added":
+        # Without face detection, every step averages the adapters of both places. Doubling each one gives their sum.
+        if clip.way in ("added", "whole_clip"):
             looks = ()
-            states = [{n: t * len(states) if ".lora_B." in n else t for n, t in state.items()} for state in states]
+            states = {
+                k: {n: t * len(clip.who) if ".lora_B." in n else t for n, t in state.items()}
+                for k, state in states.items()
+            }
         steering = []
-        if clip.way == "steered":
-            strength = self.recipe.sampling.steering
-            steering = [self.steerer.clip([self.known[k] for k in clip.who], strength, clip.seed)]
+        if clip.way.endswith("steered"):
+            known = [None if k is None else self.known[k] for k in clip.who]
+            steering = [self.steerer.clip(known, self.recipe.sampling.steering, clip.seed)]
+        places = [None if k is None else states[k] for k in clip.who]
         with mock.patch.object(multi_person, "LOOKS", looks):
-            latents = self.backbone.sample([clip.prompt], [clip.seed], people=states, steering=steering)
+            latents = self.backbone.sample([clip.prompt], [clip.seed], people=places, steering=steering)
             return self.backbone.decode(latents)[0]
 
     def measure(self, clip: Asked, frames: NDArray[np.uint8]) -> dict[str, float]:
         """Compute one clip's face similarity, face verification, motion and action metrics, keyed by name."""
-        matches = likenesses([self.faces.detect(frame) for frame in frames], [self.photos[k] for k in clip.who])
-        right = np.zeros(len(clip.who)) if matches is None else matches.right
         fps, width = self.recipe.sampling.fps, self.recipe.sampling.width
         motion = MotionMetrics().measure([Sample(frames, fps)])[0]
         classifier = next(part for part in self.metrics.parts if isinstance(part, ActionMetrics))
         person_crops = [np.ascontiguousarray(frames[:, :, x : x + width]) for x in range(0, frames.shape[2], width)]
         actions = classifier.measure([Sample(part, fps, clip.prompt) for part in person_crops])
         return {
-            "right": float(right.mean()),
-            "verified": float(right.min() > SAME_PERSON),
-            "each_verified": float((right > SAME_PERSON).mean()),
-            "found": float(matches is not None and matches.seen >= 0.5),
+            **self._face_metrics(clip, self.faces.detect_all(frames)),
             "flow": motion["dynamic_magnitude"],
             "warp_error": motion["warp_error"],
             "action": float(np.mean([result["action"] for result in actions])),
-            **({"wrong": float(np.nanmean(matches.wrong))} if matches is not None and len(right) > 1 else {}),
+        }
+
+    def _face_metrics(self, clip: Asked, found: Sequence[Sequence[Face]]) -> dict[str, float]:
+        photos, width = [self.photos[k] for k in clip.named], self.recipe.sampling.width
+        metrics = {
+            "found": float(np.mean([len(faces) >= len(clip.who) for faces in found]) >= 0.5),
+            "duplicate_face": float(any(duplicate_faces(found, photos, SAME_PERSON))),
+        }
+        if None in clip.who:  # The place says who a face is, so that a copy cannot stand in for the person.
+            tiles = [
+                [[face for face in faces if face.box[::2].mean() // width == place] for faces in found]
+                for place in range(len(clip.who))
+            ]
+            found = tiles.pop(clip.who.index(clip.named[0]))
+            closest = max(rate_faces(tile, photos[0], FRAME_DEFINITION, None) for tile in tiles)
+            metrics |= {"stranger": closest, "stranger_verified": float(closest > SAME_PERSON)}
+        matches = likenesses(found, photos)
+        right = np.zeros(len(photos)) if matches is None else matches.right
+        if matches is not None and len(photos) > 1:
+            metrics["wrong"] = float(np.nanmean(matches.wrong))
+        return metrics | {
+            "right": float(right.mean()),
+            "verified": float(right.min() > SAME_PERSON),
+            "each_verified": float((right > SAME_PERSON).mean()),
         }
 
 
@@ -207,14 +286,14 @@ def rows(studio: Studio, clips: Sequence[Asked], out: Path) -> Iterator[dict[str
     for clip in clips:
         file = out / "clips" / f"{clip.name}.json"
         if not file.exists():
-            description = {"way": clip.way, "who": list(clip.who), "prompt": clip.prompt, "seed": clip.seed}
+            description = {"way": clip.way, "who": clip.named, "prompt": clip.prompt, "seed": clip.seed}
             file.parent.mkdir(parents=True, exist_ok=True)
             try:
                 frames = studio.make(clip)
                 Image.fromarray(np.concatenate(list(frames[::4]), 1)).save(_preview_file(out, clip))
                 measured = studio.measure(clip, frames)
             except PeopleNotFound:
-                measured = {"refused": 1.0}
+                measured = {"refused": 1.0, "verified": 0.0, "each_verified": 0.0, "found": 0.0}
             file.write_text(json.dumps(description | measured))
         yield json.loads(file.read_text())
 
@@ -223,10 +302,18 @@ def _preview_file(out: Path, clip: Asked) -> Path:
     return out / "clips" / f"{clip.name}.png"
 
 
+def _preview(out: Path, clip: Asked) -> list[NDArray[np.uint8]]:
+    """Return a clip's stored frames at the height of the photos, which is twice their own."""
+    strip = Image.open(_preview_file(out, clip))
+    large = np.asarray(strip.resize((2 * strip.width, 2 * strip.height), Image.Resampling.BICUBIC))
+    return np.split(large, strip.width // (len(clip.who) * strip.height), 1)
+
+
 def markdown(found: Sequence[dict[str, Any]]) -> str:
     """Format a Markdown table of the mean metrics for each sampling mode.
 
-    The confidence intervals come from a bootstrap that resamples the pairs of people and their clips.
+    The confidence intervals come from a bootstrap that resamples the people or pairs, and their clips. A rejected clip
+    counts as not verified. Of two strangers, the one who is more similar to the person counts.
     """
     lines = []
     for way, name in WAYS.items():
@@ -243,37 +330,38 @@ def markdown(found: Sequence[dict[str, Any]]) -> str:
 
 
 def picture(clips: Sequence[Asked], who: Sequence[StudySubject], out: Path, gap: int = 6) -> Image.Image:
-    """Draw an image with one row per pair of people: a photo of each person, then four frames of their first clip.
+    """Draw one row per pair of people: a photo of each, then frames of their first clip in each pictured mode.
 
-    Rejected clips have no frames and are skipped, so a pair whose clips were all rejected has no row.
+    The modes are `together`, `stranger` and `whole_clip`, as far as `clips` has them. The last two show the pair's
+    first person. Rejected clips are skipped, and a pair without a clip in one of these modes has no row.
 
     Raises:
-        MagicIDError: `out` holds no clip of the mode `together`.
+        MagicIDError: `out` holds no clips for any row.
     """
-    first_clips: dict[tuple[int, ...], Asked] = {}
+    ways = [way for way in _PICTURED if way == "together" or any(clip.way == way for clip in clips)]
+    first_clips: dict[int, dict[str, Asked]] = {}
     for clip in clips:
-        if clip.way == "together" and _preview_file(out, clip).exists():
-            first_clips.setdefault(clip.who, clip)
-    if not first_clips:
-        raise MagicIDError(
-            "the picture needs a clip of the mode `together`, but none was generated",
-            "include `together` in --ways, or raise --clips if all clips were rejected",
-        )
+        if clip.way in ways and _preview_file(out, clip).exists():
+            first_clips.setdefault(clip.named[0], {}).setdefault(clip.way, clip)
     lines = []
-    for clip in first_clips.values():
-        # Photos are twice the size of generated frames.
-        photos = [person.photos[0] for person in (who[k] for k in clip.who)]
-        strip = Image.open(_preview_file(out, clip))
-        large = np.asarray(strip.resize((2 * strip.width, 2 * strip.height), Image.Resampling.BICUBIC))
-        frames = np.split(large, strip.width // (len(photos) * strip.height), 1)
-        edge = np.full((len(large), gap, 3), 255, np.uint8)
+    for by_way in first_clips.values():
+        if len(by_way) < len(ways):
+            continue
+        photos = [who[k].photos[0] for k in by_way["together"].named]
+        frames = [frame for way in ways for frame in _preview(out, by_way[way])[: _PREVIEW_FRAMES // len(ways)]]
+        edge = np.full((len(frames[0]), gap, 3), 255, np.uint8)
         lines.append(np.concatenate([*photos, *(part for frame in frames for part in (edge, frame))], 1))
+    if not lines:
+        raise MagicIDError(
+            f"the picture needs a pair's clips of the modes {', '.join(ways)}, but none was generated",
+            "include `together` in --ways, or raise --clips if clips were rejected",
+        )
     edge = np.full((gap, lines[0].shape[1], 3), 255, np.uint8)
     return Image.fromarray(np.concatenate([part for line in lines for part in (line, edge)][:-1]))
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Parse the command line, train the adapters, evaluate the clips and print the table."""
+    """Parse the command line, load or train the adapters, evaluate the clips and print the table."""
     parser = argparse.ArgumentParser(prog="python -m magicid.laboratory.together", description=__doc__)
     parser.add_argument("out", type=Path, help="output folder for adapters, clips and metrics")
     parser.add_argument("--recipe", default="face-world", help="face world recipe to evaluate")
@@ -281,20 +369,26 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--people", type=int, default=8, help="number of people")
     parser.add_argument("--clips", type=int, default=3, help="number of clips per pair and sampling mode")
     parser.add_argument("--ways", nargs="+", choices=list(WAYS), default=list(WAYS), help="sampling modes to compare")
-    parser.add_argument("--following", type=int, help="face-identity loss steps after SFT (default: hpo.steps)")
+    source = parser.add_mutually_exclusive_group()
+    source.add_argument("--adapters", help="path of a study's trained adapters, with {person} in place of the name")
+    source.add_argument("--following", type=int, help="face-identity loss steps after SFT (default: hpo.steps)")
     parser.add_argument("--picture", type=Path, help="write an image of each pair's photos and first clip")
     options = parser.parse_args(arguments)
     recipe, subjects = recipes.load(options.recipe), people(options.group, options.people)
     torch.set_num_threads(1)
     following = recipe.hpo.steps if options.following is None else options.following
-    studio = Studio(recipe, subjects, adapters(recipe, subjects, following, options.out / "adapters.safetensors"))
     clips = asked(recipe, options.group, options.people, options.clips, options.ways)
-    print(markdown(list(rows(studio, clips, options.out))))
-    if options.picture:
-        try:
+    try:
+        if options.adapters:
+            stack = read_adapters(options.adapters, subjects)
+        else:
+            stack = adapters(recipe, subjects, following, options.out / "adapters.safetensors")
+        _check_folder(options.out, recipe, stack)
+        print(markdown(list(rows(Studio(recipe, subjects, stack), clips, options.out))))
+        if options.picture:
             picture(clips, subjects, options.out).quantize(256).save(options.picture, optimize=True)
-        except MagicIDError as error:
-            parser.error(str(error))
+    except MagicIDError as error:
+        parser.error(str(error))
 
 
 if __name__ == "__main__":

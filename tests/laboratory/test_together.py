@@ -1,4 +1,4 @@
-"""Tests the picture of the two-person experiment."""
+"""Tests the experiment with two people and with strangers."""
 
 from __future__ import annotations
 
@@ -7,10 +7,14 @@ from unittest import mock
 
 import numpy as np
 import pytest
+import torch
+from safetensors.torch import save_file
 
+from magicid import recipe
 from magicid.backbones.people import PeopleNotFound
 from magicid.errors import MagicIDError
-from magicid.laboratory.together import Asked, picture, rows
+from magicid.laboratory.people import acting, people
+from magicid.laboratory.together import Asked, Studio, asked, main, picture, rows
 
 PEOPLE = [SimpleNamespace(photos=np.zeros((1, 96, 96, 3), np.uint8))] * 2
 CLIPS = [Asked("together", who, "a person nods", seed) for who, seed in (((0, 1), 1), ((1, 0), 2), ((0, 1), 3))]
@@ -38,3 +42,35 @@ def test_a_picture_without_any_clip_is_an_error(tmp_path) -> None:
     generate(tmp_path, set())
     with pytest.raises(MagicIDError, match="none was generated"):
         picture(CLIPS, PEOPLE, tmp_path)
+
+
+def test_the_person_takes_every_place_among_the_strangers() -> None:
+    clips = asked(recipe.load("demo"), "dev", 1, 3, ["two_strangers", "alone"])
+    assert [clip.who for clip in clips[::2]] == [(0, None, None), (None, 0, None), (None, None, 0)]
+    assert [clip.seed for clip in clips[::2]] == [clip.seed for clip in clips[1::2]]
+
+
+def test_the_person_and_the_stranger_are_rated_in_their_own_places() -> None:
+    subjects, clip = people("dev", 2), Asked("stranger", (None, 0), "a person nods in the kitchen", 1)
+    studio = Studio(recipe.load("demo"), subjects[:1], {})
+    person, other = (acting(subject, [clip.prompt], [1])[0] for subject in subjects)
+    for tiles, expected in (([other, person], [1, 0, 0]), ([person, person], [1, 1, 1]), ([person, other], [0, 1, 0])):
+        measured = studio.measure(clip, np.concatenate(tiles, axis=2))
+        assert [measured[name] for name in ("verified", "stranger_verified", "duplicate_face")] == expected
+
+
+def test_trained_adapters_are_reused_but_never_mixed_with_other_results(tmp_path, monkeypatch, capsys) -> None:
+    monkeypatch.setattr("magicid.laboratory.together.Studio", studio := mock.Mock())
+    arguments = [f"{tmp_path}/out", "--group=dev", "--people=2", "--clips=0", f"--adapters={tmp_path}/{{person}}"]
+    with pytest.raises(SystemExit):
+        main(arguments)
+    assert "there is no adapter" in capsys.readouterr().err
+    for number in range(2):
+        save_file({"weight": torch.tensor([number])}, tmp_path / f"dev-{number}")
+    main(arguments)
+    main(arguments)
+    assert studio.call_args.args[2]["weight"].tolist() == [[0], [1]]
+    save_file({"weight": torch.tensor([2])}, tmp_path / "dev-1")
+    with pytest.raises(SystemExit):
+        main(arguments)
+    assert "other adapters" in capsys.readouterr().err
