@@ -13,7 +13,7 @@ from magicid.adapters import provenance
 from magicid.clips.mp4 import encode_mp4
 from magicid.operations.video import _signed
 from magicid.operations.video_start import VideoStart
-from serve.api import takedown
+from serve.media_deletion import MediaDeletion
 from serve.replica.clip_writer import ClipWriter
 from serve.tables import jobs
 from tests.serve.backup.site import Site, magicid
@@ -142,13 +142,13 @@ def test_an_interrupted_takedown_can_be_repeated_and_stays_in_force_after_a_rest
 
 
 def test_a_continuation_that_completes_during_a_takedown_is_deleted_too(site, monkeypatch):
-    first, deny = site.complete(animate(site.a)), takedown._deny
+    first, deny = site.complete(animate(site.a)), MediaDeletion.deny
 
     def continue_and_deny(*arguments):
         site.complete(extend(site.a, first))
-        deny(*arguments)
+        return deny(*arguments)
 
-    monkeypatch.setattr(takedown, "_deny", continue_and_deny)
+    monkeypatch.setattr(MediaDeletion, "deny", continue_and_deny)
     assert len(ok(site.a.delete(f"/v1/videos/{first}?cascade=true"))["deleted_videos"]) == 1
     assert site.stored() == []
 
