@@ -48,6 +48,8 @@ def caption(
     if not out.endswith((".jsonl", ".ndjson", ".json")):
         raise ManifestError(f"{out} would not be read as JSON lines", "let its name end with .jsonl")
     settings = load_recipe(recipe_name, context)
+    if "caption_question" not in settings.identities.model_fields_set:  # That key's default is for started runs.
+        settings = settings.with_overrides({"identities.caption_question": ""})
     rows, rejected = read_manifest(location)
     model = load_model(settings, device_name(device))
     lines = []

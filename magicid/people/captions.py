@@ -1,13 +1,14 @@
 """Caption reference photos with the vision-language model that also scores clips.
 
 A caption determines what an adapter learns from a photo (docs/method.md): if the caption describes the scene, the
-person is the only new information. The noun for the person, such as "woman", is replaced with the placeholder
-`{class_word}`. A caption without such a word, like "a bride in a garden", gets the placeholder as a prefix.
+person is the only new information. scene_captions.py builds such a caption. A recipe with its own
+`identities.caption_question`, as the face world's model needs, takes the model's whole answer instead.
 """
 
 from __future__ import annotations
 
 import dataclasses
+import functools
 import re
 from collections.abc import Callable
 from typing import TYPE_CHECKING
@@ -19,11 +20,12 @@ from magicid import video_models
 from magicid.clips.framing import clip_size
 from magicid.clips.mp4 import inflate_photo
 from magicid.clips.prompts import PEOPLE, TOKEN, for_class
-from magicid.errors import MagicIDError
+from magicid.errors import MagicIDError, PhotoError
 from magicid.models.locations import resolve
 from magicid.people.lists.photo_files import file_size, read_bytes
 from magicid.people.lists.rows import ManifestRow, record
 from magicid.people.photos import check_size, decode_photo, read_image
+from magicid.people.scene_captions import is_usable, scene_caption
 from magicid.recipe import Recipe
 from magicid.runs.directory import Run
 from magicid.schema import Identity, Rejected
@@ -33,6 +35,8 @@ if TYPE_CHECKING:
     from magicid.rewards.semantics import SemanticsReward
 
 __all__ = ["caption_identity", "caption_row", "load_model", "record", "with_token"]
+
+_NO_ANSWER, _WRITE_ACTION = "the captioning model gave no usable answer", "write the photo's caption yourself"
 
 
 def load_model(recipe: Recipe, device: str) -> SemanticsReward:
@@ -53,6 +57,7 @@ def caption_identity(person: Identity, run: Run, model: SemanticsReward, recipe:
 
     The model sees the run's cropped copies, which are also what training sees. `row_sha256` and `originals` still
     describe the manifest row as it was written, so the new captions do not make that row look changed.
+    A photo without a usable answer keeps its empty caption, and gets a warning.
 
     Raises:
         StorageError: A photo's copy cannot be read.
@@ -62,7 +67,12 @@ def caption_identity(person: Identity, run: Run, model: SemanticsReward, recipe:
         caption or _caption(read_image(run.path(photo)), person.class_word, model, recipe)
         for photo, caption in zip(person.photos, person.captions, strict=True)
     ]
-    return dataclasses.replace(person, captions=captions)
+    warnings = [
+        f"{_NO_ANSWER} about {photo}, so SFT uses sft.prompt; {_WRITE_ACTION}"
+        for photo, caption in zip(person.photos, captions)
+        if not caption
+    ]
+    return dataclasses.replace(person, captions=captions, warnings=person.warnings + warnings)
 
 
 def caption_row(
@@ -83,6 +93,8 @@ def caption_row(
         if not caption:
             try:
                 caption = _caption(_read_original(location, recipe), row.class_word, model, recipe)
+                if not caption:
+                    raise PhotoError(_NO_ANSWER, _WRITE_ACTION)
             except MagicIDError as error:
                 rejected.append(Rejected("photo", public_name(location), error.problem, error.action))
         captions.append(caption)
@@ -93,7 +105,7 @@ def caption_row(
 def with_token(caption: str, class_word: str) -> str:
     """Replace the noun for the person in a caption with the placeholder `{class_word}`.
 
-    Only one noun is replaced. If the caption has no such noun, the placeholder is added as a prefix.
+    Only the first such noun is replaced, because bystanders come later. Without one, the placeholder is a prefix.
 
     "An old man in a kitchen." becomes "An old {class_word} in a kitchen", and "A bride." becomes "A {class_word}: a
     bride".
@@ -101,10 +113,10 @@ def with_token(caption: str, class_word: str) -> str:
     caption = caption.strip().rstrip(".")
     excluded = {"woman": ("man", "boy"), "man": ("woman", "girl")}
     excluded |= {"girl": excluded["woman"], "boy": excluded["man"]}
-    for word in (class_word, *(word for word in PEOPLE if word not in excluded.get(class_word, ()))):
-        replaced, replacements = re.subn(rf"\b{re.escape(word)}\b", TOKEN, caption, count=1, flags=re.IGNORECASE)
-        if replacements:
-            return replaced
+    nouns = (class_word, *(word for word in PEOPLE if word not in excluded.get(class_word, ())))
+    replaced, found = re.subn(rf"\b({'|'.join(map(re.escape, nouns))})\b", TOKEN, caption, count=1, flags=re.IGNORECASE)
+    if found:
+        return replaced
     return f"A {TOKEN}: {re.sub('^(An?|The) ', lambda article: article[0].lower(), caption)}" if caption else ""
 
 
@@ -119,4 +131,7 @@ def _caption(photo: NDArray[np.uint8], class_word: str, model: SemanticsReward, 
     step = video_models.get(recipe.backbone.kind).pixel_step
     size = clip_size(photo.shape[0], photo.shape[1], sampling.height, sampling.width, step)
     clip = inflate_photo(photo, recipe.rewards.semantics_frames, *size)
-    return with_token(model.answer(clip, for_class(limits.caption_question, class_word), sampling.fps), class_word)
+    if not limits.caption_question:
+        return scene_caption(functools.partial(model.complete, clip[0]))
+    answer = model.answer(clip, for_class(limits.caption_question, class_word), sampling.fps)
+    return "" if limits.correct_captions and not is_usable(answer) else with_token(answer, class_word)

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
 import pydantic
 from pydantic import Field
 
+from magicid.recipe.hashing import Hash, NotHashed, StoredIfUsed
 from magicid.recipe.recognisers import Thresholds
 from magicid.recipe.section import Section
 
@@ -35,7 +38,18 @@ class Identities(Section):
     caption_question: str = Field(
         "Describe this picture in one short sentence.",
         description="Question that `sft.auto_caption` and `magicid identities caption` ask the vision-language model "
-        "about each photo. Keep it short: asked for more, a small model only names the person.",
+        "about each photo. If it is empty, as in the GPU recipes, the caption is built from separate answers about the "
+        "pose, clothes, background and light, which keeps the person's appearance out of it.",
+    )
+    correct_captions: Annotated[bool, StoredIfUsed(), NotHashed(Hash.STUDY)] = Field(
+        False,
+        description="Remove a template's brackets and other tools' options from captions, instead of only warning. "
+        "Also discard an answer to `caption_question` that has a name or a lasting trait, refuses or loops.",
+    )
+    skip_monochrome: Annotated[bool, StoredIfUsed(), NotHashed(Hash.STUDY)] = Field(
+        False,
+        description="Skip black-and-white and sepia photos if at least `min_photos` colour photos remain, instead of "
+        "only warning.",
     )
 
     @pydantic.model_validator(mode="after")

@@ -23,6 +23,7 @@ import jinja2
 import numpy as np
 import torch
 from numpy.typing import NDArray
+from PIL import Image
 from torch import Tensor
 
 from magicid.errors import RewardError
@@ -145,15 +146,28 @@ class SemanticsReward:
         """
         frames = checked_frames(frames_FHWC)
         try:
-            inputs = question_inputs(self.processor, frames, question, fps, self.frames)
-            device = next(self.model.parameters()).device
-            on_device = {name: tensor.to(device) for name, tensor in inputs.items()}
-            generated = self.model.generate(**on_device, max_new_tokens=tokens, do_sample=False)[
-                0, on_device["input_ids"].shape[1] :
-            ]
-            return " ".join(self.processor.tokenizer.decode(generated, skip_special_tokens=True).split())
+            return self._generate(question_inputs(self.processor, frames, question, fps, self.frames), tokens)
         except Exception as error:
             raise RewardError(f"the vision-language model failed: {error}", "check its folder and the clip") from error
+
+    @torch.no_grad()
+    def complete(self, photo_HWC: NDArray[np.uint8], question: str, opening: str, tokens: int = 32) -> str:
+        """Ask about an RGB photo (H, W, 3), and return up to `tokens` tokens that continue the answer's `opening`.
+
+        Raises:
+            RewardError: the model fails.
+        """
+        try:
+            return self._generate(photo_inputs(self.processor, photo_HWC, question, opening), tokens)
+        except Exception as error:
+            raise RewardError(f"the vision-language model failed: {error}", "check its folder and the photo") from error
+
+    def _generate(self, inputs: Mapping[str, Tensor], tokens: int) -> str:
+        device = next(self.model.parameters()).device
+        on_device = {name: tensor.to(device) for name, tensor in inputs.items()}
+        (sequence,) = self.model.generate(**on_device, max_new_tokens=tokens, do_sample=False)
+        generated = sequence[inputs["input_ids"].shape[1] :]
+        return " ".join(self.processor.tokenizer.decode(generated, skip_special_tokens=True).split())
 
     def _log_probs(self, inputs: Mapping[str, Tensor]) -> dict[Tokens, NDArray[np.float64]]:
         """Return the next-token log-probabilities that are needed to score every possible answer.
@@ -237,6 +251,20 @@ def question_inputs(
             video_metadata=[metadata],
             do_sample_frames=False,
             return_tensors="pt",
+        )
+    )
+
+
+def photo_inputs(processor: Any, photo_HWC: NDArray[np.uint8], question: str, opening: str) -> dict[str, Tensor]:
+    """Build the model's inputs (batch size 1) for a question about one image, whose answer starts with `opening`."""
+    image = {"type": "image", "image": Image.fromarray(photo_HWC)}
+    messages = [
+        {"role": "user", "content": [image, {"type": "text", "text": question}]},
+        {"role": "assistant", "content": [{"type": "text", "text": opening}]},
+    ]
+    return _with_pixels(
+        processor.apply_chat_template(
+            messages, continue_final_message=True, tokenize=True, return_dict=True, return_tensors="pt"
         )
     )
 

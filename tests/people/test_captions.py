@@ -28,6 +28,7 @@ cli = CliRunner()
         ("a man beside a man", "man", "a {class_word} beside a man"),
         ("An astronaut smiles.", "woman", "A {class_word}: an astronaut smiles"),
         ("A bride and a man", "woman", "A {class_word}: a bride and a man"),
+        ("A man on a pier, and a person", "person", "A {class_word} on a pier, and a person"),
         ("", "person", ""),
     ],
 )

@@ -129,7 +129,8 @@ def test_the_photos_were_masked_and_captioned(home: Path) -> None:
     alex = run.identity("alex")
     assert list(map(bool, alex.masks)) == [True, True], alex.warnings
     assert all(set(read_mask(run.path(uri)).flat) == {0, 128, 255} for uri in alex.masks), "background, body and head"
-    assert all("{class_word}" in caption for caption in alex.captions)
+    unusable = sum("no usable answer" in warning for warning in alex.warnings)  # The model's weights are random.
+    assert sum("{class_word}" in caption for caption in alex.captions) + unusable == 2
 
 
 @pytest.mark.usefixtures("job_output")

@@ -14,6 +14,7 @@ from magicid.rewards.semantics import (
     answer_probabilities,
     answer_tokens,
     expected_rating,
+    photo_inputs,
     question_inputs,
     rating_inputs,
 )
@@ -128,6 +129,16 @@ def test_the_question_goes_through_the_chat_template(model: SemanticsReward, fra
     )
     shown = rating_inputs(model.processor, frames[[0, 2, 4, 6]], "a person nods", 4, 4)
     assert torch.equal(shown["pixel_values_videos"], inputs["pixel_values_videos"])
+
+
+def test_qwen_gets_a_photo_as_one_image_and_continues_the_answer(model: SemanticsReward, frames) -> None:
+    inputs = photo_inputs(model.processor, frames[0], "Where?", "It is")
+    assert model.processor.tokenizer.decode(inputs["input_ids"][0]) == (
+        f"<|im_start|>user\n<|vision_start|>{'<|image_pad|>' * 4}<|vision_end|>Where?<|im_end|>\n"
+        "<|im_start|>assistant\nIt is"
+    )
+    assert inputs["image_grid_thw"].tolist() == [[1, 4, 4]]
+    assert model.complete(frames[0], "Where?", "It is", 8) != model.complete(frames[1], "Where?", "It is", 8)
 
 
 def test_the_token_count_of_ten_follows_the_tokenizer(model: SemanticsReward, request) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -47,6 +48,17 @@ def test_only_missing_captions_of_people_who_ask_for_them_are_generated(tmp_path
     assert run.identity("ada").captions == ["mine: a {class_word}", *ADA.captions[1:]]
     assert run.identity("bruno").captions == [""] * 6
     assert originals.is_same(ENROLLED, run.identity("ada"), unchanged=False)
+
+
+@pytest.mark.parametrize("correct", [True, False])
+def test_a_refusal_is_discarded_unless_the_run_started_earlier(
+    tmp_path: Path, pools: list, monkeypatch, correct
+) -> None:
+    monkeypatch.setattr(captioning.captions, "load_model", lambda *_: SimpleNamespace(answer=lambda *_: "Sorry."))
+    run, settings = Run(str(tmp_path)), RECIPE.with_overrides({"identities.correct_captions": correct})
+    assert dict(checks.check(settings, run, "job", [ENROLLED])) == {"ada": None}
+    assert run.identity("ada").captions[1] == ("" if correct else "A {class_word}: Sorry")
+    assert ("no usable answer" in str(run.identity("ada").warnings)) == correct
 
 
 def test_the_model_is_not_loaded_if_every_photo_has_a_caption(tmp_path: Path, pools: list) -> None:
