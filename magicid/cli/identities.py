@@ -103,6 +103,7 @@ def check(
     from rich.console import Console
     from rich.progress import track
 
+    from magicid.operations import run_prompts
     from magicid.people import contact_sheet
     from magicid.schema import Rejected
     from magicid.storage import write_bytes
@@ -112,11 +113,12 @@ def check(
     workers = min(workers or contact_sheet.default_workers(settings), len(rows) or 1)
     checked = contact_sheet.look(rows, settings, workers)
     people = list(track(checked, "photos", len(rows), console=Console(stderr=True), transient=True))
-    write_bytes(out, contact_sheet.page(people, rejected, settings.name).encode())
+    prompt_warnings = run_prompts.file_warnings(settings)
+    write_bytes(out, contact_sheet.page(people, rejected, settings.name, prompt_warnings).encode())
     rejected += [Rejected("identity", person.id, person.problem, person.action) for person in people if person.problem]
     _show_rejections(rejected, slice(_ROWS))
     _warn_of_shared_photos({person.id: person.originals for person in people})
-    for warning in contact_sheet.main_warnings(people):
+    for warning in prompt_warnings + contact_sheet.main_warnings(people):
         typer.echo(escape_controls(f"warning {warning}"))
     usable = sum(not person.problem for person in people)
     typer.echo(f"{usable} of {usable + len(rejected)} identities can be trained; see their photos in {out}")

@@ -5,17 +5,19 @@ from __future__ import annotations
 import logging
 import re
 import unicodedata
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from magicid import storage
 from magicid.backbones.prompt_length import prompt_length
-from magicid.clips.prompts import PEOPLE, TOKEN, for_class, with_splits
+from magicid.clips.prompts import TOKEN, for_class, with_splits
 from magicid.errors import BackboneError, ManifestError, RecipeError, StorageError
 from magicid.people.lists.columns import UNSEEN, Columns, plain_name
 from magicid.people.lists.tables import is_table, parse_table
 from magicid.people.lists.text import open_text
+from magicid.people.person_words import PERSON
+from magicid.people.text_check import TextFinding, check_text, merged_warnings
 from magicid.recipe import Prompts, Recipe
 from magicid.schema import Prompt
 
@@ -26,7 +28,6 @@ _SPLITS = {
     **dict.fromkeys(["training", "train"], "training"),
     **dict.fromkeys(["heldout", "held_out", "test", "eval", "evaluation", "val", "validation"], "heldout"),
 }
-_PERSON_WORD = re.compile(rf"(?<![\w-])({'|'.join(PEOPLE)})(?![\w-])", re.IGNORECASE)  # not "first-person"
 _LIST_MARKER = re.compile(r"^([-*•]|\d+[.)]) ")
 _log = logging.getLogger(__name__)
 
@@ -48,6 +49,17 @@ class _Entry:
     position: str
     text: str
     split: str = ""
+    findings: tuple[TextFinding, ...] = ()
+
+    @property
+    def key(self) -> str:
+        """The text by which repeated prompts are found."""
+        return self.text.casefold().rstrip(".")
+
+    def checked(self, *, correct: bool) -> _Entry:
+        """Return this entry with the text and the findings of `check_text`."""
+        result = check_text(self.text, correct=correct)
+        return replace(self, text=result.text, findings=result.findings)
 
 
 def read_file(location: str) -> bytes:
@@ -61,12 +73,21 @@ def read_file(location: str) -> bytes:
         raise RecipeError(f"cannot read prompts.file: {error.problem}", error.action) from error
 
 
-def parse_prompts(content: bytes, settings: Prompts, recipe: Recipe | None = None) -> list[Prompt]:
+def parse_prompts(
+    content: bytes,
+    settings: Prompts,
+    recipe: Recipe | None = None,
+    *,
+    warn: Callable[[str], object] = _log.warning,
+    correct: bool = True,
+) -> list[Prompt]:
     """Return the training prompts, followed by the held-out prompts, from the content of `settings.file`.
 
     Args:
         recipe: the recipe whose video model limits a prompt's length. The length is not checked without it, or if this
             machine lacks the model's tokenizer.
+        warn: receives the corrections, and the problems that do not reject the file.
+        correct: whether to remove a template's brackets and other tools' options.
 
     Raises:
         RecipeError: the file is malformed or has too few prompts, or a prompt lacks the person, is repeated or is too
@@ -77,6 +98,7 @@ def parse_prompts(content: bytes, settings: Prompts, recipe: Recipe | None = Non
         entries = list(_read_entries(content, name))
     except ManifestError as error:
         raise RecipeError(error.problem, error.action) from error
+    entries = _corrected(entries) if correct else [entry.checked(correct=False) for entry in entries]
     _reject(name, list(_faults(entries)), f"correct or remove them; write {TOKEN} for the person, once per prompt")
     chosen = _choose(entries, settings, name)
     if recipe is not None:
@@ -85,7 +107,9 @@ def parse_prompts(content: bytes, settings: Prompts, recipe: Recipe | None = Non
             _reject(name, [(entry, str(length)) for entry, length in lengths if length.too_long], "shorten them")
     if len(chosen) < len(entries):
         advice = "raise prompts.training or prompts.heldout to use more"
-        _log.warning("%s: the recipe uses %d of its %d prompts; %s", name, len(chosen), len(entries), advice)
+        warn(f"{name}: the recipe uses {len(chosen)} of its {len(entries)} prompts; {advice}")
+    for warning in merged_warnings((entry.position, entry.findings) for entry in chosen):
+        warn(f"{name} {warning}")
     return with_splits([entry.text for entry in chosen], settings)
 
 
@@ -107,20 +131,39 @@ def _read_entries(content: bytes, name: str) -> Iterator[_Entry]:
 
 
 def _normalized(text: str) -> str:
-    """Remove what editors add to a prompt, and replace its only word for a person with the placeholder."""
+    """Remove what editors add to a prompt."""
     text = " ".join(re.sub("[\ufeff\u200b\x1a]", "", unicodedata.normalize("NFC", text)).split())
     text = _LIST_MARKER.sub("", text)
     if quoted := re.fullmatch(r'"((?:[^"]|"")*)"', text):
         text = quoted[1].replace('""', '"')
-    return _PERSON_WORD.sub(TOKEN, text) if TOKEN not in text and len(_PERSON_WORD.findall(text)) == 1 else text
+    return text
+
+
+def _corrected(entries: list[_Entry]) -> list[_Entry]:
+    """Correct the entries, without making a usable file unusable.
+
+    Lines can differ only in their options, such as the seed. A line whose correction repeats another prompt or loses
+    the person stays as written, and moves to the end, so that it is used only if the others are too few.
+    """
+    corrected = [entry.checked(correct=True) for entry in entries]
+    changed = [any(finding.is_corrected for finding in entry.findings) for entry in corrected]
+    taken = {entry.key for entry, is_changed in zip(corrected, changed) if not is_changed}
+    preferred, spare = [], []
+    for written, entry, is_changed in zip(entries, corrected, changed):
+        if is_changed and (entry.key in taken or entry.text.count(TOKEN) != 1):
+            spare.append(written.checked(correct=False))
+        else:
+            preferred.append(entry)
+            taken.add(entry.key)
+    return preferred + spare
 
 
 def _faults(entries: list[_Entry]) -> Iterator[tuple[_Entry, str]]:
     first_uses: dict[str, _Entry] = {}
     for entry in entries:
-        first = first_uses.setdefault(entry.text.casefold().rstrip("."), entry)
+        first = first_uses.setdefault(entry.key, entry)
         if entry.text.count(TOKEN) != 1:
-            names_several = TOKEN in entry.text or _PERSON_WORD.search(entry.text)
+            names_several = TOKEN in entry.text or PERSON.search(entry.text)
             yield entry, "names a person more than once" if names_several else "lacks the person"
         elif first is not entry:
             yield entry, f"repeats {first.position}"

@@ -44,13 +44,31 @@ def new_prompts(run: Run | None, recipe: Recipe) -> list[Prompt]:
         RecipeError: the file is unreadable or invalid.
         StorageError: the run is unreachable.
     """
-    return _read(run, recipe) if recipe.prompts.file and not (run and run.has(_STORED)) else []
+    if not recipe.prompts.file or (run and run.has(_STORED)):
+        return []
+    return parse_prompts(_read(run, recipe), recipe.prompts, recipe)
+
+
+def file_warnings(recipe: Recipe) -> list[str]:
+    """Return all that a new run would report about the recipe's prompt file, including a reason to reject it."""
+    warnings: list[str] = []
+    try:
+        if recipe.prompts.file:
+            parse_prompts(_read(None, recipe), recipe.prompts, recipe, warn=warnings.append)
+    except RecipeError as error:
+        warnings.append(str(error))
+    return warnings
 
 
 def warn_if_changed(run: Run, recipe: Recipe, warn: Callable[[str], object]) -> None:
     """Warn if the file is still usable, and its prompts differ from the stored ones."""
-    with suppress(RecipeError):
-        if run.has(_STORED) and _read(run, recipe) != run.read(_STORED, Prompt):
+    if run.has(_STORED):
+        readings = []
+        for correct in (True, False):  # Earlier versions stored the prompts without corrections.
+            with suppress(RecipeError):
+                content = _read(run, recipe)
+                readings.append(parse_prompts(content, recipe.prompts, recipe, warn=lambda _: None, correct=correct))
+        if readings and run.read(_STORED, Prompt) not in readings:
             name = storage.public_name(recipe.prompts.file)
             warn(
                 f"{name} has changed, but this run keeps the prompts that it started with: use a new --out for new ones"
@@ -63,11 +81,11 @@ def remove_upload(run: Run, recipe: Recipe) -> None:
         storage.remove(run.path(_UPLOADS))
 
 
-def _read(run: Run | None, recipe: Recipe) -> list[Prompt]:
+def _read(run: Run | None, recipe: Recipe) -> bytes:
     location = recipe.prompts.file
     if run and storage.exists(uploaded := _upload_location(run, location)):
         location = uploaded
-    return parse_prompts(read_file(location), recipe.prompts, recipe)
+    return read_file(location)
 
 
 def _upload_location(run: Run, file: str) -> str:

@@ -24,7 +24,7 @@ from magicid import machine
 from magicid.clips.prompts import for_class
 from magicid.errors import IdentityError, MagicIDError
 from magicid.models.locations import resolve
-from magicid.people.identities import check_identity
+from magicid.people.identities import check_identity, is_about_captions
 from magicid.people.manifests import ManifestRow
 from magicid.people.masking import is_about_masks
 from magicid.people.masks import read_mask
@@ -69,10 +69,11 @@ def default_workers(recipe: Recipe) -> int:
 
 def main_warnings(people: Sequence[Looked]) -> list[str]:
     """Return the warnings that a user should see without opening the page. Equal warnings are merged."""
+    kinds = (is_about_collection, is_about_masks, is_about_captions)
     ids: dict[str, list[str]] = {}
     for person in people:
         for warning in person.warnings:
-            if is_about_collection(warning) or is_about_masks(warning) or warning == _UNCAPTIONED:
+            if any(is_kind(warning) for is_kind in kinds) or warning == _UNCAPTIONED:
                 ids.setdefault(warning, []).append(person.id)
     return [
         f"{first} and {len(others)} more: {warning}" if others else f"{first}: {warning}"
@@ -97,12 +98,15 @@ def look(rows: Sequence[ManifestRow], recipe: Recipe, workers: int) -> Iterator[
             ) from error
 
 
-def page(people: Sequence[Looked], rejected: Sequence[Rejected], recipe: str) -> str:
+def page(
+    people: Sequence[Looked], rejected: Sequence[Rejected], recipe: str, prompt_warnings: Sequence[str] = ()
+) -> str:
     """Render the contact sheet as one self-contained HTML page.
 
     Args:
         rejected: The manifest rows that could not be read, and are therefore missing from `people`.
         recipe: The name of the recipe that the photos were checked with.
+        prompt_warnings: The findings about the recipe's prompt file.
     """
     template = Path(__file__).with_name("contact_sheet.html.jinja").read_text(encoding="utf-8")
     environment = jinja2.Environment(autoescape=True, undefined=jinja2.StrictUndefined)
@@ -111,7 +115,7 @@ def page(people: Sequence[Looked], rejected: Sequence[Rejected], recipe: str) ->
     failed = [Rejected("identity", person.id, person.problem, person.action) for person in people if person.problem]
     return environment.from_string(template).render(
         used=used[:SHOWN], more=len(used[SHOWN:]), total=len(people) + len(rejected), count=len(used),
-        rejected=[*rejected, *failed][:SHOWN], recipe=recipe,
+        rejected=[*rejected, *failed][:SHOWN], recipe=recipe, prompt_warnings=prompt_warnings,
     )  # fmt: skip
 
 

@@ -9,13 +9,14 @@ from __future__ import annotations
 import io
 import itertools
 from collections.abc import Collection
+from dataclasses import replace
 
 import numpy as np
 from numpy.typing import NDArray
 from PIL import Image
 
 from magicid.backbones.prompt_length import prompt_length
-from magicid.clips.prompts import for_class, lacks_class_word
+from magicid.clips.prompts import for_class
 from magicid.errors import (
     BackboneError,
     IdentityError,
@@ -31,6 +32,7 @@ from magicid.people.masking import store_masks
 from magicid.people.originals import row_sha256
 from magicid.people.permission import check_consent
 from magicid.people.photo_choice import ChosenPhoto, choose_photos
+from magicid.people.text_check import check_text, merged_warnings
 from magicid.recipe import Recipe
 from magicid.rewards.registry import rewarded
 from magicid.runs.directory import photo_uri
@@ -39,6 +41,7 @@ from magicid.storage import join, public_text, write_bytes
 
 __all__ = ["Face", "FaceReader", "ManifestRow", "check_consent", "check_identity", "read_manifest"]
 
+_CAPTION_OF = "the caption of"
 _CROP_WARNING_FRACTION = 0.05  # Cropping away more than this fraction of a photo causes a warning.
 
 
@@ -93,11 +96,8 @@ def check_identity(
             choice.skipped,
         )
     metric_references, metric_warnings = _metric_references(usable, metric_faces)
-    warnings += (
-        metric_warnings
-        + _class_word_warnings(usable, row.class_word)
-        + _caption_length_warnings(usable, row.class_word, recipe)
-    )
+    usable, caption_warnings = _check_captions(usable, row.class_word, recipe)
+    warnings += metric_warnings + caption_warnings
     numbered = (photo_uri(row.id, number) for number in itertools.count(1))
     uris = list(itertools.islice((uri for uri in numbered if uri not in copies_in_use), len(usable)))
     for uri, photo in zip(uris, usable):
@@ -125,6 +125,11 @@ def check_identity(
     )
 
 
+def is_about_captions(warning: str) -> bool:
+    """Return whether one of `Identity.warnings` concerns the user's captions."""
+    return warning.startswith(_CAPTION_OF)
+
+
 def _metric_references(photos: list[ChosenPhoto], faces: FaceReader | None) -> tuple[list[list[float]], list[str]]:
     """Embed the photos with evaluation's face recogniser. Return the embeddings and a warning per failed photo."""
     references: list[list[float]] = []
@@ -143,13 +148,12 @@ def _metric_references(photos: list[ChosenPhoto], faces: FaceReader | None) -> t
     return references, warnings
 
 
-def _class_word_warnings(photos: list[ChosenPhoto], class_word: str) -> list[str]:
-    """Return a warning for each caption that lacks the class word."""
-    return [
-        f"the caption of {photo.name} does not say {class_word!r} or {{class_word}}, which prompts use for the person"
-        for photo in photos
-        if lacks_class_word(photo.caption, class_word)
-    ]
+def _check_captions(photos: list[ChosenPhoto], class_word: str, recipe: Recipe) -> tuple[list[ChosenPhoto], list[str]]:
+    """Return the photos with their corrected captions, and the warnings about the captions."""
+    captions = [check_text(photo.caption, class_word, correct=recipe.identities.correct_captions) for photo in photos]
+    photos = [replace(photo, caption=caption.text) for photo, caption in zip(photos, captions)]
+    findings = merged_warnings((photo.name, caption.findings) for photo, caption in zip(photos, captions))
+    return photos, [f"{_CAPTION_OF} {text}" for text in findings + _caption_length_warnings(photos, class_word, recipe)]
 
 
 def _caption_length_warnings(photos: list[ChosenPhoto], class_word: str, recipe: Recipe) -> list[str]:
@@ -158,7 +162,7 @@ def _caption_length_warnings(photos: list[ChosenPhoto], class_word: str, recipe:
         lengths = [prompt_length(recipe, for_class(photo.caption, class_word)) for photo in photos]
     except BackboneError:  # Photos can be checked before the video model is downloaded.
         return []
-    return [f"the caption of {photo.name} {length}" for photo, length in zip(photos, lengths) if length.too_long]
+    return [f"{photo.name} {length}" for photo, length in zip(photos, lengths) if length.too_long]
 
 
 def _crop_warning(photo: ChosenPhoto) -> str:

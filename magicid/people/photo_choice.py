@@ -16,9 +16,11 @@ from magicid import recipe as recipes
 from magicid import storage_errors
 from magicid.errors import IdentityError, MagicIDError, PhotoError, StorageError, described
 from magicid.people.faces import FaceReader, group_by_person, has_second_person, turned
+from magicid.people.lists.mask_files import RENAME_ACTION, is_other_tools_mask
 from magicid.people.lists.photo_files import file_size, read_bytes, reusing_archives
 from magicid.people.lists.photo_paths import as_on_disk
 from magicid.people.lists.rows import ManifestRow
+from magicid.people.monochrome import is_monochrome
 from magicid.people.photo_formats import VIDEO
 from magicid.people.photo_rules import UsablePhoto, check_photo
 from magicid.people.photos import Copies, check_size
@@ -30,6 +32,8 @@ _MAX_CHECKED_PHOTOS = 1000
 _ENOUGH_PHOTOS = 40  # Samples with this many photos of one person are unlikely to hide a much more frequent person.
 _SAMPLED = "only a random sample was checked"
 _TWO_PEOPLE = "two people appear often"
+_MONOCHROME = "black-and-white or sepia photos can make the person grey or brown in colour videos"
+_OTHER_MASKS = "another tool's masks are not used"
 
 
 @dataclass(frozen=True)
@@ -60,7 +64,7 @@ class Choice:
 
 def is_about_collection(warning: str) -> bool:
     """Return whether one of `Identity.warnings` concerns all of the person's photos instead of a single one."""
-    return warning.startswith((_SAMPLED, _TWO_PEOPLE))
+    return warning.startswith((_SAMPLED, _TWO_PEOPLE, _MONOCHROME, _OTHER_MASKS))
 
 
 @reusing_archives()
@@ -86,6 +90,11 @@ def choose_photos(row: ManifestRow, recipe: Recipe, faces: FaceReader) -> Choice
     names = collection.names
     person = groups[0] if groups else []
     reasons = collection.problems | collection.describe_outliers(person)
+    monochrome = [index for index in person if index in collection.monochrome]
+    skips = recipe.identities.skip_monochrome and len(person) - len(monochrome) >= recipe.identities.min_photos
+    if skips:
+        reasons |= {index: f"{names[index]} is skipped: it is black-and-white or sepia" for index in monochrome}
+        person = [index for index in person if index not in collection.monochrome]
     reasons |= {index: f"{names[index]} is skipped: identities.max_photos is {limit}" for index in person[limit:]}
     warnings = list(reasons.values())
     if (checked := len(collection.problems) + len(collection.embeddings)) < len(row.photos):
@@ -93,9 +102,15 @@ def choose_photos(row: ManifestRow, recipe: Recipe, faces: FaceReader) -> Choice
     if has_second_person(groups):
         first, second = map(collection.most_typical_name, groups[:2])
         warnings.append(
-            f"{_TWO_PEOPLE}: the person in {first} ({len(person)} photos) is chosen, and the person in "
+            f"{_TWO_PEOPLE}: the person in {first} ({len(groups[0])} photos) is chosen, and the person in "
             f"{second} ({len(groups[1])} photos) is not; keep only the photos of the person who consented"
         )
+    if skips and monochrome:
+        warnings.append(f"{_MONOCHROME}, so they are skipped ({len(monochrome)} of {len(groups[0])})")
+    elif used := [names[index] for index in monochrome if index in person[:limit]]:
+        warnings.append(f"{_MONOCHROME}; replace {', '.join(used)} with colour photos")
+    if masks := [names[index] for index in sorted(collection.problems) if is_other_tools_mask(names[index])]:
+        warnings.append(f"{_OTHER_MASKS}, such as {masks[0]}; {RENAME_ACTION}")
     skipped = [row.photos[index] for index in sorted(reasons)]
     return Choice(collection.load(person[:limit]), skipped, warnings, collection.originals)
 
@@ -108,6 +123,7 @@ class _Collection:
         self.originals = [""] * len(row.photos)
         self.problems: dict[int, str] = {}
         self.embeddings: dict[int, NDArray[np.float32]] = {}
+        self.monochrome: set[int] = set()
         self._row = row
         self._recipe = recipe
         self._limits = recipe.identities
@@ -131,6 +147,8 @@ class _Collection:
             self.problems[index] = f"{name} cannot be checked: {public_text(described(error))}"
         else:
             self.embeddings[index] = photo.face.embedding
+            if is_monochrome(photo.pixels, photo.face.box):
+                self.monochrome.add(index)
             if len(self._decoded) < self._limits.max_photos:
                 self._decoded[index] = photo
 

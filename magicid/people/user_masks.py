@@ -10,6 +10,7 @@ from PIL import Image, ImageOps
 
 from magicid import recipe, storage_errors
 from magicid.errors import PhotoError, StorageError
+from magicid.people.label_masks import label_weights
 from magicid.people.lists import photo_files
 from magicid.people.lists.mask_files import mask_location
 from magicid.people.photo_rules import UsablePhoto
@@ -18,6 +19,7 @@ from magicid.people.photos import MAX_CHECKED_PIXELS, check_size, decode_photo
 _NAME = "its mask file"  # in messages, which name the photo first
 _SAVE_ACTION = "save the mask as a PNG of the photo's size"
 _PNG_SIGNATURE = b"\x89PNG"
+_MAX_LABEL_PX = 2048  # Labels are read at up to this size, which exceeds that of a clip.
 _ASPECT_TOLERANCE = 0.02
 _MIN_TRANSPARENT_FRACTION = 0.01  # Fewer transparent pixels are an editor's leftovers, and do not make a cut-out.
 
@@ -44,6 +46,8 @@ def read_user_mask(photo: str, limits: recipe.Identities) -> bytes | None:
 def decode_user_mask(data: bytes, photo: UsablePhoto, limits: recipe.Identities) -> NDArray[np.uint8]:
     """Decode a mask of the upright photo at any resolution, and crop and resize it like the photo's stored copy.
 
+    A label image gives the person the full weight (see label_masks.py). Other masks keep their values.
+
     Raises:
         PhotoError: The file is not a usable image, or its aspect ratio is not the photo's.
     """
@@ -51,25 +55,32 @@ def decode_user_mask(data: bytes, photo: UsablePhoto, limits: recipe.Identities)
         pixels = decode_photo(data, _NAME, limits, MAX_CHECKED_PIXELS)  # This also enforces the limits.
     except PhotoError as error:
         raise PhotoError(error.problem, _SAVE_ACTION) from error
-    mask = _cutout_alpha(data) or Image.fromarray(pixels).convert("L")
+    values, is_alpha = _png_values(data) if data.startswith(_PNG_SIGNATURE) else (Image.fromarray(pixels), False)
+    mask = values if is_alpha else Image.fromarray(pixels).convert("L")
     height, width = photo.pixels.shape[:2]
     if abs(mask.width * height / (mask.height * width) - 1) > _ASPECT_TOLERANCE:
         raise PhotoError(
             f"{_NAME} ({mask.width}x{mask.height}) has another shape than the upright photo ({width}x{height})",
             _SAVE_ACTION,
         )
+    values.thumbnail((_MAX_LABEL_PX, _MAX_LABEL_PX), Image.Resampling.NEAREST, reducing_gap=None)
+    weights = label_weights(np.atleast_3d(np.asarray(values)), photo.face.box * (values.width / width))
+    if weights is not None:
+        mask = Image.fromarray(weights)
     cropped = mask.resize((width, height), Image.Resampling.BILINEAR).crop(photo.framed.box)
     stored_height, stored_width = photo.framed.pixels.shape[:2]
     return np.asarray(cropped.resize((stored_width, stored_height), Image.Resampling.BILINEAR))
 
 
-def _cutout_alpha(data: bytes) -> Image.Image | None:
-    """Return the upright alpha channel of a PNG with a transparent background, or None for any other image."""
-    if not data.startswith(_PNG_SIGNATURE):
-        return None
+def _png_values(data: bytes) -> tuple[Image.Image, bool]:
+    """Return a PNG's upright values, and whether they are the alpha channel of a cut-out.
+
+    Unlike `decode_photo`, this keeps 16 bits and ignores colour profiles, so that the label 1 is not rounded to 0.
+    """
     with Image.open(io.BytesIO(data), formats=("PNG",)) as image:
-        if not image.has_transparency_data:
-            return None
         ImageOps.exif_transpose(image, in_place=True)
-        alpha = image.convert("RGBA").getchannel("A")
-    return alpha if (np.asarray(alpha) < 128).mean() >= _MIN_TRANSPARENT_FRACTION else None
+        if image.has_transparency_data:
+            alpha = image.convert("RGBA").getchannel("A")
+            if (np.asarray(alpha) < 128).mean() >= _MIN_TRANSPARENT_FRACTION:
+                return alpha, True
+        return image.convert("I" if image.mode.startswith("I") else "RGB"), False

@@ -9,9 +9,9 @@ from urllib.parse import quote
 
 from fastapi import Path
 
-from magicid.clips.prompts import lacks_class_word
 from magicid.people import permission
 from magicid.people.lists.consent import GRANTED
+from magicid.people.text_check import check_text
 from serve.api.call import Call
 from serve.api.enrolment_models import (
     ConsentStatus,
@@ -108,21 +108,32 @@ def avatar_photo(photos: Sequence[IdentityPhoto]) -> IdentityPhoto | None:
 
 def _describe_photos(call: Call, enrolment: Enrolment, photos: Sequence[CheckedPhoto]) -> list[IdentityPhoto]:
     fingerprints = [Fingerprint.decode(photo.fingerprint) for photo in photos]
-    codes = warning_codes(fingerprints, call.context.parts.recipe.identities.outlier_similarity)
-    for index, photo in enumerate(photos):
-        if not codes[index] and lacks_class_word(photo.caption, enrolment.class_word):
-            codes[index] = "caption_lacks_class_word"
+    limits = call.context.parts.recipe.identities
+    warnings = [
+        _warning(photo, code, enrolment.class_word, corrects_captions=limits.correct_captions)
+        for photo, code in zip(photos, warning_codes(fingerprints, limits.outlier_similarity))
+    ]
     return [
         IdentityPhoto(
             name=photo.name,
             code=code or None,
-            message=MESSAGES[code].format(name=photo.name, class_word=enrolment.class_word) if code else None,
+            message=message or None,
             caption=photo.caption or None,
             bytes=photo.size,
             thumbnail_url=_thumbnail_url(enrolment, photo),
         )
-        for photo, code in zip(photos, codes)
+        for photo, (code, message) in zip(photos, warnings)
     ]
+
+
+def _warning(photo: CheckedPhoto, code: str, class_word: str, *, corrects_captions: bool) -> tuple[str, str]:
+    """Return the code and message for a photo's own warning `code`, or else for its caption. Both may be empty."""
+    if code:
+        return code, MESSAGES[code].format(name=photo.name)
+    checked = check_text(photo.caption, class_word, correct=corrects_captions)
+    findings = sorted(checked.findings, key=lambda finding: finding.is_corrected)
+    message = " ".join(f"The caption {finding.problem}; {finding.correction}." for finding in findings)
+    return (findings[0].code if findings else ""), message
 
 
 def _thumbnail_url(enrolment: Enrolment, photo: CheckedPhoto) -> str | None:

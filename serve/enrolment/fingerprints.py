@@ -21,6 +21,7 @@ class Fingerprint:
     recogniser: str
     thumbnail: Thumbnail
     embedding: NDArray[np.float32]
+    is_monochrome: bool = False  # Earlier versions did not check this.
 
     def encode(self) -> str:
         """Return the fingerprint as ASCII text, which takes about 4 kB if D is 512."""
@@ -32,6 +33,7 @@ class Fingerprint:
                 "thumbnail": base64.b64encode(self.thumbnail.pixels.tobytes()).decode(),
                 "face": face and {"box": face.box, "pixels": base64.b64encode(face.pixels.tobytes()).decode()},
                 "embedding": base64.b64encode(self.embedding.astype(_FLOAT32).tobytes()).decode(),
+                "monochrome": self.is_monochrome,
             }
         )
 
@@ -45,4 +47,5 @@ class Fingerprint:
         if stored := fields.get("face"):
             grey = np.frombuffer(base64.b64decode(stored["pixels"]), np.uint8).reshape(THUMBNAIL_PX, THUMBNAIL_PX)
             face = FaceThumbnail(tuple(stored["box"]), grey)
-        return cls(fields["recogniser"], Thumbnail(fields["aspect"], pixels, face), embedding)
+        thumbnail = Thumbnail(fields["aspect"], pixels, face)
+        return cls(fields["recogniser"], thumbnail, embedding, fields.get("monochrome", False))

@@ -1,4 +1,4 @@
-"""Finds the photos that show a different person from the rest of an identity's photos.
+"""Finds the photos that show a different person from the rest of an identity's photos, or that lack colour.
 
 The warnings are computed from the stored face embeddings, so they follow every upload and deletion and need no model.
 """
@@ -14,19 +14,20 @@ from serve.enrolment.fingerprints import Fingerprint
 
 MIXED_PEOPLE = "mixed_people"
 ODD_PHOTO = "odd_photo"
+MONOCHROME = "monochrome"
 
 
 def warning_codes(fingerprints: Sequence[Fingerprint], min_similarity: float) -> list[str]:
     """Return each photo's warning, or "" if it has none.
 
     If one person appears in more photos than any other, the other people's photos get `ODD_PHOTO`. In a tie, any photo
-    could be the wrong one, so all get `MIXED_PEOPLE`.
+    could be the wrong one, so all get `MIXED_PEOPLE`. Both take precedence over `MONOCHROME`.
 
     Args:
         fingerprints: The photos' fingerprints, oldest first. Only those from the newest one's recogniser are compared.
         min_similarity: The mean cosine similarity from which faces belong to one person.
     """
-    codes = [""] * len(fingerprints)
+    codes = [MONOCHROME if each.is_monochrome else "" for each in fingerprints]
     compared = [index for index, each in enumerate(fingerprints) if each.recogniser == fingerprints[-1].recogniser]
     if not compared:
         return codes

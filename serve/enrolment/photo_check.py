@@ -33,8 +33,8 @@ MESSAGES = {
     "different_person": "This photo seems to show a different person than the other photos. Use photos of one person.",
     "mixed_people": "This photo and another one seem to show different people. Keep only one person's photos.",
     "odd_photo": "The photo {name} seems to show a different person than most of the others. Delete or replace it.",
-    "caption_lacks_class_word": 'The caption does not contain "{class_word}", the word that prompts use for this '
-    "person. Upload the photo again with that word in its caption, or without a caption.",
+    "monochrome": "This photo is black-and-white or sepia, which can make the person grey or brown in videos. Training "
+    "may leave it out. Use a colour photo.",
 }
 """The sentence that an app can show for each code. The last three are warnings, and the others reject the photo."""
 
@@ -111,6 +111,7 @@ class PhotoChecker:
         import numpy as np
 
         from magicid.people.faces import turned, unlike
+        from magicid.people.monochrome import is_monochrome
         from magicid.people.photo_rules import check_photo
         from magicid.people.photos import Copies
         from serve.enrolment.fingerprints import Fingerprint
@@ -124,7 +125,8 @@ class PhotoChecker:
             photo = check_photo(data, "the photo", self._recipe, self._faces, copies)
         except PhotoError as error:
             return rejection(error.code, data)
-        new = Fingerprint(self._recipe.rewards.identity, copies.seen[-1][1], photo.face.embedding)
+        monochrome = is_monochrome(photo.pixels, photo.face.box)
+        new = Fingerprint(self._recipe.rewards.identity, copies.seen[-1][1], photo.face.embedding, monochrome)
         # Embeddings from different recognisers cannot be compared, and an operator may have changed the recipe.
         embeddings = np.stack([each.embedding for each in (*earlier, new) if each.recogniser == new.recogniser])
         outliers = unlike(embeddings, limits.outlier_similarity)

@@ -70,12 +70,18 @@ def test_photos_are_checked_before_a_run(tmp_path: Path) -> None:
         shutil.copy(EXAMPLES / "bruno" / name, people / "ada" / f"0{name}")
     (people / "ada" / "01.txt").write_text("a {class_word} in a garden")
     out = tmp_path / "people.html"
-    result = cli.invoke(app, ["identities", "check", str(people), "--out", str(out), "--workers", "1"], env=WIDE)
+    (people / "ada" / "02.txt").write_text("a bald person in a garden")
+    (prompts := tmp_path / "prompts.txt").write_text("a man nods his head\na man talks")
+    options = ["--workers", "1", f"--prompts.file={prompts}", "--prompts.training=1", "--prompts.heldout=1"]
+    result = cli.invoke(app, ["identities", "check", str(people), "--out", str(out), *options], env=WIDE)
     assert result.exit_code == 1, result.output
     assert f"1 of 2 identities can be trained; see their photos in {out}" in result.output
     assert re.search(r"warning ada: two people appear often: .* ada/0\d.png \(5 photos\) is chosen", result.output)
     assert "bruno has 1 usable photos" in result.output
     page = out.read_text()
+    for finding in ("ada/02.png describes lasting traits (hair)", "line 1 has a pronoun"):
+        assert finding in result.output
+        assert finding in page
     assert "<b>bruno</b>" in page
     assert "<figcaption>a person in a garden</figcaption>" in page
     pictures = re.findall(r"data:image/jpeg;base64,([^\"]+)", page)

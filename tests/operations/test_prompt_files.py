@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from magicid import recipe, storage
+from magicid.clips.prompts import with_splits
 from magicid.errors import RecipeError
 from magicid.operations import prompt_files, run_prompts
 from magicid.runs.directory import Run
@@ -32,6 +33,9 @@ SAVED_FILES = {
     "decomposed.txt": LINES.replace("é", "e\u0301").replace(" ", "\xa0"),
     "list.txt": f"# Ours\n1. {FIRST}\n2) {SECOND}\n- {THIRD}",
     "nouns.txt": LINES.replace("{class_word}", "woman"),
+    "template.txt": LINES.replace("{class_word}", "{{person}}"),
+    "options.txt": LINES.replace("\n", " --w 832 --n blurry man\n"),
+    "seeds.txt": f"{FIRST} --d 1\n{FIRST} --d 2\n{SECOND}\n{THIRD}",
     "excel.txt": f'"{FIRST}"\n{SECOND}\n{THIRD}\n',
     "excel-table.txt": f'Prompt\tNote\n"{FIRST}"\tgood\n{SECOND}\n{THIRD}\n',
     "quoted.csv": f'prompt\n"{FIRST}"\n{SECOND}\n{THIRD}\n',
@@ -77,6 +81,25 @@ def test_a_bucket_is_read_and_unused_prompts_are_reported(tmp_path, caplog):
 def test_a_fault_is_reported_with_its_position(tmp_path, name, content, problem):
     with pytest.raises(RecipeError, match=problem):
         run_prompts.new_prompts(None, recipe_with(tmp_path / name, content))
+
+
+def test_problems_are_merged_and_the_file_stays_accepted(tmp_path, caplog):
+    lines = "a man nods his head --d 1\na man nods his head --d 2\na man jumps"
+    settings = recipe_with(tmp_path / "p.txt", lines, **{"backbone.path": "absent"})
+    assert len({prompt.text for prompt in run_prompts.new_prompts(None, settings)}) == 3
+    removed, pronouns, kept = caplog.messages
+    assert removed.endswith("line 1 has another tool's options; they are removed")
+    assert "line 1 (also line 2) has a pronoun that does not fit every person; write 'the'" in pronouns
+    assert kept.endswith("line 2 has another tool's options; remove them")
+    assert run_prompts.file_warnings(settings) == caplog.messages
+
+
+def test_prompts_that_were_stored_without_corrections_do_not_look_changed(tmp_path):
+    texts, run, warnings = [f"{text} --d 1" for text in TEXTS], Run(str(tmp_path / "run")), []
+    settings = recipe_with(tmp_path / "p.txt", "\n".join(texts), **{"backbone.path": "absent"})
+    run.write("prompts.parquet", with_splits(texts, settings.prompts), Prompt)
+    run_prompts.warn_if_changed(run, settings, warnings.append)
+    assert warnings == []
 
 
 def test_a_missing_or_huge_file_and_a_second_source_are_rejected(tmp_path):

@@ -85,7 +85,16 @@ def test_captions_stay_with_their_photos(tmp_path: Path) -> None:
     assert person.captions == ["a {class_word} in the snow", "", "a woman on the beach"]
     no_face, no_name = person.warnings
     assert "in/2.png shows no face" in no_face
-    assert "the caption of in/3.png does not say 'man'" in no_name
+    assert 'the caption of in/3.png does not say "man"' in no_name
+
+
+@pytest.mark.parametrize(("correct", "stored"), [(True, "a {class_word} at home"), (False, "a [person] at home")])
+def test_captions_are_corrected_only_if_the_recipe_says_so(tmp_path: Path, correct: bool, stored: str) -> None:
+    photos = [photo((angle, 25), seed=angle) for angle in (0, 10, 20)]
+    settings = RECIPE.with_overrides({"identities.correct_captions": correct})
+    person = check(tmp_path, photos, settings, captions=["a [person] at home"] * 3)
+    assert person.captions == [stored] * 3
+    assert person.warnings[0].startswith("the caption of in/0.png (also in/1.png, in/2.png) has a template's brackets")
 
 
 def test_a_truncated_caption_causes_a_warning_that_omits_its_text(tmp_path: Path) -> None:

@@ -26,7 +26,7 @@ from tests.people.test_identities import EXAMPLES
 
 MASKED = recipe.load("face-world", {"sft.masked": True})
 SEGMENTED = MASKED.with_overrides({"sft.segmenter": "models/absent"})
-OWN = np.pad(np.full((80, 70), 200, np.uint8), ((10, 6), (16, 10)))
+OWN = np.pad(np.full((80, 70), 255, np.uint8), ((10, 6), (16, 10)))
 EXIF_ORIENTATION, TURN_RIGHT = 274, 6
 
 
@@ -68,7 +68,9 @@ def test_a_person_can_turn_masks_off_but_cannot_name_another_segmenter(ada):
 def test_a_users_mask_is_used_and_is_no_photo(ada, tmp_path, source):
     location, files = "people", sorted(Path("people/ada").iterdir())
     if source == "list":
-        Path(location := "people.csv").write_text(f"id,photos,captions\nada,{';'.join(map(str, files))},;person;;\n")
+        Path(location := "people.csv").write_text(
+            f"id,photos,captions\nada,{';'.join(map(str, files))},;person at home;;\n"
+        )
     elif source == "bucket":
         location = f"memory://{tmp_path.name}"
         for file in files:
@@ -80,7 +82,7 @@ def test_a_users_mask_is_used_and_is_no_photo(ada, tmp_path, source):
     (row,), _ = read_manifest(location)
     person = check(row)
     assert (len(row.photos), person.warnings) == (3, [])
-    assert person.captions[0] == ("person" if source == "list" else "")
+    assert person.captions[0] == ("person at home" if source == "list" else "")
     assert np.array_equal(mask_of(person, 0), OWN)
 
 
@@ -119,19 +121,73 @@ def test_masks_from_other_tools_are_understood(ada, kind):
     assert np.abs(mask_of(check(ada), 0).astype(int) - OWN).mean() < 3
 
 
+LABELS = OWN // 255
+PARTS = LABELS * np.where(np.arange(96) < 25, 17, 1).astype(np.uint8)[:, None]  # The hair has its own label.
+
+
+@pytest.mark.parametrize(
+    ("values", "palette"),
+    [
+        (LABELS, None),
+        (LABELS * 150, None),
+        (LABELS + 1, None),
+        (LABELS.astype(np.uint16), None),
+        (255 - 254 * LABELS, None),
+        (PARTS, None),
+        (LABELS + np.pad(np.full((5, 5), 2, np.uint8), (0, 91)), None),  # a bystander
+        (np.dstack([OWN, LABELS * 100]), None),  # a translucent overlay
+        (LABELS, [0, 0, 0, 128, 0, 0]),
+        (LABELS, [68, 1, 84, 253, 231, 36]),
+        (LABELS, [255, 255, 255, 0, 0, 255]),
+    ],
+)
+def test_a_label_mask_gives_the_person_the_full_weight(ada, values, palette):
+    image = Image.fromarray(values)
+    if palette:
+        image.putpalette(palette)
+    image.save("people/ada/01-masklabel.png")
+    assert np.array_equal(mask_of(check(ada), 0), OWN)
+
+
+@pytest.mark.parametrize(
+    ("values", "is_weak"),
+    [
+        (np.maximum(OWN, 40), False),
+        (np.where(PARTS == 17, 128, OWN), False),
+        (LABELS * np.linspace(150, 220, 96), False),
+        (LABELS * np.linspace(0, 96, 96), True),
+    ],
+)
+def test_a_soft_mask_keeps_its_weights(ada, values, is_weak):
+    Image.fromarray(values.astype(np.uint8)).save("people/ada/01-masklabel.png")
+    person = check(ada)
+    assert np.array_equal(mask_of(person, 0), values.astype(np.uint8))
+    assert any(map(masking.is_about_masks, person.warnings)) == is_weak
+
+
+@pytest.mark.parametrize("name", ["02_mask.png", "masks/02.png"])
+def test_another_tools_mask_is_reported_in_the_terminal(ada, name):
+    Path("people/ada/masks").mkdir()
+    Image.fromarray(OWN).save(file := f"people/ada/{name}")
+    person = contact_sheet._check_row(replace(ada, photos=[*ada.photos, file]), recipe.load("demo"))
+    (warning,) = contact_sheet.main_warnings([person])
+    assert warning.endswith(f"{name}; put each mask beside its photo, as NAME-masklabel.png")
+
+
 def test_a_users_mask_and_the_face_are_cropped_like_the_photo(tmp_path):
     pixels, box = np.zeros((600, 3000, 3), np.uint8), np.array([2000, 200, 2150, 400], np.float32)
     pixels[200:400, 2000:2150] = 255
     framed = frame(pixels, box, 480, 832)
     Image.fromarray(pixels).save(tmp_path / "mask.png")
-    mask = decode_user_mask((tmp_path / "mask.png").read_bytes(), UsablePhoto(pixels, None, framed), MASKED.identities)
+    photo = UsablePhoto(pixels, SimpleNamespace(box=box), framed)
+    mask = decode_user_mask((tmp_path / "mask.png").read_bytes(), photo, MASKED.identities)
     expected = pytest.approx(Image.fromarray(framed.pixels[..., 0] > 127).getbbox(), abs=1)
     assert Image.fromarray(mask > 127).getbbox() == expected
     assert framed.from_photo(box.reshape(2, 2)).ravel().tolist() == expected
 
 
 @pytest.mark.parametrize(
-    ("mask", "reason"), [(OWN[:50], "another shape"), (200 - OWN, "excludes the face"), (None, "is text")]
+    ("mask", "reason"), [(OWN[:50], "another shape"), (255 - OWN, "excludes the face"), (None, "is text")]
 )
 def test_an_unusable_mask_file_leaves_the_whole_photo(ada, mask, reason):
     Path("people/ada/01-masklabel.png").write_text("not found")

@@ -157,3 +157,9 @@ def test_every_rule_names_a_code_that_has_a_sentence() -> None:
     calls = [node for source in sources for node in ast.walk(ast.parse(source)) if isinstance(node, ast.Call)]
     codes = [call.args[2] for call in calls if ast.unparse(call.func) == "PhotoError"]
     assert {"no_face"} < {code.value for code in codes if isinstance(code, ast.Constant)} <= MESSAGES.keys()
+
+
+def test_a_grey_photo_is_accepted_with_a_lasting_warning(checker: PhotoChecker) -> None:
+    verdict = checker.check(encoded(PORTRAIT.convert("L"), "PNG"), [])
+    assert (verdict.accepted, verdict.code, verdict.message) == (True, "monochrome", MESSAGES["monochrome"])
+    assert Fingerprint.decode(verdict.fingerprint).is_monochrome

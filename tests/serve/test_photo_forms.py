@@ -46,6 +46,13 @@ def test_a_caption_without_the_class_word_has_a_warning_until_it_is_corrected(be
         assert ok(bench.a.put(URL, content=b"a photo", params={"caption": caption}))["code"] is None
 
 
+def test_a_captions_message_names_all_of_its_problems(bench):
+    photo = ok(bench.a.put(URL, content=b"a photo", params={"caption": "a {class_word} with red hair"}))
+    assert (photo["accepted"], photo["code"]) == (True, "caption_describes_person")
+    assert "(hair)" in photo["message"]
+    assert "says nothing about the scene" in photo["message"]
+
+
 def test_a_form_has_the_size_limit_of_a_photo(bench):
     assert ok(bench.a.put(URL, files={"file": bytes(2_000_000)}))["bytes"] == 2_000_000
     assert bench.a.put(URL, files={"file": bytes(1 << 21)}).json()["error"]["code"] == "body_too_large"

@@ -14,7 +14,7 @@ from fsspec.implementations.local import LocalFileSystem
 
 from magicid import storage
 from magicid.errors import ManifestError
-from magicid.people.lists.mask_files import is_mask, warn_of_unused_masks
+from magicid.people.lists.mask_files import RENAME_ACTION, is_mask, is_other_tools_mask, warn_of_unused_masks
 from magicid.people.lists.sidecars import captions, is_metadata, metadata
 from magicid.people.photo_formats import PHOTO_ENDINGS, RAW, RAW_ENDINGS, VIDEO, VIDEO_ENDINGS, has_ending
 from magicid.schema import Rejected
@@ -87,6 +87,8 @@ def people(location: str, files: list[str]) -> Iterator[dict[str, Any] | Rejecte
     metadata_captions = metadata(metadata_files, itertools.chain.from_iterable(photos.values()))
     parent_folders = {folder.rsplit("/", 1)[0] for folder, paths in photos.items() if paths and "/" in folder}
     for folder in sorted(folders):
+        if photos[folder] and is_other_tools_mask(folder.partition("/")[2]):
+            _log.warning("%s/%s: another tool's masks are not used; %s", display_name, folder, RENAME_ACTION)
         if photos[folder]:
             try:
                 folder_captions = captions(photos[folder], folders[folder], metadata_captions)

@@ -4,17 +4,25 @@ from __future__ import annotations
 
 import logging
 import posixpath
+import re
 from collections.abc import Sequence
 
 from magicid.runs.directory import MASK_SUFFIX
 from magicid.storage import public_name
 
+RENAME_ACTION = f"put each mask beside its photo, as NAME{MASK_SUFFIX}"
+_OTHER_TOOLS_NAME = re.compile(r"(?<![a-z])(masks?|masklabel|matte)(?![a-z])", re.IGNORECASE)
 _log = logging.getLogger(__name__)
 
 
 def is_mask(location: str) -> bool:
     """Return whether a file is named like a mask."""
     return location.endswith(MASK_SUFFIX)
+
+
+def is_other_tools_mask(name: str) -> bool:
+    """Return whether a file is named like a mask that is not read, such as `ada/1_mask.png` or `masks/1.png`."""
+    return not is_mask(name) and bool(_OTHER_TOOLS_NAME.search(name))
 
 
 def mask_location(photo: str) -> str:
