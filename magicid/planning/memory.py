@@ -32,6 +32,7 @@ _ZERO_3_LIVE_PARAMETERS = 1e9  # DeepSpeed's default for stage3_max_live_paramet
 _RECOGNISER_BYTES = 65e6 * 4  # ResNet-100 in float32
 _LARGEST_TEXT_LAYER = 0.19  # fraction of the text encoder: UMT5's embedding table
 _OFFLOADED_FACE = 0.3  # fraction of a decoded face's activations that is on the GPU at once while they are offloaded
+_KEPT_FOR_BACKWARD = 0.7  # fraction of a block's backward peak that it keeps for a single frame without checkpointing
 _CLIP_BYTES, _JOINED_TILES_BYTES = 24, 58  # per pixel and frame: a clip's copies beside the VAE, and while tiles blend
 
 
@@ -109,7 +110,8 @@ def training_memory(recipe: Recipe, size: Sizes) -> MemoryNeed:
     else:  # the layers before and after the blocks keep at most half of a forward pass
         activations, offloaded = saved + max(working, profile.forward / 2 * unit + face), 0.0
     if recipe.sft_skips_checkpointing:  # The batch still passes one frame at a time.
-        activations = max(activations, backward * size.blocks * _activation_unit(recipe, size, frames=1))
+        per_block = _KEPT_FOR_BACKWARD * backward * _activation_unit(recipe, size, frames=1)
+        activations = max(activations, size.blocks * per_block)
     if recipe.stills.times:
         activations = max(activations, _still_bytes(recipe, size))
     adapters = _adapter_parameters(recipe, size) * _TRAINED_ADAPTER_BYTES

@@ -60,7 +60,7 @@ class Repository(Section):
     frames: Annotated[int, StoredIfUsed()] = Field(
         0,
         ge=0,
-        description="Frames of the clips for training and validation, of the form 4k+1 and at least 5. 0, or a value "
+        description="Frames of the clips for training and validation, at least 5 and rounded up to 4k+1. 0, or a value "
         "above `sampling.frames`, uses `sampling.frames`, which evaluated and served videos always have.",
     )
     sampling_steps: int = Field(

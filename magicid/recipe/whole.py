@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import difflib
 import json
+import math
 import tomllib
 from collections.abc import Mapping
 from typing import Annotated, Any, TypeVar, cast
@@ -121,7 +122,7 @@ class Recipe(Section):
         }
         return _with_defaults(value, model_defaults[str(info.field_name)])
 
-    @pydantic.field_validator("sampling", "repository", "sft", "stills", "hpo")
+    @pydantic.field_validator("sampling", "sft", "stills", "hpo")
     @classmethod
     def _whole_latent_frames(cls, value: Section, info: pydantic.ValidationInfo) -> Section:
         key = "face_frames" if isinstance(value, Hpo) else "frames"
@@ -164,7 +165,11 @@ class Recipe(Section):
     @property
     def training_frames(self) -> int:
         """The number of frames of the photo clips, the clips for pairs and the validation clips."""
-        return min(self.repository.frames or self.sampling.frames, self.sampling.frames)
+        if not self.repository.frames:
+            return self.sampling.frames
+        # A recipe for another model inherits the shipped value, which is therefore rounded instead of rejected.
+        step = (_model_of(self.backbone) or VideoModel).frame_step
+        return min(math.ceil((self.repository.frames - 1) / step) * step + 1, self.sampling.frames)
 
     @property
     def sft_skips_checkpointing(self) -> bool:

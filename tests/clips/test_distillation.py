@@ -108,7 +108,7 @@ def test_only_the_clips_that_opt_in_change_their_ids():
 
 
 def test_costs_count_the_passes_of_each_mode():
-    settings = recipe.load("wan-480p", {"repository.quality": "fast"})
+    settings = recipe.load("wan-480p", {"repository.quality": "fast", "repository.frames": 0})
     costs = Costs(settings, published_sizes(settings))
     counted = [costs.clip(schema.TRAINED_CLIP), costs.clip(), costs.clip(quality="fast"), costs.video("fast")]
     assert [flops / costs.forward().total for flops in counted] == pytest.approx([4, 100, 4, 4])

@@ -74,3 +74,4 @@ def test_training_clips_are_shorter_and_evaluation_clips_stay_the_same(tmp_path)
     assert storage.read_arrays(run.path(clips[1].still_uri))["latents"].shape[1] == 2
     assert [new == old for new, old in zip(requests(short), requests(full))] == [False] * 4 + [True]
     assert requests(full.with_overrides({"repository.frames": 13})) == requests(full)
+    assert requests(full.with_overrides({"repository.frames": 6})) == requests(full), "rounded to latent frames"

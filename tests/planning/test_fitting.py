@@ -65,7 +65,7 @@ def test_lossless_settings_keep_three_gib_free_and_lossy_ones_never_serve_that(n
     [
         ("wan-480p", 79, {}, True),
         ("wan-trial", 22, {}, True),
-        ("wan-480p", 55, {}, False),
+        ("wan-480p", 58, {}, False),
         ("wan-480p", 79, {ACTIVATIONS: True}, False),
         ("wan-480p", 79, {"memory.sft_checkpointing": True}, False),
         ("wan-480p", 79, {"trainer.gradient_checkpointing": True}, False),

@@ -64,6 +64,16 @@ def test_each_estimate_is_at_most_a_quarter_above_the_count(folders, scorers, ca
         check_estimate(process, needs[process], counted)
 
 
+@pytest.mark.usefixtures("deepspeed_on_device")
+def test_the_estimate_covers_hunyuans_sft_without_checkpointing(folders):
+    """The case of `wan22-480p` above counts the same for Wan 14B."""
+    recipe = recipes.load("hunyuan-480p", {"backbone.path": str(folders["hunyuan-480p"])})
+    job = fitting.fit(recipe, published_sizes(recipe), 79)
+    counted = count_memory.trainer(job.recipe, face_frames=1)
+    assert "SFT" in counted
+    check_estimate(fitting.TRAINER, job.needs[fitting.TRAINER], counted)
+
+
 def test_the_estimate_follows_the_batch_size(folders):
     recipe = recipes.load("wan22-5b", {"backbone.path": str(folders["wan22-5b"]), **clip(33, 704, 1280)})
     found = fitting.fit(recipe, published_sizes(recipe), 30, replica=Replica(max_batch=4))
