@@ -29,7 +29,7 @@ def _region(half_width: float, top: float, bottom: float, bend: float = 0.0) -> 
 _CHEEKS, _FOREHEAD = _region(0.7, 0.3, 0.8), _region(0.45, -0.95, -0.55)
 _NOSE = _region(0.12, -0.5, 0.4)  # Too narrow and shiny to measure, but some of it is always bare.
 _CROWN = _region(0.6, -1.55, -1.3, bend=0.3)  # Above the usual hairline, but within the outline of a bald head.
-_UNEVEN = 12.0  # Cheeks whose colours typically lie this far from their median, in CIELAB, are partly covered.
+_COVERED = 12.0  # Cheeks are covered if their colours vary, or differ from the nose, by this CIELAB distance.
 _MIN_PLACES = 16  # A part with fewer visible places is not measured.
 
 
@@ -87,7 +87,8 @@ def _bare_skin(photos: Sequence[Pixels], landmarks: Sequence[Floats]) -> Floats:
         cheeks, forehead, nose = (_sample(photo, points, region) for region in (_CHEEKS, _FOREHEAD, _NOSE))
         if len(medians := _medians([cheeks, forehead, nose])) == 3:
             to_cheeks, to_forehead = (np.nanquantile(distances(nose, median), 0.25) for median in medians[:2])
-            votes.append(bool(np.nanmedian(distances(cheeks, medians[0])) > _UNEVEN and to_forehead < to_cheeks))
+            is_covered = max(np.nanmedian(distances(cheeks, medians[0])), to_cheeks) > _COVERED
+            votes.append(bool(is_covered and to_forehead < to_cheeks))
     return _FOREHEAD if 2 * sum(votes) > len(votes) else _CHEEKS
 
 

@@ -52,7 +52,9 @@ _ROUTES: dict[int, BaseRoute] = {}  # The first app's routes by position, which 
 def publish(run: str, identity_id: str, owner: str, value: float = 1.0) -> AdapterRef:
     """Publish a tiny adapter. A different `value` gives a different version."""
     tensors = {f"transformer.proj.lora_{side}.weight": torch.full((1, 2), value) for side in "AB"}
-    manifest = AdapterManifest(BASE_SHA256, "r" * 64, rank=1, alpha=1.0, owner=owner, consent=f"form of {identity_id}")
+    manifest = AdapterManifest(
+        BASE_SHA256, "r" * 64, rank=1, alpha=1.0, owner=owner, consent=f"s3://forms/{identity_id}"
+    )
     return adapters.publish(run, identity_id, adapters.to_bytes(tensors, 1, 1.0), manifest)
 
 

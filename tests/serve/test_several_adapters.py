@@ -50,8 +50,8 @@ def test_person_and_style_are_stored_and_returned(
     assert client.get(f"/v1/videos/{video['id']}").json()["lora"] == video["lora"]
     assert client.get("/v1/videos").json()["data"][0]["lora"] == video["lora"]
     (entry,) = endpoint.audit.read(subject=video["id"])
-    assert (entry.detail["model"], entry.detail["consent"]) == (f"{BASE}:{ada}", "form of ada")
-    audited = {"model": f"{BASE}:{oil}", "owner": "team-a", "consent": "form of oil"}
+    assert (entry.detail["model"], entry.detail["consent"]) == (f"{BASE}:{ada}", "s3://forms/ada")
+    audited = {"model": f"{BASE}:{oil}", "owner": "team-a", "consent": "s3://forms/oil"}
     assert entry.detail["further"] == [audited]
     job = endpoint.claim()
     assert [(adapter.target.identity_id, adapter.scale) for adapter in job.adapters] == [("ada", 0.8), ("oil", 1.5)]

@@ -78,7 +78,7 @@ def test_post_returns_a_stored_queued_video(endpoint: Endpoint, client: httpx.Cl
     assert client.get(f"/v1/videos/{video['id']}").json() == video
     (line,) = endpoint.audit.read(subject=video["id"])
     assert (line.action, line.tenant, line.request_id) == ("video.create", "team-a", job.request_id)
-    assert line.detail == {"model": video["model"], "owner": "team-a", "consent": "form of ada"}
+    assert line.detail == {"model": video["model"], "owner": "team-a", "consent": "s3://forms/ada"}
 
 
 def test_no_video_is_accepted_without_an_audit_log_entry(
