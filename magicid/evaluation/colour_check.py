@@ -11,10 +11,10 @@ from dataclasses import dataclass
 import numpy as np
 
 from magicid.evaluation.head_colours import HAIR, SKIN, Floats, Lab
+from magicid.recipe import Evaluation
 from magicid.schema import MetricRow
 
 MIN_CLIPS = 3  # With fewer, one dim scene would decide the median.
-_MARGIN = 1 / 3  # A clear step beyond the photos' range or from SFT, as a fraction of an axis's tolerance.
 _MOVED_SHARE = 0.75  # HPO must have moved this share of the clips in the same direction.
 _MIN_CHROMA = 5.0  # A greyer colour, as in a black-and-white photo, has no hue.
 
@@ -26,6 +26,7 @@ class Axis:
     Attributes:
         values: Computes the property from CIELAB colours (N, 3). It is NaN for a colour that lacks it.
         tolerance: The distance from the median photo that other light can explain, even if all photos share one light.
+        margin: The size of a clear step, beyond the photos' range or from SFT.
         directions: The words for a lower and a higher value.
     """
 
@@ -33,6 +34,7 @@ class Axis:
     name: str
     values: Callable[[Floats], Floats]
     tolerance: float
+    margin: float
     directions: tuple[str, str]
 
 
@@ -41,14 +43,15 @@ def _hue_degrees(colours: Floats) -> Floats:
     return np.where(np.hypot(a, b) >= _MIN_CHROMA, np.degrees(np.arctan2(b, a)), np.nan)
 
 
-AXES = (
-    Axis(SKIN, "L*", lambda colours: colours[:, 0], 15, ("darker", "lighter")),
-    Axis(SKIN, "hue angle", _hue_degrees, 25, ("redder", "yellower")),
-    # Black, grey and white hair have no hue angle.
-    Axis(HAIR, "L*", lambda colours: colours[:, 0], 25, ("darker", "lighter")),
-    Axis(HAIR, "a*", lambda colours: colours[:, 1], 15, ("less red", "redder")),
-    Axis(HAIR, "b*", lambda colours: colours[:, 2], 20, ("less yellow", "yellower")),
-)
+def _axes(settings: Evaluation) -> list[Axis]:
+    return [
+        Axis(SKIN, "L*", lambda colours: colours[:, 0], settings.skin_tolerance, 5, ("darker", "lighter")),
+        Axis(SKIN, "hue angle", _hue_degrees, 25, 8, ("redder", "yellower")),
+        # Black, grey and white hair have no hue angle.
+        Axis(HAIR, "L*", lambda colours: colours[:, 0], 25, 8, ("darker", "lighter")),
+        Axis(HAIR, "a*", lambda colours: colours[:, 1], 15, 5, ("less red", "redder")),
+        Axis(HAIR, "b*", lambda colours: colours[:, 2], 20, 7, ("less yellow", "yellower")),
+    ]
 
 
 @dataclass(frozen=True)
@@ -93,13 +96,13 @@ class PartColours:
             return None
         name = "hair or head covering" if self.part == HAIR else self.part
         if any(reading.is_moved for reading in self.readings):
-            action = "lower hpo.learning_rate or hpo.steps for this person, and train again"
+            action = "raise hpo.head_colour or lower hpo.learning_rate for this person, and train again"
             return f"HPO made the {name} {directions}, away from the photos", action
         action = f"add photos that show the {name} in daylight, or raise sft.steps for this person, and train again"
         return f"the {name} is {directions} in the clips than in the photos", action
 
 
-def compare(rows: Sequence[MetricRow], sft_rows: Sequence[MetricRow] = ()) -> list[PartColours]:
+def compare(settings: Evaluation, rows: Sequence[MetricRow], sft_rows: Sequence[MetricRow] = ()) -> list[PartColours]:
     """Compare one adapter's held-out clips with the photos. A part that fewer than `MIN_CLIPS` clips show is omitted.
 
     Args:
@@ -113,7 +116,8 @@ def compare(rows: Sequence[MetricRow], sft_rows: Sequence[MetricRow] = ()) -> li
         twins = {(row.prompt, row.seed): row.colours[part] for row in sft_rows if part in row.colours}
         photos, clips = np.array(shown[0].photo_colours[part]), np.array([row.colours[part] for row in shown])
         sft = np.array([twins.get((row.prompt, row.seed), [np.nan] * 3) for row in shown])
-        readings = [_read(axis, *map(axis.values, (photos, clips, sft))) for axis in AXES if axis.part == part]
+        axes = [axis for axis in _axes(settings) if axis.part == part]
+        readings = [_read(axis, *map(axis.values, (photos, clips, sft))) for axis in axes]
         photo, clip = (np.median(colours, axis=0).tolist() for colours in (photos, clips))
         parts.append(PartColours(part, photo, clip, list(filter(None, readings))))
     return parts
@@ -125,7 +129,7 @@ def _read(axis: Axis, photos: Floats, clips: Floats, sft: Floats) -> Reading | N
     if not len(photos) or np.isfinite(clips).sum() < MIN_CLIPS:
         return None
     low, high, median = float(photos.min()), float(photos.max()), float(np.nanmedian(clips))
-    centre, margin = float(np.median(photos)), _MARGIN * axis.tolerance
+    centre, margin = float(np.median(photos)), axis.margin
     is_outside = abs(median - centre) > axis.tolerance and not low - margin <= median <= high + margin
     paired = np.isfinite(clips - sft)
     if paired.sum() < MIN_CLIPS:

@@ -77,7 +77,9 @@ def measure(
             rows = [_row(seed, *clip, photos[person.name]) for seed, clip in enumerate(zip(each.clips, landmarks))]
             if each.source == "SFT":
                 sft_rows[case] = rows
-            parts = colour_check.compare(rows, sft_rows.get(case, []) if each.source == "HPO" else [])
+            parts = colour_check.compare(
+                recipe.evaluation, rows, sft_rows.get(case, []) if each.source == "HPO" else []
+            )
             flagged = {found.part for found in parts if found.warning}
             wrong = Counter(name for shown in traits for name in wrong_traits(shown, true_traits(person.look)[0]))
             for part, trait in _TRAITS.items():
@@ -112,14 +114,16 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(prog="python -m magicid.laboratory.colours", description=__doc__)
     parser.add_argument("--recipe", default="demo", help="face world recipe")
     parser.add_argument("--people", type=int, default=8, help="number of development people")
+    parser.add_argument("--skin-tolerance", type=float, help="replaces evaluation.skin_tolerance")
     for stage in ("sft", "hpo"):
         parser.add_argument(
             f"--{stage}", help=f"path of {stage.upper()} adapters, with {{person}} in place of the name"
         )
     options = parser.parse_args(arguments)
     adapters = {source: path for source, path in (("SFT", options.sft), ("HPO", options.hpo)) if path}
+    overrides = {} if options.skin_tolerance is None else {"evaluation.skin_tolerance": options.skin_tolerance}
     try:
-        recipe, subjects = recipes.load(options.recipe), people("dev", options.people)
+        recipe, subjects = recipes.load(options.recipe, overrides), people("dev", options.people)
         print(markdown(measure(recipe, subjects, clip_sets(recipe, subjects, adapters))))
     except MagicIDError as error:
         parser.error(str(error))

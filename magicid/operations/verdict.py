@@ -164,7 +164,8 @@ class Assessor:
         own = [row for row in verified.of_version(rows, version) if row.adapter_sha256 or owns_unnamed]
         share = verified.count(own, self.settings.same_person)
         method = own[0].method if own else ""
-        colours = colour_check.compare(own, [row for row in rows if row.method == "sft" and method == "hpo"])
+        sft_rows = [row for row in rows if row.method == "sft"] if method == "hpo" else []
+        colours = colour_check.compare(self.settings, own, sft_rows)
 
         # Until the evaluation has added its metrics to the manifest, the version has only some of its clips.
         awaits_training = is_last and not (requested and manifest.get("metrics"))

@@ -48,6 +48,13 @@ class Evaluation(Section):
         description="Share of the held-out clips that must be verified for the verdict `ready`. To change it after a "
         "run has started, set it in the run's `recipe.toml`.",
     )
+    skin_tolerance: Annotated[float, StoredIfUsed(), NotHashed()] = Field(
+        15.0,
+        gt=0,
+        le=100,
+        description="Difference in the skin's lightness (CIELAB L*) between the median clip and the median photo that "
+        "the verdict attributes to light. Like `ready_share`, it is read from the run's `recipe.toml`.",
+    )
     detection_size: int = Field(
         0, ge=0, description="Side of its face detector's square input, in pixels. 0 uses `rewards.detection_size`."
     )

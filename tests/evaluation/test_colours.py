@@ -8,6 +8,7 @@ import cv2
 import numpy as np
 import pytest
 
+from magicid import recipe
 from magicid.evaluation import colour_check, head_colours
 from magicid.evaluation.metrics import Metrics, Sample
 from magicid.evaluation.metrics.faces import FaceMetrics
@@ -18,6 +19,7 @@ from tests.real_faces import identity_folder, photo
 
 DIM, WARM = 0.45, (1, 0.97, 0.4)
 BLUE, RED, WHITE = (40, 70, 170), (180, 30, 40), (240, 240, 240)
+compare = functools.partial(colour_check.compare, recipe.load("wan-480p").evaluation)
 
 
 @pytest.fixture(scope="module")
@@ -63,7 +65,7 @@ def rows_of(photos, clips, masks=()):
 
 
 def warnings(photos, clips, sft=()):
-    parts = colour_check.compare(rows_of(photos, clips), rows_of(photos, sft))
+    parts = compare(rows_of(photos, clips), rows_of(photos, sft))
     assert [each.part for each in parts] == ["skin", "hair"]
     return {each.part: each.warning[0] for each in parts if each.warning}
 
@@ -116,6 +118,11 @@ def test_a_smaller_difference_counts_if_hpo_caused_it(head, name, gain, directio
     assert warnings(right, off) == warnings(right, off, sft=off) == warnings(right, right, sft=off) == {}
 
 
+def test_a_recipe_with_steady_light_flags_a_smaller_difference(head):
+    rows = rows_of([head("a2")], [head("a1")] * 3)
+    assert "darker" in colour_check.compare(recipe.load("demo").evaluation, rows)[0].warning[0]
+
+
 def test_a_full_beard_is_not_taken_for_skin(head):
     image, landmarks = head("b2")
     bearded, (eyes, mouth) = image.copy(), landmarks[[0, 3], 1]
@@ -137,9 +144,9 @@ def test_only_visible_parts_of_the_person_are_compared(head):
     mask[:brows] = 0
     cropped, faceless = (image[brows:], landmarks - (0, brows)), (image, landmarks * np.nan)
     for rows in (rows_of([whole], [whole] * 3, [mask]), rows_of([whole, faceless], [cropped] * 3)):
-        assert [each.part for each in colour_check.compare(rows)] == ["skin"]
-    assert colour_check.compare(rows_of([whole], [whole, whole, faceless])) == []
-    assert colour_check.compare(rows_of([faceless], [whole] * 3)) == []
+        assert [each.part for each in compare(rows)] == ["skin"]
+    assert compare(rows_of([whole], [whole, whole, faceless])) == []
+    assert compare(rows_of([faceless], [whole] * 3)) == []
 
 
 @pytest.mark.parametrize(("definition", "measured"), [("person", "c"), ("frame", "a2")])
