@@ -32,6 +32,7 @@ REASONS = {
     "hpo.learning_rate": "After a long SFT, it is a tenth to a third of SFT's rate, as the test below checks.",
     "hpo.batch_size": "A second pair per step would double the cost of HPO.",
     "hpo.face_frames": "The demo's clips have only 13 frames. A whole real clip would multiply the cost of a step.",
+    "hpo.head_colour": "It could flatten the light of a real scene, which the face world cannot show.",
     "hpo.rounds": "A further round costs hours on a real model, so the user decides whether to pay for it.",
     "hpo.target_likeness": "It decides only about further rounds, and its scale depends on the face recogniser.",
     "trainer.shift": "Each model trains with the shift that its authors sample with.",

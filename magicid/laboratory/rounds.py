@@ -10,7 +10,7 @@ import torch
 
 from magicid.laboratory.repositories import Repositories
 from magicid.laboratory.training import Trainer
-from magicid.method.retention import describe, guidance_weight
+from magicid.method.retention import describe, guidance_weight, sparing_exponent
 from magicid.method.rounds import TrainingData, accept, checkpoint_steps, choose, judge, may_fall_back, training_data
 from magicid.method.selection import with_identity_reward
 from magicid.models import locations
@@ -145,6 +145,7 @@ class Rounds:
             frame_step=self.repositories.backbone.model.frame_step,
             load_face=lambda: (self._likeness, person_of(self.person.references)),
             motion_weight=guidance_weight(data.retention, hpo),
+            sparing_exponent=sparing_exponent(data.retention, hpo),
             neutral_text=read_neutral_text(
                 self.repositories.run, self.settings, self.repositories.backbone.base_sha256
             ),

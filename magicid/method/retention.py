@@ -15,9 +15,9 @@ import numpy as np
 from magicid.errors import MagicIDError
 from magicid.method.shares import has_reward, motion_share, prompt_share
 from magicid.recipe import Hpo
+from magicid.recipe.training import INTACT_MOTION
 from magicid.schema import BASE_CLIP, TRAINED_CLIP, Candidate, Retention, ScoredClip
 
-INTACT_MOTION = 0.9  # From this share on, the motion counts as intact: another face alone changes a clip's motion.
 LOW_MOTION = 0.7  # A published adapter that keeps less gets a warning.
 LOW_PROMPT = 0.8  # The same for the prompt reward. In the face world, a third of the clips then show a wrong place.
 MIN_CLIPS = 4  # Fewer matched clips of the base model decide nothing.
@@ -70,8 +70,21 @@ def guidance_weight(start: Retention, hpo: Hpo) -> float:
     """
     if start.motion is None or not hpo.hold:  # The guidance acts through the reference loss.
         return 0.0
-    weight = float(np.interp(start.motion, [hpo.fully_guided_motion, INTACT_MOTION], [hpo.motion_guidance, 0.0]))
+    if hpo.fully_guided_motion == "never":
+        # The root rises quickly, because a mild loss already removes small actions, and then reacts little to noise.
+        weight = 2 * hpo.motion_guidance * math.sqrt(_lost_share(start))
+    else:
+        weight = float(np.interp(start.motion, [hpo.fully_guided_motion, INTACT_MOTION], [hpo.motion_guidance, 0.0]))
     return weight * _confidence(start)
+
+
+def sparing_exponent(start: Retention, hpo: Hpo) -> float:
+    """Return how fully `hpo.spare_fast_clips` applies, from 0 to 1.
+
+    A frozen adapter's fastest clips far exceed its median clip although they have lost motion too, so they are spared
+    less the more motion is clearly lost.
+    """
+    return 1 - _lost_share(start) * _confidence(start) if hpo.fully_guided_motion == "never" else 1.0
 
 
 def describe(start: Retention, hpo: Hpo) -> str:
@@ -134,6 +147,11 @@ def lost_prompt(published: Candidate | None) -> MagicIDError | None:
         "look for the photos' background in its clips in report.html; review the captions and masks, add photos "
         "from other places or lower sft.steps in the person's overrides, and run `magicid retrain`",
     )
+
+
+def _lost_share(start: Retention) -> float:
+    """Return the lost share of the intact motion, from 0 to 1. It is 0 if the motion was not measured."""
+    return 0.0 if start.motion is None else max(0.0, 1 - start.motion / INTACT_MOTION)
 
 
 def _confidence(start: Retention) -> float:

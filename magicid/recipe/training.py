@@ -13,6 +13,7 @@ from magicid.recipe.section import Section
 # The number of leading frames that the face-identity loss decodes. Later frames cost more, because decoding a frame
 # requires all earlier ones.
 FACE_LOSS_FRAMES = 9
+INTACT_MOTION = 0.9  # From this share on, the motion counts as intact: another face alone changes a clip's motion.
 FACE_MAX_NOISE = 0.9  # Above this noise level, the predicted clip is usually too blurred to recognise a face.
 
 
@@ -166,16 +167,18 @@ class Hpo(Section):
     motion_guidance: Annotated[float, AddedLater()] = Field(
         0.0,
         ge=0,
-        description="Maximum weight of the motion guidance, which changes the reference loss's target. The weight is "
-        "0 if a round's starting adapter keeps at least 90% of the base model's motion, and rises linearly to this "
-        "value at `fully_guided_motion`. It shrinks if noise could explain the lost motion. "
+        description="Weight of the motion guidance, which changes the reference loss's target. A person's weight "
+        "is 0 if a round's starting adapter keeps at least 90% of the base model's motion, and rises with the lost "
+        "motion as `fully_guided_motion` describes. It shrinks if noise could explain the lost motion. "
         "Above 0, checkpoint selection also compares with the base model. The paper uses 0.",
     )
-    fully_guided_motion: Annotated[float, AddedLater()] = Field(
-        0.5,
-        ge=0,
-        lt=0.9,
-        description="Share of the base model's motion at and below which the motion guidance has its maximum weight.",
+    fully_guided_motion: Annotated[Annotated[float, Field(ge=0, lt=INTACT_MOTION)] | Literal["never"], AddedLater()] = (
+        Field(
+            0.5,
+            description="Share of the base model's motion, below 0.9, at which a person's weight has risen linearly to "
+            "`motion_guidance` and stops growing. With `never`, it equals `motion_guidance` at about two thirds of the "
+            "motion and doubles for a frozen adapter, and `spare_fast_clips` weakens as more motion is lost.",
+        )
     )
     prompt_contrast: Annotated[float, AddedLater()] = Field(
         0.0,

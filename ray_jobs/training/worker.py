@@ -18,7 +18,7 @@ from magicid.backbones import load_backbone
 from magicid.backbones.pipeline import PipelineBackbone
 from magicid.backbones.shared_reading import move_together
 from magicid.backbones.token_parallel import split_tokens
-from magicid.method.retention import guidance_weight
+from magicid.method.retention import guidance_weight, sparing_exponent
 from magicid.method.rounds import checkpoint_steps
 from magicid.models.locations import resolve
 from magicid.out_of_memory import explained, training_stage
@@ -191,7 +191,8 @@ class TrainingWorker:
         """Return the pairs and clips of the task's HPO round, which load their tensors on first use."""
         run, key = self.run, (task.identity_id, task.hpo_round)
         faces = run.read(faces_uri(*key), FaceClip) if run.has(faces_uri(*key)) else []
-        motion_weight, neutral_text = guidance_weight(run.retention(*key), recipe.hpo), None
+        retention = run.retention(*key)
+        motion_weight, neutral_text = guidance_weight(retention, recipe.hpo), None
         if faces and motion_weight:
             neutral_text = read_neutral_text(run, recipe, run.stored_base_sha256() or self.backbone.base_sha256)
         return RoundData(
@@ -200,6 +201,7 @@ class TrainingWorker:
             frame_step=self.backbone.model.frame_step,
             load_face=lambda: (self._likeness, person_of(run.identity(task.identity_id).references)),
             motion_weight=motion_weight,
+            sparing_exponent=sparing_exponent(retention, recipe.hpo),
             neutral_text=neutral_text,
             load_head_colours=lambda: HeadColours.of(read_heads(run, run.identity(task.identity_id), self._faces)),
         )

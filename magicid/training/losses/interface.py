@@ -36,6 +36,7 @@ class RoundData:
         motion_weight: the person's weight of the motion guidance, from `magicid.method.retention`.
         neutral_text: the embeddings of `NEUTRAL_PROMPT`, without which `hpo.prompt_contrast` has no effect.
         load_head_colours: measures the head in the person's photos, and returns None if too few of them show it.
+        sparing_exponent: the exponent of the factors that spare fast clips, from the same measurement as the weight.
     """
 
     pairs: Pairs
@@ -45,6 +46,7 @@ class RoundData:
     motion_weight: float
     neutral_text: TextEmbeddings | None = None
     load_head_colours: Callable[[], HeadColours | None] = lambda: None
+    sparing_exponent: float = 1.0
 
 
 @dataclass(frozen=True)

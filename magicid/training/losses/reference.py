@@ -61,7 +61,9 @@ class ReferenceLoss(ClipLoss):
     def build(cls, hpo: Hpo, data: RoundData) -> Self:
         """Create the loss with the person's weight of the motion guidance."""
         motion_weight = data.motion_weight if hpo.motion_guidance else None
-        factors = fast_clip_factors(data.clips) if motion_weight and hpo.spare_fast_clips else None
+        factors = (
+            fast_clip_factors(data.clips, data.sparing_exponent) if motion_weight and hpo.spare_fast_clips else None
+        )
         return cls(hpo.hold, motion_weight, hpo.prompt_contrast, factors)
 
     @classmethod
@@ -97,15 +99,15 @@ def guided_target(reference_BCFHW: Tensor, base_BCFHW: Tensor, weight: float | T
     return reference_BCFHW + weight * (difference - difference.mean(dim=2, keepdim=True))
 
 
-def fast_clip_factors(clips: Mapping[str, OwnClip]) -> dict[str, float]:
+def fast_clip_factors(clips: Mapping[str, OwnClip], exponent: float = 1.0) -> dict[str, float]:
     """Return a factor below 1 for each clip whose latents vary more over time than those of the median clip.
 
     The mean over the frames removes appearance only where the picture stays in place. The appearance that remains grows
-    with the variance over time, so the factor is the median variance divided by the clip's own. This also weakens the
-    guidance for camera moves and cuts.
+    with the variance over time, so the factor is the median variance divided by the clip's own, raised to `exponent`.
+    This also weakens the guidance for camera moves and cuts.
     """
     # A causal VAE encodes the first frame differently from the others, even in a still clip.
     later_frames = {name: clip.latents[:, 1:] for name, clip in clips.items() if clip.latents.shape[1] > 2}
     variances = {name: latents.double().var(dim=1).mean().item() for name, latents in later_frames.items()}
     typical = median(variances.values()) if variances else 0.0
-    return {name: typical / variance for name, variance in variances.items() if variance > typical}
+    return {name: (typical / variance) ** exponent for name, variance in variances.items() if variance > typical}
