@@ -386,7 +386,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         _check_folder(options.out, recipe, stack)
         print(markdown(list(rows(Studio(recipe, subjects, stack), clips, options.out))))
         if options.picture:
-            picture(clips, subjects, options.out).quantize(256).save(options.picture, optimize=True)
+            picture(clips, subjects, options.out).save(options.picture, optimize=True, quality=90)
     except MagicIDError as error:
         parser.error(str(error))
 
