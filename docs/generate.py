@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterable, Iterator, Sequence
 from importlib import import_module
 from pathlib import Path
-from typing import Any, Literal, get_args, get_origin
+from typing import Annotated, Any, Literal, Union, get_args, get_origin
 from unittest import mock
 
 import typer
@@ -193,8 +193,10 @@ def _type_name(annotation: Any) -> str:
         return _choices(arguments)
     if origin is list or ... in arguments:
         return f"list of {_type_name(arguments[0])}"
-    if type(None) in arguments:
+    if origin is Annotated or type(None) in arguments:
         return _type_name(arguments[0])
+    if origin is Union:
+        return " or ".join(map(_type_name, arguments))
     names = {int: "integer", float: "number", str: "string", bool: "boolean", tuple: "two numbers", dict: "table"}
     return names[origin or annotation]
 
