@@ -40,6 +40,7 @@ _THUMBNAIL_HEIGHT = 144  # pixels
 _MASKED_COLOUR = (40, 90, 200)  # covers the parts of a photo that SFT does not learn
 _MASKED_OPACITY = 0.85
 _MAX_SEGMENTERS = 4  # Each takes about 1.8 GiB of memory, and can use several cores.
+_MAX_CAPTION_WARNINGS = 20  # in the terminal, where they must not bury the other warnings
 _UNCAPTIONED = (
     "photos without captions can put their background into the videos; "
     "set sft.auto_caption=true, or run `magicid identities caption`"
@@ -75,10 +76,13 @@ def main_warnings(people: Sequence[Looked]) -> list[str]:
         for warning in person.warnings:
             if any(is_kind(warning) for is_kind in kinds) or warning == _UNCAPTIONED:
                 ids.setdefault(warning, []).append(person.id)
-    return [
+    omitted = set(list(filter(is_about_captions, ids))[_MAX_CAPTION_WARNINGS:])
+    lines = [
         f"{first} and {len(others)} more: {warning}" if others else f"{first}: {warning}"
         for warning, (first, *others) in ids.items()
+        if warning not in omitted
     ]
+    return [*lines, f"about captions: the page has {len(omitted)} more"] if omitted else lines
 
 
 def look(rows: Sequence[ManifestRow], recipe: Recipe, workers: int) -> Iterator[Looked]:

@@ -4,6 +4,7 @@ import pytest
 
 from magicid import recipe
 from magicid.clips.prompts import load_prompts, shipped
+from magicid.people.contact_sheet import Looked, main_warnings
 from magicid.people.text_check import CheckedText, check_text
 from magicid.world import language
 
@@ -70,3 +71,9 @@ def test_the_shipped_prompts_and_the_face_worlds_captions_pass_unchanged():
     texts += [(language.caption(None, place), "person") for place in range(len(language.PLACES))]
     for text, class_word in texts:
         assert check_text(text, class_word) == CheckedText(text, ())
+
+
+def test_many_caption_warnings_do_not_bury_the_others():
+    warnings = [*(f"the caption of {number}.png is wrong" for number in range(50)), "two people appear often"]
+    lines = main_warnings([Looked("ada", "", warnings=warnings)])
+    assert lines[20:] == ["ada: two people appear often", "about captions: the page has 30 more"]

@@ -15,7 +15,8 @@ from magicid.backbones.base import TextEmbeddings, VideoBackbone, add_noise, vel
 from magicid.training.engine import Engine
 from magicid.training.lora import BASE
 
-PRIOR_WEIGHT = 0.5  # as in ai-toolkit; an unconstrained background gets halos
+# An unconstrained background gets halos. This term is divided by the person's area, not by the background's.
+PRIOR_WEIGHT = 0.5
 _MIN_AREA = 0.1  # limits the weight of a photo with a tiny mask
 
 
