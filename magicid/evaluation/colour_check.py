@@ -46,7 +46,8 @@ def _hue_degrees(colours: Floats) -> Floats:
 def _axes(settings: Evaluation) -> list[Axis]:
     return [
         Axis(SKIN, "L*", lambda colours: colours[:, 0], settings.skin_tolerance, 5, ("darker", "lighter")),
-        Axis(SKIN, "hue angle", _hue_degrees, 25, 8, ("redder", "yellower")),
+        # At the chroma of skin, about 20, a step of 14 degrees is as large as one of 5 in L*.
+        Axis(SKIN, "hue angle", _hue_degrees, 25, 14, ("redder", "yellower")),
         # Black, grey and white hair have no hue angle.
         Axis(HAIR, "L*", lambda colours: colours[:, 0], 25, 8, ("darker", "lighter")),
         Axis(HAIR, "a*", lambda colours: colours[:, 1], 15, 5, ("less red", "redder")),

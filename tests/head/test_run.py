@@ -68,6 +68,8 @@ def test_the_table_has_every_method_on_the_same_prompts_and_seeds(finished: Path
     inputs = {method: {(r.prompt, r.seed) for r in rows if r.method == method} for method in ("base", "sft", "hpo")}
     assert len(inputs["base"]) == 2
     assert inputs["base"] == inputs["sft"] == inputs["hpo"]
+    assert all(row.photo_colours["skin"] for row in rows)
+    assert any("skin" in row.colours for row in rows)
 
 
 def test_a_person_with_only_single_frame_sft_is_evaluated_and_published(finished: Path) -> None:
