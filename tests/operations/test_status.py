@@ -156,6 +156,7 @@ def test_json_is_complete_and_stable(run: Run) -> None:
     assert list(data) == [
         "format", "run", "at", "driver", "states", "stages", "tenants", "device_seconds", "device_seconds_total",
         "planned_person", "left_s", "attempts", "under_way", "failed", "stills",
+        "verified", "verdicts",
     ]  # fmt: skip
     assert data["format"] == 1
     assert data["driver"] == {

@@ -26,7 +26,9 @@ def test_results_are_printed_with_absolute_locations(tmp_path: Path, monkeypatch
     settings = recipe.load("face-world", {"fleet.report_identities": 1})
     accounts: Any = SimpleNamespace(run=run, ledger=book, recipe=settings, display=SimpleNamespace(console=console))
     assert summarise(accounts, "people.jsonl", run.path("report.html")) == 2
-    assert console.file.getvalue().splitlines() == [
+    verdicts, locations = console.file.getvalue().split("\n\n")
+    assert "the run has no adapter of this training" in " ".join(verdicts.split())
+    assert locations.splitlines() == [
         f"adapter  {run.location}/adapters/ada/v1",
         f"         and 1 more: magicid adapters list {run.location}",
         f"report   {run.location}/report.html",
