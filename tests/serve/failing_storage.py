@@ -21,6 +21,7 @@ def refuse_removal(monkeypatch, *texts):
 @contextmanager
 def outage(folder):
     """Make every read, listing and write in a folder fail, even for root, by linking its path to itself."""
+    folder.mkdir(exist_ok=True)
     moved = folder.rename(folder.with_suffix(".unavailable"))
     folder.symlink_to(folder)
     try:
