@@ -329,6 +329,7 @@ class MetricRow:
     face_sim_last_third: float | None = None
     colours: dict[str, list[float]] = field(default_factory=dict, hash=False)  # CIELAB of the skin and the hair
     photo_colours: dict[str, list[list[float]]] = field(default_factory=dict, hash=False)  # the same of each photo
+    trait_colours: float | None = None  # as traits, but only for the colours of the skin and the hair
 
 
 T = TypeVar("T")

@@ -41,9 +41,10 @@ def people(group: str, count: int, photos: int = 6) -> list[StudySubject]:
     """Create `count` cartoon people with `photos` photos each.
 
     `group` is `dev` for the people used to tune settings, or `test` for those used in reported results. `retest` is
-    for settings that were chosen after a result of `test` was known. The groups do not overlap.
+    for settings that were chosen after a result of `test` was known, and `third` for those chosen after that. The
+    groups do not overlap.
     """
-    offset = {"dev": 0, "test": 1, "retest": 2}[group]
+    offset = {"dev": 0, "test": 1, "retest": 2, "third": 7}[group]
     looks = sample_people(count, SEED + offset)
     subjects = []
     for i, look in enumerate(looks):

@@ -32,6 +32,7 @@ from magicid.planning.rehearsal_rows import Row
 from magicid.planning.sizes import sizes
 from magicid.recipe import Recipe
 from magicid.rewards import largest_face_px, registry
+from magicid.rewards.head_colours import HeadColours
 from magicid.rewards.likeness import FaceNetwork, Likeness
 from magicid.training import lora
 from magicid.training.engine import Engine
@@ -321,6 +322,7 @@ def _round_data(
         load_face,
         motion_weight=1.0,
         neutral_text=clip.text,
+        load_head_colours=HeadColours.plain_grey,
     )
 
 

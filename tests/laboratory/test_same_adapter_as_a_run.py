@@ -38,7 +38,7 @@ SMALLEST = {
     "sft.batch_size": 1, "hpo.steps": 2, "hpo.batch_size": 1, "hpo.static_share": 0.5, "hpo.learning_rate": 1e-4,
     "hpo.validate_every": 1, "hpo.validation_clips": 1, "hpo.rounds": 2, "hpo.target_likeness": 1.0,
     "stills.times": 0, "hpo.motion_guidance": 0.5, "sft.masked": True,
-    "hpo.prompt_contrast": 0.2, "hpo.spare_fast_clips": True,
+    "hpo.prompt_contrast": 0.2, "hpo.spare_fast_clips": True, "hpo.head_colour": 80, "hpo.fully_guided_motion": "never",
     "identities.min_photos": 2, "evaluation.clips": 0, "resources.threads": 0, "fleet.memory_limit_gib": 0,
 }  # fmt: skip
 

@@ -131,6 +131,16 @@ def test_the_recipe_sets_where_the_weight_reaches_its_maximum(share, weight):
     assert retention.guidance_weight(Retention(share, 1.0), settings) == pytest.approx(weight)
 
 
+def test_the_shipped_guidance_grows_and_spares_less_down_to_a_frozen_adapter():
+    hpo = recipe.load("wan-480p").hpo
+    starts = [Retention(share) for share in (None, 1.2, 0.9, 0.675, 0.324, 0.0)]
+    assert [retention.guidance_weight(start, hpo) for start in starts] == pytest.approx([0, 0, 0, 3, 4.8, 6])
+    assert [retention.sparing_exponent(start, hpo) for start in starts] == pytest.approx([1, 1, 1, 0.75, 0.36, 0])
+    assert {retention.sparing_exponent(start, GUIDED) for start in starts} == {1}, "started runs keep their rule"
+    noisy = Retention(0.6, motion_uncertainty=0.5)
+    assert (retention.guidance_weight(noisy, hpo), retention.sparing_exponent(noisy, hpo)) == (0, 1)
+
+
 def test_a_round_stored_without_an_uncertainty_keeps_its_exact_weight():
     stored = from_row(Retention, {"motion": 0.83, "prompt": 0.9})
     assert retention.guidance_weight(stored, GUIDED) == np.interp(0.83, [0.5, 0.9], [2, 0])

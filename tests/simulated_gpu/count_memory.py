@@ -27,6 +27,7 @@ from magicid.errors import RewardError
 from magicid.planning.memory import Replica
 from magicid.planning.rehearsal_parts import largest_face
 from magicid.recipe import Recipe
+from magicid.rewards.head_colours import HeadColours
 from magicid.rewards.likeness import Likeness
 from magicid.training import lora
 from magicid.training.engines import create_engine
@@ -130,12 +131,15 @@ def trainer(recipe: Recipe, face_frames: int) -> Peaks:
         hpo, reference = recipe.hpo.model_copy(update={"steps": 1}), lora.initial_state(engine.shapes, 0)
         pairs, clips = Pairs(pair=PairTensors("pair", "P_dy", clip, clip, text)), {}
         if hpo.likeness:
+            hpo = hpo.model_copy(update={"head_colour": 1.0})  # Turning it on must not exceed the estimate.
             likeness = Likeness(_backbone(recipe, "vae"), full_size.FullSizeRecogniser())
             landmarks = largest_face(recipe, likeness.spatial, face_frames)
             landmarks[:-4] = np.nan  # The loss then has to use the last latent frame.
             clips = {"clip": OwnClip("clip", clip, text, landmarks)}
         context = TrainingContext(engine, backbone, hpo, recipe.trainer, 6.0)
-        data = RoundData(pairs, clips, backbone.model.frame_step, lambda: (likeness, PERSON), 1.0, text)
+        data = RoundData(
+            pairs, clips, backbone.model.frame_step, lambda: (likeness, PERSON), 1.0, text, HeadColours.plain_grey
+        )
         objective = build_objective(context, data)
         peaks.count("HPO", lambda: optimize(context, objective, reference))
         if recipe.sft_skips_checkpointing:

@@ -40,6 +40,7 @@ def test_the_target_mixes_both_estimates_of_the_motion_and_keeps_the_persons_mea
 def test_only_clips_above_the_median_are_spared_at_any_scale_of_the_latents(scale):
     own = clips(still=(99, 0, 0), smile=(0, 0, scale), walk=(0, 0, 2 * scale))
     assert fast_clip_factors(own) == {"walk": 0.25}
+    assert fast_clip_factors(own, exponent=0.5) == {"walk": 0.5}
 
 
 def test_still_clips_and_clips_that_are_too_short_keep_the_whole_guidance():

@@ -15,10 +15,11 @@ class TraitMetrics:
     """Computes the column `traits`, which is 1 if a clip shows all of the person's visible traits, and 0 otherwise.
 
     The expected traits come from `Sample.look`, or else from the photos. The column is null without either, and for a
-    clip of several people, because the network reads the whole frame.
+    clip of several people, because the network reads the whole frame. `trait_colours` is the same check of only the
+    skin's and the hair's colour.
     """
 
-    columns = ("traits",)
+    columns = ("traits", "trait_colours")
 
     def __init__(self, reader: TraitReader) -> None:
         self.reader = reader
@@ -32,4 +33,5 @@ class TraitMetrics:
         if sample.further or (sample.look is None and not len(sample.photos)):
             return {}
         expected = self.reader.read(sample.photos) if sample.look is None else true_traits(sample.look)[0]
-        return {"traits": float(not wrong_traits(self.reader.read(sample.frames), expected))}
+        wrong = wrong_traits(self.reader.read(sample.frames), expected)
+        return {"traits": float(not wrong), "trait_colours": float({"skin", "hair colour"}.isdisjoint(wrong))}
