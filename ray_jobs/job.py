@@ -21,7 +21,7 @@ from magicid.recipe import Recipe
 from magicid.runs import ledger
 from magicid.runs.directory import Run, training_uri
 from magicid.runs.lease import Lease
-from magicid.schema import Clip, Made, Prompt
+from magicid.schema import Clip, Identity, Made, Prompt
 from ray_jobs import short_tasks, spreading
 from ray_jobs.arrivals import Arrivals
 from ray_jobs.clips import passes
@@ -79,11 +79,17 @@ class Job:
             return row
 
         attempted = self.recipe
+        rows_by_id = {row.id: row for row in rows}
+        reported: dict[str, list[str]] = {}
+
+        def report_warnings(person: Identity) -> None:
+            self.accounts.photos(rows_by_id[person.identity_id], person, reported.get(person.identity_id, ()))
+            reported[person.identity_id] = person.warnings
 
         def check_photos(missing: Sequence[ManifestRow]) -> None:
             nonlocal attempted
             attempted = self.fallback.apply(self.recipe)
-            problems.update(checks.check(attempted, self.run, self.name, missing))
+            problems.update(checks.check(attempted, self.run, self.name, missing, report_warnings))
 
         rows = self._map_isolating_failures(self._still_active(rows), prepare)
         until_done(
@@ -96,7 +102,7 @@ class Job:
         def to_member(row: ManifestRow) -> WaveMember:
             revision = starting.after_check(self.run, self.accounts.ledger, row, starts[row.id], problems.get(row.id))
             identity = self.run.identity(row.id)
-            self.accounts.photos(row, identity)
+            report_warnings(identity)
             recipe = self.recipe.for_identity(identity.overrides)
             if recipe.sft.tokens:
                 raise TrainingError(

@@ -172,16 +172,18 @@ class Accounts:
         verb = "flagged" if kind in FLAGGED_KINDS else "skipped"
         self.display.say(f"{verb} {kind} {name}: {error}", "yellow")
 
-    def photos(self, row: ManifestRow, person: Identity) -> None:
-        """Report which of a person's photos failed the checks, and log any warnings about the accepted photos."""
+    def photos(self, row: ManifestRow, person: Identity, reported: Sequence[str] = ()) -> None:
+        """Report the photos that failed the checks and the warnings about the others, except those in `reported`."""
         listed = len(person.originals or row.photos)  # The row may have gained photos since the check.
         left_out = max(0, listed - len(person.photos))  # each has a warning, and those come first
         # Photos outside a large collection's sample have no warning.
         left_out = next((index for index, text in enumerate(person.warnings) if is_about_collection(text)), left_out)
         for warning in person.warnings[:left_out]:
-            self.reject("photo", row.id, MagicIDError(warning, "replace the photo, or leave it out"))
+            if warning not in reported:
+                self.reject("photo", row.id, MagicIDError(warning, "replace the photo, or leave it out"))
         for remark in person.warnings[left_out:]:
-            self.display.say(f"{row.id}: {remark}", "yellow")
+            if remark not in reported:
+                self.display.say(f"{row.id}: {remark}", "yellow")
 
     def reject_clips(self, failed: Iterable[Made]) -> None:
         """Record the clips that failed on every attempt. A shared clip is reported once, not once per identity."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 
 import pyarrow as pa
@@ -39,7 +39,13 @@ def face_reader(recipe: Recipe, folder: str, detection_size: int) -> IdentityRew
     )
 
 
-def check(recipe: Recipe, run: Run, job: str, rows: Sequence[ManifestRow]) -> Iterator[tuple[str, Problem]]:
+def check(
+    recipe: Recipe,
+    run: Run,
+    job: str,
+    rows: Sequence[ManifestRow],
+    before_captioning: Callable[[Identity], None] = lambda person: None,
+) -> Iterator[tuple[str, Problem]]:
     """Check these people's photos and store the results. Yield each id with its error, or with None if it passed.
 
     The checks request no GPU: a CPU needs only seconds per photo, and generators and trainers may hold every GPU.
@@ -48,12 +54,14 @@ def check(recipe: Recipe, run: Run, job: str, rows: Sequence[ManifestRow]) -> It
 
     Args:
         job: the id of this driver process, under which attempts are counted.
+        before_captioning: receives each checked person who needs captions, before a GPU is requested.
     """
     arguments = {"recipe": recipe, "run": run, "job": job}
     uncaptioned: list[Identity] = []
     parts = [[row] for row in rows]
     for ((name, outcome),) in through(PhotoChecker, arguments, parts, recipe.resources.identity, gpus=0.0):
         if isinstance(outcome, Identity):
+            before_captioning(outcome)
             uncaptioned.append(outcome)
         else:
             yield name, outcome

@@ -119,7 +119,7 @@ def start(
             if hook := at.pop(moment, None):
                 hook(accounts, name)
 
-    def check(_: Recipe, run: Run, job: str, rows: Sequence[Any]) -> Iterator[tuple[str, Any]]:
+    def check(_: Recipe, run: Run, job: str, rows: Sequence[Any], *__: Any) -> Iterator[tuple[str, Any]]:
         for row in rows:
             if rejected_photos:
                 yield row.id, rejected_photos

@@ -39,11 +39,11 @@ def pools(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, float]]:
 
 def test_only_missing_captions_of_people_who_ask_for_them_are_generated(tmp_path: Path, pools: list) -> None:
     run, on_gpu = Run(str(tmp_path)), RECIPE.with_overrides({"resources.semantics.gpus": 0.25})
-    outcomes = checks.check(on_gpu, run, "job", [ENROLLED, ORDINARY])
+    outcomes = checks.check(on_gpu, run, "job", [ENROLLED, ORDINARY], lambda person: pools.append(person.identity_id))
     assert next(outcomes) == ("bruno", None)
     assert not run.has(identity_uri("ada")), "a driver that dies now must caption ada when it resumes"
     assert list(outcomes) == [("ada", None)]
-    assert pools == [("PhotoChecker", 0), ("PhotoCaptioner", 0.25)]
+    assert pools == [("PhotoChecker", 0), "ada", ("PhotoCaptioner", 0.25)], "findings come before the GPU"
     # The example manifest has the true captions, which the renderer wrote.
     assert run.identity("ada").captions == ["mine: a {class_word}", *ADA.captions[1:]]
     assert run.identity("bruno").captions == [""] * 6
