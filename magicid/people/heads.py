@@ -12,6 +12,7 @@ from PIL import Image
 
 from magicid import storage
 from magicid.people.masks import head_ellipse, read_mask
+from magicid.people.monochrome import is_monochrome
 from magicid.rewards.identity import IdentityReward
 from magicid.runs.directory import Run
 from magicid.schema import Identity
@@ -22,12 +23,12 @@ def read_heads(
 ) -> Iterator[tuple[NDArray[np.uint8], NDArray[np.uint8], NDArray[np.float32]]]:
     """Yield each photo (H, W, 3) with the mask (H, W) of the person's head and their landmarks (5, 2), in pixels.
 
-    A photo without a detected face is skipped. Raises StorageError or RewardError.
+    A photo without colour or a detected face is skipped. Raises StorageError or RewardError.
     """
     person = np.mean(identity.references, axis=0)
     for uri, mask_uri in zip_longest(identity.photos, identity.masks):
         pixels = np.array(Image.open(io.BytesIO(storage.read_bytes(run.path(uri)))).convert("RGB"))
-        if faces := detector.detect(pixels):
-            landmarks = max(faces, key=lambda face: float(face.embedding @ person)).landmarks
-            mask = head_ellipse(landmarks, *pixels.shape[:2])
-            yield pixels, np.minimum(mask, read_mask(run.path(mask_uri))) if mask_uri else mask, landmarks
+        face = max(detector.detect(pixels), key=lambda found: float(found.embedding @ person), default=None)
+        if face and not is_monochrome(pixels, face.box):
+            mask = head_ellipse(face.landmarks, *pixels.shape[:2])
+            yield pixels, np.minimum(mask, read_mask(run.path(mask_uri))) if mask_uri else mask, face.landmarks

@@ -38,7 +38,8 @@ def store_masks(
     """
     if not recipe.sft.masked:
         return [], []
-    uris, warnings = [""] * len(photos), []
+    uris = [""] * len(photos)
+    warnings: list[str] = []
     for index, (photo, photo_uri) in enumerate(zip(photos, photo_uris, strict=True)):
         try:
             uris[index] = _store_mask(photo, photo_uri, recipe, run, warnings.append)

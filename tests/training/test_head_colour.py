@@ -148,12 +148,15 @@ def test_the_hair_stays_within_the_pixel_limit_and_never_displaces_the_face(size
     assert max(decoder.decoded_pixels) <= FACE_PIXELS
 
 
-def test_the_person_is_found_beside_a_larger_bystander_and_one_photo_gives_no_range(detector, tmp_path, caplog):
+def test_the_person_is_found_beside_a_larger_bystander_and_one_colour_photo_gives_no_range(detector, tmp_path, caplog):
     group = Image.new("RGB", (900, 600))
     group.paste(Image.fromarray(photo("c")).resize((480, 600)))
     group.paste(Image.fromarray(photo("a1")).resize((240, 300)), (600, 100))
     group.save(tmp_path / "1.png")
-    identity = Identity("ann", "", ["1.png"], references=[detector.detect(photo("a2"))[0].embedding.tolist()])
+    group.convert("L").save(tmp_path / "grey.png")
+    identity = Identity(
+        "ann", "", ["1.png", "grey.png"], references=[detector.detect(photo("a2"))[0].embedding.tolist()]
+    )
     (head,) = read_heads(Run(str(tmp_path)), identity, detector)
     assert head[2][:, 0].min() > 600
     assert HeadColourLoss.build(HPO, RoundData(None, {}, 4, None, 0, None, lambda: HeadColours.of([head]))) is None

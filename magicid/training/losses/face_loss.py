@@ -66,7 +66,8 @@ class FaceLoss(ClipLoss):
         kept = {name: clip for name, clip in clips.items() if self.scorer.look(name, clip.landmarks, 0, 0) is not None}
         if skipped := len(clips) - len(kept):
             _log.warning(
-                "The face-identity loss skips %d of %d clips, whose close-up appears too late to be decoded.",
+                "The %s skips %d of %d clips, whose close-up appears too late to be decoded.",
+                self.title,
                 skipped,
                 len(clips),
             )
