@@ -60,7 +60,7 @@ class Plan:
     Attributes:
         variants: The preference training configurations to compare.
         hpo_steps: The HPO steps after which adapters are evaluated. The largest replaces the recipe's `hpo.steps`.
-        group: `dev`, `test` or `retest`, which selects the people and the half of the held-out prompts.
+        group: `dev`, `test`, `retest` or `third`, which selects the people and the half of the held-out prompts.
         people: The number of people.
         prompts: The number of held-out prompts.
         train_seeds: The training seeds. Every person is trained once per seed.
@@ -114,11 +114,14 @@ ONE_ROUND: Mapping[str, Any] = {
 }  # fmt: skip
 """Overrides for one HPO round of 60 steps and 20 base model clips, which the ablations call the short schedule."""
 
+DEMO_0_4_0: Mapping[str, Any] = {"hpo.head_colour": 0.0, "hpo.fully_guided_motion": 0.7}
+"""Overrides for the settings that `demo` has in version 0.4.0."""
+
 DEMO_0_3_0: Mapping[str, Any] = {
     "sft.masked": False, "sft.steps": 40, "sft.frames": 0, "sft.picture_shift": 0.0, "hpo.face_max_noise": 0.9,
     "hpo.prompt_contrast": 0.0, "hpo.spare_fast_clips": False, "hpo.likeness": 5.0, "hpo.motion_guidance": 2.25,
     "hpo.face_frames": 9, "hpo.steps": 180, "hpo.validate_every": 90, "hpo.pair_every": 5,
-    "hpo.fully_guided_motion": 0.5,
+    "hpo.fully_guided_motion": 0.5, "hpo.head_colour": 0.0,
 }  # fmt: skip
 """Overrides for the settings that `demo` has in version 0.3.0, with SFT on whole photos."""
 
@@ -314,6 +317,7 @@ DEV_TRUE_CFG = Plan(
     variants=(Variant("hpo"), NO_GUIDANCE),
     hpo_steps=(150,),
     overrides={
+        **DEMO_0_4_0,
         "sampling.guidance_scale": 1.0,
         "sampling.true_cfg_scale": 3.0,
         "sampling.negative_prompt": "a person",
@@ -322,8 +326,15 @@ DEV_TRUE_CFG = Plan(
 
 # Masked SFT, and the same on uncaptioned photos of one room, with and without masks.
 DEV_MASKS = Plan(variants=(Variant("hpo"),), hpo_steps=(150,))
-DEV_ONE_ROOM = dataclasses.replace(DEV_MASKS, one_room=True)
-DEV_ONE_ROOM_UNMASKED = dataclasses.replace(DEV_ONE_ROOM, overrides={"sft.masked": False})
+DEV_ONE_ROOM = dataclasses.replace(DEV_MASKS, one_room=True, overrides=DEMO_0_4_0)
+DEV_ONE_ROOM_UNMASKED = dataclasses.replace(DEV_ONE_ROOM, overrides={**DEMO_0_4_0, "sft.masked": False})
+
+# Trains `demo` on clips of 13 and of 9 frames, and evaluates both adapters on 13.
+DEV_SHORT_CLIPS = Plan(
+    variants=(Variant("hpo"), Variant("short_clips", {"repository.frames": 9}, named=False)),
+    hpo_steps=(150,),
+    prompts=16,
+)
 
 # The main result: the recipe as a run trains it, with checkpoint selection and further rounds.
 RECIPE = Plan(
@@ -333,6 +344,18 @@ RECIPE = Plan(
     people=8,
     prompts=20,
     steered=True,
+)
+
+# Compares `demo` with its settings of version 0.4.0, after its own SFT and after a thorough one.
+SFT_LENGTHS = dataclasses.replace(
+    RECIPE,
+    variants=tuple(
+        Variant(f"{method}_after_{steps}", {**overrides, "sft.steps": steps}, named=False, validated=True)
+        for method, overrides in (("hpo", {}), ("hpo_0_4_0", DEMO_0_4_0))
+        for steps in (50, 150)
+    ),
+    group="third",
+    steered=False,
 )
 
 CHEAPER = Plan(
@@ -437,11 +460,13 @@ PLANS = {
     "dev-parts": DEV_PARTS,
     "dev-single-frames": DEV_SINGLE_FRAMES,
     "dev-true-cfg": DEV_TRUE_CFG,
+    "dev-short-clips": DEV_SHORT_CLIPS,
     "dev-masks": DEV_MASKS,
     "dev-one-room": DEV_ONE_ROOM,
     "dev-one-room-unmasked": DEV_ONE_ROOM_UNMASKED,
     "recipe": RECIPE,
-    "recipe-retest": dataclasses.replace(RECIPE, group="retest"),
+    "recipe-retest": dataclasses.replace(RECIPE, group="retest", overrides=DEMO_0_4_0),
+    "sft-lengths": SFT_LENGTHS,
     "recipe-unmasked": dataclasses.replace(RECIPE, overrides=DEMO_0_3_0),
     "cheaper": CHEAPER,
     "likeness": LIKENESS,

@@ -355,6 +355,9 @@ class Study:
             storage.write_json(str(file), outcomes)
         trained_people = [person for person in self.people if person.name in trained]
         for step, step_adapters in zip(steps, zip(*trained.values())):
+            for person, adapter in zip(trained_people, step_adapters):  # Other experiments reuse them.
+                file = self.rows.file(variant.method, variant.setting, step, f"{self.rows.suffix}-{person.name}")
+                safetensors.torch.save_file(adapter, file.with_suffix(".safetensors"))
             for method in self._methods(variant):
                 self._evaluate_adapters(method, variant.setting, step, trained_people, step_adapters)
         self._save_results()

@@ -1,7 +1,7 @@
 """Tries a recipe on one face-world person without Ray, in about two CPU minutes.
 
 The trial runs SFT and one short HPO round with the job's code. It prints the losses and the metrics of held-out clips,
-and saves frames of these clips beside the person's photos. So few clips show only large effects.
+and saves frames of these clips beside the person's photos. Only large effects are visible in so few clips.
 """
 
 from __future__ import annotations
@@ -96,7 +96,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
     """Parse the command line, run the trial, and write its picture."""
     parser = argparse.ArgumentParser(prog="python -m magicid.laboratory.trial", description=__doc__)
     parser.add_argument("--recipe", default="demo", help="name or file of a recipe with the face world's models")
-    parser.add_argument("--set", nargs="+", default=[], metavar="KEY=VALUE", help="changes to the recipe")
+    parser.add_argument(
+        "--set", nargs="+", action="extend", default=[], metavar="KEY=VALUE", help="changes to the recipe"
+    )
     parser.add_argument("--full", action="store_true", help="keep the recipe's numbers of clips and HPO steps")
     parser.add_argument("--person", type=int, choices=range(_PEOPLE), default=0, help="the development person")
     parser.add_argument("--out", type=Path, default=Path("runs/trial"), help="folder for frames.png")

@@ -33,6 +33,7 @@ def test_one_wrong_trait_fails_a_clip_against_the_parameters_and_the_photos(metr
         look[position] = look[position] < 0.5
     samples = [Sample(FRAMES, 8, look=look), Sample(FRAMES, 8, photos=list(render_photos(look, 5, 1)))]
     assert [row["traits"] for row in metrics.measure_many(samples)] == [changed in (None, "shirt")] * 2
+    assert metrics.measure_many(samples)[0]["trait_colours"] == (changed != "skin_tone")
 
 
 def test_photos_may_differ_in_shape(metrics):
@@ -66,6 +67,7 @@ def test_no_loss_or_reward_uses_the_network():
     users = {name for name, file in MODULES.items() if uses.search(file.read_text())}
     allowed = (
         "magicid.evaluation.",
+        "magicid.laboratory.colours",  # It only compares the colour flag with the network.
         "magicid.recipe.evaluation",
         "magicid.world.traits",
         "magicid.world.training.traits",
