@@ -269,7 +269,8 @@ def _schema_type(schema: dict[str, Any]) -> str:
     if "enum" in schema or "const" in schema:
         return _choices(schema.get("enum") or [schema["const"]])
     if schema.get("type") == "array":
-        return f"list of {_schema_type(schema['items'])}"
+        items = _schema_type(schema["items"])
+        return f"list of ({items})" if "anyOf" in schema["items"] else f"list of {items}"
     if "minimum" in schema and "maximum" in schema:
         return f"{schema['type']} from {schema['minimum']:.15g} to {schema['maximum']:.15g}"
     return str(schema.get("type", "any"))

@@ -53,7 +53,7 @@ def test_the_result_of_the_first_test_set_is_stated():
 @pytest.mark.parametrize("page", [README, TROUBLESHOOTING], ids=["README", "troubleshooting"])
 def test_the_limits_of_verification_are_stated(page):
     assert '"Verified" checks the face, not the hair or the skin tone.' in page
-    assert re.search(r"Other people in a prompt .{0,100}we have not measured", page)
+    assert re.search(r"Other people in a prompt .{0,130}as strangers", page)
 
 
 def test_the_text_has_the_contribution_of_each_loss():

@@ -177,7 +177,7 @@ class Hpo(Section):
             0.5,
             description="Share of the base model's motion, below 0.9, at which a person's weight has risen linearly to "
             "`motion_guidance` and stops growing. With `never`, it equals `motion_guidance` at about two thirds of the "
-            "motion and doubles for a frozen adapter, and `spare_fast_clips` weakens as more motion is lost.",
+            "motion and doubles if none remains, and `spare_fast_clips` weakens as more motion is lost.",
         )
     )
     prompt_contrast: Annotated[float, AddedLater()] = Field(

@@ -43,6 +43,7 @@ SHORT_JOB = {
     "repository.trained_clips": SHIPPED.hpo.validation_clips, "repository.sampling_steps": 0, "stills.steps": 2,
     "stills.count": 1, "sft.steps": 2, "hpo.steps": 2, "trainer.log_every": 1, "evaluation.clips": 1,
     "stills.baseline": False, "identities.outlier_similarity": 0.3,  # Two steps gain nothing, and SFace stands in.
+    "hpo.head_colour": 80,  # The recipe offers this loss, but leaves it off.
 }  # fmt: skip
 FAST_CLIPS = {"evaluation.quality": "both"}  # This adds evaluation clips, and leaves the training as it is.
 
@@ -143,6 +144,7 @@ def test_every_stage_of_the_method_ran(home: Path) -> None:
     assert all(None not in (clip.embeddings, clip.motion_reward, clip.semantics_reward) for clip in clips)
     hpo_log = storage.read_table(run.path(training_uri("alex", "hpo", "log.parquet")))
     assert [row["step"] for row in hpo_log if -1 <= row["likeness"] <= 1] == [1, 2], "HPO used the face gradient"
+    assert any(row["head_colour"] > 0 for row in hpo_log)
     assert job.adapter_sha256(home / "run", "alex") != job.sft_sha256(run, "alex")
     evaluated = run.read_parts("evaluation/alex", MetricRow)
     assert {row.method for row in evaluated if row.error is None} == {"base", "sft", "sft_fast", "hpo", "hpo_fast"}
