@@ -32,6 +32,10 @@ CONDITIONS = {
     "True CFG: SFT": ("dev-true-cfg", "sft_captions"),
     "**True CFG: HPO**": ("dev-true-cfg", "hpo"),
 }
+CLIP_LENGTHS = {
+    "Trained on 13 frames": ("dev-short-clips", "hpo"),
+    "Trained on 9 frames": ("dev-short-clips", "short_clips"),
+}
 _MEANS = {  # heading -> the metric and its format
     "Face similarity": ("face_sim", ".2f"),
     "Traits": ("traits", ".0%"),
@@ -55,6 +59,7 @@ def blocks() -> dict[str, str]:
         "results": _table(STAGES, [*columns, "Face consistency", "Action accuracy"], intervals_for="hpo"),
         "results-losses": _table(LOSSES, columns),
         "results-conditions": _table(CONDITIONS, columns),
+        "results-clip-lengths": _table(CLIP_LENGTHS, columns),
     }
 
 

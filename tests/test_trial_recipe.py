@@ -40,4 +40,4 @@ def test_it_has_pairs_even_if_no_clip_of_the_adapter_can_win(flaw):
 def test_one_cut_does_not_turn_the_motion_guidance_off():
     base = [clip(f"base-{seed}", "V_s", seed=seed) for seed in range(TRIAL.repository.base_clips)]
     slower = [replace(each, motion_reward=0.4, has_cut=each.seed == 0) for each in base]
-    assert retention.guidance_weight(retention.measure(base, slower), TRIAL.hpo) == FULL.hpo.motion_guidance > 0
+    assert retention.guidance_weight(retention.measure(base, slower), TRIAL.hpo) > FULL.hpo.motion_guidance > 0
