@@ -77,6 +77,7 @@ PLACES = {
     "magicid.published.plan": "magicid.planning.downloads",
     "magicid.rehearsal": "magicid.planning.rehearsal",
     "magicid.rehearsal_parts": "magicid.planning.rehearsal_parts",
+    "magicid.report.readiness": "magicid.compat.readiness",
     "magicid.repository": "magicid.clips.wanted",
     "magicid.rewards.raft_weights": "magicid.models.download.raft_weights",
     "magicid.rewards.rows": "magicid.method.scale",

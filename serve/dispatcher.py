@@ -15,6 +15,7 @@ import math
 from collections.abc import Awaitable, Callable, Collection, Sequence
 
 from magicid.errors import StorageError
+from magicid.evaluation.verified import LOW_VERIFIED_RATE
 from serve.database import UNAVAILABLE_ERRORS
 from serve.readiness import CLIPS, MODERATION
 from serve.records.jobs import JobStore
@@ -23,7 +24,6 @@ from serve.records.removals import EXPIRED
 from serve.removal import Failures, remove_files
 from serve.settings import ServeSettings
 
-LOW_VERIFIED_RATE = 0.2  # A version with a lower share of verified videos gets a warning in the log.
 # Typically half of all videos are verified, so a rate below `LOW_VERIFIED_RATE` over this many videos is not chance.
 MIN_VIDEOS_FOR_WARNING = 10
 

@@ -17,7 +17,7 @@ ORDER = {
     "magicid": """
         version _build moved extras ids outcomes storage_errors errors storage schema markdown terminal machine
         devices external video_models recipe recipes out_of_memory models moderation runs backbones lora_formats rewards
-        method clips training compat world people adapters evaluation planning operations study report laboratory
+        method clips training world people adapters evaluation planning operations study report compat laboratory
     """,
     "ray_jobs": """
         imports ray_data process_limits ray_start cluster placement gpus memory_fallback people waves spreading clips

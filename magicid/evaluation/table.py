@@ -12,6 +12,7 @@ from magicid.evaluation import results, retention
 from magicid.evaluation.cells import cell
 from magicid.evaluation.intervals import LEVEL
 from magicid.evaluation.names import MEASURES, method_name, order
+from magicid.evaluation.verified import VerifiedShare
 from magicid.schema import MetricRow
 
 SHOWN = ("face_sim", "dynamic_magnitude", "prompt_score")  # The terminal shows one metric per reward.
@@ -52,6 +53,19 @@ def render_retention(cells: Mapping[str, Sequence[str]]) -> rich.table.Table:
     )
     for identity_id, row in cells.items():
         table.add_row(*map(Text, (identity_id, *row)))
+    return table
+
+
+def render_verified(shares: Mapping[str, VerifiedShare | None], limit: int | None = None) -> rich.table.Table:
+    """Build the table of the `limit` lowest verified shares, given by identity. An unmeasured adapter has None."""
+    table = rich.table.Table(box=None, padding=(0, 2, 0, 0), pad_edge=False)
+    for header in ("identity", "verified on held-out prompts"):
+        table.add_column(header, overflow="fold")
+    for name, found in sorted(shares.items(), key=lambda item: (item[1].share if item[1] else -1.0, item[0]))[:limit]:
+        text = Text(f"{found.share:.0%} ({found.counts})" if found else "not measured")
+        if found and found.is_low:
+            text.append(": too few, see the report", "yellow")
+        table.add_row(Text(name), text)
     return table
 
 

@@ -5,9 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from magicid.errors import MagicIDError
 from magicid.evaluation import results
 from magicid.runs.directory import Run
 from magicid.schema import MetricRow
+
+LOW_VERIFIED_RATE = 0.2  # The endpoint warns about a version with a lower share of verified videos.
 
 
 @dataclass(frozen=True)
@@ -28,6 +31,11 @@ class VerifiedShare:
     def share(self) -> float:
         """The fraction of the measured clips that are verified."""
         return self.verified / self.clips
+
+    @property
+    def is_low(self) -> bool:
+        """Whether the share deserves a warning."""
+        return self.share < LOW_VERIFIED_RATE
 
     @property
     def counts(self) -> str:
@@ -66,3 +74,16 @@ def count(rows: Sequence[MetricRow], threshold: float | None) -> VerifiedShare |
         return None
     verified = sum(row.face_sim is not None and row.face_sim >= threshold for row in measured)
     return VerifiedShare(verified, len(measured), len(rows) - len(measured))
+
+
+def read(run: Run, identity_id: str, version: str, threshold: float | None) -> VerifiedShare | None:
+    """Read the verified share of a published version, or None if it was not measured. Raises StorageError."""
+    return count(of_version(read_held_out(run, identity_id, version), version), threshold)
+
+
+def threshold_of(run: Run) -> float | None:
+    """Return the face similarity from which the run's clips are verified, or None if its recipe gives none."""
+    try:
+        return run.recipe().evaluation.same_person
+    except MagicIDError:  # For example, another release wrote the recipe.
+        return None

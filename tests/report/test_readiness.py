@@ -81,6 +81,17 @@ def test_the_report_the_summary_and_the_status_give_one_verdict(job):
     assert states == {name: row.state.code for name, row in rows_of(run).items()}
 
 
+def test_the_released_assessor_gives_the_same_verdict(job):
+    from magicid.report import readiness
+
+    run = job[0]
+    released = readiness.Assessor(run, {}, {}, None, verified.threshold_of(run))
+    for name, state in (("ada", State.READY), ("chidi", State.FLAGGED)):
+        row = released.assess(name)
+        assert (row.state, row.photo_uri) == (state, run.identity(name).photos[0])
+        assert row.verified == verified.read(run, name, row.version, released.threshold)
+
+
 def test_a_watched_status_reads_a_verdict_again_after_another_training_or_a_minute(run):
     before = status.read(run, now=0)
     storage.remove(run.path("evaluation"))
