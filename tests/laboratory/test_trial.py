@@ -21,7 +21,8 @@ def test_the_trial_prints_losses_and_metrics_and_saves_the_frames(tmp_path, caps
     printed = capsys.readouterr().out
     assert re.search(r"step 5, loss \S+ likeness \S+ head_colour \S+ held", printed)
     assert re.search(r"After HPO( \| -?\d+\.\d\d){5}", printed)
-    assert Image.open(tmp_path / "frames.png").height == 4 * 96
+    with Image.open(tmp_path / "frames.png") as picture:
+        assert picture.height == 4 * 96
 
 
 @pytest.mark.parametrize(
