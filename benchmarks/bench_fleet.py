@@ -4,16 +4,19 @@
     python -m benchmarks.bench_fleet --arrivals 3
     python -m benchmarks.bench_fleet --alone --recipe wan-480p
 
-Add --no-spread to any of them to simulate `fleet.spread = false`.
+Add --no-spread to any of them to simulate `fleet.spread = false`. With --save alone, the program stores the waiting
+times for `make docs`, which would take too long to simulate them itself.
 """
 
 from __future__ import annotations
 
 import argparse
+import json
 import random
 import statistics
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from itertools import accumulate
+from pathlib import Path
 
 from benchmarks.simulated_run import simulate, simulate_arrivals
 from benchmarks.simulated_times import transformer_plan
@@ -27,6 +30,7 @@ ENROLMENTS = 200
 ARRIVAL_CASES = [  # recipe, GPUs and load
     ("wan-480p", 64, 0.1), ("wan-480p", 64, 0.55), ("wan-480p", 8, 0.27), ("wan-480p", 8, 0.5), ("wan22-5b", 8, 0.5),
 ]  # fmt: skip
+SAVED_WAITS = Path(__file__).with_name("waiting_times.json")
 
 
 @dataclass(frozen=True)
@@ -54,6 +58,17 @@ def waits(recipe_name: str, gpus: int, load: float, seed: int = 1, *, spread: bo
     hours = outcome.to_adapter
     alone = simulate(settings, 1, gpus).first
     return Waits(alone, statistics.median(hours), statistics.quantiles(hours, n=20)[-1], outcome.busy)
+
+
+def save_waits() -> None:
+    """Simulate each of `ARRIVAL_CASES` with and without `fleet.spread`, and write `SAVED_WAITS`."""
+    cases = {str(case): [asdict(waits(*case, spread=spread)) for spread in (True, False)] for case in ARRIVAL_CASES}
+    SAVED_WAITS.write_text(json.dumps(cases, indent=2) + "\n")
+
+
+def saved_waits(recipe_name: str, gpus: int, load: float) -> list[Waits]:
+    """Return the stored results for one of `ARRIVAL_CASES`, with and without `fleet.spread`."""
+    return [Waits(**fields) for fields in json.loads(SAVED_WAITS.read_text())[str((recipe_name, gpus, load))]]
 
 
 def print_waits(sequences: int, *, spread: bool = True) -> None:
@@ -89,7 +104,11 @@ def main() -> None:
     parser.add_argument("--arrivals", type=int, metavar="N", help="instead, simulate N random sequences of enrolments")
     parser.add_argument("--alone", action="store_true", help="instead, simulate one person on idle clusters")
     parser.add_argument("--no-spread", dest="spread", action="store_false", help="lend no idle GPUs")
+    parser.add_argument("--save", action="store_true", help="instead, store the manual's waiting times")
     options = parser.parse_args()
+    if options.save:
+        save_waits()
+        return
     settings = recipe.load(options.recipe, {"fleet.spread": options.spread})
     if options.alone:
         print_alone(settings)

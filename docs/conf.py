@@ -6,6 +6,7 @@ a file that is not a page becomes a download.
 
 from __future__ import annotations
 
+import posixpath
 import re
 import shutil
 
@@ -46,15 +47,17 @@ html_use_index = False
 
 
 def add_navigation(app: Sphinx, page: str, source: list[str]) -> None:
-    """Turn each row of the README's table of pages into a section of the navigation.
+    """Turn each row of the table in docs/README.md into a section of the navigation.
 
     Sphinx warns about a page that is in no section, so a page that the table omits fails the build.
     """
     if page != root_doc:
         return
-    table = source[0].partition("\n## Documentation\n")[2].partition("\n## ")[0]
+    table = (app.srcdir / "docs/README.md").read_text()
+    source[0] += "\n```{toctree}\n:hidden:\n\nAll pages <docs/README.md>\n```\n"
     for topic, links in re.findall(r"^\| (.+?) \| (\[.+) \|$", table, re.M):
-        entries = "\n".join(f"{title} <{path}>" for title, path in re.findall(r"\[(.+?)\]\((.+?)\)", links))
+        pages = re.findall(r"\[(.+?)\]\((.+?)\)", links)
+        entries = "\n".join(f"{title} <{posixpath.normpath(f'docs/{path}')}>" for title, path in pages)
         source[0] += f"\n```{{toctree}}\n:hidden:\n:caption: {topic}\n\n{entries}\n```\n"
 
 

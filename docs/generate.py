@@ -19,6 +19,7 @@ from pydantic.fields import FieldInfo
 from docs import first_run_needs, result_tables, simulated_figures
 from magicid import markdown
 from magicid import recipe as recipes
+from magicid.cli.recipes import keys
 from magicid.planning import cards, fitting, plan
 from magicid.planning.memory import Replica
 from magicid.planning.sizes import published_sizes
@@ -36,6 +37,14 @@ PAGES_WITH_TABLES = (
     "docs/first-gpu-run.md",
     "docs/results.md",
 )
+COMMON_KEYS = (
+    "backbone.path", "sampling.frames", "sampling.height", "sampling.width", "prompts.file", "identities.min_photos",
+    "lora.rank", "lora.alpha", "sft.steps", "sft.learning_rate", "sft.masked", "sft.preview", "hpo.steps",
+    "hpo.learning_rate", "hpo.likeness", "hpo.motion_guidance", "hpo.head_colour", "hpo.rounds", "evaluation.clips",
+    "memory.gpu_gib", "fleet.spread", "training.loggers",
+)  # fmt: skip
+SHOWN_RECIPES = ("wan-480p", "demo")
+LONGEST_VALUE = 50  # characters; a longer value, such as a list of prompts, would fill its narrow column
 _GENERATED_TABLE = re.compile(r"(<!-- generated: ([\w-]+) -->\n).*?(<!-- end -->)", re.S)
 
 
@@ -112,8 +121,9 @@ def _argparse_command(name: str, parser: Any) -> list[str]:
 # ---- recipe keys and server settings -----------------------------------------------------------------------------
 
 
-def recipe_page() -> str:
-    blocks, video_model_defaults = [], {"backbone.max_sequence_length", "backbone.licence", "trainer.shift"}
+def _recipe_rows() -> dict[str, list[str]]:
+    """Return the cells of each recipe key: its name, default, shipped values and description."""
+    video_model_defaults = {"backbone.max_sequence_length", "backbone.licence", "trainer.shift"}
     video_model_defaults |= {f"sampling.{key}" for key in published_sizes(recipes.load("wan-480p")).model.sampling}
     video_model_defaults |= {
         "sampling.true_cfg_scale",
@@ -122,26 +132,34 @@ def recipe_page() -> str:
         "fast.shift",
         "fast.fresh_noise",
     }
+    shipped = [{key: value for key, value, _ in keys(recipes.load(name))} for name in SHOWN_RECIPES]
+    rows = {}
+    for key, field in _fields(recipes.Recipe):
+        default = "the model's" if key in video_model_defaults else _default(field)
+        values = [_shipped_value(recipe[key], default) for recipe in shipped]
+        rows[key] = [f"`{key}`", default, *values, f"{prose(field.description)} Values: {_values(field)}."]
+    return rows
+
+
+def _shipped_value(as_json: str, default: str) -> str:
+    cell = "not given" if as_json == "null" else f"`{as_json}`"
+    if len(as_json) > LONGEST_VALUE:
+        return "the default" if cell == default else "a long value"
+    return cell
+
+
+def recipe_page() -> str:
+    rows, heads = _recipe_rows(), ["Key", "Default", *SHOWN_RECIPES, "Meaning"]
+    blocks = ["## Common keys", table(heads, [rows[key] for key in COMMON_KEYS])]
     for section, field in recipes.Recipe.model_fields.items():
         if _is_model(field.annotation):
-            rows = [
-                [
-                    f"`{key}`",
-                    _values(own),
-                    "the model's" if key in video_model_defaults else _default(own),
-                    prose(own.description),
-                ]
-                for key, own in _fields(field.annotation, f"{section}.")
-            ]
-            blocks += [
-                f"## {section}",
-                prose(field.annotation.__doc__),
-                table(["Key", "Values", "Default", "Meaning"], rows),
-            ]
+            own_rows = [row for key, row in rows.items() if key.startswith(f"{section}.")]
+            blocks += [f"## {section}", prose(field.annotation.__doc__), table(heads, own_rows)]
     introduction = (
-        "The defaults apply where a recipe does not set a key. The shipped recipes set many of them: "
-        "`magicid recipes wan22-5b` prints one recipe's values. At the top level, `name` names the recipe in messages "
-        "and results, and `extends` names a shipped recipe to start from. See also [Recipes and models](../recipes.md)."
+        "A default applies only if neither your recipe nor one that it extends sets the key, so the tables also show "
+        "the values of two [shipped recipes](../recipes.md). `magicid recipes wan22-5b` prints any recipe's values, "
+        "including long ones. At the top level, `name` names the recipe in messages and results, and `extends` names "
+        "a shipped recipe to start from."
     )
     return page("Recipe keys", introduction, *blocks)
 
@@ -352,11 +370,10 @@ def _smallest_fit(recipe: recipes.Recipe) -> tuple[fitting.Fit, fitting.Fit]:
 def gpu_summary() -> str:
     rows = []
     for recipe in _gpu_recipes():
-        job, endpoint = _smallest_fit(recipe)
-        peak, host = max(job.peak_gib, endpoint.peak_gib), math.ceil(max(job.host_gib, endpoint.host_gib))
-        hours = plan.plan(recipe).hours_on(1, 20)
-        rows.append([f"`{recipe.name}`", GPU_SIZES[job.gpu_gib], f"{peak:.1f} GiB", f"{host} GiB", f"{hours:,.0f}"])
-    return table(["Recipe", "One GPU with", "Peak GPU memory", "Host memory", "H100-hours for 20 people"], rows, left=2)
+        if recipe.name != "hunyuan-paper":  # It reproduces the paper, and is too slow for a product.
+            job, _ = _smallest_fit(recipe)
+            rows.append([f"`{recipe.name}`", GPU_SIZES[job.gpu_gib], f"{plan.plan(recipe).hours_on(1, 20):,.0f}"])
+    return table(["Recipe", "[One GPU with](docs/gpus.md)", "H100-hours for 20 people"], rows, left=2)
 
 
 def gpu_details() -> str:
@@ -366,10 +383,11 @@ def gpu_details() -> str:
         peaks = [f"{need.total:.1f}" for need in (*job.needs.values(), *endpoint.needs.values())]
         headroom = f"{job.headroom_gib:.1f} / {endpoint.headroom_gib:.1f}"
         settings = [_choices(key.rpartition(".")[2] for key in fit.chosen) or "none" for fit in (job, endpoint)]
-        rows.append([f"`{recipe.name}`", f"{job.gpu_gib:g} GiB", *settings, *peaks, headroom])
+        host = math.ceil(max(job.host_gib, endpoint.host_gib))
+        rows.append([f"`{recipe.name}`", f"{job.gpu_gib:g} GiB", *settings, *peaks, headroom, host])
     heads = ["Recipe", "Usable", "Enabled for the job", "Enabled for the endpoint"]
     heads += ["Trainer", "Generator", "Motion scorer", "Prompt scorer", "Replica", "Headroom: job / endpoint"]
-    return table(heads, rows, left=4)
+    return table([*heads, "Host memory"], rows, left=4)
 
 
 def full_length() -> str:
@@ -408,11 +426,10 @@ def waiting_times() -> str:
         planned = plan.plan(recipe)
         hours = [planned.hours_to_first_adapter(preview=preview) for preview in (True, False)]
         videos = [f"{seconds.total:.3g} s" for seconds in planned.served_videos().values()]
-        passes = [recipe.passes(quality) for quality in planned.served_videos()]
-        cells = [*(f"{plan.format_hours(value)} h" for value in hours), *[*videos, "–"][:2], *[*passes, "–"][:2]]
+        cells = [*(f"{plan.format_hours(value)} h" for value in hours), *[*videos, "–"][:2], recipe.passes("standard")]
         rows.append([f"`{recipe.name}`", *cells])
     heads = ["Recipe", "Preview", "Final adapter", "Standard video", "Fast video"]
-    return table([*heads, "Transformer passes, standard", "Transformer passes, fast"], rows, left=1)
+    return table([*heads, "Transformer passes, standard"], rows, left=1)
 
 
 def fast_video() -> str:

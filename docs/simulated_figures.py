@@ -6,18 +6,16 @@ import json
 from collections.abc import Mapping
 from pathlib import Path
 
-from benchmarks.bench_fleet import BATCHES
+from benchmarks.bench_fleet import ARRIVAL_CASES, BATCHES, saved_waits
 from benchmarks.simulated_run import simulate, simulate_arrivals
 from benchmarks.simulated_times import Nodes
 from magicid import markdown
-from magicid.planning import plan
 from magicid.recipe import Recipe
 
 
 def blocks(recipes: Mapping[str, Recipe]) -> dict[str, str]:
     """Return the text of each generated block by its name, given the shipped GPU recipes by theirs."""
     wan = recipes["wan-480p"]
-    video_s = plan.plan(wan.with_overrides({"backbone.compile": True})).served_videos(4)["fast"].total
     trial = simulate_arrivals(recipes["wan-trial"], [0.0], 1, nodes=Nodes("rtx4090", gpus=1))
     ratios = json.loads((Path(__file__).parent / "results/loading.json").read_text())
     return {
@@ -30,13 +28,7 @@ def blocks(recipes: Mapping[str, Recipe]) -> dict[str, str]:
             [[process, f"{ratio:.2f}"] for process, ratio in ratios.items()],
             1,
         ),
-        "headline-times": "The job spreads one person's training over [idle GPUs](docs/fleet.md#idle-gpus).\nIn "
-        "[a simulation](docs/benchmarks.md#time-to-the-first-adapter), a `wan-480p` adapter takes\n"
-        f"{_minutes(wan, 8, Nodes())} minutes from the photos to publication on a running [node with eight H100s]"
-        "(docs/runbook.md#a-node-with-eight-gpus), with loading and scoring.\n"
-        "In [fast mode](docs/fast-mode.md), a compiled replica on four H100s\n"
-        f"needs [an estimated {video_s:.1f} seconds](docs/benchmarks.md#one-fast-video) from a request to a verified "
-        "480p video.\n",
+        "shared-cluster": _shared_cluster(),
     }
 
 
@@ -59,6 +51,16 @@ def _one_person(recipe: Recipe) -> str:
         for name, (settings, nodes) in cases.items()
     ]
     return markdown.table(["H100s in the cluster", *map(str, cluster_sizes)], rows, 1)
+
+
+def _shared_cluster() -> str:
+    rows = []
+    for name, gpus, load in ARRIVAL_CASES:
+        spread, unspread = saved_waits(name, gpus, load)
+        hours = [f"{value:.2f}" for value in (spread.median, spread.p95, unspread.median, unspread.p95)]
+        rows.append([f"`{name}`", str(gpus), f"{spread.busy:.0%}", *hours])
+    heads = ["Recipe", "GPUs", "GPUs busy", "Median", "95th percentile"]
+    return markdown.table([*heads, "Median without borrowing", "95th percentile without borrowing"], rows, 1)
 
 
 def _batches(recipe: Recipe) -> str:

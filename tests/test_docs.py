@@ -58,11 +58,10 @@ def test_every_link_resolves(name: str) -> None:
     assert broken == []
 
 
-def test_the_readme_lists_every_page() -> None:
-    """The README's table of pages is also the site's navigation."""
-    table = PAGES["README.md"].partition("\n## Documentation\n")[2].partition("\n## ")[0]
-    listed = set(re.findall(r"\]\((.+?)\)", table))
-    assert PAGES.keys() - listed == {"README.md"}
+def test_the_manual_lists_every_page() -> None:
+    """The table of pages is also the site's navigation."""
+    listed = {file for file, _ in links("docs/README.md")}
+    assert {name for name in PAGES if (ROOT / name).resolve() not in listed} == {"README.md", "docs/README.md"}
 
 
 @pytest.mark.parametrize("name", PAGES)
@@ -127,9 +126,17 @@ def test_the_generated_pages_are_up_to_date() -> None:
     assert stale == [], "run `make docs`"
 
 
-@pytest.mark.parametrize("name", ["cli", "recipe", "server-settings", "http-api", "metrics"])
+@pytest.mark.parametrize("name", ["cli", "server-settings", "http-api", "metrics"])
 def test_every_row_of_the_reference_has_a_description(name: str) -> None:
     assert re.findall(r"^\| (.*?) \|.* \|  \|$", PAGES[f"docs/reference/{name}.md"], re.M) == []
+
+
+def test_the_recipe_reference_describes_every_key_beside_its_shipped_values() -> None:
+    page = PAGES["docs/reference/recipe.md"]
+    assert [key for key in recipe.known_keys() if "." in key and f"\n| `{key}" not in page] == []
+    assert "| Values:" not in page, "a key has no description"
+    wan, demo = (recipe.load(name).sft.steps for name in ("wan-480p", "demo"))
+    assert f"| `sft.steps` | `1000` | `{wan}` | `{demo}` |" in page.partition("\n## backbone")[0]
 
 
 def test_every_shipped_recipe_is_listed_with_its_clip_size() -> None:

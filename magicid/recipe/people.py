@@ -38,8 +38,9 @@ class Identities(Section):
     caption_question: str = Field(
         "Describe this picture in one short sentence.",
         description="Question that `sft.auto_caption` and `magicid identities caption` ask the vision-language model "
-        "about each photo. If it is empty, as in the GPU recipes, the caption is built from separate answers about the "
-        "pose, clothes, background and light, which keeps the person's appearance out of it.",
+        "about each photo. If it is empty, the caption is built from separate answers about the pose, clothes, "
+        "background and light, which keeps the person's appearance out of it. The GPU recipes leave it empty, except "
+        "`hunyuan-paper`, which keeps the default question.",
     )
     correct_captions: Annotated[bool, StoredIfUsed(), NotHashed(Hash.STUDY)] = Field(
         False,

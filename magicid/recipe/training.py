@@ -81,8 +81,7 @@ class Sft(Section):
     masked: Annotated[bool, AddedLater()] = Field(
         False,
         description="Learn only the person from each photo. Outside the person's mask, the target is the base model's "
-        "prediction. All steps then train on single frames, and `pictures` decides only their noise levels. "
-        "Masks are untested on real video weights.",
+        "prediction. All steps then train on single frames, and `pictures` decides only their noise levels.",
     )
     segmenter: Annotated[str, AddedLater(), NotHashed(Hash.CHECKPOINT)] = Field(
         "",

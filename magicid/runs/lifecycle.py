@@ -1,7 +1,7 @@
 """The state machine of a person in a run: the states, the events, and the transitions that are allowed.
 
 `Ledger.apply` passes every change of a person's record through `transition`. The manifest, the enrolment queue, the
-commands and the stages only produce events. docs/architecture.md has the state diagram, and a test compares
+commands and the stages only produce events. docs/architecture.md lists the transitions, and a test compares
 its table with `TRANSITIONS`.
 """
 

@@ -13,6 +13,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+import tenacity
 
 from tests.head.shell import sh
 from tests.published_world import published_world
@@ -69,11 +70,17 @@ def head(installed: Path, home: Path) -> Iterator[dict[str, str]]:
 def finished(head: dict[str, str], home: Path) -> Path:
     """Complete one undisturbed run with the README's cluster commands, on a manifest with some bad rows."""
     assert {"RAY_AUTH_MODE", "RAY_AUTH_TOKEN"} <= {*head} & {*re.findall(r"RAY_\w+", CLUSTER)}
-    draw, submit = re.findall(r"^(magicid (?:examples|submit) .*(?:people|first))$", CLUSTER, re.M)
-    submit = submit.replace("people/", "$PWD/people/").replace("s3://bucket/first", "$PWD/runs/submitted")
+    commands = CLUSTER.replace("\\\n", "").replace("/shared/", "$PWD/").replace("runs/first", "runs/submitted")
+    draw, submit = re.findall(r"^(?:magicid examples|ray job submit) .*$", commands, re.M)
     sh(draw, home, head)
     spoil(home / "people" / "demo.jsonl")
-    assert "succeeded" in sh(f"{submit} {SMALL}", home, head)
+    once_ready = tenacity.Retrying(  # A new head's job agent may start late.
+        retry=tenacity.retry_if_exception(lambda error: "No available agent" in str(error)),
+        wait=tenacity.wait_fixed(2),
+        stop=tenacity.stop_after_delay(120),
+        reraise=True,
+    )
+    assert "succeeded" in once_ready(sh, f"{submit} {SMALL}", home, head)
     return home / "runs" / "submitted"
 
 

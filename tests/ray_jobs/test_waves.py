@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections import Counter, deque
 from contextlib import closing
-from dataclasses import replace
+from dataclasses import astuple, replace
 
 import pytest
 
-from benchmarks.bench_fleet import waits
+from benchmarks.bench_fleet import saved_waits, waits
 from benchmarks.simulated_cluster import Clock, Gpus, Pool
 from benchmarks.simulated_run import simulate
 from benchmarks.simulated_times import transformer_plan
@@ -213,6 +213,9 @@ def test_people_who_enrol_at_random_wait_little_longer_than_one_person_alone(gpu
     spread = waits("wan-480p", gpus, load)
     median, p95 = spread.median / simulated.median, spread.p95 / simulated.p95
     assert (median, p95) == pytest.approx(with_lending, abs=0.03)
+    advice = "run `python -m benchmarks.bench_fleet --save` and `make docs`"
+    for saved, current in zip(saved_waits("wan-480p", gpus, load), (spread, simulated), strict=True):
+        assert astuple(saved) == pytest.approx(astuple(current), abs=0.01), advice
 
 
 @pytest.mark.slow
