@@ -1,14 +1,17 @@
-"""Measures how a backup's cost grows with the number of videos that were deleted before the previous backup.
+"""Measures how a backup's cost grows with the number of videos or people deleted before the previous backup.
 
-    python -m benchmarks.bench_backup [DELETIONS ...]
+    python -m benchmarks.bench_backup [--people] [DELETIONS ...]
 
 The endpoint has SQLite, a local disk, two tiny adapters and no stored video, which is the worst case for the ratios.
-Each deletion leaves its row, its record in the run and two audit entries.
+A video leaves its row, its record in the run and audit entries. A person leaves a tombstone, a consent event, hashes
+and audit entries.
 """
 
 from __future__ import annotations
 
+import argparse
 import os
+import shutil
 import statistics
 import subprocess
 import sys
@@ -17,6 +20,7 @@ import time
 from dataclasses import asdict, replace
 from pathlib import Path
 
+from magicid.runs.tombstones import TOMBSTONES, tombstone
 from serve.tables import audit, take_downs
 from serve.take_downs import record
 from tests.serve.backup.site import Site
@@ -30,16 +34,37 @@ def site_with_deletions(folder: Path, count: int) -> Site:
     site = Site(folder)
     video_id = site.video("ada")
     ok(site.a.delete(f"/v1/videos/{video_id}"))
-    (first,), entries = site.endpoint.jobs.take_downs.find(), site.endpoint.audit.read(subject=video_id)
+    (first,) = site.endpoint.jobs.take_downs.find()
     video_ids = [f"video_{number:032x}" for number in range(1, count)]
     copies = [replace(first, item=record.video_key(each)) for each in video_ids]
     for copy in copies:
         record.write(site.run.location, copy)
     with site.endpoint.database.session() as connection:
         connection.execute(take_downs.insert(), [asdict(copy) | {"in_run": True} for copy in copies])
-        for entry in map(asdict, entries):
-            connection.execute(audit.insert(), [entry | {"id": None, "subject": each} for each in video_ids])
+    _copy_audit_entries(site, video_id, video_ids)
     return site
+
+
+def site_with_deleted_people(folder: Path, count: int) -> Site:
+    """Delete one enrolled person over HTTP, and copy what remains of them until there are `count` deletions."""
+    site = Site(folder)
+    first = site.create(site.a)
+    ok(site.a.delete(f"/v1/identities/{first}"))
+    hashes, names = site.endpoint.deleter.enrolments.hashes, [f"enrolled-{number:016x}" for number in range(1, count)]
+    kept, erased, events = hashes.of(first), folder / "run" / TOMBSTONES, folder / "run/consent/events"
+    for name in names:
+        shutil.copy(erased / f"{tombstone(first)}.json", erased / f"{tombstone(name)}.json")
+        shutil.copytree(events / tombstone(first), events / tombstone(name))
+        hashes.add(name, kept)
+    _copy_audit_entries(site, first, names)
+    return site
+
+
+def _copy_audit_entries(site: Site, subject: str, others: list[str]) -> None:
+    entries = site.endpoint.audit.read(subject=subject)
+    with site.endpoint.database.session() as connection:
+        for entry in map(asdict, entries):
+            connection.execute(audit.insert(), [entry | {"id": None, "subject": each} for each in others])
 
 
 def measure(site: Site) -> tuple[int, float, float]:
@@ -56,10 +81,14 @@ def measure(site: Site) -> tuple[int, float, float]:
 
 def main() -> None:
     """Print the medians for each number of deletions, and their ratios to the previous line."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("deletions", type=int, nargs="*", default=[100, 1000, 10_000])
+    parser.add_argument("--people", action="store_true", help="delete people instead of videos")
+    options = parser.parse_args()
     previous: list[float] = []
-    for count in map(int, sys.argv[1:] or ["100", "1000", "10000"]):
+    for count in options.deletions:
         with tempfile.TemporaryDirectory() as folder:
-            site = site_with_deletions(Path(folder), count)
+            site = (site_with_deleted_people if options.people else site_with_deletions)(Path(folder), count)
             site.back_up()
             medians = [statistics.median(values) for values in zip(*(measure(site) for _ in range(ROUNDS)))]
         files, command_s, copying_s = medians

@@ -119,7 +119,7 @@ def test_only_the_permission_module_decides_whether_a_person_may_be_used() -> No
     permission = ("magicid/people/permission.py", "magicid/people/consent.py", "magicid/people/consent_log.py")
     permission += ("magicid/people/blocks.py",)
     deletion = ("magicid/runs/", "magicid/operations/erasure", "magicid/people/same_photos.py")
-    deletion += ("serve/backup/denials.py",)  # It restores the tombstones themselves.
+    deletion += ("serve/backup/denials.py", "serve/backup/deleted_people_archive.py")  # They copy the tombstones.
     allowed = {"magicid.runs.tombstones": (*permission, *deletion), "magicid.people.consent_log": permission}
     wrong = []
     for file in MODULES.values():

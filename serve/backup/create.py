@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Iterable
 from contextlib import closing
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,8 +18,9 @@ from magicid.errors import StorageError
 from magicid.runs import ledger
 from magicid.runs.directory import Run
 from magicid.storage import join, public_name
+from magicid.storage.connection import call_with_retries
 from magicid.version import commit
-from serve.backup import database_copy, denials, files, folders, take_down_archive
+from serve.backup import database_copy, deleted_people_archive, denials, files, folders, take_down_archive
 from serve.backup.folders import Backup
 from serve.backup.people import PERSONAL_FOLDERS
 from serve.database import Database
@@ -60,8 +62,7 @@ def back_up(settings: ServeSettings, folder: str, report: Callable[[str], None] 
     index |= _copy(settings.clips_location, [""], location, folders.CLIPS)
     index |= _copy(join(settings.data, folders.CERTIFICATE), [""], location, folders.CERTIFICATE)
     index |= _copy(run.location, RUN_PARTS, location, folders.RUN)
-    index |= _copy(run.location, denials.FOLDERS, location, folders.RUN)
-    index |= _copy_take_downs(run, location, previous.run_location if previous else None)
+    index |= _copy_denials(run, location, previous.run_location if previous else None)
     _check_clips(videos, index, settings.clips_location, report)
     _check_adapters(ready, index, run, report)
     storage.write_json(join(location, folders.INDEX), header | {"files": index})
@@ -77,8 +78,7 @@ def back_up_permissions(settings: ServeSettings, folder: str) -> str:
     run = _check_folder(settings, folder, folders.newest_complete(folder))
     location = join(folder, folders.SHARED)
     folders.make_private(location)
-    _copy(run.location, denials.FOLDERS, location, folders.RUN)
-    _copy_take_downs(run, location, join(location, folders.RUN))
+    _copy_denials(run, location, join(location, folders.RUN), keep_removed=True)
     return location
 
 
@@ -154,14 +154,30 @@ def _copy_ledger(run: Run, location: str) -> _Index:
     return {name: {"size": len(data), "sha256": storage.sha256_bytes(data)}}
 
 
-def _copy_take_downs(run: Run, location: str, earlier_copy: str | None) -> _Index:
-    data, name = take_down_archive.pack(run.location, earlier_copy), f"{folders.RUN}/{take_down_archive.NAME}"
-    return {name: {"size": len(data), "sha256": storage.write_bytes(join(location, name), data)}} if data else {}
+def _copy_denials(run: Run, location: str, earlier_copy: str | None, *, keep_removed: bool = False) -> _Index:
+    """Copy the consent files, the tombstones and the take-downs. What deletions leave goes into two archives."""
+
+    def write(name: str, data: bytes | None) -> _Index:
+        path = f"{folders.RUN}/{name}"
+        return {path: {"size": len(data), "sha256": storage.write_bytes(join(location, path), data)}} if data else {}
+
+    listed: dict[str, str] = {}
+    for folder in denials.FOLDERS:
+        source = run.path(folder)
+        found = call_with_retries("list", source, "try again", partial(storage.fingerprints, source))
+        listed |= {f"{folder}/{name}": fingerprint for name, fingerprint in found.items()}
+    archive, others = deleted_people_archive.pack(run.location, listed, earlier_copy, keep_removed=keep_removed)
+    index = _copy_files(run.location, others, location, folders.RUN) | write(deleted_people_archive.NAME, archive)
+    return index | write(take_down_archive.NAME, take_down_archive.pack(run.location, earlier_copy))
 
 
 def _copy(source: str, parts: Iterable[str], location: str, folder: str) -> _Index:
     """Copy files and folders of `source` to a folder of the backup."""
+    names = [f"{part}/{name}".strip("/") for part in parts for name in storage.list_relative(join(source, part))]
+    return _copy_files(source, names, location, folder)
 
+
+def _copy_files(source: str, names: Iterable[str], location: str, folder: str) -> _Index:
     def copy(name: str) -> _Index:
         data = files.read_if_present(join(source, name))
         if data is None:  # It has expired or was deleted since the listing.
@@ -169,6 +185,5 @@ def _copy(source: str, parts: Iterable[str], location: str, folder: str) -> _Ind
         sha256 = storage.write_bytes(join(location, folder, name), data)
         return {f"{folder}/{name}": {"size": len(data), "sha256": sha256}}
 
-    names = [f"{part}/{name}".strip("/") for part in parts for name in storage.list_relative(join(source, part))]
     copied = files.for_each(copy, [name for name in names if not name.endswith(".partial")])
     return {name: entry for index in copied for name, entry in index.items()}

@@ -22,7 +22,7 @@ from magicid.runs import deletions, tombstones
 from magicid.runs.directory import Run
 from magicid.runs.tombstones import TOMBSTONES, tombstone
 from magicid.storage import join, public_name
-from serve.backup import files, folders, take_down_archive
+from serve.backup import deleted_people_archive, files, folders, take_down_archive
 from serve.backup.folders import Backup, Hashes
 from serve.records.audit import AuditEntry
 from serve.records.enrolment_rows import Enrolment
@@ -33,12 +33,14 @@ FOLDERS = (permission.FOLDER, TOMBSTONES)
 _REFERENCE = "repeated after a restore"
 _SKEW_S = 60.0  # Times of different machines are compared with this margin.
 
-_Copies = dict[str, str | None]  # The copies of one file: each location, with its SHA-256 if that was recorded.
+# The copies of one file: each location, with its SHA-256 if that was recorded, or with the content for an archive.
+_Copies = dict[str, str | bytes | None]
 
 
-def deleted_id_hashes(run_location: str) -> Collection[str]:
+def deleted_id_hashes(run_location: str) -> set[str]:
     """Return the id hashes of the people who have a tombstone in a run or its copy. Raises StorageError."""
-    return tombstones.erased(run_location)
+    archived = (uri for uri in deleted_people_archive.unpack(run_location) if posixpath.dirname(uri) == TOMBSTONES)
+    return tombstones.erased(run_location) | {posixpath.basename(uri).removesuffix(".json") for uri in archived}
 
 
 def run_copies(backup: Backup, report: Callable[[str], None]) -> dict[str, Hashes]:
@@ -77,7 +79,7 @@ def _check_readable(copies: Mapping[str, Hashes], known: Collection[str]) -> Non
     for copy in copies:
         files.read_if_present(join(copy, take_down_archive.NAME))
     for folder in (*FOLDERS, taken_down.FOLDER):
-        needed = [file for name, found in _sources(copies, folder).items() if name not in known for file in found]
+        needed = {file for name, found in _sources(copies, folder).items() if name not in known for file in found}
         files.for_each(storage.read_bytes, needed)
 
 
@@ -85,6 +87,9 @@ def _sources(copies: Mapping[str, Hashes], folder: str) -> dict[str, _Copies]:
     """Return the copies of each file in a folder of the run, by the file's path in the run."""
     sources: dict[str, _Copies] = defaultdict(dict)
     for copy, hashes in copies.items():
+        for path, data in deleted_people_archive.unpack(copy, hashes).items() if folder in FOLDERS else ():
+            if path.startswith(f"{folder}/"):
+                sources[path][join(copy, deleted_people_archive.NAME)] = data
         for name in storage.list_relative(join(copy, folder)):
             path = f"{folder}/{name}"
             if not name.endswith(".partial") and (hashes is None or path in hashes):
@@ -94,9 +99,9 @@ def _sources(copies: Mapping[str, Hashes], folder: str) -> dict[str, _Copies]:
 
 def _read_unchanged(copies: _Copies) -> Iterator[bytes]:
     """Yield the content of each copy, except of those that have changed since they were backed up."""
-    for location, sha256 in copies.items():
-        data = storage.read_bytes(location)
-        if sha256 in (None, storage.sha256_bytes(data)):
+    for location, recorded in copies.items():
+        data = recorded if isinstance(recorded, bytes) else storage.read_bytes(location)
+        if not isinstance(recorded, str) or recorded == storage.sha256_bytes(data):
             yield data
 
 
@@ -225,7 +230,7 @@ class Deletions:
             made: The copy's ISO 8601 time. If it is unknown, nothing is forgotten.
             present: The people who have files. A missing tombstone alone proves nothing, because it may have been lost.
         """
-        for person in {*map(tombstone, present)} - tombstones.erased(copy) - self._in_force:
+        for person in {*map(tombstone, present)} - deleted_id_hashes(copy) - self._in_force:
             if self._times.get(person, math.inf) + _SKEW_S < _seconds(made):
                 del self._times[person]
 
@@ -235,7 +240,7 @@ class Deletions:
         An operator can allow a deleted id again by removing its tombstone. An adapter that was published under that id
         after the deletion shows this, and such a person is not included.
         """
-        has_tombstone = tombstones.erased(copy) | self._in_force
+        has_tombstone = deleted_id_hashes(copy) | self._in_force
         candidates = [name for name in adapters.list_folders(copy) if tombstone(name) in self._times]
         allowed_again = {
             tombstone(name)

@@ -5,15 +5,11 @@ Records never change, so a new archive starts from an earlier one, and only the 
 
 from __future__ import annotations
 
-import io
-
 import pyarrow as pa
-import pyarrow.parquet as pq
 
-from magicid import storage, storage_errors
-from magicid.errors import StorageError
+from magicid import storage
 from magicid.people.taken_down import FOLDER
-from serve.backup import files
+from serve.backup import archives, files
 
 NAME = f"{FOLDER}.parquet"
 _SCHEMA = pa.schema([("uri", pa.string()), ("content", pa.binary())])
@@ -25,35 +21,18 @@ def pack(run: str, earlier_copy: str | None) -> bytes | None:
     Raises:
         StorageError: The run cannot be read, or the copy's storage is unavailable.
     """
-    table = _SCHEMA.empty_table()
-    try:
-        table = (earlier_copy and _read(earlier_copy)) or table
-    except StorageError as error:  # The earlier backup may be in cold storage.
-        if storage_errors.transient(error):
-            raise
+    table = archives.read_earlier(earlier_copy, NAME, _SCHEMA)
     stored = {f"{FOLDER}/{name}" for name in storage.list_relative(storage.join(run, FOLDER))}
     new = sorted(uri for uri in stored.difference(table["uri"].to_pylist()) if not uri.endswith(".partial"))
     contents = files.for_each(lambda uri: storage.read_bytes(storage.join(run, uri)), new)
     table = pa.concat_tables([table, pa.table([new, contents], schema=_SCHEMA)])
-    file = io.BytesIO()
-    pq.write_table(table, file, use_dictionary=False, write_page_checksum=True)
-    return file.getvalue() if len(table) else None
+    return archives.encode(table) if len(table) else None
 
 
 def unpack(copy: str) -> dict[str, bytes] | None:
     """Return the archived records of a run's copy by their paths, or None if it is damaged. Raises StorageError."""
-    if (table := _read(copy)) is None:
+    if (table := archives.decode(files.read_if_present(storage.join(copy, NAME)), _SCHEMA)) is None:
         return None
     records = dict(zip(table["uri"].to_pylist(), table["content"].to_pylist()))
     stays_in_folder = all(uri.startswith(f"{FOLDER}/") and ".." not in uri for uri in records)
     return records if stays_in_folder else None
-
-
-def _read(copy: str) -> pa.Table | None:
-    data = files.read_if_present(storage.join(copy, NAME))
-    if data is None:
-        return _SCHEMA.empty_table()
-    try:
-        return pq.ParquetFile(pa.BufferReader(data), page_checksum_verification=True).read().cast(_SCHEMA)
-    except (ValueError, OSError, pa.ArrowException):
-        return None

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import pytest
 
 from magicid import adapters, storage
@@ -50,6 +52,46 @@ def test_denials_since_the_backup_stay_in_force_wherever_they_survive(site: Site
     assert sorted(ledger.read(site.run)) == sorted([withdrawn, blocked])
     ok(site.a.put("/v1/identities/withdrawn/consent", json={"consent_status": "granted", "consent": "form 18"}))
     assert site.get("withdrawn")["consent_status"] == "granted"
+
+
+def test_more_deleted_people_add_no_files_to_a_backup_and_none_is_forgotten(site: Site) -> None:
+    run, deleted, counts = site.run.location, [], []
+    for name in ("1", "2"):
+        deleted.append(site.create(site.a, name))
+        ok(site.a.delete(f"/v1/identities/{name}"))
+        counts.append(len(storage.list_relative(site.back_up())))
+    assert counts[0] == counts[1]
+    tombstones.remember(run, deleted[0], photos=["found later"])
+    with mock.patch.object(storage, "read_bytes", wraps=storage.read_bytes) as read:
+        site.back_up()
+    assert [str(read.call_args_list).count(folder) for folder in ("/erased/", "/events/")] == [1, 0]
+    before = permission.read(run)
+    site.lose("run", "data")
+    site.restore()
+    assert permission.read(run) == before
+    assert tombstones.memory(run, deleted[0])["photos"] == ["found later"]
+
+
+def test_the_copy_of_the_permissions_keeps_a_tombstone_that_the_run_has_lost(site: Site) -> None:
+    site.back_up()
+    for name in ("ada", "bruno"):
+        erasure.delete(site.run.location, name)
+        site.back_up("--only-permissions")
+        storage.remove(site.run.path(tombstones.TOMBSTONES))
+    site.restore()
+    assert adapters.list_identities(site.run.location) == []
+
+
+def test_a_damaged_archive_of_deleted_people_stops_a_restore_unless_it_is_older(site: Site) -> None:
+    first = site.back_up()
+    erasure.delete(site.run.location, "ada")
+    (site.back_up() / "run/erased.parquet").write_bytes(b"damaged")
+    site.back_up()
+    site.lose("run", "data")
+    assert "erased.parquet is damaged" in site.restore(first, code=2)
+    assert adapters.list_identities(site.run.location) == []
+    assert "is skipped" in site.restore()
+    assert permission.is_deleted(site.run.location, "ada")
 
 
 def test_a_deletion_by_command_that_only_the_database_remembers_stays_in_force(site: Site) -> None:
