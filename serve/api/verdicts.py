@@ -31,6 +31,12 @@ _TENANT_TEXTS = {
     "unreadable": ("the measurements cannot be read", "try again later, or ask the operator"),
     "unfinished": ("the last training or its measurement has not finished", f"wait for it, or {_JUDGE}"),
 }
+# Tenants may read these problems, but the operator's advice names recipe keys and commands.
+_TENANT_ACTIONS = {
+    "skin_colour": "add photos that show the skin in daylight and train again, or ask the operator",
+    "hair_colour": "add photos that show the top of the head in daylight and train again, or ask the operator",
+    "training_warning": "add sharp, captioned photos from different places and train again, or ask the operator",
+}
 
 router = APIRouter(tags=["identities"])
 
@@ -86,4 +92,4 @@ def _read(call: Call, target: Target, *, is_pinned: bool) -> ModelVerdict:
 
 def _describe(problem: Problem) -> VerdictProblem:
     message, action = _TENANT_TEXTS.get(problem.code, (problem.problem, problem.action))
-    return VerdictProblem(code=problem.code, message=message, action=action)
+    return VerdictProblem(code=problem.code, message=message, action=_TENANT_ACTIONS.get(problem.code, action))

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from magicid import adapters, recipe, storage
+from magicid.operations.verdict import PROBLEM_STATES, Problem
 from magicid.report import reading
 from magicid.schema import MetricRow
+from serve.api import verdicts
 from tests.serve.endpoint import BASE, publish
 from tests.serve.enrolment_bench import Bench, ok
 
@@ -55,6 +59,14 @@ def test_the_api_gives_the_reports_verdict_and_accepts_videos_of_everyone(bench)
     assert (chidi["verified"], chidi["clips"], chidi["problems"][0]["code"]) == (8, 12, "few_verified")
     for name in STATES:
         assert bench.root.post("/v1/videos", json={"model": f"{BASE}:{name}", "prompt": "a person nods"}).is_success
+
+
+def test_a_tenant_gets_no_advice_that_only_the_operator_can_follow(bench):
+    (colour,), (share,) = (ok(verdict(*asked))["problems"] for asked in ((bench.b, "bruno"), (bench.a, "chidi")))
+    assert colour["message"] == "the skin is darker in the clips than in the photos"
+    others = [Problem(code, "", "lower hpo.steps") for code in PROBLEM_STATES if code != share["code"]]
+    for action in (colour["action"], share["action"], *(verdicts._describe(each).action for each in others)):
+        assert not re.search(r"\w\.\w|`", action)
 
 
 def test_each_version_has_its_own_verdict(bench):
