@@ -29,6 +29,11 @@ from magicid.runs.directory import Run
 from magicid.runs.ledger import Record
 from magicid.runs.stills import StillSet
 
+__all__ = [
+    "DRIVING", "ENDED", "FORMAT", "GO_ON", "INTERRUPTED", "LOST", "MAX_WITH_STILLS", "MAX_WITH_VERIFIED", "NEVER",
+    "STATES", "STOPPED", "Driver", "NoRun", "Status", "Tenant", "duration", "read", "to_json",
+]  # fmt: skip
+
 FORMAT = 1  # the version of `to_json`'s output; it increases when a key changes its meaning or is removed
 INTERRUPTED = "interrupted"  # running according to the ledger, but no driver is alive; the next job resumes it
 STATES = (ledger.WAITING, ledger.RUNNING, INTERRUPTED, ledger.DONE, ledger.FAILED, ledger.CANCELLED)
