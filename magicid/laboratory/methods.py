@@ -298,11 +298,11 @@ DEV_PARTS = Plan(
     variants=(
         Variant("hpo"),
         NO_GUIDANCE,
-        Variant("no_pairs", {"hpo.beta": 1e-3, "hpo.pair_every": 180}, named=False),
+        Variant("no_pairs", {"hpo.beta": 1e-3, "hpo.pair_every": 150}, named=False),
         Variant("no_face_loss", {"hpo.likeness": 0.0}, named=False),
+        Variant("no_colour_loss", {"hpo.head_colour": 0.0}, named=False),
     ),
-    hpo_steps=(180,),
-    overrides=DEMO_0_3_0,
+    hpo_steps=(150,),
 )
 
 # Unmasked SFT with the GPU recipes' noise levels, with nearly all steps on single frames.
@@ -334,6 +334,7 @@ DEV_SHORT_CLIPS = Plan(
     variants=(Variant("hpo"), Variant("short_clips", {"repository.frames": 9}, named=False)),
     hpo_steps=(150,),
     prompts=16,
+    overrides={"hpo.head_colour": 80.0},
 )
 
 # The main result: the recipe as a run trains it, with checkpoint selection and further rounds.
@@ -462,6 +463,7 @@ PLANS = {
     "dev-true-cfg": DEV_TRUE_CFG,
     "dev-short-clips": DEV_SHORT_CLIPS,
     "dev-masks": DEV_MASKS,
+    "dev-adapters": dataclasses.replace(DEV_MASKS, people=8),  # for the modules `together` and `colours`
     "dev-one-room": DEV_ONE_ROOM,
     "dev-one-room-unmasked": DEV_ONE_ROOM_UNMASKED,
     "recipe": RECIPE,

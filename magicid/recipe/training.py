@@ -155,7 +155,7 @@ class Hpo(Section):
         0.0,
         ge=0,
         description="Weight of the head-colour loss, which acts where the colours of the skin and the hair leave the "
-        "range of the person's photos. It can flatten a scene's light. `demo` uses 80, and the paper 0.",
+        "range of the person's photos. It can flatten a scene's light. The paper has no such loss.",
     )
     hold: Annotated[float, NotHashed(Hash.CHECKPOINT, when=lambda hpo: not hpo.trains_on_own_clips)] = Field(
         1.0,
