@@ -13,7 +13,7 @@ from magicid.evaluation.metrics.sample import Columns, Sample, map_samples
 from magicid.out_of_memory import is_out_of_memory
 from magicid.rewards.frames import evenly_spaced
 from magicid.rewards.identity import identity_reward
-from magicid.rewards.matching import MAX_FACES, FrameFaces, Match, embeddings_of, landmarks_of, match_person
+from magicid.rewards.matching import MAX_FACES, FrameFaces, embeddings_of, landmarks_of, match_person
 from magicid.rewards.several import Likenesses, likenesses
 from magicid.schema import FRAME_DEFINITION, PERSON_DEFINITION
 
@@ -60,7 +60,7 @@ class FaceMetrics:
             found = [FrameFaces.of(faces) for faces in self.recogniser.detect_all(frames, MAX_FACES)]
             match = match_person(found, sample.references, duration_s)
             colours = _colour_columns(sample, frames, landmarks_of(found, match.scored_faces if match else {}))
-            return person_columns(found, sample.references, match) | colours
+            return person_columns(found, sample.references, duration_s) | colours
         except Exception as error:
             if is_out_of_memory(error):
                 raise  # the clip is not at fault
@@ -73,12 +73,13 @@ def _colour_columns(sample: Sample, frames: NDArray[np.uint8], landmarks_F52: ND
     return {"colours": head_colours.of_clip(frames, landmarks_F52, photos), "photo_colours": photos.colours}
 
 
-def person_columns(frames: Sequence[FrameFaces], references: NDArray[Any], match: Match | None) -> Columns:
+def person_columns(frames: Sequence[FrameFaces], references: NDArray[Any], duration_s: float) -> Columns:
     """Compute the columns of `face_columns` for the face that matches the person, given all faces of each frame.
 
     `face_sim` is lowered if the person is absent for more than a moment, so such a clip does not count as verified.
     """
     embeddings = np.full((len(frames), references.shape[-1]), np.nan)
+    match = match_person(frames, references, duration_s)
     if match is None:
         return face_columns(embeddings, references)
     embeddings[list(match.scored_faces)] = embeddings_of(frames, match.scored_faces)
