@@ -290,6 +290,8 @@ class Study:
         adapters = {step: [snapshots[step] for snapshots in trained] for step in at}
         flat = {f"{s:04d}/{name}": stack for s in starts for name, stack in stacked(adapters[s]).items()}
         safetensors.torch.save_file(flat, adapter_file)
+        for step in starts:
+            self._save_adapters(method, setting, step, self.people, adapters[step])
         for step in at:
             self._evaluate_adapters(method, setting, step, self.people, adapters[step])
         self._save_results()
@@ -355,12 +357,18 @@ class Study:
             storage.write_json(str(file), outcomes)
         trained_people = [person for person in self.people if person.name in trained]
         for step, step_adapters in zip(steps, zip(*trained.values())):
-            for person, adapter in zip(trained_people, step_adapters):  # Other experiments reuse them.
-                file = self.rows.file(variant.method, variant.setting, step, f"{self.rows.suffix}-{person.name}")
-                safetensors.torch.save_file(adapter, file.with_suffix(".safetensors"))
+            self._save_adapters(variant.method, variant.setting, step, trained_people, step_adapters)
             for method in self._methods(variant):
                 self._evaluate_adapters(method, variant.setting, step, trained_people, step_adapters)
         self._save_results()
+
+    def _save_adapters(
+        self, method: str, setting: str, step: int, subjects: Sequence[StudySubject], adapters: Sequence[LoraState]
+    ) -> None:
+        """Write one file per person, which the modules `together` and `colours` can read."""
+        for person, adapter in zip(subjects, adapters):
+            file = self.rows.file(method, setting, step, f"{self.rows.suffix}-{person.name}")
+            safetensors.torch.save_file(adapter, file.with_suffix(".safetensors"))
 
     # ---- clips ------------------------------------------------------------------------------------------------
 
