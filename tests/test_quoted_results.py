@@ -63,3 +63,11 @@ def test_the_text_has_the_contribution_of_each_loss():
     assert f"motion from {motion.no_motion_guidance:.0%} to {motion.hpo:.0%}" in README
     assert f"verified clips from {verified.no_motion_guidance:.0%} to {verified.hpo:.0%}" in README
     assert f"about {parts.prompt_score.hpo / parts.prompt_score.no_pairs - 1:.0%} of prompt following" in README
+
+
+@pytest.mark.parametrize("way", ["alone", "stranger", "whole_clip", "together", "steered", "added"])
+def test_the_table_of_two_people_equals_plain_means(way):
+    found = pd.read_csv(ROOT / "docs/results/two-people.csv").groupby("way").mean(numeric_only=True).loc[way]
+    stranger = "" if pd.isna(found.stranger_verified) else f" {found.stranger_verified:.0%}"
+    row = f"| {found.right:.2f} | {found.each_verified:.0%} |{stranger} | {found.duplicate_face:.0%} |"
+    assert row in re.sub(r" \[\d+, \d+\]", "", RESULTS)
