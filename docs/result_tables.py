@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from functools import cache
 from pathlib import Path
+from typing import NamedTuple
 
 from magicid import markdown
 from magicid.evaluation import results
@@ -12,32 +13,46 @@ from magicid.evaluation.intervals import Interval, ratio
 from magicid.recipe.recognisers import SAME_PERSON
 from magicid.schema import MetricRow
 
-# Each table maps the label of a row to its file and its method.
+
+class Source(NamedTuple):
+    """The clips of a table's row. `step` is needed only if the file has the method at several steps."""
+
+    file: str
+    method: str
+    step: int | None = None
+
+
 STAGES = {
-    "Base model": ("retest-demo", "base"),
-    "After SFT": ("retest-demo", "sft_captions"),
-    "**After HPO**": ("retest-demo", "hpo"),
-    "With steering": ("retest-demo", "hpo_steered"),
+    "Base model": Source("sft-lengths", "base"),
+    "After SFT": Source("sft-lengths", "sft_captions", 50),
+    "**After HPO**": Source("sft-lengths", "hpo_after_50"),
+}
+SFT_LENGTHS = {
+    "50 SFT steps and HPO of 0.4.0": Source("sft-lengths", "hpo_0_4_0_after_50"),
+    "150 SFT steps": Source("sft-lengths", "sft_captions", 150),
+    "150 SFT steps and HPO of 0.4.0": Source("sft-lengths", "hpo_0_4_0_after_150"),
+    "**150 SFT steps and HPO**": Source("sft-lengths", "hpo_after_150"),
 }
 LOSSES = {
-    "SFT": ("dev-parts", "sft_captions"),
-    "**HPO with all parts**": ("dev-parts", "hpo"),
-    "Without the face-identity loss": ("dev-parts", "no_face_loss"),
-    "Without motion guidance": ("dev-parts", "no_motion_guidance"),
-    "Without the preference loss": ("dev-parts", "no_pairs"),
+    "SFT": Source("dev-parts", "sft_captions"),
+    "**HPO with all parts**": Source("dev-parts", "hpo"),
+    "Without the face-identity loss": Source("dev-parts", "no_face_loss"),
+    "Without motion guidance": Source("dev-parts", "no_motion_guidance"),
+    "Without the preference loss": Source("dev-parts", "no_pairs"),
 }
 CONDITIONS = {
-    "**One room, with masks: HPO**": ("dev-one-room", "hpo"),
-    "One room, without masks: HPO": ("dev-one-room-unmasked", "hpo"),
-    "True CFG: SFT": ("dev-true-cfg", "sft_captions"),
-    "**True CFG: HPO**": ("dev-true-cfg", "hpo"),
+    "**One room, with masks: HPO**": Source("dev-one-room", "hpo"),
+    "One room, without masks: HPO": Source("dev-one-room-unmasked", "hpo"),
+    "True CFG: SFT": Source("dev-true-cfg", "sft_captions"),
+    "**True CFG: HPO**": Source("dev-true-cfg", "hpo"),
 }
 CLIP_LENGTHS = {
-    "Trained on 13 frames": ("dev-short-clips", "hpo"),
-    "Trained on 9 frames": ("dev-short-clips", "short_clips"),
+    "Trained on 13 frames": Source("dev-short-clips", "hpo"),
+    "Trained on 9 frames": Source("dev-short-clips", "short_clips"),
 }
 _MEANS = {  # heading -> the metric and its format
     "Face similarity": ("face_sim", ".2f"),
+    "Colours": ("trait_colours", ".0%"),
     "Traits": ("traits", ".0%"),
     "Face consistency": ("face_consistency", ".2f"),
     "Action accuracy": ("action", ".0%"),
@@ -53,28 +68,31 @@ _UNMEASURED = "–"
 
 def blocks() -> dict[str, str]:
     """Return each table by the name of its generated block."""
-    columns = ["Face similarity", "Verified", "Traits", *_SHARES_OF_BASE]
+    columns = ["Face similarity", "Verified", "Colours", "Traits", *_SHARES_OF_BASE]
     return {
-        "results-summary": _table(STAGES, ["Verified", "Traits", "Motion", "Prompt score"]),
-        "results": _table(STAGES, [*columns, "Face consistency", "Action accuracy"], intervals_for="hpo"),
+        "results-summary": _table(STAGES, ["Verified", "Colours", "Traits", "Motion", "Prompt score"]),
+        "results": _table(STAGES, [*columns, "Face consistency", "Action accuracy"], intervals_for="hpo_after_50"),
+        "results-sft-lengths": _table(SFT_LENGTHS, columns, intervals_for="hpo_after_150"),
         "results-losses": _table(LOSSES, columns),
         "results-conditions": _table(CONDITIONS, columns),
         "results-clip-lengths": _table(CLIP_LENGTHS, columns),
     }
 
 
-def _table(rows: Mapping[str, tuple[str, str]], columns: Sequence[str], intervals_for: str = "") -> str:
+def _table(rows: Mapping[str, Source], columns: Sequence[str], intervals_for: str = "") -> str:
     """Return a table without the columns that no row has measured, and with intervals for one method."""
     cells = {
-        column: [_cell(file, method, column, method == intervals_for) for file, method in rows.values()]
+        column: [_cell(source, column, source.method == intervals_for) for source in rows.values()]
         for column in columns
     }
     measured = {column: values for column, values in cells.items() if set(values) != {_UNMEASURED}}
     return markdown.table(["Model", *measured], zip(rows, *measured.values()))
 
 
-def _cell(file: str, method: str, column: str, with_interval: bool) -> str:
-    value, form = _estimate(_clips(file)[method], _clips(file)["base"], column)
+def _cell(source: Source, column: str, with_interval: bool) -> str:
+    by_method = _clips(source.file)
+    clips = [clip for clip in by_method[source.method] if source.step in (None, clip.step)]
+    value, form = _estimate(clips, by_method["base"], column)
     if value is None:
         return _UNMEASURED
     interval = f" [{value.low:{form}}, {value.high:{form}}]".replace("%", "") if with_interval else ""

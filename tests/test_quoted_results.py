@@ -24,22 +24,28 @@ def means(name, by="method"):
     return read(name).groupby(by).mean(numeric_only=True)
 
 
-@pytest.mark.parametrize("method", ["sft_captions", "hpo", "hpo_steered"])
-def test_the_readmes_generated_table_equals_plain_means(method):
-    found = means("retest-demo")
-    own, shares = found.loc[method].dropna(), found.loc[method] / found.loc["base"]
-    cells = [*own.filter(["verified", "traits"]), shares.dynamic_magnitude, shares.prompt_score]
+@pytest.mark.parametrize("stage", [("sft_captions", 50), ("hpo_after_50", 350)])
+def test_the_readmes_generated_table_equals_plain_means(stage):
+    found = means("sft-lengths", ["method", "step"])
+    own, shares = found.loc[stage], found.loc[stage] / found.loc["base", 0]
+    cells = [own.verified, own.trait_colours, own.traits, shares.dynamic_magnitude, shares.prompt_score]
     assert " | ".join(f"{cell:.0%}" for cell in cells) in README
 
 
 def test_the_results_page_has_the_spread_between_people_and_actions():
-    people = means("retest-demo", ["method", "identity_id"])
-    verified, motion = people.verified.hpo, people.dynamic_magnitude.hpo / people.dynamic_magnitude.base
+    people = means("sft-lengths", ["method", "identity_id"])
+    verified = people.verified.hpo_after_50
+    motion = people.dynamic_magnitude.hpo_after_50 / people.dynamic_magnitude.base
     assert f"{verified.min():.0%} to {verified.max():.0%} verified clips" in RESULTS
     assert f"{motion.min():.0%} to {motion.max():.0%} of the base model's motion" in RESULTS
-    clips = read("retest-demo").query("method == 'hpo'")
+    clips = read("sft-lengths").query("method == 'hpo_after_50'")
     for action in ("jumps", "walks"):
         assert f"{clips.verified[clips.prompt.str.contains(action)].mean():.0%} of the {action}" in RESULTS
+
+
+def test_the_gain_of_steering_is_stated():
+    verified = means("retest-demo").verified
+    assert f"verified clips from {verified.hpo:.0%} to {verified.hpo_steered:.0%}" in RESULTS
 
 
 def test_the_result_of_the_first_test_set_is_stated():
