@@ -28,10 +28,10 @@ STAGES = {
     "**After HPO**": Source("sft-lengths", "hpo_after_50"),
 }
 SFT_LENGTHS = {
-    "50 SFT steps and HPO of 0.4.0": Source("sft-lengths", "hpo_0_4_0_after_50"),
+    "50 SFT steps and 0.4.0's HPO": Source("sft-lengths", "hpo_0_4_0_after_50"),
     "150 SFT steps": Source("sft-lengths", "sft_captions", 150),
-    "150 SFT steps and HPO of 0.4.0": Source("sft-lengths", "hpo_0_4_0_after_150"),
-    "**150 SFT steps and HPO**": Source("sft-lengths", "hpo_after_150"),
+    "150 SFT steps and 0.4.0's HPO": Source("sft-lengths", "hpo_0_4_0_after_150"),
+    "**150 SFT steps and today's HPO**": Source("sft-lengths", "hpo_after_150"),
 }
 LOSSES = {
     "SFT": Source("dev-parts", "sft_captions"),
