@@ -31,7 +31,7 @@ SFT_LENGTHS = {
     "50 SFT steps and 0.4.0's HPO": Source("sft-lengths", "hpo_0_4_0_after_50"),
     "150 SFT steps": Source("sft-lengths", "sft_captions", 150),
     "150 SFT steps and 0.4.0's HPO": Source("sft-lengths", "hpo_0_4_0_after_150"),
-    "**150 SFT steps and today's HPO**": Source("sft-lengths", "hpo_after_150"),
+    "**150 SFT steps and HPO**": Source("sft-lengths", "hpo_after_150"),
 }
 LOSSES = {
     "SFT": Source("dev-parts", "sft_captions"),
@@ -39,6 +39,7 @@ LOSSES = {
     "Without the face-identity loss": Source("dev-parts", "no_face_loss"),
     "Without motion guidance": Source("dev-parts", "no_motion_guidance"),
     "Without the preference loss": Source("dev-parts", "no_pairs"),
+    "Without the colour loss": Source("dev-parts", "no_colour_loss"),
 }
 CONDITIONS = {
     "**One room, with masks: HPO**": Source("dev-one-room", "hpo"),

@@ -67,8 +67,22 @@ def test_the_text_has_the_contribution_of_each_loss():
     verified, motion = parts.verified, parts.dynamic_magnitude / parts.dynamic_magnitude.base
     assert f"{verified.no_face_loss:.0%} of the clips are verified instead of {verified.hpo:.0%}" in README
     assert f"motion from {motion.no_motion_guidance:.0%} to {motion.hpo:.0%}" in README
-    assert f"verified clips from {verified.no_motion_guidance:.0%} to {verified.hpo:.0%}" in README
-    assert f"about {parts.prompt_score.hpo / parts.prompt_score.no_pairs - 1:.0%} of prompt following" in README
+    assert f"from {parts.trait_colours.no_colour_loss:.0%} to {parts.trait_colours.hpo:.0%}" in README
+    assert f"only {parts.prompt_score.hpo / parts.prompt_score.no_pairs - 1:.0%} to the prompt score" in README
+
+
+@pytest.mark.parametrize(
+    ("method", "metric"),
+    [
+        ("no_motion_guidance", "dynamic_magnitude"),
+        ("no_motion_guidance", "prompt_score"),
+        ("no_motion_guidance", "face_sim"),
+        ("no_pairs", "prompt_score"),
+    ],
+)
+def test_the_losses_paired_differences_equal_plain_means(method, metric):
+    values = means("dev-parts")[metric]
+    assert f"{values.hpo - values[method]:+.2f} [" in RESULTS
 
 
 @pytest.mark.parametrize("way", ["alone", "stranger", "whole_clip", "together", "steered", "added"])
