@@ -20,9 +20,9 @@ import time
 from dataclasses import asdict, replace
 from pathlib import Path
 
-from magicid.runs.tombstones import TOMBSTONES, tombstone
+from magicid.runs.tombstones import TOMBSTONES, id_hash
+from serve.records.deletion import record
 from serve.tables import audit, take_downs
-from serve.take_downs import record
 from tests.serve.backup.site import Site
 from tests.serve.enrolment_bench import ok
 
@@ -53,8 +53,8 @@ def site_with_deleted_people(folder: Path, count: int) -> Site:
     hashes, names = site.endpoint.deleter.enrolments.hashes, [f"enrolled-{number:016x}" for number in range(1, count)]
     kept, erased, events = hashes.of(first), folder / "run" / TOMBSTONES, folder / "run/consent/events"
     for name in names:
-        shutil.copy(erased / f"{tombstone(first)}.json", erased / f"{tombstone(name)}.json")
-        shutil.copytree(events / tombstone(first), events / tombstone(name))
+        shutil.copy(erased / f"{id_hash(first)}.json", erased / f"{id_hash(name)}.json")
+        shutil.copytree(events / id_hash(first), events / id_hash(name))
         hashes.add(name, kept)
     _copy_audit_entries(site, first, names)
     return site

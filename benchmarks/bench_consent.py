@@ -26,8 +26,8 @@ import fsspec
 
 from magicid import adapters, recipe, storage
 from magicid.clips.prompts import load_prompts
-from magicid.operations import erasure
-from magicid.operations.erasure_proof import scan
+from magicid.deletion import sweep
+from magicid.deletion.proof import scan
 from magicid.people import consent, permission, same_photos
 from magicid.people.manifests import ManifestRow
 from magicid.runs import ledger, tombstones
@@ -67,7 +67,7 @@ def fill(run: Run, rows: list[ManifestRow]) -> None:
     for row in rows[::10]:
         consent.withdraw(run.location, row.id)
     for number in range(len(rows) // 100):
-        tombstones.remember(run.location, f"deleted-{number}")
+        tombstones.update(run.location, f"deleted-{number}")
 
 
 def operations(folder: str, people: int) -> dict[str, list[Callable[[], object]]]:
@@ -81,11 +81,11 @@ def operations(folder: str, people: int) -> dict[str, list[Callable[[], object]]
         assert sum(refusals.said(name) is not None for name in names) == len(names[::10])
 
     def delete(name: str) -> None:
-        assert len(erasure.delete(folder, name)) > CLIPS_PER_PERSON
+        assert len(sweep.delete(folder, name)) > CLIPS_PER_PERSON
 
     def prove(name: str) -> None:
         assert not same_photos.kept_with(run, name)
-        assert not scan(folder, name, erasure.traces_of(run, name)).found
+        assert not scan(folder, name, sweep.traces_of(run, name)).found
 
     permitted = names[1::10][:REPEATS]
     return {

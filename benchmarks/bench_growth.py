@@ -28,10 +28,10 @@ import fsspec
 import sqlalchemy as sa
 
 from magicid import storage
-from magicid.operations.erasure_traces import migrate_tables
+from magicid.deletion.traces import migrate_tables
 from magicid.runs import layout, ledger
 from magicid.runs.directory import identity_uri, pairs_uri, rewards_uri
-from magicid.runs.tombstones import tombstone
+from magicid.runs.tombstones import id_hash
 from magicid.schema import Identity
 from serve.dispatcher import MAINTENANCE_S
 from serve.records import enrolment_rows
@@ -51,7 +51,7 @@ def fill(bench: Bench, people: int) -> None:
     table = storage.read_bytes(bench.run.path(identity_uri(names[0])))
     for name in names:
         event = json.dumps({"identity_id": name, "status": "granted", "source": "command"}).encode()
-        files = {f"consent/events/{tombstone(name)}/00000001.json": event, identity_uri(name): table}
+        files = {f"consent/events/{id_hash(name)}/00000001.json": event, identity_uri(name): table}
         metrics = layout.folder_of_table(f"evaluation/{name}")
         clip = f"personal/{name}/{'0' * 32}.mp4"
         others = (f"adapters/{name}/aliases.json", clip, pairs_uri(name), rewards_uri(name), f"{metrics}/a.parquet")

@@ -47,8 +47,8 @@ PLACES = {
     "magicid.consent_of_adapters": "magicid.adapters.refusals",
     "magicid.contact_sheet": "magicid.people.contact_sheet",
     "magicid.costs": "magicid.planning.costs",
-    "magicid.erasure": "magicid.operations.erasure",
-    "magicid.erasure_proof": "magicid.operations.erasure_proof",
+    "magicid.erasure": "magicid.deletion.sweep",
+    "magicid.erasure_proof": "magicid.deletion.proof",
     "magicid.evaluation.commands": f"{_CLI}.evaluation",
     "magicid.evaluation.consisid": "magicid.laboratory.consisid",
     "magicid.faces": "magicid.people.faces",
@@ -63,6 +63,11 @@ PLACES = {
     "magicid.manifests": "magicid.people.manifests",
     "magicid.memory": "magicid.planning.memory",
     "magicid.models.download.plan": "magicid.planning.downloads",
+    "magicid.operations.erasure": "magicid.deletion.sweep",
+    **{
+        f"magicid.operations.erasure_{name}": f"magicid.deletion.{name}"
+        for name in ("paths", "proof", "search", "tables", "traces")
+    },
     "magicid.originals": "magicid.people.originals",
     "magicid.people_lists": "magicid.people.lists",
     "magicid.people.consent_of_adapters": "magicid.adapters.refusals",
@@ -128,7 +133,6 @@ NAMES = {
 }
 """For each module that became a package: its submodules, with the top-level names that moved into each."""
 
-_ERASURE_SEARCH = "magicid.operations.erasure_search"
 ALIASES = {
     "magicid.backbones.pipeline": {
         "HunyuanBackbone": "PipelineBackbone",
@@ -147,15 +151,16 @@ ALIASES = {
         name: f"magicid.planning.needed_models:{name}"
         for name in ("NO_FOLDER", "model_folders", "model_locations", "optional_locations")
     },
-    "magicid.operations.erasure": {
+    "magicid.deletion.sweep": {
         **{
-            name: f"{_ERASURE_SEARCH}:{name}"
+            name: f"magicid.deletion.search:{name}"
             for name in ["HEX", "files", "mentions", "named", "names_in_path", "row_of"]
         },
-        "AT_ONCE": "magicid.operations.erasure_traces:AT_ONCE",
+        "AT_ONCE": "magicid.deletion.traces:AT_ONCE",
         "PERSONAL": "magicid.runs.layout:PERSONAL_FOLDERS",
         "TOMBSTONES": "magicid.runs.tombstones:TOMBSTONES",
         "erased": "magicid.runs.tombstones:erased",
+        "tombstone": "magicid.runs.tombstones:id_hash",
     },
     "magicid.people.lists.columns": {"Columns.tell": "Columns.log_ignored"},
     "magicid.people.permission": {"Refusals.said": "Refusals.denial_reason", "told": "format_denial_reason"},
@@ -170,6 +175,7 @@ ALIASES = {
         "LOOKED_AT": "magicid.recipe.training:FACE_LOSS_FRAMES",
         "USED": "magicid.recipe.clips:USED",
     },
+    "magicid.runs.tombstones": {"memory": "read", "remember": "update", "tombstone": "id_hash"},
     "magicid.storage": {"T": "magicid.storage.connection:T", "told": "wrap_storage_errors"},
     "magicid.terminal": {"told_plainly": "exits_on_error"},
     "magicid.training": {"FACE_PIXELS": "magicid.rewards:FACE_PIXELS"},

@@ -15,9 +15,9 @@ from functools import partial
 
 from magicid import adapters, ids, storage
 from magicid.adapters.refusals import errors
+from magicid.deletion import sweep
+from magicid.deletion.traces import migrate_tables
 from magicid.errors import MagicIDError, ManifestError, StorageError
-from magicid.operations import erasure
-from magicid.operations.erasure_traces import migrate_tables
 from magicid.people import enrolment_queue, manifests, permission, same_photos
 from magicid.people.manifests import ManifestRow
 from magicid.runs import commands, deletions, ledger, lifecycle
@@ -326,12 +326,12 @@ class Arrivals:
         self.accounts.forget(name)
         if is_in_flight:
             self.accounts.store_charge(name)  # this driver may die before the stage ends
-            erasure.sweep(self.run.location, name)
+            sweep.sweep(self.run.location, name)
             self._swept.add(name)
             return False
         self._swept.discard(name)
         self.accounts.store_final_charge(name)
-        return erasure.finish_as_driver(self.run.location, name)
+        return sweep.finish_as_driver(self.run.location, name)
 
     def _notice_tombstones(self) -> None:
         """Request the deletion of the deleted people who still have a record.

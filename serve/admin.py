@@ -300,7 +300,7 @@ def trace(
     signed by this endpoint, because anyone can copy a video's id into a manifest of their own.
     """
     from magicid.adapters import certificates
-    from serve.tracing import trace_file
+    from serve.video_trace import trace_file
 
     own_root = Path(_load_settings(settings).data, "certificate", certificates.ROOT_NAME)
     root = root or (str(own_root) if own_root.is_file() else None)

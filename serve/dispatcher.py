@@ -17,11 +17,11 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from magicid.errors import StorageError
 from magicid.evaluation.verified import LOW_VERIFIED_RATE
 from serve.database import UNAVAILABLE_ERRORS
+from serve.deletion.removal import Failures, remove_files
 from serve.readiness import CLIPS, MODERATION
+from serve.records.deletion.removals import EXPIRED
 from serve.records.jobs import JobStore
 from serve.records.queue_statistics import TenantQueue
-from serve.records.removals import EXPIRED
-from serve.removal import Failures, remove_files
 from serve.settings import ServeSettings
 
 # Typically half of all videos are verified, so a rate below `LOW_VERIFIED_RATE` over this many videos is not chance.

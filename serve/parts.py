@@ -23,13 +23,13 @@ from serve.api.links import Links
 from serve.catalog import Catalog
 from serve.catalog.models import REFRESH_S
 from serve.database import Database
-from serve.deletion import Deleter
+from serve.deletion.people import Deleter
 from serve.enrolment.photo_check import InProcessPhotoChecks, PhotoChecks
 from serve.moderation.checks import ContentChecks, Moderation, PolicyChecks, probe
 from serve.readiness import EngineStatus, ReadinessChecks
 from serve.records import usage
 from serve.records.audit import AuditLog
-from serve.records.deletion_requests import DeletionRequestStore
+from serve.records.deletion.deletion_requests import DeletionRequestStore
 from serve.records.enrolment_photos import PhotoStore
 from serve.records.enrolments import EnrolmentLimits, EnrolmentStore
 from serve.records.jobs import JobStore

@@ -8,8 +8,8 @@ from magicid import adapters, ids
 from magicid.people import permission
 from magicid.people.taken_down import allowed_copies, copy_hashes, person_key
 from magicid.runs.directory import Run, identity_uri
+from serve.records.deletion.sender import Sender
 from serve.records.jobs import JobStore
-from serve.take_downs.sender import Sender
 
 
 @dataclass(frozen=True)

@@ -280,7 +280,7 @@ final_charges = sa.Table(
     sa.Column("charged_seconds", sa.Double, nullable=False),
 )
 
-# The deletions that were accepted over HTTP and are not yet carried out (see `serve.deletion`).
+# The deletions that were accepted over HTTP and are not yet carried out (see `serve.deletion.people`).
 deletion_requests = sa.Table(
     "deletion_requests",
     metadata,
@@ -293,7 +293,7 @@ deletion_requests = sa.Table(
     sa.Column("removed", sa.JSON(none_as_null=True)),  # What the attempts have removed so far, for the audit entry.
 )
 
-# The take-downs of photos and videos (`serve.take_downs.record.TakeDown`), and whether the run has their record yet.
+# The take-downs of photos and videos (`serve.records.deletion.record`), and whether the run has their record yet.
 take_downs = sa.Table(
     "take_downs",
     metadata,
@@ -312,7 +312,7 @@ take_downs = sa.Table(
     sa.Index("take_downs_in_run", "in_run"),
 )
 
-# The DELETEs that wait until the run can be read again (see `serve.records.deferred_take_downs`).
+# The DELETEs that wait until the run can be read again (see `serve.records.deletion.deferred_take_downs`).
 deferred_take_downs = sa.Table(
     "deferred_take_downs",
     metadata,
@@ -325,7 +325,7 @@ deferred_take_downs = sa.Table(
     sa.Column("receipt", sa.String),
 )
 
-# The files that are still to be removed (see `serve.records.removals`).
+# The files that are still to be removed (see `serve.records.deletion.removals`).
 removals = sa.Table(
     "removals",
     metadata,

@@ -17,7 +17,8 @@ ORDER = {
     "magicid": """
         version _build moved extras ids outcomes storage_errors errors storage schema markdown terminal machine
         devices external video_models recipe recipes out_of_memory models moderation runs backbones lora_formats rewards
-        method clips training world people adapters evaluation planning operations study report compat laboratory
+        method clips training world people adapters deletion evaluation planning operations study report compat
+        laboratory
     """,
     "ray_jobs": """
         imports ray_data process_limits ray_start cluster placement gpus memory_fallback people waves spreading clips
@@ -25,8 +26,8 @@ ORDER = {
         wave_loop customize evaluate submit
     """,
     "serve": """
-        tables foreign_tables database schema logs slow_work clips take_downs records removal middleware settings
-        tracing admin catalog enrolment backup moderation previews run_people media_deletion deletion label page
+        tables foreign_tables database schema logs slow_work clips records middleware settings
+        video_trace admin catalog enrolment run_people deletion backup moderation previews label page
         name_lookup webhooks readiness metrics api parts replica dispatcher app local_access local migrations
     """,
 }
@@ -118,7 +119,7 @@ def test_only_the_permission_module_decides_whether_a_person_may_be_used() -> No
     """Other code neither reads tombstones nor consent files. Deletion keeps its own notes in tombstones."""
     permission = ("magicid/people/permission.py", "magicid/people/consent.py", "magicid/people/consent_log.py")
     permission += ("magicid/people/blocks.py",)
-    deletion = ("magicid/runs/", "magicid/operations/erasure", "magicid/people/same_photos.py")
+    deletion = ("magicid/runs/", "magicid/deletion/", "magicid/people/same_photos.py")
     deletion += ("serve/backup/denials.py", "serve/backup/deleted_people_archive.py")  # They copy the tombstones.
     allowed = {"magicid.runs.tombstones": (*permission, *deletion), "magicid.people.consent_log": permission}
     wrong = []
@@ -127,7 +128,7 @@ def test_only_the_permission_module_decides_whether_a_person_may_be_used() -> No
         for module, users in allowed.items():
             if not name.startswith(users) and any(f"{each}.".startswith(f"{module}.") for each in imported(file)):
                 wrong.append(f"{name} imports {module}")
-        if not name.startswith(allowed["magicid.runs.tombstones"]):  # erasure exports these names too
+        if not name.startswith(allowed["magicid.runs.tombstones"]):  # sweep exports these names too
             nodes = nodes_of(file)
             used = {node.attr for node in nodes if isinstance(node, ast.Attribute)}
             used |= {node.name for node in nodes if isinstance(node, ast.alias)}

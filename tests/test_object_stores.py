@@ -13,11 +13,11 @@ from typing import Any
 import pytest
 
 from magicid import recipe, storage
+from magicid.deletion import sweep
 from magicid.errors import StorageError
 from magicid.models import locations
 from magicid.models.download.fetch import upload
 from magicid.models.download.hash_record import HASHES
-from magicid.operations import erasure
 from magicid.people import consent, permission, sending
 from magicid.people.lists import photo_files
 from tests.object_store import MINIO, MOTO, S3_SERVERS, gcs_bucket, s3_bucket
@@ -212,7 +212,7 @@ def test_zipped_photos_are_read_in_place_or_sent_and_deleted(store: str, tmp_pat
     assert [photo_files.read_bytes(photo) for photo in ada.photos] == [*contents, b"plain"]
     run = f"{store}/zipped/run"
     assert sending.send(write_manifest(tmp_path, archive), run, recipe.Identities()).photos == 2
-    erasure.delete(run, "ada")
+    sweep.delete(run, "ada")
     assert storage.list_files(f"{run}/sent") == []
 
 

@@ -144,9 +144,9 @@ def history(
 
 
 def _find_runs(locations: list[str]) -> list[str]:
-    from magicid.operations import erasure
+    from magicid.deletion import sweep
 
-    return list(dict.fromkeys(run for location in locations for run in erasure.find_runs(location)))
+    return list(dict.fromkeys(run for location in locations for run in sweep.find_runs(location)))
 
 
 def _deny_each(locations: list[str], identities: list[str], deny: Callable[[str, str], str]) -> None:

@@ -201,23 +201,24 @@ def delete_identity(
     /v1/identities/ID before running this command.
     """
     from magicid import storage
-    from magicid.operations import erasure
-    from magicid.operations.erasure_proof import scan
+    from magicid.deletion import sweep
+    from magicid.deletion.proof import scan
     from magicid.people import same_photos
+    from magicid.people.blocks import id_hash
     from magicid.runs import deletions, lease
     from magicid.runs.directory import Run
 
-    locations = list(dict.fromkeys(location for run in runs for location in erasure.find_runs(run)))
+    locations = list(dict.fromkeys(location for run in runs for location in sweep.find_runs(run)))
     for location in locations:
-        erasure.check_spelling(location, identity)
+        sweep.check_spelling(location, identity)
     if not yes:
         typer.confirm(f"Permanently delete all data of {identity} from {', '.join(locations)}?", abort=True)
     reports: list[dict[str, Any]] = []
     for location in locations:
-        traces = erasure.traces_of(Run(location), identity)
+        traces = sweep.traces_of(Run(location), identity)
         shared_photos = same_photos.kept_with(Run(location), identity)
-        copies = erasure.pushed_to(location, identity)
-        removed = erasure.delete(location, identity)
+        copies = sweep.pushed_to(location, identity)
+        removed = sweep.delete(location, identity)
         remaining = scan(location, identity, traces)
         mentions = [(name, _reason_for_keeping(name, shared_photos) or reason) for name, reason in remaining.found]
         for name in removed:
@@ -250,7 +251,7 @@ def delete_identity(
         storage.write_json(
             proof,
             {
-                "identity_sha256": erasure.tombstone(identity),
+                "identity_sha256": id_hash(identity),
                 "at": datetime.now(UTC).isoformat(timespec="seconds"),
                 "runs": reports,
             },

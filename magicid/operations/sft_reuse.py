@@ -7,9 +7,9 @@ validation choices are stored under fixed names instead, and have to be removed.
 from __future__ import annotations
 
 from magicid import storage
-from magicid.operations import erasure
-from magicid.operations.erasure_paths import own_entries
-from magicid.operations.erasure_traces import files_named_by, traces_of
+from magicid.deletion import sweep
+from magicid.deletion.paths import own_entries
+from magicid.deletion.traces import files_named_by, traces_of
 from magicid.recipe import Recipe
 from magicid.recipe.hashing import Hash
 from magicid.recipe.needed import needs_still, rates_still_copies
@@ -41,7 +41,7 @@ def remove_hpo_results(run: Run, identity_id: str) -> None:
     names += [f"training/{identity_id}/{hpo_folder(number)}" for number in run.hpo_rounds(identity_id)]
     for name in names:
         storage.remove(run.path(name))
-    erasure.remove_metrics(run.location, identity_id)
+    sweep.remove_metrics(run.location, identity_id)
     for table, rows in kept_metrics.items():
         run.append(table, rows, MetricRow)
 

@@ -20,7 +20,7 @@ from magicid.people import consent, consent_log, same_photos
 from magicid.people.consent_log import BLOCKS, COMMAND, ConsentEvent, is_block
 from magicid.runs import tombstones
 from magicid.runs.directory import Run, identity_uri
-from magicid.runs.tombstones import tombstone as id_hash
+from magicid.runs.tombstones import id_hash
 
 __all__ = [
     "block",

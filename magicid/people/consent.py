@@ -25,7 +25,7 @@ from magicid.people.lists.rows import LONGEST_TEXT, ManifestRow
 from magicid.recipe import Identities
 from magicid.runs import tombstones
 from magicid.runs.directory import SENT_PHOTOS
-from magicid.runs.tombstones import tombstone
+from magicid.runs.tombstones import id_hash
 
 __all__ = [
     "OPERATOR",
@@ -111,7 +111,7 @@ def grant(run: str, identity_id: str, reference: str, *, actor: str = OPERATOR) 
         if event := _append(run, snapshot, identity_id, GRANTED, COMMAND, reference.strip(), actor):
             return event
         snapshot = consent_log.read(run, only=[identity_id])
-        current = snapshot.current(tombstone(identity_id))
+        current = snapshot.current(id_hash(identity_id))
         if current and current.status == WITHDRAWN and current.source != DELETION:
             raise IdentityError(
                 f"consent of {identity_id} was withdrawn while this grant was being recorded, and the withdrawal wins",
@@ -166,9 +166,9 @@ def record_manifest(run: str, rows: Iterable[ManifestRow], limits: Identities) -
         StorageError: The run cannot be read or written.
     """
     deleted = tombstones.erased(run)
-    rows_by_hash = {person: row for row in rows if (person := tombstone(row.id)) not in deleted}
+    rows_by_hash = {person: row for row in rows if (person := id_hash(row.id)) not in deleted}
     snapshot, first_grants = consent_log.read(run), consent_log.first_grants(run)
-    with_data = functools.cache(lambda: {tombstone(name) for name in _people_with_data(run)})
+    with_data = functools.cache(lambda: {id_hash(name) for name in _people_with_data(run)})
 
     def pending_status(person: str, state: Snapshot) -> str | None:
         row, current = rows_by_hash[person], state.current(person)
@@ -256,7 +256,7 @@ def _remove_rows_of_deleted_people(run: str) -> list[str]:
     deleted = functools.cache(lambda: tombstones.erased(run))
 
     def is_removable(identity_id: str) -> bool:
-        if tombstone(identity_id) not in deleted():
+        if id_hash(identity_id) not in deleted():
             return False
         _anonymize(run, identity_id, withdraws=False)  # the row may hold a withdrawal that must stay in force
         return True
@@ -270,7 +270,7 @@ def _anonymize(run: str, identity_id: str, *, withdraws: bool) -> int:
     The event records a withdrawal if `withdraws` is true or the person had already withdrawn. Nothing is appended if
     such an event is already the latest. Return 0 if the person has no events and `withdraws` is false.
     """
-    person = tombstone(identity_id)
+    person = id_hash(identity_id)
     while True:
         snapshot = consent_log.read(run, only=[identity_id])
         current = snapshot.current(person)
@@ -329,7 +329,7 @@ def _append(
 
     Return None if another process stored an event first, or if the person was deleted in the meantime.
     """
-    person = tombstone(identity_id)
+    person = id_hash(identity_id)
     position = snapshot.position(person)
     event = ConsentEvent(
         identity_id, status=status, source=source, reference=reference, recorded_at=_now(), actor=actor, **position

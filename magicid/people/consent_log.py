@@ -30,7 +30,7 @@ from magicid.errors import StorageError
 from magicid.people.lists.consent import GRANTED, UNCONFIRMED, WITHDRAWN, is_plain_withdrawal
 from magicid.runs.directory import Run
 from magicid.runs.lock import rewriting
-from magicid.runs.tombstones import tombstone
+from magicid.runs.tombstones import id_hash
 
 FOLDER = "consent"
 EVENTS = f"{FOLDER}/events"
@@ -125,7 +125,7 @@ def read(run: str, before: Snapshot | None = None, only: Collection[str] | None 
     Raises:
         StorageError: The run cannot be read.
     """
-    people = None if only is None else {tombstone(identity_id) for identity_id in only}
+    people = None if only is None else {id_hash(identity_id) for identity_id in only}
     cached_events = before.events if before else {}
     last_sequences = latest_sequences(run, people, EVENTS)
     events = {
@@ -134,9 +134,7 @@ def read(run: str, before: Snapshot | None = None, only: Collection[str] | None 
         if person in cached_events and cached_events[person].sequence == last_sequences[person]
     }
     unread = [person for person in last_sequences if person not in events]
-    for person, event in zip(
-        unread, in_parallel(lambda id_hash: _read_last(run, id_hash, last_sequences[id_hash]), unread)
-    ):
+    for person, event in zip(unread, in_parallel(lambda each: _read_last(run, each, last_sequences[each]), unread)):
         if event is not None:
             events[person] = event
     legacy = _legacy_events(run)
@@ -186,7 +184,7 @@ def anonymize_block_events(run: str, identity_id: str) -> list[str]:
     Raises:
         StorageError: The run cannot be read or written.
     """
-    person = tombstone(identity_id)
+    person = id_hash(identity_id)
     changed = []
     for sequence in sorted(_sequences(run, {person}, BLOCKS)[person]):
         fields = read_block_event(run, person, sequence)
@@ -215,7 +213,7 @@ def first_grants(run: str) -> dict[str, ConsentEvent]:
     """
     batches = in_parallel(_rows, _files(run, FIRST_GRANTS))
     return {
-        tombstone(row["identity_id"]): ConsentEvent(
+        id_hash(row["identity_id"]): ConsentEvent(
             row["identity_id"],
             0,
             GRANTED,
@@ -240,7 +238,7 @@ def all_events(run: str, identity_id: str | None = None) -> list[ConsentEvent]:
     Raises:
         StorageError: The run cannot be read.
     """
-    people = None if identity_id is None else {tombstone(identity_id)}
+    people = None if identity_id is None else {id_hash(identity_id)}
     legacy, first, sequences = _legacy_events(run), first_grants(run), _sequences(run, people)
 
     def events_of(person: str) -> list[ConsentEvent]:
@@ -262,7 +260,7 @@ def remove_events(run: str, identity_id: str, before_sequence: int) -> list[str]
     Raises:
         StorageError: The run cannot be read or written.
     """
-    person = tombstone(identity_id)
+    person = id_hash(identity_id)
     sequences = sorted(number for number in _sequences(run, {person})[person] if number < before_sequence)
     files = [_event_file(run, person, sequence) for sequence in sequences]
     for file in files:
@@ -390,7 +388,7 @@ def _parse_legacy_files(versioned_files: tuple[tuple[str, str], ...]) -> Mapping
     files = [file for file, _ in versioned_files]
     for file, rows in zip(files, in_parallel(_rows, files)):
         for row in rows:
-            earlier, text = events.setdefault(tombstone(row["identity_id"]), []), str(row.get("consent") or "")
+            earlier, text = events.setdefault(id_hash(row["identity_id"]), []), str(row.get("consent") or "")
             if not row.get("refused", True):
                 status = GRANTED
             elif is_plain_withdrawal(text) or (earlier and earlier[-1].status != UNCONFIRMED):

@@ -30,7 +30,7 @@ from magicid.people.lists.rows import ManifestRow
 from magicid.recipe import Identities
 from magicid.runs import tombstones
 from magicid.runs.directory import SENT_PHOTOS
-from magicid.runs.tombstones import TOMBSTONES, tombstone
+from magicid.runs.tombstones import TOMBSTONES, id_hash
 
 FOLDER = consent_log.FOLDER
 DELETED = "was deleted from this run"
@@ -69,11 +69,11 @@ class Refusals:
 
     def is_deleted(self, identity_id: str) -> bool:
         """Return whether the person was deleted from the run."""
-        return tombstone(identity_id) in self.deleted
+        return id_hash(identity_id) in self.deleted
 
     def block_sequence(self, identity_id: str) -> int:
         """Return how often the person was blocked or unblocked. The number is odd while they are blocked."""
-        return self.snapshot.blocks.get(tombstone(identity_id), 0)
+        return self.snapshot.blocks.get(id_hash(identity_id), 0)
 
     def is_blocked(self, identity_id: str) -> bool:
         """Return whether an operator's block of the person is in force."""
@@ -81,7 +81,7 @@ class Refusals:
 
     def latest_event(self, identity_id: str) -> consent_log.ConsentEvent | None:
         """Return the person's consent event that is in force, or None if they have none."""
-        return self.snapshot.current(tombstone(identity_id))
+        return self.snapshot.current(id_hash(identity_id))
 
     def denial_reason(self, identity_id: str, consent: str = "") -> str | None:
         """Return why a person's data may not be used, or None if it may be used.
@@ -92,7 +92,7 @@ class Refusals:
             consent: The consent reference stored in the adapter's manifest. It is empty if there is none, as for a
                 style LoRA.
         """
-        person = tombstone(identity_id)
+        person = id_hash(identity_id)
         if person in self.deleted:
             return DELETED
         if self.is_blocked(identity_id):
@@ -121,7 +121,7 @@ class Refusals:
             return None
         delete = f"magicid identities delete {identity_id} --run {run}"
         if reason == DELETED:
-            allow = f"to allow the id again, remove {TOMBSTONES}/{tombstone(identity_id)}.json there"
+            allow = f"to allow the id again, remove {TOMBSTONES}/{id_hash(identity_id)}.json there"
             action = f"remove any restored data: {delete}; {allow}"
             return IdentityError(f"{identity_id} was deleted from {run}", action)
         if self.is_blocked(identity_id):
@@ -166,7 +166,7 @@ def read(run: str, before: Refusals | None = None, *, only: Collection[str] | No
         deleted = frozenset(tombstones.erased(run))
     else:
         deletion_flags = consent_log.in_parallel(lambda identity_id: is_deleted(run, identity_id), only)
-        deleted = frozenset(tombstone(identity_id) for identity_id, is_gone in zip(only, deletion_flags) if is_gone)
+        deleted = frozenset(id_hash(identity_id) for identity_id, is_gone in zip(only, deletion_flags) if is_gone)
     current = filter(None, map(snapshot.current, {*snapshot.events, *snapshot.legacy}))
     withdrawn = {
         ids.key(event.identity_id): _denial_reason(event) for event in current if event.denies and event.identity_id
@@ -217,7 +217,7 @@ def rows_as_known(
 
     def name_of(row: ManifestRow) -> str:
         number = ids.as_number(row.id)
-        is_known = number in spellings or (number != "" and tombstone(number) in deleted)
+        is_known = number in spellings or (number != "" and id_hash(number) in deleted)
         legacy_id = number if is_known and number not in names else row.id
         return spellings.get(ids.key(row.id), legacy_id)
 

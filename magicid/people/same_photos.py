@@ -71,7 +71,7 @@ def photos_of(run: Run, identity_id: str) -> set[str]:
     """Return the SHA-256 hashes of a person's original photos, even after deletion. Raises StorageError."""
     spellings = [ids.key(identity_id)] if ids.is_enrolled(identity_id) else storage.list_names(run.path("identities"))
     stored_id = ids.known_as(identity_id, spellings)
-    return _originals(run, stored_id) | set(tombstones.memory(run.location, identity_id).get("photos", []))
+    return _originals(run, stored_id) | set(tombstones.read(run.location, identity_id).get("photos", []))
 
 
 def _originals(run: Run, identity_id: str) -> set[str]:

@@ -1,6 +1,6 @@
 """Decides which of the job's copies of a person's photos may still be shown or used. Functions raise StorageError.
 
-The endpoint writes the take-down records (`serve.take_downs.record`). Their file names usually suffice.
+The endpoint writes the take-down records (`serve.records.deletion.record`). Their file names usually suffice.
 """
 
 from __future__ import annotations

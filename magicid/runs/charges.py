@@ -13,15 +13,15 @@ from contextlib import suppress
 
 from magicid import storage
 from magicid.errors import StorageError
+from magicid.runs import tombstones
 from magicid.runs.directory import Run
-from magicid.runs.tombstones import tombstone
 
 FOLDER = "charges"
 
 
 def put(run: Run, identity_id: str, device_seconds: float) -> None:
     """Store the device-seconds of all of a deleted person's trainings. Raises StorageError."""
-    storage.write_json(_file(run, tombstone(identity_id), device_seconds), {"device_seconds": device_seconds})
+    storage.write_json(_file(run, tombstones.id_hash(identity_id), device_seconds), {"device_seconds": device_seconds})
 
 
 def pending(run: Run) -> list[tuple[str, float]]:

@@ -2,7 +2,7 @@
 
     deleting/<sha256 of the id>.json    {"identity_id": ...}
 
-`magicid.operations.erasure` removes the data, and completes the request when nothing is left and no job can still write
+`magicid.deletion.sweep` removes the data, and completes the request when nothing is left and no job can still write
 for the person. The tombstone outlives the request, but it does not hold the id that a sweep needs.
 """
 
@@ -61,4 +61,4 @@ def complete(run: Run, identity_id: str) -> None:
 
 
 def _file(run: Run, identity_id: str) -> str:
-    return run.path(FOLDER, f"{tombstones.tombstone(identity_id)}.json")
+    return run.path(FOLDER, f"{tombstones.id_hash(identity_id)}.json")

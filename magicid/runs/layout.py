@@ -1,6 +1,6 @@
 """Declare every kind of file in a run directory, and how to tell which people's data each file holds.
 
-Deleting a person (`magicid.operations.erasure`) relies only on these declarations, which cover runs written by every
+Deleting a person (`magicid.deletion.sweep`) relies only on these declarations, which cover runs written by every
 released version of magicid. To store a new kind of file, add it to `RUN_FILES`: the tests fail if a job writes a file
 that matches no declaration.
 
@@ -12,7 +12,7 @@ Patterns are relative to the run and use these placeholders:
     *           Any text within one path component.
     **          Any text, including slashes.
 
-`serve.records.personal_data` serves the same purpose for the endpoint's database.
+`serve.records.deletion.personal_data` serves the same purpose for the endpoint's database.
 """
 
 from __future__ import annotations
@@ -160,7 +160,7 @@ RUN_FILES = (
     # A person's clips, with their latents and the text embeddings of their captions.
     StoredFile("personal/{person}/{clip}*", Deletion.FILE),
     # The base model's clips and the embeddings of the run's prompts, which belong to no person. Only these are copied
-    # to `fleet.shared_clips`. Earlier versions stored people's clips and captions here too (`erasure_traces`).
+    # to `fleet.shared_clips`. Earlier versions stored people's clips and captions here too (`magicid.deletion.traces`).
     StoredFile("clips/*/{clip}.mp4", Deletion.FILE),
     StoredFile("clips/*/{clip}.safetensors", Deletion.FILE),
     StoredFile("clips/*/{clip}-still.safetensors", Deletion.FILE),

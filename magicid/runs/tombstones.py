@@ -17,12 +17,12 @@ from magicid.errors import StorageError
 TOMBSTONES = "erased"
 
 
-def tombstone(identity_id: str) -> str:
+def id_hash(identity_id: str) -> str:
     """Return the SHA-256 of a person's lower-cased id, which names the file that marks them as deleted."""
     return storage.sha256_bytes(ids.key(identity_id).encode())
 
 
-def memory(run: str, identity_id: str) -> dict[str, Any]:
+def read(run: str, identity_id: str) -> dict[str, Any]:
     """Return the contents of a person's tombstone (deletion marker), or {} if they were not deleted.
 
     Repeating a deletion needs this information. Besides the time of deletion, the keys are:
@@ -46,12 +46,12 @@ def create(run: str, identity_id: str) -> None:
     storage.create_bytes(_file(run, identity_id), json.dumps({"erased": _now()}).encode())
 
 
-def remember(run: str, identity_id: str, **found: Iterable[str]) -> None:
+def update(run: str, identity_id: str, **found: Iterable[str]) -> None:
     """Create a person's tombstone (deletion marker), or add to an existing one. Raises StorageError.
 
     Each keyword argument names a list in the tombstone, such as `photos`, and gives the values to add to it.
     """
-    stored = memory(run, identity_id)
+    stored = read(run, identity_id)
     updated = {"erased": _now(), **stored}
     updated |= {name: sorted({*stored.get(name, []), *values}) for name, values in found.items()}
     updated = {name: value for name, value in updated.items() if value}
@@ -77,7 +77,7 @@ def erased(run: str) -> set[str]:
 
 
 def _file(run: str, identity_id: str) -> str:
-    return storage.join(run, TOMBSTONES, f"{tombstone(identity_id)}.json")
+    return storage.join(run, TOMBSTONES, f"{id_hash(identity_id)}.json")
 
 
 def _now() -> str:

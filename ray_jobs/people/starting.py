@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+from magicid.deletion import sweep
 from magicid.errors import MagicIDError
-from magicid.operations import erasure, revisions, sft_reuse
+from magicid.operations import revisions, sft_reuse
 from magicid.operations.revisions import Revision
 from magicid.people import originals
 from magicid.people.lists.zipped_photos import expand_archives
@@ -50,7 +51,7 @@ def before_check(recipe: Recipe, run: Run, ledger: Ledger, row: ManifestRow) -> 
         plan = revisions.plan_next(run, own_recipe, row.id, row.owner, number, changed=changed) if was_checked else None
         revision = plan or Revision(number)
         if revision.continues and revision.first_round != previous.first_round:
-            erasure.remove_metrics(run.location, row.id)  # they describe the adapter that is now continued
+            sweep.remove_metrics(run.location, row.id)  # they describe the adapter that is now continued
     elif changed and not revision.restarting and not may_ignore_additions(row, run, ledger):
         raise another_row(row, "its photos were checked")
     if revision.restarting:  # This is decided at every start, because the row may have changed again.
@@ -110,7 +111,7 @@ def after_check(run: Run, ledger: Ledger, row: ManifestRow, start: Start, proble
         ledger.apply(row.id, lifecycle.PhotosChecked(content_sha256(row), start.stamp_to_check))
     if not start.revision.restarting:
         return start.revision
-    erasure.remove_training_data(run.location, row.id)
+    sweep.remove_training_data(run.location, row.id)
     revision = replace(start.revision, restarting=False)
     revisions.write(run, row.id, revision)
     return revision

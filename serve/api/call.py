@@ -23,12 +23,13 @@ from serve.api.links import Links
 from serve.api.models import Video
 from serve.catalog import Catalog, Refused
 from serve.clips import Clips
-from serve.deletion import Deleter
+from serve.deletion.people import Deleter
 from serve.enrolment.photo_check import PhotoChecks
 from serve.moderation.checks import Moderation
 from serve.previews import Previews
 from serve.readiness import EngineStatus, ReadinessChecks
 from serve.records.audit import AuditLog
+from serve.records.deletion.sender import Sender
 from serve.records.enrolment_photos import PhotoStore
 from serve.records.enrolments import EnrolmentStore
 from serve.records.jobs import JobStore
@@ -37,7 +38,6 @@ from serve.records.usage import TenantUsage
 from serve.schema import COMPLETED, QUEUED, Job, Target
 from serve.settings import ServeSettings
 from serve.slow_work import WorkQueues
-from serve.take_downs.sender import Sender
 from serve.webhooks import address_policy, check_url
 
 VideoId = Annotated[str, Path(description="The video's `id`.")]

@@ -20,9 +20,9 @@ from serve.api.models import IdentityDeleted, ModelList
 from serve.api.repeated_deletions import IdempotencyKey
 from serve.api.takedown import REMOVAL_WAIT_S, deferring
 from serve.catalog import Model
-from serve.deletion import Removed, Status, receipt
-from serve.records.deferred_take_downs import Deferred
-from serve.records.deletion_requests import DeletionRequest
+from serve.deletion.people import Removed, Status, receipt
+from serve.records.deletion.deferred_take_downs import Deferred
+from serve.records.deletion.deletion_requests import DeletionRequest
 from serve.records.tenants import may_use
 from serve.run_people import find_owners, recorded_owners
 from serve.slow_work import Overloaded

@@ -17,11 +17,11 @@ from serve.api.errors import ApiError
 from serve.api.identities import authorize_deletion
 from serve.api.models.fields import constant
 from serve.api.takedown import Cascade, deferring, record_and_remove
-from serve.media_deletion import Item, Outcome
-from serve.records.deferred_take_downs import Deferred
+from serve.deletion.media import Item, Outcome
+from serve.records.deletion.deferred_take_downs import Deferred
+from serve.records.deletion.record import label_key
+from serve.records.deletion.take_downs import AdminsTakeDown
 from serve.records.enrolment_rows import UnknownPhoto
-from serve.records.take_downs import AdminsTakeDown
-from serve.take_downs.record import label_key
 
 router = APIRouter()
 

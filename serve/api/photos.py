@@ -25,11 +25,11 @@ from serve.api.errors import field_error
 from serve.api.texts import PlainText
 from serve.enrolment.odd_photos import ODD_PHOTO
 from serve.enrolment.photo_check import MESSAGES, Verdict
+from serve.records.deletion.removals import Removal
+from serve.records.deletion.take_downs import AdminsTakeDown
 from serve.records.enrolment_photos import Photo
 from serve.records.enrolment_rows import Enrolment, EnrolmentError, UnknownIdentity
 from serve.records.enrolments import check_consent
-from serve.records.removals import Removal
-from serve.records.take_downs import AdminsTakeDown
 
 NAME_PATTERN = r"^[^\x00-\x1f\x7f-\x9f]{1,100}$"
 PhotoName = Annotated[str, Path(pattern=NAME_PATTERN, description="Your name for the photo, of up to 100 characters.")]

@@ -1,6 +1,6 @@
 """Recognises a `DELETE /v1/identities/{id}` that repeats an earlier one, even if no row names the person any more.
 
-A receipt (`serve.deletion.receipt`) is a hash of the tenant and of the id that it sent. It is stored with the person's
+A receipt is a hash of the tenant and of the id that it sent. It is stored with the person's
 other hashes, which outlive a deletion. The functions return people as their `blocks.id_hash`.
 """
 
@@ -14,7 +14,7 @@ from fastapi import Header
 from magicid.people import blocks
 from magicid.runs import deletions
 from serve.api.call import Call
-from serve.deletion import Removed, Status, receipt, receipts_of
+from serve.deletion.people import Removed, Status, receipt, receipts_of
 
 IdempotencyKey = Annotated[
     str | None,

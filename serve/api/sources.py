@@ -25,9 +25,9 @@ from serve.api.models import CreateVideo, ExtendVideo
 from serve.api.prompt_tags import read_tags
 from serve.enrolment import verification
 from serve.enrolment.fingerprints import Fingerprint
+from serve.records.deletion.take_downs import is_source_gone
 from serve.records.enrolment_rows import Enrolment
 from serve.records.jobs import NotFound
-from serve.records.take_downs import is_source_gone
 from serve.schema import COMPLETED, FAILED, Job, ScaledTarget, Source, Target
 
 _PHOTO, _VIDEO = "input_reference", "video"  # the request's fields

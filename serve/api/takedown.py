@@ -1,4 +1,4 @@
-"""Carries out the steps of `serve.take_downs` during a DELETE, and responds to a storage failure."""
+"""Carries out the steps of `serve.deletion` during a DELETE, and responds to a storage failure."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from magicid.errors import StorageError
 from magicid.runs.layout import ID_PATTERN
 from serve.api.call import Call
 from serve.api.errors import ApiError
-from serve.media_deletion import Item, Outcome
-from serve.records.deferred_take_downs import Deferred
-from serve.removal import Failures
+from serve.deletion.media import Item, Outcome
+from serve.deletion.removal import Failures
+from serve.records.deletion.deferred_take_downs import Deferred
 from serve.slow_work import Overloaded
 
 Cascade = Annotated[

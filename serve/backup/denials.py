@@ -20,7 +20,7 @@ from magicid.people import blocks, consent, permission, taken_down
 from magicid.people.lists.consent import GRANTED, WITHDRAWN
 from magicid.runs import deletions, tombstones
 from magicid.runs.directory import Run
-from magicid.runs.tombstones import TOMBSTONES, tombstone
+from magicid.runs.tombstones import TOMBSTONES, id_hash
 from magicid.storage import join, public_name
 from serve.backup import deleted_people_archive, files, folders, take_down_archive
 from serve.backup.folders import Backup, Hashes
@@ -221,7 +221,7 @@ class Deletions:
         self._times = {person: _deleted_at(data) for person, data in self._tombstones.items()}
         self._logged = {entry.subject: entry.at for entry in log if entry.action == "identity.delete"}
         for identity_id, at in self._logged.items():
-            self._times[tombstone(identity_id)] = max(at, self._times.get(tombstone(identity_id), at))
+            self._times[id_hash(identity_id)] = max(at, self._times.get(id_hash(identity_id), at))
 
     def forget_lifted(self, copy: str, made: str, present: Iterable[str]) -> None:
         """Forget the deletions whose id the operator had allowed again when a copy of the run was made.
@@ -230,7 +230,7 @@ class Deletions:
             made: The copy's ISO 8601 time. If it is unknown, nothing is forgotten.
             present: The people who have files. A missing tombstone alone proves nothing, because it may have been lost.
         """
-        for person in {*map(tombstone, present)} - deleted_id_hashes(copy) - self._in_force:
+        for person in {*map(id_hash, present)} - deleted_id_hashes(copy) - self._in_force:
             if self._times.get(person, math.inf) + _SKEW_S < _seconds(made):
                 del self._times[person]
 
@@ -241,13 +241,13 @@ class Deletions:
         after the deletion shows this, and such a person is not included.
         """
         has_tombstone = deleted_id_hashes(copy) | self._in_force
-        candidates = [name for name in adapters.list_folders(copy) if tombstone(name) in self._times]
+        candidates = [name for name in adapters.list_folders(copy) if id_hash(name) in self._times]
         allowed_again = {
-            tombstone(name)
+            id_hash(name)
             for name in candidates
-            if tombstone(name) not in has_tombstone
+            if id_hash(name) not in has_tombstone
             for _, manifest in adapters.list_manifests(copy, name)
-            if _seconds(manifest.get("created")) > self._times[tombstone(name)] + _SKEW_S
+            if _seconds(manifest.get("created")) > self._times[id_hash(name)] + _SKEW_S
         }
         return self._times.keys() - allowed_again
 
@@ -259,8 +259,8 @@ class Deletions:
             (known.keys() & people) - self._in_force,
         )
         for identity_id in self._logged:
-            if tombstone(identity_id) in people and tombstone(identity_id) not in known:
-                tombstones.remember(self._run, identity_id)
+            if id_hash(identity_id) in people and id_hash(identity_id) not in known:
+                tombstones.update(self._run, identity_id)
 
 
 def _latest_tombstone(copies: _Copies) -> bytes:

@@ -9,7 +9,8 @@ import sqlalchemy as sa
 
 from serve.backup.take_downs import mark_lifted
 from serve.records.audit import AuditEntry
-from serve.records.take_downs import SELECT
+from serve.records.deletion.record import TakeDown
+from serve.records.deletion.take_downs import SELECT
 from serve.records.tenants import rename_former_tenant
 from serve.tables import (
     attestations,
@@ -27,7 +28,6 @@ from serve.tables import (
     take_downs,
     tenants,
 )
-from serve.take_downs.record import TakeDown
 
 _ACCESS_CHANGES = ("tenant.grant", "tenant.revoke", "tenant.set")
 _OVERLAP_S = 3600.0  # An entry can be committed after the backup although its time is earlier.

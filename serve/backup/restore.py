@@ -39,8 +39,9 @@ from serve.backup import (
 from serve.backup.folders import Backup, Hashes
 from serve.database import Database
 from serve.enrolment import consent
-from serve.records import enrolment_rows, personal_data
+from serve.records import enrolment_rows
 from serve.records.audit import AuditEntry
+from serve.records.deletion import personal_data
 from serve.records.enrolments import EnrolmentLimits, EnrolmentStore
 from serve.settings import ServeSettings
 from serve.tables import audit, enrolments

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping
 
 from magicid import adapters, storage
-from magicid.operations import erasure
+from magicid.deletion import sweep
 from magicid.people.blocks import id_hash
 from magicid.runs import deletions, layout
 from magicid.runs.directory import Run, identity_uri
@@ -13,8 +13,8 @@ from magicid.storage import join
 from serve.backup import denials, files, people
 from serve.backup.create import LEDGER, RUN_PARTS
 from serve.backup.folders import Backup, Hashes
+from serve.deletion.removal import Failures
 from serve.records.audit import AuditEntry
-from serve.removal import Failures
 
 _MAX_NAMED = 10  # Naming every adapter of a large lost run would hide the other warnings.
 
@@ -60,7 +60,7 @@ def restore(
     failures = Failures()
     for identity_id in deletions.pending(run):
         with failures.logged():
-            erasure.finish_as_driver(run.location, identity_id)
+            sweep.finish_as_driver(run.location, identity_id)
     failures.raise_first()
     return outdated
 

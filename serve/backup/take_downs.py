@@ -12,14 +12,14 @@ from pydantic import TypeAdapter, ValidationError
 from magicid import storage
 from magicid.people import taken_down
 from serve.backup import files
-from serve.records import lineages, personal_data, removals
+from serve.records import lineages
+from serve.records.deletion import personal_data, record, removals
+from serve.records.deletion.record import TakeDown
+from serve.records.deletion.take_downs import SELECT
 from serve.records.job_rows import to_job
-from serve.records.take_downs import SELECT
 from serve.schema import FAILED
 from serve.tables import audit, enrolment_photos, enrolments, jobs, take_downs
 from serve.tables import removals as removals_table
-from serve.take_downs import record
-from serve.take_downs.record import TakeDown
 
 _RECORD = TypeAdapter(TakeDown)
 

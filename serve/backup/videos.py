@@ -10,8 +10,8 @@ import sqlalchemy as sa
 from magicid import storage
 from serve.backup import files, folders
 from serve.backup.folders import Backup
-from serve.records import personal_data
 from serve.records.audit import AuditEntry
+from serve.records.deletion import personal_data
 from serve.schema import COMPLETED
 from serve.tables import jobs
 

@@ -15,8 +15,8 @@ from contextlib import suppress
 from typing import Any
 
 from magicid import storage
+from magicid.deletion import sweep
 from magicid.errors import MagicIDError
-from magicid.operations import erasure
 from magicid.people import enrolment_queue, permission
 from magicid.people.lists.consent import GRANTED, declared_status
 from magicid.runs import charges, commands, deletions, handover, lease, ledger, lifecycle
@@ -181,7 +181,7 @@ class Reconciler:
     def _sweep_if_deleted(self, identity_id: str) -> None:
         """Repeat the person's deletion if there is one, because it may have missed the file that was just written."""
         if permission.is_deleted(self._run.location, identity_id):
-            erasure.delete(self._run.location, identity_id)
+            sweep.delete(self._run.location, identity_id)
 
     def _keep_job_running(self, active: Sequence[Enrolment], records: Mapping[str, Record]) -> None:
         """Submit the job if no driver is running, and record for each open enrolment what it is waiting for."""

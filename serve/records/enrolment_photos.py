@@ -11,7 +11,8 @@ from magicid.people.blocks import photo_hash
 from magicid.people.taken_down import person_key, photo_key
 from magicid.storage import sha256_json
 from serve.database import Database
-from serve.records import enrolment_hashes, enrolment_rows, removals
+from serve.records import enrolment_hashes, enrolment_rows
+from serve.records.deletion import removals
 from serve.records.enrolment_rows import Enrolment, TooManyPhotos, TrainingInProgress
 from serve.tables import enrolment_photos as photos
 

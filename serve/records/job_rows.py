@@ -10,7 +10,7 @@ import sqlalchemy as sa
 from pydantic import TypeAdapter
 
 from serve.records import events
-from serve.records.personal_data import VIDEO_PEOPLE
+from serve.records.deletion.personal_data import VIDEO_PEOPLE
 from serve.schema import FAILED, IN_PROGRESS, Job
 from serve.tables import jobs
 

@@ -22,17 +22,9 @@ import sqlalchemy as sa
 
 from magicid.errors import MagicIDError
 from serve.database import Database
-from serve.records import (
-    lineages,
-    personal_data,
-    queue_statistics,
-    removals,
-    replica_versions,
-    take_downs,
-    usage,
-    verified,
-)
+from serve.records import lineages, queue_statistics, replica_versions, usage, verified
 from serve.records.budget import check_budget
+from serve.records.deletion import personal_data, removals, take_downs
 from serve.records.fair_order import (
     COUNT_BEFORE,
     FAIR_ORDER,

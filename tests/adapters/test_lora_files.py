@@ -17,8 +17,8 @@ from magicid import adapters, recipe, video_models
 from magicid.adapters import comfyui, lora_files
 from magicid.backbones import base_sha256, load_backbone
 from magicid.cli import app
+from magicid.deletion import sweep
 from magicid.errors import AdapterError
-from magicid.operations import erasure
 from serve.catalog import Catalog
 from serve.records.tenants import Tenant
 from serve.replica.adapter_cache import load_adapter
@@ -220,6 +220,6 @@ def test_invalid_requests_are_rejected_and_nothing_is_published(folders: dict[st
     lora_files.add(run, "style", [good], recipe, owner="team-a")
     with pytest.raises(AdapterError, match="already exists and belongs to 'team-a'"):
         lora_files.add(run, "style", [good], recipe, owner="team-b")
-    erasure.delete(run, "style")
+    sweep.delete(run, "style")
     with pytest.raises(AdapterError, match="style was deleted from"):
         lora_files.add(run, "style", [good], recipe, owner="team-a")

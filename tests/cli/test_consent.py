@@ -64,7 +64,7 @@ def test_bad_input_does_not_keep_other_withdrawals_from_being_recorded(tmp_path:
 
 
 def test_a_grant_needs_a_reference_and_a_person_who_was_not_deleted(runs: list[str]) -> None:
-    tombstones.remember(runs[0], "bo")
+    tombstones.update(runs[0], "bo")
     for name, reference, problem in (("ada", " ", "has no reference"), ("bo", "form-2", "bo was deleted")):
         result = identities("grant", name, "--run", runs[0], "--reference", reference)
         assert result.exit_code == 1

@@ -27,8 +27,8 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 
 from magicid import adapters, ids, recipe, schema, storage
 from magicid.adapters import refusals
+from magicid.deletion import sweep
 from magicid.errors import AdapterError, IdentityError
-from magicid.operations import erasure
 from magicid.people import consent, permission, sending
 from magicid.runs import deletions, layout, ledger, tombstones
 from magicid.runs.directory import Run, clip_uri
@@ -165,7 +165,7 @@ class Lifecycle(RuleBasedStateMachine):
     def delete(self, number: int, spelling: Callable[[str], str], kill: int | None) -> None:
         person = self.people[number]
         with self.unchanged_except(person):
-            finished = self.attempt(partial(erasure.delete, self.run.location, spelling(person.id)), kill)
+            finished = self.attempt(partial(sweep.delete, self.run.location, spelling(person.id)), kill)
         if not finished and deletions.is_pending(self.run, person.id):  # Any process that resumes it does this first.
             deletions.request(self.run, person.id)
         person.is_deleted |= finished or permission.is_deleted(self.run.location, person.id)
@@ -187,7 +187,7 @@ class Lifecycle(RuleBasedStateMachine):
         for person in self.people:
             if person.is_gone and not deletions.is_pending(self.run, person.id):
                 self.driver = None
-                storage.remove(self.run.path(tombstones.TOMBSTONES, f"{tombstones.tombstone(person.id)}.json"))
+                storage.remove(self.run.path(tombstones.TOMBSTONES, f"{tombstones.id_hash(person.id)}.json"))
                 person.is_deleted = person.is_gone = False
 
     @rule(number=ANYONE)

@@ -26,7 +26,7 @@ from magicid.people.taken_down import person_key, photo_key
 from magicid.runs.directory import Run, identity_uri
 from magicid.schema import Identity
 from serve.label import with_label
-from serve.take_downs import record
+from serve.records.deletion import record
 from tests.serve.endpoint import store_identity
 
 PROMPT = "a person nods in the kitchen"

@@ -14,13 +14,13 @@ from openpyxl.styles import Font
 
 from magicid import adapters, recipe, storage
 from magicid.adapters import refusals
+from magicid.deletion import sweep
 from magicid.errors import IdentityError, ManifestError, StorageError
-from magicid.operations import erasure
 from magicid.people import consent, consent_log, permission, sending
 from magicid.people.manifests import ManifestRow, read_manifest
 from magicid.recipe import Identities
 from magicid.runs import tombstones
-from magicid.runs.tombstones import tombstone
+from magicid.runs.tombstones import id_hash
 from tests.people.test_sending import write
 
 LIMITS = Identities()
@@ -278,8 +278,8 @@ def test_an_endpoint_agrees_with_the_run_after_a_deleted_id_is_allowed_again(run
     watch = permission.Watch(run)
     write_legacy(run, 1, ada=(True, "no"), bo=(True, "no")) if is_legacy else note(run, "no")
     watch.now(0)
-    erasure.delete(run, "ada")
-    storage.remove(f"{run}/erased/{tombstone('ada')}.json")
+    sweep.delete(run, "ada")
+    storage.remove(f"{run}/erased/{id_hash('ada')}.json")
     note(run, "form-2")
     assert (watch.now(0).may_be_served("ada", "form-2"), is_served(run)) == (False, False)
     consent.grant(run, "ada", "form-2")
@@ -293,7 +293,7 @@ def test_forgetting_a_person_keeps_their_withdrawal_and_other_peoples_events(run
     consent.withdraw(run, "zelda", "letter-9")
     others = [event for name in ("bo", "cy") for event in consent.history(run, name)]
     for name in ("zelda", "yusuf", "xena"):
-        tombstones.remember(run, name)
+        tombstones.update(run, name)
         assert consent.forget(run, name)
         assert consent.forget(run, name) == []
         note(run, "no", name=name)
@@ -309,7 +309,7 @@ def test_forgetting_a_person_keeps_their_withdrawal_and_other_peoples_events(run
 
 def test_an_event_that_races_with_a_deletion_does_not_bring_the_id_back(run: str, monkeypatch) -> None:
     append = consent_log.append
-    monkeypatch.setattr(consent_log, "append", lambda *given: tombstones.remember(run, "zelda") or append(*given))
+    monkeypatch.setattr(consent_log, "append", lambda *given: tombstones.update(run, "zelda") or append(*given))
     assert consent.withdraw(run, "zelda") is None
     assert "zelda" not in "".join(file.read_text() for file in Path(run).rglob("*.json"))
 
@@ -320,11 +320,11 @@ def test_concurrent_deletions_leave_no_id_in_the_shared_files(run: str, monkeypa
 
     def overtaken(location: str, data: bytes) -> str:
         monkeypatch.setattr(storage, "write_bytes", write_bytes)
-        tombstones.remember(run, "yusuf")
+        tombstones.update(run, "yusuf")
         consent.forget(run, "yusuf")
         return write_bytes(location, data)
 
-    tombstones.remember(run, "zelda")
+    tombstones.update(run, "zelda")
     monkeypatch.setattr(storage, "write_bytes", overtaken)
     consent.forget(run, "zelda")
     assert [event.identity_id for event in consent.history(run)] == ["bo"]
@@ -332,7 +332,7 @@ def test_concurrent_deletions_leave_no_id_in_the_shared_files(run: str, monkeypa
 
 def test_a_damaged_event_denies_only_its_person_until_a_grant(run: str) -> None:
     consent.grant(run, "ada", "form-1")
-    Path(run, "consent", "events", tombstone("ada"), "00000001.json").write_text('{"stat')
+    Path(run, "consent", "events", id_hash("ada"), "00000001.json").write_text('{"stat')
     assert (is_served(run, "ada"), is_served(run, "bo")) == (False, True)
     consent.grant(run, "ada", "form-1")
     assert is_served(run)
@@ -344,7 +344,7 @@ def test_checking_one_person_reads_no_other_persons_events(run: str, monkeypatch
     for module in (storage.files, storage.listing):
         monkeypatch.setattr(module, "open_fs", lambda location: opened.append(location) or open_fs(location))
     assert permission.read(run, only=["p1"]).denial_reason("p1") == "no"
-    assert [location for location in opened if tombstone("p1") not in location] == [f"{run}/consent"]
+    assert [location for location in opened if id_hash("p1") not in location] == [f"{run}/consent"]
     assert storage.list_folder(f"{run}/consent") == ([], ["events", "first-grants"])
 
 

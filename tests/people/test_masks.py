@@ -13,8 +13,8 @@ from PIL import Image
 
 from magicid import recipe, storage
 from magicid.clips.framing import frame
+from magicid.deletion import sweep
 from magicid.errors import IdentityError
-from magicid.operations import erasure
 from magicid.people import contact_sheet, masking, masks, sending
 from magicid.people.identities import ManifestRow, check_identity, read_manifest
 from magicid.people.photo_rules import UsablePhoto
@@ -228,7 +228,7 @@ def test_masks_are_deleted_with_their_photos(ada, tmp_path):
     run.open(MASKED, "base")
     person = check(ada, in_use=tuple(check(ada).photos))
     run.write(identity_uri("ada"), [person], Identity)
-    erasure.remove_training_data(run.location, "ada")
+    sweep.remove_training_data(run.location, "ada")
     assert {str(file.relative_to("run")) for file in Path("run").rglob("*.png")} == {*person.photos, *person.masks}
-    erasure.delete(run.location, "ada")
+    sweep.delete(run.location, "ada")
     assert not list(Path("run").rglob("*.png"))

@@ -11,12 +11,11 @@ from magicid import adapters, storage
 from magicid.adapters import refusals
 from magicid.errors import AdapterError, IdentityError, StorageError
 from magicid.evaluation import resumable
-from magicid.operations import erasure
 from magicid.people import consent, permission
 from magicid.people.manifests import ManifestRow
 from magicid.recipe import Identities
 from magicid.report import reading
-from magicid.runs.tombstones import tombstone
+from magicid.runs.tombstones import id_hash
 from magicid.study import build as study
 from tests.report.fake_run import fill
 
@@ -64,7 +63,7 @@ def test_adapters_of_denied_people_are_listed_and_rejected(tmp_path: Path) -> No
     run = str(tmp_path)
     ada, bo, cy, eve = (publish(run, name) for name in ("ada", "bo", "cy", "eve"))
     permission.note(run, rows(ada="withdrawn"), LIMITS)
-    storage.write_json(f"{run}/erased/{erasure.tombstone('bo')}.json", {})  # as if a backup had restored the adapter
+    storage.write_json(f"{run}/erased/{id_hash('bo')}.json", {})  # as if a backup had restored the adapter
     assert refusals.refused(run) == {"ada": "withdrawn", "bo": permission.DELETED}
     for ref in (ada, bo):
         with pytest.raises(IdentityError):
@@ -107,7 +106,7 @@ def test_changing_the_case_of_an_id_does_not_create_a_person() -> None:
 def test_an_id_once_read_as_7_stays_the_same_person_as_0007() -> None:
     def resolved_ids(*manifest_ids: str) -> list[str]:
         manifest_rows = rows(**dict.fromkeys(manifest_ids, ""))
-        return [row.id for row in permission.rows_as_known(manifest_rows, ["7", "010"], {tombstone("8")})]
+        return [row.id for row in permission.rows_as_known(manifest_rows, ["7", "010"], {id_hash("8")})]
 
     assert resolved_ids("0007", "008", "009", "010", "0") == ["7", "8", "009", "010", "0"], (
         "a deleted person stays deleted"

@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 
 from magicid import storage
+from magicid.deletion import sweep
+from magicid.deletion.proof import scan
 from magicid.errors import ManifestError, StorageError
-from magicid.operations import erasure
-from magicid.operations.erasure_proof import scan
 from magicid.people import permission, sending
 from magicid.people.manifests import read_manifest
 from magicid.recipe import Identities
-from magicid.runs.tombstones import tombstone
+from magicid.runs.tombstones import id_hash
 
 LIMITS = Identities()
 
@@ -77,7 +77,7 @@ def test_photos_of_people_without_consent_are_not_uploaded(tmp_path: Path) -> No
 def test_a_deleted_person_is_removed_and_not_uploaded_again(tmp_path: Path) -> None:
     people, run = write(tmp_path, ada="yes", bo="yes"), str(tmp_path / "run")
     location = sending.send(people, run, LIMITS).location
-    assert {"sent/ada", "sent.jsonl: 1 rows"} <= set(erasure.delete(run, "ada"))
+    assert {"sent/ada", "sent.jsonl: 1 rows"} <= set(sweep.delete(run, "ada"))
     assert scan(run, "ada", set()).found == []
     sending.send(people, run, LIMITS)
     assert scan(run, "ada", set()).found == []
@@ -93,8 +93,8 @@ def test_deletion_removes_only_the_persons_own_row(tmp_path: Path) -> None:
     (tmp_path / "people.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     run = str(tmp_path / "run")
     location = sending.send(str(tmp_path / "people.jsonl"), run, LIMITS).location
-    assert erasure.find_runs(run) == [run], "before any job has started"
-    erasure.delete(run, "12")
+    assert sweep.find_runs(run) == [run], "before any job has started"
+    sweep.delete(run, "12")
     assert [row.id for row in read_manifest(location)[0]] == ["7"]
     assert scan(run, "12", set()).found == []
 
@@ -150,7 +150,7 @@ def test_a_person_deleted_during_the_upload_is_not_restored(tmp_path: Path, monk
 
     def write_and_delete(path: str, data: bytes) -> str:
         if "/sent/bo/" in path and not (tmp_path / "run" / "erased").exists():
-            storage.write_json(f"{run}/erased/{tombstone('ada')}.json", {})
+            storage.write_json(f"{run}/erased/{id_hash('ada')}.json", {})
         return write_bytes(path, data)
 
     monkeypatch.setattr(storage, "write_bytes", write_and_delete)

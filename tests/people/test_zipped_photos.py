@@ -16,10 +16,10 @@ from threading import Thread
 import pytest
 
 from magicid import storage
+from magicid.deletion import sweep
 from magicid.errors import StorageError
 from magicid.evaluation import folder as evaluated
 from magicid.evaluation import resumable
-from magicid.operations import erasure
 from magicid.people import originals, sending
 from magicid.people.identities import check_identity
 from magicid.people.lists import photo_files
@@ -265,7 +265,7 @@ def test_only_the_photos_are_sent_and_a_deletion_removes_them(tmp_path):
     assert [storage.read_bytes(each) for each in ada.photos] == [b"one", b"two"]
     assert ada.captions == ["a person", ""]
     assert storage.list_files(f"{run}/sent") == sorted(ada.photos)
-    erasure.delete(run, "ada")
+    sweep.delete(run, "ada")
     assert storage.list_files(f"{run}/sent") == []
     assert (tmp_path / "ada.zip").exists()
 

@@ -10,8 +10,8 @@ from typer.testing import CliRunner
 
 from magicid import adapters, storage
 from magicid.cli import app
+from magicid.deletion import sweep
 from magicid.errors import IdentityError, LeaseError
-from magicid.operations import erasure
 from magicid.people import enrolment_queue
 from magicid.runs import commands, ledger
 from magicid.runs.directory import Run, clip_file, clip_uri
@@ -227,7 +227,7 @@ def test_deletion_finds_the_clips_of_every_round_and_version(out: Path, tmp_path
         storage.write_bytes(str(out / clip_uri(clip_id, ".mp4")), b"pixels")
     for folder in ("scored", "evaluation"):  # as if the workers had died before they recorded their clips
         storage.remove(str(out / folder / "ada"))
-    erasure.delete(str(out), "ada")
+    sweep.delete(str(out), "ada")
     assert list(out.glob("clips/*/*")) == []
 
 
@@ -257,7 +257,7 @@ def test_deletion_finds_the_clips_of_an_earlier_class_word(tmp_path: Path, monke
         row = person("ada", class_word=class_word, training_revision=revision)
         assert start(manifest(tmp_path, [row]), Path(run.location)).published == ["ada"]
     assert any(map(run.has, videos))
-    erasure.delete(run.location, "ada")
+    sweep.delete(run.location, "ada")
     assert list(filter(run.has, videos)) == []
 
 

@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from magicid import storage
-from magicid.operations import erasure, status
+from magicid.deletion import sweep
+from magicid.operations import status
 from magicid.recipe import recognisers
 from magicid.runs import stills
 from magicid.runs.directory import Run
@@ -42,7 +43,7 @@ def test_only_that_person_stops_and_gets_no_clips_or_preview(tmp_path, scores, w
     assert storage.list_names(run.path("adapters")) == ["bo"]
     assert {clip.method for clip in run.read_parts("scored/ada", ScoredClip)} == {"photo"}
     assert list(status.read(run).stills) == ["ada"]
-    erasure.delete(run.location, "ada")
+    sweep.delete(run.location, "ada")
     assert stills.read(run, "ada") == []
 
 

@@ -13,9 +13,10 @@ import numpy as np
 import pytest
 
 from magicid import storage
+from magicid.deletion import sweep
+from magicid.deletion.proof import scan
 from magicid.errors import LeaseError, MagicIDError, StorageError
-from magicid.operations import erasure, status
-from magicid.operations.erasure_proof import scan
+from magicid.operations import status
 from magicid.people import consent
 from magicid.people.manifests import ManifestRow, read_manifest
 from magicid.people.originals import settings_sha256, stamp
@@ -203,13 +204,13 @@ def test_deleting_a_person_during_a_stage_leaves_no_data(tmp_path: Path, stage: 
         accounts.reject("photo", "ada", MagicIDError("1.png is dark", "replace it"))
         accounts.reject("photo", "bo", MagicIDError("2.png is dark", "replace it"))
         accounts.ledger.flush()
-        marks.update(erasure.traces_of(accounts.run, "ada"))
-        erasure.delete(accounts.run.location, "ada")
+        marks.update(sweep.traces_of(accounts.run, "ada"))
+        sweep.delete(accounts.run.location, "ada")
 
     outcome = start(manifest(tmp_path, rows), out, at={f"ada/{stage}": delete})  # running work still finishes
     assert (outcome.published, list(outcome.records)) == (["bo"], ["bo"])
     assert [row.name for row in outcome.rejected] == ["bo"]
-    assert scan(str(out), "ada", marks | erasure.traces_of(Run(str(out)), "ada")).found == []
+    assert scan(str(out), "ada", marks | sweep.traces_of(Run(str(out)), "ada")).found == []
     again = start(manifest(tmp_path, [person("ADA"), rows[1]]), out)
     assert (again.published, again.rejected, list(again.records)) == ([], [], ["bo"])
 
@@ -300,7 +301,7 @@ def test_two_deletions_survive_a_storage_error(tmp_path: Path) -> None:
 
         accounts.ledger.forget = forgets  # type: ignore[method-assign]
         for name in ("ada", "bo"):
-            erasure.delete(accounts.run.location, name)
+            sweep.delete(accounts.run.location, name)
 
     outcome = start(people, tmp_path / "run", at={"sft": delete})
     assert (outcome.published, list(outcome.records)) == (["cy"], ["cy"])

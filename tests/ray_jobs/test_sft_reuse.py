@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 
 from magicid import adapters, storage
+from magicid.deletion import sweep
 from magicid.errors import IdentityError, LeaseError
-from magicid.operations import erasure, revisions, sft_reuse
+from magicid.operations import revisions, sft_reuse
 from magicid.runs import commands, ledger
 from magicid.runs.directory import Run, candidates_uri, clip_uri, faces_uri
 from magicid.schema import CANDIDATE_CLIP, EVALUATION_CLIP, TRAINED_CLIP, Candidate, MetricRow, ScoredClip
@@ -136,7 +137,7 @@ def interrupt(out: Path, people: str, monkeypatch, owner, name: str, when=lambda
 
 @pytest.mark.parametrize(
     "moment",
-    [(erasure, "remove_metrics"), (revisions, "write", lambda run, name, revision: not revision.restarting)],
+    [(sweep, "remove_metrics"), (revisions, "write", lambda run, name, revision: not revision.restarting)],
     ids=["while removing", "after the identity was replaced"],
 )
 @pytest.mark.parametrize("photos", [["x.png"], ["y.png"]], ids=["same photos", "photos changed meanwhile"])
@@ -148,7 +149,7 @@ def test_an_interrupted_restart_is_completed(out: Path, monkeypatch, moment, pho
 
 
 def test_the_sft_adapter_of_replaced_photos_is_not_kept_after_an_interruption(out: Path, monkeypatch) -> None:
-    interrupt(out, changed(out, {}, photos=["y.png"]), monkeypatch, erasure, "remove_training_data")
+    interrupt(out, changed(out, {}, photos=["y.png"]), monkeypatch, sweep, "remove_training_data")
     assert start(changed(out, OTHER_BETA, photos=["y.png"], training_revision=3), out).trained == ["ada/sft", "ada/hpo"]
 
 

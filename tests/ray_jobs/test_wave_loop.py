@@ -11,8 +11,8 @@ import pytest
 import ray
 
 from magicid import adapters, storage
+from magicid.deletion import sweep
 from magicid.errors import MagicIDError
-from magicid.operations import erasure
 from magicid.people import enrolment_queue
 from magicid.runs import commands, deletions, ledger
 from magicid.runs.directory import Run
@@ -196,7 +196,7 @@ def test_a_person_who_ends_gets_no_more_clips_and_leaves_before_the_wave_ends(ru
         elif how == "failed":
             accounts.failed("ada", MagicIDError("it broke", "retry"))
         else:
-            erasure.delete(run.location, "ada")
+            sweep.delete(run.location, "ada")
         wait_until(lambda: any("stopped" in file for file in storage.list_files(run.path("attempts"))))
         (job,) = Path(run.path("attempts")).iterdir()
         clip = Clip("0" * 24, TRAINED_CLIP, "ada", "sft", "", "", 0)
@@ -244,7 +244,7 @@ def test_the_retrain_command_does_not_wait_for_the_evaluation(run, tmp_path):
 
 def test_a_deletion_pauses_the_evaluation_and_the_others_are_evaluated(run, tmp_path):
     def delete(*_):
-        erasure.delete(run.location, "ada")
+        sweep.delete(run.location, "ada")
         wait_for_pause(run)
 
     outcome = start(
@@ -265,7 +265,7 @@ def test_a_running_training_learns_that_it_must_stop_and_its_time_is_charged(run
     def train_until_stopped(recipe, run, trainings, on_progress, on_end, is_wanted):
         assert is_wanted("ada")
         if is_deleted:
-            erasure.delete(run.location, "ada")
+            sweep.delete(run.location, "ada")
         else:
             commands.send(run, commands.CANCEL, ["ada"])
         wait_until(lambda: not is_wanted("ada"))

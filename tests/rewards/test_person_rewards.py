@@ -11,8 +11,8 @@ import pytest
 from examples.head_similarity import HeadSimilarity
 from magicid import recipe, storage
 from magicid.clips.mp4 import encode_mp4
+from magicid.deletion import sweep
 from magicid.errors import RewardError
-from magicid.operations import erasure
 from magicid.report import build_report
 from magicid.rewards import registry
 from magicid.rewards.person import PersonReward, with_person_rewards
@@ -93,7 +93,7 @@ def test_a_persons_features_are_deleted_with_them(run):
         return {row.identity_id for row in run.read_parts("scored", ScoredClip) if row.extra_features}
 
     before = owners()
-    erasure.delete(run.location, "ann")
+    sweep.delete(run.location, "ann")
     assert before - owners() == {"ann"}
     assert "bob" in owners()
 

@@ -10,8 +10,8 @@ from pathlib import Path
 import pyarrow.parquet as pq
 
 from magicid import storage
-from magicid.operations import erasure
-from magicid.operations.erasure_proof import scan
+from magicid.deletion import sweep
+from magicid.deletion.proof import scan
 from magicid.runs import layout
 from magicid.runs.directory import Run
 
@@ -31,8 +31,8 @@ def check_declared(run: Path, scratch: Path, person: str, other: str) -> None:
     assert layout.undeclared(before) == [], "declare these files in magicid/runs/layout.py"
 
     copy = Run(str(shutil.copytree(run, scratch / "deleted")))
-    marks = erasure.traces_of(copy, person)
-    erasure.delete(copy.location, person)
+    marks = sweep.traces_of(copy, person)
+    sweep.delete(copy.location, person)
     assert scan(copy.location, person, marks).found == []
 
     after = read_files(copy.location)

@@ -5,8 +5,8 @@ import time
 import pytest
 
 from magicid import storage
+from magicid.deletion import sweep
 from magicid.errors import LeaseError
-from magicid.operations import erasure
 from magicid.runs import deletions, lease
 from magicid.runs.directory import Run
 
@@ -15,11 +15,11 @@ def test_a_driver_without_its_first_heartbeat_keeps_a_deletion_pending(tmp_path)
     run = Run(str(tmp_path))
     lease.Lease.take(run, 60).release()
     storage.remove(run.path("driver", "beat-00000001.json"))
-    erasure.delete(run.location, "ada")
+    sweep.delete(run.location, "ada")
     assert deletions.is_pending(run, "ada")
     file = run.path("driver", "lease-00000001.json")
     storage.write_json(file, {**storage.read_json(file), "began": 0})
-    erasure.delete(run.location, "ada")
+    sweep.delete(run.location, "ada")
     assert not deletions.is_pending(run, "ada")
 
 
@@ -30,12 +30,12 @@ def test_a_deletion_waits_for_the_workers_of_an_interrupted_driver(tmp_path):
     driver.release()
     with pytest.raises(LeaseError, match="has released"):  # Its remaining threads start no further stage.
         driver.check()
-    erasure.delete(run.location, "ada")
+    sweep.delete(run.location, "ada")
     assert deletions.is_pending(run, "ada")
     assert not lease.alive(lease.newest(run)), "another driver may start at once"
     file = run.path("driver", "beat-00000001.json")
     storage.write_json(file, {**storage.read_json(file), "at": 0})
-    erasure.delete(run.location, "ada")
+    sweep.delete(run.location, "ada")
     assert not deletions.is_pending(run, "ada")
 
 
@@ -53,16 +53,16 @@ def test_later_drivers_wait_for_the_workers_of_an_earlier_one(tmp_path, monkeypa
     for _ in range(3):  # The third of these drivers no longer finds the first one's files.
         driver = lease.Lease.take(run, 60)
         storage.write_bytes(run.path("training/ada/sft/lora.safetensors"), b"late")
-        assert not erasure.finish_as_driver(run.location, "ada")
+        assert not sweep.finish_as_driver(run.location, "ada")
         assert not run.has("training/ada")
         driver.release()
-        erasure.delete(run.location, "ada")
+        sweep.delete(run.location, "ada")
         assert deletions.is_pending(run, "ada")
 
     later = time.time() + 60
     monkeypatch.setattr(time, "time", lambda: later)
     driver = lease.Lease.take(run, 60)
-    assert erasure.finish_as_driver(run.location, "ada")
+    assert sweep.finish_as_driver(run.location, "ada")
     driver.release()
     assert not deletions.is_pending(run, "ada")
 
@@ -72,5 +72,5 @@ def test_a_driver_does_not_wait_for_one_that_ended_normally(tmp_path):
     lease.Lease.take(run, 60).release()
     driver = lease.Lease.take(run, 60)
     deletions.request(run, "ada")
-    assert erasure.finish_as_driver(run.location, "ada")
+    assert sweep.finish_as_driver(run.location, "ada")
     driver.release()

@@ -10,7 +10,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from magicid import storage
-from magicid.operations import erasure
+from magicid.deletion import sweep
 from magicid.runs import layout
 from tests.runs.declared import read_files
 
@@ -65,7 +65,7 @@ def test_a_released_layout_is_declared_and_one_person_is_deleted_from_it(version
     others = read_files(tmp_path)
     assert layout.undeclared(write_paths(tmp_path, LAYOUTS[version], "Ada", "a" * 32)) == []
 
-    erasure.delete(str(tmp_path), "ada")
+    sweep.delete(str(tmp_path), "ada")
 
     notes = ("erased/", "consent/", "lock/")
     left = {name: data for name, data in read_files(tmp_path).items() if not name.startswith(notes)}
@@ -93,5 +93,5 @@ def test_an_unfinished_write_of_a_shared_table_goes_if_it_may_name_the_person(tm
     (tmp_path / ".rejected.parquet.0c.partial").write_bytes(b"PAR1 ada")
     (tmp_path / "consent" / "first-grants").mkdir(parents=True)
     (tmp_path / "consent" / "first-grants" / ".0d.jsonl.0d.partial").write_text(json.dumps({"identity_id": "ada"}))
-    erasure.delete(str(tmp_path), "ada")
+    sweep.delete(str(tmp_path), "ada")
     assert [file.name for file in tmp_path.rglob(".*")] == [".sent.jsonl.0b.partial"]

@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import pytest
 
 from magicid import storage
+from magicid.deletion import sweep
 from magicid.errors import StorageError
-from magicid.operations import erasure
 from magicid.people import consent_log, sending
 from magicid.recipe import Identities
 from magicid.runs import ledger, lock
@@ -22,10 +22,10 @@ from tests.ray_jobs import instant
 
 DELETE = """
 import sys
-from magicid.operations import erasure
+from magicid.deletion import sweep
 print("ready", flush=True)
 for name in sys.stdin.read().split():
-    erasure.delete(sys.argv[1], name)
+    sweep.delete(sys.argv[1], name)
 """
 
 
@@ -62,7 +62,7 @@ def test_the_lock_waits_for_a_living_holder_and_replaces_a_dead_one(tmp_path, mo
     holder._stop.set()  # Its heartbeat ends without a release.
     monkeypatch.setattr(lock, "WAIT_S", 30)
     with lock.rewriting(run), lock.rewriting(run):
-        erasure.delete(run.location, "ada")
+        sweep.delete(run.location, "ada")
 
 
 def write_report(run, _):
@@ -76,7 +76,7 @@ def write_report(run, _):
 @pytest.mark.parametrize(
     ("rewrite", "path"),
     [
-        (lambda run, _: erasure.delete(run.location, "a"), "rejected.parquet"),
+        (lambda run, _: sweep.delete(run.location, "a"), "rejected.parquet"),
         (lambda run, _: consent_log.remove_rows(run.location, "a".__eq__), "consent/first-grants"),
         (lambda run, people: sending.send(people, run.location, Identities()), "sent.jsonl"),
         (lambda run, people: instant.start(people, run.location), "ledger"),

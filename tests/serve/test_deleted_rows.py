@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import sqlalchemy as sa
 
-from magicid.operations import erasure
+from magicid.deletion import sweep
 from serve import database
 from serve.dispatcher import DELETIONS_S
 from serve.tables import enrolment_photos
@@ -45,7 +45,7 @@ def test_a_complete_deletion_leaves_no_face(bench, tmp_path) -> None:
 
 
 def test_a_deletion_by_command_reaches_the_files(bench, tmp_path) -> None:
-    erasure.delete(bench.run.location, bench.get()["identity"])
+    sweep.delete(bench.run.location, bench.get()["identity"])
     bench.reconcile(after_s=DELETIONS_S)
     assert traces(tmp_path) == []
 

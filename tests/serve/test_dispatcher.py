@@ -15,11 +15,11 @@ from magicid import storage
 from magicid.errors import StorageError
 from serve import dispatcher
 from serve.clips import clip_uri
+from serve.deletion.removal import Failures, remove_files
 from serve.dispatcher import Dispatcher, target_concurrency
 from serve.readiness import CLIPS
 from serve.records.jobs import JobStore
 from serve.records.queue_statistics import TenantQueue
-from serve.removal import Failures, remove_files
 from serve.schema import IN_PROGRESS, QUEUED, Job
 from serve.settings import ServeSettings
 from tests.serve.job_records import Clock, make_job, migrated_database

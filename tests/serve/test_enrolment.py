@@ -9,8 +9,8 @@ import sqlalchemy as sa
 from typer.testing import CliRunner
 
 from magicid import storage
+from magicid.deletion import sweep
 from magicid.errors import StorageError
-from magicid.operations import erasure
 from magicid.people import consent
 from magicid.runs import layout
 from serve import admin
@@ -213,7 +213,7 @@ def test_an_interrupted_deletion_of_a_running_identity_can_be_repeated_and_frees
         raise StorageError("the bucket is unavailable", "retry")
 
     with monkeypatch.context() as patch:
-        patch.setattr(erasure, "delete_adapters", unavailable)
+        patch.setattr(sweep, "delete_adapters", unavailable)
         assert code(bench.a.delete(PERSON), 503) == "unavailable"
     bench.reconcile()
     assert code(bench.a.post(f"{PERSON}/train"), 403) == "not_consented"
@@ -236,7 +236,7 @@ def test_a_photo_that_is_checked_during_the_deletion_is_not_stored(bench, monkey
     identity, check = bench.create(bench.a), bench.endpoint.photo_checks.check
 
     async def check_slowly(data, others):
-        erasure.delete(bench.run.location, identity)
+        sweep.delete(bench.run.location, identity)
         return await check(data, others)
 
     monkeypatch.setattr(bench.endpoint.photo_checks, "check", check_slowly)

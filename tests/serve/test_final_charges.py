@@ -7,8 +7,8 @@ from unittest.mock import patch
 
 import pytest
 
+from magicid.deletion import sweep
 from magicid.errors import StorageError
-from magicid.operations import erasure
 from magicid.runs import charges
 from magicid.runs.directory import Run
 from ray_jobs.arrivals import Arrivals
@@ -32,7 +32,7 @@ def test_the_time_until_the_workers_stop_is_charged(tmp_path, is_by_command):
         assert training_seconds(bench) == 2  # SFT
         accounts.add_training_time(name, "hpo", 70.0)
         if is_by_command:
-            erasure.delete(bench.run.location, identity)
+            sweep.delete(bench.run.location, identity)
         else:
             assert ok(bench.a.delete("/v1/identities/42"))["status"] == "pending"
         accounts.forget(name)  # The driver notices the deletion while the worker is still in a step.
@@ -65,7 +65,7 @@ def test_the_time_until_the_driver_notices_a_deletion_is_charged_before_the_stag
 
     def delete_during_hpo(accounts, name):
         accounts.add_training_time(name, "hpo", 70.0)
-        erasure.delete(bench.run.location, identity)
+        sweep.delete(bench.run.location, identity)
         drivers[0].resume_deletions()
         bench.reconcile(after_s=FULL_PASS_S)
         charged_during_hpo.append(training_seconds(bench))

@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 
 from magicid import storage
-from magicid.operations import erasure
+from magicid.deletion import sweep
 from magicid.people import permission
 from magicid.people.manifests import ManifestRow
 from magicid.recipe import Identities
 from magicid.runs.directory import clip_uri
 from magicid.schema import MetricRow, ScoredClip
-from serve import deletion
+from serve.deletion import people
 from serve.schema import GenerationResult, Likeness
 from serve.tables import metadata
 from tests.report.fake_run import fill
@@ -83,7 +83,7 @@ def test_deleting_a_person_removes_all_their_data(tmp_path: Path) -> None:
 
 
 def test_response_reports_photos_that_another_person_shares(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(deletion.same_photos, "kept_with", lambda run, name: {"bruno": 2})
+    monkeypatch.setattr(people.same_photos, "kept_with", lambda run, name: {"bruno": 2})
     endpoint = Endpoint(tmp_path)
     endpoint.tenants.grant("team-a", "bruno")
     with Server(endpoint.app) as server, as_tenant(server, endpoint, "team-a") as owner:
@@ -136,7 +136,7 @@ def test_person_deleted_from_the_run_can_then_be_deleted_from_the_endpoint(tmp_p
         as_tenant(server, endpoint, "team-b") as other,
     ):
         job = finished_job(endpoint, owner, model=f"{BASE}:ada")
-        erasure.delete(endpoint.run, "ada")
+        sweep.delete(endpoint.run, "ada")
         assert error_of(other.delete("/v1/identities/ada"), 404) == error_of(other.delete("/v1/identities/nobody"), 404)
         assert owner.delete("/v1/identities/ada").json()["videos"] == 1
         assert not storage.exists(endpoint.file(job))
@@ -159,7 +159,7 @@ def test_an_admin_purges_a_person_who_was_deleted_from_the_run_after_their_video
             post(guest, model=f"{BASE}:{name}")
             job = endpoint.finish(endpoint.claim(), GenerationResult(1, 1, (Likeness(0.1, False),)))
             endpoint.jobs.forget([job.id])  # as the dispatcher does after `retention_s`
-        erasure.delete(endpoint.run, "ada")
+        sweep.delete(endpoint.run, "ada")
         error_of(guest.delete(f"/v1/identities/{spelling}"), 404)
         assert admin.delete(f"/v1/identities/{spelling}").status_code == 200
         error_of(admin.delete(f"/v1/identities/{spelling}"), 404)
@@ -183,7 +183,7 @@ def test_no_table_but_the_audit_log_names_a_deleted_person(tmp_path: Path) -> No
 
 
 def tables_containing(endpoint: Endpoint, text: str) -> set[str]:
-    """Search every cell of the database, independently of `serve.records.personal_data`."""
+    """Search every cell of the database, independently of `serve.records.deletion.personal_data`."""
     with endpoint.database.reading() as connection:
         rows = {name: connection.execute(table.select()).all() for name, table in metadata.tables.items()}
     return {name for name in rows if any(text in str(cell) for row in rows[name] for cell in row)}
@@ -202,7 +202,7 @@ def test_a_stale_catalog_does_not_delay_the_denial(tmp_path: Path, monkeypatch: 
             error_of(owner.post("/v1/videos", json={"model": f"{BASE}:ada", "prompt": "a person nods"}), 403)
             late.append(make_job(endpoint.jobs, "team-a").id)  # An earlier version's API process accepts it.
 
-        monkeypatch.setattr(deletion, "sleep", during_the_wait)
+        monkeypatch.setattr(people, "sleep", during_the_wait)
         assert owner.delete("/v1/identities/ada").json()["videos"] == 2
         error_of(owner.get(f"/v1/videos/{late[0]}"), 404)
 

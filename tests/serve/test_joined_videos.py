@@ -13,7 +13,7 @@ from magicid.adapters import provenance
 from magicid.clips.mp4 import encode_mp4
 from magicid.operations.video import _signed
 from magicid.operations.video_start import VideoStart
-from serve.media_deletion import MediaDeletion
+from serve.deletion.media import MediaDeletion
 from serve.replica.clip_writer import ClipWriter
 from serve.tables import jobs
 from tests.serve.backup.site import Site, magicid

@@ -15,8 +15,8 @@ import sqlalchemy as sa
 
 from magicid import recipe, storage
 from magicid.backbones.people import PeopleNotFound
+from magicid.deletion.sweep import erase_person
 from magicid.laboratory.people import Person, acting, people
-from magicid.operations.erasure import erase_person
 from magicid.runs.directory import Run
 from serve.database import Database
 from serve.dispatcher import Dispatcher

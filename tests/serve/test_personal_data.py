@@ -7,14 +7,16 @@ from pathlib import Path
 import sqlalchemy as sa
 
 from serve.database import Database
-from serve.records.personal_data import TABLES
+from serve.records.deletion.personal_data import TABLES
 from serve.tables import metadata
 
 
 def test_every_table_of_a_migrated_database_is_declared(tmp_path: Path) -> None:
     database = Database(f"sqlite:///{tmp_path}/records.sqlite")
     database.migrate()
-    assert set(sa.inspect(database.engine).get_table_names()) <= set(TABLES), "see serve/records/personal_data.py"
+    assert set(sa.inspect(database.engine).get_table_names()) <= set(TABLES), (
+        "see serve/records/deletion/personal_data.py"
+    )
     database.close()
 
 

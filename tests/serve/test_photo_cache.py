@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from magicid.deletion.sweep import erase_person
 from magicid.errors import StorageError
-from magicid.operations.erasure import erase_person
 from magicid.people import permission
 from magicid.people.manifests import ManifestRow
 from magicid.runs.directory import Run, identity_uri

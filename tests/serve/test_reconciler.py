@@ -12,8 +12,8 @@ import pytest
 import ray
 
 from magicid import recipe, storage
+from magicid.deletion import sweep
 from magicid.errors import FaceNotLearned, TooFewUsablePhotos
-from magicid.operations import erasure
 from magicid.people import consent
 from magicid.runs import lifecycle
 from magicid.runs.lease import Lease
@@ -221,7 +221,7 @@ def test_an_operators_withdrawal_deletion_and_cancellation_reach_the_client(benc
     idle = bench.create(bench.a, "idle")
     for identity in (withdrawn, idle):
         consent.withdraw(bench.run.location, identity)
-    erasure.delete(bench.run.location, deleted)
+    sweep.delete(bench.run.location, deleted)
     bench.record(cancelled, state="cancelled")
     codes = [bench.get(name)["error"]["code"] for name in ("withdrawn", "deleted", "cancelled")]
     assert codes == ["consent_withdrawn", "identity_deleted", "cancelled_by_operator"]

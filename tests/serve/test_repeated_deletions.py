@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from magicid import storage
+from magicid.deletion import sweep
 from magicid.errors import StorageError
-from magicid.operations import erasure
 from magicid.runs import deletions, tombstones
 from magicid.runs.lease import Lease
-from serve import deletion
+from serve.deletion import people
 from serve.enrolment.reconciler import FULL_PASS_S
 from tests.serve.calls import error_of
 from tests.serve.endpoint import publish
@@ -18,7 +18,7 @@ from tests.serve.failing_storage import refuse_removal
 
 PERSON = "/v1/identities/42"
 KEY = {"Idempotency-Key": "first deletion"}
-STEPS = {"run": (erasure, "delete"), "wait": (deletion, "sleep"), "last": (deletion.Deleter, "status_in_run")}
+STEPS = {"run": (sweep, "delete"), "wait": (people, "sleep"), "last": (people.Deleter, "status_in_run")}
 
 
 @pytest.fixture
@@ -70,7 +70,7 @@ def test_the_endpoint_leaves_a_young_request_to_its_api_process(bench):
     interrupt(bench.a, "/v1/identities/ada", "run")
     bench.endpoint.deleter.resume_all()
     assert bench.run.has("adapters/ada")
-    bench.clock.now += deletion.RESUME_AFTER_S
+    bench.clock.now += people.RESUME_AFTER_S
     bench.endpoint.deleter.resume_all()
     assert not bench.run.has("adapters/ada")
 
@@ -144,12 +144,12 @@ def test_an_old_receipt_does_not_reach_another_tenants_deletion_of_the_same_id(b
 
 def test_a_slow_request_that_the_dispatcher_also_carries_out_is_audited_once(bench, monkeypatch):
     def resume_meanwhile(_):
-        monkeypatch.setattr(deletion, "sleep", lambda _: None)
-        bench.clock.now += deletion.RESUME_AFTER_S
+        monkeypatch.setattr(people, "sleep", lambda _: None)
+        bench.clock.now += people.RESUME_AFTER_S
         bench.endpoint.deleter.resume_all()
         assert bench.endpoint.deleter.requests.unfinished() == []
 
-    monkeypatch.setattr(deletion, "sleep", resume_meanwhile)
+    monkeypatch.setattr(people, "sleep", resume_meanwhile)
     assert ok(bench.a.delete("/v1/identities/ada"))["status"] == "complete"
     assert [entry.action for entry in bench.endpoint.audit.read(subject="ada")] == [
         "identity.take_down",

@@ -18,13 +18,12 @@ from magicid.people.taken_down import load_identity
 from magicid.runs import deletions, layout
 from magicid.runs.directory import identity_uri
 from magicid.schema import Identity
-from serve import deletion, removal
 from serve.api import videos
 from serve.backup import files
-from serve.records import removals
+from serve.deletion import people, removal
+from serve.records.deletion import record, removals
 from serve.replica.photo_cache import PhotoCache
 from serve.slow_work import Overloaded
-from serve.take_downs import record
 from tests.serve.calls import error_of, post
 from tests.serve.endpoint import BASE, publish, store_identity
 from tests.serve.enrolment_bench import ok
@@ -84,7 +83,7 @@ def test_overload_and_a_database_error_only_postpone_a_removal(site, monkeypatch
         assert {ok(site.root.delete(f"/v1/identities/{name}"))["status"] for name in ("ada", "bruno")} == {"pending"}
     error_of(animate(site.a), 403)
     error = sa.exc.OperationalError("", {}, Exception("too many parameters"))
-    monkeypatch.setattr(deletion, "sleep", mock.Mock(side_effect=[error, None]))
+    monkeypatch.setattr(people, "sleep", mock.Mock(side_effect=[error, None]))
     site.reconcile(after_s=120)
     assert (len(site.endpoint.deleter.requests.unfinished()), site.traces(video)) == (1, [])
     assert "too many parameters" in caplog.text

@@ -46,7 +46,7 @@ def test_people_are_checked_one_by_one(checker: PhotoChecker) -> None:
 
 def test_nothing_is_kept_of_a_person_deleted_during_the_check(checker: PhotoChecker) -> None:
     (ada, *_), _ = manifests.read_manifest(str(PEOPLE))
-    mark = Path(checker.run.path(tombstones.TOMBSTONES), f"{tombstones.tombstone('ada')}.json")
+    mark = Path(checker.run.path(tombstones.TOMBSTONES), f"{tombstones.id_hash('ada')}.json")
     mark.parent.mkdir()
     mark.write_text("{}")
     problem(checker, ada)

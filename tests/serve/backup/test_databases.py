@@ -10,7 +10,7 @@ import pytest
 import sqlalchemy as sa
 
 from magicid import adapters, storage
-from magicid.operations import erasure
+from magicid.deletion import sweep
 from magicid.people import consent, permission
 from serve.backup import database_copy
 from serve.database import Database
@@ -59,7 +59,7 @@ def test_an_endpoint_moves_to_postgresql_and_a_bucket_and_back(tmp_path: Path, m
         magicid("restore", site.back_up(), *cloud, "--yes")
         assert all_rows(postgres) == rows
         magicid("backup", f"{bucket}/backup", *cloud)
-        erasure.delete(f"{bucket}/run-1", "bruno")
+        sweep.delete(f"{bucket}/run-1", "bruno")
         storage.remove(f"{bucket}/run-1/adapters")
         magicid("restore", f"{bucket}/backup/", *cloud, "--yes")
         assert adapters.list_identities(f"{bucket}/run-1") == ["ada", site.get()["identity"]]

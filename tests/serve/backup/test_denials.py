@@ -7,10 +7,10 @@ from unittest import mock
 import pytest
 
 from magicid import adapters, storage
-from magicid.operations import erasure
+from magicid.deletion import sweep
 from magicid.people import blocks, consent, permission
 from magicid.runs import ledger, tombstones
-from serve.records.deletion_requests import DeletionRequest
+from serve.records.deletion.deletion_requests import DeletionRequest
 from tests.lifecycle.faults import Faults
 from tests.serve.backup.site import Site
 from tests.serve.endpoint import publish, store_identity
@@ -61,7 +61,7 @@ def test_more_deleted_people_add_no_files_to_a_backup_and_none_is_forgotten(site
         ok(site.a.delete(f"/v1/identities/{name}"))
         counts.append(len(storage.list_relative(site.back_up())))
     assert counts[0] == counts[1]
-    tombstones.remember(run, deleted[0], photos=["found later"])
+    tombstones.update(run, deleted[0], photos=["found later"])
     with mock.patch.object(storage, "read_bytes", wraps=storage.read_bytes) as read:
         site.back_up()
     assert [str(read.call_args_list).count(folder) for folder in ("/erased/", "/events/")] == [1, 0]
@@ -69,13 +69,13 @@ def test_more_deleted_people_add_no_files_to_a_backup_and_none_is_forgotten(site
     site.lose("run", "data")
     site.restore()
     assert permission.read(run) == before
-    assert tombstones.memory(run, deleted[0])["photos"] == ["found later"]
+    assert tombstones.read(run, deleted[0])["photos"] == ["found later"]
 
 
 def test_the_copy_of_the_permissions_keeps_a_tombstone_that_the_run_has_lost(site: Site) -> None:
     site.back_up()
     for name in ("ada", "bruno"):
-        erasure.delete(site.run.location, name)
+        sweep.delete(site.run.location, name)
         site.back_up("--only-permissions")
         storage.remove(site.run.path(tombstones.TOMBSTONES))
     site.restore()
@@ -84,7 +84,7 @@ def test_the_copy_of_the_permissions_keeps_a_tombstone_that_the_run_has_lost(sit
 
 def test_a_damaged_archive_of_deleted_people_stops_a_restore_unless_it_is_older(site: Site) -> None:
     first = site.back_up()
-    erasure.delete(site.run.location, "ada")
+    sweep.delete(site.run.location, "ada")
     (site.back_up() / "run/erased.parquet").write_bytes(b"damaged")
     site.back_up()
     site.lose("run", "data")
@@ -97,7 +97,7 @@ def test_a_damaged_archive_of_deleted_people_stops_a_restore_unless_it_is_older(
 def test_a_deletion_by_command_that_only_the_database_remembers_stays_in_force(site: Site) -> None:
     identity = site.create(site.a)
     site.back_up()
-    erasure.delete(site.run.location, identity)
+    sweep.delete(site.run.location, identity)
     site.reconcile()
     site.lose("run")
     site.restore()
@@ -138,7 +138,7 @@ def test_a_person_who_got_a_deleted_id_is_not_deleted(site: Site) -> None:
     before = site.back_up()
     faults = Faults()
     faults.clock_offset_s = HOUR_S
-    erasure.delete(run, "ada")
+    sweep.delete(run, "ada")
     site.back_up()
     storage.remove(site.run.path(tombstones.TOMBSTONES))
     with faults.installed():
@@ -158,7 +158,7 @@ def test_a_person_with_an_id_that_was_allowed_again_before_the_backup_needs_no_a
     faults.clock_offset_s = -HOUR_S
     with faults.installed():
         before = site.back_up()
-        erasure.delete(run, "cy")
+        sweep.delete(run, "cy")
     site.back_up("--only-permissions")
     storage.remove(site.run.path(tombstones.TOMBSTONES))
     store_identity(run, "cy")
@@ -173,12 +173,12 @@ def test_the_second_deletion_of_an_id_stays_in_force(site: Site) -> None:
     faults = Faults()
     faults.clock_offset_s = -HOUR_S
     with faults.installed():
-        erasure.delete(run, "ada")
+        sweep.delete(run, "ada")
     site.back_up("--only-permissions")
     storage.remove(site.run.path(tombstones.TOMBSTONES))
     publish(run, "ada", "team-a", 2.0)
     between = site.back_up()
-    erasure.delete(run, "ada")
+    sweep.delete(run, "ada")
     site.back_up()
     site.lose("run")
     site.restore(between)

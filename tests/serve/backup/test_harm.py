@@ -10,8 +10,8 @@ import pytest
 import sqlalchemy as sa
 
 from magicid import adapters, storage
+from magicid.deletion import sweep
 from magicid.errors import StorageError
-from magicid.operations import erasure
 from magicid.people import blocks, consent, permission
 from serve.backup import run_files
 from serve.database import Database
@@ -90,7 +90,7 @@ def test_an_adapter_that_returns_is_reported(site: Site, monkeypatch) -> None:
     deleted = publish(site.run.location, "ada", "team-a", 2.0).version
     site.back_up()
     adapters.delete(site.run.location, "ada", deleted)
-    erasure.delete(site.run.location, "bruno")
+    sweep.delete(site.run.location, "bruno")
     monkeypatch.setattr(run_files, "_MAX_NAMED", 0)
     assert [line.split()[1] for line in site.restore().splitlines() if "adapters delete" in line] == [f"ada@{deleted}"]
     site.lose("run/adapters")
@@ -123,7 +123,7 @@ def make_unreadable(monkeypatch, folder: Path, cause: type[OSError] = Permission
 @pytest.mark.parametrize("part", ["", "run"])
 def test_an_unreadable_old_backup_blocks_nothing(site: Site, monkeypatch, part: str) -> None:
     consent.withdraw(site.run.location, "ada")
-    erasure.delete(site.run.location, "bruno")
+    sweep.delete(site.run.location, "bruno")
     old = site.back_up()
     make_unreadable(monkeypatch, old / part)
     site.back_up()
@@ -150,7 +150,7 @@ def test_a_block_by_command_is_audited_once_and_outlives_the_run(site: Site) -> 
         magicid("identities", "block", name, "--run", run, "--reference", "ticket-812")
     ok(site.root.delete("/v1/identities/bruno/block"))  # This is audited before the block that it lifts.
     blocks.block(run, "cy")
-    erasure.delete(run, "cy")
+    sweep.delete(run, "cy")
     for _ in range(2):
         BlockAudit(site.endpoint.database, run).copy_new_events()
     log = [entry for entry in site.endpoint.audit.read() if "block" in entry.action]

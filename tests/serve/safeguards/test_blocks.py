@@ -10,8 +10,8 @@ from typer.testing import CliRunner
 from magicid import storage
 from magicid.adapters import refusals
 from magicid.cli import app
+from magicid.deletion import sweep
 from magicid.errors import IdentityError, StorageError
-from magicid.operations import erasure
 from magicid.people import blocks, consent, permission
 from magicid.people.lists.rows import ManifestRow
 from magicid.recipe import Identities
@@ -95,7 +95,7 @@ def test_the_tenant_cannot_recreate_a_blocked_person(bench, steps):
     ok(bench.a.delete("/v1/identities/Ann/photos/0.jpg"))
     actions = {
         "block": lambda: ok(bench.root.put(f"/v1/identities/{identity}/block", json={"reference": "ticket-812"})),
-        "erase": lambda: erasure.delete(bench.run.location, identity),
+        "erase": lambda: sweep.delete(bench.run.location, identity),
         "delete": lambda: ok(bench.a.delete("/v1/identities/Ann")),
     }
     for step in steps.split():
@@ -128,7 +128,7 @@ def test_a_blocked_person_of_a_manifest_cannot_be_enrolled_either(bench, steps):
         if step == "block":
             assert ok(bench.root.put("/v1/identities/ADA/block"))["same_photos"] == ["twin"]
         elif step == "erase":
-            erasure.delete(bench.run.location, "ada")
+            sweep.delete(bench.run.location, "ada")
         else:
             ok(bench.a.delete("/v1/identities/ada"))
     ok(create(bench.a, "other"))
@@ -156,7 +156,7 @@ def test_deleting_and_recreating_does_not_undo_the_operators_withdrawal(bench, s
     consent.withdraw(bench.run.location, identity, "complaint-1")
     for step in steps.split():
         if step == "erase":
-            erasure.delete(bench.run.location, identity)
+            sweep.delete(bench.run.location, identity)
         else:
             bench.reconcile(after_s=120)
     ok(bench.a.delete("/v1/identities/42"))

@@ -11,7 +11,7 @@ from magicid import storage, terminal
 from magicid.cli import app
 from magicid.people import consent
 from magicid.runs.directory import identity_uri
-from magicid.runs.tombstones import tombstone
+from magicid.runs.tombstones import id_hash
 from magicid.schema import Identity
 from serve.records.enrolment_photos import Photo
 from tests.serve.calls import error_of
@@ -55,7 +55,7 @@ def test_a_tenant_may_reverse_its_own_withdrawal_and_an_admin_any(bench):
 def test_a_stored_withdrawal_without_an_actor_counts_as_the_operators(bench):
     identity = bench.create(bench.a, photos=0)
     event = {"identity_id": identity, "sequence": 2, "source": "command", "status": "withdrawn"}
-    storage.write_json(bench.run.path("consent/events", tombstone(identity), "00000002.json"), event)
+    storage.write_json(bench.run.path("consent/events", id_hash(identity), "00000002.json"), event)
     assert consent.history(bench.run.location, identity)[-1].actor == ""
     assert grant(bench.a, CONSENT["consent"]).status_code == 403
 

@@ -12,7 +12,7 @@ from starlette.testclient import TestClient
 from typer.testing import CliRunner
 
 from magicid import recipe, storage
-from magicid.operations import erasure
+from magicid.deletion import sweep
 from magicid.runs import layout
 from serve import admin
 from serve.enrolment.photo_check import InProcessPhotoChecks
@@ -131,7 +131,7 @@ def test_the_selfie_is_deleted_with_the_person(bench, way):
     if way == "http":
         ok(bench.a.delete("/v1/identities/42"))
     else:
-        erasure.delete(bench.run.location, bench.identity)
+        sweep.delete(bench.run.location, bench.identity)
         bench.reconcile(after_s=120)
     assert bench.attest(SELFIE).status_code in (403, 404)
     assert bench.selfies() == []

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 
 from magicid import storage
 from serve.logs import describe
-from serve.records.removals import Removal, RemovalQueue
+from serve.records.deletion.removals import Removal, RemovalQueue
 
 PASS_S = 15.0  # No batch starts after this time, so that a large removal delays neither its response nor the others.
 _BATCH = 64

@@ -70,7 +70,7 @@ TABLES: dict[str, TablePeople] = {
     "final_charges": TablePeople(retained="It holds only a hash of the id, under which the last GPU time is charged."),
     "deletion_requests": TablePeople(
         (deletion_requests.c.identity_id,),
-        retained="The row must outlive the others, so `serve.deletion` removes it as the deletion's last step.",
+        retained="The row must outlive the others, so `serve.deletion.people` removes it as the deletion's last step.",
     ),
     "deferred_take_downs": TablePeople((deferred_take_downs.c.identity_id,)),
     "take_downs": TablePeople(retained="It holds only hashes, which keep photos and videos from being restored."),

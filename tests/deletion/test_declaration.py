@@ -10,10 +10,10 @@ import pytest
 
 from magicid import adapters, recipe, storage
 from magicid.clips import prompts, wanted
+from magicid.deletion import sweep
+from magicid.deletion.proof import scan
 from magicid.errors import StorageError
 from magicid.evaluation import results
-from magicid.operations import erasure
-from magicid.operations.erasure_proof import scan
 from magicid.runs import commands, ledger
 from magicid.runs.directory import Run, clip_uri, identity_uri, training_uri
 from magicid.schema import Identity, MetricRow, Prompt, Rejected, ScoredClip, from_row
@@ -46,7 +46,7 @@ def test_an_id_that_is_a_column_state_or_folder_name_deletes_no_other_data(name:
     run.write("rejected.parquet", [*others, Rejected("photo", name, "blurred", "replace it")], Rejected)
     before, records = read_files(tmp_path), ledger.read(run)
 
-    erasure.delete(run.location, name)
+    sweep.delete(run.location, name)
 
     assert ledger.read(run) == {person: records[person] for person in ("ada", "bruno")}
     assert run.read("rejected.parquet", Rejected) == others
@@ -62,7 +62,7 @@ def test_the_proof_reports_a_row_of_another_person_that_deletion_keeps(tmp_path:
     row = Rejected("photo", "bruno", "the second face may be ada", "replace it")
     run.write("rejected.parquet", [row], Rejected)
     storage.write_json(run.path("notes/status.json"), {"identity_id": "ada"})
-    erasure.delete(run.location, "ada")
+    sweep.delete(run.location, "ada")
     before = read_files(tmp_path)
     assert [name for name, _ in scan(run.location, "ada", set()).found] == ["notes/status.json", "rejected.parquet"]
     assert run.read("rejected.parquet", Rejected) == [row]
@@ -81,7 +81,7 @@ def test_a_clip_of_several_people_is_deleted_with_any_of_them(table: str, tmp_pa
     found = {name for name, _ in scan(run.location, "ada", set()).found}
     assert {table, "clips/ada+bruno/nods.mp4", "clips/bruno+ADA/nods.mp4"} <= found
 
-    erasure.delete(run.location, "ada")
+    sweep.delete(run.location, "ada")
 
     assert [row.identity_id for row in results.read([run.path(table)])] == ["bruno", "ada-2+bruno"]
     assert storage.list_names(run.path("clips")) == ["ada-2+bruno", "bruno"]
@@ -100,7 +100,7 @@ def test_indexed_clips_are_deleted_with_their_rows(tmp_path: Path) -> None:
     storage.write_bytes(run.path("baseline/clips.jsonl"), "".join(json.dumps(row) + "\n" for row in rows).encode())
     for row in rows:
         storage.write_bytes(run.path("baseline", row["file"]), b"a clip")
-    erasure.delete(run.location, "ada")
+    sweep.delete(run.location, "ada")
     assert storage.list_names(run.path("baseline")) == ["1.mp4", "clips.jsonl"]
     assert storage.read_json(run.path("baseline/clips.jsonl")) == rows[1]
 
@@ -117,7 +117,7 @@ def test_a_clip_without_a_row_is_deleted_if_an_earlier_model_revision_named_it(t
         clip = wanted.trained_clips(settings, "b" * 64, [prompt], person, adapter)[0]
         videos[name] = clip_uri(wanted.earlier_ids(settings, "b" * 64, clip)[0], ".mp4")
         storage.write_bytes(run.path(videos[name]), b"a clip")
-    erasure.delete(run.location, "ada")
+    sweep.delete(run.location, "ada")
     assert [name for name, video in videos.items() if run.has(video)] == ["bruno"]
 
 
@@ -127,7 +127,7 @@ def test_a_damaged_file_of_the_person_does_not_block_the_deletion(tmp_path: Path
     damaged = ["scored/ada/part-0.parquet", identity_uri("ada"), "adapters/ada/0a/.manifest.json.1f.partial"]
     for name in (*damaged, clip_uri(clip, ".mp4")):
         storage.write_bytes(run.path(name), b"PAR1")
-    erasure.delete(run.location, "ada")
+    sweep.delete(run.location, "ada")
     assert not [*tmp_path.rglob("ada"), *tmp_path.rglob("*.mp4")]
 
 
@@ -135,7 +135,7 @@ def test_a_damaged_shared_table_is_named_after_the_photos_are_gone(tmp_path: Pat
     run = started_run(tmp_path, "ada")
     storage.write_bytes(run.path("rejected.parquet"), b"PAR1")
     with pytest.raises(StorageError, match=r"rejected\.parquet is damaged and may name ada"):
-        erasure.delete(run.location, "ada")
+        sweep.delete(run.location, "ada")
     assert not run.has("identities/ada")
     assert ledger.read(run) == {}
 
@@ -151,6 +151,6 @@ def test_the_report_is_deleted_even_if_the_first_attempt_fails(tmp_path: Path, m
 
     monkeypatch.setattr(storage, "remove", fail_for_the_report)
     with pytest.raises(StorageError):
-        erasure.delete(run.location, "ada")
+        sweep.delete(run.location, "ada")
     monkeypatch.undo()
-    assert "report.html" in erasure.delete(run.location, "ada")
+    assert "report.html" in sweep.delete(run.location, "ada")

@@ -12,14 +12,15 @@ import sqlalchemy as sa
 
 from magicid.people import blocks
 from magicid.people.taken_down import person_key, photo_key
-from serve.records import enrolment_rows, lineages, removals
+from serve.records import enrolment_rows, lineages
 from serve.records.audit import AuditLog
+from serve.records.deletion import removals
+from serve.records.deletion.record import TakeDown, label_key, video_key
+from serve.records.deletion.sender import Sender
 from serve.records.enrolment_rows import CANCELLED, TrainingInProgress
 from serve.records.enrolments import EnrolmentStore
 from serve.records.jobs import JobStore, NotFound
 from serve.schema import Job
-from serve.take_downs.record import TakeDown, label_key, video_key
-from serve.take_downs.sender import Sender
 
 _CANCELLED = "The training was cancelled, because one of its photos was deleted. Train again."
 

@@ -2,7 +2,7 @@
 
 These functions can match unrelated data, for example when an id is also a common word. Their matches are therefore only
 reported, never deleted. The argument `marks` holds the hashes of the person's clips, preference pairs and adapters (see
-`erasure.traces_of`).
+`sweep.traces_of`).
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from magicid import ids, storage
-from magicid.operations.erasure_traces import HEX
+from magicid.deletion.traces import HEX
 from magicid.runs import layout
 from magicid.runs.directory import SENT_LIST, Run
 

@@ -14,8 +14,8 @@ from magicid import ids
 from magicid.people.blocks import id_hash
 from serve.database import Database, dialect_insert
 from serve.records.audit import AuditLog
+from serve.records.deletion.sender import Sender
 from serve.tables import deferred_take_downs
-from serve.take_downs.sender import Sender
 
 
 @dataclass(frozen=True)
@@ -25,7 +25,7 @@ class Deferred:
     Attributes:
         identity_id: The requested id. It may name no one, and never becomes part of a path.
         photo: The photo's name or SHA-256, or "" if the request deletes the person.
-        receipt: The `serve.deletion.receipt` for the request's idempotency key, if it has one.
+        receipt: The `serve.deletion.people.receipt` for the request's idempotency key, if it has one.
     """
 
     sender: Sender

@@ -1,6 +1,6 @@
 """Reconstruct the hashes of a person's clips, preference pairs and adapters, and find the files that they name.
 
-A deletion finds a person's files by their paths (`erasure_paths`). Earlier versions stored clips and captions under a
+A deletion finds a person's files by their paths (`paths`). Earlier versions stored clips and captions under a
 hash alone, and this module holds all the code that such runs need. A deletion's proof searches for the same hashes.
 """
 
@@ -16,8 +16,8 @@ from dataclasses import replace
 from magicid import adapters, ids, storage, storage_errors
 from magicid.clips import wanted
 from magicid.clips.prompts import for_class
+from magicid.deletion.paths import AT_ONCE, list_folders, own_entries
 from magicid.errors import MagicIDError, StorageError
-from magicid.operations.erasure_paths import AT_ONCE, list_folders, own_entries
 from magicid.recipe import Recipe
 from magicid.runs import layout, tombstones
 from magicid.runs.directory import PERSONAL_CLIPS, Run, caption_uri, clip_uri
@@ -88,7 +88,7 @@ def traces_of(run: Run, identity_id: str) -> set[str]:
     Raises:
         StorageError: The storage is unavailable.
     """
-    remembered = tombstones.memory(run.location, identity_id)
+    remembered = tombstones.read(run.location, identity_id)
     hashes = {*remembered.get("made", []), *remembered.get("in_hand", [])}  # Earlier versions wrote `in_hand`.
     entries = own_entries(run, identity_id)
     with ThreadPoolExecutor(AT_ONCE) as pool:

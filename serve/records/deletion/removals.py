@@ -13,7 +13,7 @@ import sqlalchemy as sa
 from magicid.people.blocks import id_hash
 from serve import clips
 from serve.database import Database, dialect_insert
-from serve.records import personal_data
+from serve.records.deletion import personal_data
 from serve.tables import enrolment_photos, jobs, removals
 
 EXPIRED = "expired"

@@ -15,10 +15,10 @@ from dataclasses import dataclass, field
 import pyarrow as pa
 
 from magicid import storage
+from magicid.deletion.paths import AT_ONCE
+from magicid.deletion.search import files, mentions, named, names_in_path, row_of
+from magicid.deletion.traces import HEX
 from magicid.errors import StorageError
-from magicid.operations.erasure_paths import AT_ONCE
-from magicid.operations.erasure_search import files, mentions, named, names_in_path, row_of
-from magicid.operations.erasure_traces import HEX
 from magicid.runs import deletions, layout
 from magicid.runs.directory import Run
 from magicid.runs.tombstones import TOMBSTONES
@@ -46,7 +46,7 @@ def scan(location: str, identity_id: str, marks: set[str]) -> Proof:
     """Search every file of a run for a person.
 
     Args:
-        marks: The hashes of the person's clips, pairs and adapters (`erasure.traces_of`).
+        marks: The hashes of the person's clips, pairs and adapters (`sweep.traces_of`).
 
     Raises:
         StorageError: The run cannot be listed.

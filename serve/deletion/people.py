@@ -1,6 +1,6 @@
 """Carries out the deletion of a person at the endpoint: their files in the run, their videos and their database rows.
 
-It follows the rule of `serve.take_downs`. The stored request is removed last. If the API process fails or
+It follows the rule of `serve.deletion`. The stored request is removed last. If the API process fails or
 dies in between, a repeated request or the dispatcher carries it out again. The run has its own request
 (`magicid.runs.deletions`), which stays pending for as long as a job can write for the person.
 """
@@ -19,27 +19,27 @@ from typing import Any, Literal
 import sqlalchemy as sa
 
 from magicid import ids, storage
+from magicid.deletion import sweep
 from magicid.errors import MagicIDError, StorageError
-from magicid.operations import erasure
 from magicid.people import blocks, consent, permission, same_photos
 from magicid.people.taken_down import person_key
 from magicid.runs import deletions, ledger
 from magicid.runs.directory import Run
 from magicid.runs.ledger import Record
 from serve import run_people
+from serve.deletion.media import Item, MediaDeletion
+from serve.deletion.removal import Failures, remove_files
 from serve.enrolment import progress
 from serve.enrolment.consent import refreshed
-from serve.media_deletion import Item, MediaDeletion
 from serve.records.audit import AuditLog
-from serve.records.deferred_take_downs import Deferred
-from serve.records.deletion_requests import DeletionRequest, DeletionRequestStore
+from serve.records.deletion.deferred_take_downs import Deferred
+from serve.records.deletion.deletion_requests import DeletionRequest, DeletionRequestStore
+from serve.records.deletion.sender import Sender
+from serve.records.deletion.take_downs import AdminsTakeDown
 from serve.records.enrolment_rows import UnknownIdentity
 from serve.records.enrolments import EnrolmentStore
 from serve.records.jobs import JobStore
-from serve.records.take_downs import AdminsTakeDown
 from serve.records.tenants import TenantError, TenantStore
-from serve.removal import Failures, remove_files
-from serve.take_downs.sender import Sender
 
 Status = Literal["pending", "complete"]
 RESUME_AFTER_S = 30.0  # A younger request is left to its API process, which reports what it has removed.
@@ -128,7 +128,7 @@ class Deleter:
         self.jobs.take_downs.deferred.remove(deferred)
 
     def remove_files(self, failures: Failures, cause: str = "") -> bool:
-        """Call `serve.removal.remove_files` for this endpoint."""
+        """Call `serve.deletion.removal.remove_files` for this endpoint."""
         return remove_files(self.jobs.removals, self.run.location, self.clips_location, failures, cause)
 
     def carry_out(self, request: DeletionRequest, removed: Removed, *, is_resumed: bool = False) -> Status:
@@ -160,7 +160,7 @@ class Deleter:
             comparison = pool.submit(self._with_same_photos, identity_id, records)
             sleep(self.catalog_s)
             removed.photos_kept_with |= comparison.result()
-        removed.pushed_to += erasure.pushed_to(self.run.location, identity_id)
+        removed.pushed_to += sweep.pushed_to(self.run.location, identity_id)
         self._discard_videos(request, removed)  # An earlier version's API process may have accepted some meanwhile.
         are_files_gone = are_files_gone and self.remove_files(file_failures, person)
         self.jobs.forget_person(identity_id)
@@ -176,7 +176,7 @@ class Deleter:
 
     def sweep(self, identity_id: str, removed: Removed) -> None:
         """Delete the person from the run, and add the results to `removed`."""
-        paths = erasure.delete(self.run.location, identity_id)
+        paths = sweep.delete(self.run.location, identity_id)
         versions = [path.rpartition("/")[2] for path in paths if path.startswith("adapters/")]
         files = len(paths) - len(versions)
         removed.adapters += versions
@@ -201,7 +201,7 @@ class Deleter:
                 with failures.logged():
                     self.carry_out(request, Removed(), is_resumed=True)
         with failures.logged():
-            erasure.resume_all(self.run.location)
+            sweep.resume_all(self.run.location)
         self.remove_files(failures)
         self.requests.erase_deleted_rows()  # This covers deletions by command, and those of single photos.
 

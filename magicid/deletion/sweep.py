@@ -1,7 +1,7 @@
 """Delete a person's data from a run directory, and prevent the run from processing that person again.
 
 `magicid.runs.layout` declares which path component or column identifies the person in each kind of file. Deletion
-removes only the files and rows that match this declaration, and never searches text. Afterwards, `erasure_proof`
+removes only the files and rows that match this declaration, and never searches text. Afterwards, `proof`
 searches the remaining files and reports what it finds, without removing anything.
 
 A deletion is a stored request (`magicid.runs.deletions`), and its tombstone denies the person from the start. Sweeps
@@ -17,21 +17,19 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 from magicid import adapters, ids, storage
+from magicid.deletion.paths import AT_ONCE, own_entries, shared_files
+from magicid.deletion.tables import SharedTable
+from magicid.deletion.traces import files_named_by, traces_of, unfinished_tables
 from magicid.errors import AdapterError, IdentityError, StorageError
-from magicid.operations.erasure_paths import AT_ONCE, own_entries, shared_files
-from magicid.operations.erasure_tables import SharedTable
-from magicid.operations.erasure_traces import files_named_by, traces_of, unfinished_tables
 from magicid.people import consent, same_photos
 from magicid.runs import deletions, layout, lease, tombstones
 from magicid.runs.directory import PERSONAL_CLIPS, SENT_LIST, Run, revision_uri
 from magicid.runs.layout import Deletion
 from magicid.runs.lock import rewriting
-from magicid.runs.tombstones import tombstone
 
 __all__ = [
     "check_spelling", "delete", "delete_adapters", "erase_person", "find_runs", "finish_as_driver",
-    "keep_in_hand", "pushed_to", "remove_metrics", "remove_training_data", "resume_all", "sweep", "tombstone",
-    "traces_of",
+    "keep_in_hand", "pushed_to", "remove_metrics", "remove_training_data", "resume_all", "sweep", "traces_of",
 ]  # fmt: skip
 
 _ADAPTERS = "adapters"
@@ -74,7 +72,7 @@ def check_spelling(location: str, identity_id: str) -> None:
     run, number = Run(location), ids.as_number(identity_id)
     if not number or not own_entries(run, number) or own_entries(run, identity_id):
         return
-    if not tombstones.memory(location, identity_id):
+    if not tombstones.read(location, identity_id):
         problem = f"{storage.public_name(location)} has no identity {identity_id}, but it has {number}"
         raise IdentityError(problem, f"delete {number} if that is the same person")
 
@@ -172,7 +170,7 @@ def erase_person(location: str, identity_id: str) -> list[str]:
     run = Run(location)
     hashes = traces_of(run, identity_id)
     photos = same_photos.photos_of(run, identity_id)
-    tombstones.remember(location, identity_id, made=hashes, photos=photos, pushed_to=pushed_to(location, identity_id))
+    tombstones.update(location, identity_id, made=hashes, photos=photos, pushed_to=pushed_to(location, identity_id))
 
     entries = own_entries(run, identity_id)
     earlier_files = files_named_by(run, hashes) + unfinished_tables(run, identity_id)
@@ -220,7 +218,7 @@ def keep_in_hand(location: str, identity_id: str, clip_ids: Iterable[str]) -> No
     Raises:
         StorageError: The tombstone could not be written.
     """
-    tombstones.remember(location, identity_id, made=clip_ids)
+    tombstones.update(location, identity_id, made=clip_ids)
 
 
 def sweep(location: str, identity_id: str) -> None:
@@ -268,7 +266,7 @@ def pushed_to(location: str, identity_id: str) -> list[str]:
     """
     with suppress(AdapterError):  # The id is not valid.
         current = adapters.pushed_to(location, identity_id)
-        return sorted({*current, *tombstones.memory(location, identity_id).get("pushed_to", [])})
+        return sorted({*current, *tombstones.read(location, identity_id).get("pushed_to", [])})
     return []
 
 

@@ -7,9 +7,9 @@ import os
 import pytest
 
 from magicid import storage
+from magicid.deletion import paths, sweep
+from magicid.deletion.traces import migrate_tables
 from magicid.evaluation import results
-from magicid.operations import erasure, erasure_paths
-from magicid.operations.erasure_traces import migrate_tables
 from magicid.runs import layout
 from magicid.runs.directory import Run, identity_uri, pairs_uri, rewards_uri
 from magicid.schema import Identity, MetricRow, Pair
@@ -28,7 +28,7 @@ def files_of(run, name):
     return [file for file in storage.list_relative(run.location) if name in file]
 
 
-@pytest.mark.parametrize("remove", [erasure.delete, erasure.remove_metrics])
+@pytest.mark.parametrize("remove", [sweep.delete, sweep.remove_metrics])
 def test_metrics_of_this_and_of_earlier_versions_are_read_and_removed(run, remove):
     run.write(f"evaluation/{NAME}/part-1.parquet", [row("1")], MetricRow)
     run.append(f"evaluation/{NAME}", [row("2")], MetricRow, part="2")
@@ -43,14 +43,14 @@ def test_metrics_of_this_and_of_earlier_versions_are_read_and_removed(run, remov
 
 @pytest.mark.parametrize("max_lookups", [0, 100])
 def test_results_that_a_user_copied_into_the_run_lose_the_persons_rows(run, monkeypatch, max_lookups):
-    monkeypatch.setattr(erasure_paths, "_MAX_LOOKUPS", max_lookups)
+    monkeypatch.setattr(paths, "_MAX_LOOKUPS", max_lookups)
     run.write(identity_uri("bruno"), [Identity("bruno", "", [])], Identity)
     run.append("evaluation/bruno", [row("1")], MetricRow)
     file = run.path("curve", "comparison", "clips.jsonl")
     lines = [json.dumps({"identity": name, "file": "a.mp4"}) + "\n" for name in (NAME, "bruno")]
     storage.write_bytes(file, "".join(lines).encode())
-    assert erasure_paths._added_results(run) == ["curve/comparison"]
-    erasure.delete(run.location, NAME)
+    assert paths._added_results(run) == ["curve/comparison"]
+    sweep.delete(run.location, NAME)
     assert storage.read_bytes(file).decode() == lines[1]
 
 
@@ -62,11 +62,11 @@ def test_the_unfinished_writes_of_a_killed_process_are_removed(run, monkeypatch)
         run.write(rewards_uri(NAME), [], Pair)
         storage.write_json(run.path("queue", f"{NAME}.json"), {})
     assert len(files_of(run, NAME)) == 3
-    erasure.delete(run.location, NAME)
+    sweep.delete(run.location, NAME)
     assert files_of(run, NAME) == []
 
 
-@pytest.mark.parametrize("remove", [erasure.delete, erasure.remove_training_data])
+@pytest.mark.parametrize("remove", [sweep.delete, sweep.remove_training_data])
 def test_the_unfinished_tables_of_an_earlier_version_are_removed(run, remove):
     run.write(identity_uri(NAME), [Identity(NAME, "", [])], Identity)
     run.append(f"scored/{NAME}", [dataclasses.replace(row("1"), clip_id=CLIP)], MetricRow)
@@ -93,5 +93,5 @@ def test_an_unfinished_table_stays_on_the_disk_of_its_folder_and_is_deleted(run,
         run.write(pairs_uri(NAME), [], Pair)
     assert temporary_files[0].startswith(run.path("pairs") + "/")
     storage.write_bytes(temporary_files[0], b"half")
-    erasure.delete(run.location, NAME)
+    sweep.delete(run.location, NAME)
     assert not os.path.exists(os.path.dirname(temporary_files[0]))

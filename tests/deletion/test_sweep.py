@@ -22,9 +22,9 @@ from magicid import adapters, recipe, storage
 from magicid.cli import app
 from magicid.clips import wanted
 from magicid.clips.prompts import for_class
+from magicid.deletion import sweep
+from magicid.deletion.proof import scan
 from magicid.errors import IdentityError, StorageError
-from magicid.operations import erasure
-from magicid.operations.erasure_proof import scan
 from magicid.people import permission
 from magicid.people.manifests import ManifestRow
 from magicid.recipe import Identities
@@ -122,10 +122,10 @@ def test_deletion_removes_all_of_a_person_and_keeps_everyone_else(
         fsspec.filesystem("s3").put(run.location, bucket.removeprefix("s3://"), recursive=True)
         run = Run(f"{bucket}/run")
     before = contents(run)
-    marks = erasure.traces_of(run, "ada")
+    marks = sweep.traces_of(run, "ada")
     assert len(scan(run.location, "ada", marks).found) > (50 if where == "local" else 20)
 
-    removed = erasure.delete(run.location, "ada")
+    removed = sweep.delete(run.location, "ada")
     assert {"identities/ada", "training/ada", "scored/ada", "pairs/ada.parquet", "report.html"} <= set(removed)
     assert "ledger/events-00000001-00000900.jsonl: 1 rows" in removed
     proof = scan(run.location, "ada", marks)
@@ -148,26 +148,26 @@ def test_deletion_removes_all_of_a_person_and_keeps_everyone_else(
     assert {n.split(".")[0] for n in before if n.startswith("clips")} & shared <= {n.split(".")[0] for n in after}
     with pytest.raises(StorageError):
         run.identity("ada")
-    assert erasure.delete(run.location, "ada") == []
+    assert sweep.delete(run.location, "ada") == []
 
 
 def test_a_tombstone_holds_only_the_hash_of_the_id_and_the_time(tmp_path: Path) -> None:
     assert tombstones.erased(str(tmp_path)) == set()
-    erasure.delete(str(tmp_path), "Ada")
+    sweep.delete(str(tmp_path), "Ada")
     expected = hashlib.sha256(b"ada").hexdigest()
     assert tombstones.erased(str(tmp_path)) == {expected}
-    assert tombstones.tombstone("ADA") == expected
+    assert tombstones.id_hash("ADA") == expected
     (file,) = (tmp_path / "erased").iterdir()
     assert json.loads(file.read_text()).keys() == {"erased"}
     with pytest.raises(IdentityError, match="not an identity's id"):
-        erasure.delete(str(tmp_path), "../ada")
+        sweep.delete(str(tmp_path), "../ada")
 
 
 def test_repeating_an_interrupted_deletion_completes_it(
     finished_run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run = finished_run(str(tmp_path), ("ada", "bruno"))
-    marks = erasure.traces_of(run, "ada")
+    marks = sweep.traces_of(run, "ada")
     remove, calls = storage.remove, []
 
     def fail_sometimes(location: str) -> None:
@@ -180,7 +180,7 @@ def test_repeating_an_interrupted_deletion_completes_it(
     failures = 0
     while True:
         try:
-            erasure.delete(run.location, "ada")
+            sweep.delete(run.location, "ada")
             break
         except StorageError:
             failures += 1
@@ -205,7 +205,7 @@ def test_clips_of_intermediate_adapters_are_deleted(finished_run, tmp_path: Path
         ]
         for uri in made[name]:
             storage.write_bytes(run.path(uri), b"a clip")
-    erasure.delete(run.location, "ada")
+    sweep.delete(run.location, "ada")
     assert [[run.has(uri) for uri in made[name]] for name in ("ada", "bruno")] == [[False] * 6, [True] * 6]
 
 
@@ -219,7 +219,7 @@ def test_unrecorded_moving_photos_of_an_earlier_version_are_deleted(finished_run
         source = ["moving", photo.clip_id, for_class(recipe.sft.prompt, person.class_word), 2]
         made[name] = clip_uri(storage.sha256_json(source)[:32], ".mp4")
         storage.write_bytes(run.path(made[name]), b"a clip")
-    erasure.delete(run.location, "ada")
+    sweep.delete(run.location, "ada")
     assert [run.has(made[name]) for name in ("ada", "bruno")] == [False, True]
 
 
@@ -233,12 +233,12 @@ def test_caption_embeddings_are_deleted(finished_run, tmp_path: Path) -> None:
         made[name] = [caption_uri(clip.clip_id) for clip in photos]
         for uri in made[name]:
             storage.write_arrays(run.path(uri), {"prompt_embeds": np.ones(1)})
-    erasure.delete(run.location, "ada")
+    sweep.delete(run.location, "ada")
     assert not any(run.has(uri) for uri in made["ada"])
     assert all(run.has(uri) for uri in made["bruno"])
     again = made["bruno"][0]
-    storage.write_json(run.path("erased", f"{tombstones.tombstone('bruno')}.json"), {"erased": "now"})
-    erasure.sweep(run.location, "bruno")  # removes what a worker wrote before it learned of the deletion
+    storage.write_json(run.path("erased", f"{tombstones.id_hash('bruno')}.json"), {"erased": "now"})
+    sweep.sweep(run.location, "bruno")  # removes what a worker wrote before it learned of the deletion
     assert not run.has(again)
 
 
@@ -246,8 +246,8 @@ def test_an_id_that_equals_a_folder_name_deletes_no_other_data(finished_run, tmp
     run = finished_run(str(tmp_path), ("hpo", "manifest", "bruno"))
     brunos_files = {n for n in storage.list_relative(run.location) if "/bruno" in n}
     for name in ("hpo", "manifest"):
-        marks = erasure.traces_of(run, name)
-        erasure.delete(run.location, name)
+        marks = sweep.traces_of(run, name)
+        sweep.delete(run.location, name)
         assert scan(run.location, name, marks).found == []
     assert brunos_files <= set(storage.list_relative(run.location))
     assert run.has("run.json")
@@ -257,8 +257,8 @@ def test_an_id_that_equals_a_folder_name_deletes_no_other_data(finished_run, tmp
 
 def test_the_proof_finds_what_an_erasure_missed(finished_run, tmp_path: Path) -> None:
     run = finished_run(str(tmp_path), ("ada",))
-    marks = erasure.traces_of(run, "ada")
-    erasure.delete(run.location, "ada")
+    marks = sweep.traces_of(run, "ada")
+    sweep.delete(run.location, "ada")
     mark = sorted(marks)[0]
     storage.write_json(run.path("new/status.json"), {"people": [{"identity_id": "ada"}]})
     storage.write_json(run.path("other.json"), {"clip": mark})
@@ -280,11 +280,11 @@ def test_runs_are_found_below_a_folder(tmp_path: Path, bucket: str) -> None:
         for name in ("a/run-1", "a/deep/run-2"):
             storage.write_bytes(f"{top}/{name}/run.json", b"{}")
             storage.write_bytes(f"{top}/{name}/clips/run.json", b"{}")  # folders inside a run are not searched
-        found = [name.removeprefix(f"{top}/") for name in erasure.find_runs(f"{top}/")]
+        found = [name.removeprefix(f"{top}/") for name in sweep.find_runs(f"{top}/")]
         assert found == ["a/deep/run-2", "a/run-1"]
-        assert erasure.find_runs(f"{top}/a/run-1") == [f"{top}/a/run-1"]
+        assert sweep.find_runs(f"{top}/a/run-1") == [f"{top}/a/run-1"]
         with pytest.raises(StorageError, match="is not a run directory and contains none"):
-            erasure.find_runs(f"{top}/nothing")
+            sweep.find_runs(f"{top}/nothing")
     fsspec.filesystem("memory").rm("/team", recursive=True)
 
 
@@ -331,7 +331,7 @@ def test_an_id_that_an_earlier_version_stored_as_a_number_is_rejected(finished_r
     rejected = cli.invoke(app, arguments)
     assert (rejected.exit_code, (tmp_path / "proof.json").exists()) == (2, False)
     assert "no identity 0007, but it has 7 — delete 7 if that is the same person" in rejected.output
-    erasure.delete(run.location, "7")
+    sweep.delete(run.location, "7")
     assert cli.invoke(app, arguments).exit_code == 0
 
 
@@ -372,7 +372,7 @@ def test_a_deletion_leaves_no_empty_folder_or_consent_entry(finished_run, tmp_pa
     permission.note(
         run.location, [ManifestRow("ada", [], consent="no"), ManifestRow("bruno", [], consent="no")], LIMITS
     )
-    assert "sent/ada" in erasure.delete(run.location, "ada")
+    assert "sent/ada" in sweep.delete(run.location, "ada")
     assert not list(tmp_path.rglob("ada"))
     assert permission.read(run.location).withdrawn == {"bruno": "no"}
 
@@ -383,6 +383,6 @@ def test_a_deletion_does_not_list_other_peoples_files(
     run, listed = finished_run(str(tmp_path), ("ada", "bruno")), []
     file_sizes = storage.file_sizes
     monkeypatch.setattr(storage, "file_sizes", lambda place: listed.append(place) or file_sizes(place))
-    erasure.erase_person(run.location, "ada")
+    sweep.erase_person(run.location, "ada")
     others = {Path(place).name for place in listed if "ada" not in re.split(r"[/.]", place)}
     assert others <= {"attempts", "ledger", "commands", "made", "consent"}

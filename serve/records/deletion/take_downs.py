@@ -1,4 +1,4 @@
-"""Stores the take-downs of photos and videos in the database. `serve.take_downs` describes the rule."""
+"""Stores the take-downs of photos and videos in the database. `serve.deletion` describes the rule."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ import sqlalchemy as sa
 from magicid import ids
 from serve.database import Database, dialect_insert
 from serve.records.audit import AuditLog
-from serve.records.deferred_take_downs import DeferredStore
+from serve.records.deletion import record
+from serve.records.deletion.deferred_take_downs import DeferredStore
+from serve.records.deletion.record import TakeDown
+from serve.records.deletion.sender import Sender
 from serve.schema import Job
 from serve.tables import deferred_take_downs, deletion_requests, enrolment_photos, jobs, removals, take_downs
-from serve.take_downs import record
-from serve.take_downs.record import TakeDown
-from serve.take_downs.sender import Sender
 
 SELECT = sa.select(*(take_downs.c[field.name] for field in fields(TakeDown)))
 

@@ -10,7 +10,7 @@ from magicid.people.enrolment_queue import QUEUE
 from magicid.runs import layout
 from magicid.runs.directory import Run
 from magicid.runs.layout import Deletion, Match
-from magicid.runs.tombstones import tombstone
+from magicid.runs.tombstones import id_hash
 
 AT_ONCE = 16  # Files that are read or removed concurrently, which hides the latency of an object store.
 _UNSEARCHED = layout.PERSONAL_FOLDERS | {"clips", "text", "consent"}  # They grow with the run.
@@ -60,8 +60,8 @@ def shared_files(run: Run, identity_id: str) -> dict[Deletion, list[tuple[str, M
         kinds = layout.declared_in(folder) or layout.EVALUATION_FILES
         if any(kind.deletion is not Deletion.KEEP for kind in kinds):
             matches += [(name, layout.match(name, kinds)) for name in _files_below(run, folder)]
-    id_hash = tombstone(identity_id)
-    consent_folders = ("consent", "consent/first-grants", f"consent/events/{id_hash}", f"consent/blocks/{id_hash}")
+    person = id_hash(identity_id)
+    consent_folders = ("consent", "consent/first-grants", f"consent/events/{person}", f"consent/blocks/{person}")
     consent_files = [f"{folder}/{name}" for folder, name in list_folders(run, consent_folders)]
     matches += [(name, layout.match(name)) for name in consent_files]
     for entry in _added_results(run):

@@ -1,0 +1,1 @@
+"""Deletes a person from a run directory."""

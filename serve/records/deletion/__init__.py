@@ -1,0 +1,1 @@
+"""Records the take-downs and the pending removals of the endpoint."""
