@@ -9,6 +9,8 @@ from collections import Counter
 import pytest
 from hypothesis import settings
 
+from tests import offline_ray
+
 settings.register_profile("same", derandomize=True, deadline=None)  # Every run draws the same examples.
 settings.load_profile("same")
 
@@ -25,6 +27,7 @@ RAY_SETTINGS = {
 }
 for name, value in RAY_SETTINGS.items():
     os.environ.setdefault(name, value)
+offline_ray.configure_process()
 
 pytest_plugins = ["tests.timing"]
 if os.environ.get("STRICT_SKIPS"):
