@@ -16,7 +16,8 @@ ROOT = Path(__file__).parent.parent
 ORDER = {
     "magicid": """
         version _build moved extras ids outcomes storage_errors errors storage schema markdown terminal machine
-        devices external video_models recipe recipes out_of_memory models moderation runs backbones lora_formats rewards
+        devices external video_models recipe recipes out_of_memory models moderation runs _node_check backbones
+        lora_formats rewards
         method clips training world people adapters deletion evaluation planning operations study report compat
         laboratory
     """,
