@@ -45,6 +45,15 @@ def without_fsync():
         yield
 
 
+@pytest.fixture
+def network(tmp_path):
+    """Yield a network for separate hosts, which share only `tmp_path`."""
+    from tests.hosts import Network
+
+    with Network(tmp_path) as network:
+        yield network
+
+
 def pytest_collection() -> None:
     """Pause the garbage collector, which would scan the objects of torch and the other libraries many times."""
     gc.disable()

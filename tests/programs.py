@@ -1,6 +1,6 @@
 """Finds the programs that tests need but `make setup` cannot install.
 
-As a script, it prints the Debian packages of the missing ones for `.ci/install-programs`.
+As a script, it prints the packages of the missing ones for `.ci/install-programs`.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from pathlib import Path
 BROWSERS = ("chromium-headless-shell", "google-chrome", "chromium", "chromium-browser", "chrome")
 NO_BROWSER = f"no browser found: none of {', '.join(BROWSERS)} is on PATH"
 NO_POSTGRES = "PostgreSQL is not installed: run `apt install postgresql`, or put conda-forge's `postgresql` on the PATH"
+NO_MINIO = "MinIO is missing: run `micromamba create -y -p build/minio -c conda-forge minio-server`"
 _DEBIAN = Path("/usr/lib/postgresql")  # Debian keeps the server programs off the PATH.
 
 
@@ -27,7 +28,19 @@ def find_postgres() -> Path | None:
     return Path(program).resolve().parent if program else None
 
 
+def find_minio() -> str | None:
+    """Return the path of the `minio` on the PATH, or else in build/minio, if there is one."""
+    return shutil.which("minio") or shutil.which("minio", path=Path(__file__).parents[1] / "build/minio/bin")
+
+
+def find_system_program(name: str) -> str | None:
+    """Return the path of a program on the PATH or in /usr/sbin, which only root's PATH includes."""
+    return shutil.which(name) or shutil.which(name, path="/usr/sbin")
+
+
 if __name__ == "__main__":
-    found = {"chromium-headless-shell": find_browser(), "postgresql": find_postgres()}
+    found = {"chromium-headless-shell": find_browser(), "postgresql": find_postgres(), "minio-server": find_minio()}
     found |= {name: shutil.which(name) for name in ("curl", "g++", "jq", "npm", "promtool")}
+    system_programs = {"iproute2": "ip", "nftables": "nft", "pgbouncer": "pgbouncer"}
+    found |= {package: find_system_program(name) for package, name in system_programs.items()}
     print(*(package for package, path in found.items() if path is None))
