@@ -22,6 +22,7 @@ _LIBRARY_ERROR = re.compile(r"(?i:\bCUDA\b.{0,20}out of memory)|_STATUS_ALLOC_FA
 _AMBIGUOUS_ERROR = re.compile(
     r"unable to find an engine|Unable to find a valid cuDNN algorithm|Failed to allocate memory for requested buffer"
     r"|CU(BLAS|DNN|SOLVER)_STATUS_(NOT_INITIALIZED|INTERNAL_ERROR|EXECUTION_FAILED)"
+    r"|Failed to CUDA [cm]alloc"
 )
 _FULL_BELOW_BYTES = 4 << 30  # an assumed upper limit for the workspace that a library asks for
 

@@ -74,6 +74,8 @@ def test_an_allocation_of_a_cuda_library_counts_too(message):
     [
         (RuntimeError("GET was unable to find an engine to execute this computation"), True, False),
         (RuntimeError("cuDNN error: CUDNN_STATUS_NOT_INITIALIZED"), True, False),
+        (RuntimeError("ncclUnhandledCudaError\nFailed to CUDA calloc async 10485760 bytes"), True, False),
+        (RuntimeError("ncclUnhandledCudaError\nFailed to CUDA malloc 10485760 bytes"), True, False),
         (RuntimeError("Triton Error [CUDA]: out of memory"), True, True),
         (RuntimeError("ncclUnhandledCudaError\nCuda failure 2 'out of memory'"), True, True),
         (GpuMemoryError("too small", "use a larger GPU"), True, True),
