@@ -37,6 +37,8 @@ RATINGS = tuple(range(1, 11))
 SHOWS_QUESTION = 'Does this video show "{prompt}"? Answer yes or no.'
 YES, NO = ("Yes", "yes"), ("No", "no")
 
+_FACE_WORLD_PATCH = 8  # pixels; every published Qwen2-VL has patches of 14
+
 Tokens = tuple[int, ...]
 
 
@@ -182,11 +184,28 @@ class SemanticsReward:
             extended = {name: tensor.to(device) for name, tensor in _extended(inputs, prefix).items()}
             count = len(prefix) + 1
             keep = {"logits_to_keep": count} if self._limits_logits else {}
+            extended |= _face_world_positions(self.model, extended)
             logits = self.model(**extended, use_cache=False, **keep).logits[0, -count:]
             rows = logits.double().log_softmax(-1).cpu().numpy()
             for length, row in enumerate(rows):
                 result.setdefault(prefix[:length], row)
         return result
+
+
+def _face_world_positions(model: Any, inputs: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Return the `position_ids` (3, 1, tokens) with which the face world's model was trained, or nothing for others.
+
+    Its text continues after the video's largest row or column. From version 5.26 on, transformers also counts the
+    video's length, which is the largest of the three only for tiny frames.
+    """
+    config = model.config
+    is_face_world = config.model_type == "qwen2_vl" and config.vision_config.patch_size == _FACE_WORLD_PATCH
+    if not (is_face_world and "video_grid_thw" in inputs):
+        return {}
+    positions, _ = model.model.get_rope_index(**inputs)
+    last = int((inputs["input_ids"][0] == config.video_token_id).nonzero().max())
+    positions[:, :, last + 1 :] += int(positions[1:, 0, last].max() + 1 - positions[0, 0, last + 1])
+    return {"position_ids": positions}
 
 
 def rating_inputs(
