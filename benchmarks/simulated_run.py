@@ -1,6 +1,6 @@
 """Simulates a run, with the durations of `simulated_times.py` and with `simulated_cluster.py` in place of Ray.
 
-The job's own code starts the waves and evaluations (`ray_jobs/waves.py`), lends them idle GPUs (`spreading.py`), and
+The job's own code starts the waves and evaluations (`scheduling/waves.py`), lends them idle GPUs (`spreading.py`), and
 chooses each pass's phases and pool sizes (`clips/layout.py`). As in the job, a pass waits for trainers that asked
 earlier. CPUs are unlimited, a generator does not overlap its clips, processes that share a GPU do not slow each other
 down, and Ray's overhead is constant per stage.
@@ -27,14 +27,15 @@ from magicid.recipe.needed import needs_base_clips
 from magicid.runs import ledger
 from magicid.runs.ledger import Record
 from magicid.schema import BASE_CLIP, CANDIDATE_CLIP, EVALUATION_CLIP, STATIC_CLIP, TRAINED_CLIP, Clip
-from ray_jobs import spreading
 from ray_jobs.clips import layout, stages
+from ray_jobs.clips.layout import block_size
 from ray_jobs.clips.stored_prompts import GenerateFromStoredPrompts
 from ray_jobs.people import captioning
-from ray_jobs.placement import PLACEMENT_S, RELEASE_S
+from ray_jobs.runtime.placement import PLACEMENT_S, RELEASE_S
+from ray_jobs.scheduling import spreading
+from ray_jobs.scheduling.waves import evaluation_limit, next_wave, room, take_turns, wave_size, waves_at_once
 from ray_jobs.training.token_groups import UNUSED_S
 from ray_jobs.training.turns import slots_with_room
-from ray_jobs.waves import evaluation_limit, next_wave, room, take_turns, wave_size, waves_at_once
 
 SHIPPED_NODES = Nodes()
 
@@ -110,7 +111,7 @@ class Simulation:
         )
 
     async def _run_waves(self) -> None:
-        """Simulate `ray_jobs/wave_loop.py`. The driver notices a new person after `fleet.manifest_s` at the latest."""
+        """Simulate `scheduling/wave_loop.py`. The driver notices a new person after `fleet.manifest_s` at the latest."""
         waves: dict[asyncio.Task[None], int] = {}
         evaluation: asyncio.Task[None] | None = None
         has_limit = False
@@ -201,7 +202,7 @@ class Simulation:
                 return
         self._update(names, state=ledger.DONE, ended=_now())
 
-    # The next methods simulate `ray_jobs/idle_gpus.py`.
+    # The next methods simulate `ray_jobs/scheduling/idle_gpus.py`.
 
     def _allowance(self, wave: int) -> int:
         arrived = (record for record in self.records.values() if record.arrived <= _now())
@@ -280,7 +281,7 @@ class Simulation:
             generates = needed[0] in process.stages
             seconds = {clip: self.times.clip(process, clip) for clip in set(wanted)}
             work = [seconds[clip] for clip in wanted if seconds[clip]]
-            per_block = spreading.block_size(len(wanted), idle_gpus)
+            per_block = block_size(len(wanted), idle_gpus)
             blocks = [work[at : at + per_block] for at in range(0, len(work), per_block)]
             for placed in list(self.waiting_trainers):
                 await placed.wait()

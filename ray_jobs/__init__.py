@@ -1,4 +1,11 @@
-"""The Ray job that trains the adapters."""
+"""The Ray jobs: `customize.py` trains adapters, `evaluate.py` measures other clips, and `submit.py` submits a training.
+
+Start with `method.py`, which lists the stages. It calls `Job` in `job.py`, which hands each stage to Ray:
+
+    Ray Data:   Job.generate_and_score -> clips/passes.py (Dataset.map_batches)
+    Ray Train:  Job.train              -> training/trainers.py (TorchTrainer.fit)
+    Ray tasks:  Job.call               -> steps/short_tasks.py, for example to select the preference pairs
+"""
 
 import os
 

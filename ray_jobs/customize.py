@@ -49,16 +49,17 @@ from magicid.runs.ledger import Ledger
 from magicid.runs.lock import rewriting
 from magicid.schema import Prompt
 from magicid.training import loggers
-from ray_jobs.arrivals import READERS, Arrivals
-from ray_jobs.cluster import check_manifest_location, connect, run_location, submission, with_shared_gpus
-from ray_jobs.gpus import fit_to_cluster
 from ray_jobs.job import Job
 from ray_jobs.monitoring.accounts import Accounts
 from ray_jobs.monitoring.metrics import FleetMetrics
 from ray_jobs.monitoring.progress import Display
 from ray_jobs.monitoring.summary import summarise, write_report
 from ray_jobs.monitoring.tracing import Traces, provider
-from ray_jobs.wave_loop import WaveLoop
+from ray_jobs.runtime.cluster import check_manifest_location, connect, run_location, submission, with_shared_gpus
+from ray_jobs.runtime.gpus import fit_to_cluster
+from ray_jobs.runtime.tasks import run_task
+from ray_jobs.scheduling.arrivals import READERS, Arrivals
+from ray_jobs.scheduling.wave_loop import WaveLoop
 
 _NONE_PUBLISHED, _ERROR, _INTERRUPTED, _SOME_FAILED = 1, 2, 3, 4  # exit codes
 _NAMED_FAILURES = 5
@@ -135,11 +136,7 @@ def _load_prompts(settings: Recipe) -> list[Prompt]:
     """
     if settings.prompts.source != "transformers" or not settings.resources.generator.gpus:
         return prompts.load_prompts(settings.prompts)
-    task: Any = ray.remote(num_cpus=0, num_gpus=1, max_calls=1)(prompts.load_prompts)
-    try:
-        return list(ray.get(task.remote(settings.prompts)))
-    except ray.exceptions.RayTaskError as error:
-        raise (error.cause or error) from None
+    return run_task({"num_cpus": 0, "num_gpus": 1, "max_calls": 1}, prompts.load_prompts, settings.prompts)
 
 
 def _drive(

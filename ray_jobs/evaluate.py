@@ -20,9 +20,9 @@ from magicid.evaluation.metrics import Metrics
 from magicid.recipe import Recipe
 from magicid.terminal import OVERRIDES, exits_on_error
 from ray_jobs.clips.stages import MeasureClips
-from ray_jobs.cluster import connect, own_device
-from ray_jobs.process_limits import limit_threads
-from ray_jobs.ray_data import packed, through, unpacked
+from ray_jobs.runtime.cluster import connect, own_device
+from ray_jobs.runtime.process_limits import limit_threads
+from ray_jobs.runtime.ray_data import packed, through, unpacked
 
 
 class MeasureForeign:

@@ -9,9 +9,7 @@ from contextlib import nullcontext
 from functools import partial
 from queue import SimpleQueue
 from threading import Lock
-from typing import Any, TypeVar
-
-import ray
+from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from magicid.adapters import WEIGHTS_NAME
 from magicid.errors import LeaseError, MagicIDError, TrainingError, cause
@@ -22,20 +20,23 @@ from magicid.runs import ledger
 from magicid.runs.directory import Run, training_uri
 from magicid.runs.lease import Lease
 from magicid.schema import Clip, Identity, Made, Prompt
-from ray_jobs import short_tasks, spreading
-from ray_jobs.arrivals import Arrivals
 from ray_jobs.clips import passes
-from ray_jobs.idle_gpus import IdleGpus
-from ray_jobs.memory_fallback import MemoryFallback
 from ray_jobs.monitoring.accounts import Accounts
 from ray_jobs.people import checks, starting
-from ray_jobs.ray_data import until_done
-from ray_jobs.training.ray_train import PROGRESS_INTERVAL_S
-from ray_jobs.training.resident import JobTrainers
+from ray_jobs.runtime.memory_fallback import MemoryFallback
+from ray_jobs.runtime.ray_data import until_done
+from ray_jobs.runtime.tasks import run_task
+from ray_jobs.scheduling import spreading
+from ray_jobs.scheduling.arrivals import Arrivals
+from ray_jobs.scheduling.idle_gpus import IdleGpus
+from ray_jobs.scheduling.wave_member import WaveMember
+from ray_jobs.steps import short_tasks
+from ray_jobs.training.trainers import JobTrainers
 from ray_jobs.training.turns import Ended, Training, Turn
-from ray_jobs.wave_member import WaveMember
+from ray_jobs.training.worker_loop import PROGRESS_INTERVAL_S
 
 T = TypeVar("T")
+P = ParamSpec("P")
 MemberOrRow = TypeVar("MemberOrRow", WaveMember, ManifestRow)
 MAX_SHORT_TASKS = 32  # threads that do per-person work at the same time
 
@@ -114,7 +115,7 @@ class Job:
         self.trainers.prepare(sum(not (person.revision.continues or self._has_sft(person)) for person in people))
         return people
 
-    def make(
+    def generate_and_score(
         self,
         stage: str,
         people: list[WaveMember],
@@ -160,10 +161,17 @@ class Job:
             is_awaited = stage != "evaluation"
             with self.idle_gpus.releasing_on_error():
                 made |= passes.make(
-                    self.recipe, self.run, self.name, missing, self.accounts.add_clips, generated, max_processes,
-                    self.arrivals.is_wanted, self.idle_gpus.for_clips(len(people), len(missing)) if is_awaited else 0,
-                    self.fallback,
-                )  # fmt: skip
+                    self.recipe,
+                    self.run,
+                    self.name,
+                    missing,
+                    self.accounts.add_clips,
+                    generated,
+                    max_processes=max_processes,
+                    is_wanted=self.arrivals.is_wanted,
+                    idle_gpus=self.idle_gpus.for_clips(len(people), len(missing)) if is_awaited else 0,
+                    fallback=self.fallback,
+                )
         self.accounts.reject_clips(clip for clip in made.values() if clip.again is not None)
         for person in people:
             results = [made[passes.key(clip)] for clip in needed[person.id] if passes.key(clip) in made]
@@ -279,7 +287,9 @@ class Job:
     def _has_sft(self, person: WaveMember) -> bool:
         return self.run.has(training_uri(person.id, "sft", WEIGHTS_NAME))
 
-    def each(self, stage: str, people: list[WaveMember], work: Callable[[Job, WaveMember], None]) -> list[WaveMember]:
+    def for_each_person(
+        self, stage: str, people: list[WaveMember], work: Callable[[Job, WaveMember], None]
+    ) -> list[WaveMember]:
         """Run `work` for all people concurrently, and return those for whom it succeeded."""
 
         def run_for(person: WaveMember) -> WaveMember:
@@ -289,17 +299,12 @@ class Job:
 
         return self._map_isolating_failures(self._still_active(people), run_for)
 
-    def call(self, function: Callable[..., T], *arguments: Any) -> T:
-        """Run a function of `short_tasks.py` as a Ray task, with the run's location as its first argument.
+    def call(self, function: Callable[Concatenate[str, P], T], *arguments: P.args, **keywords: P.kwargs) -> T:
+        """Run a function of `steps/short_tasks.py` as a Ray task, with the run's location as its first argument.
 
         Returns the function's result, or raises its original exception.
         """
-        task: Any = ray.remote(function)
-        try:
-            result: T = ray.get(task.options(num_cpus=short_tasks.CPUS).remote(self.run.location, *arguments))
-            return result
-        except ray.exceptions.RayTaskError as error:
-            raise (error.cause or error) from None
+        return run_task({"num_cpus": short_tasks.CPUS}, function, self.run.location, *arguments, **keywords)
 
     def _still_active(self, people: Sequence[MemberOrRow]) -> list[MemberOrRow]:
         """Return the people who may start the next stage. Raises LeaseError if this driver no longer owns the run."""

@@ -21,37 +21,38 @@ from magicid.people.manifests import ManifestRow
 from magicid.recipe.needed import needs_base_clips
 from magicid.runs.directory import dropped_uri, faces_uri, hpo_folder
 from magicid.schema import Clip, Rejected
-from ray_jobs import measuring, publishing, short_tasks
 from ray_jobs.job import Job
-from ray_jobs.learned_face import stop_if_not_learned
-from ray_jobs.wave_member import WaveMember
+from ray_jobs.scheduling.wave_member import WaveMember
+from ray_jobs.steps import measuring, publishing, short_tasks
+from ray_jobs.steps.learned_face import stop_if_not_learned
 
 
 def customize(job: Job, rows: Sequence[ManifestRow], on_published: Callable[[WaveMember], None]) -> None:
     """Run all stages for one group of people, from checking photos to publishing. People who fail drop out."""
     people = job.check(rows)
-    people = job.make("photo clips", people, photo_clips, next_training="sft")
+    people = job.generate_and_score("photo clips", people, photo_clips, next_training="sft")
     people = job.train("sft", people, partial(photo_examples, job), clips_ahead=base_clips)
-    people = job.each("sft", people, stop_if_not_learned)
-    people = job.each("trained clips", people, publishing.publish_preview)
+    people = job.for_each_person("sft", people, stop_if_not_learned)
+    people = job.for_each_person("trained clips", people, publishing.publish_preview)
 
     while people:  # one HPO round
-        people = job.make("trained clips", people, clips_for_pairs, next_training="hpo")
-        people = job.each("pairs", people, choose_pairs)
+        people = job.generate_and_score("trained clips", people, clips_for_pairs, next_training="hpo")
+        people = job.for_each_person("pairs", people, choose_pairs)
         people = job.train("hpo", people)
-        people = job.make("validation clips", people, candidate_clips)
-        people = job.each("validation clips", people, choose_adapter)
-        finished = job.make("publish", [person for person in people if not person.in_hpo], publishing.comparison_clips)
-        for person in job.each("publish", finished, publishing.publish):
+        people = job.generate_and_score("validation clips", people, candidate_clips)
+        people = job.for_each_person("validation clips", people, choose_adapter)
+        finished = [person for person in people if not person.in_hpo]
+        finished = job.generate_and_score("publish", finished, publishing.comparison_clips)
+        for person in job.for_each_person("publish", finished, publishing.publish):
             on_published(person)
         people = [person for person in people if person.in_hpo]
 
 
 def evaluate(job: Job, people: list[WaveMember], max_processes: int | None) -> None:
     """Measure the published adapters of people from any waves. Raises PausedError if it had to make way."""
-    people = job.make("evaluation", people, measuring.shared_clips, max_processes)
-    people = job.make("evaluation", people, measuring.measured_clips, max_processes)
-    job.each("evaluation", people, measuring.add_metrics)
+    people = job.generate_and_score("evaluation", people, measuring.shared_clips, max_processes)
+    people = job.generate_and_score("evaluation", people, measuring.measured_clips, max_processes)
+    job.for_each_person("evaluation", people, measuring.add_metrics)
 
 
 def photo_clips(job: Job, person: WaveMember) -> list[Clip]:
@@ -138,10 +139,16 @@ def choose_adapter(job: Job, person: WaveMember) -> None:
     round_clips = [clip.clip_id for clip in person.made["trained clips"]]
     clip_ids = {step: [clip.clip_id for clip in clips] for step, (_, clips) in person.candidates.items()}
     follows_sft = person.hpo_round == 1
-    sft_competes = follows_sft and rounds.may_fall_back(person.recipe)
-    against_base = bool(person.recipe.hpo.motion_guidance)
-    rules = sft_competes, against_base, person.recipe
-    choice = job.call(short_tasks.choose_adapter, person.id, round_clips, clip_ids, person.hpo_round, *rules)
+    choice = job.call(
+        short_tasks.choose_adapter,
+        person.id,
+        round_clips,
+        clip_ids,
+        person.hpo_round,
+        starts_from_sft=follows_sft and rounds.may_fall_back(person.recipe),
+        against_base=bool(person.recipe.hpo.motion_guidance),
+        recipe=person.recipe,
+    )
     continues_served = bool(person.revision.continues)
     if accepted := rounds.accept(choice, person.recipe.hpo, person.rounds_started, continues_served=continues_served):
         checkpoint = person.candidates[accepted.step][0] if choice else person.trained["hpo"]

@@ -24,7 +24,7 @@ from magicid import adapters, storage
 from magicid.errors import MagicIDError, StorageError
 from magicid.planning.detection import local_gpus
 from magicid.recipe import load as load_recipe
-from ray_jobs import ray_start
+from ray_jobs.runtime import ray_start
 from serve.enrolment.training_job import import_error, lacks_gpus
 from serve.local_access import set_up_access
 from serve.middleware import proxy

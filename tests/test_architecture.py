@@ -22,9 +22,8 @@ ORDER = {
         laboratory
     """,
     "ray_jobs": """
-        imports ray_data process_limits ray_start cluster placement gpus memory_fallback people waves spreading clips
-        short_tasks monitoring training idle_gpus wave_member arrivals job learned_face publishing measuring method
-        wave_loop customize evaluate submit
+        runtime people clips steps.short_tasks monitoring training scheduling job steps method scheduling.wave_loop
+        customize evaluate submit
     """,
     "serve": """
         tables foreign_tables database schema logs slow_work clips records middleware settings
@@ -32,7 +31,10 @@ ORDER = {
         name_lookup webhooks readiness metrics api parts replica dispatcher app local_access local migrations
     """,
 }
-"""Each package's components, lowest layer first. `serve` may import `ray_jobs`, and both import `magicid`."""
+"""Each package's components, lowest layer first. `serve` may import `ray_jobs`, and both import `magicid`.
+
+A dotted name gives one module another place than the rest of its folder.
+"""
 
 ENTRY_POINTS = ["magicid.api", "magicid.cli"]
 """These start the job and the endpoint, so they are above all three packages."""
@@ -77,16 +79,22 @@ def imported_by_name(file: Path) -> set[str]:
     return {node.value for node in nodes if isinstance(node, ast.Constant) and node.value in MODULES}
 
 
+def part_of(name: str) -> str:
+    """Return the component to which a dotted name belongs."""
+    module = ".".join(name.split(".")[:3])
+    return module if module in PARTS else ".".join(name.split(".")[:2])
+
+
 def parts_of(file: Path) -> set[str]:
     """Return the top-level components that a file imports."""
-    return {".".join(name.split(".")[:2]) for name in imported(file)} & {*PARTS}
+    return {part_of(name) for name in imported(file)} & {*PARTS}
 
 
 @pytest.mark.parametrize("package", ORDER)
 def test_each_component_imports_only_earlier_ones(package: str) -> None:
     wrong = []
     for file in sorted((ROOT / package).rglob("*.py")):
-        part = ".".join(file.relative_to(ROOT).with_suffix("").parts[:2])
+        part = part_of(".".join(file.relative_to(ROOT).with_suffix("").parts))
         if part != f"{package}.__init__":
             later = PARTS[PARTS.index(part) + 1 :]
             wrong += [f"{file.relative_to(ROOT)} imports {name}" for name in sorted(parts_of(file) & {*later})]

@@ -18,7 +18,8 @@ from dataclasses import dataclass, replace
 from magicid.recipe import Recipe
 from magicid.rewards import registry
 from ray_jobs.clips.stages import ClipStage
-from ray_jobs.spreading import CLIPS_PER_BLOCK
+
+CLIPS_PER_BLOCK = 4  # small, so that the pools overlap and a lost node loses little work
 
 BLOCKS_PER_SCORER = 4  # scoring a clip is several times faster than generating it
 
@@ -89,3 +90,10 @@ def phases(recipe: Recipe, stages: Sequence[type[ClipStage]]) -> list[Phase]:
         *(Phase(recipe, (process(group),), last=False) for group in earlier),
         Phase(recipe, tuple(process(group) for group in (final, on_cpu) if group), last=True),
     ]
+
+
+def block_size(clips: int, idle_gpus: int) -> int:
+    """Return the clips per block with which idle GPUs finish soonest. Ties go to the fewest model loads."""
+    if not idle_gpus:
+        return CLIPS_PER_BLOCK
+    return min(range(CLIPS_PER_BLOCK, 0, -1), key=lambda size: size * math.ceil(clips / size / idle_gpus))

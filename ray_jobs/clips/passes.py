@@ -22,14 +22,14 @@ from magicid.recipe import Recipe
 from magicid.runs.directory import Run, rows_folder
 from magicid.schema import CURVE_CLIP, EVALUATION_CLIP, Clip, Made, MetricRow, ScoredClip, from_row, to_row
 from ray_jobs.clips import layout, stages, stored_prompts
+from ray_jobs.clips.layout import CLIPS_PER_BLOCK, block_size
 from ray_jobs.clips.overlap import CLIPS_AT_ONCE, overlaps
 from ray_jobs.clips.pause import PausableGroup, Pause, PausedError, StoppableStageGroup
 from ray_jobs.clips.rows import best, failure, is_measured
-from ray_jobs.cluster import WAITING_TRAINERS
-from ray_jobs.memory_fallback import MemoryFallback
-from ray_jobs.placement import wait_for_free_gpus
-from ray_jobs.ray_data import add_stage, dataset_of, results, until_done
-from ray_jobs.spreading import CLIPS_PER_BLOCK, block_size
+from ray_jobs.runtime.cluster import WAITING_TRAINERS
+from ray_jobs.runtime.memory_fallback import MemoryFallback
+from ray_jobs.runtime.placement import wait_for_free_gpus
+from ray_jobs.runtime.ray_data import actor_pool, dataset_of, results, until_done
 
 Key = tuple[str | None, str]
 READERS = 16  # threads that read folders of rows
@@ -43,6 +43,7 @@ def make(
     wanted: Sequence[Clip],
     finished: Callable[[list[Made]], None],
     generated: Callable[[Sequence[Clip | Made]], None] = lambda _: None,
+    *,
     max_processes: int | None = None,
     is_wanted: Callable[[str], bool] = lambda _: True,
     idle_gpus: int = 0,
@@ -148,11 +149,15 @@ def _pass(phase: layout.Phase, run: Run, job: str, clips: Sequence[Clip]) -> Ite
             cpus = max(1, int(ray.cluster_resources().get("CPU", 1.0)))
             actors = min(actors, math.ceil(len(clips) / CLIPS_PER_CPU_PROCESS), cpus)
         last = phase.last and process is phase.processes[-1]
-        dataset = add_stage(
-            dataset, group, {"recipe": recipe, "run": run, "job": job, "of": process.stages, "last": last},
-            actors=actors, cpus=process.cpus, gpus=process.gpus, calls=calls if process is main else 1,
+        arguments = {"recipe": recipe, "run": run, "job": job, "of": process.stages, "last": last}
+        pool = actor_pool(
+            actors=actors,
+            cpus=process.cpus,
+            gpus=process.gpus,
+            calls=calls if process is main else 1,
             on_demand=process is not main,  # idle scorers must not take the CPUs that the main pool waits for
-        )  # fmt: skip
+        )
+        dataset = dataset.map_batches(group, fn_constructor_kwargs=arguments, **pool)
     yield from results(dataset)
     if phase.idle_gpus:  # until the actors have exited, the next request would make an autoscaler add a node
         wait_for_free_gpus(phase.idle_gpus)

@@ -48,12 +48,12 @@ from magicid.rewards.person import PersonReward
 from magicid.runs.attempts import Attempts, clip_key
 from magicid.runs.directory import Run, identity_uri
 from magicid.schema import EVALUATION_CLIP, REWARD_NAMES, STATIC_CLIP, Clip, ScoredClip
-from ray_jobs import process_limits
 from ray_jobs.clips.overlap import Overlap, overlaps, own_stream
 from ray_jobs.clips.rows import MeasuredClip, best, is_measured, keep, metric_row
-from ray_jobs.cluster import own_device
-from ray_jobs.imports import preload
-from ray_jobs.ray_data import packed, unpacked
+from ray_jobs.runtime import process_limits
+from ray_jobs.runtime.cluster import own_device
+from ray_jobs.runtime.imports import preload
+from ray_jobs.runtime.ray_data import packed, unpacked
 
 if TYPE_CHECKING:
     from magicid.evaluation.metrics import Sample

@@ -15,9 +15,9 @@ from magicid.rewards.registry import rewarded
 from magicid.runs.attempts import Attempts
 from magicid.runs.directory import Run
 from magicid.schema import Identity
-from ray_jobs import process_limits
-from ray_jobs.cluster import WAITING_TRAINERS, own_device
-from ray_jobs.ray_data import packed, through, unpacked
+from ray_jobs.runtime import process_limits
+from ray_jobs.runtime.cluster import WAITING_TRAINERS, own_device
+from ray_jobs.runtime.ray_data import packed, through, unpacked
 
 if TYPE_CHECKING:
     from magicid.rewards.semantics import SemanticsReward

@@ -18,11 +18,11 @@ from magicid.rewards.identity import IdentityReward
 from magicid.runs.attempts import Attempts
 from magicid.runs.directory import Run, identity_uri
 from magicid.schema import Identity
-from ray_jobs import process_limits
-from ray_jobs.cluster import own_device
-from ray_jobs.imports import preload
 from ray_jobs.people import captioning
-from ray_jobs.ray_data import packed, through, unpacked
+from ray_jobs.runtime import process_limits
+from ray_jobs.runtime.cluster import own_device
+from ray_jobs.runtime.imports import preload
+from ray_jobs.runtime.ray_data import packed, through, unpacked
 
 Problem = MagicIDError | None
 _MASK_LIMIT_S = 60  # added to the time limit per photo; SAM 2.1 tiny needs about 8 s on one slow core

@@ -15,11 +15,12 @@ import ray
 from magicid.errors import cause
 from magicid.recipe import Recipe
 from magicid.runs.directory import Run
-from ray_jobs.cluster import WAITING_TRAINERS
-from ray_jobs.placement import count_placeable
-from ray_jobs.training.ray_train import PROGRESS_INTERVAL_S, per_worker, remote_fit
-from ray_jobs.training.trainers import LEAVE_S, IsWanted, OnEnd, OnProgress, poller, start_queue
+from ray_jobs.runtime.cluster import WAITING_TRAINERS
+from ray_jobs.runtime.placement import count_placeable
+from ray_jobs.training.slots import per_worker
+from ray_jobs.training.trainers import LEAVE_S, IsWanted, OnEnd, OnProgress, poller, remote_fit, start_queue
 from ray_jobs.training.turns import Training
+from ray_jobs.training.worker_loop import PROGRESS_INTERVAL_S
 
 START_S = 180.0  # the longest wait for the groups' processes
 UNUSED_S = 600.0  # groups that get no training within this time release their GPUs

@@ -2,33 +2,159 @@
 
 A slot is the group of workers that trains one identity. With GPUs, or with several workers per slot, each slot has its
 own Ray Train trainer, whose processes run on worker nodes. Losing a node therefore costs only the latest steps of one
-identity. Otherwise, all workers belong to a single trainer. `resident.py` keeps that trainer between stages.
+identity. Otherwise, all workers belong to a single trainer. `JobTrainers` keeps that trainer between stages.
+
+`fit` calls Ray Train. It imports the library itself, so that the driver starts without torch.
 """
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Sequence
 from concurrent import futures
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack
-from typing import Any
+from threading import Lock
+from types import TracebackType
+from typing import Any, Self
 
 import ray
+from fsspec.implementations.local import LocalFileSystem
+from pyarrow.fs import FSSpecHandler, PyFileSystem
 from ray.util.placement_group import PlacementGroup, placement_group, remove_placement_group
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from magicid import storage
 from magicid.errors import TrainingError, cause
-from magicid.recipe import Recipe, Resources
+from magicid.recipe import Recipe
 from magicid.runs.directory import Run
-from ray_jobs.cluster import WAITING_TRAINERS
-from ray_jobs.training.ray_train import ALL, PROGRESS_INTERVAL_S, fit, per_worker, remote_fit
+from ray_jobs.runtime.cluster import WAITING_TRAINERS, set_environment
+from ray_jobs.runtime.placement import existing_nodes
+from ray_jobs.training.slots import at_once, can_stay, has_trainer_per_slot, per_worker
 from ray_jobs.training.turns import Ended, Training, Turn, Turns, View, slots_with_room
+from ray_jobs.training.worker_loop import PROGRESS_INTERVAL_S, take_turns
 
+CONTROLLER_BYTES = 900 << 20  # memory of a Ray Train controller, in addition to its workers
+ALL = "all"  # the name of the single trainer that holds all workers in a run without GPUs
+PLACEMENT_RETRIES = 10  # one-minute waits for all its workers; after a lost node, it then restarts with fewer
 LEAVE_S = 120.0  # the longest wait for trainers to exit after the last training has ended
 
 OnProgress = Callable[[Turn], None]
 OnEnd = Callable[[str, Ended], None]
 IsWanted = Callable[[str], bool]
+
+
+def fit(recipe: Recipe, run: Run, turns: Any, name: str, workers: int) -> None:
+    """Run one Ray Train trainer until the queue `turns` has no more work for it.
+
+    A trainer other than `ALL` that has more workers than a slot is a token group. Its workers are on one existing
+    node, and it raises Ray Train's error instead of waiting if they cannot be placed.
+    """
+    from ray.train import FailureConfig, RunConfig, ScalingConfig
+    from ray.train.torch import TorchConfig, TorchTrainer
+
+    set_environment(recipe)  # Ray Train reads it in this process, which need not be the driver's
+    resources = recipe.resources
+    token_group = name != ALL and workers > resources.workers_per_slot
+    distributed = token_group or resources.workers_per_slot > 1
+    placement_retries = PLACEMENT_RETRIES if name == ALL else 0 if token_group else -1
+    filesystem, path = storage.open_fs(run.path("ray_train"))  # with the run's own credentials and endpoints
+    arrow = None if isinstance(filesystem, LocalFileSystem) else PyFileSystem(FSSpecHandler(filesystem))
+    TorchTrainer(
+        take_turns,
+        train_loop_config={
+            "recipe": recipe, "run": run, "turns": turns, "name": name, "distributed": distributed,
+            "token_group": token_group,
+        },
+        torch_config=TorchConfig(backend=_backend(recipe) if distributed else "gloo"),
+        scaling_config=ScalingConfig(  # type: ignore[call-arg]  # Type checkers see Ray's older class.
+            num_workers=workers, use_gpu=resources.worker_gpus > 0, resources_per_worker=per_worker(recipe),
+            placement_strategy="STRICT_PACK" if token_group else "PACK",
+            label_selector=existing_nodes() if token_group else None,
+        ),
+        run_config=RunConfig(
+            name=f"{name}-{time.time_ns()}", storage_path=path, storage_filesystem=arrow,
+            # `Turns` limits the attempts per identity.
+            failure_config=FailureConfig(  # type: ignore[call-arg]  # Type checkers see Ray's older class.
+                max_failures=-1, controller_failure_limit=placement_retries
+            ),
+        ),
+    ).fit()  # fmt: skip
+
+
+# Ray Train's controller runs where `fit` is called, so this task moves it from the head to a node with CPUs and memory.
+# The caller's signal handler keeps the controller alive, so `max_calls=1` ends the calling process after each call.
+remote_fit = ray.remote(num_cpus=0.1, memory=CONTROLLER_BYTES, max_retries=-1, max_calls=1)(fit)
+
+
+def _backend(recipe: Recipe) -> str:
+    """Return the backend for workers that train together: "nccl" on whole physical GPUs, or else "gloo".
+
+    Physical GPUs are detected by their accelerator type, which Ray does not report for merely logical GPUs.
+    """
+    real_gpus = any(name.startswith("accelerator_type:") for name in ray.cluster_resources())
+    return "nccl" if real_gpus and recipe.resources.worker_gpus >= 1 else "gloo"
+
+
+class JobTrainers:
+    """Runs the training stages of one job, on a resident trainer if `can_stay` allows it, and otherwise on new ones.
+
+    Starting Ray Train takes longer than SFT on a small model. A resident trainer therefore starts while the photos are
+    encoded, and then serves SFT and every HPO round.
+
+    Leaving the context ends the resident trainer. The function `train` documents `is_wanted`. `adjust` adds the job's
+    current memory settings to a new trainer's recipe.
+    """
+
+    def __init__(
+        self,
+        recipe: Recipe,
+        run: Run,
+        is_wanted: IsWanted = lambda _: True,
+        adjust: Callable[[Recipe], Recipe] = lambda recipe: recipe,
+    ) -> None:
+        self._recipe = recipe
+        self._adjust = adjust
+        self._run = run
+        self._is_wanted = is_wanted
+        self._resident: SingleTrainer | None = None
+        self._in_use = Lock()  # concurrent waves take turns with the resident trainer
+        self._is_closed = False
+
+    def prepare(self, people: int) -> None:
+        """Start the resident trainer for this many people in the background, if the recipe allows one."""
+        if people:
+            with self._in_use:
+                self._trainer_for(people)
+
+    def train(self, trainings: Sequence[Training], on_progress: OnProgress, on_end: OnEnd) -> None:
+        """Run the trainings and block until they have ended. The function `train` documents the callbacks."""
+        with self._in_use:
+            if resident := self._trainer_for(len(trainings)):
+                resident.train(trainings, on_progress, on_end, self._is_wanted)
+                return
+        train(self._adjust(self._recipe), self._run, trainings, on_progress, on_end, self._is_wanted)
+
+    def _trainer_for(self, people: int) -> SingleTrainer | None:
+        """Return a resident trainer with enough workers for these people, or None if it could not stay."""
+        resources = self._recipe.resources
+        workers = at_once(resources, people, ray.cluster_resources().get("CPU", 1.0))
+        if self._resident and not (self._resident.workers >= workers and self._resident.is_usable()):
+            self._resident.join()
+            self._resident = None
+        if not self._resident and not self._is_closed and can_stay(self._recipe, workers):
+            self._resident = SingleTrainer(self._adjust(self._recipe), self._run, workers)
+        return self._resident
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: TracebackType | None) -> None:
+        self._is_closed = True
+        if resident := self._resident:
+            resident.close()
+            if error is None:  # an interrupted job must not wait for a running training
+                resident.join()
 
 
 def train(
@@ -51,7 +177,7 @@ def train(
         TrainingError: the trainers failed before all identities were trained.
     """
     slots = at_once(recipe.resources, len(trainings), ray.cluster_resources().get("CPU", 1.0))
-    if _trainer_per_slot(recipe.resources):
+    if has_trainer_per_slot(recipe.resources):
         _train_in_slots(recipe, run, trainings, slots, on_progress, on_end, is_wanted)
         return
     trainer = SingleTrainer(recipe, run, slots)
@@ -146,20 +272,6 @@ def _train_in_slots(
                     break
     if not (view := poll()).is_finished:
         raise _unfinished(view, problem)
-
-
-def at_once(resources: Resources, people: int, cpus: float) -> int:
-    """Return how many identities to train concurrently, when `people` are waiting and the cluster has `cpus` CPUs.
-
-    `resources.slots` is the upper limit. In a CPU-only run with one worker per identity, all workers belong to one Ray
-    Train trainer, which cannot start until all of them are scheduled. The number of CPUs is then a further limit.
-    """
-    limit = min(resources.slots or people, people)
-    return limit if _trainer_per_slot(resources) else min(limit, max(1, int(cpus / resources.worker_cpus)))
-
-
-def _trainer_per_slot(resources: Resources) -> bool:
-    return bool(resources.worker_gpus or resources.workers_per_slot > 1)
 
 
 def start_queue(recipe: Recipe, trainings: Sequence[Training], *, is_open: bool) -> Any:

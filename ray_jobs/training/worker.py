@@ -41,7 +41,7 @@ from magicid.training.objective import RoundData, build_objective
 from magicid.training.own_clips import OwnClips, read_neutral_text
 from magicid.training.pairs import PairStore
 from magicid.training.sft import read_examples, read_masks, train_sft
-from ray_jobs import process_limits
+from ray_jobs.runtime import process_limits
 from ray_jobs.training.stills import StillMaker
 from ray_jobs.training.turns import Training
 

@@ -26,10 +26,10 @@ from ray_jobs import method
 from ray_jobs.clips import passes, stages
 from ray_jobs.job import Job
 from ray_jobs.people.checks import PhotoChecker
-from ray_jobs.ray_data import packed, unpacked
+from ray_jobs.runtime.ray_data import packed, unpacked
+from ray_jobs.scheduling.wave_member import WaveMember
 from ray_jobs.training.turns import Ended
 from ray_jobs.training.worker import TrainingWorker
-from ray_jobs.wave_member import WaveMember
 
 # Two rounds with two checkpoints each, both kinds of pair, still copies, the face-identity loss and motion guidance.
 SMALLEST = {
@@ -62,8 +62,8 @@ class JobWithoutRay(Job):
         self.person = WaveMember(row, self.run.identity(row.id), self.recipe)
         return [self.person]
 
-    def call(self, function, *arguments):
-        return function(self.run.location, *arguments)
+    def call(self, function, *arguments, **keywords):
+        return function(self.run.location, *arguments, **keywords)
 
     def train_here(self, trainings, on_progress, on_end):
         for training in trainings:

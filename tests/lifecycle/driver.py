@@ -25,12 +25,12 @@ from magicid.runs.attempts import Attempts
 from magicid.runs.directory import SENT_LIST, Run, clip_file, identity_uri, training_uri
 from magicid.runs.ledger import Ledger
 from magicid.schema import Identity, Prompt, Rejected, ScoredClip
-from ray_jobs import short_tasks
-from ray_jobs.arrivals import Arrivals
 from ray_jobs.clips.rows import keep
 from ray_jobs.monitoring.accounts import Accounts
 from ray_jobs.monitoring.progress import Display
 from ray_jobs.monitoring.tracing import Traces
+from ray_jobs.scheduling.arrivals import Arrivals
+from ray_jobs.steps import short_tasks
 from tests.ray_jobs.instant import NoMetrics
 
 BASE_SHA256 = "b" * 64

@@ -5,7 +5,7 @@ from unittest.mock import Mock
 from magicid.people import enrolment_queue
 from magicid.runs import ledger
 from magicid.runs.directory import Run
-from ray_jobs.arrivals import Arrivals
+from ray_jobs.scheduling.arrivals import Arrivals
 
 
 def test_a_cancelled_further_version_is_not_queued_when_the_wave_ends(tmp_path):

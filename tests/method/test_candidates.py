@@ -16,7 +16,7 @@ from magicid.method.candidates import (
     not_learnt,
 )
 from magicid.schema import TRAINED_CLIP, Candidate, ScoredClip, from_row
-from ray_jobs import short_tasks
+from ray_jobs.steps import short_tasks
 
 SFT = Candidate(0, 0.5, 2.0)
 

@@ -15,8 +15,8 @@ from ray.util.placement_group import placement_group
 from magicid import recipe
 from magicid.runs.directory import Run
 from magicid.schema import TRAINED_CLIP, Clip
-from ray_jobs import idle_gpus
 from ray_jobs.clips import passes, stages
+from ray_jobs.scheduling import idle_gpus
 from ray_jobs.training.token_groups import TokenParallelTrainers
 from ray_jobs.training.turns import Training
 from tests.ray_jobs.clips import probes

@@ -24,14 +24,16 @@ from magicid.runs.directory import Run, identity_uri, pairs_uri
 from magicid.runs.lease import Lease
 from magicid.runs.ledger import Record
 from magicid.schema import Clip, Identity, Pair, Rejected
-from ray_jobs import customize, idle_gpus, short_tasks
+from ray_jobs import customize
 from ray_jobs.clips import passes
 from ray_jobs.clips.rows import MeasuredClip, keep, metric_row
 from ray_jobs.job import Job
 from ray_jobs.monitoring.accounts import Accounts
 from ray_jobs.monitoring.progress import Display
 from ray_jobs.people import checks
-from ray_jobs.training import resident, trainers
+from ray_jobs.scheduling import idle_gpus
+from ray_jobs.steps import short_tasks
+from ray_jobs.training import trainers
 from ray_jobs.training.turns import Ended, Training
 
 SMALL: dict[str, Any] = {
@@ -162,7 +164,7 @@ def start(
             outcome.events.append(training.folder)
             on_end(training.identity_id, Ended("", 1, 2.0))
 
-    def call(job: Job, function: Callable[..., Any], *arguments: Any) -> Any:
+    def call(job: Job, function: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
         if function is short_tasks.choose_pairs:
             run.write(pairs_uri(arguments[1], arguments[3]), [], Pair)
             return Counter(P_still=1)
@@ -170,7 +172,7 @@ def start(
             outcome.events.append(function.__name__)
         if function is short_tasks.publish:
             outcome.published.append(arguments[0])
-        return function(run.location, *arguments)
+        return function(run.location, *arguments, **keywords)
 
     def end(accounts: Accounts, *_: Any) -> int:
         outcome.rejected = accounts.rejected
@@ -182,7 +184,7 @@ def start(
         with ExitStack() as stack:
             for owner, name, stand_in in (
                 (Accounts, "progress", hooked), (checks, "check", check), (passes, "_pass", clips), (Job, "call", call),
-                (resident, "can_stay", lambda *_: False), (trainers, "train", train),
+                (trainers, "can_stay", lambda *_: False), (trainers, "train", train),
                 (customize, "FleetMetrics", NoMetrics), (customize, "summarise", end),
                 (customize, "write_report", lambda accounts, **_: report(accounts)),
                 (customize, "base_sha256", lambda _: "base"),

@@ -10,8 +10,8 @@ import ray
 
 from magicid import recipe
 from magicid.errors import MagicIDError, StorageError
-from ray_jobs import cluster
-from ray_jobs.cluster import run_location, submission
+from ray_jobs.runtime import cluster
+from ray_jobs.runtime.cluster import run_location, submission
 
 
 def test_a_submitted_job_does_not_write_into_its_copy_of_the_code(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -23,7 +23,7 @@ from ray_jobs.customize import report_long_prompts
 from ray_jobs.monitoring.accounts import Accounts
 from ray_jobs.monitoring.progress import Display
 from ray_jobs.monitoring.tracing import Traces, provider
-from ray_jobs.short_tasks import choose_adapter
+from ray_jobs.steps.short_tasks import choose_adapter
 from tests.ray_jobs.instant import NoMetrics
 
 

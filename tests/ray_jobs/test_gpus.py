@@ -6,7 +6,7 @@ from magicid import recipe as recipes
 from magicid.errors import GpuMemoryError, MagicIDError
 from magicid.planning.detection import Gpu
 from magicid.runs.directory import Run
-from ray_jobs import gpus
+from ray_jobs.runtime import gpus
 from tests.fake_gpus import fake_gpus  # noqa: F401
 
 L4, A100, H100 = Gpu("NVIDIA L4", 22.0, 8.9), Gpu("NVIDIA A100-40GB", 39.5, 8.0), Gpu("NVIDIA H100", 79.1, 9.0)

@@ -6,8 +6,8 @@ from unittest.mock import Mock
 import pytest
 
 from magicid import recipe
-from ray_jobs import idle_gpus
-from ray_jobs.idle_gpus import IdleGpus
+from ray_jobs.scheduling import idle_gpus
+from ray_jobs.scheduling.idle_gpus import IdleGpus
 from ray_jobs.training.turns import Ended
 
 
@@ -36,7 +36,7 @@ def test_only_a_group_that_never_started_stops_further_groups(monkeypatch, tries
 def test_gpus_that_a_pass_is_about_to_take_are_not_lent_again(monkeypatch):
     slept = []
     monkeypatch.setattr(idle_gpus, "time", Mock(sleep=slept.append, monotonic=lambda: sum(slept)))
-    monkeypatch.setattr("ray_jobs.placement.RELEASE_S", 0)
+    monkeypatch.setattr("ray_jobs.runtime.placement.RELEASE_S", 0)
     monkeypatch.setattr(idle_gpus, "count_placeable", lambda _, groups: groups)
     # The first pass starts its four generators after two seconds.
     monkeypatch.setattr(idle_gpus.ray, "available_resources", lambda: {"GPU": 6 if sum(slept) < 2 else 2})

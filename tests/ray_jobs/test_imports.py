@@ -18,7 +18,7 @@ MODEL_LIBRARIES = {"torch", "diffusers", "transformers", "deepspeed", "peft"}
 PROCESSES = {
     "driver": ("import ray_jobs.customize", {*MODEL_LIBRARIES, "ray.train", "insightface"}),
     "short tasks and training queue": (
-        "import ray_jobs.short_tasks, ray_jobs.training.turns",
+        "import ray_jobs.steps.short_tasks, ray_jobs.training.turns",
         {*MODEL_LIBRARIES, "ray.data", "pandas", "insightface"},
     ),
     "photo checker and face scorer": (
@@ -52,7 +52,7 @@ def test_a_process_imports_no_library_that_it_does_not_use(process: str) -> None
 def test_preloading_runs_no_collection_and_turns_the_collector_on_again() -> None:
     script = """
         import gc, sys
-        from ray_jobs.imports import preload
+        from ray_jobs.runtime.imports import preload
         gc.collect()
         collections = []
         gc.callbacks.append(lambda *_: collections.append(1))

@@ -7,9 +7,10 @@ import pytest
 from magicid import adapters
 from magicid.runs.directory import Run
 from magicid.schema import MetricRow
-from ray_jobs import method, short_tasks
+from ray_jobs import method
 from ray_jobs.clips import rows
 from ray_jobs.monitoring.summary import summarise, write_report
+from ray_jobs.steps import short_tasks
 from tests.ray_jobs import instant
 from tests.ray_jobs.instant import manifest, person
 

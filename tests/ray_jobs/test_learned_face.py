@@ -14,7 +14,7 @@ from magicid.runs import stills
 from magicid.runs.directory import Run
 from magicid.runs.stills import Still, StillSet
 from magicid.schema import ScoredClip
-from ray_jobs.learned_face import likely_causes
+from ray_jobs.steps.learned_face import likely_causes
 from tests.ray_jobs.instant import manifest, person, settings, start
 
 CHECKED = {"sft__steps": 60, "sft__min_likeness": 0.2, "sft__preview": True, "stills__times": 3}

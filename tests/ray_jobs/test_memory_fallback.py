@@ -9,7 +9,7 @@ from magicid.runs import layout
 from magicid.runs.directory import Run
 from magicid.schema import TRAINED_CLIP, Clip
 from ray_jobs.clips import passes
-from ray_jobs.memory_fallback import FILE, MemoryFallback
+from ray_jobs.runtime.memory_fallback import FILE, MemoryFallback
 
 SETTINGS = recipe.load("wan-480p")
 TEXT, ACTIVATIONS, WHOLE_GPU = "memory.offload_text_encoder", "memory.offload_activations", "resources.generator.gpus"

@@ -28,7 +28,7 @@ from magicid.schema import Clip, MetricRow, ScoredClip
 from ray_jobs import customize, method
 from ray_jobs.job import Job
 from ray_jobs.monitoring.accounts import Accounts
-from ray_jobs.wave_member import WaveMember
+from ray_jobs.scheduling.wave_member import WaveMember
 from tests.ray_jobs.instant import manifest, person, settings, start, stop
 
 pytestmark = pytest.mark.slow

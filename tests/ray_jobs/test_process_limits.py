@@ -17,7 +17,7 @@ def run(code: str) -> subprocess.CompletedProcess[str]:
 def test_a_native_call_that_holds_the_gil_is_killed_with_a_traceback() -> None:
     done = run(
         "import ctypes, magicid\n"
-        "from ray_jobs.process_limits import time_limit\n"
+        "from ray_jobs.runtime.process_limits import time_limit\n"
         "with time_limit(0.5):\n"
         "    ctypes.PyDLL(None).sleep(60)  # PyDLL: the interpreter's lock is held, no thread could do anything\n"
         "print('came back')\n"
@@ -31,7 +31,7 @@ def test_a_native_call_that_holds_the_gil_is_killed_with_a_traceback() -> None:
 def test_work_that_finishes_in_time_is_not_killed() -> None:
     done = run(
         "import time\n"
-        "from ray_jobs.process_limits import time_limit\n"
+        "from ray_jobs.runtime.process_limits import time_limit\n"
         "with time_limit(0.3):\n"
         "    pass\n"
         "with time_limit(0):\n"
@@ -44,7 +44,7 @@ def test_work_that_finishes_in_time_is_not_killed() -> None:
 def test_the_end_of_one_time_limit_leaves_another_in_force() -> None:
     done = run(
         "import time\n"
-        "from ray_jobs.process_limits import time_limit\n"
+        "from ray_jobs.runtime.process_limits import time_limit\n"
         "with time_limit(0.3):\n"
         "    with time_limit(100):\n"
         "        pass\n"
@@ -56,7 +56,7 @@ def test_the_end_of_one_time_limit_leaves_another_in_force() -> None:
 def test_exceeding_the_memory_limit_raises_and_the_process_survives() -> None:
     done = run(
         "import numpy as np\n"
-        "from ray_jobs.process_limits import limit_memory\n"
+        "from ray_jobs.runtime.process_limits import limit_memory\n"
         "limit_memory(0.5)\n"
         "fits = np.ones(2**25)  # 256 MiB\n"
         "try:\n"

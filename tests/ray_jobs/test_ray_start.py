@@ -13,8 +13,8 @@ import psutil
 import pytest
 from ray._private import parameter
 
-from ray_jobs import ray_start
-from ray_jobs.ray_start import TRIES, RayStartError, start_ray
+from ray_jobs.runtime import ray_start
+from ray_jobs.runtime.ray_start import TRIES, RayStartError, start_ray
 
 pytestmark = pytest.mark.process_timing
 
@@ -126,7 +126,7 @@ def test_a_permanent_failure_is_reported_without_a_retry(
     for name in ("RAY_ADDRESS", "RAY_AUTH_TOKEN", "RAY_AUTH_TOKEN_PATH"):
         environment.pop(name, None)
     environment["RAY_AUTH_MODE"] = "token"
-    program = "from ray_jobs.ray_start import start_ray; start_ray()"
+    program = "from ray_jobs.runtime.ray_start import start_ray; start_ray()"
     ended = subprocess.run([sys.executable, "-c", program], env=environment, capture_output=True, text=True)
     assert "trying again" not in ended.stderr
     (error,) = [line for line in ended.stderr.splitlines() if "RayStartError: " in line]

@@ -30,8 +30,8 @@ from magicid.recipe import Recipe
 from magicid.runs.directory import Run, retention_uri, training_uri
 from magicid.schema import Clip, FaceClip, Identity, Pair, Retention, ScoredClip
 from ray_jobs.clips.stages import ClipStage, EncodePhotos, GenerateClips, ScoreIdentity, ScoreMotion, ScoreSemantics
-from ray_jobs.ray_data import packed, unpacked
-from ray_jobs.short_tasks import kept_adapters
+from ray_jobs.runtime.ray_data import packed, unpacked
+from ray_jobs.steps.short_tasks import kept_adapters
 from ray_jobs.training.turns import Training
 from ray_jobs.training.worker import WEIGHTS_FILE, TrainingWorker
 from tests.rewards.folders import motion_folder, semantics_folder

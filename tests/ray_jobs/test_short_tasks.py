@@ -11,7 +11,7 @@ from magicid import recipe
 from magicid.errors import SelectionError
 from magicid.runs.directory import Run
 from magicid.schema import Identity, Pair, RewardRow, ScoredClip
-from ray_jobs.short_tasks import choose_pairs
+from ray_jobs.steps.short_tasks import choose_pairs
 
 
 def test_pairs_and_both_fronts_are_kept_in_the_run(tmp_path: Path) -> None:

@@ -12,8 +12,9 @@ from magicid import recipe
 from magicid.planning.scaling import group_sizes
 from magicid.runs import ledger
 from magicid.schema import BASE_CLIP
-from ray_jobs import idle_gpus, spreading
 from ray_jobs.clips import layout, passes, stages
+from ray_jobs.clips.layout import block_size
+from ray_jobs.scheduling import idle_gpus, spreading
 from ray_jobs.training import trainers
 from ray_jobs.training.turns import Ended
 from tests.ray_jobs.instant import manifest, person, settings, start
@@ -32,7 +33,7 @@ def test_a_person_leaves_an_equal_share_to_everyone_who_waits(gpus, waiting, exp
 )
 def test_smaller_blocks_fill_idle_gpus_but_ask_an_autoscaler_for_no_more(clips, idle, size, generators):
     (phase,) = layout.phases(recipe.load("wan-480p"), [stages.GenerateClips])
-    assert spreading.block_size(clips, idle) == size
+    assert block_size(clips, idle) == size
     assert replace(phase, idle_gpus=idle).pool_size(phase.processes[0], clips // size, size) == generators
 
 
@@ -61,7 +62,7 @@ def groups(monkeypatch):
     monkeypatch.setattr(idle_gpus, "group_sizes", lambda _, stage, most: group_sizes(wan, stage, most))
     monkeypatch.setattr(idle_gpus, "fit_on_nodes", lambda _, count, gpus: gpus <= 4)
     monkeypatch.setattr(idle_gpus, "can_place_now", lambda *_: True)
-    monkeypatch.setattr("ray_jobs.placement.RELEASE_S", 0)
+    monkeypatch.setattr("ray_jobs.runtime.placement.RELEASE_S", 0)
     return created
 
 
@@ -94,7 +95,9 @@ def test_a_group_starts_before_its_stage_and_shrinks_for_people_who_arrive_meanw
         started.append(groups.call_count)
         manifest(tmp_path, [person(f"p{number}") for number in range(3)])
 
-    with mock.patch("ray_jobs.waves.room", lambda _, gpus, waves: int(not waves)):  # the newcomers keep waiting
+    with mock.patch(
+        "ray_jobs.scheduling.waves.room", lambda _, gpus, waves: int(not waves)
+    ):  # the newcomers keep waiting
         assert charged(tmp_path, at={"p0/pairs": arrive}) == (2.0 * 4, 2.0 * 2)
     assert started == [2]
 

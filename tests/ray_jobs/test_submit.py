@@ -22,7 +22,7 @@ from magicid import recipe
 from magicid.errors import BackboneError, MagicIDError, ManifestError, StorageError
 from magicid.runs.directory import Run
 from ray_jobs import submit
-from ray_jobs.cluster import check_manifest_location
+from ray_jobs.runtime.cluster import check_manifest_location
 from ray_jobs.submit import app, check_models, connect, entrypoint, location, submission_id
 from serve.enrolment.training_job import RayTrainingJob
 from serve.settings import ServeSettings

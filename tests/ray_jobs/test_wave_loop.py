@@ -17,10 +17,10 @@ from magicid.people import enrolment_queue
 from magicid.runs import commands, deletions, ledger
 from magicid.runs.directory import Run
 from magicid.schema import TRAINED_CLIP, Clip
-from ray_jobs import wave_loop
-from ray_jobs.arrivals import Arrivals
 from ray_jobs.clips import passes
 from ray_jobs.clips.pause import StoppedPeople
+from ray_jobs.scheduling import wave_loop
+from ray_jobs.scheduling.arrivals import Arrivals
 from ray_jobs.training import trainers
 from ray_jobs.training.turns import STOPPED, Ended
 from tests.ray_jobs.instant import manifest, person, settings, start
@@ -119,9 +119,9 @@ def test_a_new_person_starts_during_an_evaluation_which_makes_way_and_resumes(ru
 def test_an_evaluation_leaves_a_wave_half_of_the_gpus_that_serve_does_not_hold(run, monkeypatch, serve_gpus, limit):
     make, limits, second_trains = passes.make, [], Event()
 
-    def noting_the_limit(recipe, run, job, wanted, finished, generated, max_processes, *rest):
+    def noting_the_limit(recipe, run, job, wanted, finished, generated, max_processes, **options):
         limits.extend({(clip.identity_id, max_processes) for clip in wanted if clip.kind == "evaluation"})
-        return make(recipe, run, job, wanted, finished, generated, max_processes, *rest)
+        return make(recipe, run, job, wanted, finished, generated, max_processes=max_processes, **options)
 
     def first(*_):
         enrol(run, SECOND)

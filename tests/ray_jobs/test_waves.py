@@ -18,7 +18,7 @@ from magicid.people.manifests import ManifestRow
 from magicid.recipe import Fleet
 from magicid.runs import ledger
 from magicid.runs.ledger import Record
-from ray_jobs.waves import evaluation_limit, next_wave, room, wave_size, waves_at_once
+from ray_jobs.scheduling.waves import evaluation_limit, next_wave, room, wave_size, waves_at_once
 
 HOUR = 3600.0
 

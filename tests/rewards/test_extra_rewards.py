@@ -23,8 +23,9 @@ from magicid.rewards import registry
 from magicid.rewards.built_in import BUILT_IN
 from magicid.runs.directory import Run, candidates_uri, identity_uri
 from magicid.schema import REWARD_NAMES, Candidate, Identity, ScoredClip
-from ray_jobs import customize, short_tasks
+from ray_jobs import customize
 from ray_jobs.clips import layout, passes, rows, stages
+from ray_jobs.steps import short_tasks
 from serve import local
 from serve.enrolment import schedule
 from tests.method.test_selection import clip, names, rules

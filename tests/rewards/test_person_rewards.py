@@ -18,8 +18,8 @@ from magicid.rewards import registry
 from magicid.rewards.person import PersonReward, with_person_rewards
 from magicid.runs.directory import Run, identity_uri, rewards_uri
 from magicid.schema import Identity, RewardRow, ScoredClip
-from ray_jobs import short_tasks
 from ray_jobs.clips import rows, stages
+from ray_jobs.steps import short_tasks
 from tests.method.test_selection import clip
 from tests.real_faces import identity_folder, photo
 from tests.real_vision import hub_folder

@@ -11,7 +11,7 @@ from magicid.deletion import sweep
 from magicid.errors import StorageError
 from magicid.runs import charges
 from magicid.runs.directory import Run
-from ray_jobs.arrivals import Arrivals
+from ray_jobs.scheduling.arrivals import Arrivals
 from serve.enrolment.reconciler import FULL_PASS_S
 from tests.ray_jobs import instant
 from tests.serve.enrolment_bench import Bench, ok

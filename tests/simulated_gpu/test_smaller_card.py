@@ -21,8 +21,8 @@ from magicid.runs import ledger
 from magicid.runs.directory import Run
 from ray_jobs.clips import passes, stages
 from ray_jobs.job import Job
-from ray_jobs.memory_fallback import MemoryFallback
-from ray_jobs.training import ray_train, trainers
+from ray_jobs.runtime.memory_fallback import MemoryFallback
+from ray_jobs.training import trainers, worker_loop
 from ray_jobs.training.turns import Turns
 from tests.ray_jobs.training.test_trainers import LocalActor
 from tests.simulated_gpu.device import DEVICE, allocated_bytes, set_memory_limit, take_peak_bytes
@@ -96,7 +96,7 @@ def test_training_continues_with_the_same_adapters_or_fails_with_advice(folders,
         turns = LocalActor(Turns(trainings, 1))
         alone = {"name": "slot", "distributed": False, "token_group": False}
         with card:
-            ray_train.take_turns({"recipe": recipe, "run": run, "turns": turns, **alone})
+            worker_loop.take_turns({"recipe": recipe, "run": run, "turns": turns, **alone})
         view = trainers.poller(turns, trainings, *callbacks)()
         assert view.is_finished, view.problem
 
@@ -112,7 +112,7 @@ def test_training_continues_with_the_same_adapters_or_fails_with_advice(folders,
         return [person.trained["sft"] for person in job.train("sft", people, lambda _: examples)]
 
     monkeypatch.setattr(trainers, "train", run_trainer)
-    monkeypatch.setattr(ray_train, "own_device", lambda: DEVICE)
+    monkeypatch.setattr(worker_loop, "own_device", lambda: DEVICE)
     monkeypatch.setattr("ray.get", lambda answer: answer)
     monkeypatch.setattr("ray.cluster_resources", lambda: {"GPU": 1})
     monkeypatch.setattr("ray.train.torch.get_device", lambda: DEVICE)

@@ -13,8 +13,8 @@ import ray
 from ray.util.placement_group import placement_group, remove_placement_group
 
 from magicid.schema import ScoredClip
-from ray_jobs import cluster
 from ray_jobs.clips.stages import ClipStage
+from ray_jobs.runtime import cluster
 
 if ray.is_initialized() and ray.get_runtime_context().worker.mode == ray.WORKER_MODE:
     cluster.device_name = lambda: "cuda"  # saves each worker the import of torch, which is most of its time

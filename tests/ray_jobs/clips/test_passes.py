@@ -11,11 +11,11 @@ from magicid import recipe
 from magicid.errors import MagicIDError
 from magicid.runs.directory import Run
 from magicid.schema import Clip, ScoredClip
-from ray_jobs import ray_data
 from ray_jobs.clips.passes import CLIPS_PER_BLOCK, blocks, key, made_earlier
 from ray_jobs.clips.rows import best
 from ray_jobs.clips.stages import with_work
-from ray_jobs.ray_data import packed, unpacked, until_done
+from ray_jobs.runtime import ray_data
+from ray_jobs.runtime.ray_data import packed, unpacked, until_done
 
 
 def clip(name: str, **values: object) -> ScoredClip:

@@ -9,7 +9,7 @@ from magicid.runs.directory import Run
 from magicid.schema import EVALUATION_CLIP, TRAINED_CLIP, Clip
 from ray_jobs.clips import passes, stages
 from ray_jobs.clips.pause import Pause, PausedError, StoppedPeople
-from ray_jobs.ray_data import packed, unpacked
+from ray_jobs.runtime.ray_data import packed, unpacked
 from tests.ray_jobs.clips import probes
 
 
@@ -18,12 +18,12 @@ def pools(monkeypatch):
     """Replace Ray Data and the models. Return the list to which the size of each started pool is appended."""
     sizes = []
 
-    def add_stage(batches, stage, arguments, *, actors, **_):
-        sizes.append(actors)
-        return map(stage(**arguments), batches)
+    class LazyDataset(map):
+        def map_batches(self, stage, fn_constructor_kwargs, compute, **_):
+            sizes.append(compute.max_size)
+            return LazyDataset(stage(**fn_constructor_kwargs), self)
 
-    monkeypatch.setattr(passes, "dataset_of", lambda parts: map(packed, parts))
-    monkeypatch.setattr(passes, "add_stage", add_stage)
+    monkeypatch.setattr(passes, "dataset_of", lambda parts: LazyDataset(packed, parts))
     monkeypatch.setattr(passes, "results", lambda batches: map(unpacked, batches))
     monkeypatch.setattr(stages, "STAGES", probes.STAGES)
     monkeypatch.setattr(stages, "own_device", lambda: "cpu")

@@ -16,10 +16,10 @@ from magicid.errors import MagicIDError
 from magicid.rewards.dynamics import MotionReward
 from magicid.runs.directory import Run
 from magicid.schema import ScoredClip
-from ray_jobs import ray_data
 from ray_jobs.clips import passes
 from ray_jobs.clips.stages import StageGroup
-from ray_jobs.ray_data import packed, unpacked
+from ray_jobs.runtime import ray_data
+from ray_jobs.runtime.ray_data import packed, unpacked
 
 SETTINGS = {
     "repository.base_clips": 2, "sampling.steps": 1, "repository.sampling_steps": 1, "selection.rewards": "id+dy",

@@ -17,8 +17,10 @@ from magicid import recipe
 from magicid.errors import MagicIDError
 from magicid.runs.directory import Run
 from magicid.schema import Clip
-from ray_jobs import customize, idle_gpus, ray_data
+from ray_jobs import customize
 from ray_jobs.clips import passes, stages
+from ray_jobs.runtime import ray_data
+from ray_jobs.scheduling import idle_gpus
 from ray_jobs.training import token_groups, trainers
 from ray_jobs.training.turns import Training
 from tests.ray_jobs.clips import probes
@@ -210,7 +212,7 @@ def test_a_token_group_takes_only_one_nodes_free_gpus_and_hands_back_a_failure(c
     grow_to(1)
     node = cluster.add_node(num_cpus=4, num_gpus=4)
     monkeypatch.setattr(token_groups, "remote_fit", probes.trainer)
-    monkeypatch.setattr("ray_jobs.placement.RELEASE_S", 1.0)
+    monkeypatch.setattr("ray_jobs.runtime.placement.RELEASE_S", 1.0)
     accounts, ended = mock.MagicMock(), {}
     lender = idle_gpus.IdleGpus(recipe.load("wan-480p"), Run(str(tmp_path)), accounts, lambda _: True)
     busy = placement_group([{"GPU": 1}], bundle_label_selector=[{"ray.io/node-id": node.node_id}])

@@ -12,7 +12,7 @@ from magicid import recipe
 from magicid.people import manifests, originals
 from magicid.runs.directory import Run, identity_uri
 from ray_jobs.people import captioning, checks
-from ray_jobs.ray_data import packed, unpacked
+from ray_jobs.runtime.ray_data import packed, unpacked
 from tests.clips.test_distillation import STORED_RECIPE
 from tests.ray_jobs.people.test_checks import PEOPLE
 

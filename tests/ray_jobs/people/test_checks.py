@@ -14,7 +14,7 @@ from magicid.runs import tombstones
 from magicid.runs.attempts import Attempts
 from magicid.runs.directory import Run
 from ray_jobs.people.checks import PhotoChecker, Problem
-from ray_jobs.ray_data import packed, unpacked
+from ray_jobs.runtime.ray_data import packed, unpacked
 
 PEOPLE = Path(__file__).parents[3] / "examples" / "identities"
 

@@ -19,8 +19,8 @@ from magicid.backbones import load_backbone
 from magicid.errors import TrainingError
 from magicid.runs import stills
 from magicid.runs.directory import Run, training_uri
-from ray_jobs.cluster import WaitingTrainers, connect
-from ray_jobs.training import resident, trainers
+from ray_jobs.runtime.cluster import WaitingTrainers, connect
+from ray_jobs.training import trainers
 from ray_jobs.training.turns import STOPPED, Ended, Training, Turns, slots_with_room
 from ray_jobs.training.worker import WEIGHTS_FILE
 from tests.ray_jobs.job import ROOT
@@ -108,11 +108,10 @@ def started_workers(local_ray: None, monkeypatch: pytest.MonkeyPatch) -> list[in
 
     monkeypatch.setattr(trainers, "fit", fit)
     monkeypatch.setattr(trainers, "PROGRESS_INTERVAL_S", 0.01)
-    monkeypatch.setattr(resident, "ray", trainers.ray)
     return sizes
 
 
-def train_stage(job_trainers: resident.JobTrainers, stage: str, *names: str) -> list[str]:
+def train_stage(job_trainers: trainers.JobTrainers, stage: str, *names: str) -> list[str]:
     """Run one training stage, and return the ids whose end it reported."""
     ended = list[str]()
     job_trainers.train([Training(name, stage, 4) for name in names], lambda _: None, lambda name, _: ended.append(name))
@@ -121,7 +120,7 @@ def train_stage(job_trainers: resident.JobTrainers, stage: str, *names: str) -> 
 
 @pytest.mark.process_timing
 def test_one_resident_trainer_serves_every_stage_and_ends_with_the_job(started_workers, tmp_path: Path) -> None:
-    with resident.JobTrainers(recipe.load("face-world"), Run(str(tmp_path))) as job_trainers:
+    with trainers.JobTrainers(recipe.load("face-world"), Run(str(tmp_path))) as job_trainers:
         job_trainers.prepare(2)
         assert train_stage(job_trainers, "sft", "ada", "bo") == ["ada", "bo"]
         assert train_stage(job_trainers, "hpo", "bo") == ["bo"]
@@ -133,7 +132,7 @@ def test_one_resident_trainer_serves_every_stage_and_ends_with_the_job(started_w
 
 @pytest.mark.process_timing
 def test_a_resident_trainer_is_replaced_when_it_is_too_small_or_broken(started_workers, tmp_path: Path) -> None:
-    with resident.JobTrainers(recipe.load("face-world"), Run(str(tmp_path))) as job_trainers:
+    with trainers.JobTrainers(recipe.load("face-world"), Run(str(tmp_path))) as job_trainers:
         assert train_stage(job_trainers, "sft", "ada") == ["ada"]
         assert train_stage(job_trainers, "sft", "bo", "cy") == ["bo", "cy"]
         with pytest.raises(TrainingError, match="the worker broke"):
@@ -145,7 +144,7 @@ def test_a_resident_trainer_is_replaced_when_it_is_too_small_or_broken(started_w
 @pytest.mark.process_timing
 def test_a_trainer_that_holds_whole_cpus_exits_after_each_stage(started_workers, tmp_path: Path) -> None:
     settings = recipe.load("face-world", {"resources.worker_cpus": 1})
-    with resident.JobTrainers(settings, Run(str(tmp_path))) as job_trainers:
+    with trainers.JobTrainers(settings, Run(str(tmp_path))) as job_trainers:
         job_trainers.prepare(2)
         assert started_workers == []
         assert train_stage(job_trainers, "sft", "ada", "bo") == train_stage(job_trainers, "hpo", "ada", "bo")
@@ -168,9 +167,8 @@ def test_the_driver_stops_the_trainings_that_are_no_longer_wanted(tmp_path: Path
 
     monkeypatch.setattr(trainers, "fit", fit)
     monkeypatch.setattr(trainers, "PROGRESS_INTERVAL_S", 0.01)
-    monkeypatch.setattr(resident, "ray", trainers.ray)
     settings = recipe.load("face-world", {"resources.worker_cpus": worker_cpus})
-    with resident.JobTrainers(settings, Run(str(tmp_path)), lambda name: name not in unwanted) as job_trainers:
+    with trainers.JobTrainers(settings, Run(str(tmp_path)), lambda name: name not in unwanted) as job_trainers:
         job_trainers.train([Training(name, "sft", 4) for name in ("ada", "bo")], lambda _: None, ended.__setitem__)
     assert {name: (outcome.error, outcome.seconds > 0) for name, outcome in ended.items()} == {
         "ada": (STOPPED, True), "bo": (STOPPED, False),
@@ -194,7 +192,7 @@ def test_a_pass_waits_for_earlier_trainers_only_and_trainers_not_for_each_other(
 
 @pytest.mark.parametrize("key", ["worker_gpus", "generator.gpus", "motion.gpus", "generator.cpus", "workers_per_slot"])
 def test_a_trainer_does_not_stay_if_another_stage_could_wait_for_its_resources(key: str) -> None:
-    assert not resident.can_stay(recipe.load("face-world", {f"resources.{key}": 2 if "slot" in key else 1}), 1)
+    assert not trainers.can_stay(recipe.load("face-world", {f"resources.{key}": 2 if "slot" in key else 1}), 1)
 
 
 @pytest.mark.process_timing

@@ -16,8 +16,8 @@ import torch
 from magicid import storage
 from magicid.runs.directory import Run
 from magicid.schema import CANDIDATE_CLIP, STATIC_CLIP, ScoredClip
-from ray_jobs.cluster import connect
-from ray_jobs.idle_gpus import IdleGpus
+from ray_jobs.runtime.cluster import connect
+from ray_jobs.scheduling.idle_gpus import IdleGpus
 from ray_jobs.training.worker import TrainingWorker
 from tests.ray_jobs import job
 from tests.ray_jobs.training.test_token_group import HPO, SETTINGS, SFT, assert_same_update, train, write_inputs

@@ -17,9 +17,9 @@ from magicid.report import curves
 from magicid.runs.directory import Run, pairs_uri
 from magicid.schema import Pair
 from magicid.training.checkpoint import CheckpointStore
-from ray_jobs import process_limits
-from ray_jobs.short_tasks import kept_adapters
-from ray_jobs.training import ray_train
+from ray_jobs.runtime import process_limits
+from ray_jobs.steps.short_tasks import kept_adapters
+from ray_jobs.training import worker_loop
 from ray_jobs.training.turns import STOPPED, Training, Turns
 from ray_jobs.training.worker import TrainingWorker, log_schema
 from tests.ray_jobs.training.test_trainers import LocalActor
@@ -120,15 +120,15 @@ def test_a_stopped_training_ends_after_its_step_and_resumes_to_the_same_adapter(
         return report(name, step, metrics)
 
     turns.report_progress = stop_in_step_two
-    monkeypatch.setattr(ray_train, "PROGRESS_INTERVAL_S", -1)
-    monkeypatch.setattr(ray_train, "own_device", lambda: "cpu")
-    monkeypatch.setattr(ray_train, "preload", lambda *_: None)
+    monkeypatch.setattr(worker_loop, "PROGRESS_INTERVAL_S", -1)
+    monkeypatch.setattr(worker_loop, "own_device", lambda: "cpu")
+    monkeypatch.setattr(worker_loop, "preload", lambda *_: None)
     monkeypatch.setattr("ray.get", lambda answer: answer)
     monkeypatch.setattr("ray.train.get_context", lambda: SimpleNamespace(get_world_rank=lambda: 0))
     monkeypatch.setattr("torch.distributed.destroy_process_group", lambda: None)
     monkeypatch.setattr("ray_jobs.training.worker.TrainingWorker", lambda *_, **__: worker)
     alone = {"name": "1", "distributed": False, "token_group": False}
-    ray_train.take_turns({"recipe": worker.recipe, "run": worker.run, "turns": LocalActor(turns), **alone})
+    worker_loop.take_turns({"recipe": worker.recipe, "run": worker.run, "turns": LocalActor(turns), **alone})
     outcome = turns.view().ended["ada"]
     assert (steps, outcome.error, outcome.seconds > 0, worker.run.has(HPO.uri())) == ([0, 1, 2], STOPPED, True, False)
 

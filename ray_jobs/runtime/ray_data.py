@@ -98,24 +98,20 @@ def configure() -> None:
     context.op_resource_reservation_enabled = False
 
 
-def add_stage(
-    dataset: Dataset,
-    stage: type,
-    arguments: dict[str, Any],
+def actor_pool(
     *,
     actors: int = 1,
     cpus: float = 0.0,
     gpus: float = 0.0,
     on_demand: bool = False,
     calls: int = 1,
-) -> Dataset:
-    """Add a `map_batches` step to the dataset, in which a pool of `stage` actors processes one row per call.
+) -> dict[str, Any]:
+    """Return the options of `Dataset.map_batches` with which a pool of actors processes one row per call.
 
     No row is queued at an actor. With a queue, one actor could be idle while another has a row waiting, and losing that
     actor's node would lose more rows.
 
     Args:
-        arguments: keyword arguments of the stage's constructor.
         actors: size of the pool. All actors are requested at once, so that an autoscaler sees the whole demand.
         cpus, gpus: resources of each actor.
         on_demand: start with one actor instead, and let Ray Data grow the pool up to `actors` while rows are waiting.
@@ -128,15 +124,13 @@ def add_stage(
         max_concurrent_calls_per_actor=calls,
         enable_true_multi_threading=calls > 1,
     )
-    return dataset.map_batches(
-        stage,
-        fn_constructor_kwargs=arguments,
-        compute=pool,
-        num_cpus=cpus,
-        num_gpus=gpus,
-        batch_size=1,  # a pool with GPUs must name one, and with any other Ray Data would wait for more rows
-        batch_format="pyarrow",
-    )
+    return {
+        "compute": pool,
+        "num_cpus": cpus,
+        "num_gpus": gpus,
+        "batch_size": 1,  # a pool with GPUs must name one, and with any other Ray Data would wait for more rows
+        "batch_format": "pyarrow",
+    }
 
 
 def results(dataset: Dataset) -> Iterator[Any]:
@@ -156,7 +150,8 @@ def through(
         gpus: the GPUs that each actor requests.
     """
     actors = min(len(parts), pool.max_size or DEFAULT_POOL_SIZE)
-    return results(add_stage(dataset_of(parts), stage, arguments, actors=actors, cpus=pool.cpus, gpus=gpus))
+    options = actor_pool(actors=actors, cpus=pool.cpus, gpus=gpus)
+    return results(dataset_of(parts).map_batches(stage, fn_constructor_kwargs=arguments, **options))
 
 
 def packed(rows: Sequence[Any]) -> pa.Table:

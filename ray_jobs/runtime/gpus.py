@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Collection
 from dataclasses import replace
-from typing import Any
 
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
@@ -18,7 +17,7 @@ from magicid.planning.detection import other_programs, usable_gib
 from magicid.planning.sizes import sizes
 from magicid.recipe import Memory, Recipe
 from magicid.runs.directory import Run
-from ray_jobs.ray_start import is_own_instance
+from ray_jobs.runtime.ray_start import is_own_instance
 
 _PROBE_S = 60.0  # a node that does not answer within this time is left out
 
@@ -30,7 +29,7 @@ def _node_gpus() -> list[Gpu]:
     return [replace(gpu, used_gib=0.0) for gpu in local_gpus()]
 
 
-_probe: Any = ray.remote(num_cpus=0, max_calls=1)(_node_gpus)
+_probe = ray.remote(num_cpus=0, max_calls=1)(_node_gpus)
 
 
 def fit_to_cluster(

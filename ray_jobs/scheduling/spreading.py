@@ -1,4 +1,4 @@
-"""Decides how many idle GPUs a wave may borrow for one stage, and how its clips are divided between them.
+"""Decides how many idle GPUs a wave may borrow for one stage.
 
 All functions are pure, so the job (`idle_gpus.py`) and its simulation (`benchmarks/simulated_run.py`) share them.
 """
@@ -11,9 +11,8 @@ from collections.abc import Iterable, Sequence
 from magicid.recipe import Recipe
 from magicid.runs import ledger
 from magicid.schema import STATIC_CLIP, Clip
-from ray_jobs.waves import is_training
-
-CLIPS_PER_BLOCK = 4  # small, so that the pools overlap and a lost node loses little work
+from ray_jobs.clips.layout import CLIPS_PER_BLOCK
+from ray_jobs.scheduling.waves import is_training
 
 
 def max_gpus_for_wave(recipe: Recipe, gpus: float, wave: int, records: Iterable[ledger.Record]) -> int:
@@ -51,10 +50,3 @@ def generators_ahead(recipe: Recipe, clips: int, spare_gpus: int) -> int:
     """
     blocks = math.ceil(clips / CLIPS_PER_BLOCK)
     return blocks if blocks <= min(spare_gpus, max_generators(recipe, clips)) else 0
-
-
-def block_size(clips: int, idle_gpus: int) -> int:
-    """Return the clips per block with which idle GPUs finish soonest. Ties go to the fewest model loads."""
-    if not idle_gpus:
-        return CLIPS_PER_BLOCK
-    return min(range(CLIPS_PER_BLOCK, 0, -1), key=lambda size: size * math.ceil(clips / size / idle_gpus))

@@ -20,10 +20,10 @@ from magicid.planning.scaling import group_sizes
 from magicid.recipe import Recipe
 from magicid.runs.directory import Run
 from magicid.schema import Clip
-from ray_jobs import spreading
-from ray_jobs.cluster import WAITING_TRAINERS
 from ray_jobs.monitoring.accounts import Accounts
-from ray_jobs.placement import count_placeable, wait_for_free_gpus
+from ray_jobs.runtime.cluster import WAITING_TRAINERS
+from ray_jobs.runtime.placement import count_placeable, wait_for_free_gpus
+from ray_jobs.scheduling import spreading
 from ray_jobs.training.token_groups import TokenParallelTrainers, can_place_now, fit_on_nodes
 from ray_jobs.training.trainers import IsWanted, OnEnd, OnProgress
 from ray_jobs.training.turns import Ended, Training, Turn

@@ -11,10 +11,10 @@ from magicid.clips import wanted
 from magicid.clips.wanted import AdapterFile
 from magicid.runs import ledger
 from magicid.schema import CURVE_CLIP, EVALUATION_CLIP, Clip, Identity
-from ray_jobs import short_tasks
-from ray_jobs.cluster import runs_ray_serve
 from ray_jobs.job import Job
-from ray_jobs.wave_member import WaveMember
+from ray_jobs.runtime.cluster import runs_ray_serve
+from ray_jobs.scheduling.wave_member import WaveMember
+from ray_jobs.steps import short_tasks
 
 
 def is_enabled(job: Job) -> bool:

@@ -18,9 +18,9 @@ from magicid.method import candidates, retention
 from magicid.method.candidates import FALLBACK_CLIPS
 from magicid.operations import revisions
 from magicid.schema import Clip, Retention
-from ray_jobs import short_tasks
 from ray_jobs.job import Job
-from ray_jobs.wave_member import WaveMember
+from ray_jobs.scheduling.wave_member import WaveMember
+from ray_jobs.steps import short_tasks
 
 
 def publish_preview(job: Job, person: WaveMember) -> None:

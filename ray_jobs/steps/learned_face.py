@@ -14,7 +14,7 @@ from magicid.recipe.recognisers import thresholds
 from magicid.runs import stills
 from magicid.runs.stills import StillSet
 from ray_jobs.job import Job
-from ray_jobs.wave_member import WaveMember
+from ray_jobs.scheduling.wave_member import WaveMember
 
 CLEAR_CHANGE = 0.05  # a smaller change of the face similarity between two steps suggests no trend
 _PHOTOS = "the photos show the face too small, blurred or covered"

@@ -24,11 +24,13 @@ from magicid import ids
 from magicid.errors import StorageError
 from magicid.people.manifests import ManifestRow
 from magicid.runs import handover, ledger
-from ray_jobs import measuring, method, waves
+from ray_jobs import method
 from ray_jobs.clips.pause import Pause, PausedError, StoppedPeople
-from ray_jobs.cluster import runs_ray_serve
 from ray_jobs.job import Job
-from ray_jobs.wave_member import WaveMember
+from ray_jobs.runtime.cluster import runs_ray_serve
+from ray_jobs.scheduling import waves
+from ray_jobs.scheduling.wave_member import WaveMember
+from ray_jobs.steps import measuring
 
 POLL_S = 5.0  # how often the driver checks its waves, and looks for cancellations and deletions
 

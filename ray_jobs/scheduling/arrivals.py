@@ -26,7 +26,7 @@ from ray_jobs.clips.rows import failure
 from ray_jobs.monitoring.accounts import Accounts
 from ray_jobs.monitoring.summary import is_published
 from ray_jobs.people.row_changes import another_row, content_sha256, is_as_begun, may_ignore_additions
-from ray_jobs.waves import next_wave
+from ray_jobs.scheduling.waves import next_wave
 
 PAUSE_S = 5.0  # seconds between attempts to read from unavailable storage
 READERS = 16  # threads that check manifest rows against the run directory
