@@ -111,7 +111,7 @@ class Simulation:
         )
 
     async def _run_waves(self) -> None:
-        """Simulate `scheduling/wave_loop.py`. The driver notices a new person after `fleet.manifest_s` at the latest."""
+        """Simulate `wave_loop.py`. The driver notices a new person after `fleet.manifest_s` at the latest."""
         waves: dict[asyncio.Task[None], int] = {}
         evaluation: asyncio.Task[None] | None = None
         has_limit = False
