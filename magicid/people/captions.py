@@ -22,6 +22,7 @@ from magicid.clips.mp4 import inflate_photo
 from magicid.clips.prompts import PEOPLE, TOKEN, for_class
 from magicid.errors import MagicIDError, PhotoError
 from magicid.models.locations import resolve
+from magicid.people._subject import find_subject
 from magicid.people.lists.photo_files import file_size, read_bytes
 from magicid.people.lists.rows import ManifestRow, record
 from magicid.people.photos import check_size, decode_photo, read_image
@@ -105,7 +106,8 @@ def caption_row(
 def with_token(caption: str, class_word: str) -> str:
     """Replace the noun for the person in a caption with the placeholder `{class_word}`.
 
-    Only the first such noun is replaced, because bystanders come later. Without one, the placeholder is a prefix.
+    Only the sentence's subject is replaced, because other nouns name bystanders or things. If the subject is another
+    word, the placeholder is a prefix.
 
     "An old man in a kitchen." becomes "An old {class_word} in a kitchen", and "A bride." becomes "A {class_word}: a
     bride".
@@ -114,9 +116,9 @@ def with_token(caption: str, class_word: str) -> str:
     excluded = {"woman": ("man", "boy"), "man": ("woman", "girl")}
     excluded |= {"girl": excluded["woman"], "boy": excluded["man"]}
     nouns = (class_word, *(word for word in PEOPLE if word not in excluded.get(class_word, ())))
-    replaced, found = re.subn(rf"\b({'|'.join(map(re.escape, nouns))})\b", TOKEN, caption, count=1, flags=re.IGNORECASE)
-    if found:
-        return replaced
+    if subject := find_subject(caption, nouns):
+        start, end = subject
+        return caption[:start] + TOKEN + caption[end:]
     return f"A {TOKEN}: {re.sub('^(An?|The) ', lambda article: article[0].lower(), caption)}" if caption else ""
 
 

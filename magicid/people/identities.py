@@ -25,6 +25,7 @@ from magicid.errors import (
     TooFewUsablePhotos,
     described,
 )
+from magicid.people._unused_captions import unused_caption_warning
 from magicid.people.faces import Face, FaceReader
 from magicid.people.lists.zipped_photos import expand_archives
 from magicid.people.manifests import ManifestRow, read_manifest
@@ -96,8 +97,11 @@ def check_identity(
             choice.skipped,
         )
     metric_references, metric_warnings = _metric_references(usable, metric_faces)
+    uncaptioned = [photo.location for photo in usable if not photo.caption]
     usable, caption_warnings = _check_captions(usable, row.class_word, recipe)
     warnings += metric_warnings + caption_warnings
+    if identity_recipe.sft.captions and (unused := unused_caption_warning(uncaptioned)):
+        warnings.append(unused)
     numbered = (photo_uri(row.id, number) for number in itertools.count(1))
     uris = list(itertools.islice((uri for uri in numbered if uri not in copies_in_use), len(usable)))
     for uri, photo in zip(uris, usable):

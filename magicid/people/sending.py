@@ -16,11 +16,13 @@ import re
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import zip_longest
 from typing import Any
 
 from magicid import storage
 from magicid.errors import ManifestError, RecipeError, StorageError
 from magicid.people import permission
+from magicid.people._unused_captions import unused_caption_warning
 from magicid.people.lists import photo_files
 from magicid.people.lists.consent import GRANTED
 from magicid.people.lists.mask_files import mask_location
@@ -182,6 +184,8 @@ def _upload_photos(row: ManifestRow, run: str, uploaded_sizes: dict[str, int], h
         uploaded_sizes: Maps `<id>/<file name>` of each photo that is already in the run to its size in bytes.
         held_back: Whether the person has no consent. If so, nothing is uploaded and the original paths are returned.
     """
+    if not held_back:
+        _warn_of_unused_captions(row)
     names = []
     for photo in map(_path, row.photos):
         if held_back or _local_size(photo) is None:  # Keep the path, so that the job reports the problem.
@@ -199,6 +203,13 @@ def _upload_photos(row: ManifestRow, run: str, uploaded_sizes: dict[str, int], h
         names.append(f"{SENT_PHOTOS}/{row.id}/{name}")
         _upload_mask(mask_location(photo), run, mask_location(f"{row.id}/{name}"), uploaded_sizes)
     return names
+
+
+def _warn_of_unused_captions(row: ManifestRow) -> None:
+    """Warn about caption files beside local photos. They are not uploaded, so the job cannot report them."""
+    uncaptioned = [_path(photo) for photo, caption in zip_longest(row.photos, row.captions) if not caption]
+    if warning := unused_caption_warning([photo for photo in uncaptioned if "://" not in photo]):
+        _log.warning("%s: %s", row.id, warning)
 
 
 def _upload_mask(mask: str, run: str, name: str, uploaded_sizes: dict[str, int]) -> None:

@@ -30,10 +30,37 @@ cli = CliRunner()
         ("A bride and a man", "woman", "A {class_word}: a bride and a man"),
         ("A man on a pier, and a person", "person", "A {class_word} on a pier, and a person"),
         ("", "person", ""),
+        (
+            "The image shows a tall, smiling man by a boy",
+            "man",
+            "The image shows a tall, smiling {class_word} by a boy",
+        ),
+        ("This is a close-up photo of a woman", "woman", "This is a close-up photo of a {class_word}"),
+        ("Before a statue of a man, a man waves", "man", "Before a statue of a man, a {class_word} waves"),
+        ("Smiling man on a pier, a boy behind him", "man", "Smiling {class_word} on a pier, a boy behind him"),
     ],
 )
 def test_the_word_for_the_person_becomes_the_placeholder(model_output: str, class_word: str, caption: str) -> None:
     assert with_token(model_output, class_word) == caption
+
+
+@pytest.mark.parametrize("class_word", ["person", "man", "woman"])
+@pytest.mark.parametrize(
+    "answer",
+    [
+        "A bride stands before a statue of a man",
+        "A bride, and a man",
+        "A chef waves, and a woman watches",
+        "A chef waves. A person watches",
+        "A man's hat lies beside a bride",
+        "A man-made lake surrounds a swimmer",
+        "A portrait of a woman hangs behind a chef",
+        "The photo shows a bride beside a person",
+        "astronaut greets man",
+    ],
+)
+def test_only_the_subject_becomes_the_placeholder(answer, class_word):
+    assert with_token(answer, class_word) == f"A {{class_word}}: {answer[0].lower()}{answer[1:]}"
 
 
 def test_missing_captions_are_added_and_existing_ones_are_kept(tmp_path: Path) -> None:

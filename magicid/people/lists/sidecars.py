@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import logging
 import posixpath
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any
@@ -81,7 +81,7 @@ def captions(
     files_by_name = {**{alike(file): file for file in caption_files}, **{file: file for file in caption_files}}
 
     def sidecar_of(photo: str) -> str | None:
-        names = [stem + ending for ending in _ENDINGS for stem in (posixpath.splitext(photo)[0], photo)]
+        names = _names_beside(photo)
         return next((files_by_name[name] for name in [*names, *map(alike, names)] if name in files_by_name), None)
 
     sidecars = [sidecar_of(photo) for photo in photos]
@@ -109,14 +109,7 @@ def metadata(files: Iterable[str], photos: Iterable[str], read: Read | None = No
     by_photo: dict[str, str] = {}
     for file in files:
         try:
-            if _describes_album(file, read):
-                continue
-            rows = parse_table(read(file), _MetadataColumns(file)) if read else read_table(file, _MetadataColumns)
-            for _, row in rows:
-                name = next((row[key] for key in _FILE_KEYS if row.get(key)), None)
-                if isinstance(name, str | int) and UNSEEN not in row:  # A column `image` may hold the image itself.
-                    photo = alike(storage.join(posixpath.dirname(file), str(name)))
-                    by_photo[photo] = str(next((row[key] for key in _KEYS if row.get(key)), ""))
+            by_photo.update(_table_rows(file, read))
         except MissingColumn as error:  # The table is not about captions.
             _log.warning("%s; no caption is taken from it", error)
     if unmatched := sorted(by_photo.keys() - set(map(alike, photos))) if by_photo else []:
@@ -124,6 +117,23 @@ def metadata(files: Iterable[str], photos: Iterable[str], read: Read | None = No
             "%d captions match no photo, such as the one for %s", len(unmatched), storage.public_name(unmatched[0])
         )
     return by_photo
+
+
+def _names_beside(photo: str) -> list[str]:
+    """Return the locations that a photo's caption file may have, in order of precedence."""
+    return [stem + ending for ending in _ENDINGS for stem in (posixpath.splitext(photo)[0], photo)]
+
+
+def _table_rows(file: str, read: Read | None) -> Iterator[tuple[str, str]]:
+    """Yield the normalised location and the caption of each photo in a `metadata` table."""
+    if _describes_album(file, read):
+        return
+    rows = parse_table(read(file), _MetadataColumns(file)) if read else read_table(file, _MetadataColumns)
+    for _, row in rows:
+        name = next((row[key] for key in _FILE_KEYS if row.get(key)), None)
+        if isinstance(name, str | int) and UNSEEN not in row:  # A column `image` may hold the image itself.
+            photo = alike(storage.join(posixpath.dirname(file), str(name)))
+            yield photo, str(next((row[key] for key in _KEYS if row.get(key)), ""))
 
 
 def _describes_album(file: str, read: Read | None) -> bool:
@@ -135,7 +145,7 @@ def _describes_album(file: str, read: Read | None) -> bool:
     return False
 
 
-def _read_caption_file(file: str, read: Read | None) -> str:
+def _read_caption_file(file: str, read: Read | None, *, warn: bool = True) -> str:
     text = open_text((read or storage.read_bytes)(file), storage.public_name(file)).read()
     if not file.lower().endswith(".json"):
         return text
@@ -143,7 +153,7 @@ def _read_caption_file(file: str, read: Read | None) -> str:
         caption = _caption_from_json(json.loads(text))
     except (ValueError, RecursionError):
         caption = ""
-    if not caption and _GOOGLE_PHOTOS_KEY not in text:
+    if warn and not caption and _GOOGLE_PHOTOS_KEY not in text:
         _log.warning("%s is ignored: it has none of the keys %s", storage.public_name(file), ", ".join(_KEYS))
     return caption
 
