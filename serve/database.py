@@ -10,7 +10,7 @@ import math
 import sqlite3
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -25,6 +25,8 @@ from sqlalchemy.dialects import postgresql, sqlite
 
 from magicid.errors import StorageError
 from serve import foreign_tables
+from serve.postgres.limits import KEEPALIVES, LIMITS, STATEMENT_LIMIT, TimeLimits
+from serve.postgres.transactions import limit_transactions
 from serve.tables import metadata
 
 _MIGRATIONS = Path(__file__).parent / "migrations"
@@ -41,9 +43,6 @@ _alembic_lock = threading.Lock()  # Alembic keeps its context in module globals.
 
 # Errors of a temporary outage: the database is unreachable, full or a standby, or it has no free connection.
 UNAVAILABLE_ERRORS = (sa.exc.OperationalError, sa.exc.InternalError, sa.exc.InterfaceError, sa.exc.TimeoutError)
-# Without these timeouts, an unreachable host blocks every request for minutes.
-_POSTGRES = {"connect_timeout": 10, "keepalives_idle": 10, "keepalives_interval": 5, "keepalives_count": 3}
-_POSTGRES |= {"tcp_user_timeout": 20_000}  # ms
 
 
 def dialect_insert(connection: sa.Connection, table: sa.Table) -> postgresql.Insert | sqlite.Insert:
@@ -68,18 +67,12 @@ class Database:
     Threads can share an instance. Each process must create its own, because connections cannot be shared between them.
     """
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, limits: TimeLimits = LIMITS) -> None:
         """Create the pool without connecting. Raises StorageError if SQLAlchemy cannot open the URL."""
         try:
             parsed = sa.make_url(url)
             self.is_sqlite = parsed.get_backend_name() == "sqlite"
-            defaults = {"timeout": _BUSY_S} if self.is_sqlite else _POSTGRES
-            connect: dict[str, Any] = {name: value for name, value in defaults.items() if name not in parsed.query}
-            if parsed.get_driver_name() == "psycopg":
-                connect["prepare_threshold"] = None  # A pooler may give each transaction another server connection.
-            options: dict[str, Any] = {"connect_args": connect}
-            # Without hide_parameters an error's text would quote prompts.
-            self.engine = sa.create_engine(parsed, hide_parameters=True, pool_pre_ping=not self.is_sqlite, **options)
+            self.engine = _sqlite_engine(parsed) if self.is_sqlite else _postgres_engine(parsed, limits)
         except (sa.exc.ArgumentError, sa.exc.NoSuchModuleError, ImportError) as error:
             raise StorageError(
                 "the database's URL is not one that SQLAlchemy can open",  # The URL may contain a password.
@@ -88,11 +81,9 @@ class Database:
         self.name = parsed.render_as_string(hide_password=True).split("?")[0]  # Safe to show.
         self._monotonic_at_0, self._clock_until = 0.0, float("-inf")
         self.file = Path(parsed.database) if self.is_sqlite and parsed.database else None
-        if self.is_sqlite:
-            if self.file:
-                self.file.parent.mkdir(parents=True, exist_ok=True)
-            sa.event.listen(self.engine, "connect", _set_up_sqlite)
-            sa.event.listen(self.engine, "begin", _begin_sqlite)
+        self._limits = limits
+        if self.file:
+            self.file.parent.mkdir(parents=True, exist_ok=True)
 
     def clock(self) -> float:
         """Return the current time in Unix seconds according to the database.
@@ -114,7 +105,10 @@ class Database:
 
     @contextmanager
     def session(self) -> Iterator[sa.Connection]:
-        """Open a read-write transaction, which is committed on exit or rolled back on an exception."""
+        """Open a read-write transaction, which is committed on exit or rolled back on an exception.
+
+        PostgreSQL ends a transaction that pauses for `TimeLimits.idle_s`, so do slow work outside of it.
+        """
         with self._connect() as connection, connection.begin():
             self._sync_clock(connection)
             yield connection
@@ -146,6 +140,9 @@ class Database:
 
     def check_own_tables(self) -> None:
         """Raise StorageError if another program has a table under one of magicid's names. Change nothing."""
+        self._repeat_while_locked(self._check_own_tables)
+
+    def _check_own_tables(self) -> None:
         # The pool's connections would switch another program's SQLite file to WAL mode.
         with self._connect(self._plain_sqlite(_BUSY_S) if self.file else None) as connection:
             if self.file:
@@ -172,28 +169,30 @@ class Database:
                 revision = MigrationContext.configure(connection).get_current_revision()
             if revision and revision <= _LAST_WITHOUT_SECURE_DELETE:
                 self.vacuum()
-            while not self._try_upgrade():
-                _log.warning("the migration of %s waits for another transaction, such as a backup", self.name)
-                time.sleep(_MIGRATION_PAUSE_S)
+            self._repeat_while_locked(self._upgrade)
         except (sa.exc.SQLAlchemyError, CommandError) as error:
             raise StorageError(
                 f"the tables of {self.name} cannot be created: {outage_reason(error) or type(error).__name__}",
                 "check that its user may create tables",
             ) from error
 
-    def _try_upgrade(self) -> bool:
-        """Migrate in one transaction. Return False, with nothing changed, if another transaction holds a table."""
-        try:
-            with self.session() as connection:
-                self.exclusively(connection, "migrate")
-                if not self.is_sqlite:
-                    connection.exec_driver_sql(f"set local lock_timeout = {_MIGRATION_LOCK_MS}")
-                create_or_upgrade(connection)
-        except sa.exc.OperationalError as error:
-            if getattr(error.orig, "sqlstate", None) not in _LOCK_FAILURES:
-                raise
-            return False
-        return True
+    def _upgrade(self) -> None:
+        options: dict[str, Any] = {STATEMENT_LIMIT: self._limits.migration_s}
+        with self._connect().execution_options(**options) as connection, connection.begin():
+            self.exclusively(connection, "migrate")
+            if not self.is_sqlite:
+                connection.exec_driver_sql(f"set local lock_timeout = {_MIGRATION_LOCK_MS}")
+            create_or_upgrade(connection)
+
+    def _repeat_while_locked(self, transaction: Callable[[], None]) -> None:
+        while True:
+            try:
+                return transaction()
+            except sa.exc.OperationalError as error:
+                if getattr(error.orig, "sqlstate", None) not in _LOCK_FAILURES:
+                    raise
+            _log.warning("opening %s waits for another transaction, such as a backup or a migration", self.name)
+            time.sleep(_MIGRATION_PAUSE_S)
 
     def erase_deleted_rows(self) -> bool:
         """Empty SQLite's write-ahead log, which keeps copies of deleted rows. For PostgreSQL, do nothing.
@@ -260,6 +259,31 @@ def create_or_upgrade(connection: sa.Connection) -> None:
             command.stamp(config, "head")
         elif revision <= newest_revision():
             command.upgrade(config, "head")
+
+
+def _create_engine(url: sa.URL, defaults: dict[str, Any], **options: Any) -> sa.Engine:
+    """Create an engine whose driver gets those of the `defaults` that the URL does not set."""
+    arguments = {name: value for name, value in defaults.items() if name not in url.query}
+    # Without hide_parameters an error's text would quote prompts.
+    return sa.create_engine(url, connect_args=arguments, hide_parameters=True, **options)
+
+
+def _postgres_engine(url: sa.URL, limits: TimeLimits) -> sa.Engine:
+    defaults = {"connect_timeout": math.ceil(limits.connect_s), **KEEPALIVES}
+    engine = _create_engine(url, defaults, pool_pre_ping=True, pool_timeout=limits.pool_s)
+    limit_transactions(engine, limits)
+    if engine.driver == "psycopg":
+        from serve.postgres.connections import limit_connections  # psycopg is an optional dependency.
+
+        limit_connections(engine, limits)
+    return engine
+
+
+def _sqlite_engine(url: sa.URL) -> sa.Engine:
+    engine = _create_engine(url, {"timeout": _BUSY_S})
+    sa.event.listen(engine, "connect", _set_up_sqlite)
+    sa.event.listen(engine, "begin", _begin_sqlite)
+    return engine
 
 
 def _set_up_sqlite(connection: sqlite3.Connection, _record: object) -> None:

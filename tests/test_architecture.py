@@ -26,7 +26,7 @@ ORDER = {
         customize evaluate submit
     """,
     "serve": """
-        tables foreign_tables database schema logs slow_work clips records middleware settings
+        tables foreign_tables postgres database schema logs slow_work clips records middleware settings
         video_trace admin catalog enrolment run_people deletion backup moderation previews label page
         name_lookup webhooks readiness metrics api parts replica dispatcher app local_access local migrations
     """,

@@ -87,6 +87,8 @@ def snapshot(database: Database, file: Path) -> None:
             tables = create_plain_tables(target, columns).values()
             for table in () if database.is_sqlite else tables:
                 _copy_rows(table, source, target)
+            if not database.is_sqlite:
+                source.rollback()  # PostgreSQL would end the idle transaction while a large file is flushed.
         if database.is_sqlite:
             _copy_within_sqlite(tables, source, file)
 

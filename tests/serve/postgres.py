@@ -7,8 +7,10 @@ import pwd
 import shutil
 import subprocess
 import tempfile
+import time
 import uuid
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +19,7 @@ import pytest
 from sqlalchemy import make_url
 
 from serve.database import Database
-from tests.programs import NO_POSTGRES, find_postgres
+from tests.programs import NO_POSTGRES, find_postgres, find_system_program
 from tests.serve.job_records import migrated_database
 
 NEEDS_PASSWORD = "guarded"  # The only role whose password the server checks.
@@ -36,6 +38,38 @@ def _as_plain_user(folder: Path) -> dict[str, Any]:
 @pytest.fixture(scope="session")
 def postgres_server() -> Iterator[str]:
     """Start a PostgreSQL server and yield the connection string of its `postgres` database."""
+    with running_postgres() as folder:
+        yield f"host={folder} user=postgres dbname=postgres"
+
+
+def socket_of(folder):
+    """Return the path of the socket on which a server listens in `folder`."""
+    return f"{folder}/.s.PGSQL.5432"
+
+
+@contextmanager
+def pgbouncer(server_port):
+    """Run PgBouncer in transaction mode with its default time limits, and yield the path of its socket."""
+    program = find_system_program("pgbouncer") or pytest.skip("PgBouncer is not installed: run `apt install pgbouncer`")
+    with tempfile.TemporaryDirectory(prefix="pg") as folder:
+        settings = Path(folder, "pgbouncer.ini")
+        settings.write_text(
+            f"[databases]\n* = host=127.0.0.1 port={server_port} user=postgres\n[pgbouncer]\n"
+            f"pool_mode = transaction\nauth_type = any\nunix_socket_dir = {folder}\nlisten_port = 5432\n"
+        )
+        with subprocess.Popen([program, "--quiet", settings], **_as_plain_user(Path(folder))) as process:
+            try:
+                while not os.path.exists(socket_of(folder)):
+                    assert process.poll() is None
+                    time.sleep(0.02)
+                yield socket_of(folder)
+            finally:
+                process.kill()
+
+
+@contextmanager
+def running_postgres(is_standby=False):
+    """Run a new PostgreSQL server, and yield the folder of its socket."""
     programs = find_postgres() or pytest.skip(NO_POSTGRES)
     folder = Path(tempfile.mkdtemp(prefix="pg"))  # The path is short because socket paths are limited.
     user = _as_plain_user(folder)
@@ -50,9 +84,11 @@ def postgres_server() -> Iterator[str]:
     try:
         run("initdb", "--auth=trust", "--username=postgres", "--encoding=utf8", "--no-sync")
         (folder / "data/pg_hba.conf").write_text(f"local all {NEEDS_PASSWORD} scram-sha-256\nlocal all all trust\n")
+        if is_standby:
+            (folder / "data/standby.signal").touch()
         run("pg_ctl", "-w", "-o", f"{_OPTIONS} -k {folder}", "start")
         try:
-            yield f"host={folder} user=postgres dbname=postgres"
+            yield folder
         finally:
             run("pg_ctl", "-w", "-m", "immediate", "stop")
     finally:
@@ -94,7 +130,11 @@ def database_url(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str
     server, create_database = map(request.getfixturevalue, ("postgres_server", "make_postgres"))
     template = request.getfixturevalue("postgres_template") if "database" in request.fixturenames else "template1"
     yield (url := create_database(template))
-    # Hundreds of databases would otherwise be written to the disk, and take half a minute to remove.
+    drop_database(server, url)
+
+
+def drop_database(server, url):
+    """Drop a database. Hundreds would otherwise be written to the disk, and take half a minute to remove."""
     with psycopg.connect(server, autocommit=True) as connection:
         connection.execute(f"drop database if exists {make_url(url).database} with (force)".encode())
 
