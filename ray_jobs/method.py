@@ -14,7 +14,8 @@ from typing import Any
 
 from magicid.clips import wanted
 from magicid.errors import SelectionError
-from magicid.method import candidates, retention, rounds
+from magicid.method import retention, rounds
+from magicid.method._warnings import describe_loss_to_sft
 from magicid.method.pair_kinds import describe_pairs
 from magicid.method.ranking import REWARD_WARNING
 from magicid.people.manifests import ManifestRow
@@ -154,8 +155,8 @@ def choose_adapter(job: Job, person: WaveMember) -> None:
         checkpoint = person.candidates[accepted.step][0] if choice else person.trained["hpo"]
         person.accept(checkpoint, accepted.step, accepted.scores)
         person.is_worse = accepted.is_held_back
-        if follows_sft and choice and candidates.loses_to_sft(choice.best, choice.candidates[0]):
-            person.loss_to_sft = candidates.describe_loss(choice.best, choice.candidates[0])
+        if follows_sft and choice:
+            person.loss_to_sft = describe_loss_to_sft(choice)
         if accepted.needs_another_round:
             person.hpo_round += 1
             person.in_hpo = True

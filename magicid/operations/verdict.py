@@ -5,16 +5,16 @@ The verdict only informs: it stops no job and no request.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from enum import IntEnum
 from typing import Any
 
 from magicid import adapters
 from magicid.adapters import refusals
 from magicid.errors import MagicIDError
 from magicid.evaluation import colour_check, retention, verified
+from magicid.evaluation._problems import PROBLEM_STATES, Problem, State, evaluation_problems, state_of
 from magicid.evaluation.colour_check import PartColours
 from magicid.evaluation.verified import VerifiedShare
 from magicid.operations import revisions
@@ -26,57 +26,9 @@ from magicid.runs.directory import Run
 from magicid.runs.ledger import Record
 from magicid.schema import Rejected
 
+__all__ = ["GO_ON", "PROBLEM_STATES", "Assessor", "Problem", "State", "Verdict"]
+
 GO_ON = "run the same command again to resume"
-
-
-class State(IntEnum):
-    """The outcome of a verdict. The worst comes first."""
-
-    FAILED = 0
-    FLAGGED = 1
-    NOT_MEASURED = 2
-    UNFINISHED = 3
-    READY = 4
-
-    @property
-    def code(self) -> str:
-        """The name for programs."""
-        return self.name.lower()
-
-    @property
-    def label(self) -> str:
-        """The name for readers."""
-        return self.code.replace("_", " ")
-
-
-PROBLEM_STATES = {
-    "training_failed": State.FAILED,
-    "few_verified": State.FLAGGED,
-    "skin_colour": State.FLAGGED,
-    "hair_colour": State.FLAGGED,
-    "training_warning": State.FLAGGED,
-    "not_served": State.FLAGGED,
-    "no_consent": State.FLAGGED,
-    "no_clips": State.NOT_MEASURED,
-    "clips_failed": State.NOT_MEASURED,
-    "no_threshold": State.NOT_MEASURED,
-    "unreadable": State.NOT_MEASURED,
-    "unfinished": State.UNFINISHED,
-}
-
-
-@dataclass(frozen=True)
-class Problem:
-    """One reason why a version is not ready, and the operator's next step. `code` is a key of `PROBLEM_STATES`."""
-
-    code: str
-    problem: str
-    action: str
-
-    @property
-    def state(self) -> State:
-        """The best state that a version with this problem can have."""
-        return PROBLEM_STATES[self.code]
 
 
 @dataclass(frozen=True)
@@ -101,7 +53,7 @@ class Verdict:
     @property
     def state(self) -> State:
         """The state of the worst problem, or READY if there is none."""
-        return min((problem.state for problem in self.problems), default=State.READY)
+        return state_of(self.problems)
 
     @property
     def rank(self) -> tuple[State, float, str]:
@@ -170,7 +122,7 @@ class Assessor:
         # Until the evaluation has added its metrics to the manifest, the version has only some of its clips.
         awaits_training = is_last and not (requested and manifest.get("metrics"))
         problems = self._training_problems(name, has_adapter=True) if awaits_training else []
-        problems = problems or self._evaluation_problems(share, colours, has_clips=bool(own))
+        problems = problems or evaluation_problems(self.settings, share, colours, has_clips=bool(own))
         warnings = manifest.get("warnings") or (self._last_warnings(name, version, revision) if is_last else [])
         problems += [Problem("training_warning", *warning) for warning in warnings]
         problems += self._consent_problems(name, manifest)
@@ -186,27 +138,6 @@ class Assessor:
             prompt=retention.held_out_share(rows, method, "prompt_score") if own else None,
             clip_uri=next((clip.video_uri for clip in own if clip.video_uri), None),
         )
-
-    def _evaluation_problems(
-        self, share: VerifiedShare | None, colours: Sequence[PartColours], *, has_clips: bool
-    ) -> list[Problem]:
-        """Return why the held-out clips do not confirm a finished adapter, or nothing if they do."""
-        look = "judge a few videos from `magicid generate` yourself"
-        if not has_clips:
-            action = f"{look}; a job measures them if it has evaluation.clips and evaluation.identity"
-            return [Problem("no_clips", "this version has no held-out clips", action)]
-        flags = [Problem(f"{each.part}_colour", *each.warning) for each in colours if each.warning]
-        if self.settings.same_person is None:
-            action = "judge the clips yourself, or set evaluation.verified in the run's recipe.toml"
-            return [*flags, Problem("no_threshold", "the threshold of evaluation.identity is unknown", action)]
-        needed = self.settings.ready_share
-        if share and share.share < needed and share.failed <= share.clips:
-            problem = f"fewer than {needed:.0%} of the clips are verified as the person"
-            return [Problem("few_verified", problem, "add sharper, more varied photos, and train again"), *flags]
-        if share is None or share.verified / (share.clips + share.failed) < needed:
-            problem = f"{'too many' if share else 'all'} held-out clips failed"
-            return [*flags, Problem("clips_failed", problem, f"see the clips' errors in the job's log, and {look}")]
-        return flags
 
     def _training_problems(self, name: str, *, has_adapter: bool) -> list[Problem]:
         """Return why the person's training has not ended with an adapter, or nothing if it has."""

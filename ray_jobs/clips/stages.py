@@ -26,7 +26,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import pyarrow as pa
@@ -37,8 +37,6 @@ from magicid.clips.model_lock import ModelLock
 from magicid.clips.mp4 import Frames, decode_mp4
 from magicid.clips.wanted import FAST_SUFFIX
 from magicid.errors import GpuMemoryError, MagicIDError, RewardError, StorageError, described
-from magicid.people.masks import read_mask
-from magicid.people.photos import read_image
 from magicid.recipe import Pool, Recipe
 from magicid.recipe.needed import rates_still_copies
 from magicid.rewards import registry
@@ -54,9 +52,6 @@ from ray_jobs.runtime import process_limits
 from ray_jobs.runtime.cluster import own_device
 from ray_jobs.runtime.imports import preload
 from ray_jobs.runtime.ray_data import packed, unpacked
-
-if TYPE_CHECKING:
-    from magicid.evaluation.metrics import Sample
 
 _log = logging.getLogger(__name__)
 _last_decoded = threading.local()
@@ -303,25 +298,12 @@ class MeasureClips(Scorer):
         return max(resources.identity.gpus, resources.motion.gpus if in_torch else 0.0)
 
     def setup(self) -> None:
+        from magicid.evaluation._samples import sample_factory
         from magicid.evaluation.metrics import Metrics
 
         self.metrics = Metrics.from_recipe(self.recipe, device=self.device)
         self.base_sha256 = str(storage.read_json(self.run.path("run.json")).get("base_sha256", ""))
-        self.person = functools.lru_cache(maxsize=1000)(self._person)
-
-    def _person(self, identity_id: str) -> Callable[[np.ndarray, int, str], Sample]:
-        """Return a function that combines a clip's frames, frame rate and prompt with a person's references."""
-        from magicid.evaluation.metrics import Sample
-
-        person = self.run.identity(identity_id)
-        photos = [read_image(self.run.path(uri)) for uri in person.photos]
-        masks = [read_mask(self.run.path(uri)) if uri else None for uri in person.masks]
-        return functools.partial(
-            Sample,
-            references=np.asarray(person.metric_references, np.float32),
-            photos=photos if self.metrics.looks_at_photos else [],  # The cache holds many people.
-            photo_colours=self.metrics.photo_colours(photos, masks),
-        )
+        self.person = functools.lru_cache(maxsize=1000)(functools.partial(sample_factory, self.run, self.metrics))
 
     @classmethod
     def concerns(cls, recipe: Recipe, clip: Clip) -> bool:

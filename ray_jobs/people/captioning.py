@@ -26,12 +26,6 @@ Outcome = Identity | MagicIDError
 _PHOTOS_PER_PROCESS = 25  # Captioning this many takes about as long as loading the model, by estimate.
 
 
-def is_needed(person: Identity, recipe: Recipe) -> bool:
-    """Return whether the job must caption some of this person's photos before it trains on them."""
-    sft = recipe.for_identity(person.overrides).sft
-    return sft.auto_caption and sft.captions and not all(person.captions)
-
-
 def gpu_share(recipe: Recipe) -> float:
     """Return the fraction of a GPU that a captioning process requests, which is 0 if the recipe uses no GPU.
 

@@ -11,6 +11,7 @@ from magicid import storage
 from magicid.errors import IdentityError, MagicIDError, RecipeError, described
 from magicid.models.locations import resolve
 from magicid.people import identities, permission
+from magicid.people._auto_caption import needs_captions
 from magicid.people.manifests import ManifestRow
 from magicid.people.segmenter import load_segmenter
 from magicid.recipe import Recipe
@@ -135,7 +136,7 @@ class PhotoChecker:
             person = identities.check_identity(
                 row, self.recipe, self.faces, self.metric_faces, self.run.location, in_use
             )
-        if captioning.is_needed(person, self.recipe):
+        if needs_captions(person, self.recipe):
             _remove_if_deleted(self.run, row.id)
             return person
         _store(self.run, person)

@@ -5,19 +5,12 @@ The clips, HPO and the evaluation cost several times as much as SFT, and they re
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
-from magicid.errors import FaceNotLearned, StorageError
+from magicid.errors import StorageError
+from magicid.method._learned_face import check_stills
 from magicid.operations import revisions
-from magicid.recipe import Recipe
-from magicid.recipe.recognisers import thresholds
 from magicid.runs import stills
-from magicid.runs.stills import StillSet
 from ray_jobs.job import Job
 from ray_jobs.scheduling.wave_member import WaveMember
-
-CLEAR_CHANGE = 0.05  # a smaller change of the face similarity between two steps suggests no trend
-_PHOTOS = "the photos show the face too small, blurred or covered"
 
 
 def stop_if_not_learned(job: Job, person: WaveMember) -> None:
@@ -44,47 +37,5 @@ def stop_if_not_learned(job: Job, person: WaveMember) -> None:
     job.accounts.display.say(f"face similarity in the stills of {person.id}: {stills.describe(sets)}")
     # The manifest row may have changed this key since the photo check stored the person's overrides.
     minimum = job.recipe.for_identity(person.row.overrides).sft.min_likeness
-    last = sets[-1]
-    if not (minimum and job.recipe.stills.times and last.stills and last.step == person.recipe.sft.steps):
-        return
-    if sets[0].step == 0 and sets[0].stills and all(still_set.likeness is None for still_set in sets):
-        job.accounts.display.say(
-            f"the stills of {person.id} are not checked: they showed no face even before SFT; "
-            "raise stills.frames, or use other stills.prompts in a new run",
-            "yellow",
-        )
-        return
-    required = _required_likeness(sets[0], minimum, job.recipe)
-    if last.likeness is None or last.likeness < required:
-        outcome = "show no face" if last.likeness is None else f"match the photos by {last.likeness:.2f}"
-        limit = f"sft.min_likeness is {minimum:g}"
-        if required > minimum:
-            limit += f", which as a gain over the untrained model requires {required:.2f}"
-        raise FaceNotLearned(
-            f"SFT has not learned the face: its last stills {outcome}, and {limit}",
-            f"look at {stills.folder_uri(person.id)} in the run; likely causes: {likely_causes(sets)}; correct that "
-            "and run `magicid retrain`, or run again with --sft.min_likeness=0 to continue with this adapter",
-        )
-
-
-def _required_likeness(first: StillSet, minimum: float, recipe: Recipe) -> float:
-    """Return the face similarity that the last stills must reach, given the first stills and `sft.min_likeness`."""
-    if first.step > 0:  # The run makes no stills at step 0.
-        return minimum
-    recogniser = thresholds(recipe.rewards.identity)
-    start = recogniser.stranger if first.likeness is None else first.likeness
-    # A base model that already draws a close likeness leaves little to gain.
-    return max(minimum, min(start + minimum, recogniser.photo))
-
-
-def likely_causes(sets: Sequence[StillSet]) -> str:
-    """Name the likely causes of a low face similarity from its course during SFT. The last set must have stills."""
-    last = sets[-1].likeness
-    earlier = [still_set.likeness for still_set in sets[:-1] if still_set.likeness is not None]
-    if last is None:
-        return "sft.learning_rate is so high that the images broke up, or stills.prompts ask for no visible face"
-    if earlier and last < max(earlier) - CLEAR_CHANGE:
-        return f"sft.learning_rate is too high, because the similarity fell from {max(earlier):.2f}"
-    if earlier and last > earlier[0] + CLEAR_CHANGE:
-        return f"sft.steps is too low, because the similarity rose from {earlier[0]:.2f}, or {_PHOTOS}"
-    return f"sft.learning_rate or sft.steps is too low, {_PHOTOS}, or their captions lack the class word"
+    if warning := check_stills(person.id, sets, person.recipe, minimum):
+        job.accounts.display.say(warning, "yellow")

@@ -14,8 +14,8 @@ from magicid import adapters
 from magicid.adapters.versions import VERSION_LENGTH
 from magicid.clips import wanted
 from magicid.errors import MagicIDError
-from magicid.method import candidates, retention
-from magicid.method.candidates import FALLBACK_CLIPS
+from magicid.method import retention
+from magicid.method._warnings import adapter_warnings
 from magicid.operations import revisions
 from magicid.schema import Clip, Retention
 from ray_jobs.job import Job
@@ -60,7 +60,14 @@ def publish(job: Job, person: WaveMember) -> None:
     manifest = replace(manifest, retention=_retention(job, person))
     rounds = range(person.revision.first_round, person.last_accepted_round + 1)
     start = job.run.retention(person.id, rounds[-1]) if rounds else None
-    warnings = _warnings(person, start, is_held=manifest.release == adapters.HELD)
+    warnings = adapter_warnings(
+        person.recipe,
+        person.scores,
+        sft_fallback=person.sft_fallback,
+        loss_to_sft=person.loss_to_sft,
+        start=start,
+        is_held=manifest.release == adapters.HELD,
+    )
     revision = job.call(short_tasks.publish, person.id, person.adapter, manifest, rounds, warnings)
     job.accounts.published(
         person.id, revision.published, revision.number, promoted=revision.promoted, sft_fallback=person.sft_fallback
@@ -69,28 +76,6 @@ def publish(job: Job, person: WaveMember) -> None:
         job.accounts.reject("adapter", person.id, MagicIDError(*warning))
     if not revision.promoted:
         job.accounts.reject("adapter", person.id, revisions.held_back(person.id, revision.published))
-
-
-def _warnings(person: WaveMember, start: Retention | None, *, is_held: bool) -> list[list[str]]:
-    """Return the warnings about the quality of the person's adapter, each as [problem, action]."""
-    warnings: list[MagicIDError | None] = []
-    least = person.recipe.identities.outlier_similarity
-    was_validated = person.recipe.hpo.steps and person.recipe.hpo.validates
-    if person.sft_fallback:
-        problem = f"the SFT adapter was published, because {person.sft_fallback}"
-        action = "lower hpo.learning_rate in the person's overrides and run `magicid retrain`, which reuses their SFT"
-        warnings.append(MagicIDError(problem, action))
-    if person.loss_to_sft:
-        problem = f"published, but HPO's first round validated worse than SFT: {person.loss_to_sft}"
-        action = (
-            f"compare their clips in report.html; with {FALLBACK_CLIPS} or more hpo.validation_clips and "
-            "repository.trained_clips, the job would publish the SFT adapter instead"
-        )
-        warnings.append(MagicIDError(problem, action))
-    if was_validated and not is_held:
-        warnings.append(candidates.not_learnt(person.scores, least))
-    warnings += [retention.lost_motion(person.scores, person.recipe.hpo, start), retention.lost_prompt(person.scores)]
-    return [[warning.problem, warning.action] for warning in warnings if warning]
 
 
 def _is_worse(job: Job, person: WaveMember) -> bool:

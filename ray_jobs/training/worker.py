@@ -18,18 +18,18 @@ from magicid.backbones import load_backbone
 from magicid.backbones.pipeline import PipelineBackbone
 from magicid.backbones.shared_reading import move_together
 from magicid.backbones.token_parallel import split_tokens
-from magicid.method.retention import guidance_weight, sparing_exponent
 from magicid.method.rounds import checkpoint_steps
 from magicid.models.locations import resolve
 from magicid.out_of_memory import explained, training_stage
 from magicid.people.heads import read_heads
 from magicid.recipe import Fleet, Recipe
-from magicid.rewards.head_colours import HeadColours
 from magicid.rewards.identity import IdentityReward
-from magicid.rewards.likeness import Likeness, person_of
+from magicid.rewards.likeness import Likeness
 from magicid.rewards.recogniser import Recogniser
 from magicid.runs.directory import Run, faces_uri, pairs_uri, training_uri
 from magicid.schema import FaceClip, Pair
+from magicid.training._round_data import round_data
+from magicid.training._still_maker import StillMaker
 from magicid.training.checkpoint import CheckpointStore
 from magicid.training.engines import create_engine
 from magicid.training.hpo import optimize
@@ -38,11 +38,8 @@ from magicid.training.loop import LogRow, TrainingResult
 from magicid.training.lora import LoraState
 from magicid.training.losses.base import TrainingContext
 from magicid.training.objective import RoundData, build_objective
-from magicid.training.own_clips import OwnClips, read_neutral_text
-from magicid.training.pairs import PairStore
 from magicid.training.sft import read_examples, read_masks, train_sft
 from ray_jobs.runtime import process_limits
-from ray_jobs.training.stills import StillMaker
 from ray_jobs.training.turns import Training
 
 CPU = torch.device("cpu")
@@ -190,20 +187,16 @@ class TrainingWorker:
     def _round_data(self, task: Training, recipe: Recipe) -> RoundData:
         """Return the pairs and clips of the task's HPO round, which load their tensors on first use."""
         run, key = self.run, (task.identity_id, task.hpo_round)
-        faces = run.read(faces_uri(*key), FaceClip) if run.has(faces_uri(*key)) else []
-        retention = run.retention(*key)
-        motion_weight, neutral_text = guidance_weight(retention, recipe.hpo), None
-        if faces and motion_weight:
-            neutral_text = read_neutral_text(run, recipe, run.stored_base_sha256() or self.backbone.base_sha256)
-        return RoundData(
-            pairs=PairStore(run.read(pairs_uri(*key), Pair), run.location),
-            clips=OwnClips(faces, run.location),
-            frame_step=self.backbone.model.frame_step,
-            load_face=lambda: (self._likeness, person_of(run.identity(task.identity_id).references)),
-            motion_weight=motion_weight,
-            sparing_exponent=sparing_exponent(retention, recipe.hpo),
-            neutral_text=neutral_text,
-            load_head_colours=lambda: HeadColours.of(read_heads(run, run.identity(task.identity_id), self._faces)),
+        return round_data(
+            run,
+            recipe,
+            self.backbone,
+            pairs=run.read(pairs_uri(*key), Pair),
+            faces=run.read(faces_uri(*key), FaceClip) if run.has(faces_uri(*key)) else [],
+            retention=run.retention(*key),
+            load_person=lambda: run.identity(task.identity_id),
+            load_likeness=lambda: self._likeness,
+            load_heads=lambda person: read_heads(run, person, self._faces),
         )
 
     def _hpo(

@@ -8,13 +8,13 @@ import pytest
 
 from magicid import storage
 from magicid.deletion import sweep
+from magicid.method._learned_face import likely_causes
 from magicid.operations import status
 from magicid.recipe import recognisers
 from magicid.runs import stills
 from magicid.runs.directory import Run
 from magicid.runs.stills import Still, StillSet
 from magicid.schema import ScoredClip
-from ray_jobs.steps.learned_face import likely_causes
 from tests.ray_jobs.instant import manifest, person, settings, start
 
 CHECKED = {"sft__steps": 60, "sft__min_likeness": 0.2, "sft__preview": True, "stills__times": 3}

@@ -15,7 +15,7 @@ from magicid.out_of_memory import explained
 from magicid.recipe import Stills
 from magicid.runs import layout, stills
 from magicid.runs.directory import Run
-from ray_jobs.training import stills as still_making
+from magicid.training import _still_maker as still_making
 from ray_jobs.training.turns import Training
 from ray_jobs.training.worker import TrainingWorker
 from tests.ray_jobs.training.still_inputs import prepare_stills

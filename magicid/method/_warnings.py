@@ -1,0 +1,55 @@
+"""The warnings that an adapter gets from its validation clips. Each of them flags the adapter in its verdict."""
+
+from __future__ import annotations
+
+from magicid.errors import MagicIDError
+from magicid.method import candidates, retention
+from magicid.method.candidates import FALLBACK_CLIPS
+from magicid.method.rounds import Choice
+from magicid.recipe import Recipe
+from magicid.schema import Candidate, Retention
+
+
+def describe_loss_to_sft(first_round: Choice) -> str:
+    """Describe the rewards in which the first round's choice loses to the SFT adapter, or return "" if it does not."""
+    best, sft = first_round.best, first_round.candidates[0]
+    return candidates.describe_loss(best, sft) if candidates.loses_to_sft(best, sft) else ""
+
+
+def adapter_warnings(
+    recipe: Recipe,
+    scores: Candidate | None,
+    *,
+    sft_fallback: str = "",
+    loss_to_sft: str = "",
+    start: Retention | None = None,
+    is_held: bool = False,
+) -> list[list[str]]:
+    """Return the warnings about the quality of a finished adapter, each as [problem, action].
+
+    Args:
+        recipe: The recipe with the person's overrides.
+        scores: The adapter's validation scores, if it has any.
+        sft_fallback: `Choice.sft_fallback` of the first round.
+        loss_to_sft: The result of `describe_loss_to_sft`.
+        start: The shares from which the adapter's round started. They decide only the advice.
+        is_held: Whether the adapter is published without being served.
+    """
+    warnings: list[MagicIDError | None] = []
+    least = recipe.identities.outlier_similarity
+    was_validated = recipe.hpo.steps and recipe.hpo.validates
+    if sft_fallback:
+        problem = f"the SFT adapter was published, because {sft_fallback}"
+        action = "lower hpo.learning_rate in the person's overrides and run `magicid retrain`, which reuses their SFT"
+        warnings.append(MagicIDError(problem, action))
+    if loss_to_sft:
+        problem = f"published, but HPO's first round validated worse than SFT: {loss_to_sft}"
+        action = (
+            f"compare their clips in report.html; with {FALLBACK_CLIPS} or more hpo.validation_clips and "
+            "repository.trained_clips, the job would publish the SFT adapter instead"
+        )
+        warnings.append(MagicIDError(problem, action))
+    if was_validated and not is_held:
+        warnings.append(candidates.not_learnt(scores, least))
+    warnings += [retention.lost_motion(scores, recipe.hpo, start), retention.lost_prompt(scores)]
+    return [[warning.problem, warning.action] for warning in warnings if warning]
