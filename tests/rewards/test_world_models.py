@@ -94,6 +94,21 @@ def test_right_prompts_are_rated_above_wrong_ones(clips) -> None:
     assert 1 <= min(wrong) < max(right) <= 10
 
 
+@shipped("prompt")
+def test_the_rating_does_not_depend_on_where_transformers_starts_the_text(monkeypatch) -> None:
+    reward = SemanticsReward.from_pretrained(resolve("world:prompt"), frames=13)
+    noise = np.random.default_rng(0).integers(0, 255, (13, 48, 48, 3), dtype=np.uint8)
+    get_rope_index = reward.model.model.get_rope_index
+
+    def with_later_text(input_ids, **inputs):
+        positions, deltas = get_rope_index(input_ids, **inputs)
+        return positions + 4 * (input_ids == reward.model.config.vision_end_token_id).cumsum(1), deltas
+
+    monkeypatch.setattr(reward.model.model, "get_rope_index", with_later_text)
+    # With their own positions, transformers 5.25.1 gives this rating, and 5.27.1 gives 2.972.
+    assert reward.score(noise, "a man jumps", 8) == pytest.approx(1.978, abs=0.01)
+
+
 @shipped("classifier")
 def test_the_classifier_recognises_the_action_and_the_place(clips) -> None:
     metrics = Metrics.from_recipe(recipe.load("face-world", {"evaluation.identity": ""}))

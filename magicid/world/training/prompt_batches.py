@@ -38,7 +38,8 @@ def vision_features(model: Qwen2VLForConditionalGeneration, pixels: Tensor, grid
     )
     hidden = F.linear(pixels, visual.patch_embed.proj.weight.flatten(1))
     hidden = hidden.view(-1, height * width, hidden.shape[-1])
-    cos, sin = (t[None, None] for t in visual.rotary_pos_emb(hidden, position_ids))
+    rotary = getattr(visual, "rotary_emb", None) or visual.rotary_pos_emb  # Newer transformers renamed it.
+    cos, sin = (t[None, None] for t in rotary(hidden, position_ids))
     for block in visual.blocks:
         attention = block.attn
         qkv = attention.qkv(block.norm1(hidden)).unflatten(-1, (3, attention.num_heads, -1))
@@ -104,7 +105,7 @@ class PackedEncoder:
     def _prefix_positions(self, length: int) -> Tensor:
         """Return the rotary position IDs (3, length) of the tokens up to the end of the video.
 
-        The three rows are the time, height and width positions, computed as in `Qwen2VLModel.get_rope_index`.
+        The three rows are the time, height and width positions, as `SemanticsReward` passes them to the model.
         """
         start = length - self.video_tokens - 1
         times, rows, columns = self.merged
