@@ -261,7 +261,7 @@ def identity_reward(embeddings: NDArray[Any], references: NDArray[Any]) -> float
 @functools.cache
 def _warn_about_cpu_fallback() -> None:
     """Warn, once per process, that faces are scored on the CPU."""
-    _log.warning("faces are scored on the CPU: this onnxruntime has no CUDA; install onnxruntime-gpu in its place")
+    _log.warning("faces are scored on the CPU: onnxruntime cannot use CUDA; replace it with onnxruntime-gpu[cuda]")
 
 
 def _session_options(threads: int) -> Any:
