@@ -330,6 +330,8 @@ class MetricRow:
     colours: dict[str, list[float]] = field(default_factory=dict, hash=False)  # CIELAB of the skin and the hair
     photo_colours: dict[str, list[list[float]]] = field(default_factory=dict, hash=False)  # the same of each photo
     trait_colours: float | None = None  # as traits, but only for the colours of the skin and the hair
+    true_traits: float | None = None  # as traits, but against the renderer's parameters; laboratory only
+    true_trait_colours: float | None = None
 
 
 T = TypeVar("T")
