@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 import psutil
 
@@ -55,6 +56,15 @@ def hold_namespaces(options: Sequence[str], steps: Sequence[str]) -> subprocess.
     )  # fmt: skip
     assert holder.stdout.readline() == "up\n", f"one of these commands failed: {steps}"
     return holder
+
+
+def kill_child(parent: subprocess.Popen[bytes]) -> None:
+    """Send SIGKILL only to the program that `Host.popen` started, and wait for its end."""
+    if parent.poll() is None:
+        with suppress(psutil.NoSuchProcess):
+            for child in psutil.Process(parent.pid).children():
+                child.kill()
+    parent.wait()
 
 
 class Host:
@@ -112,6 +122,14 @@ class Host:
         self.run(f"setsid -f bash --norc -c {shlex.quote(script)} >/tmp/{name}.log 2>&1")
         return self.disk / f"tmp/{name}.log"
 
+    def popen(self, arguments: Sequence[str], log: Path, **options: Any) -> subprocess.Popen[bytes]:
+        """Start a program, and append its output to `log`. Return its parent, which ends with the same status."""
+        with log.open("ab") as output:
+            return subprocess.Popen(
+                self.command(f"exec {shlex.join(arguments)}"),
+                stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True, **options,
+            )  # fmt: skip
+
     def processes(self) -> dict[int, str]:
         """Return the command lines of the host's processes, by the process ids that the test sees."""
         namespace, found = os.readlink(f"/proc/{self.holder.pid}/ns/pid_for_children"), {}
@@ -121,9 +139,19 @@ class Host:
                     found[pid] = " ".join(words).strip()
         return found
 
-    def kill(self) -> None:
-        """Kill all of the host's processes. The host keeps its address and disk, and can start new ones."""
-        while pids := self.processes():
+    def runs(self, title: str) -> bool:
+        """Return whether the command line of one of the host's processes contains this text."""
+        return any(title in line for line in self.processes().values())
+
+    def files(self) -> list[Path]:
+        """Return the regular files in all of the host's own folders, at the paths where the test sees them."""
+        tops = (self.disk, f"/proc/{self.holder.pid}/root/dev/shm")
+        paths = (Path(folder, name) for top in tops for folder, _, names in os.walk(top) for name in names)
+        return [path for path in paths if path.is_file()]
+
+    def kill(self, spared: Sequence[int] = ()) -> None:
+        """Kill all processes but the `spared` ids. The host keeps its address and disk, and can start new ones."""
+        while pids := self.processes().keys() - spared:
             for pid in pids:
                 with suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)

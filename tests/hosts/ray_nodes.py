@@ -9,7 +9,7 @@ import tenacity
 
 from tests import offline_ray
 from tests.conftest import RAY_SETTINGS
-from tests.hosts.host import Host
+from tests.hosts.host import Host, wait_for
 
 RAY_ENVIRONMENT = {
     **RAY_SETTINGS,
@@ -34,6 +34,8 @@ def start_ray(
     head.environment["RAY_ADDRESS"] = f"{head.address}:6379"
     with ThreadPoolExecutor() as threads:
         list(threads.map(lambda worker: join_ray(head, worker, resources), workers))
+    if dashboard:
+        wait_for_job_server(head)
 
 
 def join_ray(head: Host, worker: Host, resources: str = "--num-cpus=2") -> None:
@@ -49,3 +51,9 @@ def start_node(host: Host, command: str) -> None:
     # Ray would take its address from the default route, which a host lacks.
     command += f" --node-ip-address={host.address} {SMALL_NODE}"
     host.run(f"{command} >/tmp/ray.log 2>&1 || {{ cat /tmp/ray.log; kill -KILL 0; }}")
+
+
+def wait_for_job_server(head: Host) -> None:
+    """Wait for the head's job agent, which may start after `ray start` has returned."""
+    probe = f"curl -sf http://{head.address}:52365/api/healthz"
+    assert wait_for(lambda: head.run(probe, check=False).returncode == 0, 240), "the head's job agent does not respond"
