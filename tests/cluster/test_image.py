@@ -73,7 +73,7 @@ def test_image_has_the_required_tools_label_and_ports() -> None:
     assert "wget" in packages()  # for KubeRay's probes; test_aws.py covers the tools for `ray up`
     assert "g++" in packages()  # Triton and inductor: backbone.compile, and the endpoint's `compiler`
     (check,) = _arguments("HEALTHCHECK")
-    assert "52365/api/local_raylet_healthz" in check  # test_nodes.py queries this route on a real node
+    assert "52365/api/local_raylet_healthz" in check  # test_stopping_pod.py queries this route on a real node
     (label,) = _arguments("LABEL")
     assert f'image.version="{magicid.__version__}"' in label
     exposed = {int(port) for port in _arguments("EXPOSE")[0].split()}

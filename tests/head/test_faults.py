@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
+import shutil
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -19,6 +21,7 @@ from tests.ray_jobs.chaos import places, results, scenarios, trial
 
 pytestmark = [pytest.mark.process_timing, pytest.mark.xdist_group("ray"), pytest.mark.timeout(2 * trial.ONE_START_S)]
 
+S3_VARIABLES = ("AWS_ENDPOINT_URL", "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
 FOLDERS = ("backbone.path", "rewards.motion")
 # The passes that this leaves out follow the last fault, and do not change the adapter.
 WITHOUT_MEASUREMENTS = {"hpo.validate_every": 0, "evaluation.clips": 0}
@@ -52,14 +55,16 @@ def test_faults_do_not_change_the_results(faults, names, overrides, finished, ho
         videos = frozenset(Path(clip.video_uri).name for clip in clips)
         reference = replace(reference, adapters={name: reference.adapters[name] for name in names}, clips=videos)
 
-    with s3_bucket(tmp_path / "s3.log") as bucket:
+    with s3_bucket(tmp_path / "s3.log", "minio") as bucket:
         out = f"{bucket}/run"
-        settings = RUN | overrides | {key: str(home / str(RUN[key])) for key in FOLDERS}
+        settings = RUN | overrides | {key: str(shutil.copytree(home / RUN[key], tmp_path / key)) for key in FOLDERS}
         command = [sys.executable, "-m", "ray_jobs.customize", "--recipe", "demo", "--out", out]
         command += ["--identities", upload_people(home / "people", f"{bucket}/people", names)]
         command += [f"--{key}={json.dumps(value)}" for key, value in settings.items()]
+        environment = {name: os.environ[name] for name in S3_VARIABLES}
+        environment["PYTHONPATH"] = f"{job.ROOT}:{job.ROOT}/examples"  # The reference run has the example reward.
 
-        outcome = scenarios.run_with_faults(faults, reference, tmp_path, places.Place(out), command)
+        outcome = scenarios.run_with_faults(faults, reference, tmp_path, places.Place(out, environment), command)
         assert outcome.problems == []
         assert outcome.adapters == len(reference.adapters) == len(names)
         disturbed = Run(out)

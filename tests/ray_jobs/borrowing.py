@@ -1,4 +1,4 @@
-"""Borrows the idle GPUs of two fake nodes of two GPUs each, and then overfills them. See test_growing_cluster.py."""
+"""Borrows the idle GPUs of two nodes of two GPUs each, and then overfills them. See test_growing_cluster.py."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def main(folder, asked):
         hold.touch()
         idle = borrowed[step] = lender.for_clips(people, len(clips))
         running = ThreadPoolExecutor().submit(passes.make, settings, run, "job", clips, len, idle_gpus=idle)
-        while len({load["pid"] for load in probes.loads(run)}) < max(1, idle) and not running.done():
+        while len({(load["host"], load["pid"]) for load in probes.loads(run)}) < max(1, idle) and not running.done():
             time.sleep(0.2)
         time.sleep(SETTLED_S)
         hold.unlink()

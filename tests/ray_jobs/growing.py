@@ -1,4 +1,4 @@
-"""Fake node providers that record the autoscaler's requests, and a workload. See test_growing_cluster.py."""
+"""A node provider that records the autoscaler's requests, and a workload. See test_growing_cluster.py."""
 
 from __future__ import annotations
 
@@ -8,15 +8,16 @@ import time
 from pathlib import Path
 from typing import Any
 
-from ray.autoscaler._private.fake_multi_node.node_provider import FAKE_HEAD_NODE_TYPE, FakeMultiNodeProvider
 from ray.autoscaler.node_provider import NodeProvider
 
-HEAD = {"ray-node-type": "head", "ray-node-status": "up-to-date", "ray-user-node-type": FAKE_HEAD_NODE_TYPE}
+from tests.hosts.network import SUBNET
+
+HEAD = {"ray-node-type": "head", "ray-node-status": "up-to-date", "ray-user-node-type": "head"}
 PEOPLE, CLIPS, SETTLED_S = 6, 16, 10.0
 
 
 class Asked(NodeProvider):
-    """Appends the total number of requested nodes to a file after each request. No node ever starts."""
+    """Appends the total number of requested nodes to a file after each request. The test may then start them."""
 
     def __init__(self, provider_config: dict[str, Any], cluster_name: str) -> None:
         super().__init__(provider_config, cluster_name)
@@ -44,21 +45,9 @@ class Asked(NodeProvider):
         self._tags[node_id] = {**self._tags[node_id], **tags}
 
     def internal_ip(self, node_id: str) -> str:
-        return "127.0.0.1" if node_id == "0" else f"192.0.2.{node_id}"
+        return f"{SUBNET}.{int(node_id) + 1}"  # The hosts get their addresses in the same order.
 
     external_ip = internal_ip
-
-
-class Started(FakeMultiNodeProvider):
-    """Records the requests like `Asked`, and starts Ray's fake nodes on this machine."""
-
-    total = 0
-
-    def create_node_with_resources_and_labels(self, node_config, tags, count, resources, labels):
-        self.total += count
-        with Path(self.provider_config["file"]).open("a") as file:
-            file.write(f"{self.total}\n")
-        super().create_node_with_resources_and_labels(node_config, tags, count, resources, labels)
 
 
 def main(folder: str, asked: str) -> None:

@@ -1,7 +1,4 @@
-"""A multi-node Ray cluster on loopback, in which tests can find, freeze and kill every process.
-
-The workers and a head without CPUs are started with `ray start`, as on real machines. Each node is one process session.
-"""
+"""A single Ray head on loopback, which needs no root. `tests.hosts` starts clusters of several nodes."""
 
 from __future__ import annotations
 
@@ -20,18 +17,7 @@ from pathlib import Path
 from tests.ray_jobs.job import NOT_AHEAD, free_ports
 
 START_S = 240  # generous, for a busy machine
-# Detect dead nodes within seconds. Ray's defaults suit real networks and would only slow the tests down.
-QUICK = {
-    **NOT_AHEAD,
-    "RAY_health_check_initial_delay_ms": "2000",
-    "RAY_health_check_period_ms": "1000",
-    "RAY_health_check_timeout_ms": "5000",
-    "RAY_health_check_failure_threshold": "3",
-    "RAY_gcs_rpc_server_reconnect_timeout_s": "10",
-    "RAY_gcs_server_request_timeout_seconds": "10",
-}
 NO_LOG_MONITOR = "--include-log-monitor=false"  # it polls all log files for a driver that prints none of them
-HEALTH_CHECK_S = 20  # the cluster declares a node dead after this long without a response
 
 
 class Node:
@@ -82,82 +68,6 @@ class Node:
             self.process.poll()
             time.sleep(0.1)
         self.process.wait(60)
-
-
-class Cluster:
-    """A head node and worker nodes. `environment` holds the variables that a driver needs to join them.
-
-    Args:
-        more: extra environment variables for every process, such as an object store's credentials.
-        dashboard: also start the job server for `ray job submit`, at `dashboard_url`.
-        gpus, cpus: the logical resources of each worker. No real GPU is needed.
-    """
-
-    def __init__(
-        self,
-        folder: Path,
-        more: dict[str, str],
-        workers: int = 2,
-        dashboard: bool = False,
-        gpus: int = 0,
-        cpus: int = 2,
-    ) -> None:
-        self.folder, self._more, self._workers, self._dashboard = folder, more, workers, dashboard
-        self._resources = [f"--num-cpus={cpus}", f"--num-gpus={gpus}"]
-        self.dashboard_url = ""
-        self._starts = 0
-        self.head: Node | None = None
-        self.workers: list[Node] = []
-        self._temporary = ""
-        self.environment: dict[str, str] = {}
-
-    def start(self) -> None:
-        """Replace dead workers if the head is alive, and otherwise start the whole cluster."""
-        if self.head is None or not self.head.alive:
-            self.stop()
-            self._temporary = tempfile.mkdtemp(prefix="mc-")  # short, because socket paths are limited in length
-            port, client, dashboard = free_ports(3)
-            token = {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": uuid.uuid4().hex}
-            self.environment = {**os.environ, **self._more, **QUICK, **token, "RAY_ADDRESS": f"127.0.0.1:{port}"}
-            options = [
-                "--head",
-                f"--port={port}",
-                "--num-cpus=0",
-                f"--include-dashboard={str(self._dashboard).lower()}",
-                f"--ray-client-server-port={client}",
-            ]
-            if self._dashboard:
-                options += ["--dashboard-host=127.0.0.1", f"--dashboard-port={dashboard}"]
-                self.dashboard_url = f"http://127.0.0.1:{dashboard}"
-            self.head = self._node([*options, f"--temp-dir={self._temporary}"])
-            self.head.wait_until_up()
-        self.workers = [node for node in self.workers if node.alive]
-        new = []
-        for _ in range(self._workers - len(self.workers)):
-            new.append(self._node([f"--address={self.environment['RAY_ADDRESS']}", *self._resources]))
-        for node in new:
-            node.wait_until_up()
-        self.workers += new
-
-    def _node(self, options: list[str]) -> Node:
-        (port,) = free_ports(1)
-        self._starts += 1
-        common = ["--node-ip-address=127.0.0.1", f"--dashboard-agent-listen-port={port}"]
-        memory = ["--object-store-memory=100000000", "--memory=8000000000"]  # default: what is free right now
-        # Nodes get RAY_ADDRESS too; otherwise Ray Train's cleanup process could find another cluster on this machine.
-        return Node([*options, *common, *memory], self.environment, self.folder / f"node-{self._starts}.log")
-
-    def nodes(self) -> list[Node]:
-        """Return all nodes, with the head first."""
-        return [*([self.head] if self.head else []), *self.workers]
-
-    def stop(self) -> None:
-        """Kill all nodes and remove their temporary folder."""
-        for node in reversed(self.nodes()):
-            node.kill()
-        self.head, self.workers = None, []
-        if self._temporary:
-            shutil.rmtree(self._temporary, ignore_errors=True)
 
 
 @contextlib.contextmanager

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 import subprocess
 import sys
 import time
@@ -18,7 +19,8 @@ from magicid.operations import status
 from magicid.runs import ledger
 from magicid.runs.directory import Run
 from magicid.world.renderer import render_photos, sample_people
-from tests.ray_jobs import job, nodes
+from tests.hosts.cluster import Cluster
+from tests.ray_jobs import job
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(5400)]
 
@@ -50,49 +52,39 @@ def write_people(folder: Path) -> Path:
     return manifest
 
 
-def test_fifty_people_survive_a_lost_machine(tmp_path: Path) -> None:
+def test_fifty_people_survive_a_lost_machine(network, tmp_path):
     out, run = tmp_path / "run", Run(str(tmp_path / "run"))
     options = [f"--{key}={value}" for key, value in REDUCED.items()] + ["--fleet.weights={west = 2}"]
     arguments = ["python", "-m", "ray_jobs.customize", "--recipe", "face-world"]
     arguments += ["--identities", str(write_people(tmp_path)), "--out", str(out), *options]
-    here = {"PATH": f"{Path(sys.executable).parent}:/usr/bin:/bin", "PYTHONPATH": str(job.ROOT)}
-    cluster, began = nodes.Cluster(tmp_path, here, dashboard=True), time.monotonic()
-    try:
-        cluster.start()
-        environment = {**cluster.environment, "RAY_ADDRESS": cluster.dashboard_url}
+    cluster, began = Cluster(network, dashboard=True), time.monotonic()
+    cluster.grow_to(2)
+    client = cluster.add_client()
 
-        def ray_job(*words: str) -> str:
-            ray = Path(sys.executable).parent / "ray"
-            done = subprocess.run([str(ray), "job", *words], env=environment, capture_output=True, text=True)
-            return done.stdout + done.stderr
+    def ray_job(*words: str) -> str:
+        return client.run(shlex.join(["ray", "job", *words]), check=False).stdout
 
-        while "submitted successfully" not in (
-            output := ray_job("submit", "--no-wait", "--submission-id", "fifty", "--", *arguments)
-        ):
-            assert "No available agent" in output or "Failed to connect" in output, output
-            time.sleep(2)
+    assert "submitted successfully" in ray_job("submit", "--no-wait", "--submission-id", "fifty", "--", *arguments)
 
-        def done() -> int:
-            return status.read(run).states[ledger.DONE]
+    def done() -> int:
+        return status.read(run).states[ledger.DONE]
 
-        def wait(until: int) -> None:
-            while done() < until and status.read(run).driver.state == status.DRIVING:
-                assert time.monotonic() - began < END_S, ray_job("logs", "fifty")[-3000:]
-                time.sleep(5)
-
-        while not (out / "ledger").exists():
+    def wait(until: int) -> None:
+        while done() < until and status.read(run).driver.state == status.DRIVING:
             assert time.monotonic() - began < END_S, ray_job("logs", "fifty")[-3000:]
-            time.sleep(1)
-        wait(LOST_AT)
-        at_loss = done()
-        assert LOST_AT <= at_loss < sum(TENANTS.values()), ray_job("logs", "fifty")[-3000:]
-        cluster.workers[0].kill()
-        wait(10**9)
-        while "RUNNING" in ray_job("status", "fifty"):  # its report is still to be written
             time.sleep(5)
-        assert "succeeded" in ray_job("status", "fifty"), ray_job("logs", "fifty")[-3000:]
-    finally:
-        cluster.stop()
+
+    while not (out / "ledger").exists():
+        assert time.monotonic() - began < END_S, ray_job("logs", "fifty")[-3000:]
+        time.sleep(1)
+    wait(LOST_AT)
+    at_loss = done()
+    assert LOST_AT <= at_loss < sum(TENANTS.values()), ray_job("logs", "fifty")[-3000:]
+    cluster.kill_worker(0)
+    wait(10**9)
+    while "RUNNING" in ray_job("status", "fifty"):  # its report is still to be written
+        time.sleep(5)
+    assert "succeeded" in ray_job("status", "fifty"), ray_job("logs", "fifty")[-3000:]
     print(f"lost a machine at {at_loss} done; {time.monotonic() - began:.0f} s in all")
     shown = subprocess.run(
         [sys.executable, "-m", "magicid.cli", "status", str(out)], cwd=job.ROOT, capture_output=True, text=True

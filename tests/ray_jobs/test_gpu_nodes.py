@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
-import time
-from pathlib import Path
-
 import pytest
 
 from magicid import adapters
 from magicid.runs import ledger
 from magicid.runs.directory import Run
+from tests.hosts.cluster import Cluster
 from tests.published_world import published_world
-from tests.ray_jobs import job, nodes
+from tests.ray_jobs import job
 
-pytestmark = pytest.mark.soak  # clips/test_pools.py loses a GPU node in `make test-distributed`
+pytestmark = pytest.mark.soak  # several_nodes/test_pools.py loses a GPU node in `make test-distributed`
 
 FACE_WORLD = {
     "backbone__prompt_template": "{}", "backbone__max_sequence_length": 20, "sampling__frames": 13, "sampling__fps": 8,
@@ -23,32 +19,20 @@ FACE_WORLD = {
 }  # fmt: skip
 
 
-def submitted(cluster: nodes.Cluster, arguments: list[str], log: Path) -> subprocess.Popen[bytes]:
-    """Start `ray job submit` for the main job, whose code is installed on all nodes."""
-    environment = {**cluster.environment, "RAY_ADDRESS": cluster.dashboard_url, "COLUMNS": "300"}
-    ray = Path(sys.executable).with_name("ray")
-    submit, end = [str(ray), "job", "submit", "--"], time.monotonic() + 240
-    while subprocess.run([*submit, "true"], cwd=log.parent, env=environment, capture_output=True).returncode:
-        assert time.monotonic() < end, "the head takes no job"  # its job agent may start late
-    command = [*submit, sys.executable, "-m", "ray_jobs.customize", *arguments]
-    with log.open("wb") as output:
-        return subprocess.Popen(command, cwd=log.parent, env=environment, stdout=output, stderr=output)
-
-
 @pytest.mark.timeout(1800)
-def test_two_people_on_two_gpus_of_which_one_is_lost(tmp_path: Path) -> None:
+def test_two_people_on_two_gpus_of_which_one_is_lost(network, tmp_path):
     """The lost node is not replaced, and the head has no GPU, so the run must finish on one GPU."""
     people = job.write_people(tmp_path, "ada", "bruno")
     model, out, log = published_world(tmp_path / "HunyuanVideo"), tmp_path / "run", tmp_path / "log"
-    cluster = nodes.Cluster(tmp_path, {}, workers=2, dashboard=True, gpus=1, cpus=16)
-    try:
-        cluster.start()
-        process = submitted(cluster, job.on_gpus("hunyuan-480p", people, out, model, **FACE_WORLD), log)
-        job.wait_for(lambda: len(job.clips(out)) >= 2, process, log)
-        cluster.workers[0].kill()
-        process.wait(1500)
-    finally:
-        cluster.stop()
+    cluster = Cluster(network, "--num-cpus=16 --num-gpus=1", dashboard=True)
+    cluster.grow_to(2)
+    command = ["ray", "job", "submit", "--", "python", "-m", "ray_jobs.customize"]
+    process = cluster.add_client().popen(
+        [*command, *job.on_gpus("hunyuan-480p", people, out, model, **FACE_WORLD)], log
+    )
+    job.wait_for(lambda: len(job.clips(out)) >= 2, process, log)
+    cluster.kill_worker(0)
+    process.wait(1500)
     assert process.returncode == 0, log.read_text()[-4000:]
     assert {name: record.state for name, record in ledger.read(Run(str(out))).items()} == {
         "ada": ledger.DONE, "bruno": ledger.DONE,

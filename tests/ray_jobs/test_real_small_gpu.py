@@ -31,7 +31,7 @@ from tests.ray_jobs import job, nodes
 from tests.real_faces import PHOTOS
 from tests.serve.deployed import deployed
 
-pytestmark = pytest.mark.soak  # test_recipes_run.py and clips/test_pools.py cover its stages and its placement
+pytestmark = pytest.mark.soak  # test_recipes_run.py and test_pools.py cover its stages and its placement
 
 STAND_INS = Path(__file__).with_name("small_gpu")
 FRAMES, HEIGHT, WIDTH = 5, 160, 288  # The autoencoder uses tiles only for frames with a side of more than 256 pixels.

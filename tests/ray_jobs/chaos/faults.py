@@ -12,8 +12,10 @@ from pathlib import Path
 from typing import Any
 
 from tests.fault_proxy import RESET
+from tests.hosts.cluster import HEALTH_CHECK_S
 from tests.ray_jobs import nodes
 from tests.ray_jobs.chaos.trial import Trial
+from tests.ray_jobs.job import session_processes
 
 
 def kill_worker(trial: Trial) -> str:
@@ -34,7 +36,7 @@ def kill_trainer(trial: Trial) -> str:
 
 def kill_trainers_node(trial: Trial) -> str:
     """Kill all processes of the node on which a Ray Train worker runs."""
-    next(node for node in trial.cluster.workers if "RayTrainWorker" in str(node.processes())).kill()
+    next(node for node in trial.cluster.workers if node.runs("RayTrainWorker")).kill()
     return "the node that trains"
 
 
@@ -54,25 +56,22 @@ def kill_driver(trial: Trial) -> str:
 
 def kill_head(trial: Trial) -> str:
     """Kill the head node, including the GCS. The driver survives and must notice the loss."""
-    assert trial.cluster.head is not None
-    trial.cluster.head.kill()
+    assert trial.driver is not None
+    trial.cluster.head.kill(spared=list(session_processes(trial.driver)))
     return "GCS and all of the head"
 
 
 def kill_cluster(trial: Trial) -> str:
     """Kill all nodes and the driver at once."""
-    assert trial.driver is not None
-    with contextlib.suppress(ProcessLookupError):
-        os.killpg(trial.driver.pid, signal.SIGKILL)
-    trial.driver.wait()
-    trial.cluster.stop()
+    trial.kill_driver()
+    trial.cluster.kill()
     return "all nodes and the driver"
 
 
 def cut_off(trial: Trial) -> str:
     """Freeze a worker node for longer than the health check allows, and then let it continue."""
     number = trial.random.randrange(len(trial.cluster.workers))
-    node, seconds = trial.cluster.workers[number], nodes.HEALTH_CHECK_S + trial.random.randrange(20)
+    node, seconds = trial.cluster.workers[number], HEALTH_CHECK_S + trial.random.randrange(20)
     stopped = list(node.processes())
     for pid in stopped:
         nodes.send(pid, signal.SIGSTOP)

@@ -27,7 +27,7 @@ def undisturbed(folder: Path) -> Reference:
         trial.submit()
         trial.to_the_end()
     finally:
-        trial.cluster.stop()
+        trial.close()
     assert not trial.outcome.problems, trial.outcome.problems
     assert trial.outcome.submissions == 1, trial.log.read_text()[-3000:]
     return reference(trial.place, time.monotonic() - began)
@@ -46,9 +46,7 @@ def run_trial(kind: str, seed: int, reference: Reference, folder: Path) -> Outco
             trial.to_the_end()
             judge(trial, reference)
         finally:
-            if trial.driver is not None and trial.running:
-                trial.kill_driver()
-            trial.cluster.stop()
+            trial.close()
     trial.outcome.seconds = time.monotonic() - began
     return trial.outcome
 
@@ -95,7 +93,5 @@ def run_with_faults(
         trial.to_the_end()
         judge(trial, reference)
     finally:
-        if trial.running:
-            trial.kill_driver()
-        trial.cluster.stop()
+        trial.close()
     return trial.outcome

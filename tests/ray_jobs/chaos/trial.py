@@ -9,10 +9,14 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from urllib.parse import urlsplit
 
 from magicid.operations import status
 from magicid.runs.directory import Run
-from tests.ray_jobs import job, nodes
+from tests.hosts import Network
+from tests.hosts.cluster import Cluster
+from tests.hosts.host import kill_child
+from tests.ray_jobs import job
 from tests.ray_jobs.chaos.places import Place
 from tests.ray_jobs.chaos.results import Reference, clip_names, in_flight, published, unreadable, whole
 
@@ -54,12 +58,18 @@ def smallest(out: str) -> list[str]:
 
 
 class Trial:
-    """One run on its own cluster, into which faults can be injected."""
+    """One run on its own cluster, into which faults can be injected. The hosts share `folder`."""
 
     def __init__(self, kind: str, seed: int, folder: Path, place: Place, arguments: Sequence[str] = ()) -> None:
         self.folder, self.place = folder, place
         self.arguments = arguments or smallest(place.out)
-        self.cluster = nodes.Cluster(folder, place.environment)
+        network = Network(folder)
+        network.environment |= place.environment
+        if port := urlsplit(place.environment.get("AWS_ENDPOINT_URL", "")).port:
+            store = network.add("store")
+            network.expose(store, port)
+            network.environment["AWS_ENDPOINT_URL"] = f"http://{store.address}:{port}"
+        self.cluster = Cluster(network)
         self.random = random.Random(f"{kind}-{seed}")
         self.outcome = Outcome(kind, seed, round(self.random.uniform(0.1, 0.9), 2))
         self.driver: subprocess.Popen[bytes] | None = None
@@ -68,14 +78,16 @@ class Trial:
 
     def submit(self) -> None:
         """Start any missing nodes, and then the driver."""
-        self.cluster.start()
-        environment = {**self.cluster.environment, "PYTHONUNBUFFERED": "1", "COLUMNS": "200"}
+        self.cluster.grow_to(2)
         with self.log.open("ab") as output:
             output.write(b"---- submitted\n")
-            self.driver = subprocess.Popen(
-                self.arguments, cwd=job.ROOT, env=environment, stdout=output, stderr=subprocess.STDOUT,
-                start_new_session=True,
-            )  # fmt: skip
+        self.driver = self.cluster.head.popen(self.arguments, self.log)
+
+    def close(self) -> None:
+        """End the driver and all hosts."""
+        if self.running:
+            self.kill_driver()
+        self.cluster.network.close()
 
     @property
     def running(self) -> bool:
@@ -123,8 +135,7 @@ class Trial:
     def kill_driver(self) -> None:
         """Send SIGKILL to the driver process only."""
         assert self.driver is not None
-        self.driver.kill()
-        self.driver.wait()
+        kill_child(self.driver)
 
     def workers(self) -> list[int]:
         """Return the process ids of the actors and tasks on all nodes, in ascending order."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import json
 import os
+import socket
 import time
 from pathlib import Path
 
@@ -35,12 +36,13 @@ def is_running(pid):
 
 class Probe(ClipStage):
     def setup(self):
-        gpus, own = [str(gpu) for gpu in ray.get_gpu_ids()], self.gpu_share(self.recipe)
+        gpus, own = [f"{socket.gethostname()}:{gpu}" for gpu in ray.get_gpu_ids()], self.gpu_share(self.recipe)
         # The process stays alive for a moment after Ray has released its GPU; a real model takes longer to load.
         deadline = time.monotonic() + 10
         while (resident := own + self._share_of_others(gpus)) > 1 and time.monotonic() < deadline:
             time.sleep(0.1)
-        record = {"stage": self.name, "pid": os.getpid(), "gpus": gpus, "share": own, "resident": resident}
+        record = {"stage": self.name, "gpus": gpus, "share": own, "resident": resident}
+        record |= {"host": socket.gethostname(), "pid": os.getpid()}
         with open(self.run.path("loads.jsonl"), "a") as file:
             file.write(
                 json.dumps({**record, "device": self.device, "visible": os.environ.get("CUDA_VISIBLE_DEVICES")}) + "\n"

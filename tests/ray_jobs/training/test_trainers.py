@@ -1,8 +1,7 @@
-"""Trainer scheduling, and Ray Train on logical GPUs with a model sharded across two workers."""
+"""Trainer scheduling."""
 
 from __future__ import annotations
 
-import os
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -12,20 +11,13 @@ from typing import Any
 
 import pytest
 import ray
-import torch
 
-from magicid import recipe, storage
-from magicid.backbones import load_backbone
+from magicid import recipe
 from magicid.errors import TrainingError
-from magicid.runs import stills
-from magicid.runs.directory import Run, training_uri
-from ray_jobs.runtime.cluster import WaitingTrainers, connect
+from magicid.runs.directory import Run
+from ray_jobs.runtime.cluster import WaitingTrainers
 from ray_jobs.training import trainers
 from ray_jobs.training.turns import STOPPED, Ended, Training, Turns, slots_with_room
-from ray_jobs.training.worker import WEIGHTS_FILE
-from tests.ray_jobs.job import ROOT
-from tests.ray_jobs.training.still_inputs import prepare_stills
-from tests.tiny_models import tiny_hunyuan_folder, tiny_recipe
 
 
 def test_a_cpu_trainer_has_no_more_workers_than_the_cpus_allow() -> None:
@@ -224,44 +216,3 @@ def test_a_trainer_that_never_gets_resources_does_not_block_the_stage(
     assert ended == ["ada", "bo"]
     room.set()
     threads.shutdown()
-
-
-@pytest.mark.process_timing
-@pytest.mark.distributed
-@pytest.mark.timeout(900)
-@pytest.mark.xdist_group("ray-2")
-def test_two_workers_share_a_model_and_one_loses_the_storage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    path = [str(Path(__file__).parents[1] / "poison"), str(ROOT), os.environ.get("PYTHONPATH", "")]
-    monkeypatch.setenv("PYTHONPATH", os.pathsep.join(filter(None, path)))
-    monkeypatch.setenv("MAGICID_POISON", str(tmp_path))
-    settings = tiny_recipe(
-        "hunyuan-480p", tiny_hunyuan_folder(tmp_path / "video"), sft__steps=4, trainer__checkpoint_every=1,
-        trainer__precision="float32", trainer__zero_stage=3, resources__workers_per_slot=2,
-        resources__worker_cpus=0.5, resources__worker_gpus=1, rewards__identity="world:identity", stills__times=2,
-        stills__steps=2, stills__count=1,
-    )  # fmt: skip
-    run, backbone = Run(str(tmp_path / "run")), load_backbone(settings, parts=("text",))
-    text = backbone.encode_prompts(["a woman"])
-    storage.write_arrays(run.path("text.safetensors"), {name: tensor.numpy() for name, tensor in text.items()})
-    storage.write_arrays(run.path("photo.safetensors"), {"latents": torch.randn(backbone.latent_shape()).numpy()})
-    examples = [{"clip_id": "photo", "latents_uri": "photo.safetensors", "text_uri": "text.safetensors"}]
-    prepare_stills(settings, run, "bo")  # the other people's stills fail on rank 0 only
-    people = [
-        Training("training-alone", "sft", 4, {}, examples),
-        Training("none", "sft", 4),
-        Training("bo", "sft", 4, {}, examples),
-    ]
-    ended: dict[str, Ended] = {}
-    monkeypatch.setenv("RAY_ADDRESS", "local")
-    ray.init(address="local", num_cpus=2, num_gpus=2, include_dashboard=False, log_to_driver=False)
-    try:
-        connect(settings)
-        trainers.train(settings, run, people, lambda turn: None, ended.__setitem__)
-    finally:
-        ray.shutdown()
-    assert (tmp_path / "lost").exists(), "the second worker was there, and lost the storage"
-    assert {name: (bool(outcome.error), outcome.tries) for name, outcome in ended.items()} == {
-        "training-alone": (False, 2), "none": (True, 1), "bo": (False, 1),
-    }  # fmt: skip
-    assert all(run.has(training_uri(name, "sft", WEIGHTS_FILE)) for name in ("training-alone", "bo"))
-    assert [(made.step, made.error) for made in stills.read(run, "bo")] == [(0, ""), (2, ""), (4, "")]

@@ -10,7 +10,6 @@ from unittest import mock
 
 import pytest
 import ray
-from ray.cluster_utils import Cluster
 from ray.util.placement_group import placement_group, placement_group_table, remove_placement_group
 
 from magicid import recipe
@@ -23,8 +22,8 @@ from ray_jobs.runtime import ray_data
 from ray_jobs.scheduling import idle_gpus
 from ray_jobs.training import token_groups, trainers
 from ray_jobs.training.turns import Training
+from tests.hosts.driver import in_driver
 from tests.ray_jobs.clips import probes
-from tests.ray_jobs.job import NOT_AHEAD, ROOT
 
 pytestmark = [
     pytest.mark.process_timing,
@@ -37,34 +36,9 @@ SMALL_GPU = {"resources.generator.gpus": 1, "resources.motion.gpus": 0.3, "resou
 EVERY_STAGE = {stage.name for stage in probes.STAGES}
 
 
-@pytest.fixture(scope="module")
-def cluster():
-    """Start a head without resources, and connect to it."""
-    with pytest.MonkeyPatch.context() as patch:
-        for name, value in {**NOT_AHEAD, "PYTHONPATH": str(ROOT)}.items():
-            patch.setenv(name, value)
-        patch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
-        patch.setattr(stages, "STAGES", probes.STAGES)
-        cluster = Cluster(
-            initialize_head=True, head_node_args={"num_cpus": 0, "num_gpus": 0, "include_dashboard": False}
-        )
-        try:
-            ray.init(address=cluster.address, log_to_driver=False)
-            yield cluster
-        finally:
-            ray.shutdown()
-            cluster.shutdown()
-
-
-@pytest.fixture
-def grow_to(cluster):
-    """Return a function that adds nodes of one GPU until there are so many."""
-
-    def grow(gpus):
-        while len(cluster.worker_nodes) < gpus:
-            cluster.add_node(num_cpus=4, num_gpus=1)
-
-    return grow
+@pytest.fixture(scope="module", autouse=True)
+def with_probes(driver):
+    driver.call(lambda: setattr(stages, "STAGES", probes.STAGES))
 
 
 def make(settings, run, owner="ada", clips=8, fallback=None):
@@ -79,14 +53,23 @@ def wait_until(condition):
         time.sleep(0.1)
 
 
-def test_a_pass_that_starts_without_gpus_finishes_on_one_without_overfilling_it(grow_to, tmp_path):
+def lose_worker(cluster, index):
+    """Kill a worker's host, and wait until Ray has noticed."""
+    gpus = ray.cluster_resources()["GPU"]
+    cluster.kill_worker(index)
+    wait_until(lambda: ray.cluster_resources()["GPU"] < gpus)
+
+
+@in_driver
+def test_a_pass_that_starts_without_gpus_finishes_on_one_without_overfilling_it(cluster, tmp_path):
+    assert "GPU" not in ray.cluster_resources(), "this test must be the first on its cluster"
     run = Run(str(tmp_path))
     with ThreadPoolExecutor() as threads:
         running = threads.submit(make, recipe.load("wan22-5b", SMALL_GPU), run)
         wait_until(
             lambda: any("StageGroup" in actor["ActorClassName"] for actor in ray._private.state.actors().values())
         )
-        grow_to(1)
+        cluster.grow_to(1)
         made = running.result()
     assert [set(clip.seconds) for clip in made] == [EVERY_STAGE] * 8
     loads = probes.loads(run)
@@ -96,8 +79,9 @@ def test_a_pass_that_starts_without_gpus_finishes_on_one_without_overfilling_it(
     assert {load["device"] for load in loads if load["gpus"]} == {"cuda"}
 
 
-def test_a_model_that_does_not_fit_stops_the_pass_with_advice_and_frees_the_gpu(grow_to, tmp_path, monkeypatch):
-    grow_to(1)
+@in_driver
+def test_a_model_that_does_not_fit_stops_the_pass_with_advice_and_frees_the_gpu(cluster, tmp_path, monkeypatch):
+    cluster.grow_to(1)
     monkeypatch.setattr(ray_data, "BROKEN_PASSES", 1)
     # pytest keeps log records, and the traceback in Ray's record of the error would keep the actors alive.
     monkeypatch.setattr(logging.root.manager, "disable", logging.CRITICAL)
@@ -112,8 +96,9 @@ def test_a_model_that_does_not_fit_stops_the_pass_with_advice_and_frees_the_gpu(
     wait_until(lambda: ray.available_resources().get("GPU") == ray.cluster_resources()["GPU"])
 
 
-def test_a_trainer_that_asked_first_gets_a_free_gpu_before_generators(grow_to, tmp_path, monkeypatch):
-    grow_to(1)
+@in_driver
+def test_a_trainer_that_asked_first_gets_a_free_gpu_before_generators(cluster, tmp_path, monkeypatch):
+    cluster.grow_to(1)
     monkeypatch.setattr(trainers, "remote_fit", probes.trainer)
     monkeypatch.setattr(stages, "STAGES", (probes.Generate,))
     settings, run = recipe.load("hunyuan-480p"), Run(str(tmp_path))
@@ -130,8 +115,9 @@ def test_a_trainer_that_asked_first_gets_a_free_gpu_before_generators(grow_to, t
     assert [load["stage"] for load in probes.loads(run)] == ["trainer", "Generate"]
 
 
-def test_a_generator_starts_the_next_block_while_it_scores_the_first(grow_to, tmp_path, monkeypatch):
-    grow_to(1)
+@in_driver
+def test_a_generator_starts_the_next_block_while_it_scores_the_first(cluster, tmp_path, monkeypatch):
+    cluster.grow_to(1)
     monkeypatch.setattr(stages, "STAGES", (probes.Generate, probes.Motion))
     monkeypatch.setattr(passes, "block_size", lambda *_: 1)
     run, hold = Run(str(tmp_path)), tmp_path / "Motion-waits"
@@ -145,8 +131,9 @@ def test_a_generator_starts_the_next_block_while_it_scores_the_first(grow_to, tm
         assert [set(clip.seconds) for clip in running.result()] == [{"Generate", "Motion"}] * 3
 
 
-def test_the_cpu_pool_grows_while_clips_wait_for_it(grow_to, tmp_path):
-    grow_to(1)
+@in_driver
+def test_the_cpu_pool_grows_while_clips_wait_for_it(cluster, tmp_path):
+    cluster.grow_to(1)
     run, hold = Run(str(tmp_path)), tmp_path / "Identity-waits"
     hold.touch()
     with ThreadPoolExecutor() as threads:
@@ -158,8 +145,9 @@ def test_the_cpu_pool_grows_while_clips_wait_for_it(grow_to, tmp_path):
         assert [set(clip.seconds) for clip in running.result()] == [EVERY_STAGE] * 20
 
 
-def test_scorers_grow_with_the_generators_when_a_gpu_arrives_during_the_pass(grow_to, tmp_path):
-    grow_to(1)
+@in_driver
+def test_scorers_grow_with_the_generators_when_a_gpu_arrives_during_the_pass(cluster, tmp_path):
+    cluster.grow_to(1)
     run, hold = Run(str(tmp_path)), tmp_path / "Generate-waits"
     hold.touch()
 
@@ -170,30 +158,33 @@ def test_scorers_grow_with_the_generators_when_a_gpu_arrives_during_the_pass(gro
         running = threads.submit(make, recipe.load("hunyuan-480p"), run)
         try:
             wait_until(lambda: count("Generate"))
-            grow_to(2)
+            cluster.grow_to(2)
             wait_until(lambda: count("Generate") == count("Motion") == count("Semantics") == 2)
         finally:
             hold.unlink()
         assert [set(clip.seconds) for clip in running.result()] == [EVERY_STAGE] * 8
 
 
-def test_the_passes_of_two_waves_finish_on_two_gpus(grow_to, tmp_path):
-    grow_to(2)
+@in_driver
+def test_the_passes_of_two_waves_finish_on_two_gpus(cluster, tmp_path):
+    cluster.grow_to(2)
     settings, run = recipe.load("wan22-480p"), Run(str(tmp_path))
     with ThreadPoolExecutor() as threads:
         made = [clip for own in threads.map(lambda owner: make(settings, run, owner, clips=4), "ab") for clip in own]
     assert [set(clip.seconds) for clip in made] == [EVERY_STAGE] * 8
 
 
-def test_a_local_prompt_model_runs_in_a_task_that_requested_a_gpu(grow_to, monkeypatch):
-    grow_to(1)
+@in_driver
+def test_a_local_prompt_model_runs_in_a_task_that_requested_a_gpu(cluster, monkeypatch):
+    cluster.grow_to(1)
     monkeypatch.setattr(customize.prompts, "load_prompts", lambda settings: ray.get_gpu_ids())
     settings = recipe.load("wan22-5b", {"prompts.source": "transformers", "prompts.model": "models/writer"})
     assert len(customize._load_prompts(settings)) == 1
 
 
-def test_a_pass_on_two_gpus_finishes_on_one_when_the_other_is_lost(cluster, grow_to, tmp_path, monkeypatch):
-    grow_to(2)
+@in_driver
+def test_a_pass_on_two_gpus_finishes_on_one_when_the_other_is_lost(cluster, tmp_path, monkeypatch):
+    cluster.grow_to(2)
     monkeypatch.setattr(stages, "STAGES", (probes.Generate,))
     run, hold = Run(str(tmp_path)), tmp_path / "Generate-waits"
     hold.touch()
@@ -201,28 +192,29 @@ def test_a_pass_on_two_gpus_finishes_on_one_when_the_other_is_lost(cluster, grow
         running = threads.submit(make, recipe.load("hunyuan-480p"), run)
         try:
             wait_until(lambda: len(probes.loads(run)) == 2)
-            cluster.remove_node(next(iter(cluster.worker_nodes)), allow_graceful=False)
+            lose_worker(cluster, 0)
         finally:
             hold.unlink()
         assert [set(clip.seconds) for clip in running.result()] == [{"Generate"}] * 8
     assert ray.cluster_resources()["GPU"] == 1
 
 
-def test_a_token_group_takes_only_one_nodes_free_gpus_and_hands_back_a_failure(cluster, grow_to, tmp_path, monkeypatch):
-    grow_to(1)
-    node = cluster.add_node(num_cpus=4, num_gpus=4)
+@in_driver
+def test_a_token_group_takes_only_one_nodes_free_gpus_and_hands_back_a_failure(cluster, tmp_path, monkeypatch):
+    cluster.grow_to(1)
+    host = cluster.add_worker("--num-cpus=4 --num-gpus=4")
     monkeypatch.setattr(token_groups, "remote_fit", probes.trainer)
     monkeypatch.setattr("ray_jobs.runtime.placement.RELEASE_S", 1.0)
     accounts, ended = mock.MagicMock(), {}
     lender = idle_gpus.IdleGpus(recipe.load("wan-480p"), Run(str(tmp_path)), accounts, lambda _: True)
-    busy = placement_group([{"GPU": 1}], bundle_label_selector=[{"ray.io/node-id": node.node_id}])
+    busy = placement_group([{"GPU": 1}], bundle_label_selector=[{"host": host}])
     try:
         ray.get(busy.ready())  # four GPUs remain free, but only three on one node
         for name in ("ada", "crash"):
             lender.train("hpo", [Training(name, "hpo", 1)], print, ended.__setitem__)
     finally:
         remove_placement_group(busy)
-        cluster.remove_node(node)
+        lose_worker(cluster, -1)
     lines = [call.args[0] for call in accounts.display.say.call_args_list]
     assert lines[0] == "hpo of ada runs on 2 GPUs"
     assert lines[-1].startswith("hpo of crash continues on one GPU")

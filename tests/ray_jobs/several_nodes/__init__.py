@@ -1,0 +1,1 @@
+"""Tests that share one Ray cluster, whose workers are separate hosts with one logical GPU each."""
