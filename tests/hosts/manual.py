@@ -33,6 +33,7 @@ SHORT_JOB = {
     "selection.min_identity_gap": -2, "sft.steps": 2, "sft.batch_size": 2, "sft.min_likeness": 0,
     "sft.auto_caption": False, "hpo.steps": 2, "hpo.batch_size": 2, "hpo.rounds": 1, "hpo.validate_every": 0,
     "trainer.precision": "float32", "trainer.checkpoint_every": 1, "evaluation.clips": 0, "evaluation.identity": "",
+    "backbone.max_sequence_length": 32,
     "resources.workers_per_slot": 2, "resources.generator.max_size": 1, "resources.identity.max_size": 1,
 }  # fmt: skip
 
