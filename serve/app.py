@@ -6,6 +6,7 @@ client ─▶ Api (FastAPI) ─▶ database (SQL) ◀─ Engine replicas: claim 
 
 With the `enrolment` setting, a PhotoCheck deployment checks uploads, and the dispatcher submits the training job.
 With the `moderation` setting, the API and the engine replicas call a Moderation deployment.
+Every process first waits for its node check (`serve.nodes`).
 """
 
 from __future__ import annotations
@@ -14,13 +15,13 @@ import asyncio
 import functools
 import logging
 import os
-import time
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 import ray
 from ray import serve
-from ray.serve import Application
+from ray.serve import Application, Deployment
 from ray.serve.handle import DeploymentHandle
 from ray.serve.schema import DeploymentStatusOverview
 
@@ -31,10 +32,12 @@ from serve.middleware import proxy
 from serve.moderation import deployment as moderation_deployment
 from serve.moderation.checks import startup_warning
 from serve.moderation.deployment import RemoteChecks
-from serve.readiness import MACHINE, MODEL, EngineStatus
+from serve.nodes.deployments import OLD_RELEASE, checked, node_failures
+from serve.nodes.placement import on_cpu_node
+from serve.readiness import CLUSTER, MACHINE, MODEL, NODE_RELEASE, TIME_LIMIT_S, BackgroundCheck, EngineStatus, refresh
 from serve.replica.deployment import EngineReplica, is_alive
 from serve.replica.ranks.placement import check_split, replica_resources
-from serve.settings import API_CPUS, DISPATCHER_CPUS, ServeSettings, load
+from serve.settings import API_CPUS, DISPATCHER_CPUS, MODERATION_CPUS, ServeSettings, load
 
 NO_PLACE = "to be scheduled"  # Part of Ray Serve's status message when no node has the resources for a replica.
 HEALTH_S = 1.0  # Seconds between health checks. With Serve's default of 10, a dead replica is replaced much later.
@@ -57,28 +60,32 @@ class Api:
 
     def __serve_build_asgi_app__(self) -> Any:
         from serve.api import create_api
-        from serve.parts import open_parts, wait_for_database
+        from serve.parts import open_parts
 
         logs.set_up(self.settings.log_level)
-        wait_for_database(self.settings)
         parts = open_parts(self.settings, engine_status, self.photo_checks, self.content_checks)
         return create_api(self.settings, parts)
 
 
 def engine_status() -> EngineStatus:
     """Return the status of the replicas that generate videos. The result is cached for up to one second."""
-    return _cached_engine_status(int(time.monotonic()))
+    refresh(query := _engine_query())
+    return query.result()
 
 
-@functools.lru_cache(maxsize=1)
-def _cached_engine_status(_second: int) -> EngineStatus:
-    """Ask Ray Serve for the engine's status. `_second` is the cache key, so at most one query runs per second.
+@functools.cache
+def _engine_query() -> BackgroundCheck[EngineStatus]:
+    # The interval matters because a query takes 60 ms of CPU time, and routes that need no API key trigger it.
+    overdue = EngineStatus(0, CLUSTER, f"the Ray head has not responded for {TIME_LIMIT_S:g} s")
+    return BackgroundCheck(_query_engine_status, 1.0, TIME_LIMIT_S, initial=EngineStatus(0), overdue=overdue)
 
-    The limit matters because a query takes 60 ms of CPU time, and routes that need no API key trigger it.
-    """
+
+def _query_engine_status() -> EngineStatus:
     # This call comes first because it fails outside a replica, where `serve.status` would wait for a Ray cluster.
     name = serve.get_replica_context().app_name
-    return read_engine_status(serve.status().applications[name].deployments["Engine"])
+    deployments = serve.status().applications[name].deployments
+    outdated = {NODE_RELEASE: status.message for status in deployments.values() if OLD_RELEASE in status.message}
+    return replace(read_engine_status(deployments["Engine"]), node_failures=outdated | node_failures())
 
 
 def read_engine_status(status: DeploymentStatusOverview) -> EngineStatus:
@@ -146,13 +153,12 @@ class DispatcherReplica:
     ) -> None:
         from serve.dispatcher import Dispatcher
         from serve.metrics import TenantMetrics
-        from serve.parts import open_jobs, open_moderation, open_outbox, open_readiness_checks, wait_for_database
+        from serve.parts import open_jobs, open_moderation, open_outbox, open_readiness_checks
 
         self.settings = ServeSettings.model_validate(settings)
         logs.set_up(self.settings.log_level)
         if warning := startup_warning(self.settings, recipe.load(self.settings.recipe)):
             logging.getLogger("magicid.serve").warning(warning)
-        wait_for_database(self.settings)
         probed = open_moderation(self.settings, RemoteChecks(moderation)) if moderation else None
 
         async def work() -> None:
@@ -207,15 +213,20 @@ def app(arguments: dict[str, Any]) -> Application:
         },
     )(EngineReplica)
     dispatcher = serve.deployment(
-        name="Dispatcher", ray_actor_options={"num_cpus": DISPATCHER_CPUS}, graceful_shutdown_timeout_s=5
+        name="Dispatcher", ray_actor_options=on_cpu_node(DISPATCHER_CPUS), graceful_shutdown_timeout_s=5
     )(DispatcherReplica)
     api = serve.deployment(
         name="Api",
         num_replicas=settings.api_replicas,
         max_ongoing_requests=1000,  # Full queues of `serve.slow_work` must leave room for other requests.
-        ray_actor_options={"num_cpus": API_CPUS},
+        ray_actor_options=on_cpu_node(API_CPUS),
     )(Api)
-    photo_check = photo_deployment.bind(settings) if settings.enrolment else None
-    moderation = moderation_deployment.bind(settings, values) if settings.moderation else None
-    engine = replicas.bind(values, moderation)
-    return api.bind(values, dispatcher.bind(values, engine, moderation), photo_check, moderation)
+
+    def bind(deployment: Deployment, *parameters: object) -> Application:
+        return checked(deployment, values).bind(*parameters)
+
+    photo_check = bind(photo_deployment.deployment(settings), settings.recipe) if settings.enrolment else None
+    moderator = moderation_deployment.deployment(settings, on_cpu_node(MODERATION_CPUS))
+    moderation = bind(moderator, values) if settings.moderation else None
+    engine = bind(replicas, values, moderation)
+    return bind(api, values, bind(dispatcher, values, engine, moderation), photo_check, moderation)

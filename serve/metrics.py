@@ -65,8 +65,7 @@ def queue_metrics(
     registry = CollectorRegistry()
     failing = Gauge(
         "magicid_trouble",
-        "1 while the readiness check named by `reason` (database, clips, machine, model, moderation or "
-        "moderation_backlog) fails, otherwise 0.",
+        "1 while the readiness check named by `reason`, which is an error code of `/readyz`, fails, otherwise 0.",
         ["reason"],
         registry=registry,
     )

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import functools
-import logging
-import time
 from collections.abc import Callable
 from pathlib import Path
 
 from magicid import backbones, recipe
 from magicid.adapters.provenance import Signer
-from magicid.errors import RecipeError, StorageError
+from magicid.errors import RecipeError
 from magicid.models import locations
 from magicid.moderation import labels, policy
 from magicid.recipe import Recipe
@@ -37,9 +35,6 @@ from serve.records.rejections import RejectionLog
 from serve.records.tenants import TenantStore
 from serve.settings import ServeSettings
 
-_RETRY_S = 2.0
-_log = logging.getLogger("magicid.serve")
-
 
 def check(settings: ServeSettings) -> None:
     """Raise a MagicIDError if a setting would prevent one of the server's processes from starting."""
@@ -59,24 +54,6 @@ def check(settings: ServeSettings) -> None:
 
         if settings.compiler not in (backends := torch.compiler.list_backends()):
             raise RecipeError(f"endpoint setting compiler: torch has no {settings.compiler!r}", f"known: {backends}")
-
-
-def wait_for_database(settings: ServeSettings) -> None:
-    """Block until the database is available.
-
-    This waits instead of raising an error, because Ray Serve gives up on a deployment after three failed starts.
-    """
-    has_logged = False
-    while True:
-        try:
-            open_database(settings.database_url)
-        except StorageError as error:
-            if not has_logged:
-                _log.error("this process is waiting for the database: %s", error)
-            has_logged = True
-            time.sleep(_RETRY_S)
-        else:
-            return
 
 
 @functools.cache

@@ -10,11 +10,12 @@ import math
 import shutil
 import threading
 import time
-from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor, wait
+from collections.abc import Callable, Mapping
+from concurrent.futures import Future, wait
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Generic, TypeVar
 
 from fsspec.implementations.local import LocalFileSystem
 
@@ -26,6 +27,17 @@ from serve.records.queue_statistics import open_work
 
 DATABASE, CLIPS, MACHINE, MODEL = "database", "clips", "machine", "model"
 MODERATION, MODERATION_BACKLOG = "moderation", "moderation_backlog"
+CLUSTER = "cluster"
+NODE_RELEASE, NODE_MODEL, NODE_CERTIFICATE = "node_release", "node_model", "node_certificate"
+NODE_DATABASE, NODE_CLIPS, NODE_RUN = "node_database", "node_clips", "node_run"
+NODE_FAILURES = {
+    NODE_RELEASE: "a node takes no work, because it has another release of magicid",
+    NODE_MODEL: "a node takes no work, because it lacks a model or has other weights than the run or the other nodes",
+    NODE_CERTIFICATE: "a node takes no work, because it cannot use the signing certificate",
+    NODE_DATABASE: "a node takes no work, because it does not reach the API's database; several nodes need PostgreSQL",
+    NODE_CLIPS: "a node takes no work, because it does not share the API's clip storage or cannot write there",
+    NODE_RUN: "a node takes no work, because it does not share the API's run directory",
+}
 FAILURE_DESCRIPTIONS = {  # These texts are public. The exact cause may name folders and hosts, so it is only logged.
     DATABASE: "videos cannot be accepted: the database is unavailable or its disk is full",
     CLIPS: "finished videos cannot be stored: their storage is unavailable or full",
@@ -33,7 +45,11 @@ FAILURE_DESCRIPTIONS = {  # These texts are public. The exact cause may name fol
     MODEL: "no replica can start: the video model cannot be loaded",
     MODERATION: "videos cannot be accepted or delivered: moderation is unavailable",
     MODERATION_BACKLOG: "videos are delayed: a finished clip has waited more than a minute for moderation",
+    CLUSTER: "the state of the replicas is unknown: Ray Serve does not respond",
+    **NODE_FAILURES,
 }
+TIME_LIMIT_S = 20.0  # A check that has not finished after this time counts as failed.
+_PROBE_LIMIT_S = 150.0  # Moderation has its own limit of two minutes, whose error says more.
 # The free disk space that the database and the clips need. A disk is full for clips once the next clip does not fit.
 _DATABASE_FREE_BYTES, _CLIP_FREE_BYTES = 1 << 20, 64 << 20
 _LOCAL_S, _REMOTE_S = 5.0, 60.0  # Seconds for which a result is cached. Object stores charge for each request.
@@ -42,6 +58,7 @@ _PROBE_S, _PROBE_AFTER_FAILURE_S = 300.0, 30.0
 _BACKLOG_S = 60.0
 _BACKGROUND_WAIT_S = 2.0  # This is well below the 10 s after which Prometheus gives up on /metrics.
 
+_Result = TypeVar("_Result")
 _log = logging.getLogger("magicid.serve")
 
 
@@ -51,13 +68,62 @@ class EngineStatus:
 
     Attributes:
         alive: The number of replicas that have loaded the model.
-        failure: MACHINE or MODEL if no replica can start; empty if no problem is known.
+        failure: The reason why no replica can start, such as MACHINE or MODEL; empty if no problem is known.
         message: Ray Serve's status message about the failure.
+        node_failures: The failed node checks of all deployments, with their causes.
     """
 
     alive: int
     failure: str = ""
     message: str = ""
+    node_failures: Mapping[str, str] = field(default_factory=dict)
+
+
+class BackgroundCheck(Generic[_Result]):
+    """Runs a check that may hang in a thread, at most every `interval_s` seconds. Thread-safe.
+
+    Args:
+        initial: The result until the first check ends.
+        overdue: The result while a check has been running for more than `limit_s` seconds.
+    """
+
+    def __init__(
+        self, check: Callable[[], _Result], interval_s: float, limit_s: float, *, initial: _Result, overdue: _Result
+    ) -> None:
+        self.interval_s = interval_s
+        self._check, self._limit_s, self._overdue = check, limit_s, overdue
+        self._lock, self._started = threading.Lock(), -math.inf
+        self._latest: Future[_Result] = Future()
+        self._latest.set_result(initial)
+        self._previous = self._latest
+
+    def start_if_due(self) -> Future[_Result] | None:
+        """Start the check and return its future, unless it is running or its result is recent."""
+        with self._lock:
+            if not self._latest.done() or time.monotonic() < self._started + self.interval_s:
+                return None
+            self._previous, self._latest, self._started = self._latest, Future(), time.monotonic()
+            # An executor's thread would keep the process from exiting while the check hangs.
+            threading.Thread(target=self._run, args=[self._latest], name="readiness", daemon=True).start()
+            return self._latest
+
+    def result(self) -> _Result:
+        """Return the latest result without waiting, or raise the latest check's exception."""
+        with self._lock:
+            if self._latest.done():
+                return self._latest.result()
+            return self._overdue if time.monotonic() > self._started + self._limit_s else self._previous.result()
+
+    def _run(self, future: Future[_Result]) -> None:
+        try:
+            future.set_result(self._check())
+        except Exception as error:
+            future.set_exception(error)
+
+
+def refresh(*checks: BackgroundCheck[_Result]) -> None:
+    """Start the checks that are due, and wait briefly. Other callers do not wait, which would occupy API threads."""
+    wait([started for check in checks if (started := check.start_if_due())], _BACKGROUND_WAIT_S)
 
 
 class ReadinessChecks:
@@ -79,15 +145,15 @@ class ReadinessChecks:
         fs, path = open_fs(clips)
         is_local = isinstance(fs, LocalFileSystem)
         self._engine = engine
-        self._probe = _BackgroundCheck(probe_moderation)
-        self._checks: dict[str, tuple[float, Callable[[], object]]] = {
-            DATABASE: (_LOCAL_S, lambda: _check_database(database)),
-            CLIPS: (_LOCAL_S if is_local else _REMOTE_S, lambda: _check_clips(clips, Path(path) if is_local else None)),
-            MODERATION: (_LOCAL_S, self._probe),
-            MODERATION_BACKLOG: (_LOCAL_S, lambda: self._check_backlog(database)),
+        self._probe_moderation = probe_moderation
+        folder, clips_s = (Path(path), _LOCAL_S) if is_local else (None, _REMOTE_S)
+        self._checks = {
+            DATABASE: _in_background(lambda: _check_database(database), _LOCAL_S, TIME_LIMIT_S),
+            CLIPS: _in_background(lambda: _check_clips(clips, folder), clips_s, TIME_LIMIT_S),
+            MODERATION: _in_background(self._check_moderation, _PROBE_S, _PROBE_LIMIT_S),
+            # If this query hangs, the database's check reports that.
+            MODERATION_BACKLOG: _in_background(lambda: _check_backlog(database), _LOCAL_S, math.inf),
         }
-        self._lock = threading.Lock()
-        self._results: dict[str, tuple[float, str]] = {}  # Per check: monotonic expiry time, and problem or "".
         self._logged: set[str] = set()
 
     def failures(self) -> dict[str, str]:
@@ -95,19 +161,10 @@ class ReadinessChecks:
 
         The causes may name folders, so show them only to operators.
         """
-        # Unavailable storage may take minutes to report an error. Other callers use the previous results meanwhile,
-        # because each caller that waits here occupies one of the API's threads.
-        if self._lock.acquire(blocking=not self._results):
-            try:
-                for name, (cache_s, check) in self._checks.items():
-                    if time.monotonic() >= self._results.get(name, (0.0, ""))[0]:
-                        problem = _run_check(check)
-                        self._results = self._results | {name: (time.monotonic() + cache_s, problem)}
-            finally:
-                self._lock.release()
-        problems = {name: problem for name, (_, problem) in self._results.items() if problem}
+        refresh(*self._checks.values())
+        problems = {name: problem for name, check in self._checks.items() if (problem := check.result())}
         engine = self._engine()
-        return problems | ({engine.failure: engine.message} if engine.failure else {})
+        return problems | dict(engine.node_failures) | ({engine.failure: engine.message} if engine.failure else {})
 
     def log_changes(self) -> set[str]:
         """Log each check that has started or stopped failing, and return the names of the failing checks."""
@@ -122,37 +179,17 @@ class ReadinessChecks:
 
     def suspect_moderation(self) -> None:
         """Probe moderation sooner than usual, because the check of a request has failed."""
-        self._probe.interval_s = _PROBE_AFTER_FAILURE_S
+        self._checks[MODERATION].interval_s = _PROBE_AFTER_FAILURE_S
 
-    def _check_backlog(self, database: Database) -> None:
-        if self._results[DATABASE][1]:  # A query would only wait for another timeout.
-            return
-        with suppress(StorageError, *UNAVAILABLE_ERRORS), database.reading() as connection:
-            work = open_work(connection, database.clock())
-            if work.moderation_wait_s > _BACKLOG_S:
-                problem = f"waiting clips: {work.in_moderation}, the oldest for {work.moderation_wait_s:.0f} s"
-                raise ModerationUnavailable(problem, "look for `waits for moderation` in the replicas' log")
+    def _check_moderation(self) -> None:
+        self.suspect_moderation()  # This stays in effect if the probe fails.
+        self._probe_moderation()
+        self._checks[MODERATION].interval_s = _PROBE_S
 
 
-class _BackgroundCheck:
-    """Runs a check that may hang in a thread, at most every `interval_s` seconds. Calls repeat its latest outcome."""
-
-    def __init__(self, check: Callable[[], object]) -> None:
-        self.interval_s = _PROBE_S
-        self._check = check
-        self._thread = ThreadPoolExecutor(1, thread_name_prefix="readiness")
-        self._started = -math.inf
-        self._running: Future[object] | None = None
-        self._error: BaseException | None = None
-
-    def __call__(self) -> None:
-        if not self._running and time.monotonic() >= self._started + self.interval_s:
-            self._started, self._running = time.monotonic(), self._thread.submit(self._check)
-        if self._running and wait([self._running], _BACKGROUND_WAIT_S).done:
-            self._error, self._running = self._running.exception(), None
-            self.interval_s = _PROBE_AFTER_FAILURE_S if self._error else _PROBE_S
-        if self._error:
-            raise self._error
+def _in_background(check: Callable[[], object], interval_s: float, limit_s: float) -> BackgroundCheck[str]:
+    overdue = f"the check got no response within {limit_s:g} s"
+    return BackgroundCheck(lambda: _run_check(check), interval_s, limit_s, initial="", overdue=overdue)
 
 
 def _run_check(check: Callable[[], object]) -> str:
@@ -172,6 +209,14 @@ def _check_database(database: Database) -> None:
     if database.file is not None:
         _check_free_space(database.file.parent, _DATABASE_FREE_BYTES)
     database.check_writable()
+
+
+def _check_backlog(database: Database) -> None:
+    with suppress(StorageError, *UNAVAILABLE_ERRORS), database.reading() as connection:
+        work = open_work(connection, database.clock())
+        if work.moderation_wait_s > _BACKLOG_S:
+            problem = f"waiting clips: {work.in_moderation}, the oldest for {work.moderation_wait_s:.0f} s"
+            raise ModerationUnavailable(problem, "look for `waits for moderation` in the replicas' log")
 
 
 def _check_clips(location: str, folder: Path | None) -> None:

@@ -60,7 +60,7 @@ spec:
     - name: magicid
       rules:
         - alert: MagicidVideosRefused
-          expr: max by (reason) (magicid_trouble{reason=~"database|clips|model|moderation"}) > 0
+          expr: max by (reason) (magicid_trouble{reason=~"database|clips|model|moderation|cluster|node_.*"}) > 0
           for: 2m
           labels: {severity: critical}
           annotations:

@@ -22,6 +22,7 @@ from serve.catalog import Refused, UnknownModel
 from serve.database import UNAVAILABLE_ERRORS
 from serve.enrolment.photo_check import PhotoCheckUnavailable
 from serve.logs import describe
+from serve.readiness import NODE_FAILURES
 from serve.records.enrolment_rows import EnrolmentError
 from serve.records.job_limits import CapacityError
 from serve.records.jobs import NotFound
@@ -89,6 +90,8 @@ ERROR_CODES: dict[str, tuple[int, str]] = {
     "model": (503, "From `/readyz` only: replicas cannot load the video model."),
     "moderation": (503, "From `/readyz` only: the moderation policy cannot be applied."),
     "moderation_backlog": (503, "From `/readyz` only: a finished clip has waited more than a minute for moderation."),
+    "cluster": (503, "From `/readyz` only: Ray Serve does not report the state of the replicas."),
+    **{code: (503, f"From `/readyz` only: {description}.") for code, description in NODE_FAILURES.items()},
     "no_replica": (503, "From `/readyz` only: a replica is needed, but none is running yet."),
 }
 """The HTTP status and the meaning of each error code. `serve.schema.VIDEO_ERRORS` has the codes of failed videos."""

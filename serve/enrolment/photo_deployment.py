@@ -14,7 +14,7 @@ from typing import Any
 
 from ray import serve
 from ray.exceptions import RayError
-from ray.serve import Application
+from ray.serve import Deployment
 from ray.serve.exceptions import RayServeException
 from ray.serve.handle import DeploymentHandle
 
@@ -54,9 +54,9 @@ class PhotoCheckReplica:
         return self._checker
 
 
-def bind(settings: ServeSettings) -> Application:
-    """Return the deployment, to be passed to the API's deployment, which receives a handle for it."""
-    deployment = serve.deployment(
+def deployment(settings: ServeSettings) -> Deployment:
+    """Return the deployment, whose argument is the recipe's name."""
+    return serve.deployment(
         name=NAME,
         max_ongoing_requests=1,  # A decoded photo can take hundreds of megabytes.
         max_queued_requests=MAX_WAITING,
@@ -72,7 +72,6 @@ def bind(settings: ServeSettings) -> Application:
             "downscale_to_zero_delay_s": settings.idle_s,
         },
     )(PhotoCheckReplica)
-    return deployment.bind(settings.recipe)
 
 
 class RemotePhotoChecks:

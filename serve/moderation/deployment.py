@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 from ray import serve
 from ray.exceptions import RayError
-from ray.serve import Application
+from ray.serve import Deployment
 from ray.serve.exceptions import RayServeException
 from ray.serve.handle import DeploymentHandle
 
@@ -24,7 +24,7 @@ from magicid.moderation.interface import ModerationUnavailable
 from magicid.moderation.turns import current_caller, on_behalf_of
 from serve import logs
 from serve.moderation.checks import PhotoFinding, PolicyChecks, probe
-from serve.settings import MODERATION_CPUS, ServeSettings
+from serve.settings import ServeSettings
 
 NAME = "Moderation"
 TIMEOUT_S = 120.0  # This allows for the frames of a clip on one busy core. The API gives up on its own checks sooner.
@@ -59,16 +59,15 @@ class ModerationReplica:
             return ModerationUnavailable(error.problem, error.action)
 
 
-def bind(settings: ServeSettings, values: dict[str, Any]) -> Application:
-    """Return the deployment. `values` are the same settings as plain values."""
-    deployment = serve.deployment(
+def deployment(settings: ServeSettings, actor_options: dict[str, Any]) -> Deployment:
+    """Return the deployment, whose argument is the settings as plain values."""
+    return serve.deployment(
         name=NAME,
         num_replicas=settings.api_replicas,
         max_ongoing_requests=_MAX_CHECKS,
         graceful_shutdown_wait_loop_s=0.5,
-        ray_actor_options={"num_cpus": MODERATION_CPUS},
+        ray_actor_options=actor_options,
     )(ModerationReplica)
-    return deployment.bind(values)
 
 
 class RemoteChecks:

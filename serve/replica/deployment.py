@@ -17,6 +17,7 @@ from magicid.devices import cuda_error, device_name
 from magicid.errors import AdapterError, BackboneError, GpuMemoryError, MagicIDError, StorageError
 from magicid.out_of_memory import explained
 from serve import logs
+from serve.nodes.registry import is_actor_alive
 from serve.replica.optional_model import OptionalModel
 from serve.replica.ranks.actors import RankActors
 from serve.settings import ServeSettings
@@ -29,7 +30,6 @@ if TYPE_CHECKING:
     from magicid.clips.steering import Steerer
 
 _log = logging.getLogger("magicid.serve")
-_NAMESPACE = "serve"  # The Ray namespace of Serve's replica actors.
 _POLL_S = 0.25
 
 
@@ -63,11 +63,7 @@ def worker_name() -> str:
 
 def is_alive(name: str) -> bool:
     """Return whether the Ray actor of the worker with this name is still alive."""
-    try:
-        ray.get_actor(name.partition("@")[0] or name, namespace=_NAMESPACE)
-    except ValueError:
-        return False
-    return True
+    return is_actor_alive(name.partition("@")[0] or name)
 
 
 def _load_steerer(backbone: PipelineBackbone) -> Steerer | None:
@@ -122,7 +118,7 @@ class EngineReplica:
         from magicid.backbones import load_backbone
         from serve.catalog import absolute
         from serve.moderation.deployment import EngineChecks
-        from serve.parts import open_jobs, open_moderation, open_signer, wait_for_database
+        from serve.parts import open_jobs, open_moderation, open_signer
         from serve.replica.adapter_cache import AdapterCache, load_adapter
         from serve.replica.clip_moderation import ClipModeration
         from serve.replica.clip_writer import ClipWriter
@@ -135,7 +131,6 @@ class EngineReplica:
         logs.set_up(self.settings.log_level)
         if self.settings.threads:
             torch.set_num_threads(self.settings.threads)
-        wait_for_database(self.settings)
         device = assigned_device()
         recipe, cache_bytes = fit_to_gpu(self.settings)
         if self._ranks:
@@ -196,8 +191,7 @@ class EngineReplica:
 
     def check_health(self) -> None:
         """Raise the error that stopped the worker or a rank, if any, so that Ray Serve replaces this replica."""
-        if self.worker.failure is not None:
-            raise self.worker.failure
+        self.worker.check_health()
 
     def __del__(self) -> None:
         worker = getattr(self, "worker", None)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import queue
 import threading
+import time
 from concurrent.futures import wait
 from typing import TYPE_CHECKING
 
@@ -39,6 +40,7 @@ if TYPE_CHECKING:
     from serve.replica.likeness import Judge
     from serve.replica.metrics import EngineMetrics
 
+STALLED_S = 300.0  # A renewal of the leases that takes this long has outlasted every time limit of the database.
 _log = logging.getLogger("magicid.serve")
 
 
@@ -110,6 +112,7 @@ class Worker:
             metrics=metrics,
         )
         self._stopping, self._stopped = threading.Event(), threading.Event()
+        self._renewing_since: float | None = None
         self._loop_thread = threading.Thread(target=self._denoise, daemon=True)
         self._lease_thread = threading.Thread(target=self._keep_leases, daemon=True)
 
@@ -145,6 +148,16 @@ class Worker:
                     self._claims.fail(claim, GENERATION_FAILED, error.memory_error)
                 _log.error("the sampler failed; its jobs return to the queue", exc_info=error)
             self._claims.requeue_all(broken=True)
+
+    def check_health(self) -> None:
+        """Raise `failure`, if it is set. A renewal of the leases that hangs also counts as a failure."""
+        since = self._renewing_since
+        if self.failure is None and since is not None and time.monotonic() > since + STALLED_S:
+            # `fail` would hang on the database too. The jobs return to the queue when their leases expire.
+            self.failure = TimeoutError(f"the renewal of this replica's leases has hung for {STALLED_S:g} s")
+            self._stopping.set()
+        if self.failure is not None:
+            raise self.failure
 
     def _alone_on_gpu(self) -> Claim | None:
         """Return the claim of the only video that is being denoised or decoded, or None if there is not exactly one."""
@@ -256,5 +269,7 @@ class Worker:
         if the replica is killed.
         """
         while not self._stopped.wait(self._lease_s / 4):
+            self._renewing_since = time.monotonic()
             self._claims.renew_leases()
             self._gpu_time.save()
+            self._renewing_since = None

@@ -20,11 +20,11 @@ from ray.serve.schema import DeploymentStatusOverview
 from sqlalchemy.exc import OperationalError
 
 from magicid.errors import StorageError
-from serve import parts, readiness
+from serve import readiness
 from serve.api import errors
 from serve.app import NO_PLACE, read_engine_status
 from serve.readiness import CLIPS, DATABASE, MACHINE, MODEL, EngineStatus, ReadinessChecks
-from serve.settings import ServeSettings
+from tests.hosts import wait_for
 from tests.serve.calls import error_of
 from tests.serve.endpoint import Endpoint
 
@@ -138,13 +138,34 @@ def test_a_failed_request_is_logged_with_the_databases_message(caplog: pytest.Lo
     assert "database or disk is full" in caplog.text
 
 
-def test_a_process_that_starts_waits_for_its_database(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, tmp_path: Any
-) -> None:
-    blocked = tmp_path / "data"
-    blocked.mkdir()
-    (blocked / "records.sqlite").mkdir()  # no file can be opened there
-    monkeypatch.setattr(parts.time, "sleep", lambda _: (blocked / "records.sqlite").rmdir())
-    parts.wait_for_database(ServeSettings(data=str(blocked)))
-    assert "unable to open database file" in caplog.text
-    assert (blocked / "records.sqlite").is_file()
+@pytest.mark.process_timing
+@pytest.mark.parametrize("failure", [DATABASE, CLIPS, readiness.MODERATION])
+def test_a_hanging_check_counts_as_failed_until_it_ends(endpoint, monkeypatch, failure):
+    now, may_respond = 0, threading.Event()
+    monkeypatch.setattr(readiness, "time", SimpleNamespace(monotonic=lambda: now))
+
+    def check(name):
+        return lambda *_: name != failure or may_respond.wait(60)
+
+    monkeypatch.setattr(readiness, "_check_database", check(DATABASE))
+    monkeypatch.setattr(readiness, "_check_clips", check(CLIPS))
+    checks = ReadinessChecks(endpoint.database, "clips", lambda: endpoint.engine, check(readiness.MODERATION))
+    may_respond.set()
+    assert checks.failures() == {}
+    monkeypatch.setattr(readiness, "_BACKGROUND_WAIT_S", 0.2)
+    may_respond.clear()
+    now += 300
+    assert checks.failures() == {}
+    now += 151 if failure == readiness.MODERATION else 21
+    assert list(checks.failures()) == [failure]
+    may_respond.set()
+    assert wait_for(lambda: not checks.failures(), 60, 0.01)
+
+
+@pytest.mark.parametrize("failure", readiness.NODE_FAILURES)
+def test_a_failed_node_check_is_reported_without_the_nodes_name(endpoint, client, failure):
+    endpoint.engine = EngineStatus(1, node_failures={failure: "node gpu-7 differs"})
+    error = error_of(client.get("/readyz"), 503)
+    assert (error["code"], "gpu-7" in error["message"]) == (failure, False)
+    assert f'magicid_trouble{{reason="{failure}"}} 1.0' in client.get("/metrics").text
+    assert client.get("/healthz").status_code == 200

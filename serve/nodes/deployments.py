@@ -1,0 +1,67 @@
+"""Puts the node check in front of the constructor of a Ray Serve deployment."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import socket
+from importlib import import_module
+from importlib.util import find_spec
+from typing import Any
+
+import ray
+from ray.serve import Deployment
+
+from magicid._node_check import node_name, release_error
+from magicid.storage import sha256_json
+from magicid.version import VERSION
+from serve import logs
+from serve.nodes.registry import Registry
+from serve.nodes.roles import ROLES
+from serve.settings import ServeSettings
+
+OLD_RELEASE = "its release has no node check"  # Such a replica can report only through Ray Serve's status message.
+_registry: Registry | None = None  # The registry of the endpoint that this process belongs to.
+
+
+def checked(deployment: Deployment, values: dict[str, Any]) -> Deployment:
+    """Return a deployment whose replicas wait for their node check before they start.
+
+    Args:
+        values: `ServeSettings` as plain values.
+    """
+    name, release = deployment.name, VERSION
+    base: Any = deployment.func_or_class
+    message = f"{release_error('{node}', '{found}', release)} ({OLD_RELEASE})"
+
+    # Ray sends this class's code to the node. It refers to no object of magicid, so that it runs under any release.
+    class Checked(base):  # type: ignore[misc]
+        async def __init__(self, *arguments: Any) -> None:  # type: ignore[misc]
+            if not find_spec("serve.nodes"):
+                raise RuntimeError(
+                    message.format(node=socket.gethostname(), found=import_module("magicid").__version__)
+                )
+            # The event loop must stay free, or Ray Serve could not stop a waiting replica before `shutdown_s`.
+            await asyncio.to_thread(import_module("serve.nodes.deployments").wait_for_check, name, release, values)
+            if inspect.isawaitable(started := base.__init__(self, *arguments)):
+                await started
+
+    return deployment.options(func_or_class=Checked)
+
+
+def wait_for_check(deployment: str, release: str, values: dict[str, Any]) -> None:
+    """Block until this replica's node passes. Other releases call this function, so keep its name and arguments."""
+    from serve.nodes.admission import Admission
+    from serve.nodes.checks import NodeChecks
+
+    global _registry
+    settings = ServeSettings.model_validate(values if release == VERSION else {})  # Releases differ in their settings.
+    logs.set_up(settings.log_level)
+    _registry = Registry(sha256_json([release, values]))
+    checks = NodeChecks(settings, node_name(ray.util.get_node_ip_address()))
+    Admission(str(ray.get_runtime_context().get_actor_name()), ROLES[deployment], release, checks, _registry).wait()
+
+
+def node_failures() -> dict[str, str]:
+    """Return the readiness failures, with their causes, of this endpoint's processes that wait for their check."""
+    return _registry.failures() if _registry else {}

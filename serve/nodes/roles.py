@@ -1,0 +1,32 @@
+"""What each of the endpoint's deployments depends on, and must therefore prove. All of them prove their release."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True)
+class Role:
+    """The dependencies of one deployment.
+
+    Attributes:
+        uses_stores: It needs the shared database, clip storage and run.
+        serves_videos: It also needs the video model and the signing certificate.
+        recognises_faces: It computes face embeddings, which must be comparable with the run's.
+        may_lead: Its stores can be the reference for the others. Only the API leads, so that it can report failures.
+    """
+
+    uses_stores: bool = False
+    serves_videos: bool = False
+    recognises_faces: bool = False
+    may_lead: bool = False
+
+
+ROLES = {
+    "Api": Role(uses_stores=True, serves_videos=True, may_lead=True),
+    "Dispatcher": Role(uses_stores=True),
+    # A replica starts its other ranks after the check, on its own node.
+    "Engine": Role(uses_stores=True, serves_videos=True, recognises_faces=True),
+    "PhotoCheck": Role(recognises_faces=True),
+    "Moderation": Role(),
+}
