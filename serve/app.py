@@ -84,8 +84,10 @@ def _query_engine_status() -> EngineStatus:
     # This call comes first because it fails outside a replica, where `serve.status` would wait for a Ray cluster.
     name = serve.get_replica_context().app_name
     deployments = serve.status().applications[name].deployments
-    outdated = {NODE_RELEASE: status.message for status in deployments.values() if OLD_RELEASE in status.message}
-    return replace(read_engine_status(deployments["Engine"]), node_failures=outdated | node_failures())
+    failures = node_failures()
+    if outdated := [status.message for status in deployments.values() if OLD_RELEASE in status.message]:
+        failures[NODE_RELEASE] = outdated[0]
+    return replace(read_engine_status(deployments["Engine"]), node_failures=failures)
 
 
 def read_engine_status(status: DeploymentStatusOverview) -> EngineStatus:

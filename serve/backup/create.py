@@ -14,6 +14,7 @@ from typing import Any
 import sqlalchemy as sa
 
 from magicid import __version__, schema, storage
+from magicid._node_check.folders import MARKERS
 from magicid.errors import StorageError
 from magicid.runs import ledger
 from magicid.runs.directory import Run
@@ -174,7 +175,7 @@ def _copy_denials(run: Run, location: str, earlier_copy: str | None, *, keep_rem
 def _copy(source: str, parts: Iterable[str], location: str, folder: str) -> _Index:
     """Copy files and folders of `source` to a folder of the backup."""
     names = [f"{part}/{name}".strip("/") for part in parts for name in storage.list_relative(join(source, part))]
-    return _copy_files(source, names, location, folder)
+    return _copy_files(source, [name for name in names if not name.startswith(MARKERS)], location, folder)
 
 
 def _copy_files(source: str, names: Iterable[str], location: str, folder: str) -> _Index:

@@ -1,8 +1,8 @@
 """Holds a starting process back until its node has passed the checks.
 
-One API process is the leader. It keeps writing new markers into the database, the clip storage and the run, and every
-process that starts on another node must find them. If the leader is lost, its markers stay valid and another API process
-takes over, so no check depends on one host. A process that has passed is not checked again.
+The first API process becomes the leader. It keeps writing new markers into the database, the clip storage and the run,
+and every process that starts on another node must find them. If the leader is lost, its markers stay valid and another
+process that has passed takes over, so no check depends on one host. A process that has passed is not checked again.
 """
 
 from __future__ import annotations
@@ -22,12 +22,16 @@ from serve.nodes.roles import Role
 from serve.readiness import NODE_CLIPS, NODE_DATABASE, NODE_RUN, TIME_LIMIT_S
 
 RETRY_S = 2.0
-_FIRST_RETRY_S = 0.1
+_FIRST_RETRY_S = 0.25  # The pause until a failure has been reported.
 # Markers are replaced regularly, so that a copy of a store does not pass, and sooner while a process is waiting.
 _RENEW_S, _RENEW_FOR_WAITING_S = 60.0, 5.0
 # A failure is reported once it has outlasted a renewal, because a restore or a second cluster can replace a marker.
 _GRACE_S = 10.0
 _log = logging.getLogger("magicid.serve")
+
+
+class _NoMarkersYet(Exception):
+    """The first API process is still starting, which is not this node's failure."""
 
 
 class Admission:
@@ -44,11 +48,9 @@ class Admission:
 
     def wait(self) -> None:
         """Block until the node passes, because Ray Serve would give up after three failed starts. See `attempt`."""
-        pause_s = _FIRST_RETRY_S
         while not self.attempt():
-            time.sleep(pause_s)
-            pause_s = min(1.2 * pause_s, RETRY_S)
-        if self._role.may_lead:
+            time.sleep(RETRY_S if self._logged else _FIRST_RETRY_S)
+        if self._role.uses_stores:
             threading.Thread(target=self._keep_leading, name="node-markers", daemon=True).start()
 
     def attempt(self) -> bool:
@@ -60,11 +62,14 @@ class Admission:
         """
         try:
             models = self._check()
+        except _NoMarkersYet:
+            self._registry.report(self._name, Process())
+            return False
         except NodeError as error:
             is_outage = isinstance(error.__cause__, StorageError)
-            if self._role.may_lead and error.code and not is_outage and not self._registry.markers():
+            if self._role.starts_first and not is_outage and not self._working():
                 raise
-            self._failing_since = min(self._failing_since, time.monotonic()) if error.code else math.inf
+            self._failing_since = min(self._failing_since, time.monotonic())
             if time.monotonic() >= self._failing_since + _GRACE_S:
                 self._report_failure(error)
             else:
@@ -97,8 +102,11 @@ class Admission:
 
     def _check(self) -> tuple[Model, ...]:
         self._checks.check_release(self._release)
+        if self._role.uses_stores and not self._role.starts_first and not self._working():
+            raise _NoMarkersYet
         if self._role.recognises_faces:
-            self._checks.check_recogniser()
+            with self._time_limit(NODE_RUN, "the run's storage"):
+                self._checks.check_recogniser()
         if not self._role.uses_stores:
             return ()
         with self._time_limit(NODE_DATABASE, "the database"):
@@ -110,21 +118,24 @@ class Admission:
                 of_run = self._checks.run_models()
             models = self._checks.check_video_model(of_run)  # A cold node hashes for minutes, so this has no limit.
 
-        working = [process for process in self._registry.processes() if process.uses_stores]
-        if not working and self._role.may_lead and self._registry.try_to_lead(self._name):
+        working = self._working()
+        if not working and self._role.starts_first and self._registry.try_to_lead(self._name):
             self._registry.publish(Markers(node=self._checks.node))  # Those of an earlier deployment do not count.
             return models
         if not working or not (markers := self._registry.markers()):
-            raise NodeError("no API process has started yet", "wait for it")
+            raise _NoMarkersYet
         if markers.node != self._checks.node:
             self._check_stores(markers)
         if models and (others := [model for process in working for model in process.models if model not in models]):
             self._checks.check_video_model(others)
         return models
 
+    def _working(self) -> list[Process]:
+        return [process for process in self._registry.processes() if process.uses_stores]
+
     def _check_stores(self, markers: Markers) -> None:
         if not markers.database:
-            raise NodeError("the leader has not written its markers yet", "wait for it")
+            raise _NoMarkersYet
         with self._time_limit(NODE_DATABASE, "the database"):
             self._checks.check_database(markers)
         with self._time_limit(NODE_CLIPS, "the clip storage"):
@@ -146,7 +157,7 @@ class Admission:
             timer.join()
 
     def _report_failure(self, error: NodeError) -> None:
-        self._failing_since = -math.inf
+        self._failing_since = -math.inf  # After a hang, the next failure gets no grace period.
         self._registry.report(self._name, Process(failure=error.code, cause=str(error)))
         if str(error) != self._logged:
             self._logged = str(error)

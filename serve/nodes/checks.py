@@ -12,12 +12,12 @@ from magicid import recipe, storage
 from magicid._node_check import Model, NodeError, SharedFolder, describe_models, naming_node, release_error
 from magicid._node_check.models import VIDEO_MODEL
 from magicid.errors import BackboneError, RecipeError, StorageError
+from magicid.models import locations
 from magicid.runs.directory import Run
 from magicid.runs.reward_models import REWARD_MODELS
 from magicid.version import VERSION
-from serve.database import UNAVAILABLE_ERRORS, dialect_insert, outage_reason
+from serve.database import UNAVAILABLE_ERRORS, Database, dialect_insert, outage_reason
 from serve.nodes.registry import Markers
-from serve.parts import open_database, open_signer
 from serve.readiness import NODE_CERTIFICATE, NODE_CLIPS, NODE_DATABASE, NODE_MODEL, NODE_RELEASE, NODE_RUN
 from serve.settings import ServeSettings
 from serve.tables import secrets
@@ -40,6 +40,8 @@ class NodeChecks:
 
     def check_certificate(self) -> None:
         """Check that this node can sign videos and images."""
+        from serve.parts import open_signer
+
         try:
             with self._failing_as(NODE_CERTIFICATE):
                 open_signer(self._settings)
@@ -57,6 +59,7 @@ class NodeChecks:
 
     def check_video_model(self, expected: Iterable[Model]) -> tuple[Model, ...]:
         """Compare this node's video model with each expected one, and return its own description."""
+        locations._cached_fingerprint.cache_clear()  # The files may have been repaired. Stored hashes are reused.
         with self._failing_as(NODE_MODEL):
             loaded = recipe.load(self._settings.recipe)
             for model in dict.fromkeys(expected):
@@ -76,12 +79,12 @@ class NodeChecks:
     def connect(self) -> None:
         """Check that the database can be opened, which also migrates it."""
         with self._failing_as(NODE_DATABASE):
-            open_database(self._settings.database_url)
+            self._database()
 
     def check_database(self, markers: Markers) -> None:
         """Check that this node's database holds the marker."""
         with self._failing_as(NODE_DATABASE):
-            database = open_database(self._settings.database_url)
+            database = self._database()
             with database.reading() as connection:
                 found = connection.scalar(sa.select(secrets.c.value).where(secrets.c.name == _MARKER_ROW))
             if found != markers.database.encode():
@@ -121,9 +124,14 @@ class NodeChecks:
             markers.database = self._mark_database()
         return markers
 
+    def _database(self) -> Database:
+        from serve.parts import open_database  # This imports the whole API, which the photo check does not need.
+
+        return open_database(self._settings.database_url)
+
     def _mark_database(self) -> str:
         marker = uuid.uuid4().hex
-        with open_database(self._settings.database_url).session() as connection:
+        with self._database().session() as connection:
             insert = dialect_insert(connection, secrets).values(name=_MARKER_ROW, value=marker.encode())
             connection.execute(insert.on_conflict_do_update(index_elements=["name"], set_={"value": marker.encode()}))
         return marker

@@ -1,4 +1,4 @@
-"""Keeps the processes that always run off GPU nodes, which they would keep rented and which are often spot instances."""
+"""Keeps the processes that always run off GPU nodes, which they would keep rented, and which may be reclaimed."""
 
 from __future__ import annotations
 

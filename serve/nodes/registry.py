@@ -29,7 +29,7 @@ class Process(BaseModel):
 
 
 class Markers(BaseModel):
-    """What the API process on `node` has written into its stores. A folder is None if it could not be written.
+    """What the leader on `node` has written into its stores. A folder is None if it could not be written.
 
     Attributes:
         database: A random value in the database.

@@ -13,17 +13,17 @@ class Role:
         uses_stores: It needs the shared database, clip storage and run.
         serves_videos: It also needs the video model and the signing certificate.
         recognises_faces: It computes face embeddings, which must be comparable with the run's.
-        may_lead: Its stores can be the reference for the others. Only the API leads, so that it can report failures.
+        starts_first: Its stores are the reference for the others. This suits the API, which reports their failures.
     """
 
     uses_stores: bool = False
     serves_videos: bool = False
     recognises_faces: bool = False
-    may_lead: bool = False
+    starts_first: bool = False
 
 
 ROLES = {
-    "Api": Role(uses_stores=True, serves_videos=True, may_lead=True),
+    "Api": Role(uses_stores=True, serves_videos=True, starts_first=True),
     "Dispatcher": Role(uses_stores=True),
     # A replica starts its other ranks after the check, on its own node.
     "Engine": Role(uses_stores=True, serves_videos=True, recognises_faces=True),

@@ -329,3 +329,18 @@ def test_a_withdrawal_stops_a_video_before_its_next_candidate_and_before_it_is_s
     assert replica.outcomes(judge=judge_of(verified=False)) == ["not_consented"]
     assert (replica.jobs.get(job.id, "t").status, replica.sampler.admitted, replica.clips.kept) == (FAILED, [0], {})
     assert replica.gpu_seconds() == (3 if error else 4)
+
+
+@pytest.mark.process_timing
+def test_a_worker_whose_lease_renewal_hangs_fails_its_health_check(replica, monkeypatch):
+    hangs, may_respond = threading.Event(), threading.Event()
+    replica.start(take=0)
+    monkeypatch.setattr(replica.worker._claims, "renew_leases", lambda: (hangs.set(), may_respond.wait(60)))
+    assert hangs.wait(60)
+    replica.worker.check_health()
+    monkeypatch.setattr("serve.replica.worker.STALLED_S", 0)
+    with pytest.raises(TimeoutError, match="leases"):
+        replica.worker.check_health()
+    may_respond.set()
+    replica.queue()
+    assert replica.worker.take() is None
