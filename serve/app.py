@@ -33,7 +33,7 @@ from serve.moderation import deployment as moderation_deployment
 from serve.moderation.checks import startup_warning
 from serve.moderation.deployment import RemoteChecks
 from serve.nodes.deployments import OLD_RELEASE, checked, node_failures
-from serve.nodes.placement import on_cpu_node
+from serve.nodes.placement import on_cpu_node, spread_over_cpu_nodes
 from serve.readiness import CLUSTER, MACHINE, MODEL, NODE_RELEASE, TIME_LIMIT_S, BackgroundCheck, EngineStatus, refresh
 from serve.replica.deployment import EngineReplica, is_alive
 from serve.replica.ranks.placement import check_split, replica_resources
@@ -219,16 +219,15 @@ def app(arguments: dict[str, Any]) -> Application:
     )(DispatcherReplica)
     api = serve.deployment(
         name="Api",
-        num_replicas=settings.api_replicas,
         max_ongoing_requests=1000,  # Full queues of `serve.slow_work` must leave room for other requests.
-        ray_actor_options=on_cpu_node(API_CPUS),
+        **spread_over_cpu_nodes(API_CPUS, settings.api_replicas),
     )(Api)
 
     def bind(deployment: Deployment, *parameters: object) -> Application:
         return checked(deployment, values).bind(*parameters)
 
     photo_check = bind(photo_deployment.deployment(settings), settings.recipe) if settings.enrolment else None
-    moderator = moderation_deployment.deployment(settings, on_cpu_node(MODERATION_CPUS))
+    moderator = moderation_deployment.deployment(spread_over_cpu_nodes(MODERATION_CPUS, settings.api_replicas))
     moderation = bind(moderator, values) if settings.moderation else None
     engine = bind(replicas, values, moderation)
     return bind(api, values, bind(dispatcher, values, engine, moderation), photo_check, moderation)

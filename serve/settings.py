@@ -5,6 +5,7 @@ Example: `serve run serve.app:app recipe=...`
 
 from __future__ import annotations
 
+import logging
 import os
 from contextlib import suppress
 from pathlib import Path
@@ -256,6 +257,11 @@ def load(values: dict[str, Any]) -> ServeSettings:
     Raises:
         RecipeError: A setting is unknown or invalid. The message names its key.
     """
+    if "://" in str(values.get("data", "")):  # An error would lock out the endpoints that already use that folder.
+        logging.getLogger("magicid.serve").warning(
+            "data is a URL, but the default database and certificate go into a local folder of that name; "
+            "give data a local path, and put the URL into clips"
+        )
     if secret := os.environ.get(SECRET_VARIABLE):
         values = {"webhook_secret": secret, **values}
     try:

@@ -59,14 +59,13 @@ class ModerationReplica:
             return ModerationUnavailable(error.problem, error.action)
 
 
-def deployment(settings: ServeSettings, actor_options: dict[str, Any]) -> Deployment:
-    """Return the deployment, whose argument is the settings as plain values."""
+def deployment(placement: dict[str, Any]) -> Deployment:
+    """Return the deployment, whose argument is the settings as plain values. `placement` has further options."""
     return serve.deployment(
         name=NAME,
-        num_replicas=settings.api_replicas,
         max_ongoing_requests=_MAX_CHECKS,
         graceful_shutdown_wait_loop_s=0.5,
-        ray_actor_options=actor_options,
+        **placement,
     )(ModerationReplica)
 
 

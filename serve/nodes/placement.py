@@ -9,15 +9,16 @@ from ray.util import accelerators
 
 CPU_GROUP = "door"  # KubeRay labels each node with the name of its worker group.
 _ACCELERATOR = "ray.io/accelerator-type"
+_ANYWHERE: dict[str, Any] = {"label_selector": {}}
 
 
 def on_cpu_node(cpus: float) -> dict[str, Any]:
     """Return actor options that prefer a node of `CPU_GROUP`, then any node without a GPU, and then any node.
 
-    Ray applies them at every restart, and Ray Serve spreads a deployment's replicas over the preferred nodes.
+    Ray applies them at every restart.
     """
     # A selector cannot ask for the absence of a label, so it lists the GPU types and GPU nodes that are known now.
-    gpu_nodes = [node for node in ray.nodes() if node["Resources"].get("GPU")] if ray.is_initialized() else []
+    gpu_nodes = [node for node in _nodes() if node["Resources"].get("GPU")]
     types = {value for name, value in vars(accelerators.accelerators).items() if name.startswith(("NVIDIA", "AMD"))}
     types |= {node["Labels"][_ACCELERATOR] for node in gpu_nodes if _ACCELERATOR in node["Labels"]}
     excluded = {_ACCELERATOR: types, "ray.io/node-id": {node["NodeID"] for node in gpu_nodes}}
@@ -25,5 +26,25 @@ def on_cpu_node(cpus: float) -> dict[str, Any]:
     return {
         "num_cpus": cpus,
         "label_selector": {"ray.io/node-group": CPU_GROUP},
-        "fallback_strategy": [{"label_selector": without_gpu}, {"label_selector": {}}],
+        "fallback_strategy": [{"label_selector": without_gpu}, _ANYWHERE],
     }
+
+
+def spread_over_cpu_nodes(cpus: float, replicas: int) -> dict[str, Any]:
+    """Return deployment options that give each replica its own CPU node, if the cluster has enough of them now.
+
+    A lost replica then waits for a new CPU node. Otherwise it would join another for good, because Ray Serve never
+    rebalances, and the next loss would end both.
+    """
+    actor = on_cpu_node(cpus)
+    options = {"num_replicas": replicas, "ray_actor_options": actor}
+    cpu_nodes = sum(node["Resources"].get("CPU", 0) >= cpus and not node["Resources"].get("GPU") for node in _nodes())
+    if 1 < replicas <= cpu_nodes:
+        actor["fallback_strategy"].remove(_ANYWHERE)
+        options["max_replicas_per_node"] = 1
+    return options
+
+
+def _nodes() -> list[dict[str, Any]]:
+    """Return the live nodes. `serve run` with an import path sees none, because it connects only later."""
+    return [node for node in ray.nodes() if node["Alive"]] if ray.is_initialized() else []

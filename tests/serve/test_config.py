@@ -60,6 +60,13 @@ def test_an_origin_that_no_browser_would_send_is_rejected_at_startup(origin: str
     assert advice in caught.value.problem
 
 
+def test_a_url_as_the_local_data_folder_causes_a_warning(caplog) -> None:
+    settings.load({"clips": "s3://bucket/clips"})
+    assert not caplog.text
+    settings.load({"data": "s3://bucket/data"})
+    assert "give data a local path" in caplog.text
+
+
 def test_the_dashboard_queries_only_metrics_that_exist() -> None:
     board = json.loads((ROOT / "cluster/grafana/magicid.json").read_text())
     queried = set(

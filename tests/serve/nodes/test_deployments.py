@@ -5,6 +5,7 @@ import sys
 
 import pytest
 import yaml
+from ray import cloudpickle
 from ray.serve._private.build_app import build_app
 
 from magicid.version import VERSION
@@ -44,12 +45,36 @@ def test_the_permanent_deployments_prefer_the_cpu_group_but_run_anywhere(built, 
 
 def test_gpus_that_ray_does_not_list_are_avoided_if_the_cluster_has_them(monkeypatch):
     nodes = [
-        {"NodeID": "aa", "Resources": {"CPU": 2}, "Labels": {}},
-        {"NodeID": "bb", "Resources": {"GPU": 1}, "Labels": {}},
-        {"NodeID": "cc", "Resources": {"GPU": 1}, "Labels": {"ray.io/accelerator-type": "GeForce-RTX-5090"}},
+        {"Alive": True, "NodeID": "aa", "Resources": {"CPU": 2}, "Labels": {}},
+        {"Alive": True, "NodeID": "bb", "Resources": {"GPU": 1}, "Labels": {}},
+        {
+            "Alive": True,
+            "NodeID": "cc",
+            "Resources": {"GPU": 1},
+            "Labels": {"ray.io/accelerator-type": "GeForce-RTX-5090"},
+        },
     ]
     monkeypatch.setattr("ray.is_initialized", lambda: True)
     monkeypatch.setattr("ray.nodes", lambda: nodes)
     selector = placement.on_cpu_node(1)["fallback_strategy"][0]["label_selector"]
     assert selector["ray.io/node-id"] == "!in(bb,cc)"
     assert {"GeForce-RTX-5090", "H100"} < set(selector["ray.io/accelerator-type"].split(","))
+
+
+@pytest.mark.parametrize(("cpu_nodes", "replicas", "is_spread"), [(2, 2, True), (1, 2, False), (2, 1, False)])
+def test_replicas_get_separate_cpu_nodes_if_there_are_enough(monkeypatch, cpu_nodes, replicas, is_spread):
+    resources = [{}, {"CPU": 8, "GPU": 1}, *[{"CPU": 2}] * cpu_nodes]
+    nodes = [{"NodeID": "aa", "Resources": each, "Labels": {}} for each in resources]
+    monkeypatch.setattr(placement, "_nodes", lambda: nodes)
+    options = placement.spread_over_cpu_nodes(0.2, replicas)
+    assert (options.get("max_replicas_per_node") == 1) == is_spread
+    assert ({"label_selector": {}} not in options["ray_actor_options"]["fallback_strategy"]) == is_spread
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")  # Only Ray Serve awaits its destructor.
+def test_the_pickled_api_class_checks_its_node_before_it_starts(built, monkeypatch):
+    calls = []
+    monkeypatch.setattr(deployments, "wait_for_check", lambda name, *_: calls.append((name, hasattr(api, "settings"))))
+    api = object.__new__(cloudpickle.loads(cloudpickle.dumps(built["Api"].func_or_class)))
+    asyncio.run(api.__init__({"recipe": "demo"}, None))
+    assert (calls, api.settings.recipe) == ([("Api", False)], "demo")
