@@ -50,7 +50,7 @@ def site_with_deleted_people(folder: Path, count: int) -> Site:
     site = Site(folder)
     first = site.create(site.a)
     ok(site.a.delete(f"/v1/identities/{first}"))
-    hashes, names = site.endpoint.deleter.enrolments.hashes, [f"enrolled-{number:016x}" for number in range(1, count)]
+    hashes, names = site.endpoint.enrolments.hashes, [f"enrolled-{number:016x}" for number in range(1, count)]
     kept, erased, events = hashes.of(first), folder / "run" / TOMBSTONES, folder / "run/consent/events"
     for name in names:
         shutil.copy(erased / f"{id_hash(first)}.json", erased / f"{id_hash(name)}.json")

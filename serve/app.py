@@ -130,10 +130,9 @@ def open_reconciler(settings: ServeSettings) -> Callable[[], None]:
 
 def open_deletion_resumer(settings: ServeSettings) -> Callable[[], None]:
     """Return the function that continues the pending deletions."""
-    from serve.parts import open_deleter, open_enrolments, open_tenants
+    from serve.parts import open_deleter, open_tenants
 
-    enrolments, _ = open_enrolments(settings, recipe.load(settings.recipe))
-    return open_deleter(settings, enrolments, open_tenants(settings)).resume_all
+    return open_deleter(settings, recipe.load(settings.recipe), open_tenants(settings)).resume_all
 
 
 def open_block_audit(settings: ServeSettings) -> Callable[[], None]:

@@ -17,9 +17,8 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from magicid.errors import StorageError
 from magicid.evaluation.verified import LOW_VERIFIED_RATE
 from serve.database import UNAVAILABLE_ERRORS
-from serve.deletion.removal import Failures, remove_files
+from serve.deletion import remove_expired
 from serve.readiness import CLIPS, MODERATION
-from serve.records.deletion.removals import EXPIRED
 from serve.records.jobs import JobStore
 from serve.records.queue_statistics import TenantQueue
 from serve.settings import ServeSettings
@@ -189,9 +188,7 @@ class Dispatcher:
 
     def expire(self) -> None:
         """Remove expired videos and attempts. `resume_deletions` also retries the files that cannot be removed."""
-        if expired := self.jobs.expired():
-            self.jobs.forget([job.id for job in expired])
-            remove_files(self.jobs.removals, self.settings.adapters, self.settings.clips_location, Failures(), EXPIRED)
+        remove_expired(self.settings, self.jobs)
         self.jobs.rejected_attempts.remove_expired()
 
 

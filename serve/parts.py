@@ -12,7 +12,6 @@ from magicid.errors import RecipeError
 from magicid.models import locations
 from magicid.moderation import labels, policy
 from magicid.recipe import Recipe
-from magicid.runs.directory import Run
 from magicid.storage import check_writable
 from serve import webhooks
 from serve.api.call import Parts
@@ -21,13 +20,12 @@ from serve.api.links import Links
 from serve.catalog import Catalog
 from serve.catalog.models import REFRESH_S
 from serve.database import Database
-from serve.deletion.people import Deleter
+from serve.deletion import Deleter
 from serve.enrolment.photo_check import InProcessPhotoChecks, PhotoChecks
 from serve.moderation.checks import ContentChecks, Moderation, PolicyChecks, probe
 from serve.readiness import EngineStatus, ReadinessChecks
 from serve.records import usage
 from serve.records.audit import AuditLog
-from serve.records.deletion.deletion_requests import DeletionRequestStore
 from serve.records.enrolment_photos import PhotoStore
 from serve.records.enrolments import EnrolmentLimits, EnrolmentStore
 from serve.records.jobs import JobStore
@@ -88,19 +86,11 @@ def open_enrolments(settings: ServeSettings, loaded_recipe: Recipe) -> tuple[Enr
     return store, PhotoStore(database, photo_limits.max_photos)
 
 
-def open_deleter(settings: ServeSettings, enrolments: EnrolmentStore, tenants: TenantStore) -> Deleter:
-    """Return the component that deletes people. It shares the stores, so that it clears the caller's key cache."""
+def open_deleter(settings: ServeSettings, loaded_recipe: Recipe, tenants: TenantStore) -> Deleter:
+    """Return the deletion service. It shares the tenant store, so that it clears the caller's key cache."""
     database = open_database(settings.database_url)
-    return Deleter(
-        run=Run(settings.adapters),
-        clips_location=settings.clips_location,
-        catalog_s=REFRESH_S,
-        requests=DeletionRequestStore(database),
-        jobs=open_jobs(settings),
-        tenants=tenants,
-        enrolments=enrolments,
-        audit=AuditLog(database),
-    )
+    enrolments, photos = open_enrolments(settings, loaded_recipe)
+    return Deleter(settings, database, open_jobs(settings), tenants, enrolments, photos, REFRESH_S)
 
 
 def open_signer(settings: ServeSettings) -> Signer:
@@ -176,6 +166,6 @@ def open_parts(
         enrolments=enrolments,
         photos=photos,
         photo_checks=photo_checks or InProcessPhotoChecks(loaded_recipe),
-        deleter=open_deleter(settings, enrolments, tenants),
+        deleter=open_deleter(settings, loaded_recipe, tenants),
         moderation=moderation,
     )

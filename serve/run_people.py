@@ -19,9 +19,25 @@ class Ownership:
     identity_id: str
     owners: set[str]
     is_published: bool = False
+    enrolled_as: str = ""  # The owner's id for an enrolled person.
 
 
-def find_owners(run: Run, jobs: JobStore, requested_id: str, sender: Sender) -> Ownership | None:
+class NotDeletable(Exception):
+    """The id is unknown, or the sender has no authority over the person who was `found`."""
+
+    def __init__(self, found: Ownership | None) -> None:
+        self.found = found
+
+
+def find_deletable(run: Run, jobs: JobStore, requested_id: str, sender: Sender) -> Ownership:
+    """Return a person if the sender may take down them and their photos. Raises NotDeletable."""
+    found = _find_owners(run, jobs, requested_id, sender)
+    if found and (sender.admin or found.owners == {sender.tenant}):
+        return found
+    raise NotDeletable(found)
+
+
+def _find_owners(run: Run, jobs: JobStore, requested_id: str, sender: Sender) -> Ownership | None:
     """Return a person's owners, or None if the id is unknown. The requested id does not become part of a path."""
     folders = adapters.list_folders(run.location)
     identity_id = ids.known_as(requested_id, folders)

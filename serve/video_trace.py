@@ -9,7 +9,8 @@ from magicid import storage
 from magicid.adapters import provenance
 from serve.database import Database
 from serve.records import origins
-from serve.records.lineages import Lineages
+from serve.records.deletion import cascade
+from serve.records.deletion.record import video_key
 from serve.records.origins import Origin
 
 Rows = list[tuple[str, str]]
@@ -60,7 +61,9 @@ def _describe(database: Database, origin: Origin, authentic: str) -> Rows:
         ("still stored", "yes" if origin.is_stored else "no"),
         ("authentic", authentic),
     ]
-    if showing := Lineages(database).videos_showing(origin.identity_id, origin.video_id):
+    with database.reading() as connection:
+        showing = cascade.find_videos(connection, video_key(origin.video_id), origin.identity_id, origin.video_id)
+    if showing:
         rows.append(("shown in", " ".join(job.id for job in showing)))
     if origin.lineage.photo_sha256:
         rows.append(("photo", origin.lineage.photo_sha256))

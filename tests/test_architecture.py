@@ -145,6 +145,46 @@ def test_only_the_permission_module_decides_whether_a_person_may_be_used() -> No
     assert wrong == []
 
 
+def deletion_internals_in(file: Path) -> set[str]:
+    """Return the deletion stores and steps that a file imports, or reaches through another object."""
+    tables = ("take_downs", "deferred_take_downs", "deletion_requests", "removals")
+    modules = ["serve.records.deletion", "magicid.deletion", "magicid.runs.deletions"]
+    modules += [f"serve.tables.{table}" for table in tables]
+    modules += [module for module in MODULES if module.startswith("serve.deletion.")]
+    found = {name for name in imported(file) for module in modules if f"{name}.".startswith(f"{module}.")}
+    attributes = {*tables, "discard_videos_of", "forget", "mark_deleted"}
+    used = {ast.unparse(node) for node in nodes_of(file) if isinstance(node, ast.Attribute) and node.attr in attributes}
+    return found | {name for name in used if not name.endswith("queues.removals")}  # That is a queue of slow work.
+
+
+def test_routes_and_the_dispatcher_delete_only_through_the_service() -> None:
+    files = [*(ROOT / "serve/api").rglob("*.py"), ROOT / "serve/dispatcher.py"]
+    assert [f"{file.relative_to(ROOT)} uses {name}" for file in files for name in deletion_internals_in(file)] == []
+
+
+def test_a_restore_uses_no_single_step_of_a_deletion() -> None:
+    """It may use the stores, because it copies their rows."""
+    steps = ("serve.deletion.", "magicid.deletion.", "serve.records.deletion.cascade")
+    used = {name for file in (ROOT / "serve/backup").rglob("*.py") for name in deletion_internals_in(file)}
+    assert {name for name in used if name.startswith(steps)} == set()
+
+
+@pytest.mark.parametrize(
+    ("source", "is_internal"),
+    [
+        ("call.jobs.take_downs.find()", True),
+        ("store = call.jobs.removals", True),
+        ("from serve.records.deletion import record", True),
+        ("from serve.deletion.media import Item", True),
+        ("from serve.tables import deletion_requests", True),
+        ("from serve.deletion import Deleter", False),
+    ],
+)
+def test_uses_of_deletion_internals_are_seen(source: str, is_internal: bool, tmp_path: Path) -> None:
+    (tmp_path / "module.py").write_text(source)
+    assert bool(deletion_internals_in(tmp_path / "module.py")) == is_internal
+
+
 def test_the_library_imports_neither_ray_nor_a_web_framework() -> None:
     frameworks = {"ray", "fastapi", "starlette", "flask"}
     found = []

@@ -125,5 +125,5 @@ def _metrics(request: Request) -> Response:
     parts = request.app.state.context.parts
     failures = parts.readiness.failures()
     work = None if DATABASE in failures else parts.jobs.open_work()
-    take_downs = {} if DATABASE in failures else parts.jobs.take_downs.count_unfinished()
+    take_downs = {} if DATABASE in failures else parts.deleter.count_unfinished()
     return Response(queue_metrics(work, parts.engine().alive, failures, take_downs), media_type=_PROMETHEUS_MEDIA_TYPE)

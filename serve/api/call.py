@@ -13,7 +13,7 @@ from fastapi import Depends, Path, Request
 from fastapi.security import HTTPAuthorizationCredentials, HTTPBearer
 
 from magicid.adapters.provenance import Signer
-from magicid.errors import MagicIDError, StorageError
+from magicid.errors import MagicIDError
 from magicid.operations.prompt_hints import unknown_words
 from magicid.people.consent import actor_of_key
 from magicid.recipe import Recipe
@@ -21,15 +21,14 @@ from serve.api.errors import ApiError
 from serve.api.limits import Limits
 from serve.api.links import Links
 from serve.api.models import Video
-from serve.catalog import Catalog, Refused
+from serve.catalog import Catalog
 from serve.clips import Clips
-from serve.deletion.people import Deleter
+from serve.deletion import Deleter, Sender
 from serve.enrolment.photo_check import PhotoChecks
 from serve.moderation.checks import Moderation
 from serve.previews import Previews
 from serve.readiness import EngineStatus, ReadinessChecks
 from serve.records.audit import AuditLog
-from serve.records.deletion.sender import Sender
 from serve.records.enrolment_photos import PhotoStore
 from serve.records.enrolments import EnrolmentStore
 from serve.records.jobs import JobStore
@@ -54,7 +53,7 @@ class Parts:
         engine: Returns the status of the GPU replicas.
         readiness: Reports failures that prevent videos from being generated.
         photo_checks: Accepts or rejects uploaded photos.
-        deleter: Deletes people from the run and from the database.
+        deleter: Deletes people, photos and videos.
         moderation: Applies the moderation policy; None if the endpoint has none.
     """
 
@@ -87,21 +86,10 @@ class Context:
         self.queues = WorkQueues()
 
     def check_permission(self, targets: Iterable[Target]) -> None:
-        """Do what `Catalog.check_permission` does, and deny at once a person whose deletion has been requested.
-
-        Raises:
-            StorageError: Also while a photo's take-down is deferred, because its videos are not known yet.
-        """
+        """Raise the errors of `Catalog.check_permission` and `Deleter.check_allowed` if a person is denied."""
         for target in targets:
             self.parts.catalog.check_permission([target])
-            if not target.identity_id:
-                continue
-            deferred = self.parts.jobs.take_downs.deferred.find(target.identity_id)
-            deferred = [each for each in deferred if each.sender.acts_for(target.owner)]
-            if any(not each.photo for each in deferred) or self.parts.deleter.requests.has(target.identity_id):
-                raise Refused(f"{target.identity_id} was deleted", "choose another model from GET /v1/models")
-            if deferred:
-                raise StorageError("the take-down of a photo waits for the storage", "retry in a minute")
+            self.parts.deleter.check_allowed(target)
 
 
 @dataclass(frozen=True)

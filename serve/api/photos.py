@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import partial
 from typing import Annotated
 
 from fastapi import APIRouter, Path, Query, Request
@@ -15,9 +14,8 @@ from magicid import storage
 from magicid.clips.prompts import for_class
 from magicid.people import enrolment_queue, permission
 from magicid.people.lists.rows import LONGEST_TEXT
-from magicid.people.taken_down import person_key, photo_key
 from magicid.runs.directory import Run
-from serve.api import enrolled, model_photos, moderation, photo_body, photo_takedown, reenrolment, thumbnails
+from serve.api import deletion, enrolled, model_photos, moderation, photo_body, reenrolment, thumbnails
 from serve.api.call import Authorized, Call
 from serve.api.enrolled import IdentityId
 from serve.api.enrolment_models import UploadedPhoto
@@ -25,8 +23,6 @@ from serve.api.errors import field_error
 from serve.api.texts import PlainText
 from serve.enrolment.odd_photos import ODD_PHOTO
 from serve.enrolment.photo_check import MESSAGES, Verdict
-from serve.records.deletion.removals import Removal
-from serve.records.deletion.take_downs import AdminsTakeDown
 from serve.records.enrolment_photos import Photo
 from serve.records.enrolment_rows import Enrolment, EnrolmentError, UnknownIdentity
 from serve.records.enrolments import check_consent
@@ -84,7 +80,7 @@ async def upload_photo(
     )
 
 
-router.include_router(photo_takedown.router)  # The OpenAPI document lists the routes in this order.
+router.include_router(deletion.router)  # The OpenAPI document lists the routes in this order.
 router.include_router(thumbnails.router)
 router.include_router(model_photos.router)
 
@@ -120,19 +116,8 @@ def _store(call: Call, enrolment: Enrolment, name: str, caption: str, data: byte
     run, identity_id = Run(call.context.settings.adapters), enrolment.identity_id
     uri = enrolment_queue.new_upload_uri(identity_id)
     with stored_file(run, identity_id, uri, data) as sha256:
-        item = photo_key(person_key(enrolment.tenant, identity_id), sha256)
-        lift = partial(call.jobs.take_downs.lift, call.sender, identity_id, item)
-        photo, photos = Photo(name, uri, sha256, len(data), caption), call.context.parts.photos
-        try:
-            is_stored, unused = photos.put(identity_id, photo, verdict.fingerprint, verdict.thumbnail, lift)
-            code = "" if is_stored else "duplicate_photo"
-        except AdminsTakeDown:
-            code, unused = "photo_taken_down", uri
-    if unused:
-        storage.remove(run.path(unused))
-        call.jobs.removals.finish([Removal(unused, True, [unused])])
-    call.jobs.take_downs.copy_to_run(run.location, item=item)
-    return code
+        photo = Photo(name, uri, sha256, len(data), caption)
+        return call.context.parts.deleter.admit_upload(call.sender, enrolment, photo, verdict)
 
 
 @contextmanager

@@ -23,9 +23,9 @@ from serve.api.lora import Lora
 from serve.api.model_photos import authorize_photos, training_photo_paths
 from serve.api.models import CreateVideo, ExtendVideo
 from serve.api.prompt_tags import read_tags
+from serve.deletion import Deleter
 from serve.enrolment import verification
 from serve.enrolment.fingerprints import Fingerprint
-from serve.records.deletion.take_downs import is_source_gone
 from serve.records.enrolment_rows import Enrolment
 from serve.records.jobs import NotFound
 from serve.schema import COMPLETED, FAILED, Job, ScaledTarget, Source, Target
@@ -67,7 +67,7 @@ def resolve(call: Call, body: CreateVideo) -> Resolved:
 
 def check_still_available(connection: sa.Connection, job: Job) -> None:
     """In the transaction that creates a job, raise as `resolve` does if its source was taken down since."""
-    if (source := job.request.source) and is_source_gone(connection, job):
+    if (source := job.request.source) and Deleter.is_source_gone(connection, job):
         raise _unknown_photo() if source.kind == "photo" else NotFound("the video was deleted", "choose another one")
 
 

@@ -18,6 +18,7 @@ from fastapi.concurrency import run_in_threadpool
 from serve.api import own_ids, sources
 from serve.api.body import EXTENSIONS, read_body
 from serve.api.call import Authorized, Call, VideoId
+from serve.api.deletion import Cascade, deleting
 from serve.api.errors import ApiError
 from serve.api.idempotency import check_same_request
 from serve.api.models import (
@@ -34,7 +35,6 @@ from serve.api.models import (
 from serve.api.moderation import check_field
 from serve.api.prompt_tags import without_tags
 from serve.api.retries import AuthorizedAttempt, IdempotencyKey, RetryCount, track_attempt
-from serve.api.takedown import Cascade, take_down_video
 from serve.api.texts import Name
 from serve.api.video_validation import validate
 from serve.records.job_limits import CapacityError
@@ -207,7 +207,8 @@ async def delete_video(call: Authorized, video_id: VideoId, cascade: Cascade = F
 
     Its continuations hold copies of its frames, and the response names them.
     """
-    result = await take_down_video(call, video_id, cascade=cascade)
+    with deleting(call) as deleter:
+        result = await deleter.delete_video(call.sender, video_id, call.context.queues.removals, cascade=cascade)
     return VideoDeleted(id=video_id, shown_in=result.shown_in, deleted_videos=result.deleted_videos)
 
 

@@ -6,9 +6,8 @@ same_run        refuses to restore into a run that is not the backup's
 folders         the layout of a backup, including those that the shell commands of earlier versions made
 files           copies files, and decides whether a restore keeps the file that it finds
 database_copy   copies the database to and from a SQLite file; `pg_dump` reads the dumps of earlier versions
-denials         keeps withdrawals, blocks and deletions in force
-take_downs      removes the rows of deleted photos and videos; `take_down_archive` packs their records
-archives        the format of that archive and of `deleted_people_archive`
+denials         restores the records of withdrawals, blocks and take-downs; `serve.deletion` applies the latter
+archives        the format of `take_down_archive` and `deleted_people_archive`, which pack these records
 later_rows      carries rows over from the database that a restore replaces
 run_files       restores the run, without its deleted people
 people, videos  make the restored rows agree with the run and with the clips

@@ -7,10 +7,9 @@ from typing import Any
 
 import sqlalchemy as sa
 
-from serve.backup.take_downs import mark_lifted
 from serve.records.audit import AuditEntry
 from serve.records.deletion.record import TakeDown
-from serve.records.deletion.take_downs import SELECT
+from serve.records.deletion.take_downs import SELECT, update_row
 from serve.records.tenants import rename_former_tenant
 from serve.tables import (
     attestations,
@@ -41,7 +40,8 @@ def carry_over(replaced: sa.Connection, restored: sa.Connection, now: float) -> 
     """
     for table in (retired_keys, enrolment_hashes, take_downs, removals):
         _add_missing(table, replaced, restored)
-    mark_lifted(restored, (TakeDown(*row) for row in replaced.execute(SELECT.filter_by(lifted=True))))
+    for row in replaced.execute(SELECT.filter_by(lifted=True)):
+        restored.execute(update_row(TakeDown(*row)).values(lifted=True))
     restored.execute(sa.delete(removals).where(~removals.c.in_run))  # The restore itself decides which clips stay.
     _add_enrolments(replaced, restored)
     later_log = _add_audit_entries(replaced, restored)

@@ -33,15 +33,14 @@ from serve.backup import (
     pg_dump,
     run_files,
     same_run,
-    take_downs,
     videos,
 )
 from serve.backup.folders import Backup, Hashes
 from serve.database import Database
+from serve.deletion import reapply_after_restore, remove_restored_people
 from serve.enrolment import consent
 from serve.records import enrolment_rows
 from serve.records.audit import AuditEntry
-from serve.records.deletion import personal_data
 from serve.records.enrolments import EnrolmentLimits, EnrolmentStore
 from serve.settings import ServeSettings
 from serve.tables import audit, enrolments
@@ -93,7 +92,7 @@ def restore(
         with restored.session() as connection:
             log = _denial_log(connection)
             denials.restore_take_downs(run.location, copies, report)
-            taken_down = take_downs.apply(connection, run.location, report)
+            taken_down = reapply_after_restore(connection, run.location, report)
             deleted = run_files.restore(backup, run, copies, log, taken_down, report)
             clips = settings.clips_location
             unused = videos.restore(connection, backup, clips, log, lambda name: id_hash(name) in deleted, report)
@@ -193,11 +192,7 @@ def _correct_people(
     connection: sa.Connection, run: Run, outdated: Collection[str], now: float, report: Callable[[str], None]
 ) -> None:
     """Remove the rows of the deleted people, and make the enrolments agree with the run."""
-    for table in personal_data.TABLES.values():
-        for column in () if table.retained else table.columns:
-            for identity_id in connection.execute(sa.select(column).distinct()).scalars().all():
-                if identity_id and id_hash(identity_id) in outdated:
-                    personal_data.remove_person(connection, identity_id)
+    remove_restored_people(connection, outdated)
     state = people.read_state(run)
     refusals = permission.read(run.location)
     people.free_names(connection)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping
 
 from magicid import adapters, storage
-from magicid.deletion import sweep
 from magicid.people.blocks import id_hash
 from magicid.runs import deletions, layout
 from magicid.runs.directory import Run, identity_uri
@@ -13,7 +12,7 @@ from magicid.storage import join
 from serve.backup import denials, files, people
 from serve.backup.create import LEDGER, RUN_PARTS
 from serve.backup.folders import Backup, Hashes
-from serve.deletion.removal import Failures
+from serve.deletion import finish_after_restore
 from serve.records.audit import AuditEntry
 
 _MAX_NAMED = 10  # Naming every adapter of a large lost run would hide the other warnings.
@@ -32,7 +31,7 @@ def restore(
     Args:
         copies: The result of `denials.run_copies`.
         taken_down: The paths of uploads that must not return.
-        report: Receives warnings about the people who are erased from the run, and the adapters that return to it.
+        report: Receives warnings about the people who are removed from the run, and the adapters that return to it.
 
     Raises:
         StorageError: A file cannot be read, written or removed, or its backup is damaged.
@@ -47,7 +46,7 @@ def restore(
     deleted = outdated & recorded.outdated_in(run.location)
     for identity_id in sorted(present):
         if id_hash(identity_id) in deleted:
-            report(f"warning {identity_id} is erased from the run, because that id was deleted")
+            report(f"warning {identity_id} is removed from the run, because that id was deleted")
     recorded.write_tombstones(deleted)
 
     _report_returning_adapters(backup, run, outdated, report)
@@ -57,11 +56,7 @@ def restore(
     for identity_id in people.read_state(run).names:  # The ledger and the consent files may name them again.
         if id_hash(identity_id) in deleted:
             deletions.request(run, identity_id)
-    failures = Failures()
-    for identity_id in deletions.pending(run):
-        with failures.logged():
-            sweep.finish_as_driver(run.location, identity_id)
-    failures.raise_first()
+    finish_after_restore(run)
     return outdated
 
 

@@ -1,4 +1,4 @@
-"""Refuses to restore into a run that is not the backup's, where the backup's deletions would erase other people.
+"""Refuses to restore into a run that is not the backup's, where the backup's deletions would remove other people.
 
 A run has no id, so it is recognised by its location and by its people's files.
 """

@@ -1,12 +1,26 @@
-"""The one rule by which people, photos and videos are taken down.
+"""Deletes people, photos and videos. A deletion is a take-down, which denies an item, and the removal of its files.
 
-1. One transaction stores the take-down with its audit entry. From then on, the database denies the item.
-2. A record goes into the run, where a restore finds it even if the database is lost. Because it follows the
-   transaction, no item is ever recorded and still served.
-3. The item's files wait in a queue, from which any process removes them in batches (`serve.deletion.removal`).
+Routes, the dispatcher and a restore use only the names that this package exports. `service` orders the steps:
 
-A person's record is their tombstone, and `people` adds the steps that only people need. If the run cannot be
-read to look up a manifest's person, the request itself is stored (`serve.records.deletion.deferred_take_downs`).
-
-Only a photo's take-down can be lifted, by its own sender or an admin. That also goes to the database first.
+1. Record. One transaction stores the take-down with its audit entry (`serve.records.deletion`). Only then does a record
+   go into the run, where a restore finds it even if the database is lost. A person's record is their tombstone.
+2. Deny. That transaction deletes the row of a photo or a video (`media`), and `Deleter.check_allowed` rejects a person.
+3. Carry out. Any process removes the queued files (`removal`). `people` adds the steps that only a person needs, and
+   calls `magicid.deletion` for their files in the run. `restore` applies the records to a restored backup.
 """
+
+from serve.deletion.removal import remove_expired
+from serve.deletion.restore import finish_after_restore, reapply_after_restore, remove_restored_people
+from serve.deletion.service import Deleter, Postponed
+from serve.records.deletion.sender import AdminsTakeDown, Sender
+
+__all__ = [
+    "AdminsTakeDown",
+    "Deleter",
+    "Postponed",
+    "Sender",
+    "finish_after_restore",
+    "reapply_after_restore",
+    "remove_expired",
+    "remove_restored_people",
+]

@@ -1,9 +1,9 @@
-"""Finds the photos and videos that a DELETE names, and denies them. This needs only the database."""
+"""Finds the photos and videos that a DELETE names, and takes them down in the database."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -12,14 +12,18 @@ import sqlalchemy as sa
 
 from magicid.people import blocks
 from magicid.people.taken_down import person_key, photo_key
-from serve.records import enrolment_rows, lineages
-from serve.records.audit import AuditLog
+from magicid.runs.directory import Run
+from serve.database import Database
+from serve.records import enrolment_rows
 from serve.records.deletion import removals
+from serve.records.deletion.cascade import find_videos
 from serve.records.deletion.record import TakeDown, label_key, video_key
 from serve.records.deletion.sender import Sender
+from serve.records.enrolment_photos import PhotoStore
 from serve.records.enrolment_rows import CANCELLED, TrainingInProgress
 from serve.records.enrolments import EnrolmentStore
 from serve.records.jobs import JobStore, NotFound
+from serve.run_people import Ownership, photo_hashes
 from serve.schema import Job
 
 _CANCELLED = "The training was cancelled, because one of its photos was deleted. Train again."
@@ -30,15 +34,13 @@ class Item:
     """A photo or a video that a request takes down.
 
     Attributes:
-        identity_id, part: See `lineages.videos_showing`.
-        reaches: Returns whether the request has authority over a video that contains the item.
+        identity_id, part: See `cascade.find_videos`.
         discard: Deletes the item's own row and writes the audit entry, in the take-down's transaction.
     """
 
     record: TakeDown
     identity_id: str | None
     part: str
-    reaches: Callable[[Job], bool]
     discard: Callable[[sa.Connection], None]
 
 
@@ -55,9 +57,11 @@ class Outcome:
 class MediaDeletion:
     """One request to take down a photo or a video and, with `cascade`, the videos that contain it."""
 
+    run: Run
+    database: Database
     jobs: JobStore
     enrolments: EnrolmentStore
-    audit: AuditLog
+    photos: PhotoStore
     sender: Sender
     cascade: bool
 
@@ -65,49 +69,47 @@ class MediaDeletion:
         """Return a video that the sender may take down. Raises NotFound."""
         sender = self.sender
         record = TakeDown(video_key(video_id), sender.request_id, sender.tenant, self.cascade)
-
-        def reaches(job: Job) -> bool:
-            return sender.acts_for(job.tenant)
-
         try:
             job = self.jobs.get(video_id, None if sender.admin else sender.tenant)
         except NotFound:
             audit = partial(self._audit, "video.take_down", video_id, cascade=self.cascade)
-            item = Item(record, self.jobs.lineages.identity_of(video_id), video_id, reaches, audit)
+            item = Item(record, self.jobs.lineages.identity_of(video_id), video_id, audit)
             if self._has_more_to_delete(item):
                 return item
             raise
-        return Item(record, job.target.identity_id, job.id, reaches, partial(self._discard_videos, record, [job]))
+        return Item(record, job.target.identity_id, job.id, partial(self._discard_videos, record, [job]))
 
-    def find_photos(self, identity_id: str, owner: str, photos: Mapping[str, str], name: str) -> list[Item]:
-        """Return the photo with this name or SHA-256, or else the deleted and replaced ones that the request affects.
+    def find_photos(self, person: Ownership, name: str) -> list[Item]:
+        """Return the photo with this name or SHA-256, or else the deleted and replaced ones that are affected."""
+        return [item for owner in sorted(person.owners) for item in self._find_photos(person, owner, name)]
 
-        Args:
-            owner: The person's owner, for whom the sender must act.
-            photos: The SHA-256 of the person's current photos, by name.
-        """
-        person, is_enrolled = person_key(owner, identity_id), self.enrolments.has(identity_id)
+    def _find_photos(self, person: Ownership, owner: str, name: str) -> list[Item]:
+        identity_id = person.identity_id
+        if person.enrolled_as:
+            photos = {photo.name: photo.sha256 for photo in self.photos.of(identity_id)}
+        else:
+            photos = photo_hashes(self.run, self.jobs, identity_id, owner)
+        holder, is_enrolled = person_key(owner, identity_id), self.enrolments.has(identity_id)
 
         def item(sha256: str, label: str) -> Item:
             record = TakeDown(
-                photo_key(person, sha256), self.sender.request_id, self.sender.tenant, self.cascade, holder=person,
-                photo_sha256=sha256, label=label_key(person, label),
+                photo_key(holder, sha256), self.sender.request_id, self.sender.tenant, self.cascade, holder=holder,
+                photo_sha256=sha256, label=label_key(holder, label),
             )  # fmt: skip
             discard = partial(self._discard_photo, identity_id, record, is_enrolled=is_enrolled)
-            return Item(record, identity_id, sha256, lambda job: job.target.owner == owner, discard)
+            return Item(record, identity_id, sha256, discard)
 
         names = {sha256: each for each, sha256 in photos.items()}
         if current := name if name in photos else names.get(name):
             return [item(photos[current], current)]
-        earlier = {str(each.photo_sha256) for each in self.jobs.take_downs.find(label=label_key(person, name))}
+        earlier = {str(each.photo_sha256) for each in self.jobs.take_downs.find(label=label_key(holder, name))}
         earlier |= self.jobs.lineages.photos_named(identity_id, name)
-        # The search for videos also matches video ids, and the owner has no authority over other tenants' videos.
         if re.fullmatch("[0-9a-f]{64}", name):
             earlier.add(name)
         gone = [item(sha256, name) for sha256 in sorted(earlier - names.keys())]
         return [each for each in gone if self._is_stricter(each, owner) or self._has_more_to_delete(each)]
 
-    def deny(self, items: Sequence[Item]) -> Outcome:
+    def take_down(self, items: Sequence[Item]) -> Outcome:
         """Store and audit the items' take-downs, and queue their files.
 
         Raises:
@@ -118,12 +120,11 @@ class MediaDeletion:
             with self.jobs.take_downs.adding(item.record) as connection:
                 item.discard(connection)
                 if self.cascade:
-                    showing = list(
-                        filter(item.reaches, lineages.videos_showing(connection, item.identity_id, item.part))
-                    )
+                    showing = self._videos_containing(item, connection)
                     self._discard_videos(item.record, showing, connection)
             if not self.cascade:  # This search need not hold up the creation of videos.
-                showing = list(filter(item.reaches, self.jobs.lineages.videos_showing(item.identity_id, item.part)))
+                with self.database.reading() as connection:
+                    showing = self._videos_containing(item, connection)
             listed = [job.id for job in showing if self.sender.acts_for(job.tenant)]
             (outcome.deleted_videos if self.cascade else outcome.shown_in).extend(listed)
             outcome.unlisted_videos += len(showing) - len(listed)
@@ -150,7 +151,13 @@ class MediaDeletion:
             return True
         if not (self.cascade and item.identity_id):
             return False
-        return any(map(item.reaches, self.jobs.lineages.videos_showing(item.identity_id, item.part)))
+        with self.database.reading() as connection:
+            return bool(self._videos_containing(item, connection))
+
+    def _videos_containing(self, item: Item, connection: sa.Connection) -> list[Job]:
+        """Return the videos that a cascade deletes. Only a photo gives authority over other tenants' videos."""
+        videos = find_videos(connection, item.record.item, item.identity_id, item.part)
+        return [job for job in videos if item.record.holder or self.sender.acts_for(job.tenant)]
 
     def _discard_photo(
         self, identity_id: str, record: TakeDown, connection: sa.Connection, *, is_enrolled: bool
@@ -177,5 +184,4 @@ class MediaDeletion:
             self._audit("video.delete", job.id, connection, model=job.target.model, status=job.status)
 
     def _audit(self, action: str, subject: str, connection: sa.Connection, **detail: Any) -> None:
-        sender = {"tenant": self.sender.tenant, "request_id": self.sender.request_id}
-        self.audit.write(action, subject=subject, detail=detail, connection=connection, **sender)
+        self.sender.audit(self.database, action, subject, connection, **detail)

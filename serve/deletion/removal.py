@@ -10,11 +10,13 @@ from contextlib import contextmanager
 
 from magicid import storage
 from serve.logs import describe
-from serve.records.deletion.removals import Removal, RemovalQueue
+from serve.records.deletion.removals import EXPIRED, Removal
+from serve.records.jobs import JobStore
+from serve.settings import ServeSettings
 
 PASS_S = 15.0  # No batch starts after this time, so that a large removal delays neither its response nor the others.
 _BATCH = 64
-_THREADS = 8
+THREADS = 8
 _log = logging.getLogger("magicid.serve")
 
 
@@ -40,11 +42,10 @@ class Failures:
             raise self.first
 
 
-def remove_files(queue: RemovalQueue, run: str, clips: str, failures: Failures, cause: str = "") -> bool:
+def remove_files(settings: ServeSettings, jobs: JobStore, failures: Failures, cause: str = "") -> bool:
     """Try each queued removal once, for about `PASS_S` seconds at most, and return whether none is left.
 
     Args:
-        run, clips: The locations of the run and of the videos.
         cause: If given, only the removals with this cause count.
     """
 
@@ -52,16 +53,23 @@ def remove_files(queue: RemovalQueue, run: str, clips: str, failures: Failures, 
         removed = 0
         for uri in removal.uris:
             with failures.logged():
-                location = storage.join(run if removal.in_run else clips, uri)
+                location = storage.join(settings.adapters if removal.in_run else settings.clips_location, uri)
                 storage.remove(location)
                 storage.remove_partials(location)
                 removed += 1
         return removed == len(removal.uris)
 
     deadline = time.monotonic() + PASS_S
-    with ThreadPoolExecutor(_THREADS) as pool:
-        for batch in queue.batches(cause, _BATCH):
-            queue.finish([removal for removal, is_gone in zip(batch, pool.map(remove, batch)) if is_gone])
+    with ThreadPoolExecutor(THREADS) as pool:
+        for batch in jobs.removals.batches(cause, _BATCH):
+            jobs.removals.finish([removal for removal, is_gone in zip(batch, pool.map(remove, batch)) if is_gone])
             if time.monotonic() >= deadline:
                 break
-    return not queue.has(cause)
+    return not jobs.removals.has(cause)
+
+
+def remove_expired(settings: ServeSettings, jobs: JobStore) -> None:
+    """Remove the videos whose retention time is over. They need no take-down."""
+    if expired := jobs.expired():
+        jobs.forget([job.id for job in expired])
+        remove_files(settings, jobs, Failures(), EXPIRED)

@@ -506,11 +506,6 @@ class JobStore:
             last = batch[-1]
             yield count
 
-    def forget_person(self, identity_id: str) -> None:
-        """Delete a person's rows that belong to no video."""
-        with self._database.session() as connection:
-            personal_data.remove_person(connection, identity_id)
-
     def stored_ids(self, identity_id: str) -> set[str]:
         """Return the variants of a person's id, differing only in case, that are in any table except the audit log."""
         with self._database.reading() as connection:

@@ -1,4 +1,4 @@
-"""Records which photo and earlier videos a video contains, and finds the videos that contain a given one.
+"""Records which photo and earlier videos a video contains.
 
 Each video's row holds its whole lineage, which therefore outlives the earlier videos and is deleted with the video. For
 a row without one, which an earlier version may write even after the migration, the audit log supplies the chain.
@@ -12,8 +12,8 @@ from typing import Any
 import sqlalchemy as sa
 
 from serve.database import Database
-from serve.records.job_rows import BY_AGE, HAS_SOURCE, fetch_rows, to_job
-from serve.schema import FAILED, EarlierVideo, Job, Lineage, Source
+from serve.records.job_rows import fetch_rows, to_job
+from serve.schema import EarlierVideo, Job, Lineage, Source
 from serve.tables import audit, jobs
 
 
@@ -29,11 +29,6 @@ class Lineages:
             return job.lineage
         with self._database.reading() as connection:
             return starting_from(connection, job.request.source)
-
-    def videos_showing(self, identity_id: str | None, part: str) -> list[Job]:
-        """Return the result of the function `videos_showing`."""
-        with self._database.reading() as connection:
-            return videos_showing(connection, identity_id, part)
 
     def identity_of(self, video_id: str) -> str | None:
         """Return the identity of a video's first adapter, even if the video is gone, or None if it is unknown."""
@@ -57,22 +52,6 @@ def identity_in(model: str) -> str | None:
 def of(connection: sa.Connection, job: Job) -> Lineage:
     """Return what a video contains."""
     return job.lineage or starting_from(connection, job.request.source)
-
-
-def videos_showing(connection: sa.Connection, identity_id: str | None, part: str) -> list[Job]:
-    """Return all tenants' completed and unfinished videos that contain a photo or a video, oldest first.
-
-    Args:
-        identity_id: The identity of the first adapter, which is the same along a chain.
-        part: The photo's SHA-256 or the video's id.
-    """
-    may_match = sa.or_(jobs.c.lineage.is_(None), sa.cast(jobs.c.lineage, sa.Text).contains(part, autoescape=True))
-    query = sa.select(jobs).where(jobs.c.identity_id == identity_id, jobs.c.status != FAILED, HAS_SOURCE, may_match)
-    return [
-        job
-        for job in map(to_job, fetch_rows(connection, query.order_by(*BY_AGE)))
-        if (lineage := of(connection, job)) and part in (lineage.photo_sha256, *(video.id for video in lineage.videos))
-    ]
 
 
 def starting_from(connection: sa.Connection, source: Source | None) -> Lineage:

@@ -28,13 +28,12 @@ from magicid.schema import Identity
 from serve.api import Parts, create_api
 from serve.api.links import Links
 from serve.catalog import Catalog
-from serve.deletion.people import Deleter
+from serve.deletion import Deleter
 from serve.enrolment.photo_check import InProcessPhotoChecks, PhotoChecks
 from serve.parts import open_signer
 from serve.readiness import EngineStatus, ReadinessChecks
 from serve.records import usage
 from serve.records.audit import AuditLog
-from serve.records.deletion.deletion_requests import DeletionRequestStore
 from serve.records.enrolment_photos import PhotoStore
 from serve.records.enrolments import EnrolmentLimits, EnrolmentStore
 from serve.records.jobs import JobStore
@@ -109,10 +108,7 @@ class Endpoint:
         self.enrolments, self.photos = EnrolmentStore(self.database, base, limits), PhotoStore(self.database, 20)
         self.photo_checks = photo_checks or InProcessPhotoChecks(recipe.load(BASE))
         self.catalog = Catalog(self.run, base, BASE_SHA256, refresh_s=0, is_enrolled=self.enrolments.has)
-        self.deleter = Deleter(
-            Run(self.run), self.settings.clips_location, 0, DeletionRequestStore(self.database), self.jobs,
-            self.tenants, self.enrolments, self.audit,
-        )  # fmt: skip
+        self.deleter = Deleter(self.settings, self.database, self.jobs, self.tenants, self.enrolments, self.photos, 0)
         self.parts = Parts(
             jobs=self.jobs,
             tenants=self.tenants,

@@ -241,7 +241,7 @@ def test_an_expired_videos_file_stays_queued_until_it_is_removed(bench: Bench, m
     assert bench.jobs.list(None) == ([], False)
     assert [storage.exists(bench.clip(job)) for job in done] == [True, False]
     monkeypatch.setattr(storage, "remove", remove)
-    assert remove_files(bench.jobs.removals, "", bench.settings.clips_location, Failures())
+    assert remove_files(bench.settings, bench.jobs, Failures())
     assert not storage.exists(bench.clip(done[0]))
 
 

@@ -191,7 +191,7 @@ def tables_containing(endpoint: Endpoint, text: str) -> set[str]:
 
 def test_a_stale_catalog_does_not_delay_the_denial(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     endpoint = Endpoint(tmp_path)
-    endpoint.catalog.published.refresh_s = endpoint.deleter.catalog_s = 60.0
+    endpoint.catalog.published.refresh_s = endpoint.deleter._people.catalog_s = 60.0
     late = []
     with Server(endpoint.app) as server, as_tenant(server, endpoint, "team-a") as owner:
         assert post(owner, model=f"{BASE}:ada", seed=1)["status"] == "queued"

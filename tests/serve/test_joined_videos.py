@@ -127,7 +127,7 @@ def test_deleting_a_photo_names_only_the_tenants_own_videos(site, is_upgraded, c
     assert site.stored() == ([unrelated] if cascade else [*later, admins, unrelated])
 
 
-def test_an_interrupted_takedown_can_be_repeated_and_stays_in_force_after_a_restore(site):
+def test_an_interrupted_take_down_can_be_repeated_and_stays_in_force_after_a_restore(site):
     first, _, last = site.chain()
     site.back_up()
     with pytest.MonkeyPatch.context() as patch:
@@ -141,14 +141,14 @@ def test_an_interrupted_takedown_can_be_repeated_and_stays_in_force_after_a_rest
     assert site.stored() == site.traces(last) == []
 
 
-def test_a_continuation_that_completes_during_a_takedown_is_deleted_too(site, monkeypatch):
-    first, deny = site.complete(animate(site.a)), MediaDeletion.deny
+def test_a_continuation_that_completes_during_a_take_down_is_deleted_too(site, monkeypatch):
+    first, deny = site.complete(animate(site.a)), MediaDeletion.take_down
 
     def continue_and_deny(*arguments):
         site.complete(extend(site.a, first))
         return deny(*arguments)
 
-    monkeypatch.setattr(MediaDeletion, "deny", continue_and_deny)
+    monkeypatch.setattr(MediaDeletion, "take_down", continue_and_deny)
     assert len(ok(site.a.delete(f"/v1/videos/{first}?cascade=true"))["deleted_videos"]) == 1
     assert site.stored() == []
 

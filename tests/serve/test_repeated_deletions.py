@@ -18,7 +18,7 @@ from tests.serve.failing_storage import refuse_removal
 
 PERSON = "/v1/identities/42"
 KEY = {"Idempotency-Key": "first deletion"}
-STEPS = {"run": (sweep, "delete"), "wait": (people, "sleep"), "last": (people.Deleter, "status_in_run")}
+STEPS = {"run": (sweep, "delete"), "wait": (people, "sleep"), "last": (people.PersonDeletion, "_status_in_run")}
 
 
 @pytest.fixture
@@ -49,7 +49,7 @@ def test_an_interrupted_deletion_removes_the_videos_and_rows_too(bench, name, st
     video = endpoint.file(endpoint.finish(endpoint.claim()))
     url = f"/v1/identities/{name}"
     interrupt(bench.a, url, step)
-    assert [request.owners for request in endpoint.deleter.requests.unfinished()] == [["team-a"]]
+    assert [request.owners for request in endpoint.jobs.take_downs.people.unfinished()] == [["team-a"]]
 
     if resumed_by == "endpoint":
         bench.reconcile(after_s=FULL_PASS_S)
@@ -57,7 +57,7 @@ def test_an_interrupted_deletion_removes_the_videos_and_rows_too(bench, name, st
         assert ok(bench.a.delete(url))["status"] == "complete"
     assert not storage.exists(video)
     assert not bench.run.has(f"adapters/{identity}")
-    assert (endpoint.jobs.stored_ids(identity), endpoint.deleter.requests.unfinished()) == (set(), [])
+    assert (endpoint.jobs.stored_ids(identity), endpoint.jobs.take_downs.people.unfinished()) == (set(), [])
     (entry,) = [entry for entry in endpoint.audit.read(subject=identity) if entry.action == "identity.delete"]
     assert (entry.tenant, entry.detail["status"]) == ("team-a", "complete")
     assert (len(entry.detail["adapters"]), entry.detail["videos"]) == (1, 1), "both attempts count"
@@ -147,7 +147,7 @@ def test_a_slow_request_that_the_dispatcher_also_carries_out_is_audited_once(ben
         monkeypatch.setattr(people, "sleep", lambda _: None)
         bench.clock.now += people.RESUME_AFTER_S
         bench.endpoint.deleter.resume_all()
-        assert bench.endpoint.deleter.requests.unfinished() == []
+        assert bench.endpoint.jobs.take_downs.people.unfinished() == []
 
     monkeypatch.setattr(people, "sleep", resume_meanwhile)
     assert ok(bench.a.delete("/v1/identities/ada"))["status"] == "complete"

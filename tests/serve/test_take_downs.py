@@ -85,7 +85,7 @@ def test_overload_and_a_database_error_only_postpone_a_removal(site, monkeypatch
     error = sa.exc.OperationalError("", {}, Exception("too many parameters"))
     monkeypatch.setattr(people, "sleep", mock.Mock(side_effect=[error, None]))
     site.reconcile(after_s=120)
-    assert (len(site.endpoint.deleter.requests.unfinished()), site.traces(video)) == (1, [])
+    assert (len(site.endpoint.jobs.take_downs.people.unfinished()), site.traces(video)) == (1, [])
     assert "too many parameters" in caplog.text
 
 

@@ -1,7 +1,7 @@
 """Stores the DELETEs of a manifest's people and photos that arrived while the run was unreadable.
 
 Only the run knows who owns such a person, so any key's request is stored. It affects only the adapters for whose owner
-its sender acts. `Deleter.settle` later turns it into an ordinary take-down, or drops it.
+its sender acts. The deletion service later turns it into an ordinary take-down, or drops it.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ import sqlalchemy as sa
 from magicid import ids
 from magicid.people.blocks import id_hash
 from serve.database import Database, dialect_insert
-from serve.records.audit import AuditLog
 from serve.records.deletion.sender import Sender
 from serve.tables import deferred_take_downs
 
@@ -25,7 +24,7 @@ class Deferred:
     Attributes:
         identity_id: The requested id. It may name no one, and never becomes part of a path.
         photo: The photo's name or SHA-256, or "" if the request deletes the person.
-        receipt: The `serve.deletion.people.receipt` for the request's idempotency key, if it has one.
+        receipt: The `deletion_requests.receipt` for the request's idempotency key, if it has one.
     """
 
     sender: Sender
@@ -48,10 +47,7 @@ class DeferredStore:
         with self._database.session() as connection:
             insert = dialect_insert(connection, deferred_take_downs).values(values).on_conflict_do_nothing()
             if connection.execute(insert.returning(deferred_take_downs.c.tenant)).first():
-                AuditLog(self._database).write(
-                    "take_down.defer", subject=id_hash(deferred.identity_id), tenant=sender.tenant,
-                    request_id=sender.request_id, connection=connection,
-                )  # fmt: skip
+                sender.audit(self._database, "take_down.defer", id_hash(deferred.identity_id), connection)
 
     def find(self, identity_id: str | None = None) -> list[Deferred]:
         """Return the requests for one id, or all requests."""

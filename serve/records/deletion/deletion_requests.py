@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass, fields, replace
 from typing import Any
 
 import sqlalchemy as sa
 
+from magicid import ids, storage
 from serve.database import Database, dialect_insert
-from serve.records.audit import AuditLog
+from serve.records.deletion.sender import Sender
 from serve.tables import deletion_requests
 
 _NOTHING_REMOVED: dict[str, Any] = {"adapters": [], "files": 0, "videos": 0}
@@ -34,9 +35,24 @@ class DeletionRequest:
     request_id: str
     requested_at: float
 
+    @property
+    def sender(self) -> Sender:
+        """The request's sender. Only an admin can have deleted another tenant's person."""
+        return Sender(self.tenant, self.tenant not in self.owners, self.request_id)
+
+    def receipts(self) -> set[str]:
+        """Return the receipts of the sender and of the owners, for the identity id and for the owners' id."""
+        by_name = {receipt(owner, self.name) for owner in self.owners}
+        return by_name | {receipt(tenant, self.identity_id) for tenant in (*self.owners, self.tenant)}
+
+
+def receipt(tenant: str, name: str, *idempotency_key: str) -> str:
+    """Return the hash under which a tenant can ask about a deletion, when no row names the person any more."""
+    return storage.sha256_json([tenant, "deletion", ids.key(name), *idempotency_key])
+
 
 class DeletionRequestStore:
-    """Adds, lists and removes deletion requests. There is at most one for each person."""
+    """Adds, lists and completes deletion requests. There is at most one for each person."""
 
     def __init__(self, database: Database) -> None:
         self._database = database
@@ -50,10 +66,7 @@ class DeletionRequestStore:
             statement = dialect_insert(connection, deletion_requests).values(values)
             connection.execute(statement.on_conflict_do_update(index_elements=["identity_id"], set_=values))
             if not earlier:
-                AuditLog(self._database).write(
-                    "identity.take_down", subject=request.identity_id, tenant=request.tenant,
-                    request_id=request.request_id, connection=connection,
-                )  # fmt: skip
+                request.sender.audit(self._database, "identity.take_down", request.identity_id, connection)
         return request
 
     def has(self, identity_id: str) -> bool:
@@ -77,22 +90,14 @@ class DeletionRequestStore:
             totals = _locked_totals(connection, identity_id)
             connection.execute(update.values(removed={name: totals[name] + value for name, value in added.items()}))
 
-    def erase_deleted_rows(self) -> bool:
-        """Call `Database.erase_deleted_rows`. A request must stay stored until this has returned True."""
-        return self._database.erase_deleted_rows()
-
-    def remove(self, identity_id: str, on_removal: Callable[[sa.Connection, dict[str, Any]], None]) -> None:
-        """Remove the request for a person whose videos and other rows are gone.
-
-        Args:
-            on_removal: Runs inside the transaction, unless another process has removed the request first. It
-                receives the totals of `add_removed`.
-        """
+    def complete(self, request: DeletionRequest, **detail: Any) -> None:
+        """Replace a request with an audit entry of its totals and of `detail`, unless another process was faster."""
+        identity_id = request.identity_id
         statement = sa.delete(deletion_requests).where(deletion_requests.c.identity_id == identity_id)
         with self._database.session() as connection:
-            totals = _locked_totals(connection, identity_id)
+            detail = {"owners": request.owners, **detail, **_locked_totals(connection, identity_id)}
             if connection.execute(statement).rowcount:
-                on_removal(connection, totals)
+                request.sender.audit(self._database, "identity.delete", identity_id, connection, **detail)
 
 
 def _locked_totals(connection: sa.Connection, identity_id: str) -> dict[str, Any]:

@@ -88,6 +88,7 @@ TABLES: dict[str, TablePeople] = {
     "secrets": NO_PEOPLE,
     "alembic_version": NO_PEOPLE,
 }
+REMOVED_COLUMNS = [column for people in TABLES.values() if not people.retained for column in people.columns]
 
 
 def stored_ids(connection: sa.Connection, identity_id: str) -> set[str]:
@@ -95,8 +96,7 @@ def stored_ids(connection: sa.Connection, identity_id: str) -> set[str]:
 
     Tables that are preserved when a person is deleted, such as the audit log, are not searched.
     """
-    columns = [column for people in TABLES.values() if not people.retained for column in people.columns]
-    query = sa.union(*(sa.select(column).where(_matches_id(column, identity_id)) for column in columns))
+    query = sa.union(*(sa.select(column).where(_matches_id(column, identity_id)) for column in REMOVED_COLUMNS))
     return set(connection.execute(query).scalars())
 
 

@@ -2,8 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
 from dataclasses import dataclass
+from typing import Any
+
+import sqlalchemy as sa
+
+from serve.database import Database
+from serve.records.audit import AuditLog
+
+
+class AdminsTakeDown(Exception):
+    """An admin has taken the photo down, so its owner cannot allow it again."""
 
 
 @dataclass(frozen=True)
@@ -14,10 +23,11 @@ class Sender:
     admin: bool
     request_id: str
 
-    def acts_for(self, tenant: str | None) -> bool:
-        """Return whether the sender may take down a tenant's items, and lift the take-downs that this tenant sent."""
-        return self.admin or self.tenant == tenant
+    def acts_for(self, *tenants: str | None) -> bool:
+        """Return whether the sender has authority over the items and the take-downs of one of these tenants."""
+        return self.admin or self.tenant in tenants
 
-    def may_delete(self, owners: Collection[str]) -> bool:
-        """Return whether the sender may take down a person with these owners, or their photos."""
-        return self.admin or set(owners) == {self.tenant}
+    def audit(self, database: Database, action: str, subject: str, connection: sa.Connection, **detail: Any) -> None:
+        """Write an audit entry for this request, in the caller's transaction."""
+        request = {"tenant": self.tenant, "request_id": self.request_id}
+        AuditLog(database).write(action, subject=subject, detail=detail, connection=connection, **request)

@@ -10,19 +10,15 @@ import sqlalchemy as sa
 
 from magicid import ids
 from serve.database import Database, dialect_insert
-from serve.records.audit import AuditLog
 from serve.records.deletion import record
 from serve.records.deletion.deferred_take_downs import DeferredStore
+from serve.records.deletion.deletion_requests import DeletionRequestStore
 from serve.records.deletion.record import TakeDown
-from serve.records.deletion.sender import Sender
+from serve.records.deletion.sender import AdminsTakeDown, Sender
 from serve.schema import Job
 from serve.tables import deferred_take_downs, deletion_requests, enrolment_photos, jobs, removals, take_downs
 
 SELECT = sa.select(*(take_downs.c[field.name] for field in fields(TakeDown)))
-
-
-class AdminsTakeDown(Exception):
-    """An admin has taken the photo down, so its owner cannot allow it again."""
 
 
 class TakeDownStore:
@@ -31,6 +27,7 @@ class TakeDownStore:
     def __init__(self, database: Database) -> None:
         self._database = database
         self.deferred = DeferredStore(database)
+        self.people = DeletionRequestStore(database)
 
     @contextmanager
     def adding(self, take_down: TakeDown) -> Iterator[sa.Connection]:
@@ -57,10 +54,8 @@ class TakeDownStore:
             requests = sorted(each.request_id for each in in_force)
             these = sa.update(take_downs).where(take_downs.c.item == item, take_downs.c.request_id.in_(requests))
             session.execute(these.values(lifted=True, in_run=False))
-            AuditLog(self._database).write(
-                "photo.allow", subject=identity_id, tenant=sender.tenant, request_id=sender.request_id,
-                detail={"photo_sha256": in_force[0].photo_sha256, "lifted_requests": requests}, connection=session,
-            )  # fmt: skip
+            detail = {"photo_sha256": in_force[0].photo_sha256, "lifted_requests": requests}
+            sender.audit(self._database, "photo.allow", identity_id, session, **detail)
 
     def count_unfinished(self) -> dict[str, int]:
         """Return the number of rows that wait at each step of the rule, for the metrics."""
@@ -83,9 +78,13 @@ class TakeDownStore:
         """Write the records that the run does not have yet, selected as by `find`. Raises StorageError."""
         for take_down in self.find(in_run=False, **values):
             record.write(run, take_down)
-            this = sa.update(take_downs).filter_by(item=take_down.item, request_id=take_down.request_id)
             with self._database.session() as connection:  # A take-down that was lifted meanwhile is written again.
-                connection.execute(this.filter_by(lifted=take_down.lifted).values(in_run=True))
+                connection.execute(update_row(take_down).filter_by(lifted=take_down.lifted).values(in_run=True))
+
+
+def update_row(take_down: TakeDown) -> sa.Update:
+    """Return an UPDATE of this take-down's row."""
+    return sa.update(take_downs).filter_by(item=take_down.item, request_id=take_down.request_id)
 
 
 def is_source_taken_down(connection: sa.Connection, job: Job, since: float) -> bool:

@@ -165,7 +165,7 @@ def test_a_person_with_an_id_that_was_allowed_again_before_the_backup_needs_no_a
     site.back_up()
     site.restore()
     assert ("cy" in site.run.identity_ids(), permission.is_deleted(run, "cy")) == (True, False)
-    assert "cy is erased from the run" in site.restore(before)
+    assert "cy is removed from the run" in site.restore(before)
 
 
 def test_the_second_deletion_of_an_id_stays_in_force(site: Site) -> None:
@@ -204,7 +204,7 @@ def test_a_consent_record_that_changed_in_a_backup_or_was_added_to_it_is_not_use
 
 @pytest.mark.parametrize("stored_in", ["replaced database", "backup"])
 def test_a_deletion_that_has_not_reached_the_run_is_carried_out(site: Site, stored_in) -> None:
-    requests = site.endpoint.deleter.requests
+    requests = site.endpoint.jobs.take_downs.people
     request = DeletionRequest("ada", "ada", ["team-a"], "team-a", "request 1", site.clock())
     if stored_in == "backup":
         requests.add(request)

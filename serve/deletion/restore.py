@@ -1,31 +1,35 @@
-"""Applies the take-downs of photos and videos to a restored database, before any of their files could return."""
+"""Applies the recorded take-downs to a restored database and run, so that no deleted item returns."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict
+from functools import partial
 from typing import Any
 
 import sqlalchemy as sa
 from pydantic import TypeAdapter, ValidationError
 
 from magicid import storage
+from magicid.deletion import sweep
 from magicid.people import taken_down
-from serve.backup import files
-from serve.records import lineages
-from serve.records.deletion import personal_data, record, removals
+from magicid.people.blocks import id_hash
+from magicid.runs import deletions
+from magicid.runs.directory import Run
+from serve.deletion.removal import THREADS, Failures
+from serve.records.deletion import cascade, personal_data, record, removals
 from serve.records.deletion.record import TakeDown
-from serve.records.deletion.take_downs import SELECT
+from serve.records.deletion.take_downs import SELECT, update_row
 from serve.records.job_rows import to_job
-from serve.schema import FAILED
 from serve.tables import audit, enrolment_photos, enrolments, jobs, take_downs
 from serve.tables import removals as removals_table
 
 _RECORD = TypeAdapter(TakeDown)
 
 
-def apply(connection: sa.Connection, run: str, report: Callable[[str], None]) -> set[str]:
-    """Remove the rows of everything that the run or the database records as taken down. Raises StorageError.
+def reapply_after_restore(connection: sa.Connection, run: str, report: Callable[[str], None]) -> set[str]:
+    """Remove the rows of the photos and videos that the run or the database records as taken down. Raises StorageError.
 
     Returns:
         The paths in the run of the uploads that must not return.
@@ -33,11 +37,15 @@ def apply(connection: sa.Connection, run: str, report: Callable[[str], None]) ->
     known = {each.uri(): each for each in (TakeDown(*row) for row in connection.execute(SELECT))}
     stored = {f"{taken_down.FOLDER}/{name}" for name in storage.list_relative(storage.join(run, taken_down.FOLDER))}
     unmarked = {uri for uri, each in known.items() if each.lifted and each.uri("lifted") not in stored}
-    files.for_each(lambda uri: record.write(run, known[uri]), (known.keys() - stored) | unmarked)
-    lost = _read(run, [uri for uri in stored - known.keys() if uri.endswith(".json")], report)
+    unknown = [uri for uri in stored - known.keys() if uri.endswith(".json")]
+    with ThreadPoolExecutor(THREADS) as pool:
+        list(pool.map(lambda uri: record.write(run, known[uri]), (known.keys() - stored) | unmarked))
+        lost = set(filter(None, pool.map(partial(_read, run, report), unknown)))
     for take_down in lost:
         connection.execute(sa.insert(take_downs).values(**asdict(take_down), in_run=True))
-    mark_lifted(connection, (each for each in (*known.values(), *lost) if each.uri("lifted") in stored))
+    for take_down in (*known.values(), *lost):
+        if take_down.uri("lifted") in stored:
+            connection.execute(update_row(take_down).values(lifted=True))
 
     def audit_if_lost(take_down: TakeDown, action: str, subject: str, **detail: Any) -> None:
         if take_down in lost:
@@ -47,11 +55,11 @@ def apply(connection: sa.Connection, run: str, report: Callable[[str], None]) ->
     oldest_first = sorted([*known.values(), *lost], key=lambda each: each.at)
     latest = {each.item: each for each in oldest_first}
     cascades = {each.item: each for each in oldest_first if each.cascade}
+    cascade_times = {item: each.at for item, each in cascades.items()}
     videos = []
     for job in map(to_job, connection.execute(sa.select(jobs)).mappings()):
-        parts = [] if job.status == FAILED else record.contained_keys(job, lineages.of(connection, job))
-        reaching = (cascades[key] for key in parts if key in cascades and job.created_at <= cascades[key].at)
-        if cause := latest.get(record.video_key(job.id)) or next(reaching, None):
+        contained = cascade.cause_of(connection, job, cascade_times)
+        if cause := latest.get(record.video_key(job.id)) or (cascades[contained] if contained else None):
             audit_if_lost(cause, "video.delete", job.id, model=job.target.model, status=job.status)
             videos.append(job.id)
     for video_id in videos:  # The restore removes every clip that has no row.
@@ -69,22 +77,29 @@ def apply(connection: sa.Connection, run: str, report: Callable[[str], None]) ->
     return set(connection.scalars(sa.select(removals_table.c.id).where(removals_table.c.in_run)))
 
 
-def mark_lifted(connection: sa.Connection, lifted: Iterable[TakeDown]) -> None:
-    """Mark the restored rows of these take-downs as lifted."""
-    for each in lifted:
-        this = sa.update(take_downs).filter_by(item=each.item, request_id=each.request_id)
-        connection.execute(this.values(lifted=True))
+def remove_restored_people(connection: sa.Connection, id_hashes: Collection[str]) -> None:
+    """Remove the rows of the deleted people with these id hashes, except for those of their videos."""
+    columns = [sa.select(column) for column in personal_data.REMOVED_COLUMNS]
+    for identity_id in connection.scalars(sa.union(*columns)).all():
+        if identity_id and id_hash(identity_id) in id_hashes:
+            personal_data.remove_person(connection, identity_id)
 
 
-def _read(run: str, uris: Iterable[str], report: Callable[[str], None]) -> set[TakeDown]:
-    def read(uri: str) -> TakeDown | None:
-        try:
-            return _RECORD.validate_json(storage.read_bytes(storage.join(run, uri)))
-        except ValidationError:
-            report(
-                f"warning the take-down record {uri} is damaged, so a deleted photo or video may return: "
-                "repeat every DELETE of a photo or video since the backup"
-            )
-            return None
+def finish_after_restore(run: Run) -> None:
+    """Carry out the run's pending deletions of people. The caller must hold its lease. Raises StorageError."""
+    failures = Failures()
+    for identity_id in deletions.pending(run):
+        with failures.logged():
+            sweep.finish_as_driver(run.location, identity_id)
+    failures.raise_first()
 
-    return set(filter(None, files.for_each(read, uris)))
+
+def _read(run: str, report: Callable[[str], None], uri: str) -> TakeDown | None:
+    try:
+        return _RECORD.validate_json(storage.read_bytes(storage.join(run, uri)))
+    except ValidationError:
+        report(
+            f"warning the take-down record {uri} is damaged, so a deleted photo or video may return: "
+            "repeat every DELETE of a photo or video since the backup"
+        )
+        return None
