@@ -142,6 +142,7 @@ ALIASES = {
     _CLI: {"tell_version": "print_version"},
     f"{_CLI}.adapters": {"told_alias": "print_alias"},
     "magicid.clips.wanted": {"AdapterRef": "AdapterFile"},
+    "magicid.deletion.paths": {"AT_ONCE": "magicid._threads:AT_ONCE"},
     "magicid.evaluation.folder": {"Person": "PersonReferences"},
     "magicid.evaluation.metrics.sample": {"each": "map_samples"},
     "magicid.laboratory.people": {"Person": "StudySubject"},
@@ -156,7 +157,7 @@ ALIASES = {
             name: f"magicid.deletion.search:{name}"
             for name in ["HEX", "files", "mentions", "named", "names_in_path", "row_of"]
         },
-        "AT_ONCE": "magicid.deletion.traces:AT_ONCE",
+        "AT_ONCE": "magicid._threads:AT_ONCE",
         "PERSONAL": "magicid.runs.layout:PERSONAL_FOLDERS",
         "TOMBSTONES": "magicid.runs.tombstones:TOMBSTONES",
         "erased": "magicid.runs.tombstones:erased",

@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
-from concurrent.futures import ThreadPoolExecutor
 
 from magicid import ids, storage
+from magicid._threads import in_parallel
 from magicid.people.enrolment_queue import QUEUE
 from magicid.runs import layout
 from magicid.runs.directory import Run
 from magicid.runs.layout import Deletion, Match
 from magicid.runs.tombstones import id_hash
 
-AT_ONCE = 16  # Files that are read or removed concurrently, which hides the latency of an object store.
 _UNSEARCHED = layout.PERSONAL_FOLDERS | {"clips", "text", "consent"}  # They grow with the run.
 _MAX_LOOKUPS = 100  # For more names, one listing of their folder is faster, although it grows with the run.
 
@@ -20,9 +19,8 @@ _MAX_LOOKUPS = 100  # For more names, one listing of their folder is faster, alt
 def list_folders(run: Run, folders: Iterable[str]) -> list[tuple[str, str]]:
     """Return (folder, name) for every entry directly in these folders of a run. Raises StorageError."""
     ordered = sorted(folders)
-    with ThreadPoolExecutor(AT_ONCE) as pool:
-        listings = pool.map(lambda folder: storage.list_names(run.path(folder)), ordered)
-        return [(folder, name) for folder, names in zip(ordered, listings) for name in names]
+    listings = in_parallel(lambda folder: storage.list_names(run.path(folder)), ordered)
+    return [(folder, name) for folder, names in zip(ordered, listings) for name in names]
 
 
 def own_entries(run: Run, identity_id: str, folders: Collection[str] = layout.PERSONAL_FOLDERS) -> list[str]:
@@ -84,8 +82,7 @@ def _added_results(run: Run) -> list[str]:
 
 
 def _existing(run: Run, names: list[str]) -> list[str]:
-    with ThreadPoolExecutor(AT_ONCE) as pool:
-        return [name for name, exists in zip(names, pool.map(run.has, names)) if exists]
+    return [name for name, exists in zip(names, in_parallel(run.has, names)) if exists]
 
 
 def _files_below(run: Run, entry: str) -> list[str]:

@@ -9,13 +9,12 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 
 import pyarrow as pa
 
 from magicid import storage
-from magicid.deletion.paths import AT_ONCE
+from magicid._threads import in_parallel
 from magicid.deletion.search import files, mentions, named, names_in_path, row_of
 from magicid.deletion.traces import HEX
 from magicid.errors import StorageError
@@ -60,14 +59,13 @@ def scan(location: str, identity_id: str, marks: set[str]) -> Proof:
             return "", run.has(name), f"it cannot be read: {error}"  # It may have been removed in the meantime.
 
     names = files(run)
-    with ThreadPoolExecutor(AT_ONCE) as pool:
-        for name, (method, names_person, reason) in zip(names, pool.map(examine, names)):
-            if names_in_path(name, identity_id, marks):
-                proof.found.append((name, "its name"))
-            if names_person:
-                proof.found.append((name, reason))
-            if method:
-                proof.scanned[method] += 1
+    for name, (method, names_person, reason) in zip(names, in_parallel(examine, names)):
+        if names_in_path(name, identity_id, marks):
+            proof.found.append((name, "its name"))
+        if names_person:
+            proof.found.append((name, reason))
+        if method:
+            proof.scanned[method] += 1
     return proof
 
 

@@ -13,11 +13,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 from magicid import adapters, ids, storage
-from magicid.deletion.paths import AT_ONCE, own_entries, shared_files
+from magicid._threads import in_parallel
+from magicid.deletion.paths import own_entries, shared_files
 from magicid.deletion.tables import SharedTable
 from magicid.deletion.traces import files_named_by, traces_of, unfinished_tables
 from magicid.errors import AdapterError, IdentityError, StorageError
@@ -179,16 +179,15 @@ def erase_person(location: str, identity_id: str) -> list[str]:
     removed = _remove_summaries(run) if entries or own_files else []
     removed += _remove(run, own_files)
     with rewriting(run):  # The search needs the lock too: another process may be about to write back an old copy.
-        return removed + _erase_from_shared_files(run, identity_id, hashes)
+        return removed + _remove_from_shared_files(run, identity_id, hashes)
 
 
-def _erase_from_shared_files(run: Run, identity_id: str, hashes: set[str]) -> list[str]:
+def _remove_from_shared_files(run: Run, identity_id: str, hashes: set[str]) -> list[str]:
     shared = shared_files(run, identity_id)
     files = [name for name, match in shared[Deletion.FILE] if match.belongs_to(identity_id, hashes)]
     with_rows = shared[Deletion.ROWS] + [(name, match) for name, match in shared[Deletion.CONSENT] if match.is_partial]
     tables = [SharedTable(run, name, match, identity_id, hashes) for name, match in with_rows]
-    with ThreadPoolExecutor(AT_ONCE) as pool:
-        tables = [table for table, affected in zip(tables, pool.map(SharedTable.needs_change, tables)) if affected]
+    tables = [table for table, affected in zip(tables, in_parallel(SharedTable.needs_change, tables)) if affected]
     removed = _remove_summaries(run) if files or tables else []
     removed += _remove(run, files) + consent.forget(run.location, identity_id)
     for table in sorted(tables, key=SharedTable.is_damaged):  # A damaged table raises, so it comes last.
@@ -284,6 +283,5 @@ def _remove_summaries(run: Run) -> list[str]:
 
 def _remove(run: Run, names: list[str]) -> list[str]:
     """Remove files and folders concurrently, and return their names."""
-    with ThreadPoolExecutor(AT_ONCE) as pool:
-        list(pool.map(lambda name: storage.remove(run.path(name)), names))
+    in_parallel(lambda name: storage.remove(run.path(name)), names)
     return names

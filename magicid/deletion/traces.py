@@ -9,14 +9,14 @@ from __future__ import annotations
 import posixpath
 import re
 from collections.abc import Iterable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
 
 from magicid import adapters, ids, storage, storage_errors
+from magicid._threads import in_parallel
 from magicid.clips import wanted
 from magicid.clips.prompts import for_class
-from magicid.deletion.paths import AT_ONCE, list_folders, own_entries
+from magicid.deletion.paths import list_folders, own_entries
 from magicid.errors import MagicIDError, StorageError
 from magicid.recipe import Recipe
 from magicid.runs import layout, tombstones
@@ -91,8 +91,7 @@ def traces_of(run: Run, identity_id: str) -> set[str]:
     remembered = tombstones.read(run.location, identity_id)
     hashes = {*remembered.get("made", []), *remembered.get("in_hand", [])}  # Earlier versions wrote `in_hand`.
     entries = own_entries(run, identity_id)
-    with ThreadPoolExecutor(AT_ONCE) as pool:
-        hashes.update(*pool.map(lambda entry: set(_declared_hashes(run, entry)), entries))
+    hashes.update(*in_parallel(lambda entry: set(_declared_hashes(run, entry)), entries))
     for spelling in {layout.person_of_entry(posixpath.basename(entry)) for entry in entries}:
         hashes.update(map(_clip_id, storage.list_names(run.path(PERSONAL_CLIPS, spelling))))
         with _skip_damaged_files():

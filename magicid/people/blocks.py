@@ -15,6 +15,7 @@ from collections.abc import Collection, Mapping
 from datetime import UTC, datetime
 
 from magicid import ids, storage, storage_errors
+from magicid._threads import in_parallel
 from magicid.errors import StorageError
 from magicid.people import consent, consent_log, same_photos
 from magicid.people.consent_log import BLOCKS, COMMAND, ConsentEvent, is_block
@@ -104,7 +105,7 @@ def events_after(
         for person in sorted(latest)
         for sequence in range(seen.get(person, 0) + 1, latest[person] + 1)
     ]
-    return dict(zip(keys, consent_log.in_parallel(read, keys)))
+    return dict(zip(keys, in_parallel(read, keys)))
 
 
 def matches_block(run: str, hashes: Collection[str], id_hashes: Collection[str]) -> bool:
@@ -118,7 +119,7 @@ def matches_block(run: str, hashes: Collection[str], id_hashes: Collection[str])
     blocked = [person for person, sequence in latest.items() if is_block(sequence)]
     if not set(id_hashes).isdisjoint(blocked):
         return True
-    stored = consent_log.in_parallel(lambda person: _stored_hashes(run, person, latest[person]), blocked)
+    stored = in_parallel(lambda person: _stored_hashes(run, person, latest[person]), blocked)
     return any(not person_hashes.isdisjoint(hashes) for person_hashes in stored)
 
 

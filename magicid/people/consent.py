@@ -16,6 +16,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 
 from magicid import ids, storage
+from magicid._threads import in_parallel
 from magicid.errors import IdentityError
 from magicid.people import consent_log
 from magicid.people.consent_log import COMMAND, DELETION, ERASED, MANIFEST, ConsentEvent, Snapshot
@@ -189,7 +190,7 @@ def record_manifest(run: str, rows: Iterable[ManifestRow], limits: Identities) -
             state = consent_log.read(run, only=[row.id])
 
     changed = {person for person in rows_by_hash if pending_status(person, snapshot)}
-    consent_log.in_parallel(record, changed)  # withdrawals come first, in case the caller is interrupted
+    in_parallel(record, changed)  # withdrawals come first, in case the caller is interrupted
     new_grants = [
         ConsentEvent(row.id, 0, GRANTED, MANIFEST, row.consent or "", _now(), actor=OPERATOR)
         for person, row in rows_by_hash.items()

@@ -20,12 +20,12 @@ import functools
 import json
 import re
 import uuid
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 from magicid import ids, storage
+from magicid._threads import in_parallel
 from magicid.errors import StorageError
 from magicid.people.lists.consent import GRANTED, UNCONFIRMED, WITHDRAWN, is_plain_withdrawal
 from magicid.runs.directory import Run
@@ -43,10 +43,6 @@ COMMAND, MANIFEST, EARLIER_VERSION, DELETION, DAMAGED = (
 )  # fmt: skip
 
 _EVENT_FILE = re.compile(r"(\d+)\.json")
-_THREADS = 16  # object stores need tens of milliseconds per request
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 
 @dataclass(frozen=True)
@@ -288,15 +284,6 @@ def remove_rows(run: str, is_removable: Callable[[str], bool]) -> list[str]:
             kept = [row for row in _rows(file) if not is_removable(row["identity_id"])]
             storage.write_bytes(file, "".join(json.dumps(row, sort_keys=True) + "\n" for row in kept).encode())
     return [_relative(run, file) for file in affected]
-
-
-def in_parallel(function: Callable[[T], R], items: Iterable[T]) -> list[R]:
-    """Call an I/O-bound function on each item in a thread pool, and return the results in order."""
-    listed = list(items)
-    if len(listed) <= 1:
-        return [function(item) for item in listed]
-    with ThreadPoolExecutor(_THREADS) as pool:
-        return list(pool.map(function, listed))
 
 
 def _line(event: ConsentEvent) -> str:

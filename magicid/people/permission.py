@@ -20,6 +20,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
 from magicid import ids, storage
+from magicid._threads import in_parallel
 from magicid.errors import IdentityError, StorageError
 from magicid.people import consent_log
 from magicid.people.consent import record_manifest, with_recorded_grant
@@ -165,7 +166,7 @@ def read(run: str, before: Refusals | None = None, *, only: Collection[str] | No
     if only is None:
         deleted = frozenset(tombstones.erased(run))
     else:
-        deletion_flags = consent_log.in_parallel(lambda identity_id: is_deleted(run, identity_id), only)
+        deletion_flags = in_parallel(lambda identity_id: is_deleted(run, identity_id), only)
         deleted = frozenset(id_hash(identity_id) for identity_id, is_gone in zip(only, deletion_flags) if is_gone)
     current = filter(None, map(snapshot.current, {*snapshot.events, *snapshot.legacy}))
     withdrawn = {

@@ -16,7 +16,7 @@ from serve.settings import ServeSettings
 
 PASS_S = 15.0  # No batch starts after this time, so that a large removal delays neither its response nor the others.
 _BATCH = 64
-THREADS = 8
+_THREADS = 8
 _log = logging.getLogger("magicid.serve")
 
 
@@ -60,7 +60,7 @@ def remove_files(settings: ServeSettings, jobs: JobStore, failures: Failures, ca
         return removed == len(removal.uris)
 
     deadline = time.monotonic() + PASS_S
-    with ThreadPoolExecutor(THREADS) as pool:
+    with ThreadPoolExecutor(_THREADS) as pool:
         for batch in jobs.removals.batches(cause, _BATCH):
             jobs.removals.finish([removal for removal, is_gone in zip(batch, pool.map(remove, batch)) if is_gone])
             if time.monotonic() >= deadline:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict
 from functools import partial
 from typing import Any
@@ -12,12 +11,13 @@ import sqlalchemy as sa
 from pydantic import TypeAdapter, ValidationError
 
 from magicid import storage
+from magicid._threads import in_parallel
 from magicid.deletion import sweep
 from magicid.people import taken_down
 from magicid.people.blocks import id_hash
 from magicid.runs import deletions
 from magicid.runs.directory import Run
-from serve.deletion.removal import THREADS, Failures
+from serve.deletion.removal import Failures
 from serve.records.deletion import cascade, personal_data, record, removals
 from serve.records.deletion.record import TakeDown
 from serve.records.deletion.take_downs import SELECT, update_row
@@ -38,9 +38,8 @@ def reapply_after_restore(connection: sa.Connection, run: str, report: Callable[
     stored = {f"{taken_down.FOLDER}/{name}" for name in storage.list_relative(storage.join(run, taken_down.FOLDER))}
     unmarked = {uri for uri, each in known.items() if each.lifted and each.uri("lifted") not in stored}
     unknown = [uri for uri in stored - known.keys() if uri.endswith(".json")]
-    with ThreadPoolExecutor(THREADS) as pool:
-        list(pool.map(lambda uri: record.write(run, known[uri]), (known.keys() - stored) | unmarked))
-        lost = set(filter(None, pool.map(partial(_read, run, report), unknown)))
+    in_parallel(lambda uri: record.write(run, known[uri]), (known.keys() - stored) | unmarked)
+    lost = set(filter(None, in_parallel(partial(_read, run, report), unknown)))
     for take_down in lost:
         connection.execute(sa.insert(take_downs).values(**asdict(take_down), in_run=True))
     for take_down in (*known.values(), *lost):
