@@ -30,7 +30,7 @@ class NotDeletable(Exception):
 
 
 def find_deletable(run: Run, jobs: JobStore, requested_id: str, sender: Sender) -> Ownership:
-    """Return a person if the sender may take down them and their photos. Raises NotDeletable."""
+    """Return a person if the sender has the authority to delete them. Raises NotDeletable."""
     found = _find_owners(run, jobs, requested_id, sender)
     if found and (sender.admin or found.owners == {sender.tenant}):
         return found

@@ -60,7 +60,6 @@ class Deleter:
         self._jobs, self._take_downs, self._enrolments, self._photos = jobs, jobs.take_downs, enrolments, photos
         self._people = PersonDeletion(self._run, settings, database, jobs, tenants, enrolments, catalog_s)
         self._media = partial(MediaDeletion, self._run, database, jobs, enrolments, photos)
-        self.count_unfinished = self._take_downs.count_unfinished
 
     is_source_gone = staticmethod(is_source_gone)
 
@@ -136,6 +135,10 @@ class Deleter:
         if deferred:  # The photo's videos are not known yet.
             raise StorageError("the take-down of a photo waits for the storage", "retry in a minute")
 
+    def count_unfinished(self) -> dict[str, int]:
+        """Return the number of rows that wait at each step of a deletion, for the metrics."""
+        return self._take_downs.count_unfinished()
+
     def resume_all(self) -> None:
         """Continue every unfinished deletion of the endpoint and of the run. Their errors are logged."""
         failures = Failures()
@@ -154,11 +157,12 @@ class Deleter:
         remove_files(self._settings, self._jobs, failures)
         self._database.erase_deleted_rows()  # This covers deletions by command, and those of single photos.
 
+    def _find_enrolled(self, sender: Sender, requested_id: str) -> Ownership | None:
+        enrolment = self._enrolments.find(requested_id, sender.tenant, admin=sender.admin)
+        return Ownership(enrolment.identity_id, {enrolment.tenant}, enrolled_as=enrolment.name) if enrolment else None
+
     def _find_person(self, sender: Sender, requested_id: str) -> Ownership:
-        """Return the person who has this id now. Raises NotDeletable."""
-        if enrolment := self._enrolments.find(requested_id, sender.tenant, admin=sender.admin):
-            return Ownership(enrolment.identity_id, {enrolment.tenant}, enrolled_as=enrolment.name)
-        return find_deletable(self._run, self._jobs, requested_id, sender)
+        return self._find_enrolled(sender, requested_id) or find_deletable(self._run, self._jobs, requested_id, sender)
 
     def _take_down_person(
         self, sender: Sender, requested_id: str, idempotency_key: str | None
@@ -186,11 +190,12 @@ class Deleter:
 
     def _take_down_photo(self, request: Deferred) -> tuple[list[Item], Outcome]:
         media = self._media(request.sender, request.cascade)
-        with self._deferring(request):
-            person = self._find_person(request.sender, request.identity_id)
+        enrolled = self._find_enrolled(request.sender, request.identity_id)
+        with nullcontext() if enrolled else self._deferring(request):
+            person = enrolled or find_deletable(self._run, self._jobs, request.identity_id, request.sender)
             items = media.find_photos(person, request.photo)
         outcome = media.take_down(items)
-        if not person.enrolled_as:  # This request may repeat one from an outage.
+        if not enrolled:  # This request may repeat one from an outage.
             self._take_downs.deferred.remove(request)
         return items, outcome
 
