@@ -1,0 +1,1 @@
+"""Finds, downloads, validates and hashes the weights of the models that a recipe names."""

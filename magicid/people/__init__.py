@@ -1,0 +1,4 @@
+"""Reads manifests, checks and captions photos, and records consent and blocks.
+
+`permission` denies people who are taken down, blocked or without consent, and `taken_down` denies single photos.
+"""

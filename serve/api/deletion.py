@@ -39,7 +39,7 @@ class PhotoAllowed(BaseModel):
 async def delete_photo(
     call: Authorized, identity_id: IdentityId, name: StoredName, cascade: Cascade = False
 ) -> PhotoDeleted:
-    """Take down a photo, so that the endpoint no longer shows it, animates it or compares videos with it.
+    """Delete a photo, so that the endpoint no longer shows it, animates it or compares videos with it.
 
     An upload is deleted, and further versions are trained without it. During a training, that needs `cascade`, which
     cancels the training. Versions that were trained on the photo, and the job's copy of it, stay until the identity is

@@ -1,1 +1,1 @@
-"""Access to the server's database: tenants and API keys, the job queue, usage and the audit log."""
+"""Access to the endpoint's database: tenants, the job queue, enrolments, deletions, usage and the audit log."""

@@ -1,0 +1,1 @@
+"""Trains the face world's networks, whose weights ship with the package."""
