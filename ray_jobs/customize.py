@@ -19,7 +19,7 @@ import traceback
 import uuid
 from collections.abc import Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Any
 
 import ray
@@ -28,6 +28,7 @@ from rich.console import Console
 from rich.text import Text
 
 from magicid import adapters, external, recipe, storage, video_models
+from magicid._node_check import Requirements, SharedFolder, last_failure
 from magicid.backbones import base_sha256
 from magicid.backbones.prompt_length import prompt_length
 from magicid.clips import distillation, prompts
@@ -55,8 +56,10 @@ from ray_jobs.monitoring.metrics import FleetMetrics
 from ray_jobs.monitoring.progress import Display
 from ray_jobs.monitoring.summary import summarise, write_report
 from ray_jobs.monitoring.tracing import Traces, provider
+from ray_jobs.runtime import job_models
 from ray_jobs.runtime.cluster import check_manifest_location, connect, run_location, submission, with_shared_gpus
 from ray_jobs.runtime.gpus import fit_to_cluster
+from ray_jobs.runtime.node_check import RELEASE_ONLY, CheckedRun, NodeCheck, check_for, checking_nodes
 from ray_jobs.runtime.tasks import run_task
 from ray_jobs.scheduling.arrivals import READERS, Arrivals
 from ray_jobs.scheduling.wave_loop import WaveLoop
@@ -85,7 +88,8 @@ def train(identities: str | None, out: str, recipe_name: str, overrides: dict[st
             recipe.load(recipe_name, {key: overrides[key] for key in keys})
     connect(settings)
     try:
-        return customize(settings, people, out, explicit=explicit)
+        with nullcontext() if people else last_failure.recording(run):
+            return customize(settings, people, out, explicit=explicit)
     except ray.exceptions.RayError as error:
         raise MagicIDError(cause(error), "run the same command again to resume") from error
 
@@ -120,23 +124,27 @@ def customize(
             display.say(f"{key} no longer has any effect: remove it", "yellow")
         if planned := plan.of_run(settings):
             display.say(plan.sentence(planned))
+        models = job_models.of_run(settings)
         if people:
             handover.wait_for_enrolments(run, display.say)
         lease = Lease.take(run, settings.fleet.lease_s, display.say, submission())
         try:
-            return _drive(with_shared_gpus(settings), run, people, display, lease, explicit)
+            folders = (SharedFolder.mark("--out", run.location, role="driver"),)
+            with checking_nodes(Requirements(settings, models, folders)) as check:
+                run = CheckedRun(run.location, check)
+                return _drive(with_shared_gpus(settings), run, people, display, lease, explicit)
         finally:
             lease.release()
 
 
-def _load_prompts(settings: Recipe) -> list[Prompt]:
+def _load_prompts(settings: Recipe, check: NodeCheck = RELEASE_ONLY) -> list[Prompt]:
     """Load or generate the run's prompts.
 
     If a local language model generates them on a GPU, it runs in a Ray task, because the driver has no GPU.
     """
     if settings.prompts.source != "transformers" or not settings.resources.generator.gpus:
         return prompts.load_prompts(settings.prompts)
-    return run_task({"num_cpus": 0, "num_gpus": 1, "max_calls": 1}, prompts.load_prompts, settings.prompts)
+    return run_task({"num_cpus": 0, "num_gpus": 1, "max_calls": 1}, check, prompts.load_prompts, settings.prompts)
 
 
 def _drive(
@@ -150,7 +158,7 @@ def _drive(
     try:
         storage.remove(run.path("attempts"))  # left by killed drivers; attempts are counted per start
         if not run.has("prompts.parquet"):
-            run.write("prompts.parquet", _load_prompts(settings), Prompt)
+            run.write("prompts.parquet", _load_prompts(settings, check_for(run, ["prompts.model"])), Prompt)
         all_prompts = run.read("prompts.parquet", Prompt)
         report_long_prompts(all_prompts, accounts)
         arrivals = Arrivals(accounts, people, start_id)

@@ -15,12 +15,15 @@ import ray
 import typer
 
 from magicid import recipe
+from magicid._node_check import Requirements
 from magicid.evaluation import folder, resumable
 from magicid.evaluation.metrics import Metrics
 from magicid.recipe import Recipe
 from magicid.terminal import OVERRIDES, exits_on_error
 from ray_jobs.clips.stages import MeasureClips
+from ray_jobs.runtime import job_models
 from ray_jobs.runtime.cluster import connect, own_device
+from ray_jobs.runtime.node_check import NodeCheck, checking_nodes
 from ray_jobs.runtime.process_limits import limit_threads
 from ray_jobs.runtime.ray_data import packed, through, unpacked
 
@@ -28,13 +31,14 @@ from ray_jobs.runtime.ray_data import packed, through, unpacked
 class MeasureForeign:
     """A Ray Data actor that computes the evaluation metrics of clips that were generated outside magicid."""
 
-    def __init__(self, settings: Recipe, people: Any, method: str) -> None:
+    def __init__(self, settings: Recipe, people: Any, method: str, check: NodeCheck) -> None:
         limit_threads(settings.resources.threads)
         self.metrics = Metrics.from_recipe(settings, device=own_device())
-        self.people, self.method = ray.get(people), method
+        self.people, self.method, self.check = ray.get(people), method, check
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         clips: list[folder.ForeignClip] = unpacked(batch)
+        self.check.require_files([clip.location for clip in clips])  # A stored error would never be measured again.
         return packed([folder.measure_one(clip, self.people, self.metrics, self.method) for clip in clips])
 
 
@@ -44,10 +48,11 @@ def evaluate(settings: Recipe, clips: str, identities: str, name: str, out: str)
     waiting, people = resumable.prepare(settings, metrics, clips, identities, out)
     if not waiting:
         return 0
-    arguments, pool = {"settings": settings, "people": ray.put(people), "method": name}, settings.resources.identity
-    gpus = MeasureClips.gpu_share(settings)
-    for rows in through(MeasureForeign, arguments, list(resumable.parts(waiting)), pool, gpus=gpus):
-        resumable.save(out, rows)
+    pool, gpus = settings.resources.identity, MeasureClips.gpu_share(settings)
+    with checking_nodes(Requirements(settings, job_models.of_evaluation(settings))) as check:  # Only the driver writes.
+        arguments = {"settings": settings, "people": ray.put(people), "method": name, "check": check}
+        for rows in through(MeasureForeign, arguments, list(resumable.parts(waiting)), pool, gpus=gpus, check=check):
+            resumable.save(out, rows)
     return len(waiting)
 
 

@@ -11,6 +11,7 @@ from queue import SimpleQueue
 from threading import Lock
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
+from magicid._node_check import NodeError
 from magicid.adapters import WEIGHTS_NAME
 from magicid.errors import LeaseError, MagicIDError, TrainingError, cause
 from magicid.out_of_memory import training_stage
@@ -24,6 +25,7 @@ from ray_jobs.clips import passes
 from ray_jobs.monitoring.accounts import Accounts
 from ray_jobs.people import checks, starting
 from ray_jobs.runtime.memory_fallback import MemoryFallback
+from ray_jobs.runtime.node_check import check_for
 from ray_jobs.runtime.ray_data import until_done
 from ray_jobs.runtime.tasks import run_task
 from ray_jobs.scheduling import spreading
@@ -304,7 +306,8 @@ class Job:
 
         Returns the function's result, or raises its original exception.
         """
-        return run_task({"num_cpus": short_tasks.CPUS}, function, self.run.location, *arguments, **keywords)
+        options = {"num_cpus": short_tasks.CPUS}
+        return run_task(options, check_for(self.run), function, self.run.location, *arguments, **keywords)
 
     def _still_active(self, people: Sequence[MemberOrRow]) -> list[MemberOrRow]:
         """Return the people who may start the next stage. Raises LeaseError if this driver no longer owns the run."""
@@ -326,7 +329,7 @@ class Job:
         def attempt(person: MemberOrRow) -> T | None:
             try:
                 return work(person)
-            except LeaseError:
+            except (LeaseError, NodeError):  # The person is not at fault.
                 raise
             except Exception as error:
                 record = self.accounts.ledger.records.get(person.id)

@@ -16,13 +16,13 @@ ROOT = Path(__file__).parent.parent
 ORDER = {
     "magicid": """
         version _build _threads moved extras ids outcomes storage_errors errors storage schema markdown terminal machine
-        devices external video_models recipe recipes out_of_memory models moderation runs _node_check backbones
-        lora_formats rewards method clips training world people adapters deletion evaluation planning operations study
+        devices external video_models recipe recipes out_of_memory models moderation runs backbones lora_formats rewards
+        method clips training world people _node_check adapters deletion evaluation planning operations study
         report compat laboratory
     """,
     "ray_jobs": """
         runtime people clips steps.short_tasks monitoring training scheduling job steps method scheduling.wave_loop
-        customize evaluate submit
+        customize evaluate check submit
     """,
     "serve": """
         tables foreign_tables postgres database schema logs slow_work clips records middleware settings

@@ -29,9 +29,16 @@ class SharedFolder:
     markers: str
 
     @classmethod
-    def mark(cls, setting: str, location: str) -> SharedFolder:
-        """Write a new marker, which no earlier copy of the location has. Raises StorageError."""
-        folder = cls(setting, location, storage.join(location, MARKERS, uuid.uuid4().hex))
+    def mark(cls, setting: str, location: str, role: str = "") -> SharedFolder:
+        """Write a new marker, which no earlier copy of the location has. Raises StorageError.
+
+        Args:
+            role: the name of a role that one process has at a time. The markers of killed predecessors are removed.
+        """
+        parent = storage.join(location, MARKERS, role)
+        if role:
+            storage.remove(parent)
+        folder = cls(setting, location, storage.join(parent, uuid.uuid4().hex))
         storage.write_bytes(storage.join(folder.markers, _ORIGIN), b"")
         return folder
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import typer
 
-from magicid.cli.options import RECIPE, load_recipe
+from magicid.cli.options import RECIPE, _local_path, load_recipe
 from magicid.errors import StorageError
 from magicid.terminal import OVERRIDES, exits_on_error
 
@@ -35,7 +35,7 @@ def frames(
     from magicid.people.video_photos import SAMPLED_FRAMES, choose_frames
 
     recipe = load_recipe(recipe_name, context)
-    sampled = sample_frames(Path(video), SAMPLED_FRAMES, _warn)
+    sampled = sample_frames(_local_path(video), SAMPLED_FRAMES, _warn)
     photos, warnings = choose_frames(sampled, count, recipe, load_face_reader(recipe))
     files = {
         storage.join(out, f"{Path(video).stem}-{1000 * photo.seconds:07.0f}ms.jpg"): photo.jpeg for photo in photos

@@ -5,12 +5,11 @@ from __future__ import annotations
 import json
 import math
 from dataclasses import asdict, replace
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import typer
 
-from magicid.cli.options import explicit_keys, load_recipe
+from magicid.cli.options import _local_path, explicit_keys, load_recipe
 from magicid.planning.cards import CARDS
 from magicid.terminal import OVERRIDES, exits_on_error, show
 
@@ -69,7 +68,7 @@ def plan(
 
     settings = load_recipe(recipe_name, context)
     explicit, local_gpus = explicit_keys(recipe_name, context), machine.local_gpus()
-    file = Path(rehearsal_file or _REHEARSAL_FILE)
+    file = _local_path(rehearsal_file or _REHEARSAL_FILE)
     rows = rehearsal.read(file) if not share and (rehearsal_file or file.exists()) else []
     source = context.get_parameter_source("gpu")
     rehearsed = rehearsal.measured_card(settings, rows) if source and source.name == "DEFAULT" else None
@@ -204,7 +203,7 @@ def rehearse(
     from magicid.planning import plan as planning
     from magicid.planning import rehearsal
 
-    settings, file = load_recipe(recipe_name, context), Path(out)
+    settings, file = load_recipe(recipe_name, context), _local_path(out)
     if unknown := sorted(set(parts) - set(rehearsal.PARTS)):
         raise MagicIDError(f"there is no part {unknown[0]!r}", f"choose from {', '.join(rehearsal.PARTS)}")
     if not set(parts) <= set(rehearsal.runnable_parts()):

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Iterator
+from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
 import typer
 
-from magicid.cli.options import RECIPE, explicit_keys, load_recipe
+from magicid.cli.options import RECIPE, _local_path, explicit_keys, load_recipe
 from magicid.terminal import OVERRIDES, STATES, exits_on_error, show
 
 if TYPE_CHECKING:
@@ -27,11 +29,9 @@ def register(app: typer.Typer) -> None:
 @exits_on_error
 def examples(folder: str = typer.Argument(..., help="The local folder to write. It is created if necessary.")) -> None:
     """Write photos of synthetic example people, and manifests that list them, for the CPU demo."""
-    from pathlib import Path
-
     from magicid.world.examples import write_folder
 
-    typer.echo(write_folder(Path(folder)))
+    typer.echo(write_folder(_local_path(folder)))
 
 
 @exits_on_error
@@ -52,7 +52,7 @@ def check(
     recipe_name: str = RECIPE,
     out: str = typer.Option("", help="A run directory to test for write access, as a path or an fsspec URL."),
     cpus: float | None = typer.Option(
-        None, help="The number of CPUs in the whole cluster. The default is this machine's."
+        None, help="The number of CPUs in the whole cluster. The default is the live nodes', or else this machine's."
     ),
     gpu_gib: float | None = typer.Option(
         None, help="The usable memory of one GPU in GiB. The default is this machine's smallest GPU."
@@ -60,10 +60,15 @@ def check(
 ) -> None:
     """Check models, licences, memory, CPUs, prompts and storage before a run.
 
+    Inside a Ray cluster, as with `ray job submit`, also check each live node's release, models and access to --out.
+
     The exit code is 1 if the run would fail. Override any recipe key with --section.key=value.
     """
     settings = load_recipe(recipe_name, context)
-    from magicid.operations.check import check as run_checks
+    if os.environ.get("RAY_ADDRESS") and find_spec("ray"):
+        from ray_jobs.check import check as run_checks
+    else:
+        from magicid.operations.check import check as run_checks
 
     findings = run_checks(
         settings, out or None, cpus=cpus, gpu_gib=gpu_gib, explicit=explicit_keys(recipe_name, context)

@@ -144,6 +144,8 @@ RUN_FILES = (
     StoredFile("prompts.parquet", Deletion.KEEP),
     StoredFile("sent_prompts/*", Deletion.KEEP),  # A prompt file from `magicid submit`, until its job has read it.
     StoredFile(".magicid-write-probe-*", Deletion.KEEP),
+    StoredFile(".magicid-nodes/**", Deletion.KEEP),  # Empty files with which nodes prove that they share the run.
+    StoredFile("driver/stopped-by-node", Deletion.KEEP),
     StoredFile("driver/lease-*.json", Deletion.KEEP),
     StoredFile("driver/beat-*.json", Deletion.KEEP),
     StoredFile("driver/wanted.json", Deletion.KEEP),

@@ -28,8 +28,9 @@ from ray_jobs.clips.pause import PausableGroup, Pause, PausedError, StoppableSta
 from ray_jobs.clips.rows import best, failure, is_measured
 from ray_jobs.runtime.cluster import WAITING_TRAINERS
 from ray_jobs.runtime.memory_fallback import MemoryFallback
+from ray_jobs.runtime.node_check import check_for
 from ray_jobs.runtime.placement import wait_for_free_gpus
-from ray_jobs.runtime.ray_data import actor_pool, dataset_of, results, until_done
+from ray_jobs.runtime.ray_data import actor_pool, checked_actor, dataset_of, results, until_done
 
 Key = tuple[str | None, str]
 READERS = 16  # threads that read folders of rows
@@ -157,7 +158,8 @@ def _pass(phase: layout.Phase, run: Run, job: str, clips: Sequence[Clip]) -> Ite
             calls=calls if process is main else 1,
             on_demand=process is not main,  # idle scorers must not take the CPUs that the main pool waits for
         )
-        dataset = dataset.map_batches(group, fn_constructor_kwargs=arguments, **pool)
+        check = check_for(run, (key for stage in process.stages for key in stage.model_keys(recipe)))
+        dataset = dataset.map_batches(checked_actor(group, arguments, check), **pool)
     yield from results(dataset)
     if phase.idle_gpus:  # until the actors have exited, the next request would make an autoscaler add a node
         wait_for_free_gpus(phase.idle_gpus)

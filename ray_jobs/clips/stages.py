@@ -101,6 +101,11 @@ class ClipStage:
         """Return the fraction of one GPU that the stage needs; 0 if it runs on the CPU."""
         return float(cls.resources(recipe).gpus)
 
+    @classmethod
+    def model_keys(cls, recipe: Recipe) -> list[str]:
+        """Return the recipe keys, or whole sections, that name the models which the stage loads."""
+        return []
+
     def on_gpu(self) -> AbstractContextManager[None]:
         """Return a context that turns torch's out-of-memory error into a `GpuMemoryError` about this stage."""
         return out_of_memory.explained(self.gpu_stage, self.recipe) if self.gpu_stage else nullcontext()
@@ -187,6 +192,10 @@ class GenerateClips(ClipStage):
     torch_modules = ("magicid.backbones.pipeline",)
     parts: tuple[str, ...] = PARTS
 
+    @classmethod
+    def model_keys(cls, recipe: Recipe) -> list[str]:
+        return ["backbone.path", "fast.lora"]
+
     def setup(self) -> None:
         from magicid.clips.generation import Generator
 
@@ -231,6 +240,10 @@ class ScoreReward(Scorer):
     @classmethod
     def resources(cls, recipe: Recipe) -> Pool:
         return registry.declared(recipe)[cls.pool].pool(recipe)
+
+    @classmethod
+    def model_keys(cls, recipe: Recipe) -> list[str]:
+        return [registry.declared(recipe)[cls.pool].location(recipe)[0]]
 
     @classmethod
     def concerns(cls, recipe: Recipe, clip: Clip) -> bool:
@@ -285,6 +298,10 @@ class MeasureClips(Scorer):
     torch_modules = ("magicid.evaluation.metrics",)
 
     @classmethod
+    def model_keys(cls, recipe: Recipe) -> list[str]:
+        return ["evaluation"]
+
+    @classmethod
     def gpu_share(cls, recipe: Recipe) -> float:
         """Return the fraction of one GPU that the evaluation's models need.
 
@@ -334,11 +351,7 @@ class StageGroup(ClipStage):
 
     def __init__(self, *, of: Sequence[type[ClipStage]], **arguments: Any) -> None:
         self._of = of
-        self._setup_error: MagicIDError | None = None
-        try:
-            super().__init__(**arguments)
-        except MagicIDError as error:  # Ray reports a constructor's error only as the text of a traceback
-            self._setup_error = error
+        super().__init__(**arguments)
 
     def setup(self) -> None:
         unlimited = self.recipe.with_overrides({"fleet.memory_limit_gib": 0})  # until all models are loaded
@@ -351,8 +364,6 @@ class StageGroup(ClipStage):
         return False
 
     def process(self, clips: list[Any]) -> Iterator[ScoredClip]:
-        if self._setup_error:
-            raise self._setup_error
         if self._overlap:
             yield from self._overlap.map(clips)
         else:

@@ -15,8 +15,10 @@ from magicid.rewards.registry import rewarded
 from magicid.runs.attempts import Attempts
 from magicid.runs.directory import Run
 from magicid.schema import Identity
-from ray_jobs.runtime import process_limits
+from ray_jobs.runtime import job_models, process_limits
 from ray_jobs.runtime.cluster import WAITING_TRAINERS, own_device
+from ray_jobs.runtime.network import this_node
+from ray_jobs.runtime.node_check import check_for
 from ray_jobs.runtime.ray_data import packed, through, unpacked
 
 if TYPE_CHECKING:
@@ -52,7 +54,8 @@ def caption(recipe: Recipe, run: Run, job: str, people: Sequence[Identity]) -> I
     photos = sum(not caption for person in people for caption in person.captions)
     pool = recipe.resources.semantics.model_copy(update={"max_size": pool_size(recipe, photos)})
     arguments = {"recipe": recipe, "run": run, "job": job}
-    for outcomes in through(PhotoCaptioner, arguments, [[person] for person in people], pool, gpus=gpus):
+    check = check_for(run, [job_models.CAPTION_MODEL])
+    for outcomes in through(PhotoCaptioner, arguments, [[person] for person in people], pool, gpus=gpus, check=check):
         yield from outcomes
 
 
@@ -73,7 +76,9 @@ class PhotoCaptioner:
         except GpuMemoryError as error:  # Ray reports a constructor's error only as text.
             self.model = error
         except (BackboneError, RewardError) as error:
-            self.model = RewardError(f"photos cannot be captioned: {error.problem}", error.action)
+            self.model = RewardError(
+                f"photos cannot be captioned: {error.problem}, on node {this_node()}", error.action
+            )
         process_limits.limit_memory(recipe.fleet.memory_limit_gib)
 
     def __call__(self, batch: pa.Table) -> pa.Table:

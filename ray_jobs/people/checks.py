@@ -8,7 +8,8 @@ from contextlib import suppress
 import pyarrow as pa
 
 from magicid import storage
-from magicid.errors import IdentityError, MagicIDError, RecipeError, described
+from magicid._node_check import NodeError
+from magicid.errors import IdentityError, MagicIDError, RecipeError, StorageError, described
 from magicid.models.locations import resolve
 from magicid.people import identities, permission
 from magicid.people._auto_caption import needs_captions
@@ -20,9 +21,10 @@ from magicid.runs.attempts import Attempts
 from magicid.runs.directory import Run, identity_uri
 from magicid.schema import Identity
 from ray_jobs.people import captioning
-from ray_jobs.runtime import process_limits
+from ray_jobs.runtime import job_models, process_limits
 from ray_jobs.runtime.cluster import own_device
 from ray_jobs.runtime.imports import preload
+from ray_jobs.runtime.node_check import check_for, mentioning_node
 from ray_jobs.runtime.ray_data import packed, through, unpacked
 
 Problem = MagicIDError | None
@@ -60,7 +62,8 @@ def check(
     arguments = {"recipe": recipe, "run": run, "job": job}
     uncaptioned: list[Identity] = []
     parts = [[row] for row in rows]
-    for ((name, outcome),) in through(PhotoChecker, arguments, parts, recipe.resources.identity, gpus=0.0):
+    pool, node_check = recipe.resources.identity, check_for(run, job_models.PHOTO_MODELS)
+    for ((name, outcome),) in through(PhotoChecker, arguments, parts, pool, gpus=0.0, check=node_check):
         if isinstance(outcome, Identity):
             before_captioning(outcome)
             uncaptioned.append(outcome)
@@ -115,7 +118,10 @@ class PhotoChecker:
     def __call__(self, batch: pa.Table) -> pa.Table:
         (row,) = unpacked(batch)
         try:
-            uncaptioned = self.check(row)
+            with mentioning_node(StorageError):
+                uncaptioned = self.check(row)
+        except NodeError:
+            raise
         except Exception as error:
             problem = error if isinstance(error, MagicIDError) else IdentityError(described(error), "check its photos")
             return packed([(row.id, problem)])
@@ -133,6 +139,7 @@ class PhotoChecker:
         # The stored identity stays valid until the new one replaces it, which may never happen if captioning fails.
         in_use = self.run.identity(row.id).photos if self.run.has(identity_uri(row.id)) else []
         with self.attempts.trying(f"PhotoChecker-{row.id}-photos"), limit:
+            check_for(self.run).require_files(row.photos)
             person = identities.check_identity(
                 row, self.recipe, self.faces, self.metric_faces, self.run.location, in_use
             )

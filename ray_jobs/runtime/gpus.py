@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Collection
 from dataclasses import replace
+from typing import Any
 
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
@@ -17,7 +18,9 @@ from magicid.planning.detection import other_programs, usable_gib
 from magicid.planning.sizes import sizes
 from magicid.recipe import Memory, Recipe
 from magicid.runs.directory import Run
+from ray_jobs.runtime.node_check import RELEASE_ONLY
 from ray_jobs.runtime.ray_start import is_own_instance
+from ray_jobs.runtime.tasks import result_of, start_task
 
 _PROBE_S = 60.0  # a node that does not answer within this time is left out
 
@@ -29,7 +32,8 @@ def _node_gpus() -> list[Gpu]:
     return [replace(gpu, used_gib=0.0) for gpu in local_gpus()]
 
 
-_probe = ray.remote(num_cpus=0, max_calls=1)(_node_gpus)
+def _start_probe(**options: object) -> Any:
+    return start_task({"num_cpus": 0, "max_calls": 1, **options}, RELEASE_ONLY, _node_gpus)
 
 
 def fit_to_cluster(
@@ -63,7 +67,7 @@ def fit_to_cluster(
         gpus = _gpus_of(nodes)
     elif requests_gpus and not recipe.memory.gpu_gib and not recipe.backbone.path.startswith("world:"):
         report("Waiting for a GPU node, to fit the recipe to its memory. Set --memory.gpu_gib to start without it.")
-        gpus = ray.get(_probe.options(num_gpus=0.01).remote())  # the request makes an autoscaler add a node
+        gpus = result_of(_start_probe(num_gpus=0.01))  # the request makes an autoscaler add a node
     else:
         gpus = []
     gpu_gib = usable_gib(recipe, gpus)
@@ -100,8 +104,6 @@ def _require_local_resources(recipe: Recipe) -> None:
 
 
 def _gpus_of(nodes: list[str]) -> list[Gpu]:
-    probes = [
-        _probe.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node, soft=True)).remote() for node in nodes
-    ]
+    probes = [_start_probe(scheduling_strategy=NodeAffinitySchedulingStrategy(node, soft=True)) for node in nodes]
     answered, _ = ray.wait(probes, num_returns=len(probes), timeout=_PROBE_S)
-    return [gpu for gpus in ray.get(answered) for gpu in gpus]
+    return [gpu for probe in answered for gpu in result_of(probe)]

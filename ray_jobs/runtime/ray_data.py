@@ -5,16 +5,21 @@ from __future__ import annotations
 import gc
 import logging
 import pickle
+import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Any, TypeVar
 
 import pyarrow as pa
 import ray
 from ray.data import ActorPoolStrategy, DataContext, Dataset
 
+from magicid._node_check import NodeError
 from magicid.errors import GpuMemoryError, MagicIDError, cause
 from magicid.recipe import Pool
+from ray_jobs.runtime.node_check import NodeCheck, mentioning_node
+from ray_jobs.runtime.releases import original_error
 
 T = TypeVar("T")
 
@@ -38,12 +43,15 @@ def until_done(
 
     Raises:
         MagicIDError: several consecutive calls failed without finishing an item. The message starts with `problem`.
+        NodeError: a node failed its check.
     """
     broken = 0
     while todo := missing():
         try:
             work(todo)
             continue
+        except NodeError:  # The next pass would use the same node.
+            raise
         except Exception as error:
             failure, exhausted_stage = _explained(problem, error), _out_of_memory_stage(error)
         # Ray Data ends an actor when its last handle is gone, and the error's traceback holds handles in reference
@@ -58,18 +66,14 @@ def until_done(
         time.sleep(PAUSE_S * broken)
 
 
-def _original(error: Exception) -> BaseException:
-    return error.cause if isinstance(error, ray.exceptions.RayTaskError) else error
-
-
 def _out_of_memory_stage(error: Exception) -> str:
-    raised = _original(error)
+    raised = original_error(error)
     return raised.stage if isinstance(raised, GpuMemoryError) else ""
 
 
 def _explained(problem: str, error: Exception) -> MagicIDError:
     """Build the error for a failed pipeline. If a worker raised a MagicIDError, reuse that error's advice."""
-    raised = _original(error)
+    raised = original_error(error)
     action = raised.action if isinstance(raised, MagicIDError) else "see the worker's log and `magicid check`"
     return MagicIDError(f"{problem}: {cause(raised)}", f"{action}; then run the same command again")
 
@@ -84,7 +88,11 @@ def dataset_of(parts: Sequence[Sequence[Any]]) -> Dataset:
 
 def configure() -> None:
     """Configure Ray Data for long-running rows, and turn off its progress output in favour of the job's own."""
-    logging.getLogger("ray.data").setLevel(logging.ERROR)  # its import sets another level
+    logger = logging.getLogger("ray.data")
+    logger.setLevel(logging.ERROR)  # its import sets another level
+    for handler in logger.handlers:
+        if isinstance(handler, logging.StreamHandler):
+            handler.addFilter(_is_unexplained)
     context = DataContext.get_current()
     context.enable_progress_bars = False
     context.print_on_execution_start = False
@@ -96,6 +104,39 @@ def configure() -> None:
     context.autoscaling_config.actor_pool_util_upscaling_threshold = 1.0
     # Ray Data charges generators that still wait for a GPU to the pass's CPU budget, so scorers could not grow.
     context.op_resource_reservation_enabled = False
+
+
+def _is_unexplained(record: logging.LogRecord) -> bool:
+    """Return False for Ray Data's console messages about a MagicIDError, which the job reports in one line."""
+    error = record.exc_info[1] if record.exc_info else sys.exception()
+    return not (error and isinstance(original_error(error), MagicIDError))
+
+
+def checked_actor(stage: type, arguments: dict[str, Any], check: NodeCheck) -> type:
+    """Return an actor class for `map_batches` that checks its node, and then acts as `stage(**arguments)`."""
+    create = check.before(partial(_create_stage, stage, arguments))
+
+    class Actor:  # A worker with another release can load a local class.
+        def __init__(self) -> None:
+            self._error: Exception | None = None
+            try:
+                self._process = create()
+            except Exception as error:  # Ray reports a constructor's error only as the text of long tracebacks.
+                self._error = error
+
+        def __call__(self, batch: pa.Table) -> pa.Table:
+            if self._error:
+                raise self._error
+            return self._process(batch)
+
+    Actor.__name__ = stage.__name__
+    return Actor
+
+
+@mentioning_node()
+def _create_stage(stage: type, arguments: dict[str, Any]) -> Callable[[pa.Table], pa.Table]:
+    process: Callable[[pa.Table], pa.Table] = stage(**arguments).__call__
+    return mentioning_node()(process)
 
 
 def actor_pool(
@@ -134,13 +175,16 @@ def actor_pool(
 
 
 def results(dataset: Dataset) -> Iterator[Any]:
-    """Execute the dataset, and yield the values of each block as soon as it is finished."""
-    for batch in dataset.iter_batches(batch_size=None, batch_format="pyarrow", prefetch_batches=0):
-        yield unpacked(batch)
+    """Execute the dataset, and yield the values of each block as soon as it is finished. Raises an actor's error."""
+    try:
+        for batch in dataset.iter_batches(batch_size=None, batch_format="pyarrow", prefetch_batches=0):
+            yield unpacked(batch)
+    except ray.exceptions.RayTaskError as error:
+        raise original_error(error) from None
 
 
 def through(
-    stage: type, arguments: dict[str, Any], parts: Sequence[Sequence[Any]], pool: Pool, *, gpus: float
+    stage: type, arguments: dict[str, Any], parts: Sequence[Sequence[Any]], pool: Pool, *, gpus: float, check: NodeCheck
 ) -> Iterator[Any]:
     """Process each list in `parts` with an actor of the class `stage`, and yield the results as they finish.
 
@@ -151,7 +195,7 @@ def through(
     """
     actors = min(len(parts), pool.max_size or DEFAULT_POOL_SIZE)
     options = actor_pool(actors=actors, cpus=pool.cpus, gpus=gpus)
-    return results(dataset_of(parts).map_batches(stage, fn_constructor_kwargs=arguments, **options))
+    return results(dataset_of(parts).map_batches(checked_actor(stage, arguments, check), **options))
 
 
 def packed(rows: Sequence[Any]) -> pa.Table:

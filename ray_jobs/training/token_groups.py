@@ -12,13 +12,12 @@ from threading import Timer
 
 import ray
 
-from magicid.errors import cause
 from magicid.recipe import Recipe
 from magicid.runs.directory import Run
 from ray_jobs.runtime.cluster import WAITING_TRAINERS
 from ray_jobs.runtime.placement import count_placeable
 from ray_jobs.training.slots import per_worker
-from ray_jobs.training.trainers import LEAVE_S, IsWanted, OnEnd, OnProgress, poller, remote_fit, start_queue
+from ray_jobs.training.trainers import LEAVE_S, IsWanted, OnEnd, OnProgress, failure_of, poller, remote_fit, start_queue
 from ray_jobs.training.turns import Training
 from ray_jobs.training.worker_loop import PROGRESS_INTERVAL_S
 
@@ -52,7 +51,7 @@ class TokenParallelTrainers:
         self._expiry.start()
         with WAITING_TRAINERS.waiting():
             names = [f"group-{number}" for number in range(count)]
-            self._fits = {remote_fit.remote(recipe, run, self._turns, name, gpus).future(): name for name in names}
+            self._fits = {remote_fit(recipe, run, self._turns, name, gpus).future(): name for name in names}
             for _ in range(int(START_S / PROGRESS_INTERVAL_S)):
                 if self._exited() or self.are_usable():
                     break
@@ -78,8 +77,8 @@ class TokenParallelTrainers:
         problem = "its workers did not start"
         while not (view := poll()).is_finished:
             for fit in self._exited():
-                error = fit.exception()
-                problem = view.problem or (cause(error) if error else problem)
+                failure = failure_of(fit, self._turns, trainings)
+                problem = view.problem or failure or problem
                 ray.get(self._turns.abandon.remote(self._fits.pop(fit), problem))
             if not (self._fits and has_started):
                 ray.get(self._turns.fail_waiting.remote(problem))

@@ -25,11 +25,17 @@ from ray.util.placement_group import PlacementGroup, placement_group, remove_pla
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from magicid import storage
-from magicid.errors import TrainingError, cause
+from magicid._node_check import NodeError
+from magicid.errors import MagicIDError, TrainingError, cause
 from magicid.recipe import Recipe
 from magicid.runs.directory import Run
 from ray_jobs.runtime.cluster import WAITING_TRAINERS, set_environment
+from ray_jobs.runtime.job_models import TRAINING_MODELS
+from ray_jobs.runtime.node_check import check_for
 from ray_jobs.runtime.placement import existing_nodes
+from ray_jobs.runtime.releases import original_error
+from ray_jobs.runtime.tasks import start_task
+from ray_jobs.training.backend import torch_config
 from ray_jobs.training.slots import at_once, can_stay, has_trainer_per_slot, per_worker
 from ray_jobs.training.turns import Ended, Training, Turn, Turns, View, slots_with_room
 from ray_jobs.training.worker_loop import PROGRESS_INTERVAL_S, take_turns
@@ -49,9 +55,12 @@ def fit(recipe: Recipe, run: Run, turns: Any, name: str, workers: int) -> None:
 
     A trainer other than `ALL` that has more workers than a slot is a token group. Its workers are on one existing
     node, and it raises Ray Train's error instead of waiting if they cannot be placed.
+
+    Raises:
+        NodeError: a worker's node failed its check.
     """
-    from ray.train import FailureConfig, RunConfig, ScalingConfig
-    from ray.train.torch import TorchConfig, TorchTrainer
+    from ray.train import ControllerError, FailureConfig, RunConfig, ScalingConfig
+    from ray.train.torch import TorchTrainer
 
     set_environment(recipe)  # Ray Train reads it in this process, which need not be the driver's
     resources = recipe.resources
@@ -60,13 +69,13 @@ def fit(recipe: Recipe, run: Run, turns: Any, name: str, workers: int) -> None:
     placement_retries = PLACEMENT_RETRIES if name == ALL else 0 if token_group else -1
     filesystem, path = storage.open_fs(run.path("ray_train"))  # with the run's own credentials and endpoints
     arrow = None if isinstance(filesystem, LocalFileSystem) else PyFileSystem(FSSpecHandler(filesystem))
-    TorchTrainer(
-        take_turns,
-        train_loop_config={
-            "recipe": recipe, "run": run, "turns": turns, "name": name, "distributed": distributed,
-            "token_group": token_group,
-        },
-        torch_config=TorchConfig(backend=_backend(recipe) if distributed else "gloo"),
+    config = {
+        "recipe": recipe, "run": run, "turns": turns, "name": name, "distributed": distributed,
+        "token_group": token_group,
+    }  # fmt: skip
+    trainer = TorchTrainer(
+        lambda: take_turns(config),  # A worker would unpickle `train_loop_config` before its release is checked.
+        torch_config=torch_config(_backend(recipe) if distributed else "gloo", check_for(run, TRAINING_MODELS)),
         scaling_config=ScalingConfig(  # type: ignore[call-arg]  # Type checkers see Ray's older class.
             num_workers=workers, use_gpu=resources.worker_gpus > 0, resources_per_worker=per_worker(recipe),
             placement_strategy="STRICT_PACK" if token_group else "PACK",
@@ -79,12 +88,30 @@ def fit(recipe: Recipe, run: Run, turns: Any, name: str, workers: int) -> None:
                 max_failures=-1, controller_failure_limit=placement_retries
             ),
         ),
-    ).fit()  # fmt: skip
+    )  # fmt: skip
+    try:
+        trainer.fit()
+    except ControllerError as error:
+        if isinstance(failure := original_error(error.controller_failure), MagicIDError):
+            raise failure from None
+        raise
 
 
-# Ray Train's controller runs where `fit` is called, so this task moves it from the head to a node with CPUs and memory.
-# The caller's signal handler keeps the controller alive, so `max_calls=1` ends the calling process after each call.
-remote_fit = ray.remote(num_cpus=0.1, memory=CONTROLLER_BYTES, max_retries=-1, max_calls=1)(fit)
+def remote_fit(recipe: Recipe, run: Run, turns: Any, name: str, workers: int) -> Any:
+    """Start `fit` as a task, which moves Ray Train's controller from the head to a node with CPUs and memory."""
+    # The caller's signal handler keeps the controller alive, so `max_calls=1` ends the calling process after each call.
+    options = {"num_cpus": 0.1, "memory": CONTROLLER_BYTES, "max_retries": -1, "max_calls": 1}
+    return start_task(options, check_for(run), fit, recipe, run, turns, name, workers)
+
+
+def failure_of(trainer: Future[Any], turns: Any, trainings: Sequence[Training]) -> str:
+    """Return why an ended trainer failed, or "". If a node failed its check, stop all trainings and raise NodeError."""
+    if not (error := trainer.exception()):
+        return ""
+    if isinstance(error := original_error(error), NodeError):
+        turns.stop.remote([training.identity_id for training in trainings])
+        raise error
+    return cause(error)
 
 
 def _backend(recipe: Recipe) -> str:
@@ -213,8 +240,7 @@ class SingleTrainer:
                 if (view := poll()).is_finished:
                     return
                 if has_exited:
-                    error = self._fit.exception()
-                    raise _unfinished(view, cause(error) if error else "")
+                    raise _unfinished(view, failure_of(self._fit, self._turns, trainings))
         except BaseException:
             self.close()
             raise
@@ -242,7 +268,13 @@ def _train_in_slots(
     resources, turns = recipe.resources, start_queue(recipe, trainings, is_open=False)
     poll = poller(turns, trainings, on_progress, on_end, is_wanted)
     reservations, trainers, problem = dict[Future[Any], PlacementGroup](), set[Future[Any]](), ""
-    with ExitStack() as first_in_line:
+
+    def cancel_reservations() -> None:
+        while reservations:
+            remove_placement_group(reservations.popitem()[1])
+
+    with ExitStack() as cleanup, ExitStack() as first_in_line:
+        cleanup.callback(cancel_reservations)
         if resources.worker_gpus:
             first_in_line.enter_context(WAITING_TRAINERS.waiting())
         for _ in range(slots):  # an autoscaler sees a pending group as demand, and no process has to wait for it
@@ -258,15 +290,12 @@ def _train_in_slots(
                 if future in reservations:
                     remove_placement_group(reservations.pop(future))
                     name = f"slot-{slots - len(reservations)}"
-                    trainers.add(remote_fit.remote(recipe, run, turns, name, resources.workers_per_slot).future())
+                    trainers.add(remote_fit(recipe, run, turns, name, resources.workers_per_slot).future())
                 else:
                     trainers.remove(future)
-                    if error := future.exception():  # the other trainers continue
-                        problem = cause(error)
+                    problem = failure_of(future, turns, trainings) or problem  # the other trainers continue
             if not view.waiting:
-                for reservation in reservations.values():
-                    remove_placement_group(reservation)
-                reservations.clear()
+                cancel_reservations()
                 if not view.held:  # a pending trainer would wait for other waves and then find no work
                     futures.wait(trainers, LEAVE_S)
                     break

@@ -142,7 +142,7 @@ class Turns:
         """Register a worker before it loads the model. Return False if it crashed too often or has no work."""
         self._starts[worker] = self._starts.get(worker, 0) + 1
         if self._starts[worker] > self._tries:
-            self.report_broken_worker("the process died each time when it loaded the model")
+            self.report_broken_worker("the process died each time when it loaded the model or connected to other ranks")
             return False
         return self.expects_work() or worker in self._held
 

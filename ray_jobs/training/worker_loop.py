@@ -13,12 +13,13 @@ from magicid import storage_errors
 from magicid.errors import GpuMemoryError, MagicIDError, StorageError, described
 from ray_jobs.runtime.cluster import own_device
 from ray_jobs.runtime.imports import preload
+from ray_jobs.runtime.node_check import mentioning_node
 from ray_jobs.runtime.process_limits import time_limit
 from ray_jobs.training.turns import STOPPED, Training
 
 PROGRESS_INTERVAL_S = 1.0
 IDLE_POLL_S = 0.5  # how often a worker without a training asks an open queue for one
-CONNECT_S = 120.0  # the longest time that a token group may take for its first exchange
+CONNECT_S = 120.0  # the longest time that the ranks of a trainer may take for their first exchange
 
 
 class _StoppedError(Exception):
@@ -56,12 +57,13 @@ def take_turns(config: dict[str, Any]) -> None:
 
         # Ray Train alone would hand the node's first GPU to a worker that requested none.
         device = torch.device("cpu") if own_device() == "cpu" else ray.train.torch.get_device()
-        if config["token_group"]:
+        if distributed:
             ray.train.collective.barrier()
             with time_limit(CONNECT_S):  # NCCL waits half an hour if the GPUs cannot reach each other
                 torch.distributed.all_reduce(probe := torch.ones(1, device=device))
                 probe.item()
-        worker = TrainingWorker(recipe, config["run"], device, token_group=config["token_group"])
+        with mentioning_node():
+            worker = TrainingWorker(recipe, config["run"], device, token_group=config["token_group"])
     except Exception as error:
         ray.get(turns.report_broken_worker.remote(described(error)))
         if distributed:  # the other ranks may be waiting for this one
@@ -88,7 +90,8 @@ def take_turns(config: dict[str, Any]) -> None:
     while training := on_leader(next_training):
         again = False
         try:
-            worker.train(training, report_progress)
+            with mentioning_node(StorageError):
+                worker.train(training, report_progress)
         except _StoppedError:
             if is_leader:
                 ray.get(turns.end.remote(name, training.identity_id, STOPPED))

@@ -15,6 +15,7 @@ from contextlib import suppress
 from typing import Any
 
 from magicid import storage
+from magicid._node_check import last_failure
 from magicid.deletion import sweep
 from magicid.errors import MagicIDError
 from magicid.people import enrolment_queue, permission
@@ -213,9 +214,11 @@ class Reconciler:
         with suppress(MagicIDError):  # An unavailable cluster counts as an attempt, and `submit` reports it.
             if not due or self._job.is_running():
                 return list(active)
+        if has_bad_node := last_failure.was_node(self._run):
+            _log.error("a node failed its check and stopped the training job: see `ray job logs` and `magicid check`")
         attempted = []
         for enrolment in due:
-            if enrolment.attempts >= self._max_attempts:
+            if enrolment.attempts >= self._max_attempts and not has_bad_node:
                 self._give_up(enrolment)
                 continue
             pause_s = min(FIRST_PAUSE_S * 2 ** min(enrolment.attempts, 16), LONGEST_PAUSE_S)

@@ -12,6 +12,7 @@ import pytest
 import ray
 
 from magicid import recipe, storage
+from magicid._node_check import NodeError, last_failure
 from magicid.deletion import sweep
 from magicid.errors import FaceNotLearned, TooFewUsablePhotos
 from magicid.people import consent
@@ -112,6 +113,20 @@ def test_a_job_that_cannot_start_is_retried_with_pauses_and_then_fails_the_enrol
     bench.reconcile()
     assert (bench.get()["status"], bench.get()["error"]["code"], bench.queue()) == ("failed", "job_failed", {})
     assert [event["type"] for event in bench.events()] == ["identity.failed"]
+
+
+def test_a_node_that_stops_every_job_fails_nobody(bench):
+    bench.enrol(bench.a)
+    for _ in range(5):
+        with pytest.raises(NodeError), last_failure.recording(bench.run):
+            raise NodeError("node a has another model", "copy it")
+        bench.job.running = False
+        bench.reconcile(after_s=LONGEST_PAUSE_S)
+    assert (bench.job.submissions, bench.get()["status"]) == (6, "queued")
+    with last_failure.recording(bench.run):  # The node is repaired, but this job makes no progress either.
+        bench.job.running = False
+    bench.reconcile(after_s=LONGEST_PAUSE_S)
+    assert bench.get()["error"]["code"] == "job_failed"
 
 
 def test_a_job_that_is_killed_again_and_again_fails_nobody_while_it_makes_progress(bench):

@@ -19,9 +19,9 @@ def pools(monkeypatch):
     sizes = []
 
     class LazyDataset(map):
-        def map_batches(self, stage, fn_constructor_kwargs, compute, **_):
+        def map_batches(self, stage, compute, **_):
             sizes.append(compute.max_size)
-            return LazyDataset(stage(**fn_constructor_kwargs), self)
+            return LazyDataset(stage(), self)
 
     monkeypatch.setattr(passes, "dataset_of", lambda parts: LazyDataset(packed, parts))
     monkeypatch.setattr(passes, "results", lambda batches: map(unpacked, batches))

@@ -27,7 +27,7 @@ def pools(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, float]]:
     """Run each pool in this process, and record its actor's name and the GPUs that it requested."""
     started = []
 
-    def through(stage, arguments, parts, pool, *, gpus):
+    def through(stage, arguments, parts, pool, *, gpus, check):
         started.append((stage.__name__, gpus))
         actor = stage(**arguments)
         return (unpacked(actor(packed(part))) for part in parts)

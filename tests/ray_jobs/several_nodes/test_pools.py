@@ -99,7 +99,7 @@ def test_a_model_that_does_not_fit_stops_the_pass_with_advice_and_frees_the_gpu(
 @in_driver
 def test_a_trainer_that_asked_first_gets_a_free_gpu_before_generators(cluster, tmp_path, monkeypatch):
     cluster.grow_to(1)
-    monkeypatch.setattr(trainers, "remote_fit", probes.trainer)
+    monkeypatch.setattr(trainers, "remote_fit", probes.trainer.remote)
     monkeypatch.setattr(stages, "STAGES", (probes.Generate,))
     settings, run = recipe.load("hunyuan-480p"), Run(str(tmp_path))
     busy = placement_group([{"GPU": 1}] * int(ray.cluster_resources()["GPU"]))
@@ -203,7 +203,7 @@ def test_a_pass_on_two_gpus_finishes_on_one_when_the_other_is_lost(cluster, tmp_
 def test_a_token_group_takes_only_one_nodes_free_gpus_and_hands_back_a_failure(cluster, tmp_path, monkeypatch):
     cluster.grow_to(1)
     host = cluster.add_worker("--num-cpus=4 --num-gpus=4")
-    monkeypatch.setattr(token_groups, "remote_fit", probes.trainer)
+    monkeypatch.setattr(token_groups, "remote_fit", probes.trainer.remote)
     monkeypatch.setattr("ray_jobs.runtime.placement.RELEASE_S", 1.0)
     accounts, ended = mock.MagicMock(), {}
     lender = idle_gpus.IdleGpus(recipe.load("wan-480p"), Run(str(tmp_path)), accounts, lambda _: True)

@@ -205,9 +205,7 @@ def test_a_trainer_that_never_gets_resources_does_not_block_the_stage(
 
     monkeypatch.setattr(trainers, "placement_group", lambda _: SimpleNamespace(ready=lambda: as_object_ref(int)))
     monkeypatch.setattr(trainers, "remove_placement_group", lambda _: None)
-    monkeypatch.setattr(
-        trainers, "remote_fit", SimpleNamespace(remote=lambda *arguments: as_object_ref(fit, *arguments))
-    )
+    monkeypatch.setattr(trainers, "remote_fit", lambda *arguments: as_object_ref(fit, *arguments))
     monkeypatch.setattr(trainers, "LEAVE_S", 0.1)
     people = [Training(name, "sft", 4) for name in ("ada", "bo")]
     trainers.train(
