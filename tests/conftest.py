@@ -17,6 +17,9 @@ settings.load_profile("same")
 RAY_SETTINGS = {
     # Ray lowers its workers' priority, so on a busy machine its own polling processes would starve them.
     "RAY_worker_niceness": "0",
+    # Ray would start an idle worker for each logical CPU, which a job with its own environment cannot even use.
+    "RAY_enable_worker_prestart": "0",
+    "RAY_prestart_worker_first_driver": "0",
     # At Ray's default intervals, these background loops take a large share of two cores.
     "REPORTER_UPDATE_INTERVAL_MS": "30000",
     "METRICS_RECORD_INTERVAL_S": "60",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -55,14 +56,20 @@ def home(installed: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="package")
-def head(installed: Path, home: Path) -> Iterator[dict[str, str]]:
+def metrics_port() -> int:
+    return job.free_ports(1)[0]
+
+
+@pytest.fixture(scope="package")
+def head(installed: Path, home: Path, metrics_port: int) -> Iterator[dict[str, str]]:
     """Start a head without GPUs, and yield the environment of a user who submits to it."""
     with ExitStack() as stack:
         with pytest.MonkeyPatch.context() as patch:
             patch.chdir(home)
-            patch.setenv("PYTHONPATH", str(installed))
+            patch.setenv("PYTHONPATH", f"{installed}{os.pathsep}{job.ROOT / 'examples'}")
             patch.setenv("PATH", f"{installed / 'bin'}{os.pathsep}{os.environ['PATH']}")
-            environment = stack.enter_context(nodes.alone(home, "--num-cpus=16", "--num-gpus=0"))
+            options = ["--num-cpus=16", "--num-gpus=0", f"--metrics-export-port={metrics_port}"]
+            environment = stack.enter_context(nodes.alone(home, *options))
         yield environment
 
 
@@ -80,15 +87,19 @@ def finished(head: dict[str, str], home: Path) -> Path:
         stop=tenacity.stop_after_delay(120),
         reraise=True,
     )
-    assert "succeeded" in once_ready(sh, f"{submit} {SMALL}", home, head)
+    output = once_ready(sh, f"{submit} {SMALL}", home, head)
+    (home / "job.log").write_text(output)
+    assert "succeeded" in output
     return home / "runs" / "submitted"
 
 
 RUN = {
     **job.SMALL, "hpo.steps": 8, "hpo.validate_every": 8, "trainer.checkpoint_every": 2, "evaluation.every": 4,
     "backbone.path": "models/demo_video", "rewards.motion": "models/motion",  # relative to where Ray was started
+    # The reward of examples/exposure.py compares two clips of one prompt. The limit of two pairs causes a warning.
+    "rewards.extra": ["exposure:Exposure"], "prompts.training": 2, "selection.reward_pairs": 2,
 }  # fmt: skip
-SMALL = " ".join(f"--{key}={json.dumps(value)}" for key, value in RUN.items())
+SMALL = " ".join(shlex.quote(f"--{key}={json.dumps(value)}") for key, value in RUN.items())
 
 
 def spoil(manifest: Path) -> None:

@@ -47,7 +47,7 @@ def test_every_clip_has_its_rewards_or_a_reason(finished: Path, home: Path) -> N
         assert row.error is None
         compared = row.kind in ("V_s", "V_t", "candidate")
         expected_stages = {"GenerateClips", "ScoreIdentity", "ScoreMotion"} | (
-            {"ScoreSemantics"} if compared else set()
+            {"ScoreSemantics", "ScoreExposure"} if compared else set()
         )
         assert set(row.seconds) == expected_stages
         if row.kind == "V_t":  # its frozen first frame is stored, but needs no prompt reward

@@ -1,4 +1,4 @@
-"""A reward from another package, from the recipe to the report. tests/ray_jobs/test_extra_reward.py runs a job."""
+"""A reward from another package, from the recipe to the report. tests/head/test_extra_reward.py runs a job."""
 
 import math
 import pickle

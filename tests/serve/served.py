@@ -21,6 +21,9 @@ from tests.ray_jobs.job import ROOT, free_ports, kill_all, session_processes
 
 KEY = "test-key-0123456789-0123456789-0123456789"
 ACTIONS = ("nods", "jumps", "waves", "talks")
+# The tolerance in grey levels. An error of 1e-5 in the latents flips roundings, which H.264 spreads (0.6 was observed).
+# Clips of different adapters differ by 3 or more.
+SAME = 1.0
 
 
 class Served:

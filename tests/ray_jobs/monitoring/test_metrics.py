@@ -1,94 +1,10 @@
-"""The job's metrics, as Prometheus scrapes them from a Ray node."""
+"""The labels of the job's metrics. tests/head/test_metrics.py scrapes the metrics from a Ray node."""
 
 from __future__ import annotations
-
-import json
-import os
-import re
-import secrets
-import subprocess
-import sys
-from pathlib import Path
 
 import pytest
 
 from ray_jobs.monitoring import metrics
-from tests.cluster import scrape
-from tests.ray_jobs.job import ROOT, free_ports
-
-SCRIPT = """
-import json, sys, time, urllib.error, urllib.request
-import ray
-from magicid.runs.ledger import Record
-from ray_jobs.monitoring.metrics import FleetMetrics
-
-port, out, headers = int(sys.argv[1]), sys.argv[2], json.loads(sys.argv[3])
-ray.init(address="local", num_cpus=1, include_dashboard=False, _metrics_export_port=port, logging_level="ERROR")
-found = FleetMetrics()
-found.spent("ada", {"GenerateClips": 30.0, "ScoreMotion": 2.0, "ScoreIdentity": 0.0})
-found.spent(None, {"GenerateClips": 5.0})
-found.tried("sft", 2)
-waits = Record("bo", "t", arrived=60.0)
-found.report([Record("ada", "u", "running", "sft"), waits], now=100.0)
-people = [Record("ada", "u", "done", "publish"), Record("bo", "t", "running", "hpo"), Record("cy", "v", arrived=90.0)]
-found.report(people, now=100.0)
-text, url = "", f"http://127.0.0.1:{port}/metrics"
-for _ in range(120):
-    time.sleep(0.5)
-    try:
-        text = urllib.request.urlopen(urllib.request.Request(url, headers=headers), timeout=5).read().decode()
-    except OSError:
-        continue
-    if "magicid_fleet_device_seconds" in text and "magicid_fleet_queue_age" in text:
-        break
-try:
-    urllib.request.urlopen(url, timeout=5)
-except urllib.error.HTTPError as error:
-    assert error.code == 401  # nobody reads them without the token
-else:
-    raise AssertionError("answered without a token")
-open(out, "w").write(text)
-"""
-
-
-@pytest.mark.process_timing
-@pytest.mark.slow
-@pytest.mark.xdist_group("ray")
-def test_prometheus_reads_every_figure(tmp_path: Path) -> None:
-    (port,) = free_ports(1)
-    out = tmp_path / "metrics"
-    token = secrets.token_hex(16)
-    subprocess.run(
-        [sys.executable, "-c", SCRIPT, str(port), str(out), json.dumps(scrape.headers(token))],
-        env={**os.environ, "RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": token}, check=True, cwd=ROOT, timeout=300,
-    )  # fmt: skip
-    values: dict[tuple[str, frozenset[tuple[str, str]]], float] = {}
-    for line in out.read_text().splitlines():
-        if match := re.match(r"(ray_magicid_fleet_\w+)\{(.*)\} (\S+)", line):
-            labels = dict(re.findall(r'(\w+)="([^"]*)"', match.group(2)))
-            our_labels = {k: v for k, v in labels.items() if k in ("state", "stage", "owner", "identity")}
-            values[scrape.kept(match.group(1)).removeprefix("ray_"), frozenset(our_labels.items())] = float(
-                match.group(3)
-            )
-
-    def value(name: str, **labels: str) -> float:
-        return values[f"magicid_fleet_{name}", frozenset(labels.items())]
-
-    assert value("identities", state="done") == 1
-    assert value("identities", state="cancelled") == 0
-    assert value("under_way", stage="hpo") == 1
-    assert value("under_way", stage="sft") == 0  # the newest report counts
-    assert value("queue_age_seconds", owner="v") == 10
-    assert value("queue_age_seconds", owner="t") == 0  # this owner no longer has a waiting identity
-    assert value("attempts_total", stage="sft") == 2
-    assert value("device_seconds_total", stage="GenerateClips", identity="ada") == 30
-    assert value("device_seconds_total", stage="GenerateClips", identity="shared") == 5
-    exported = {name.removeprefix("magicid_fleet_").removesuffix("_total") for name, _ in values}
-    assert exported == documented()
-
-
-def documented() -> set[str]:
-    return set(re.findall(r"^\| magicid_fleet_(\w+)", str(metrics.__doc__), re.M))
 
 
 def test_only_the_first_identities_get_their_own_label_value(monkeypatch: pytest.MonkeyPatch) -> None:

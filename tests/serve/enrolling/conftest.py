@@ -1,4 +1,4 @@
-"""One `magicid serve` on an empty run, which the tests that really train an enrolled person share."""
+"""One `magicid serve` that starts on an empty run. The tests of real enrolments and of real videos share it."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import pytest
 
 from tests.serve.served import Served
 
+LEASE_S = 30
 TINY_RECIPE = """
 extends = "face-world"
 sampling.steps = 2
@@ -24,7 +25,7 @@ evaluation.clips = 0
 def served(tmp_path_factory):
     folder = tmp_path_factory.mktemp("enrolling")
     (folder / "tiny.toml").write_text(TINY_RECIPE)
-    server = Served(folder / "run", folder, recipe=folder / "tiny.toml", min_replicas=0)
+    server = Served(folder / "run", folder, recipe=folder / "tiny.toml", lease_s=LEASE_S)
     del server.settings["enrolment"]  # It must be the default.
     with server.running():
         yield server

@@ -11,10 +11,9 @@ import pytest
 from serve.schema import COMPLETED
 from tests.ray_jobs.job import session_processes
 from tests.serve import people
-from tests.serve.served import Served, difference, prompt
+from tests.serve.served import SAME, Served, difference, prompt
 from tests.serve.soak.report import trial
 from tests.serve.soak.watch import VideoPoller
-from tests.serve.test_app import SAME
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(7200)]
 

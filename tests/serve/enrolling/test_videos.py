@@ -1,4 +1,7 @@
-"""The server on real Ray Serve: every video shows the right person, and killed processes lose no video."""
+"""The server on real Ray Serve: every video shows the right person, and killed processes lose no video.
+
+This file runs last in its package, because it fills the empty run with adapters and finally stops the shared server.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,6 @@ import contextlib
 import signal
 import socket
 import time
-from collections.abc import Iterator
 from pathlib import Path
 
 import psutil
@@ -17,41 +19,26 @@ from magicid.adapters import AdapterRef, provenance
 from serve.middleware import proxy
 from tests.ray_jobs.job import session_processes
 from tests.serve import people
-from tests.serve.served import Served, difference, prompt
+from tests.serve.enrolling.conftest import LEASE_S
+from tests.serve.served import SAME, Served, difference, prompt
 
 pytestmark = [pytest.mark.process_timing, pytest.mark.slow, pytest.mark.xdist_group("ray-2")]
 
 NAMES = [f"person-{number}" for number in range(4)]
-LEASE_S = 30
-# The tolerance in grey levels. An error of 1e-5 in the latents flips roundings, which H.264 spreads (0.6 was observed).
-# Clips of different adapters differ by 3 or more.
-SAME = 1.0
+OWNER = "local"  # The tenant that a server on an empty run creates for the client's key.
 
 
 @pytest.fixture(scope="module")
-def run(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return tmp_path_factory.mktemp("run")
+def run(served: Served) -> Path:
+    return served.settings["adapters"]
 
 
-@pytest.fixture(scope="module")
-def published(run: Path) -> dict[str, AdapterRef]:
+@pytest.fixture(scope="module", autouse=True)
+def published(served: Served, run: Path) -> dict[str, AdapterRef]:
     ranks = (4, 8, 2, 4)
-    return {name: people.publish(str(run), name, seed, "team", ranks[seed]) for seed, name in enumerate(NAMES)}
-
-
-@pytest.fixture(scope="module")
-def shared(run: Path, published: dict[str, AdapterRef], tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
-    endpoint = Served(run, tmp_path_factory.mktemp("served"), lease_s=LEASE_S)
-    yield endpoint
-    endpoint.stop()
-
-
-@pytest.fixture
-def served(shared: Served) -> Served:
-    """Return the module's server, which is started if this is the first test or an earlier test stopped it."""
-    if shared.process is None or shared.process.poll() is not None:
-        shared.start()
-    return shared
+    refs = {name: people.publish(str(run), name, seed, OWNER, ranks[seed]) for seed, name in enumerate(NAMES)}
+    served.wait(lambda: all(name in served.client.get("/v1/models").text for name in NAMES))
+    return refs
 
 
 def test_every_video_shows_the_requested_person_and_version(served: Served, published: dict[str, AdapterRef]) -> None:
@@ -134,7 +121,7 @@ def test_a_video_carries_signed_provenance(served: Served, published: dict[str, 
 def test_a_new_version_and_an_alias_are_seen_without_a_restart(
     served: Served, run: Path, published: dict[str, AdapterRef]
 ) -> None:
-    old, new = published[NAMES[2]], people.publish(str(run), NAMES[2], 77, "team")
+    old, new = published[NAMES[2]], people.publish(str(run), NAMES[2], 77, OWNER)
     adapters.set_alias(str(run), NAMES[2], "prod", old.version)
     served.wait(
         lambda: new.version in served.client.get("/v1/models").text and "prod" in served.client.get("/v1/models").text,
@@ -159,7 +146,7 @@ def test_a_cancelled_video_stops_computing(served: Served) -> None:
 
 
 def test_a_damaged_adapter_fails_only_its_own_video(served: Served, run: Path) -> None:
-    broken = people.publish(str(run), "broken", 55, "team")
+    broken = people.publish(str(run), "broken", 55, OWNER)
     data = bytearray(Path(broken.weights).read_bytes())
     data[-1] ^= 1
     Path(broken.weights).write_bytes(data)
@@ -191,7 +178,7 @@ def test_a_killed_replica_loses_no_video(served: Served, published: dict[str, Ad
 
 
 def test_sigterm_stops_the_server_and_all_its_processes(served: Served) -> None:
-    """This test comes last, so that the server need not start again."""
+    """This test must come last."""
     assert served.process is not None
     processes = session_processes(served.process)
     assert any("raylet" in command for command in processes.values())
