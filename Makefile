@@ -13,7 +13,9 @@ LOGS := build/logs
 failed = { code=$$?; tail -n 30 $(LOGS)/$(2); echo "$(1) did not finish. Details: $(LOGS)/$(2)"; exit $$code; }
 RECIPE ?= wan-480p
 VERIFIED = $$($(BIN)/python -c 'from magicid.world import SAME_PERSON; print(SAME_PERSON)')
-SHARED := -n 2 --dist loadgroup --no-loadscope-reorder  # two workers, see tests/conftest.py
+SHARED := -n 2 --dist loadgroup --no-loadscope-reorder  # two workers, see tests/scheduling.py
+QUICK := not slow and not distributed and not studies and not soak
+ALSO :=
 export OMP_WAIT_POLICY := PASSIVE
 export TOKENIZERS_PARALLELISM := false
 export RAY_USAGE_STATS_ENABLED := 0
@@ -52,8 +54,8 @@ demo: $(READY)  ## Train adapters for two example people on the CPU.
 serve: $(READY)  ## Serve the demo's adapters at http://127.0.0.1:8000.
 	@$(BIN)/python -m serve.local adapters=$(RUN)
 
-test: $(READY)  ## Run the quick tests. PYTEST="-k name" selects some.
-	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest $(SHARED) $(PYTEST)
+test: $(READY)  ## Run the quick tests. PYTEST="-k name" selects some, and ALSO="slow distributed" adds those.
+	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest -m "$(QUICK) $(ALSO:%=or %)" $(SHARED) $(PYTEST)
 
 .PHONY: simulated-gpu
 simulated-gpu: $(READY)  # Compile the simulated GPU's library before the tests, which otherwise do it themselves.

@@ -1,4 +1,4 @@
-"""Settings for all tests: how two workers share them, and how Hypothesis draws examples."""
+"""Settings for all tests: their plugins and environment, and how Hypothesis draws examples."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ for name, value in RAY_SETTINGS.items():
     os.environ.setdefault(name, value)
 offline_ray.configure_process()
 
-pytest_plugins = ["tests.timing"]
+pytest_plugins = ["tests.scheduling", "tests.timing"]
 if os.environ.get("STRICT_SKIPS"):
     pytest_plugins.append("tests.strict_skips")
 
@@ -57,6 +57,16 @@ def network(tmp_path):
         yield network
 
 
+@pytest.fixture(scope="module", autouse=True)
+def restored_environment():
+    """Keep the variables that a job's code sets for its process, such as CUDA_VISIBLE_DEVICES, from later files."""
+    before = dict(os.environ)
+    yield
+    for name in os.environ.keys() - before.keys():
+        del os.environ[name]
+    os.environ.update(before.items() - os.environ.items())
+
+
 def pytest_collection() -> None:
     """Pause the garbage collector, which would scan the objects of torch and the other libraries many times."""
     gc.disable()
@@ -71,20 +81,6 @@ def pytest_collection_finish() -> None:
 def pytest_unconfigure() -> None:
     gc.unfreeze()  # Otherwise Triton reports its frozen objects as leaks.
     gc.enable()
-
-
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Keep each file on one worker, so that its fixtures run once.
-
-    Tests that start Ray form two groups, which start first, one on each worker. The other files then go to whichever
-    worker is free. On two cores, a cluster of several nodes slows any other cluster, so such tests belong to the
-    group "ray", where they run one after another.
-    """
-    for item in items:
-        if not item.get_closest_marker("xdist_group"):
-            item.add_marker(pytest.mark.xdist_group(item.nodeid.split("::")[0]))
-    positions = {"ray": -2, "ray-2": -1}
-    items.sort(key=lambda item: positions.get(item.get_closest_marker("xdist_group").args[0], 0))
 
 
 def pytest_terminal_summary(terminalreporter) -> None:

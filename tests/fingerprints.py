@@ -57,8 +57,11 @@ class LongTests:
         """Run the tests, record the fingerprint if they pass, and return the value for `sys.exit`.
 
         `--if-changed` skips the run if the fingerprint is current. Other options go to pytest. They might leave tests
-        out, so such a run records nothing. In a run without them, an unexpected skip is a failure.
+        out, so such a run records nothing. A run without them follows CI's rules: an unexpected skip is a failure, and
+        failed timing tests get a second attempt. `--is-current` only checks the fingerprint.
         """
+        if "--is-current" in options:
+            return 0 if self.passed() else self.advice
         if "--if-changed" in options:
             if self.passed():
                 print(f"Skipping `make {self.target}`, which passed with the current sources.")
@@ -68,7 +71,7 @@ class LongTests:
         if options or os.environ.get("PYTEST_ADDOPTS"):
             return subprocess.call(command, cwd=ROOT)
         tested = digest(self.sources())
-        if exit_code := subprocess.call([*command, "-p", "tests.strict_skips"], cwd=ROOT):
+        if exit_code := subprocess.call([*command, "-p", "tests.strict_skips", "--retry-timing"], cwd=ROOT):
             return exit_code
         if digest(self.sources()) != tested:
             return self.advice

@@ -8,17 +8,15 @@ from datetime import timedelta
 import torch
 import torch.distributed as dist
 
+from tests import fork_server
+
 
 def on_ranks(function, folder, *arguments, ranks=2):
     """Return the results of `function(device, *arguments)` in rank order. `folder` receives temporary files."""
-    # The ranks are forked from one fresh process, which imports the libraries once and has started no thread.
-    torch.multiprocessing.spawn(_fork, (ranks, folder, function, arguments))
+    # CUDA does not survive a fork.
+    method = "spawn" if torch.cuda.device_count() else fork_server.context().get_start_method()
+    torch.multiprocessing.start_processes(_run, (ranks, folder, function, arguments), ranks, start_method=method)
     return [torch.load(folder / f"rank-{rank}.pt", "cpu", weights_only=False) for rank in range(ranks)]
-
-
-def _fork(_, ranks, *rest):
-    method = "spawn" if torch.cuda.device_count() else "fork"  # CUDA does not survive a fork.
-    torch.multiprocessing.start_processes(_run, (ranks, *rest), ranks, start_method=method)
 
 
 def _run(rank, ranks, folder, function, arguments):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from dataclasses import replace
 
 import pytest
 
@@ -84,17 +85,37 @@ def test_an_unexpected_skip_fails_and_records_nothing(code, is_expected, tmp_pat
     (tmp_path / "test_passes.py").write_text("def test_passes(): pass")
     (tmp_path / "test_skips.py").write_text(f"import pytest\nfrom tests.programs import NO_BROWSER\n{code}")
     (tmp_path / "record").write_text("outdated")
-    command = ("-m", "pytest", "--rootdir", str(tmp_path), str(tmp_path))
+    command = ("-m", "pytest", "-p", "tests.timing", "--rootdir", str(tmp_path), str(tmp_path))
     tests = fingerprints.LongTests("test-long", command, list, tmp_path / "record")
     assert (tests.main([]) == 0) == tests.passed() == is_expected
     assert ("Unexpected skip" in capfd.readouterr().out) != is_expected
 
 
+@pytest.mark.parametrize(("second_attempt", "passes"), [("pass", True), ("assert 0", False), ("pytest.skip()", False)])
+def test_a_timing_test_must_pass_its_second_attempt(second_attempt, passes, long_tests, tmp_path, monkeypatch) -> None:
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    monkeypatch.setenv("PYTHONPATH", str(distributed.ROOT))
+    (tmp_path / "conftest.py").write_text("pytest_plugins = ['tests.timing']")
+    (tmp_path / "pytest.ini").write_text("[pytest]\naddopts = -m 'not process_timing'")
+    (tmp_path / "test_late.py").write_text(
+        "import os, pytest\n@pytest.mark.process_timing\ndef test_late():\n"
+        f"    assert os.path.exists('tried'), os.mkdir('tried')\n    {second_attempt}"
+    )
+    tests = replace(long_tests(""), command=("-m", "pytest", "-m", "process_timing"))
+    assert (tests.main([]) == 0) == tests.passed() == passes
+
+
+def test_is_current_runs_no_tests(long_tests) -> None:
+    tests = long_tests("pass")
+    assert tests.main(["--is-current"]) == tests.advice
+    assert tests.main([]) == long_tests("exit(1)").main(["--is-current"]) == 0
+
+
 def test_if_changed_passes_other_options_on_and_still_skips(long_tests, tmp_path) -> None:
-    options = ["--retry-list=failed", "--if-changed"]
+    options = ["--exitfirst", "--if-changed"]
     tests = long_tests("import sys; open('options', 'w').write(' '.join(sys.argv[1:]))")
     assert tests.main(options) == 0
-    assert (tmp_path / "options").read_text() == "--retry-list=failed"
+    assert (tmp_path / "options").read_text() == "--exitfirst"
     assert not tests.passed()
     assert tests.main([]) == 0
     assert long_tests("exit(1)").main(options) == 0

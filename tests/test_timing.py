@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -44,11 +45,11 @@ def suite(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_failed_timing_tests_are_listed_and_can_be_run_again(suite: Path) -> None:
-    first = run_pytest(suite, "--retry-list=retry.txt", "-n", "1", "--dist", "loadgroup", "-k", "not unmarked")
-    assert first.returncode == 1, first.stdout + first.stderr
-    assert (suite / "retry.txt").read_text().splitlines() == [f"test_suite.py::{name}" for name in TIMING_TESTS]
-    assert "2 failed in" in run_pytest(suite, "@retry.txt").stdout
+def test_failed_timing_tests_are_listed_and_run_once_more(suite: Path) -> None:
+    result = run_pytest(suite, "--retry-timing", "-n", "1", "--dist", "loadgroup", "-k", "not unmarked")
+    assert result.returncode == 1, result.stdout + result.stderr
+    assert re.findall(r"^retry: test_suite.py::(.*)", result.stdout, re.M) == TIMING_TESTS
+    assert result.stdout.count("2 failed in") == 2
 
 
 @pytest.mark.parametrize(
@@ -62,6 +63,6 @@ def test_failed_timing_tests_are_listed_and_can_be_run_again(suite: Path) -> Non
 )
 def test_nothing_is_retried_if_a_retry_could_hide_a_failure(suite: Path, arguments: list[str]) -> None:
     (suite / "broken.py").write_text("import no_such_module")
-    (suite / "retry.txt").write_text("left by an earlier run")
-    assert run_pytest(suite, "--retry-list=retry.txt", *arguments).returncode == 1
-    assert not (suite / "retry.txt").exists()
+    result = run_pytest(suite, "--retry-timing", *arguments)
+    assert result.returncode == 1
+    assert "retry: " not in result.stdout

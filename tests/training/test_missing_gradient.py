@@ -19,7 +19,7 @@ FAULTS = {
     "depends on other tensors only": lambda output: output.detach().requires_grad_(),
     "zero": lambda output: output.detach() + 0 * output,
 }
-KINDS = ["torch", pytest.param("deepspeed", marks=pytest.mark.slow)]
+KINDS = ["torch", pytest.param("deepspeed", marks=[pytest.mark.slow, pytest.mark.xdist_group("deepspeed")])]
 
 
 def make_engine(kind="torch", **changes):

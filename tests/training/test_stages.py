@@ -64,6 +64,7 @@ def test_two_workers_equal_plain_torch(plain: dict[str, Tensor], two_workers: Pa
     assert_close(safetensors.torch.load_file(two_workers / f"{name}.safetensors"), plain)
 
 
+@pytest.mark.xdist_group("deepspeed")
 @pytest.mark.parametrize("stage", range(4))
 def test_one_worker_equals_plain_torch(plain: dict[str, Tensor], stage: int) -> None:
     assert_close(stage_worker.train("deepspeed", stage, checkpointing=stage == 3), plain)

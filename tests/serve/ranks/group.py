@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import multiprocessing
 import os
 import tempfile
 from contextlib import contextmanager
@@ -15,6 +14,7 @@ from magicid.backbones import load_backbone, strips
 from magicid.backbones.token_parallel import TokenGroup
 from serve.replica.ranks.channel import Channel
 from serve.replica.ranks.split_model import Follower
+from tests import fork_server
 
 CPU = torch.device("cpu")
 
@@ -22,8 +22,7 @@ CPU = torch.device("cpu")
 @contextmanager
 def ranks(function, *arguments, size=2):
     """Run `function(channel, *arguments)` on the other ranks, and yield rank 0's channel."""
-    context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload([__name__, "diffusers.pipelines.wan.pipeline_wan"])
+    context = fork_server.context()
     with tempfile.NamedTemporaryFile(delete=False) as store, mock.patch.dict(os.environ):
         others = [context.Process(target=_run, args=(store.name, n, size, function, arguments)) for n in range(1, size)]
         for process in others:
