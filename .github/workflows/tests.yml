@@ -1,4 +1,4 @@
-# The make targets of .ci/run as parallel jobs. This workflow passes actionlint, but has not run on GitHub yet.
+# The tests of .ci/run as parallel jobs. This workflow passes actionlint, but has not run on GitHub yet.
 name: Tests
 
 on:
@@ -44,10 +44,13 @@ jobs:
       - name: Free disk space
         if: startsWith(matrix.target, 'test')
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
+      - uses: mamba-org/setup-micromamba@v2  # The next step installs MinIO with it.
       - run: .ci/install-programs
       - run: make setup
-      - run: make "$TARGET"
+      - run: ${AS_ROOT:+sudo --preserve-env env "PATH=$PATH"} make "$TARGET"
         env:
+          # The distributed tests create a namespace for each host.
+          AS_ROOT: ${{ matrix.target == 'test-distributed' && 'yes' || '' }}
           TARGET: ${{ matrix.target }}
           STRICT_SKIPS: "1"
 
