@@ -96,7 +96,7 @@ def finished(head: dict[str, str], home: Path) -> Path:
 RUN = {
     **job.SMALL, "hpo.steps": 8, "hpo.validate_every": 8, "trainer.checkpoint_every": 2, "evaluation.every": 4,
     "backbone.path": "models/demo_video", "rewards.motion": "models/motion",  # relative to where Ray was started
-    # The reward of examples/exposure.py compares two clips of one prompt. The limit of two pairs causes a warning.
+    # The reward of examples/exposure.py compares two clips of one prompt. So few pairs cause a warning.
     "rewards.extra": ["exposure:Exposure"], "prompts.training": 2, "selection.reward_pairs": 2,
 }  # fmt: skip
 SMALL = " ".join(shlex.quote(f"--{key}={json.dumps(value)}") for key, value in RUN.items())

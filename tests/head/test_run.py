@@ -111,6 +111,7 @@ def test_resuming_the_finished_run_locally_changes_nothing(finished: Path, home:
     command = f"magicid run --recipe demo --identities people/demo.jsonl --out runs/submitted --strict {SMALL}"
     assert sh(f"{command}; echo exit code $?", home, here).endswith("exit code 4\n")  # the manifest has bad rows
     script = example("train").replace("runs/demo", "runs/submitted")
+    here["MAGICID_REWARDS"] = "exposure:Exposure"  # The stored recipe alone may not import the reward.
     output = sh(f"python -c {shlex.quote(script)}", home, here)
     assert f"\n{finished}/adapters/ada/{adapter[:12]}\n" in output
     assert "\nempty failed: " in output

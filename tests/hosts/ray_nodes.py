@@ -14,9 +14,6 @@ from tests.hosts.host import Host, wait_for
 RAY_ENVIRONMENT = {
     **RAY_SETTINGS,
     **offline_ray.ENVIRONMENT,
-    # Idle workers would only cost CPU time.
-    "RAY_enable_worker_prestart": "0",
-    "RAY_prestart_worker_first_driver": "0",
     # A proxy starts slowly on a busy machine.
     "RAY_SERVE_PROXY_READY_CHECK_TIMEOUT_S": "120",
     "RAY_SERVE_PROXY_HEALTH_CHECK_TIMEOUT_S": "60",

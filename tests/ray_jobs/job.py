@@ -40,7 +40,6 @@ SMALL = {
     "resources.generator.max_size": 1,
     "evaluation.clips": 2,
 }
-NOT_AHEAD = {"RAY_prestart_worker_first_driver": "0"}  # otherwise Ray prestarts an idle worker for each logical CPU
 # Overrides that run a production recipe on a small model while keeping its GPU shares.
 ON_GPUS = {
     **PAIRS, **FEW_STILLS,

@@ -14,7 +14,7 @@ import uuid
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.ray_jobs.job import NOT_AHEAD, free_ports
+from tests.ray_jobs.job import free_ports
 
 START_S = 240  # generous, for a busy machine
 NO_LOG_MONITOR = "--include-log-monitor=false"  # it polls all log files for a driver that prints none of them
@@ -77,7 +77,7 @@ def alone(folder: Path, *more: str) -> Iterator[dict[str, str]]:
     `more` holds extra options for `ray start`.
     """
     gcs, dashboard, agent = free_ports(3)
-    environment = {**os.environ, **NOT_AHEAD, "RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": uuid.uuid4().hex}
+    environment = {**os.environ, "RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": uuid.uuid4().hex}
     # A job finds `python` on the head's PATH, so put this interpreter first even if its environment is not activated.
     environment["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{environment.get('PATH', '')}"
     environment.pop("RAY_ADDRESS", None)

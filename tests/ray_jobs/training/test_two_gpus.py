@@ -40,8 +40,6 @@ def killed(tmp_path, monkeypatch):
     monkeypatch.setenv("MAGICID_TEST_KILLED", str(tmp_path / "killed"))
     monkeypatch.setenv("RAY_OVERRIDE_RESOURCES", '{"CPU": 8, "GPU": 2}')
     monkeypatch.setenv("NVIDIA_TF32_OVERRIDE", "0")  # As in this process.
-    for name, value in job.NOT_AHEAD.items():
-        monkeypatch.setenv(name, value)
     return tmp_path / "killed"
 
 
