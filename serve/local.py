@@ -29,6 +29,7 @@ from serve.enrolment.training_job import import_error, lacks_gpus
 from serve.local_access import set_up_access
 from serve.middleware import proxy
 from serve.moderation.checks import startup_warning
+from serve.nodes.checks import NodeChecks
 from serve.parts import check
 from serve.replica.gpu import fit_to_gpu
 from serve.replica.ranks.placement import check_split
@@ -73,6 +74,7 @@ def main() -> None:
         if not ray_start.cluster_address():  # On a cluster, the new server replaces a running one.
             check_port(options.port)
             fit_to_gpu(settings)  # Reject a GPU that is too small or too old before Ray starts.
+            NodeChecks(settings, socket.gethostname()).check_recogniser()  # A replica would wait for the repair.
         identities = adapters.list_identities(settings.adapters)
         key = set_up_access(settings, identities)
         serve_until_interrupted(values, options.port, lambda: print_summary(settings, identities, key, options.port))
