@@ -12,9 +12,10 @@ from typing import Any
 import ray
 from ray.serve import Deployment
 
-from magicid._node_check import node_name, release_error
+from magicid._node_check import release_error
 from magicid.storage import sha256_json
 from magicid.version import VERSION
+from ray_jobs.runtime.network import this_node
 from serve import logs
 from serve.nodes.registry import Registry
 from serve.nodes.roles import ROLES
@@ -58,7 +59,7 @@ def wait_for_check(deployment: str, release: str, values: dict[str, Any]) -> Non
     settings = ServeSettings.model_validate(values if release == VERSION else {})  # Releases differ in their settings.
     logs.set_up(settings.log_level)
     _registry = Registry(sha256_json([release, values]))
-    checks = NodeChecks(settings, node_name(ray.util.get_node_ip_address()))
+    checks = NodeChecks(settings, this_node())
     Admission(str(ray.get_runtime_context().get_actor_name()), ROLES[deployment], release, checks, _registry).wait()
 
 
