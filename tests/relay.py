@@ -15,11 +15,10 @@ class Relay:
     Attributes:
         budget: The bytes that still pass. Afterwards, every socket stays open, but nothing is forwarded or read.
         bytes_per_s: The speed of each connection.
-        connections: The number of connections so far.
     """
 
     def __init__(self, target):
-        self.target, self.budget, self.bytes_per_s, self.connections = target, math.inf, math.inf, 0
+        self.target, self.budget, self.bytes_per_s = target, math.inf, math.inf
         self._listener = socket.create_server(("127.0.0.1", 0))
         self._listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 16)
         self.port = self._listener.getsockname()[1]
@@ -30,6 +29,9 @@ class Relay:
         return self
 
     def __exit__(self, *_):
+        self.close()
+
+    def close(self):
         self._closed.set()
         for each in self._sockets:
             with suppress(OSError):
@@ -50,7 +52,6 @@ class Relay:
                 is_path = isinstance(self.target, str)
                 server = socket.socket(socket.AF_UNIX if is_path else socket.AF_INET)
                 self._sockets += [client, server]
-                self.connections += 1
                 server.connect(self.target if is_path else ("127.0.0.1", self.target))
                 for ends in ((client, server), (server, client)):
                     threading.Thread(target=self._forward, args=ends, daemon=True).start()

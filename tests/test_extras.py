@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import tomllib
+from importlib import metadata
 from pathlib import Path
 
 from packaging.requirements import Requirement
@@ -18,7 +19,9 @@ def test_each_extra_names_its_package() -> None:
     declared = {name: wanted for name, wanted in PROJECT["optional-dependencies"].items() if name != "dev"}
     assert declared.keys() == extras.PACKAGES.keys()
     for name, texts in declared.items():
-        (wanted,) = map(Requirement, texts)
+        wanted, *further = map(Requirement, texts)
+        for each in further:  # The advised package must bring these along.
+            assert each.name in {Requirement(text).name for text in metadata.requires(wanted.name)}
         advised = Requirement(extras.PACKAGES[name])
         assert (advised.name, advised.extras) == (wanted.name, wanted.extras)
         assert extras.install(name).startswith("pip install ")

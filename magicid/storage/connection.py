@@ -6,13 +6,15 @@ import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import fsspec
 import tenacity
 
 from magicid import extras, storage_errors
 from magicid.errors import StorageError
+from magicid.storage import _missed_role
+from magicid.storage._silence import SilentStoreError
 from magicid.storage.credentials import forget_client_if_credentials_changed
 from magicid.storage.locations import public_name, public_text
 
@@ -37,6 +39,8 @@ def wrap_storage_errors(verb: str, location: str | Path, action: str) -> Iterato
     except StorageError:
         raise
     except Exception as error:
+        if _missed_role.is_cause_of(error):
+            fsspec.get_filesystem_class(_protocol_of(location)).clear_instance_cache()  # The next call looks again.
         shown, reason = public_name(location), public_text(str(error)) or type(error).__name__
         if reason == shown:  # fsspec gives only the URL, and leaves out "403 Forbidden"
             response = error.__cause__ or error
@@ -62,7 +66,8 @@ def call_with_retries(verb: str, location: str | Path, action: str, operation: C
         try:
             return operation()  # most calls succeed, and tenacity is slower than a local file operation
         except Exception as error:
-            first_error.append(error)
+            if not (_missed_role.is_cause_of(error) and _missed_role.look_up_again(open_fs(location)[0])):
+                first_error.append(error)
         return _retrying(verb, location)(attempt)
 
 
@@ -72,7 +77,8 @@ def _retrying(verb: str, location: str | Path) -> tenacity.Retrying:
         _log.info("%s %s, attempt %d: %s", verb, public_name(location), state.attempt_number, public_text(str(error)))
 
     return tenacity.Retrying(
-        retry=tenacity.retry_if_exception(storage_errors.transient),
+        retry=tenacity.retry_if_exception(storage_errors.transient)
+        & tenacity.retry_if_not_exception_type(SilentStoreError),
         stop=tenacity.stop_after_attempt(_MAX_ATTEMPTS) | tenacity.stop_after_delay(_MAX_RETRY_S),
         wait=tenacity.wait_exponential(multiplier=_PAUSE_S, max=8) + tenacity.wait_random(0, _PAUSE_S),
         before_sleep=log_attempt,
@@ -86,13 +92,13 @@ def open_fs(location: str | Path) -> tuple[fsspec.AbstractFileSystem, str]:
     Raises:
         StorageError: the protocol is unknown, its package is not installed, or it cannot be set up.
     """
-    protocol = str(location).split("://")[0].split("::")[-1]
+    protocol = _protocol_of(location)
     try:
         with wrap_storage_errors("open", location, "check the location and the credentials of its storage"):
             if protocol in S3:
                 forget_client_if_credentials_changed()
             # A cached listing would hide other processes' writes.
-            return fsspec.core.url_to_fs(str(location), use_listings_cache=False)
+            return fsspec.core.url_to_fs(str(location), use_listings_cache=False, **_time_limits(protocol))
     except StorageError as error:
         if isinstance(error.__cause__, ImportError):
             extra = _EXTRAS.get(protocol)
@@ -101,6 +107,23 @@ def open_fs(location: str | Path) -> tuple[fsspec.AbstractFileSystem, str]:
         if isinstance(error.__cause__, ValueError):
             raise StorageError(error.problem, "use a path, or a URL fsspec knows such as s3:// or gs://") from error
         raise
+
+
+def _protocol_of(location: str | Path) -> str:
+    protocols, separator, _ = str(location).partition("://")
+    return protocols.split("::")[-1] if separator else "file"
+
+
+def _time_limits(protocol: str) -> dict[str, Any]:
+    """Return the arguments of `url_to_fs` that limit the wait for a silent S3 or GCS store."""
+    if protocol not in _EXTRAS:
+        return {}
+    configured = fsspec.config.apply_config(fsspec.get_filesystem_class(protocol), {})
+    if protocol in S3:
+        from magicid.storage._s3 import client_options
+    else:
+        from magicid.storage._gcs import client_options
+    return {protocol: client_options(configured)}
 
 
 def protocols_of(fs: fsspec.AbstractFileSystem) -> tuple[str, ...]:
