@@ -34,6 +34,7 @@ from magicid.errors import LeaseError, StorageError
 from magicid.runs.directory import Run
 
 DRIVER = "driver"
+_MIN_WAIT_S = 10.0  # for a heartbeat, so that a short lease survives a busy machine
 _LEASE_FILE = re.compile(r"/lease-(\d+)\.json$")
 
 
@@ -48,6 +49,7 @@ class Lease:
         self._stop, self._renew_lock, self._last_heartbeat = threading.Event(), threading.Lock(), 0.0
         self._lost_reason: str | None = None
         self._beats = 0
+        self._wait_s = max(lease_s, _MIN_WAIT_S)
         self._is_interrupted = False
         self._thread = threading.Thread(target=self._renew_periodically, daemon=True)
         self._write_heartbeat("driving")
@@ -96,9 +98,12 @@ class Lease:
         return cls(run, fence, lease_s, folder)
 
     def check(self) -> None:
-        """Raise LeaseError if this driver has lost the lease. If a heartbeat is overdue, try a renewal first."""
-        if self._lost_reason is None and time.monotonic() - self._last_heartbeat > self.lease_s / 2:
-            self._renew()
+        """Raise LeaseError if this driver has lost the lease. If a heartbeat is overdue, try a renewal first.
+
+        The lease is lost if that renewal hangs for `lease_s` seconds, or for 10 seconds if the lease is shorter.
+        """
+        if self._lost_reason is None and self._heartbeat_age_s() > self.lease_s / 2:
+            self._renew_in_time()
         if self._lost_reason:
             raise LeaseError(self._lost_reason, "this driver has stopped; `magicid status` shows whether another runs")
 
@@ -110,10 +115,31 @@ class Lease:
         """Release the lease, so that another driver can take it without waiting."""
         if not self._stop.is_set():
             self._stop.set()
-            self._thread.join()
+            self._thread.join(0 if self._lost_reason else self._wait_s)
             if not self._lost_reason:
-                self._write_heartbeat("released")
+                if not self._thread.is_alive():  # Behind a hanging heartbeat, the lease is left to expire.
+                    self._write_heartbeat("released")
                 self._lost_reason = f"this driver has released {storage.public_name(self.run.location)}"
+
+    def _heartbeat_age_s(self) -> float:
+        return time.monotonic() - self._last_heartbeat
+
+    def _renew_in_time(self) -> None:
+        """Renew the lease in another thread, because a call to a silent store or mount cannot be interrupted."""
+
+        def renew() -> None:
+            self._renew()
+            if self._heartbeat_age_s() > self.lease_s:  # Another driver may have taken over during a slow write.
+                self._renew()
+
+        renewal = threading.Thread(target=renew, daemon=True)
+        renewal.start()
+        renewal.join(self._wait_s)
+        if renewal.is_alive() and self._heartbeat_age_s() > self.lease_s:
+            self._give_up(f"{storage.public_name(self.run.location)} does not respond")
+
+    def _give_up(self, problem: str) -> None:
+        self._lost_reason = f"the heartbeat could not be written for {self.lease_s:.0f} s: {problem}"
 
     def _renew_periodically(self) -> None:
         while not self._lost_reason and not self._stop.wait(self.lease_s / 4):
@@ -122,17 +148,19 @@ class Lease:
     def _renew(self) -> None:
         """Check that this driver still holds the lease, and write a heartbeat."""
         with self._renew_lock:
+            if self._lost_reason:
+                return
             try:
                 # After a long pause, the next lease may be gone too, but a later driver then removed this one.
                 if storage.exists(_path(self._folder, "lease", self.fence + 1)) or not storage.exists(
                     _path(self._folder, "lease", self.fence)
                 ):
                     self._lost_reason = f"{storage.public_name(self.run.location)} was taken over by another driver"
-                else:
+                elif not self._lost_reason:  # `check` or `release` may have stopped waiting for these lookups.
                     self._write_heartbeat("driving")
             except StorageError as error:
-                if time.monotonic() - self._last_heartbeat > self.lease_s:  # other drivers may now take over
-                    self._lost_reason = f"the heartbeat could not be written for {self.lease_s:.0f} s: {error.problem}"
+                if self._heartbeat_age_s() > self.lease_s:  # other drivers may now take over
+                    self._give_up(error.problem)
 
     def _write_heartbeat(self, state: str) -> None:
         began, self._beats = time.monotonic(), self._beats + 1

@@ -160,6 +160,40 @@ def test_a_driver_stops_if_it_cannot_write_heartbeats_for_a_lease_period(
         held.check()
 
 
+@pytest.mark.process_timing
+@pytest.mark.parametrize("is_checked", [True, False])
+def test_a_hanging_heartbeat_blocks_neither_check_nor_release(run, monkeypatch, is_checked):
+    monkeypatch.setattr(lease, "_MIN_WAIT_S", 0)
+    held, hangs, responds, exists = Lease.take(run, LEASE_S), threading.Event(), threading.Event(), storage.exists
+    monkeypatch.setattr(storage, "exists", lambda location: hangs.set() or (responds.wait(30) and exists(location)))
+    assert hangs.wait(30)
+    before = storage.fingerprints(run.location)
+    if is_checked:
+        held._last_heartbeat -= LEASE_S / 2
+        with pytest.raises(LeaseError, match=r"heartbeat could not be written.*does not respond"):
+            held.check()
+    held.release()
+    assert held._thread.is_alive()
+    responds.set()
+    held._thread.join()
+    assert storage.fingerprints(run.location) == before  # A late heartbeat would turn the next driver away.
+
+
+@pytest.mark.process_timing
+def test_a_takeover_during_a_slow_heartbeat_is_noticed(run, monkeypatch):
+    held, write = stop_heartbeat(Lease.take(run, LEASE_S)), storage.write_json
+
+    def write_slowly(location, content):
+        threading.Event().wait(LEASE_S)
+        write(run.path("driver", "lease-00000002.json"), {})
+        write(location, content)
+
+    monkeypatch.setattr(storage, "write_json", write_slowly)
+    held._last_heartbeat -= LEASE_S
+    with pytest.raises(LeaseError, match="taken over"):
+        held.check()
+
+
 def test_a_driver_is_alive_until_its_heartbeat_expires_or_it_releases_the_lease(run: Run) -> None:
     assert lease.newest(run) is None
     assert not lease.alive(None)
