@@ -50,6 +50,8 @@ available_node_types:
       InstanceType: m6i.xlarge  # 4 CPUs and 16 GiB for the driver (one row per identity and clip), GCS and dashboard
       # replace with an AMI that has Docker and an NVIDIA driver >= 580 (docs/runbook.md)
       ImageId: &image ami-00000000000000000
+      # replace with your own group (docs/runbook.md); the one that Ray would create opens SSH to the whole internet
+      SecurityGroupIds: &groups [sg-00000000000000000]
       # must start and stop instances, pass the magicid-worker role, pull the image, and read and write the bucket
       IamInstanceProfile: {Name: magicid-head}
       BlockDeviceMappings: &disk
@@ -65,6 +67,7 @@ available_node_types:
     node_config: &gpu
       InstanceType: p5.4xlarge  # one 80 GB H100, 16 CPUs and 256 GiB of RAM; see `magicid plan --recipe wan-480p`
       ImageId: *image
+      SecurityGroupIds: *groups
       IamInstanceProfile: {Name: magicid-worker}  # must pull the image, and read and write the bucket
       BlockDeviceMappings: *disk
       MetadataOptions: *metadata
@@ -80,6 +83,7 @@ available_node_types:
     node_config:
       InstanceType: p5.4xlarge
       ImageId: *image
+      SecurityGroupIds: *groups
       IamInstanceProfile: {Name: magicid-worker}
       BlockDeviceMappings: *disk
       MetadataOptions: *metadata
@@ -93,6 +97,7 @@ available_node_types:
     node_config:
       InstanceType: p5.48xlarge  # eight 80 GB H100s with NVLink, 192 CPUs and 2 TiB of RAM
       ImageId: *image
+      SecurityGroupIds: *groups
       IamInstanceProfile: {Name: magicid-worker}
       BlockDeviceMappings:
         # Eight GPUs read 2 GiB/s, which exceeds gp3's limit. With these IOPS, io2 delivers up to 4,000 MiB/s.

@@ -65,8 +65,10 @@ def test_ray_launches_every_node_type_on_a_mock_of_ec2(monkeypatch: pytest.Monke
         image = client_cache("ec2", region).describe_images()["Images"][0]["ImageId"]
         for name in {kind["node_config"]["IamInstanceProfile"]["Name"] for kind in TYPES.values()}:
             client_cache("iam", region).create_instance_profile(InstanceProfileName=name)
+        group = client_cache("ec2", region).create_security_group(GroupName="magicid", Description="nodes")["GroupId"]
         for kind in config["available_node_types"].values():
             kind["node_config"]["ImageId"] = image
+            kind["node_config"]["SecurityGroupIds"][0] = group
         config = commands._bootstrap_config(config, no_config_cache=True)
         provider = AWSNodeProvider(config["provider"], config["cluster_name"])
         for name, kind in config["available_node_types"].items():
@@ -74,6 +76,9 @@ def test_ray_launches_every_node_type_on_a_mock_of_ec2(monkeypatch: pytest.Monke
             assert (instance.instance_lifecycle == "spot") == (name == "gpu-spot")
             assert instance.placement["AvailabilityZone"] in config["provider"]["availability_zone"].split(",")
             assert instance.instance_type == TYPES[name]["node_config"]["InstanceType"]
+            assert {each["GroupId"] for each in instance.network_interfaces_attribute[0]["Groups"]} == {group}
+        groups = client_cache("ec2", region).describe_security_groups()["SecurityGroups"]
+        assert "0.0.0.0/0" not in str([each["IpPermissions"] for each in groups])
 
 
 def test_head_runs_no_tasks_and_is_not_a_spot_instance() -> None:
