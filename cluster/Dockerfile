@@ -19,6 +19,14 @@ ENV UV_PYTHON_INSTALL_DIR=/opt/python UV_LINK_MODE=copy UV_COMPILE_BYTECODE=1 UV
 RUN uv python install 3.11 && uv venv --python 3.11 /opt/venv
 COPY cluster/requirements.lock /tmp/requirements.lock
 RUN DS_BUILD_OPS=0 uv pip install --python /opt/venv/bin/python --no-deps --require-hashes --build-constraints /tmp/requirements.lock --requirement /tmp/requirements.lock
+# With `--build-arg FACES_ON_GPU=true`, onnxruntime's GPU build of the locked version replaces it. The extra `cuda` adds
+# cuRAND, which torch does not bring. The lock has no hashes for these two packages.
+ARG FACES_ON_GPU=false
+RUN if [ "$FACES_ON_GPU" = true ]; then \
+        version="$(sed -n 's/^onnxruntime==\([^ ]*\).*/\1/p' /tmp/requirements.lock)" \
+        && uv pip uninstall --python /opt/venv/bin/python onnxruntime \
+        && uv pip install --python /opt/venv/bin/python "onnxruntime-gpu[cuda]==$version"; \
+    fi
 
 FROM packages AS code
 WORKDIR /src
