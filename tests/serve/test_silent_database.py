@@ -160,6 +160,15 @@ def test_a_slow_migration_finishes_and_another_process_waits_for_it(site, monkey
 
 
 @pytest.mark.parametrize("is_pooled", [True])
+def test_a_migrations_statement_ends_with_its_connection(site, monkeypatch):
+    monkeypatch.setattr("serve.database.create_or_upgrade", lambda on: on.execute(sa.select(sa.func.pg_sleep(300))))
+    site.threads.submit(site.lost.migrate)
+    site.wait_for(lambda: site.sessions("wait_event = 'PgSleep'"))
+    site.lost_link.close()  # as a failed keepalive does
+    site.wait_for(lambda: not site.sessions("state <> 'idle'"))
+
+
+@pytest.mark.parametrize("is_pooled", [True])
 def test_a_backup_and_a_restore_may_take_longer_than_every_limit(site, tmp_path, monkeypatch):
     monkeypatch.setattr(database_copy, "BATCH", 100)
     site.admin.execute("insert into shares select repeat('x', 1000) || n, 0, 0 from generate_series(1, 1000) n")
