@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, ParamSpec, TypeVar
 
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
@@ -24,6 +24,7 @@ from ray_jobs.runtime.network import this_node
 from ray_jobs.runtime.ray_start import is_own_instance
 from ray_jobs.runtime.releases import original_error, seal
 
+P = ParamSpec("P")
 T = TypeVar("T")
 _READER_THREADS = 8
 
@@ -77,9 +78,9 @@ class NodeCheck:
         if self.reader:
             check_files(this_node(), locations, partial(self._ask_driver, readable_sizes))
 
-    def _ask_driver(self, function: Callable[..., T], *arguments: object) -> T:
+    def _ask_driver(self, function: Callable[P, T], *arguments: P.args, **keywords: P.kwargs) -> T:
         try:
-            result: T = ray.get(ray.get_actor(self.reader).call.remote(partial(function, *arguments)))
+            result: T = ray.get(ray.get_actor(self.reader).call.remote(partial(function, *arguments, **keywords)))
         except ray.exceptions.RayTaskError as error:
             raise original_error(error) from None
         return result

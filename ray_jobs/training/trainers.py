@@ -50,7 +50,7 @@ OnEnd = Callable[[str, Ended], None]
 IsWanted = Callable[[str], bool]
 
 
-def fit(recipe: Recipe, run: Run, turns: Any, name: str, workers: int) -> None:
+def fit(recipe: Recipe, run: Run, turns: Turns, name: str, workers: int) -> None:
     """Run one Ray Train trainer until the queue `turns` has no more work for it.
 
     A trainer other than `ALL` that has more workers than a slot is a token group. Its workers are on one existing
@@ -97,14 +97,14 @@ def fit(recipe: Recipe, run: Run, turns: Any, name: str, workers: int) -> None:
         raise
 
 
-def remote_fit(recipe: Recipe, run: Run, turns: Any, name: str, workers: int) -> Any:
+def remote_fit(recipe: Recipe, run: Run, turns: Turns, name: str, workers: int) -> Any:
     """Start `fit` as a task, which moves Ray Train's controller from the head to a node with CPUs and memory."""
     # The caller's signal handler keeps the controller alive, so `max_calls=1` ends the calling process after each call.
     options = {"num_cpus": 0.1, "memory": CONTROLLER_BYTES, "max_retries": -1, "max_calls": 1}
     return start_task(options, check_for(run), fit, recipe, run, turns, name, workers)
 
 
-def failure_of(trainer: Future[Any], turns: Any, trainings: Sequence[Training]) -> str:
+def failure_of(trainer: Future[Any], turns: Turns, trainings: Sequence[Training]) -> str:
     """Return why an ended trainer failed, or "". If a node failed its check, stop all trainings and raise NodeError."""
     if not (error := trainer.exception()):
         return ""
@@ -303,7 +303,7 @@ def _train_in_slots(
         raise _unfinished(view, problem)
 
 
-def start_queue(recipe: Recipe, trainings: Sequence[Training], *, is_open: bool) -> Any:
+def start_queue(recipe: Recipe, trainings: Sequence[Training], *, is_open: bool) -> Turns:
     """Start a `Turns` actor on the driver's node, where it survives the loss of any worker node."""
     on_driver_node = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=False)
     queue: Any = ray.remote(Turns)
@@ -313,7 +313,7 @@ def start_queue(recipe: Recipe, trainings: Sequence[Training], *, is_open: bool)
 
 
 def poller(
-    turns: Any, trainings: Sequence[Training], on_progress: OnProgress, on_end: OnEnd, is_wanted: IsWanted
+    turns: Turns, trainings: Sequence[Training], on_progress: OnProgress, on_end: OnEnd, is_wanted: IsWanted
 ) -> Callable[[], View]:
     """Return a function that stops unwanted trainings, reports running and newly ended ones, and returns the state."""
     unfinished = {training.identity_id for training in trainings}

@@ -14,6 +14,7 @@ from typing import Any
 from magicid.adapters import WEIGHTS_NAME
 from magicid.recipe import Resources
 from magicid.runs.directory import hpo_folder, training_uri
+from ray_jobs.runtime.actors import actor_method
 
 STOPPED = "it was stopped"  # the error of a training that is no longer wanted
 
@@ -117,15 +118,18 @@ class Turns:
         self._ended: dict[str, Ended] = {}
         self._starts: dict[str, int] = {}
 
+    @actor_method
     def add(self, trainings: Sequence[Training]) -> None:
         """Queue the trainings of the next stage, and forget the outcomes of the previous one."""
         self._waiting.extend(trainings)
         self._ended = {}
 
+    @actor_method
     def close(self) -> None:
         """Let the workers exit once no training is waiting."""
         self._is_open = False
 
+    @actor_method
     def stop(self, identity_ids: Collection[str]) -> None:
         """End these identities' waiting trainings now, and their running ones when the worker next reports a step."""
         for training in [training for training in self._waiting if training.identity_id in identity_ids]:
@@ -134,10 +138,12 @@ class Turns:
         for turn in self._held.values():
             turn.must_stop |= turn.training.identity_id in identity_ids
 
+    @actor_method
     def expects_work(self) -> bool:
         """Return whether a training is waiting or may still be added."""
         return self._is_open or bool(self._waiting)
 
+    @actor_method
     def begin(self, worker: str) -> bool:
         """Register a worker before it loads the model. Return False if it crashed too often or has no work."""
         self._starts[worker] = self._starts.get(worker, 0) + 1
@@ -146,6 +152,7 @@ class Turns:
             return False
         return self.expects_work() or worker in self._held
 
+    @actor_method
     def next(self, worker: str, *, again: bool) -> Training | None:
         """Return the training that the worker should run next, or None if no training is waiting.
 
@@ -167,6 +174,7 @@ class Turns:
         self._held[worker] = Turn(self._waiting.popleft(), time.time())
         return self._held[worker].training
 
+    @actor_method
     def report_progress(self, worker: str, step: int, metrics: Mapping[str, float]) -> bool:
         """Record the step and the metrics of a worker's current training, and return whether it must stop."""
         if (turn := self._held.get(worker)) is None:
@@ -177,6 +185,7 @@ class Turns:
 
     # Every rank may call the next three methods. A late call about an earlier identity is ignored.
 
+    @actor_method
     def report_retryable_error(self, worker: str, identity_id: str, problem: str) -> None:
         """Record a possibly transient error in the worker's current training.
 
@@ -185,12 +194,14 @@ class Turns:
         if (turn := self._held.get(worker)) and turn.training.identity_id == identity_id:
             turn.problem = problem
 
+    @actor_method
     def end(self, worker: str, identity_id: str, error: str = "") -> None:
         """Mark the worker's current training as ended. An empty `error` means success; any other is a final failure."""
         if (turn := self._held.get(worker)) and turn.training.identity_id == identity_id:
             self._ended[identity_id] = Ended(error, turn.tries, time.time() - turn.since)
             del self._held[worker]
 
+    @actor_method
     def end_out_of_memory(self, worker: str, identity_id: str, error: str) -> None:
         """End the worker's training, hand the waiting ones back to the driver, and close the queue.
 
@@ -203,16 +214,19 @@ class Turns:
             self._ended |= {name: replace(self._ended[name], out_of_memory=True) for name in ending}
             self.close()
 
+    @actor_method
     def abandon(self, worker: str, error: str) -> None:
         """End the training of a worker that will not return, if it has one."""
         if turn := self._held.get(worker):
             self.end(worker, turn.training.identity_id, error)
 
+    @actor_method
     def fail_waiting(self, error: str) -> None:
         """End all trainings that have not started, because no worker is left."""
         while self._waiting:
             self._ended[self._waiting.popleft().identity_id] = Ended(error, 0, 0.0)
 
+    @actor_method
     def report_broken_worker(self, problem: str) -> None:
         """Record why a worker cannot train at all. Only the first such problem is kept.
 
@@ -221,6 +235,7 @@ class Turns:
         self._problem = self._problem or problem
         self.close()
 
+    @actor_method
     def view(self) -> View:
         """Return a snapshot of the stage's state."""
         held = {turn.training.identity_id: turn for turn in self._held.values()}

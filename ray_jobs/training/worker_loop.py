@@ -15,7 +15,7 @@ from ray_jobs.runtime.cluster import own_device
 from ray_jobs.runtime.imports import preload
 from ray_jobs.runtime.node_check import mentioning_node
 from ray_jobs.runtime.process_limits import time_limit
-from ray_jobs.training.turns import STOPPED, Training
+from ray_jobs.training.turns import STOPPED, Training, Turns
 
 PROGRESS_INTERVAL_S = 1.0
 IDLE_POLL_S = 0.5  # how often a worker without a training asks an open queue for one
@@ -32,7 +32,8 @@ def take_turns(config: dict[str, Any]) -> None:
     import ray.train.torch
     import torch
 
-    recipe, turns, context = config["recipe"], config["turns"], ray.train.get_context()
+    turns: Turns = config["turns"]
+    recipe, context = config["recipe"], ray.train.get_context()
     rank, distributed = context.get_world_rank(), config["distributed"]
     is_leader, name = not distributed or rank == 0, config["name"] if distributed else f"{config['name']}-{rank}"
     if not distributed:
