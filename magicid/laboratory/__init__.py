@@ -3,12 +3,16 @@
     python -m magicid.laboratory runs/lab                 a small study that takes minutes
     python -m magicid.laboratory runs/lab --plan full     eight people, three training seeds, every method
 
-A study trains adapters sequentially in one process, without Ray. It lists, generates and scores its training clips,
-selects pairs and checkpoints, and trains with the code of a production run, so that both give the same adapter.
+A study trains adapters sequentially in one process, without Ray. It prepares photos, trains, measures clips and
+gives verdicts with the code of a production run, so that both give the same adapter and the same metrics.
 
     people.py        creates cartoon people and photos that no shipped network was trained on
     methods.py       the study plans: which methods, settings and training steps are compared
     study.py         runs a study: SFT, clip generation, pair selection, preference training, evaluation
+    _overrides.py    rejects a variant's overrides that would not take effect
+    _preparation.py  a job's photo check, masks and automatic captions
+    _stills.py       a job's check of the likeness after SFT
+    _verdicts.py     a job's verdict on each person, and the count of those who are ready
     training.py      SFT and preference training (HPO) on in-memory data
     rounds.py        one person's HPO rounds, with the checkpoint selection of a run
     tokens.py        the MagicMe baseline, which learns extra text tokens

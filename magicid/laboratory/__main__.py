@@ -8,6 +8,9 @@ from pathlib import Path
 
 from magicid import recipe
 from magicid.devices import device_name
+from magicid.errors import RecipeError
+from magicid.laboratory._overrides import check_overrides
+from magicid.laboratory._verdicts import summary
 from magicid.laboratory.measuring import measuring
 from magicid.laboratory.methods import PLANS, only
 from magicid.laboratory.study import SEEDED, Study, clock
@@ -33,13 +36,20 @@ def main(arguments: Sequence[str] | None = None) -> None:
         plan = only(PLANS[options.plan], options.methods, options.seeds)
     except ValueError as error:
         parser.error(f"the plan {options.plan} has no {error}")
-    settings = recipe.load(options.recipe).with_overrides(dict(plan.overrides))
+    try:
+        settings = recipe.load(options.recipe).with_overrides(dict(plan.overrides))
+        check_overrides(plan, settings)
+    except RecipeError as error:
+        parser.error(str(error))
     with measuring(settings, options.workers) as pool:
         device = device_name(options.device)
         # Seeds run sequentially, so an interrupted study still has complete results for the earlier seeds.
         for seed in plan.train_seeds:
             seed_overrides = {f"{name}.seed": getattr(settings, name).seed + 10_000 * seed for name in SEEDED}
             rows = Study(plan, seed, settings.with_overrides(seed_overrides), pool, folder, device, log).run()
+    if verdicts := summary(folder):
+        (folder / "verdicts.md").write_text(verdicts, encoding="utf-8")
+        print(verdicts)
     log(f"{len(rows)} rows in {folder}; to create tables and figures, run: magicid results {folder}")
 
 

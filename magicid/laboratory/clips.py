@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import numpy as np
+import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
@@ -14,11 +15,12 @@ from magicid.clips.mp4 import inflate_photo, pan_photo
 from magicid.laboratory.tokens import TOKENS, with_tokens
 from magicid.training.lora import LoraState
 
-_DECODE_BATCH = 16  # The number of clips decoded per batch.
-
 
 class Sampler:
-    """Generates, encodes and decodes clips with a backbone that is used only for inference."""
+    """Generates, encodes and decodes clips with a backbone that is used only for inference.
+
+    Like a job, it generates one clip at a time, because a batch is rounded differently and changes a few pixels.
+    """
 
     def __init__(self, backbone: PipelineBackbone) -> None:
         self.backbone = backbone
@@ -43,16 +45,19 @@ class Sampler:
                 guidance.
             changes: Overrides of the recipe's sampling settings, such as `frames` or `steps`. None values are ignored.
         """
-        text = self.backbone.encode_prompts(prompts)
+        texts = [self.text(prompt) for prompt in prompts]
         if adapter and TOKENS in adapter:
-            text, adapter = with_tokens(text, adapter[TOKENS]), None
+            texts, adapter = [with_tokens(text, adapter[TOKENS]) for text in texts], None
         self.backbone.load_adapter(adapter and self.backbone.lora_state_dict(adapter))
-        overrides = {key: value for key, value in changes.items() if value is not None}
-        return self.backbone.with_sampling(**overrides).sample_text(text, seeds, steering=steering)
+        backbone = self.backbone.with_sampling(**{key: value for key, value in changes.items() if value is not None})
+        clips = enumerate(zip(texts, seeds, strict=True))
+        return torch.cat(
+            [backbone.sample_text(text, [seed], steering=steering[i : i + 1]) for i, (text, seed) in clips]
+        )
 
     def decode(self, latents: Tensor) -> NDArray[np.uint8]:
         """Decode latents into uint8 RGB clips (N, F, H, W, 3)."""
-        return np.concatenate([self.backbone.decode(part) for part in latents.split(_DECODE_BATCH)])
+        return np.concatenate([self.backbone.decode(part) for part in latents.split(1)])
 
     def static(self, photos: NDArray[np.uint8]) -> Tensor:
         """Repeat each of P photos as a still clip, and return the clips' latents (P, C, F, H, W)."""

@@ -140,4 +140,5 @@ def _score_rewards(
 
 def _compute_metrics(samples: Sequence[Sample]) -> list[dict[str, Any]]:
     assert _metrics is not None
-    return _metrics.measure_many(samples)
+    # Like a job, measure one clip at a time, because a batch is rounded differently.
+    return [_metrics.measure_many([sample])[0] for sample in samples]

@@ -1,8 +1,8 @@
 """The study plans, which define the methods, settings and training steps that a study compares.
 
 Plans whose names start with `dev` were used to tune settings. They use the `dev` group of people and the first half of
-the held-out prompts. Reported results use the separate `test` group of people, the other half of the prompts and
-several training seeds.
+the held-out prompts. Reported results use one of the separate groups `test`, `retest` and `third`, and the other
+half of the prompts.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ class Variant:
 
     Attributes:
         method: The variant's name in the result tables.
-        overrides: Recipe overrides by dotted key. Supported keys are those in the recipe sections `repository`, `hpo`
-            and `selection`, plus `sft.steps`, `sft.captions`, `sft.moving`, `sft.pictures` and
-            `sft.picture_shift`.
+        overrides: Recipe overrides by dotted key. A variant can change the HPO rounds (`repository`, `selection`,
+            `hpo` and `rewards.definition`), `sft.min_likeness` and the SFT settings of `training.Start`. A study
+            rejects an override that it would not apply.
         named: Whether the results list the overrides. Set it to False if `method` already identifies the variant.
         steps: The HPO steps after which the adapter is evaluated. If empty, the plan's `hpo_steps` apply.
         rounds: The number of HPO rounds that every person gets. `steps` refers to the last of them.
@@ -78,7 +78,7 @@ class Plan:
         lengths: Additional clip lengths to evaluate, in frames. They reproduce figure 2a of the MagicID paper.
         overrides: Recipe overrides, by dotted key, that apply to the whole plan.
         paper_sft: Whether `sft_steps` also applies to the paper's SFT, in which all photos share one caption.
-        one_room: Whether each person's photos all show one room and have no captions.
+        one_room: Whether each person's photos all show one room and have no captions but automatic ones.
     """
 
     variants: tuple[Variant, ...]
@@ -132,18 +132,12 @@ PREFERENCES: Mapping[str, Any] = {
     "hpo.steps": 50, "hpo.learning_rate": 1e-4, "hpo.decay": 0.0, "hpo.batch_size": 4, "hpo.likeness": 0.0,
     "hpo.max_grad_norm": 1.0,
 }  # fmt: skip
-"""Overrides for HPO without the face-identity loss.
-
-The `face-world` recipe had these settings when its selection of preference pairs was tuned.
-"""
+"""Overrides for HPO without the face-identity loss."""
 
 STILL_PAIRS: Mapping[str, Any] = {
     "selection.static_pairs": 0, "selection.dynamic_pairs": 0, "selection.still_pairs": 18,
 }  # fmt: skip
-"""Overrides that select only still pairs, which prefer a moving clip to its own first frame held still.
-
-The recipe used these pairs before it computed Pareto fronts per prompt.
-"""
+"""Overrides that select only still pairs, which prefer a moving clip to its own first frame held still."""
 
 NO_COPIES: Mapping[str, Any] = {"selection.still_pairs": 0}
 LETTER: Mapping[str, Any] = {
@@ -326,8 +320,8 @@ DEV_TRUE_CFG = Plan(
 
 # Masked SFT, and the same on uncaptioned photos of one room, with and without masks.
 DEV_MASKS = Plan(variants=(Variant("hpo"),), hpo_steps=(150,))
-DEV_ONE_ROOM = dataclasses.replace(DEV_MASKS, one_room=True, overrides=DEMO_0_4_0)
-DEV_ONE_ROOM_UNMASKED = dataclasses.replace(DEV_ONE_ROOM, overrides={**DEMO_0_4_0, "sft.masked": False})
+DEV_ONE_ROOM = dataclasses.replace(DEV_MASKS, one_room=True, overrides={**DEMO_0_4_0, "sft.auto_caption": False})
+DEV_ONE_ROOM_UNMASKED = dataclasses.replace(DEV_ONE_ROOM, overrides={**DEV_ONE_ROOM.overrides, "sft.masked": False})
 
 # Trains `demo` on clips of 13 and of 9 frames, and evaluates both adapters on 13.
 DEV_SHORT_CLIPS = Plan(
@@ -436,7 +430,7 @@ FULL = Plan(
 )
 
 SMALL = Plan(
-    variants=(Variant("hpo"), Variant("paper", {**PREFERENCES, **LETTER}, named=False)),
+    variants=(Variant("hpo"), Variant("paper", {**PREFERENCES, **LETTER, "hpo.steps": 60}, named=False)),
     hpo_steps=(60,),
     group="test",
     people=2,

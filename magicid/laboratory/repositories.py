@@ -6,12 +6,10 @@ rewards as in a run.
 
 from __future__ import annotations
 
-import io
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
-import numpy as np
-from PIL import Image
 from torch import Tensor
 
 from magicid import adapters, storage
@@ -19,18 +17,18 @@ from magicid.backbones.pipeline import PipelineBackbone
 from magicid.clips import wanted
 from magicid.clips.generation import Generator
 from magicid.clips.mp4 import read_clip
-from magicid.clips.prompts import for_class, load_prompts
+from magicid.clips.prompts import NEUTRAL_PROMPT, for_class, load_prompts
 from magicid.errors import GenerationError
+from magicid.laboratory._preparation import Preparation
 from magicid.laboratory.measuring import Measuring
 from magicid.laboratory.people import CLASS_WORD, StudySubject
 from magicid.laboratory.training import Say
-from magicid.people.masks import store_head_mask
 from magicid.recipe import STANDARD, Recipe
 from magicid.recipe.needed import rates_still_copies
 from magicid.rewards.built_in import OpticalFlow
 from magicid.rewards.registry import rewarded
 from magicid.rewards.scoring import with_motion
-from magicid.runs.directory import Run, photo_uri
+from magicid.runs.directory import Run
 from magicid.schema import Clip, Identity, ScoredClip
 from magicid.training.lora import LoraState
 from magicid.training.sft import read_masks
@@ -63,29 +61,26 @@ class Repositories:
         self.backbone = backbone
         self._measuring = measuring
         self._say = say
+        self._preparation = Preparation(run, backbone.recipe)
         self._device = str(backbone.device)
         self._motion = OpticalFlow(backbone.recipe, self._device).network
         self._prompts = [prompt for prompt in load_prompts(backbone.recipe.prompts) if prompt.split == "training"]
         self._generators: dict[tuple[int, int], Generator] = {}  # by the clips' sampling steps and frames
         self._scored: dict[tuple[Clip, _Scoring], ScoredClip] = {}
 
-    def add(self, person: StudySubject, references: list[list[float]]) -> Identity:
-        """Store a person's photos, and return their identity. `references` are the photos' face embeddings."""
-        uris = [photo_uri(person.name, number) for number in range(1, len(person.photos) + 1)]
-        for uri, photo in zip(uris, person.photos):
-            png = io.BytesIO()
-            Image.fromarray(photo).save(png, "PNG")
-            storage.write_bytes(self.run.path(uri), png.getvalue())
-        masks = self._store_masks(person, uris) if self.backbone.recipe.sft.masked else []
-        return Identity(
-            person.name, "", uris, CLASS_WORD, references=references, captions=list(person.captions), masks=masks
-        )
+    def add(self, person: StudySubject, references: list[list[float]] | None = None) -> Identity:
+        """Check, mask, caption and store a person's photos as a job does, and return their identity.
 
-    def _store_masks(self, person: StudySubject, photo_uris: Sequence[str]) -> list[str]:
-        return [
-            "" if np.isnan(landmarks).any() else store_head_mask(self.run.location, uri, landmarks, *photo.shape[:2])
-            for uri, photo, landmarks in zip(photo_uris, person.photos, self._measuring.landmarks(person.photos))
-        ]
+        Args:
+            references: Face embeddings (N, D) that replace those of the photo check in the result.
+
+        Raises:
+            IdentityError: Too few photos are usable.
+        """
+        identity = self._preparation.check(person)
+        for warning in identity.warnings:
+            self._say(f"{person.name}: {warning}")
+        return identity if references is None else replace(identity, references=references)
 
     def photo_masks(self, settings: Recipe, identity: Identity) -> dict[str, Tensor]:
         """Return the masks of the person's photo clips by clip id, for `train_sft`."""
@@ -99,6 +94,8 @@ class Repositories:
     def round_clips(self, settings: Recipe, identity: Identity, adapter: LoraState) -> list[ScoredClip]:
         """Return the photo clips and the clips of an HPO round that starts from `adapter`, with their raw rewards."""
         settings = settings.with_overrides(_STANDARD_MODE)
+        if settings.hpo.prompt_contrast:  # A variant may turn it on after the photos were encoded.
+            self._generator(settings).store_prompt(NEUTRAL_PROMPT)
         base_sha256 = self.backbone.base_sha256
         clips = wanted.static_clips(settings, base_sha256, identity)
         clips += wanted.round_clips(settings, base_sha256, self._prompts, identity, self._store(adapter))
@@ -120,12 +117,15 @@ class Repositories:
         storage.write_bytes(self.run.path(file.uri), data)
         return file
 
-    def _generate(self, settings: Recipe, clips: Sequence[Clip]) -> list[Clip]:
+    def _generator(self, settings: Recipe) -> Generator:
         key = settings.repository.sampling_steps, settings.training_frames
         if key not in self._generators:
             settings = settings.with_overrides(_STANDARD_MODE)
             self._generators[key] = Generator(settings, self.run, job="study", device=self._device)
-        made = list(self._generators[key].make(clips))
+        return self._generators[key]
+
+    def _generate(self, settings: Recipe, clips: Sequence[Clip]) -> list[Clip]:
+        made = list(self._generator(settings).make(clips))
         for clip in made:
             if clip.error:
                 raise GenerationError(f"the clip {clip.prompt!r} {clip.error}", "check the plan's settings")

@@ -22,8 +22,9 @@ from magicid import recipe, storage
 from magicid.backbones import load_backbone
 from magicid.devices import device_name
 from magicid.errors import MagicIDError, RecipeError, RewardError, SelectionError
+from magicid.evaluation._samples import SampleFactory
 from magicid.evaluation.intervals import hierarchical
-from magicid.evaluation.metrics import Sample
+from magicid.laboratory._stills import check_learned_face
 from magicid.laboratory.clips import Sampler
 from magicid.laboratory.measuring import Measuring, measuring
 from magicid.laboratory.people import StudySubject, heldout_prompts, people
@@ -66,9 +67,10 @@ class Experiment:
 
     def run(self, person: StudySubject) -> None:
         """Write the missing results of a person. Raises MagicIDError if a variant cannot be trained or scored."""
-        ((references, metric_references),) = self.pool.references([person.photos])
-        identity = self.repositories.add(person, references.tolist())
+        identity = self.repositories.add(person)
+        sample = self.repositories._preparation.sample_factory(person)
         sft, name, steps = self._sft(identity), self.reward.name, self.settings.hpo.steps
+        check_learned_face(Rounds(person.name, identity, self.settings, sft, self.trainer, self.repositories))
         clips = self.repositories.round_clips(self.settings, identity, sft)
         clips = with_person_rewards([self.reward], clips, clips)
         for variant in _missing(self.out, person):
@@ -80,7 +82,7 @@ class Experiment:
             trained = Rounds(label, identity, settings, sft, self.trainer, self.repositories).train(sft, data, [steps])
             if not trained:
                 raise SelectionError(f"{person.name} has no preference pairs", "raise repository.trained_clips")
-            result = self._evaluate(trained[steps], clips, metric_references)
+            result = self._evaluate(trained[steps], clips, sample)
             pairs = np.array([counts[REWARD_PAIR + name]])
             storage.write_arrays(_file(self.out, person.name, variant), {**result, "pairs": pairs})
             self.say(f"{label}: {name} {result['reward'].mean():.4g}, face similarity {result['face_sim'].mean():.3f}")
@@ -92,16 +94,16 @@ class Experiment:
             storage.write_arrays(file, {name: tensor.cpu().numpy() for name, tensor in adapter.items()})
         return {name: torch.from_numpy(array) for name, array in storage.read_arrays(file).items()}
 
-    def _evaluate(self, adapter: LoraState, own_clips: Sequence[ScoredClip], references: NDArray[Any]) -> Result:
+    def _evaluate(self, adapter: LoraState, own_clips: Sequence[ScoredClip], sample: SampleFactory) -> Result:
         name, fps = self.reward.name, self.settings.sampling.fps
         seeds = [self.settings.evaluation.seed + number for number in range(len(self.prompts))]
         videos = self.sampler.decode(self.sampler.sample(adapter, self.prompts, seeds))
+        samples = [sample(video, fps, prompt) for video, prompt in zip(videos, self.prompts)]
         clips = [ScoredClip("", EVALUATION_CLIP, None, "hpo", "", *request) for request in zip(self.prompts, seeds)]
-        clips = list(self.pool.rewards(clips, [(video, fps) for video in videos], {name: [EVALUATION_CLIP]}))
+        clips = list(self.pool.rewards(clips, [(each.frames, fps) for each in samples], {name: [EVALUATION_CLIP]}))
         clips = with_person_rewards([self.reward], clips, own_clips)
         if errors := [error for clip in clips if (error := clip.reward_error(name))]:
             raise RewardError(f"a held-out clip has no score: {errors[0]}", "use a reward that scores every clip")
-        samples = [Sample(video, fps, prompt, references) for video, prompt in zip(videos, self.prompts)]
         rows = [row for batch in self.pool.metrics(samples) for row in batch.result()]
         return {
             "reward": np.array([clip.reward(name) for clip in clips]),

@@ -10,23 +10,19 @@ import torch
 
 from magicid.laboratory.repositories import Repositories
 from magicid.laboratory.training import Trainer
-from magicid.method.retention import describe, guidance_weight, sparing_exponent
+from magicid.method.retention import describe
 from magicid.method.rounds import TrainingData, accept, checkpoint_steps, choose, judge, may_fall_back, training_data
 from magicid.method.selection import with_identity_reward
 from magicid.models import locations
 from magicid.people.heads import read_heads
 from magicid.recipe import Recipe
 from magicid.rewards import registry
-from magicid.rewards.built_in import FaceSimilarity
-from magicid.rewards.head_colours import HeadColours
-from magicid.rewards.likeness import Likeness, person_of
+from magicid.rewards.likeness import Likeness
 from magicid.rewards.person import with_person_rewards
 from magicid.rewards.recogniser import Recogniser
 from magicid.schema import Candidate, Identity, ScoredClip
+from magicid.training._round_data import round_data
 from magicid.training.lora import LoraState
-from magicid.training.objective import RoundData
-from magicid.training.own_clips import OwnClips, read_neutral_text
-from magicid.training.pairs import PairStore
 from magicid.training.sft import read_examples
 
 
@@ -91,6 +87,8 @@ class Rounds:
         The adapter is None if the first round has no pairs, because a run publishes nothing for such a person.
         """
         hpo = self.settings.hpo
+        if not hpo.steps:
+            return self.sft, []
         steps = [*checkpoint_steps(hpo.steps, hpo.validate_every), hpo.steps]
         adapter = self.sft
         history: list[Round] = []
@@ -136,24 +134,21 @@ class Rounds:
         if not data.selection.pairs:
             self.trainer.say(f"{self.name}: skipped, because no preference pairs were selected")
             return {}
-        folder, hpo = self.repositories.run.location, self.settings.hpo
+        run, hpo = self.repositories.run, self.settings.hpo
         if data.faces and hpo.motion_guidance:
             self.trainer.say(f"{self.name}: motion {describe(data.retention, hpo)}")
-        round_data = RoundData(
-            pairs=PairStore(data.selection.pairs, folder),
-            clips=OwnClips(data.faces, folder),
-            frame_step=self.repositories.backbone.model.frame_step,
-            load_face=lambda: (self._likeness, person_of(self.person.references)),
-            motion_weight=guidance_weight(data.retention, hpo),
-            sparing_exponent=sparing_exponent(data.retention, hpo),
-            neutral_text=read_neutral_text(
-                self.repositories.run, self.settings, self.repositories.backbone.base_sha256
-            ),
-            load_head_colours=lambda: HeadColours.of(
-                read_heads(self.repositories.run, self.person, FaceSimilarity(self.settings).network)
-            ),
+        inputs = round_data(
+            run,
+            self.settings,
+            self.repositories.backbone,
+            pairs=data.selection.pairs,
+            faces=data.faces,
+            retention=data.retention,
+            load_person=lambda: self.person,
+            load_likeness=lambda: self._likeness,
+            load_heads=lambda person: read_heads(run, person, self.repositories._preparation.faces),
         )
-        return self.trainer.hpo_round(self.name, adapter, round_data, hpo, at)
+        return self.trainer.hpo_round(self.name, adapter, inputs, hpo, at)
 
     @cached_property
     def _likeness(self) -> Likeness:

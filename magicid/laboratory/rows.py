@@ -6,7 +6,7 @@ Clips with the same method, setting, training step and file name suffix form a g
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from magicid.evaluation import results
+from magicid.evaluation._samples import SampleFactory
 from magicid.evaluation.metrics import Sample
 from magicid.laboratory.measuring import Measuring
 from magicid.laboratory.people import StudySubject
@@ -35,8 +36,9 @@ class Rows:
     """Manages a folder of Parquet files with one row of metrics per clip. An existing file is never recomputed.
 
     Args:
-        references: Maps each person's name to the unit-length face embeddings of their photos, computed by the face
-            recogniser used for evaluation.
+        references: Maps each person's name to the function that builds a job's sample of their clip. With the unit
+            face embeddings (N, D) of their photos instead, clips are measured as in the folders of version 0.5.0:
+            unencoded, without colours, and with `traits` against the renderer's parameters.
         suffix: A file name suffix that identifies the training seed.
     """
 
@@ -44,7 +46,7 @@ class Rows:
         self,
         folder: Path,
         measuring: Measuring,
-        references: dict[str, NDArray[np.float32]],
+        references: Mapping[str, SampleFactory | NDArray[np.float32]],
         *,
         fps: float,
         base_sha256: str,
@@ -70,17 +72,7 @@ class Rows:
         file = self.file(method, setting, step, key)
         if file.exists():
             return
-        samples = [
-            Sample(
-                clip.frames,
-                self._fps,
-                clip.prompt,
-                self._references[clip.person.name],
-                list(clip.person.photos),
-                look=clip.person.look,
-            )
-            for clip in clips
-        ]
+        samples = [self._sample(clip) for clip in clips]
         rows = [
             MetricRow(
                 clip_id="/".join(
@@ -93,6 +85,12 @@ class Rows:
             for clip in clips
         ]  # fmt: skip
         self._pending.append((file, rows, self._measuring.metrics(samples)))
+
+    def _sample(self, clip: Asked) -> Sample:
+        person, reference = clip.person, self._references[clip.person.name]
+        if callable(reference):
+            return reference(clip.frames, round(self._fps), clip.prompt)
+        return Sample(clip.frames, self._fps, clip.prompt, reference, list(person.photos), look=person.look)
 
     def collect(self, wait: bool = False) -> None:
         """Write the results of all finished evaluations to their files.

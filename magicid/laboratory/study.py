@@ -1,6 +1,6 @@
 """Runs one study, an experiment that compares training methods, from the people's photos to per-clip metrics.
 
-The stages are SFT, clip generation, pair selection, preference training and evaluation.
+The stages are the photo check, SFT, clip generation, pair selection, preference training, evaluation and the verdict.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import cached_property, partial
 from pathlib import Path
 
@@ -23,13 +23,19 @@ from magicid.backbones import load_backbone
 from magicid.backbones.base import TextEmbeddings
 from magicid.clips.prompts import for_class, load_prompts
 from magicid.clips.steering import Steerer
-from magicid.errors import RecipeError
+from magicid.errors import IdentityError, MagicIDError, RecipeError, SelectionError, TrainingError
+from magicid.evaluation import results
+from magicid.evaluation._problems import Problem, State, state_of
+from magicid.evaluation._samples import SampleFactory
+from magicid.laboratory import _verdicts
+from magicid.laboratory._overrides import check_overrides
+from magicid.laboratory._stills import check_learned_face
 from magicid.laboratory.clips import Sampler
 from magicid.laboratory.measuring import Measuring
 from magicid.laboratory.methods import TOKENS_COUNT, TOKENS_RATE, Plan, Variant
 from magicid.laboratory.people import CLASS_WORD, StudySubject, acting, heldout_prompts, in_one_room, people
 from magicid.laboratory.repositories import Repositories, captions_of
-from magicid.laboratory.rounds import Rounds
+from magicid.laboratory.rounds import Round, Rounds
 from magicid.laboratory.rows import Asked, Rows
 from magicid.laboratory.tokens import LearningTokens, first_tokens
 from magicid.laboratory.training import Examples, Say, Start, Trainer, stacked
@@ -56,6 +62,9 @@ class Study:
         recipe: The base recipe, to which each variant applies its overrides.
         out: The output folder. It gets one file of per-clip metrics for each method, setting and step.
         say: A callback for progress messages.
+
+    Raises:
+        RecipeError: A variant has an override that would not take effect.
     """
 
     def __init__(
@@ -68,6 +77,7 @@ class Study:
         device: str = "cpu",
         say: Say = print,
     ) -> None:
+        check_overrides(plan, recipe)
         self.plan = plan
         self.seed = seed
         self.recipe = recipe
@@ -84,13 +94,22 @@ class Study:
         self.seeds = [recipe.evaluation.seed + i for i in range(plan.prompts)]
         self.people = people(plan.group, plan.people)
         if plan.one_room:
-            self.people = [in_one_room(person) for person in self.people]
-        embeddings = measuring.references([person.photos for person in self.people])
-        self.references = {person.name: pair for person, pair in zip(self.people, embeddings)}
+            self.people = [replace(in_one_room(person), captions=()) for person in self.people]
+        self._measures_as_a_job = True
+        # The photo check fills these three, by the people's names.
+        self._rejected: dict[str, list[Problem]] = {}
+        self._reward_references: dict[str, NDArray[np.float32]] = {}
+        self._metric_references: dict[str, SampleFactory | NDArray[np.float32]] = {}
         self.rows = Rows(
-            out, measuring, {name: metric for name, (_, metric) in self.references.items()}, fps=recipe.sampling.fps,
+            out, measuring, self._metric_references, fps=recipe.sampling.fps,
             base_sha256=self.sampler.backbone.base_sha256, suffix=f"seed{seed}",
         )  # fmt: skip
+
+    @cached_property
+    def references(self) -> dict[str, tuple[NDArray[np.float32], NDArray[np.float32]]]:
+        """The result of `Measuring.references` for each person's name."""
+        embeddings = self._measuring.references([person.photos for person in self.people])
+        return {person.name: pair for person, pair in zip(self.people, embeddings)}
 
     # ---- study ------------------------------------------------------------------------------------------------
 
@@ -99,13 +118,14 @@ class Study:
 
         Raises:
             RecipeError: The folder contains results from different settings.
+            IdentityError: No person has enough usable photos.
         """
         self.rows.folder.mkdir(parents=True, exist_ok=True)
         self._check_folder_settings()
-        self._evaluate_references()
         with tempfile.TemporaryDirectory(prefix="magicid-study-") as scratch:
             repositories = Repositories(Run(scratch), self.sampler.backbone, self._measuring, self._log)
-            identities = [repositories.add(person, self.references[person.name][0].tolist()) for person in self.people]
+            identities = self._prepare(repositories)
+            self._evaluate_references()
             trained = self._train_sft_starts(repositories, identities)
             self._train_baselines()
             for variant in self.plan.variants:
@@ -117,12 +137,21 @@ class Study:
         """Raise RecipeError if the output folder holds results from different settings, ignoring training seeds."""
         settings_hash = settings_sha256(self.recipe, self.rows.base_sha256, steered=self.plan.steered)
         file = str(self.rows.folder / "settings.json")
+        sft = self.recipe.sft
+        unhashed = {"auto_caption": self.plan.one_room and sft.auto_caption, "min_likeness": sft.min_likeness}
         if not storage.exists(file):
-            storage.write_json(file, {"sha256": settings_hash})
-        elif storage.read_json(file)["sha256"] != settings_hash:
+            storage.write_json(file, {"sha256": settings_hash, "sft": unhashed})
+        stored = storage.read_json(file)
+        if stored["sha256"] != settings_hash or stored.get("sft", unhashed) != unhashed:
             raise RecipeError(
                 f"{self.rows.folder} contains results from different settings or a different base model",
                 "choose another output folder",
+            )
+        self._measures_as_a_job = "sft" in stored  # The rows of one folder must stay comparable.
+        if not self._measures_as_a_job:
+            self._log(
+                f"{self.rows.folder} is from version 0.5.0 or earlier, so its clips are still measured unencoded and "
+                "against the renderer; for a job's metrics and verdicts, choose another output folder"
             )
 
     def _start(self, variant: Variant) -> Start:
@@ -132,12 +161,23 @@ class Study:
         return sorted({self._start(variant) for variant in variants})
 
     def _is_measured(self, variant: Variant) -> bool:
+        if self._total_steps(variant) and self._measures_as_a_job:
+            if not (verdicts := self._verdict_file(variant)).exists():
+                return False
+            if set(_verdicts.Verdicts.read(verdicts).states) == {State.FAILED}:  # There are no clips.
+                return True
         return all(
             file.exists()
             for method in self._methods(variant)
             for step in self._total_steps(variant)
             for file in self._files(method, variant.setting, step)
         )
+
+    def _last_file(self, variant: Variant) -> Path:
+        return self.rows.file(variant.method, variant.setting, max(self._total_steps(variant)))
+
+    def _verdict_file(self, variant: Variant) -> Path:
+        return self._last_file(variant).with_suffix(_verdicts.SUFFIX)
 
     def _methods(self, variant: Variant) -> list[str]:
         """Return the method names under which the variant is evaluated."""
@@ -161,6 +201,28 @@ class Study:
         return self.recipe.with_overrides(dict(variant.overrides))
 
     # ---- stages -----------------------------------------------------------------------------------------------
+
+    def _prepare(self, repositories: Repositories) -> list[Identity]:
+        """Check all photos, keep the people who pass in `people`, and return their identities."""
+        preparation, identities = repositories._preparation, []
+        for person in self.people:
+            try:
+                identities.append(repositories.add(person))
+            except IdentityError as error:
+                self._rejected[person.name] = self._failure(person.name, error)
+        if not identities:
+            raise IdentityError("no person passed the photo check", "check the recipe's section `identities`")
+        self.people = [preparation.as_stored(person) for person in self.people if person.name not in self._rejected]
+        for person, identity in zip(self.people, identities):
+            self._reward_references[person.name] = np.asarray(identity.references, np.float32)
+            self._metric_references[person.name] = (
+                preparation.sample_factory(person) if self._measures_as_a_job else self.references[person.name][1]
+            )
+        return identities
+
+    def _failure(self, name: str, error: MagicIDError) -> list[Problem]:
+        self._log(f"{name} failed: {error.problem}")
+        return [Problem("training_failed", error.problem, error.action)]
 
     def _evaluate_references(self) -> None:
         """Evaluate the base model's clips and the ground-truth rendered clips for each person's held-out prompts."""
@@ -270,7 +332,7 @@ class Study:
         """
         at = sorted({*at, *starts})
         changes = {"pictures": pictures, "picture_shift": picture_shift}
-        setting = ", ".join(f"sft.{key}={value:g}" for key, value in changes.items() if value)
+        setting = _sft_setting(**changes)
         adapter_file = self.rows.folder / f"{'-'.join(filter(None, [method, setting, self.rows.suffix]))}.safetensors"
         files = [file for step in at for file in self._files(method, setting, step)]
         if all(file.exists() for file in [adapter_file, *files]):
@@ -335,23 +397,29 @@ class Study:
     ) -> None:
         """Run preference training for each person from their SFT adapter, and evaluate the results.
 
-        A person without preference pairs is left out. For a validated variant, the outcome of each person's rounds is
-        written to a JSON file next to the metrics.
+        A person who would fail in a job gets no clips, and fails in the verdicts. For a validated variant, the outcome
+        of each person's rounds is written to a JSON file next to the metrics.
         """
         settings = self._settings(variant)
         steps = self._total_steps(variant)
         trained: dict[str, list[LoraState]] = {}  # Each person's adapter for each of `steps`.
         outcomes: dict[str, list[dict[str, object]]] = {}
+        problems = dict(self._rejected)
         for person, identity, adapter in zip(self.people, identities, adapters):
             name = " ".join(filter(None, [variant.method, variant.setting, "of", person.name]))
             rounds = Rounds(name, identity, settings, adapter, self._trainer, repositories)
-            if variant.validated:
-                published, history = rounds.validated()
-                outcomes[person.name] = [asdict(outcome) for outcome in history]
-                if published:
-                    trained[person.name] = [published]
-            elif snapshots := rounds.fixed(variant.rounds, self._hpo_steps(variant)):
-                trained[person.name] = [snapshots[step] for step in self._hpo_steps(variant)]
+            try:
+                check_learned_face(rounds)
+                snapshots, history = self._run_rounds(variant, rounds)
+                if variant.validated:
+                    outcomes[person.name] = [asdict(outcome) for outcome in history]
+                if not snapshots:
+                    raise SelectionError("no preference pair could be made", "raise repository.trained_clips")
+            except (SelectionError, TrainingError) as error:
+                problems[person.name] = self._failure(name, error)
+            else:
+                trained[person.name] = snapshots
+                problems[person.name] = _verdicts.validation_problems(settings, history) if variant.validated else []
         if outcomes:
             file = self.rows.file(variant.method, variant.setting, steps[0]).with_suffix(".json")
             storage.write_json(str(file), outcomes)
@@ -360,7 +428,30 @@ class Study:
             self._save_adapters(variant.method, variant.setting, step, trained_people, step_adapters)
             for method in self._methods(variant):
                 self._evaluate_adapters(method, variant.setting, step, trained_people, step_adapters)
-        self._save_results()
+        self.rows.collect(wait=True)
+        if self._measures_as_a_job:
+            self._write_verdicts(variant, problems)
+
+    def _run_rounds(self, variant: Variant, rounds: Rounds) -> tuple[list[LoraState], list[Round]]:
+        """Return the adapter at each of the variant's steps, or none without pairs, and the validated rounds."""
+        if variant.validated:
+            published, history = rounds.validated()
+            return [published] if published else [], history
+        snapshots = rounds.fixed(variant.rounds, self._hpo_steps(variant))
+        return [snapshots[step] for step in self._hpo_steps(variant) if snapshots], []
+
+    def _write_verdicts(self, variant: Variant, training_problems: Mapping[str, list[Problem]]) -> None:
+        """Store each person's problems from the training, together with those of their held-out clips."""
+        start = self._start(variant)
+        sft_setting = _sft_setting(pictures=start.pictures, picture_shift=start.picture_shift)
+        files = self._last_file(variant), self.rows.file(start.method, sft_setting, start.steps)
+        problems = dict(training_problems)
+        for name, earlier in training_problems.items():
+            if state_of(earlier) != State.FAILED:
+                own, sft = ([row for row in results.read([str(file)]) if row.identity_id == name] for file in files)
+                problems[name] = _verdicts.held_out_problems(self.recipe.evaluation, own, sft) + earlier
+        verdicts = _verdicts.Verdicts(variant.method, variant.setting, max(self._total_steps(variant)), problems)
+        verdicts.write(self._verdict_file(variant))
 
     def _save_adapters(
         self, method: str, setting: str, step: int, subjects: Sequence[StudySubject], adapters: Sequence[LoraState]
@@ -387,7 +478,7 @@ class Study:
             for person, adapter in zip(subjects, adapters):
                 seeds, steering = self.seeds[:count], []
                 if method.endswith(STEERED):
-                    photos, strength = self.references[person.name][0], self.recipe.sampling.steering
+                    photos, strength = self._reward_references[person.name], self.recipe.sampling.steering
                     steering = [self._steerer.clip([photos], strength, seed) for seed in seeds]
                 latents = self.sampler.sample(adapter, self.prompts[:count], seeds, steering, frames=frames)
                 clips += self._clips_to_evaluate(person, self.seed, self.sampler.decode(latents))
@@ -428,6 +519,11 @@ class Study:
         if method.startswith("sft"):
             return max(self.plan.sft_steps, default=None)
         return self.recipe.sft.steps + max(self.plan.hpo_steps, default=0) if method == "hpo" else None
+
+
+def _sft_setting(**changes: float) -> str:
+    """Return the label under which the results list an SFT with these keys of the section `sft`."""
+    return ", ".join(f"sft.{key}={value:g}" for key, value in changes.items() if value)
 
 
 def _without_masks(sft: Sft) -> Sft:

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import tempfile
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -34,31 +35,28 @@ from magicid import storage
 from magicid.backbones import load_backbone
 from magicid.backbones import people as multi_person
 from magicid.backbones.people import PeopleNotFound
-from magicid.clips.prompts import for_class, load_prompts
 from magicid.clips.steering import Steerer
-from magicid.errors import MagicIDError
+from magicid.errors import MagicIDError, SelectionError
 from magicid.evaluation.intervals import hierarchical
 from magicid.evaluation.metrics import Metrics, Sample
 from magicid.evaluation.metrics.actions import ActionMetrics
 from magicid.evaluation.metrics.motion import MotionMetrics
-from magicid.laboratory.clips import Sampler
-from magicid.laboratory.people import CLASS_WORD, StudySubject, heldout_prompts, people
-from magicid.laboratory.repositories import captions_of
+from magicid.laboratory._stills import check_learned_face
+from magicid.laboratory.measuring import measuring_in_process
+from magicid.laboratory.people import StudySubject, heldout_prompts, people
+from magicid.laboratory.repositories import Repositories
+from magicid.laboratory.rounds import Rounds, train_on_photos
 from magicid.laboratory.study import clock
 from magicid.laboratory.training import Stack, Trainer, stacked
 from magicid.markdown import table
 from magicid.models import locations
 from magicid.recipe import Recipe
-from magicid.recipe.training import FACE_LOSS_FRAMES
 from magicid.rewards.duplicates import duplicate_faces
 from magicid.rewards.identity import Face, IdentityReward
-from magicid.rewards.likeness import Likeness, person_of
-from magicid.rewards.recogniser import Recogniser
 from magicid.rewards.several import likenesses
 from magicid.rewards.verification import rate_faces
+from magicid.runs.directory import Run
 from magicid.schema import FRAME_DEFINITION
-from magicid.training.likeness import Followed
-from magicid.training.own_clips import OwnClip
 from magicid.world import SAME_PERSON
 
 WAYS = {
@@ -88,38 +86,33 @@ MEASURED = {
     "warp_error": ("warp error", 1),
     "action": ("actions", 2),
 }
-FOLLOWED, FIRST_SEED = 12, 500_000
-"""FOLLOWED is the number of clips per person for the face-identity loss. FIRST_SEED offsets those clips' seeds."""
+FOLLOWED, FIRST_SEED = 12, 500_000  # released names
 
 
 def adapters(recipe: Recipe, who: Sequence[StudySubject], following: int, file: Path) -> Stack:
     """Train one adapter for each person in `who`, and return the adapters stacked along their first dimension.
 
-    Each adapter is trained with SFT and then for `following` steps with only the face-identity loss. The result is
-    saved to `file`. If that file already exists, it is loaded instead.
+    Each adapter is trained as in a job, with `following` as `hpo.steps`. The result is saved to `file`. If that file
+    already exists, it is loaded instead.
+
+    Raises:
+        MagicIDError: A person would fail in a job.
     """
     if file.exists():
         return safetensors.torch.load_file(file)
-    sampler, trainer = Sampler(load_backbone(recipe)), Trainer.load(recipe, torch.device("cpu"), clock())
-    prompts = [for_class(p.text, CLASS_WORD) for p in load_prompts(recipe.prompts) if p.split == "training"][:FOLLOWED]
-    seeds = [recipe.repository.seed + FIRST_SEED + number for number in range(len(prompts))]
-    folder, steps = locations.resolve(recipe.rewards.identity), recipe.sft.steps
-    faces = IdentityReward.from_pretrained(folder, detection_size=recipe.rewards.detection_size)
-    likeness = Likeness(sampler.backbone, Recogniser.from_pretrained(folder, torch.device("cpu")))
-    hpo, trained = recipe.hpo.model_copy(update={"steps": following}), []
-    for person in who:
-        texts = [sampler.text(caption) for caption in captions_of(recipe, person, recipe.sft.captions)]
-        sft = trainer.sft(person.name, sampler.static(person.photos), texts, recipe.sft, [steps])[steps]
-        clips = {}
-        latents = sampler.sample(sft, prompts, seeds, steps=recipe.repository.sampling_steps or None)
-        for prompt, clip_latents, frames in zip(prompts, latents, sampler.decode(latents)):
-            landmarks = faces.largest(frames[:FACE_LOSS_FRAMES])[1]
-            if not np.isnan(landmarks).all():
-                name = f"{person.name}/{prompt}"
-                clips[name] = OwnClip(name, clip_latents, sampler.text(prompt), landmarks)
-        photos = faces.embed(person.photos)
-        face_inputs = Followed(likeness, clips, person_of(photos[~np.isnan(photos).any(1)]))
-        trained.append(trainer.follow(person.name, sft, face_inputs, hpo))
+    settings, say, trained = recipe.with_overrides({"hpo.steps": following}), clock(), []
+    trainer = Trainer.load(settings, torch.device("cpu"), say)
+    with measuring_in_process(settings) as pool, tempfile.TemporaryDirectory(prefix="magicid-together-") as scratch:
+        repositories = Repositories(Run(scratch), load_backbone(settings), pool, say)
+        for person in who:
+            identity = repositories.add(person)
+            sft = train_on_photos(identity, settings, trainer, repositories)
+            rounds = Rounds(f"HPO of {person.name}", identity, settings, sft, trainer, repositories)
+            check_learned_face(rounds)
+            adapter, _ = rounds.validated()
+            if adapter is None:
+                raise SelectionError(f"{person.name} has no preference pairs", "raise repository.trained_clips")
+            trained.append(adapter)
     stack = stacked(trained)
     file.parent.mkdir(parents=True, exist_ok=True)
     safetensors.torch.save_file(stack, file)
@@ -371,7 +364,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--ways", nargs="+", choices=list(WAYS), default=list(WAYS), help="sampling modes to compare")
     source = parser.add_mutually_exclusive_group()
     source.add_argument("--adapters", help="path of a study's trained adapters, with {person} in place of the name")
-    source.add_argument("--following", type=int, help="face-identity loss steps after SFT (default: hpo.steps)")
+    source.add_argument("--following", type=int, help="steps of each HPO round (default: hpo.steps)")
     parser.add_argument("--picture", type=Path, help="write an image of each pair's photos and first clip")
     options = parser.parse_args(arguments)
     recipe, subjects = recipes.load(options.recipe), people(options.group, options.people)

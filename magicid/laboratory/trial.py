@@ -19,8 +19,8 @@ import torch
 from magicid import recipe
 from magicid.backbones import load_backbone
 from magicid.devices import device_name
-from magicid.errors import MagicIDError, RecipeError, SelectionError
-from magicid.evaluation.metrics import Sample
+from magicid.errors import FaceNotLearned, MagicIDError, RecipeError, SelectionError
+from magicid.laboratory._stills import check_learned_face
 from magicid.laboratory.clips import Sampler
 from magicid.laboratory.measuring import Frames, measuring_in_process
 from magicid.laboratory.people import StudySubject, heldout_prompts, people
@@ -45,7 +45,7 @@ SHORTENED = {
 _PEOPLE = 8
 _METRICS = {
     "face_sim": "Face similarity", "traits": "Traits", "dynamic_magnitude": "Motion", "warp_error": "Warp error",
-    "prompt_score": "Prompt score",
+    "prompt_score": "Prompt score", "true_traits": "Traits, by the renderer",
 }  # fmt: skip
 
 
@@ -61,22 +61,24 @@ def run_trial(settings: recipe.Recipe, person: StudySubject, device: str) -> tup
     prompts = heldout_prompts(settings, "dev")[: settings.evaluation.clips]
     seeds = [settings.evaluation.seed + number for number in range(len(prompts))]
     with measuring_in_process(settings) as pool, tempfile.TemporaryDirectory(prefix="magicid-trial-") as scratch:
-        ((references, metric_references),) = pool.references([person.photos])
         repositories = Repositories(Run(scratch), sampler.backbone, pool, say)
-        identity = repositories.add(person, references.tolist())
+        identity = repositories.add(person)
+        sample = repositories._preparation.sample_factory(person)
         sft = train_on_photos(identity, settings, trainer, repositories)
         adapters = {"Base model": None, "After SFT": sft}
+        rounds = Rounds("HPO", identity, settings, sft, trainer, repositories)
+        try:
+            check_learned_face(rounds)
+        except FaceNotLearned as error:  # The trial continues, because its clips help to find the cause.
+            say(f"a job would stop here: {error.problem}")
         if steps:
-            if not (trained := Rounds("HPO", identity, settings, sft, trainer, repositories).fixed(1, [steps])):
+            if not (trained := rounds.fixed(1, [steps])):
                 raise SelectionError(f"{person.name} has no preference pairs", "raise repository.trained_clips")
             adapters["After HPO"] = trained[steps]
         clips = {stage: sampler.decode(sampler.sample(adapter, prompts, seeds)) for stage, adapter in adapters.items()}
         lines = []
         for stage, videos in clips.items():
-            samples = [
-                Sample(video, settings.sampling.fps, prompt, metric_references, look=person.look)
-                for video, prompt in zip(videos, prompts)
-            ]
+            samples = [sample(video, settings.sampling.fps, prompt) for video, prompt in zip(videos, prompts)]
             rows = [row for batch in pool.metrics(samples) for row in batch.result()]
             lines.append([stage, *(_mean(rows, column) for column in _METRICS)])
     return clips, table(["Model", *_METRICS.values()], lines)

@@ -36,6 +36,13 @@ def test_one_wrong_trait_fails_a_clip_against_the_parameters_and_the_photos(metr
     assert metrics.measure_many(samples)[0]["trait_colours"] == (changed != "skin_tone")
 
 
+def test_the_renderers_truth_is_a_further_column(metrics):
+    look, glasses = LOOK.copy(), PARAMETERS.index("glasses")
+    look[glasses] = look[glasses] < 0.5
+    (row,) = metrics.measure_many([Sample(FRAMES, 8, photos=list(render_photos(LOOK, 5, 1)), true_look=look)])
+    assert (row["traits"], row["true_traits"], row["true_trait_colours"]) == (1, 0, 1)
+
+
 def test_photos_may_differ_in_shape(metrics):
     first, *others = render_photos(LOOK, 5, 1)
     assert metrics.looks_at_photos

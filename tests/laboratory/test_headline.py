@@ -13,7 +13,7 @@ import pytest
 
 from magicid import recipe
 from magicid.evaluation import headline
-from magicid.laboratory.measuring import measuring
+from magicid.laboratory.measuring import measuring_in_process
 from magicid.laboratory.methods import ONE_ROUND, PAPER, Plan, Variant
 from magicid.laboratory.study import Study
 
@@ -27,7 +27,7 @@ PLAN = Plan(
 def test_more_motion_at_equal_identity_and_more_identity_at_equal_motion(tmp_path: Path) -> None:
     smaller = {**ONE_ROUND, "repository.trained_clips": 40}
     settings = recipe.load("face-world", smaller)
-    with measuring(settings, 1) as pool:
+    with measuring_in_process(settings) as pool:
         rows = Study(PLAN, 0, settings, pool, tmp_path / "rows").run()
 
     def mean(method: str, step: int, measure: str) -> float:

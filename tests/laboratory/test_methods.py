@@ -5,8 +5,10 @@ from __future__ import annotations
 import pytest
 
 from magicid import recipe
-from magicid.laboratory.methods import DEV_CAPTIONS, FULL, PLANS, Variant, only
-from magicid.laboratory.study import settings_sha256
+from magicid.errors import RecipeError
+from magicid.laboratory._overrides import check_overrides
+from magicid.laboratory.methods import DEV_CAPTIONS, FULL, PLANS, Plan, Variant, only
+from magicid.laboratory.study import Study, settings_sha256
 
 
 def test_only_keeps_the_selected_methods_and_seeds() -> None:
@@ -62,3 +64,38 @@ def test_a_study_continues_in_a_folder_of_an_earlier_release() -> None:
     """Commit 6610c1e gave this hash for the plan `small`."""
     settings = recipe.load("face-world").with_overrides(dict(PLANS["small"].overrides))
     assert settings_sha256(settings, "base", steered=False).startswith("b3ec151af7f01c343b225a85c7eb943f")
+
+
+@pytest.mark.parametrize("name", PLANS)
+def test_every_plans_overrides_take_effect(name):
+    plan = PLANS[name]
+    for recipe_name in ("demo",) if name == "dev-short-clips" else ("demo", "face-world"):
+        settings = recipe.load(recipe_name, dict(plan.overrides))
+        check_overrides(plan, settings)
+        assert not (plan.one_room and settings.sft.auto_caption), "these plans measure photos without captions"
+
+
+@pytest.mark.parametrize(
+    ("key", "value"),
+    [
+        ("sft.learning_rate", 0.1),
+        ("sft.masked", True),
+        ("sft.auto_caption", True),
+        ("lora.rank", 4),
+        ("sampling.steps", 3),
+        ("repository.frames", 9),
+        ("hpo.steps", 7),
+        ("hpo.rounds", 5),
+    ],
+)
+def test_a_study_rejects_an_override_that_it_would_ignore(key, value, tmp_path):
+    plan = Plan((Variant("mine", {key: value}),), hpo_steps=(1,))
+    with pytest.raises(RecipeError, match=f"the variant mine cannot override {key}"):
+        Study(plan, 0, recipe.load("face-world"), None, tmp_path)
+
+
+def test_a_variant_needs_hpo_steps_to_override_hpo():
+    settings, overrides = recipe.load("demo"), {"hpo.beta": 1.0, "hpo.steps": 7}
+    check_overrides(Plan((Variant("hpo", overrides, validated=True),), hpo_steps=()), settings)
+    with pytest.raises(RecipeError, match="ends after SFT"):
+        check_overrides(Plan((Variant("hpo", overrides),), hpo_steps=()), settings)

@@ -7,6 +7,7 @@ from unittest import mock
 import pytest
 
 from magicid import recipe
+from magicid.laboratory._verdicts import validation_problems
 from magicid.laboratory.rounds import Rounds
 from magicid.schema import TRAINED_CLIP, Identity, ScoredClip
 
@@ -74,3 +75,21 @@ def test_without_validation_clips_the_last_step_of_one_round_is_published() -> N
 def test_fixed_rounds_continue_from_the_last_step_whatever_the_rewards() -> None:
     assert scripted({}).fixed(2, (2, 4)) == {2: "sft+4+2", 4: "sft+4+4"}
     assert scripted({}, trainable=()).fixed(2, (2, 4)) == {}
+
+
+def test_without_hpo_steps_the_sft_adapter_is_published():
+    assert scripted(WEAK, {"hpo.steps": 0}).validated() == ("sft", [])
+
+
+@pytest.mark.parametrize(
+    ("rewards", "warnings"),
+    [
+        (WEAK | {"sft+4+4": (0.1, 0.85, 9.0)}, []),
+        ({"sft": (0.5, 1.0, 9.0), "sft+4": (0.7, 0.1, 9.0)}, ["the SFT adapter was published"]),
+        ({"sft": (0.1, 1.0, 9.0), "sft+4": (0.2, 1.0, 9.0)}, ["does not resemble the person"]),
+    ],
+)
+def test_the_verdict_has_a_jobs_warnings_about_the_published_adapter(rewards, warnings):
+    rounds = scripted(rewards)
+    for found, words in zip(validation_problems(rounds.settings, rounds.validated()[1]), warnings, strict=True):
+        assert words in found.problem

@@ -1,31 +1,36 @@
-"""A study and a run train the same adapter, so the laboratory's results describe what the training job does.
+"""A study and a run give the same adapter, metrics and verdict, so the laboratory's results describe the job.
 
-The run goes through `ray_jobs.method.customize` with the real stages. Only Ray is replaced, by calls in this process.
+The run goes through `ray_jobs.method` with the real stages. Only Ray is replaced, by calls in this process.
 """
 
 from __future__ import annotations
 
-from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from unittest import mock
 
 import pytest
 import torch
 from PIL import Image
+from safetensors.torch import load_file
 
 from magicid import adapters, recipe
 from magicid.backbones import base_sha256
 from magicid.clips.prompts import load_prompts
-from magicid.laboratory import measuring
+from magicid.evaluation import results
+from magicid.laboratory import _stills, measuring
+from magicid.laboratory._verdicts import Verdicts, summary
 from magicid.laboratory.methods import Plan, Variant
 from magicid.laboratory.people import CLASS_WORD, people
 from magicid.laboratory.study import Study
 from magicid.method import retention
+from magicid.operations.verdict import Assessor
 from magicid.people.manifests import ManifestRow
+from magicid.runs import stills
 from magicid.runs.directory import Run, faces_uri
 from ray_jobs import method
 from ray_jobs.clips import passes, stages
 from ray_jobs.job import Job
-from ray_jobs.people.checks import PhotoChecker
+from ray_jobs.people import captioning, checks
 from ray_jobs.runtime.ray_data import packed, unpacked
 from ray_jobs.scheduling.wave_member import WaveMember
 from ray_jobs.training.turns import Ended
@@ -34,13 +39,16 @@ from ray_jobs.training.worker import TrainingWorker
 # Two rounds with two checkpoints each, both kinds of pair, still copies, the face-identity loss and motion guidance.
 SMALLEST = {
     "sampling.frames": 5, "rewards.semantics_frames": 5, "repository.sampling_steps": 4, "repository.trained_clips": 2,
-    "repository.base_clips": 1, "selection.static_pairs": 2, "selection.motion_tolerance": 9.0, "sft.steps": 2,
+    "repository.base_clips": 1, "selection.static_pairs": 2, "selection.motion_tolerance": 9.0, "sft.steps": 8,
     "sft.batch_size": 1, "hpo.steps": 2, "hpo.batch_size": 1, "hpo.static_share": 0.5, "hpo.learning_rate": 1e-4,
     "hpo.validate_every": 1, "hpo.validation_clips": 1, "hpo.rounds": 2, "hpo.target_likeness": 1.0,
-    "stills.times": 0, "hpo.motion_guidance": 0.5, "sft.masked": True,
+    "stills.times": 1, "stills.count": 2, "sft.min_likeness": 1e-6, "hpo.motion_guidance": 0.5, "sft.masked": True,
     "hpo.prompt_contrast": 0.2, "hpo.spare_fast_clips": True, "hpo.head_colour": 80, "hpo.fully_guided_motion": "never",
-    "identities.min_photos": 2, "evaluation.clips": 0, "resources.threads": 0, "fleet.memory_limit_gib": 0,
+    "identities.min_photos": 2, "evaluation.clips": 3, "resources.threads": 0, "fleet.memory_limit_gib": 0,
+    "sampling.steps": 4,
 }  # fmt: skip
+LABELS = dict.fromkeys(("clip_id", "method", "step", "video_uri", "adapter_sha256", "model_revision"))
+"""The columns that say where a clip came from. All others must be equal."""
 
 
 class JobWithoutRay(Job):
@@ -50,15 +58,15 @@ class JobWithoutRay(Job):
         arrivals = mock.Mock(still_wanted=set, rows={})
         prompts = load_prompts(settings.prompts)
         super().__init__(settings, run, base_sha256(settings), prompts, mock.Mock(), mock.Mock(), arrivals, "test")
+        self.accounts.ledger.records = {}
         run.open(settings, self.base_sha256)
         self.trainers = mock.Mock(train=self.train_here)
         self.worker = TrainingWorker(settings, run, engine="torch")
-        clip_stages = [stage for stage in stages.STAGES if stage is not stages.MeasureClips]
-        self.stages = stages.StageGroup(of=clip_stages, recipe=settings, run=run, job="test", last=True)
+        self.stages = stages.StageGroup(of=stages.STAGES, recipe=settings, run=run, job="test", last=True)
 
     def check(self, rows):
         (row,) = rows
-        PhotoChecker(self.recipe, self.run, self.name).check(row)
+        assert list(checks.check(self.recipe, self.run, self.name, rows)) == [(row.id, None)]
         self.person = WaveMember(row, self.run.identity(row.id), self.recipe)
         return [self.person]
 
@@ -77,37 +85,49 @@ class JobWithoutRay(Job):
         return [work(person) for person in people]
 
 
-def adapter_of_a_run(settings, person, folder):
+def through_here(actor, arguments, parts, *_, **__):
+    return [unpacked(actor(**arguments)(packed(part))) for part in parts]
+
+
+def finished_run(settings, person, folder):
     photos = [str(folder / f"{number}.png") for number in range(len(person.photos))]
     for file, pixels in zip(photos, person.photos):
         Image.fromarray(pixels).save(file)
     job = JobWithoutRay(settings, Run(str(folder / "run")))
-    with mock.patch.object(passes, "_pass", job.pass_here):
+    with (
+        mock.patch.object(passes, "_pass", job.pass_here),
+        mock.patch.object(checks, "through", through_here),
+        mock.patch.object(captioning, "through", through_here),
+    ):
         method.customize(
             job,
             [ManifestRow(person.name, photos, class_word=CLASS_WORD, captions=list(person.captions))],
             lambda _: None,
         )
+        method.evaluate(job, [job.person], None)
     assert job.run.has(faces_uri(person.name)), "the comparison must cover the face-identity loss"
     assert retention.guidance_weight(job.run.retention(person.name), settings.hpo), "and the motion guidance"
     assert job.person.last_accepted_round == 2, "the comparison must cover a further round"
-    return adapters.load(adapters.served(job.run.location, person.name).location + "/" + adapters.WEIGHTS_NAME)
+    identity = job.person.identity
+    assert len(identity.photos) == 2, "and a photo that the check rejects"
+    assert "{class_word}" in identity.captions[1], "and an automatic caption"
+    assert all(identity.masks), "and masks"
+    return job.run
 
 
-def adapter_of_a_study(settings, person, folder):
-    plan = Plan(variants=(Variant("hpo", validated=True),), hpo_steps=(), people=1, prompts=1)
+def finished_study(settings, subjects, folder):
+    plan = Plan(variants=(Variant("hpo", validated=True),), hpo_steps=(), prompts=settings.evaluation.clips)
     with (
-        ThreadPoolExecutor(1, initializer=measuring._load_networks, initargs=(settings,)) as pool,
-        mock.patch("magicid.laboratory.study.people", return_value=[person]),
-        mock.patch.object(Study, "_evaluate_references"),
-        mock.patch.object(Study, "_evaluate_adapters") as evaluate,
-        mock.patch("magicid.laboratory.rows.Rows.read"),
+        measuring.measuring_in_process(settings) as pool,
+        mock.patch("magicid.laboratory.study.people", return_value=subjects),
     ):
-        study = Study(plan, 0, settings, measuring.Measuring(pool), folder / "study")
+        study = Study(plan, 0, settings, pool, folder)
         study.run()
-    method_name, *_, (adapter,) = evaluate.call_args.args
-    assert method_name == "hpo"
-    return study.sampler.backbone.lora_state_dict(adapter)
+    return study
+
+
+def clips_of(location, method_name):
+    return sorted((row for row in results.read([str(location)]) if row.method == method_name), key=lambda row: row.seed)
 
 
 @pytest.fixture
@@ -116,6 +136,7 @@ def one_cpu_thread(monkeypatch):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     monkeypatch.setattr(stages, "own_device", lambda: "cpu")
     monkeypatch.setattr("ray_jobs.people.checks.own_device", lambda: "cpu")
+    monkeypatch.setattr(captioning, "own_device", lambda: "cpu")
     threads = torch.get_num_threads()
     torch.set_num_threads(1)
     with mock.patch.object(torch, "set_float32_matmul_precision"):  # A study would change it for later tests.
@@ -125,12 +146,33 @@ def one_cpu_thread(monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("one_cpu_thread")
-def test_a_study_and_a_run_train_identical_weights_over_two_rounds(tmp_path, monkeypatch) -> None:
+def test_a_study_and_a_run_give_identical_weights_metrics_and_verdicts(tmp_path, monkeypatch) -> None:
     # One clip of a barely trained adapter must be enough for a correction.
     monkeypatch.setattr(retention, "MIN_CLIPS", 1)
     monkeypatch.setattr(retention, "INTACT_MOTION", 3.0)
-    settings = recipe.load("face-world", SMALLEST)
-    (person,) = people("dev", 1, photos=2)
-    from_run = adapter_of_a_run(settings, person, tmp_path)
-    from_study = adapter_of_a_study(settings, person, tmp_path)
+    monkeypatch.setattr(_stills, "check_stills", check_stills := mock.Mock(wraps=_stills.check_stills))
+    settings, folder = recipe.load("demo", SMALLEST), tmp_path / "study"
+    person, other = people("dev", 2, photos=2)
+    person = replace(person, photos=person.photos[[0, 1, 1]], captions=(person.captions[0], "", ""))
+    run = finished_run(settings, person, tmp_path)
+    study = finished_study(settings, [person, replace(other, photos=other.photos[[0, 0]])], folder)
+
+    from_run = adapters.load(adapters.served(run.location, person.name).weights)
+    from_study = study.sampler.backbone.lora_state_dict(load_file(*folder.glob("hpo-*.safetensors")))
     torch.testing.assert_close(from_study, from_run, rtol=0, atol=0)
+    assert check_stills.call_args.args[1] == stills.read(run, person.name)
+
+    for in_run, in_study in (("base", "base"), ("sft", "sft_captions"), ("hpo", "hpo")):
+        expected = clips_of(run.location, in_run)
+        assert len(expected) == settings.evaluation.clips
+        for of_run, of_study in zip(expected, clips_of(folder, in_study), strict=True):
+            assert None not in (of_run.face_sim, of_run.traits, of_run.warp_error, of_run.colours.get("skin"))
+            assert {of_study.true_traits, of_study.true_trait_colours} <= {0, 1}
+            assert replace(of_study, **LABELS, true_traits=None, true_trait_colours=None) == replace(of_run, **LABELS)
+
+    problems = Verdicts.read(*folder.glob("*.verdicts.json")).problems
+    verdict = Assessor(run, {}).assess(person.name)
+    assert {each.code for each in verdict.problems} >= {"few_verified", "training_warning"}
+    assert [each.problem for each in problems[person.name]] == [each.problem for each in verdict.problems]
+    assert "has 1 usable photos" in problems[other.name][0].problem
+    assert "| hpo | 0 of 2 | 1 | 0 | 1 |" in summary(folder)

@@ -9,10 +9,14 @@ from unittest import mock
 
 import pytest
 
-from magicid import recipe
-from magicid.laboratory.measuring import Measuring, measuring
+from magicid import recipe, storage
+from magicid.errors import RecipeError
+from magicid.laboratory import together
+from magicid.laboratory._verdicts import Verdicts, summary
+from magicid.laboratory.measuring import Measuring, measuring, measuring_in_process
 from magicid.laboratory.methods import Plan, Variant
-from magicid.laboratory.study import Study
+from magicid.laboratory.people import people
+from magicid.laboratory.study import Study, settings_sha256
 from magicid.laboratory.training import Trainer
 from magicid.recipe import Recipe
 from magicid.schema import MetricRow
@@ -27,7 +31,9 @@ PLAN = Plan(
 )  # fmt: skip
 SMALLEST = {
     "repository.trained_clips": 4, "repository.base_clips": 4, "sampling.steps": 2, "sft.steps": 2,
+    "sft.min_likeness": 0.0,  # Two steps learn no face.
 }  # fmt: skip
+TINY = SMALLEST | {"sampling.frames": 5, "repository.trained_clips": 2, "repository.base_clips": 1, "stills.count": 1}
 
 
 def run(settings: Recipe, pool: Measuring, out: Path) -> tuple[dict[str, MetricRow], list[str]]:
@@ -102,7 +108,7 @@ def test_moving_copies_of_the_photos_are_trained_on(tmp_path: Path) -> None:
     settings = recipe.load("face-world", {**SMALLEST, "sft.moving": 2, "sft.captions": False})
     plan = Plan(variants=(Variant("hpo"),), hpo_steps=(1,), people=1, prompts=1)
     with (
-        measuring(settings, 1) as pool,
+        measuring_in_process(settings) as pool,
         mock.patch.object(Trainer, "sft", autospec=True, side_effect=Trainer.sft) as sft,
     ):
         rows = Study(plan, 0, settings, pool, tmp_path).run()
@@ -119,7 +125,7 @@ def test_further_rounds_train_on_fresh_clips_with_the_current_adapter_as_referen
     settings = recipe.load("face-world", SMALLEST | rounds)
     plan = Plan(variants=(Variant("hpo", validated=True),), hpo_steps=(), people=1, prompts=1, steered=True)
     with (
-        measuring(settings, 1) as pool,
+        measuring_in_process(settings) as pool,
         mock.patch.object(Trainer, "hpo_round", autospec=True, side_effect=Trainer.hpo_round) as hpo,
     ):
         rows = Study(plan, 0, settings, pool, tmp_path).run()
@@ -129,3 +135,46 @@ def test_further_rounds_train_on_fresh_clips_with_the_current_adapter_as_referen
     assert not first_data.pairs.kinds.keys() & second_data.pairs.kinds.keys()
     outcomes = json.loads((tmp_path / "hpo-0006-seed0.json").read_text())["dev-0"]
     assert [[candidate["step"] for candidate in outcome["candidates"]] for outcome in outcomes] == [[0, 1, 2]] * 2
+
+
+@pytest.mark.studies
+def test_people_whom_a_job_would_stop_count_as_failed_and_are_not_trained_again(tmp_path):
+    settings = recipe.load("demo", TINY)
+    no_pairs = {"selection.dynamic_pairs": 1, "selection.still_pairs": 0, "repository.trained_clips": 1}
+    variants = Variant("strict", {"sft.min_likeness": 0.9}, named=False), Variant("unpaired", no_pairs, named=False)
+    plan, messages = Plan(variants, hpo_steps=(1,), people=1, prompts=1, one_room=True), []
+    with measuring_in_process(settings) as pool:
+        study = Study(plan, 0, settings, pool, tmp_path, say=messages.append)
+        assert {row.method for row in study.run()} == {"base", "renderer", "sft_captions"}
+        assert set(study.people[0].captions) == {"a person in the kitchen"}
+        messages.clear()
+        study.run()
+        assert messages == []
+        with pytest.raises(RecipeError, match="different settings"):
+            Study(plan, 0, settings.with_overrides({"sft.auto_caption": False}), pool, tmp_path).run()
+    for method, reason in (("strict", "SFT has not learned the face"), ("unpaired", "no preference pair")):
+        (failure,) = Verdicts.read(tmp_path / f"{method}-0003-seed0.verdicts.json").problems["dev-0"]
+        assert failure.problem.startswith(reason)
+        assert f"| {method} | 0 of 1 | 0 | 0 | 1 |" in summary(tmp_path)
+
+
+@pytest.mark.studies
+def test_a_folder_of_an_earlier_release_keeps_its_way_of_measuring(tmp_path, capsys):
+    settings = recipe.load("demo", TINY)
+    with measuring_in_process(settings) as pool:
+        study = Study(Plan((), (), people=1, prompts=1), 0, settings, pool, tmp_path)
+        released = {"sha256": settings_sha256(settings, study.rows.base_sha256, steered=False)}
+        storage.write_json(str(tmp_path / "settings.json"), released)
+        (rendered,) = (row for row in study.run() if row.method == "renderer")
+    assert (rendered.traits, rendered.true_traits, rendered.colours) == (1, None, {})
+    assert "choose another output folder" in capsys.readouterr().out
+
+
+@pytest.mark.studies
+def test_the_adapters_for_two_people_train_on_preference_pairs(tmp_path):
+    settings = recipe.load("demo", TINY | {"hpo.validation_clips": 0})
+    with mock.patch.object(Trainer, "hpo_round", autospec=True, side_effect=Trainer.hpo_round) as hpo:
+        stack = together.adapters(settings, people("dev", 1), 1, tmp_path / "adapters.safetensors")
+    _, _, sft, data, *_ = hpo.call_args.args
+    assert data.pairs.kinds
+    assert state_sha256({name: tensors[0] for name, tensors in stack.items()}) != state_sha256(sft)

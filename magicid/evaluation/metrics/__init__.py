@@ -11,6 +11,7 @@
 | `colours`              | faces.py   | CIELAB colours of the skin and the hair, beside the `photo_colours`         |
 | `traits`               | traits.py  | 1 if hair, skin, beard and glasses are all the person's, else 0             |
 | `trait_colours`        | traits.py  | 1 if the skin's and the hair's colour are the person's, else 0              |
+| `true_trait...`        | traits.py  | The same two against the renderer's parameters, in the laboratory           |
 | `dynamic_degree`       | motion.py  | As in VBench: 1 if enough frame pairs have large optical flow, else 0       |
 | `..._vbench`           | vbench.py  | `dynamic_degree` computed by the VBench package, if it is installed         |
 | `dynamic_magnitude`    | motion.py  | Mean of the top 5% of flow magnitudes, scaled to a shorter side of 256 px   |

@@ -30,6 +30,7 @@ class Sample:
         further: The face embeddings of each additional person in the clip, in the same form as `references`.
         look: The renderer's parameters of a face-world person. If None, `traits` compares the clip with the photos.
         photo_colours: The result of `Metrics.photo_colours`. If None, `colours` is skipped.
+        true_look: The renderer's parameters for the further column `true_traits`, which is skipped if they are None.
     """
 
     frames: NDArray[np.uint8]
@@ -40,6 +41,7 @@ class Sample:
     further: Sequence[NDArray[np.floating[Any]]] = field(default=())
     look: NDArray[np.floating[Any]] | None = None
     photo_colours: PhotoColours | None = None
+    true_look: NDArray[np.floating[Any]] | None = None
 
 
 class Metric(Protocol):

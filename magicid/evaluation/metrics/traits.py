@@ -16,7 +16,7 @@ class TraitMetrics:
 
     The expected traits come from `Sample.look`, or else from the photos. The column is null without either, and for a
     clip of several people, because the network reads the whole frame. `trait_colours` is the same check of only the
-    skin's and the hair's colour.
+    skin's and the hair's colour. `true_traits` and `true_trait_colours` repeat both against `Sample.true_look`.
     """
 
     columns = ("traits", "trait_colours")
@@ -32,6 +32,13 @@ class TraitMetrics:
 
         if sample.further or (sample.look is None and not len(sample.photos)):
             return {}
-        expected = self.reader.read(sample.photos) if sample.look is None else true_traits(sample.look)[0]
-        wrong = wrong_traits(self.reader.read(sample.frames), expected)
-        return {"traits": float(not wrong), "trait_colours": float({"skin", "hair colour"}.isdisjoint(wrong))}
+        expected = {"": self.reader.read(sample.photos) if sample.look is None else true_traits(sample.look)[0]}
+        if sample.true_look is not None:
+            expected["true_"] = true_traits(sample.true_look)[0]
+        shown = self.reader.read(sample.frames)
+        columns: Columns = {}
+        for prefix, traits in expected.items():
+            wrong = wrong_traits(shown, traits)
+            columns[f"{prefix}traits"] = float(not wrong)
+            columns[f"{prefix}trait_colours"] = float({"skin", "hair colour"}.isdisjoint(wrong))
+        return columns
