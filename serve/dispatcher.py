@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from magicid.errors import StorageError
 from magicid.evaluation.verified import LOW_VERIFIED_RATE
 from serve.database import UNAVAILABLE_ERRORS
-from serve.deletion import remove_expired
+from serve.deletion.service import remove_expired
 from serve.readiness import CLIPS, MODERATION
 from serve.records.jobs import JobStore
 from serve.records.queue_statistics import TenantQueue

@@ -20,7 +20,7 @@ from serve.api.links import Links
 from serve.catalog import Catalog
 from serve.catalog.models import REFRESH_S
 from serve.database import Database
-from serve.deletion import Deleter
+from serve.deletion.service import Deleter
 from serve.enrolment.photo_check import InProcessPhotoChecks, PhotoChecks
 from serve.moderation.checks import ContentChecks, Moderation, PolicyChecks, probe
 from serve.readiness import EngineStatus, ReadinessChecks

@@ -23,12 +23,13 @@ from serve.api.links import Links
 from serve.api.models import Video
 from serve.catalog import Catalog
 from serve.clips import Clips
-from serve.deletion import Deleter, Sender
+from serve.deletion.service import Deleter
 from serve.enrolment.photo_check import PhotoChecks
 from serve.moderation.checks import Moderation
 from serve.previews import Previews
 from serve.readiness import EngineStatus, ReadinessChecks
 from serve.records.audit import AuditLog
+from serve.records.deletion.sender import Sender
 from serve.records.enrolment_photos import PhotoStore
 from serve.records.enrolments import EnrolmentStore
 from serve.records.jobs import JobStore

@@ -15,7 +15,8 @@ from serve.api.enrolled import IdentityId, StoredName
 from serve.api.enrolment_models import PhotoDeleted
 from serve.api.errors import ApiError
 from serve.api.models.fields import constant
-from serve.deletion import AdminsTakeDown, Deleter, Postponed
+from serve.deletion.service import Deleter, Postponed
+from serve.records.deletion.sender import AdminsTakeDown
 from serve.records.tenants import may_use
 from serve.run_people import NotDeletable
 

@@ -23,7 +23,7 @@ from serve.api.lora import Lora
 from serve.api.model_photos import authorize_photos, training_photo_paths
 from serve.api.models import CreateVideo, ExtendVideo
 from serve.api.prompt_tags import read_tags
-from serve.deletion import Deleter
+from serve.deletion.service import Deleter
 from serve.enrolment import verification
 from serve.enrolment.fingerprints import Fingerprint
 from serve.records.enrolment_rows import Enrolment

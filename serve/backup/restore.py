@@ -37,7 +37,7 @@ from serve.backup import (
 )
 from serve.backup.folders import Backup, Hashes
 from serve.database import Database
-from serve.deletion import reapply_after_restore, remove_restored_people
+from serve.deletion.restore import reapply_after_restore, remove_restored_people
 from serve.enrolment import consent
 from serve.records import enrolment_rows
 from serve.records.audit import AuditEntry

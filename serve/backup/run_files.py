@@ -12,7 +12,7 @@ from magicid.storage import join
 from serve.backup import denials, files, people
 from serve.backup.create import LEDGER, RUN_PARTS
 from serve.backup.folders import Backup, Hashes
-from serve.deletion import finish_after_restore
+from serve.deletion.restore import finish_after_restore
 from serve.records.audit import AuditEntry
 
 _MAX_NAMED = 10  # Naming every adapter of a large lost run would hide the other warnings.

@@ -6,7 +6,6 @@ import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
 
 import sqlalchemy as sa
 
@@ -72,7 +71,7 @@ class MediaDeletion:
         try:
             job = self.jobs.get(video_id, None if sender.admin else sender.tenant)
         except NotFound:
-            audit = partial(self._audit, "video.take_down", video_id, cascade=self.cascade)
+            audit = partial(sender.audit, self.database, "video.take_down", video_id, cascade=self.cascade)
             item = Item(record, self.jobs.lineages.identity_of(video_id), video_id, audit)
             if self._has_more_to_delete(item):
                 return item
@@ -162,14 +161,12 @@ class MediaDeletion:
     def _discard_photo(
         self, identity_id: str, record: TakeDown, connection: sa.Connection, *, is_enrolled: bool
     ) -> None:
-        self._audit("photo.delete", identity_id, connection, photo_sha256=record.photo_sha256, cascade=self.cascade)
+        sha256, cascade = str(record.photo_sha256), self.cascade
+        self.sender.audit(self.database, "photo.delete", identity_id, connection, photo_sha256=sha256, cascade=cascade)
         if not is_enrolled:
             return
         enrolment = enrolment_rows.lock(connection, identity_id)
-        if (
-            removals.discard_upload(connection, identity_id, str(record.photo_sha256), record.item)
-            and enrolment.is_open
-        ):
+        if removals.discard_upload(connection, identity_id, sha256, record.item) and enrolment.is_open:
             if not self.cascade:
                 problem = f"the photos cannot change while the identity is {enrolment.status}"
                 action = (
@@ -181,7 +178,5 @@ class MediaDeletion:
     def _discard_videos(self, record: TakeDown, videos: Sequence[Job], connection: sa.Connection) -> None:
         removals.discard_videos(connection, [job.id for job in videos], record.item)
         for job in videos:
-            self._audit("video.delete", job.id, connection, model=job.target.model, status=job.status)
-
-    def _audit(self, action: str, subject: str, connection: sa.Connection, **detail: Any) -> None:
-        self.sender.audit(self.database, action, subject, connection, **detail)
+            detail = {"model": job.target.model, "status": job.status}
+            self.sender.audit(self.database, "video.delete", job.id, connection, **detail)

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 
 from magicid import storage
 from serve.logs import describe
-from serve.records.deletion.removals import EXPIRED, Removal
+from serve.records.deletion.removals import Removal
 from serve.records.jobs import JobStore
 from serve.settings import ServeSettings
 
@@ -66,10 +66,3 @@ def remove_files(settings: ServeSettings, jobs: JobStore, failures: Failures, ca
             if time.monotonic() >= deadline:
                 break
     return not jobs.removals.has(cause)
-
-
-def remove_expired(settings: ServeSettings, jobs: JobStore) -> None:
-    """Remove the videos whose retention time is over. They need no take-down."""
-    if expired := jobs.expired():
-        jobs.forget([job.id for job in expired])
-        remove_files(settings, jobs, Failures(), EXPIRED)

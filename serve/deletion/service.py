@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 
+import sqlalchemy as sa
 from fastapi.concurrency import run_in_threadpool
 
 from magicid import storage, storage_errors
@@ -25,7 +26,7 @@ from serve.enrolment.photo_check import Verdict
 from serve.records.deletion.deferred_take_downs import Deferred
 from serve.records.deletion.deletion_requests import receipt
 from serve.records.deletion.record import label_key
-from serve.records.deletion.removals import Removal
+from serve.records.deletion.removals import EXPIRED, Removal
 from serve.records.deletion.sender import AdminsTakeDown, Sender
 from serve.records.deletion.take_downs import is_source_gone
 from serve.records.enrolment_photos import Photo, PhotoStore
@@ -37,6 +38,7 @@ from serve.run_people import NotDeletable, Ownership, find_deletable
 from serve.schema import Target
 from serve.settings import ServeSettings
 from serve.slow_work import Overloaded, WorkQueue
+from serve.tables import deferred_take_downs, deletion_requests, removals, take_downs
 
 _REMOVAL_WAIT_S = 25.0  # A removal that would take longer is left to the dispatcher.
 _LONGEST_FOLDER_NAME = 255
@@ -137,7 +139,15 @@ class Deleter:
 
     def count_unfinished(self) -> dict[str, int]:
         """Return the number of rows that wait at each step of a deletion, for the metrics."""
-        return self._take_downs.count_unfinished()
+        count = sa.select(sa.func.count())
+        queries = {
+            "lookup": count.select_from(deferred_take_downs),
+            "record": count.select_from(take_downs).filter_by(in_run=False),
+            "removal": count.select_from(removals),
+            "person": count.select_from(deletion_requests),
+        }
+        with self._database.reading() as connection:
+            return {step: connection.execute(query).scalar_one() for step, query in queries.items()}
 
     def resume_all(self) -> None:
         """Continue every unfinished deletion of the endpoint and of the run. Their errors are logged."""
@@ -241,3 +251,10 @@ class Deleter:
         if failures.first:
             problem = "the item is no longer served, but the storage failed during its deletion"
             raise Postponed(f"{problem}: repeat the request")
+
+
+def remove_expired(settings: ServeSettings, jobs: JobStore) -> None:
+    """Remove the videos whose retention time is over. They need no take-down."""
+    if expired := jobs.expired():
+        jobs.forget([job.id for job in expired])
+        remove_files(settings, jobs, Failures(), EXPIRED)

@@ -28,7 +28,7 @@ from magicid.schema import Identity
 from serve.api import Parts, create_api
 from serve.api.links import Links
 from serve.catalog import Catalog
-from serve.deletion import Deleter
+from serve.deletion.service import Deleter
 from serve.enrolment.photo_check import InProcessPhotoChecks, PhotoChecks
 from serve.parts import open_signer
 from serve.readiness import EngineStatus, ReadinessChecks

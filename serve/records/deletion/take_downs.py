@@ -16,7 +16,7 @@ from serve.records.deletion.deletion_requests import DeletionRequestStore
 from serve.records.deletion.record import TakeDown
 from serve.records.deletion.sender import AdminsTakeDown, Sender
 from serve.schema import Job
-from serve.tables import deferred_take_downs, deletion_requests, enrolment_photos, jobs, removals, take_downs
+from serve.tables import enrolment_photos, jobs, take_downs
 
 SELECT = sa.select(*(take_downs.c[field.name] for field in fields(TakeDown)))
 
@@ -56,18 +56,6 @@ class TakeDownStore:
             session.execute(these.values(lifted=True, in_run=False))
             detail = {"photo_sha256": in_force[0].photo_sha256, "lifted_requests": requests}
             sender.audit(self._database, "photo.allow", identity_id, session, **detail)
-
-    def count_unfinished(self) -> dict[str, int]:
-        """Return the number of rows that wait at each step of the rule, for the metrics."""
-        count = sa.select(sa.func.count())
-        queries = {
-            "lookup": count.select_from(deferred_take_downs),
-            "record": count.select_from(take_downs).filter_by(in_run=False),
-            "removal": count.select_from(removals),
-            "person": count.select_from(deletion_requests),
-        }
-        with self._database.reading() as connection:
-            return {step: connection.execute(query).scalar_one() for step, query in queries.items()}
 
     def find(self, **values: str | bool) -> list[TakeDown]:
         """Return the take-downs whose columns have these values."""
