@@ -61,7 +61,7 @@ class NodeCheck:
             return
         check = partial(requirements.check, this_node())
         if self.reader:
-            check = partial(check, ray.get_runtime_context().get_node_id(), partial(self._ask_driver, storage.exists))
+            check = partial(check, ray.get_runtime_context().get_node_id(), self._driver_sees)
         try:
             check()
         except NodeError as error:
@@ -70,17 +70,21 @@ class NodeCheck:
             if error.code != "storage" or not self.reader:
                 raise StorageError(error.problem, error.action) from error
             for folder in requirements.folders:  # This raises StorageError if the driver's node has the outage too.
-                self._ask_driver(storage.exists, folder.markers)
+                self._driver_sees(folder.markers)
             check()
 
     def require_files(self, locations: Sequence[str]) -> None:
         """Raise NodeError if this node lacks one of these input files, although the driver's node has it."""
         if self.reader:
-            check_files(this_node(), locations, partial(self._ask_driver, readable_sizes))
+            check_files(this_node(), locations, lambda files: self._ask_driver(readable_sizes, files))
+
+    def _driver_sees(self, location: str) -> bool:
+        return self._ask_driver(storage.exists, location)
 
     def _ask_driver(self, function: Callable[P, T], *arguments: P.args, **keywords: P.kwargs) -> T:
+        reader: Any = ray.get_actor(self.reader)
         try:
-            result: T = ray.get(ray.get_actor(self.reader).call.remote(partial(function, *arguments, **keywords)))
+            result: T = ray.get(reader.call.remote(partial(function, *arguments, **keywords)))
         except ray.exceptions.RayTaskError as error:
             raise original_error(error) from None
         return result
