@@ -47,7 +47,7 @@ SMALLEST = {
     "identities.min_photos": 2, "evaluation.clips": 3, "resources.threads": 0, "fleet.memory_limit_gib": 0,
     "sampling.steps": 4,
 }  # fmt: skip
-LABELS = dict.fromkeys(("clip_id", "method", "step", "video_uri", "adapter_sha256", "model_revision"))
+LABELS = dict.fromkeys(("clip_id", "method", "setting", "step", "video_uri", "adapter_sha256"))
 """The columns that say where a clip came from. All others must be equal."""
 
 
@@ -79,6 +79,8 @@ class JobWithoutRay(Job):
             on_end(training.identity_id, Ended("", 1, 0.0))
 
     def pass_here(self, phase, run, job, clips):
+        if photos := [clip for clip in clips if clip.photo_uri]:  # Their stage also encodes the stills' prompts.
+            stages.EncodePhotos(self.recipe, run, job)(packed(photos))
         return (unpacked(self.stages(packed(block))) for block in passes.blocks(clips))
 
     def _map_isolating_failures(self, people, work):

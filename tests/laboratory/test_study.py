@@ -33,7 +33,7 @@ SMALLEST = {
     "repository.trained_clips": 4, "repository.base_clips": 4, "sampling.steps": 2, "sft.steps": 2,
     "sft.min_likeness": 0.0,  # Two steps learn no face.
 }  # fmt: skip
-TINY = SMALLEST | {"sampling.frames": 5, "repository.trained_clips": 2, "repository.base_clips": 1, "stills.count": 1}
+TINY = SMALLEST | {"repository.trained_clips": 2, "repository.base_clips": 1, "stills.count": 1}
 
 
 def run(settings: Recipe, pool: Measuring, out: Path) -> tuple[dict[str, MetricRow], list[str]]:
