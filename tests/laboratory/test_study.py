@@ -140,7 +140,7 @@ def test_further_rounds_train_on_fresh_clips_with_the_current_adapter_as_referen
 @pytest.mark.studies
 def test_people_whom_a_job_would_stop_count_as_failed_and_are_not_trained_again(tmp_path):
     settings = recipe.load("demo", TINY)
-    no_pairs = {"selection.dynamic_pairs": 1, "selection.still_pairs": 0, "repository.trained_clips": 1}
+    no_pairs = {"selection.dynamic_pairs": 0, "repository.trained_clips": 1}
     variants = Variant("strict", {"sft.min_likeness": 0.9}, named=False), Variant("unpaired", no_pairs, named=False)
     plan, messages = Plan(variants, hpo_steps=(1,), people=1, prompts=1, one_room=True), []
     with measuring_in_process(settings) as pool:
