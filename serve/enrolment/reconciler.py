@@ -218,7 +218,10 @@ class Reconciler:
             _log.error("a node failed its check and stopped the training job: see `ray job logs` and `magicid check`")
         attempted = []
         for enrolment in due:
-            if enrolment.attempts >= self._max_attempts and not has_bad_node:
+            if has_bad_node:  # This submission replaces the one that the node stopped, so it is not counted.
+                attempted.append(self._change(enrolment, retry_at=now + LONGEST_PAUSE_S))
+                continue
+            if enrolment.attempts >= self._max_attempts:
                 self._give_up(enrolment)
                 continue
             pause_s = min(FIRST_PAUSE_S * 2 ** min(enrolment.attempts, 16), LONGEST_PAUSE_S)

@@ -124,8 +124,11 @@ def test_a_node_that_stops_every_job_fails_nobody(bench):
         bench.reconcile(after_s=LONGEST_PAUSE_S)
     assert (bench.job.submissions, bench.get()["status"]) == (6, "queued")
     with last_failure.recording(bench.run):  # The node is repaired, but this job makes no progress either.
+        pass
+    for _ in range(3):  # All attempts are left.
+        assert bench.get()["status"] == "queued"
         bench.job.running = False
-    bench.reconcile(after_s=LONGEST_PAUSE_S)
+        bench.reconcile(after_s=LONGEST_PAUSE_S)
     assert bench.get()["error"]["code"] == "job_failed"
 
 
