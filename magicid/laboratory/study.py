@@ -138,7 +138,11 @@ class Study:
         settings_hash = settings_sha256(self.recipe, self.rows.base_sha256, steered=self.plan.steered)
         file = str(self.rows.folder / "settings.json")
         sft = self.recipe.sft
-        unhashed = {"auto_caption": self.plan.one_room and sft.auto_caption, "min_likeness": sft.min_likeness}
+        unhashed = {
+            "auto_caption": self.plan.one_room and sft.auto_caption,
+            "min_likeness": sft.min_likeness,
+            **self.recipe.model_dump(mode="json", include={"identities", "stills"}),  # These decide who is trained.
+        }
         if not storage.exists(file):
             storage.write_json(file, {"sha256": settings_hash, "sft": unhashed})
         stored = storage.read_json(file)
@@ -409,7 +413,8 @@ class Study:
             name = " ".join(filter(None, [variant.method, variant.setting, "of", person.name]))
             rounds = Rounds(name, identity, settings, adapter, self._trainer, repositories)
             try:
-                check_learned_face(rounds)
+                if self._measures_as_a_job:  # An older folder's other variants include the people who fail this check.
+                    check_learned_face(rounds)
                 snapshots, history = self._run_rounds(variant, rounds)
                 if variant.validated:
                     outcomes[person.name] = [asdict(outcome) for outcome in history]
