@@ -8,7 +8,6 @@ from unittest.mock import Mock
 from urllib.parse import urlsplit
 
 import pytest
-import requests
 from ray._common.usage import usage_lib
 from ray.dashboard.modules.usage_stats.usage_stats_head import UsageStatsHead
 
@@ -18,8 +17,8 @@ from tests import offline_ray
 @pytest.fixture
 def contacted_hosts(monkeypatch):
     """Return a function that runs a head's statistics module and returns the hosts of its requests."""
-    send = Mock(side_effect=requests.ConnectionError)
-    monkeypatch.setattr(requests.Session, "send", send)
+    send = Mock(side_effect=ConnectionError)
+    monkeypatch.setattr("requests.Session.send", send)
     monkeypatch.setattr(UsageStatsHead, "gcs_client", None)
 
     def run(*, from_ray_init):

@@ -76,7 +76,7 @@ def evaluation_problems(
         return [Problem("no_clips", "this version has no held-out clips", action)]
     flags = [Problem(f"{each.part}_colour", *each.warning) for each in colours if each.warning]
     if settings.same_person is None:
-        action = "judge the clips yoursettings: Evaluation, or set evaluation.verified in the run's recipe.toml"
+        action = "judge the clips yourself, or set evaluation.verified in the run's recipe.toml"
         return [*flags, Problem("no_threshold", "the threshold of evaluation.identity is unknown", action)]
     needed = settings.ready_share
     if share and share.share < needed and share.failed <= share.clips:

@@ -4,7 +4,8 @@
     python -m magicid.laboratory runs/lab --plan full     eight people, three training seeds, every method
 
 A study trains adapters sequentially in one process, without Ray. It prepares photos, trains, measures clips and
-gives verdicts with the code of a production run, so that both give the same adapter and the same metrics.
+gives verdicts with the code of a production run, so that
+a `validated` variant gives the same adapter and metrics as a job without fast mode.
 
     people.py        creates cartoon people and photos that no shipped network was trained on
     methods.py       the study plans: which methods, settings and training steps are compared

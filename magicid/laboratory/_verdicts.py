@@ -36,7 +36,7 @@ class Verdicts:
 
     @classmethod
     def read(cls, file: Path) -> Verdicts:
-        """Read a file of `write`. Raises StorageError."""
+        """Read the verdicts that `write` stored. Raises StorageError."""
         stored = storage.read_json(str(file))
         problems = {name: [Problem(**problem) for problem in own] for name, own in stored.pop("problems").items()}
         return cls(**stored, problems=problems)

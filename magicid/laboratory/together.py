@@ -86,7 +86,7 @@ MEASURED = {
     "warp_error": ("warp error", 1),
     "action": ("actions", 2),
 }
-FOLLOWED, FIRST_SEED = 12, 500_000  # released names
+FOLLOWED, FIRST_SEED = 12, 500_000  # These are unused, but earlier releases exported them.
 
 
 def adapters(recipe: Recipe, who: Sequence[StudySubject], following: int, file: Path) -> Stack:

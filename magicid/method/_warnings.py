@@ -32,7 +32,7 @@ def adapter_warnings(
         scores: The adapter's validation scores, if it has any.
         sft_fallback: `Choice.sft_fallback` of the first round.
         loss_to_sft: The result of `describe_loss_to_sft`.
-        start: The shares from which the adapter's round started. They decide only the advice.
+        start: The retention that was measured at the start of the adapter's round. They decide only the advice.
         is_held: Whether the adapter is published without being served.
     """
     warnings: list[MagicIDError | None] = []

@@ -89,7 +89,7 @@ class PersonDeletion:
         return self.jobs.take_downs.people.add(request)
 
     def record(self, request: DeletionRequest) -> None:
-        """Deny the enrolment of a stored request's person, even if the run is unavailable, and write the tombstone."""
+        """Mark the person's enrolment as deleted, even if the run is unavailable, and write their tombstone."""
         try:
             self._store_hashes(request)
         finally:

@@ -96,7 +96,7 @@ class Deleter:
     def lift(self, sender: Sender, requested_id: str, name: str) -> str:
         """Lift a photo's take-down, and return its SHA-256. Raises NotDeletable, UnknownPhoto or AdminsTakeDown."""
         person, store = self._find_person(sender, requested_id), self._take_downs
-        for deferred in store.deferred.find(person.identity_id):  # These came first.
+        for deferred in store.deferred.find(person.identity_id):  # If settled later, they would undo the lift.
             self._settle(deferred)
         named = [
             take_down
