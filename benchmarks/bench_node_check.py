@@ -38,7 +38,7 @@ MODULES = {
 
 def start_process(kind: str, location: str) -> tuple[float, float, int]:
     """Run the check from standard input, and start. Return the CPU seconds of both, and the check's requests."""
-    importlib.import_module(MODULES["short task"])  # These modules are common to all workers, and omit the check.
+    importlib.import_module(MODULES["short task"])  # This imports the library's base, but not the check.
     with (
         patch("ray.get_runtime_context", lambda: SimpleNamespace(get_node_id=lambda: NODE_ID)),
         patch.object(storage.files, "open_fs", wraps=storage.open_fs) as opened,
