@@ -1,13 +1,18 @@
-"""Prepares each Ray Train worker before the ranks connect, also after a restart on another node."""
+"""The settings that Ray Train sends to a worker before its node is checked, and that any release can thus load."""
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import ray
+from fsspec.implementations.local import LocalFileSystem
+from pyarrow.fs import FSSpecHandler, PyFileSystem
 
+from magicid import storage
 from ray_jobs.runtime.network import use_node_interface
 from ray_jobs.runtime.node_check import NodeCheck
+from ray_jobs.runtime.releases import seal
 
 
 def torch_config(backend: str, check: NodeCheck) -> Any:
@@ -35,3 +40,21 @@ def torch_config(backend: str, check: NodeCheck) -> Any:
             return CheckedBackend
 
     return CheckedConfig(backend=backend)
+
+
+def arrow_storage(location: str) -> tuple[PyFileSystem | None, str]:
+    """Return a location's file system, which is None for a local disk, and its path, as `RunConfig` takes them."""
+    filesystem, path = storage.open_fs(location)  # with the run's own credentials and endpoints
+    if isinstance(filesystem, LocalFileSystem):
+        return None, path
+    reopen = seal(partial(storage.open_fs, location))
+
+    class LazyHandler(FSSpecHandler):  # type: ignore[misc,unused-ignore]
+        def __init__(self) -> None:
+            """Keep no file system, because its options contain classes of this release."""
+
+        @property
+        def fs(self) -> Any:
+            return reopen()[0]
+
+    return PyFileSystem(LazyHandler()), path

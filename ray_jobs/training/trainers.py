@@ -19,12 +19,9 @@ from types import TracebackType
 from typing import Any, Self
 
 import ray
-from fsspec.implementations.local import LocalFileSystem
-from pyarrow.fs import FSSpecHandler, PyFileSystem
 from ray.util.placement_group import PlacementGroup, placement_group, remove_placement_group
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from magicid import storage
 from magicid._node_check import NodeError
 from magicid.errors import MagicIDError, TrainingError, cause
 from magicid.recipe import Recipe
@@ -35,7 +32,7 @@ from ray_jobs.runtime.node_check import check_for
 from ray_jobs.runtime.placement import existing_nodes
 from ray_jobs.runtime.releases import original_error
 from ray_jobs.runtime.tasks import start_task
-from ray_jobs.training.backend import torch_config
+from ray_jobs.training.backend import arrow_storage, torch_config
 from ray_jobs.training.slots import at_once, can_stay, has_trainer_per_slot, per_worker
 from ray_jobs.training.turns import Ended, Training, Turn, Turns, View, slots_with_room
 from ray_jobs.training.worker_loop import PROGRESS_INTERVAL_S, take_turns
@@ -67,8 +64,7 @@ def fit(recipe: Recipe, run: Run, turns: Turns, name: str, workers: int) -> None
     token_group = name != ALL and workers > resources.workers_per_slot
     distributed = token_group or resources.workers_per_slot > 1
     placement_retries = PLACEMENT_RETRIES if name == ALL else 0 if token_group else -1
-    filesystem, path = storage.open_fs(run.path("ray_train"))  # with the run's own credentials and endpoints
-    arrow = None if isinstance(filesystem, LocalFileSystem) else PyFileSystem(FSSpecHandler(filesystem))
+    arrow, path = arrow_storage(run.path("ray_train"))
     config = {
         "recipe": recipe, "run": run, "turns": turns, "name": name, "distributed": distributed,
         "token_group": token_group,

@@ -20,7 +20,7 @@ from ray_jobs.runtime import job_models, network
 from ray_jobs.runtime.node_check import RELEASE_ONLY, NodeCheck
 from ray_jobs.runtime.ray_data import checked_actor, until_done
 from ray_jobs.training import trainers
-from ray_jobs.training.backend import torch_config
+from ray_jobs.training.backend import arrow_storage, torch_config
 from ray_jobs.training.turns import Training
 from tests.ray_jobs import instant
 
@@ -34,9 +34,17 @@ def fail_check(*_):
 @pytest.mark.slow
 def test_a_worker_can_load_an_actor_and_a_trainers_settings_without_the_project():
     sent = checked_actor(stages.StageGroup, {"recipe": RECIPE}, RELEASE_ONLY), torch_config("gloo", RELEASE_ONLY)
+    sent += arrow_storage("s3://bucket/run")
     script = "import pickle, sys; sys.modules.update(magicid=None, ray_jobs=None); pickle.load(sys.stdin.buffer)"
     worker = subprocess.run([sys.executable, "-c", script], input=cloudpickle.dumps(sent), capture_output=True)
     assert worker.returncode == 0, worker.stderr.decode()
+
+
+def test_ray_trains_storage_reaches_the_run_after_pickling(tmp_path):
+    filesystem, path = cloudpickle.loads(cloudpickle.dumps(arrow_storage(f"memory://{tmp_path}")))
+    with filesystem.open_output_stream(f"{path}/state") as file:
+        file.write(b"state")
+    assert storage.read_bytes(f"memory://{tmp_path}/state") == b"state"
 
 
 def test_every_model_of_a_run_is_checked_by_a_stage():
