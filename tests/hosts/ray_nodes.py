@@ -14,7 +14,10 @@ from tests.hosts.host import Host, wait_for
 RAY_ENVIRONMENT = {
     **RAY_SETTINGS,
     **offline_ray.ENVIRONMENT,
-    # A proxy starts slowly on a busy machine.
+    # Every process would export its metrics every ten seconds.
+    "RAY_metrics_report_interval_ms": "600000",
+    # Workers and proxies start slowly on a busy machine.
+    "RAY_worker_register_timeout_seconds": "300",
     "RAY_SERVE_PROXY_READY_CHECK_TIMEOUT_S": "120",
     "RAY_SERVE_PROXY_HEALTH_CHECK_TIMEOUT_S": "60",
 }

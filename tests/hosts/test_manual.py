@@ -38,6 +38,9 @@ def excerpt(content):
 def personal_excerpts(bucket):
     """Return an excerpt of each of the person's files, by kind. Embeddings are also included as arrays and as text."""
     found = {kind: [excerpt(bucket.cat(file)) for file in bucket.glob(files)] for kind, files in PERSONAL_FILES.items()}
+    # After two steps, the adapter's clip can have the bytes of the base model's one clip, which belongs to no person.
+    (base_clip,) = map(bucket.cat, bucket.glob(f"{RUN}/clips/*/*.mp4"))
+    found["clips"] = [part for part in found["clips"] if part not in base_clip]
     (identity,) = pq.read_table(io.BytesIO(bucket.cat(PERSONAL_FILES["embeddings"]))).to_pylist()
     for embedding in identity["references"]:
         found["embeddings"] += [np.array(embedding[:8], dtype).tobytes() for dtype in ("float32", "float64")]
@@ -88,7 +91,8 @@ def test_a_person_is_trained_served_and_deleted_on_separate_hosts(tmp_path):
         excerpts = personal_excerpts(bucket)
         assert {kind for kind, _, _ in scan(network.hosts, excerpts)} == set(PERSONAL_FILES)
         bucket.rm(["bucket/people.jsonl", *bucket.glob(PERSONAL_FILES["original photos"])])
-        assert json.loads(client.run(commands("Delete a person")).stdout)["status"] == "complete"
+        deletion = json.loads(client.run(commands("Delete a person")).stdout)
+        assert deletion["status"] == "complete", deletion
         assert api.get(f"{path}/content").status_code == 404
         wait_for(lambda: not scan([cluster.minio], excerpts), 60, 2)  # MinIO empties its trash in the background.
         assert scan(network.hosts, excerpts) == []
