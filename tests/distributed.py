@@ -16,7 +16,7 @@ EXTRA_SOURCES = (
     "magicid/clips/prompt_sets", "serve/migrations", "examples/identities", "cluster/requirements.lock",
     "tests/ray_jobs/growing.py", "tests/ray_jobs/borrowing.py",
     "cluster/requirements-dev.lock", "pyproject.toml", "Makefile", "tests/timing.py", "tests/strict_skips.py",
-    "tests/scheduling.py", "examples/exposure.py",
+    "tests/scheduling.py", "examples/exposure.py", "serve/config.yaml", "cluster/kuberay/service.yaml", "tests/photos",
 )  # fmt: skip
 """Programs, plugins, settings and data that the tests use without importing them.
 
