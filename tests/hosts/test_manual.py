@@ -60,6 +60,7 @@ def scan(hosts, excerpts):
     return found
 
 
+@pytest.mark.timeout(2400)
 def test_a_person_is_trained_served_and_deleted_on_separate_hosts(tmp_path):
     with Network() as network:
         cluster = ManualCluster(network, tmp_path)
@@ -71,7 +72,7 @@ def test_a_person_is_trained_served_and_deleted_on_separate_hosts(tmp_path):
             assert sum(node.name in row and node.address in row for row in report.splitlines()) == 1, report
 
         cluster.upload_person()
-        output = client.run(commands("Train")).stdout
+        output = client.run(commands("Train"), timeout=1500).stdout
         assert bucket.exists(f"{RUN}/training/ada/hpo/pytorch_lora_weights.safetensors"), output
         ranks = [len(list(node.disk.glob("tmp/trainer.*"))) for node in (head, *workers)]
         assert ranks == [0, 2, 2], "each worker runs one rank of SFT and one of HPO"
