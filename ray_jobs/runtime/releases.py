@@ -24,7 +24,7 @@ T = TypeVar("T")
 _OTHER_RELEASE = "another release of magicid"
 
 
-class _Pickler(cloudpickle.CloudPickler):  # type: ignore[misc,unused-ignore]
+class _Pickler(cloudpickle.CloudPickler):  # type: ignore[misc,unused-ignore]  # The base class has no types.
     """Leaves out Ray's references, because Ray never frees an actor or object whose reference is hidden in bytes."""
 
     def __init__(self, file: io.BytesIO) -> None:

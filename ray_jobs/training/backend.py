@@ -26,7 +26,7 @@ def torch_config(backend: str, check: NodeCheck) -> Any:
     torch_backend: Any = TorchConfig().backend_cls
 
     # Local classes are pickled with their code, so a worker with another release can load them.
-    class CheckedBackend(torch_backend):  # type: ignore[misc]
+    class CheckedBackend(torch_backend):  # type: ignore[misc]  # The base class is known only at run time.
         def on_start(self, worker_group: Any, backend_config: Any) -> None:
             try:
                 worker_group.execute(prepare_worker)
@@ -49,7 +49,7 @@ def arrow_storage(location: str) -> tuple[PyFileSystem | None, str]:
         return None, path
     reopen = seal(partial(storage.open_fs, location))
 
-    class LazyHandler(FSSpecHandler):  # type: ignore[misc,unused-ignore]
+    class LazyHandler(FSSpecHandler):  # type: ignore[misc,unused-ignore]  # The base class has no types.
         def __init__(self) -> None:
             """Keep no file system, because its options contain classes of this release."""
 

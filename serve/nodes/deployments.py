@@ -36,8 +36,8 @@ def checked(deployment: Deployment, values: dict[str, Any]) -> Deployment:
     message = f"{release_error('{node}', '{found}', release)} ({OLD_RELEASE})"
 
     # Ray sends this class's code to the node. It refers to no object of magicid, so that it runs under any release.
-    class Checked(base):  # type: ignore[misc]
-        async def __init__(self, *arguments: Any) -> None:  # type: ignore[misc]
+    class Checked(base):  # type: ignore[misc]  # The base class is known only at run time.
+        async def __init__(self, *arguments: Any) -> None:  # type: ignore[misc]  # Ray Serve awaits constructors.
             if not find_spec("serve.nodes"):
                 raise RuntimeError(
                     message.format(node=socket.gethostname(), found=import_module("magicid").__version__)
