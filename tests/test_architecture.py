@@ -18,7 +18,7 @@ ORDER = {
         _strangers
         version _build _threads moved extras ids outcomes storage_errors errors storage schema markdown terminal machine
         devices external video_models recipe recipes out_of_memory models moderation runs backbones lora_formats rewards
-        method clips training world people _node_check adapters deletion evaluation planning operations study
+        method clips training world people _node_check adapters _spreadsheets _delivery deletion evaluation planning operations study
         report compat laboratory
     """,
     "ray_jobs": """

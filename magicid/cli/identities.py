@@ -195,12 +195,14 @@ def delete_identity(
     """Permanently delete a person's data from runs, then scan the remaining files for traces.
 
     While a job is running, the deletion stays pending until that job has completed it. Repeat the command to see its
-    status. The exit code is 1 if a file still names the person, or if another identity was trained on the same photos.
+    status. The exit code is 1 if a file still names the person, if another identity was trained on the same photos, or
+    if the destination of a batch could not be cleared.
 
     An endpoint stores its generated videos separately. To delete those too, call the endpoint's DELETE
     /v1/identities/ID before running this command.
     """
     from magicid import storage
+    from magicid._delivery.records import destinations_of, file_of
     from magicid.deletion import sweep
     from magicid.deletion.proof import scan
     from magicid.people import same_photos
@@ -230,6 +232,13 @@ def delete_identity(
             typer.echo(f"{problem}: magicid identities delete {other} --run {storage.public_name(location)}", err=True)
         for copy in copies:
             typer.echo(f"an adapter of {identity} was pushed to {copy}: delete it there", err=True)
+        destinations = destinations_of(location, identity)
+        for destination in destinations:
+            problem = (
+                f"{destination} may still hold videos of {identity}, because it is unreachable or a job writes there"
+            )
+            record = storage.public_name(file_of(location, identity, destination))
+            typer.echo(f"{problem}: repeat this command, or delete them yourself and remove {record}", err=True)
         file_counts = ", ".join(f"{count} {method}" for method, count in sorted(remaining.scanned.items()))
         nothing = "" if removed else f"found no data of {identity} to delete; "
         verdict = f"{len(mentions)} still name {identity}" if mentions else f"none names {identity}"
@@ -244,6 +253,7 @@ def delete_identity(
             "named_in": mentions,
             "photos_kept_with": shared_photos,
             "pushed_to": copies,
+            "destinations_not_cleared": destinations,
             "driver_at_work": driver_running,
         }
         reports.append({"run": location, "removed": removed, **details})
@@ -256,7 +266,7 @@ def delete_identity(
                 "runs": reports,
             },
         )
-    if any(run["named_in"] or run["photos_kept_with"] for run in reports):
+    if any(run["named_in"] or run["photos_kept_with"] or run["destinations_not_cleared"] for run in reports):
         raise typer.Exit(1)
 
 

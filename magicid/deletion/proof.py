@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 import pyarrow as pa
 
 from magicid import storage
+from magicid._delivery import records
 from magicid._threads import in_parallel
 from magicid.deletion.search import files, mentions, named, names_in_path, row_of
 from magicid.deletion.traces import HEX
@@ -75,8 +76,8 @@ def _examine(run: Run, name: str, identity_id: str, marks: set[str]) -> tuple[st
     `marks` are the hashes of the person's clips, preference pairs and adapters.
     """
     location = run.path(name)
-    # These hold the marks or the id on purpose, or the name of a tenant, which may equal the id.
-    if name.startswith((f"{TOMBSTONES}/", f"{deletions.FOLDER}/", "taken-down/")):
+    # These hold the marks or the id on purpose, or the name of a tenant or destination, which may contain the id.
+    if name.startswith((f"{TOMBSTONES}/", f"{deletions.FOLDER}/", "taken-down/", f"{records.FOLDER}/")):
         return "names alone", False
     if name in _SETTINGS_FILES:
         data = storage.read_bytes(location)

@@ -16,6 +16,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 
 from magicid import adapters, ids, storage
+from magicid._delivery import removal
 from magicid._threads import in_parallel
 from magicid.deletion.paths import own_entries, shared_files
 from magicid.deletion.tables import SharedTable
@@ -86,7 +87,8 @@ def delete(location: str, identity_id: str) -> list[str]:
         identity_id: The person's id, in any letter case.
 
     Returns:
-        The removed files and folders and the rewritten tables, relative to the run; [] if nothing was left.
+        The removed files and folders and the rewritten tables, relative to the run; [] if nothing was left. Files
+        in the destinations of batches follow with their whole location.
 
     Raises:
         IdentityError: `identity_id` is not a valid id.
@@ -155,9 +157,10 @@ def _sweep_until_clean(run: Run, identity_id: str) -> tuple[list[str], bool]:
     for _ in range(_SWEEPS):
         found = erase_person(run.location, identity_id) + delete_adapters(run.location, identity_id)
         if not found:
-            return list(dict.fromkeys(removed)), True
+            break
         removed += found
-    return list(dict.fromkeys(removed)), False
+    # The destinations come last, so that a silent bucket does not delay the removal of the photos.
+    return list(dict.fromkeys(removed)) + removal.remove_person(run.location, identity_id), not found
 
 
 def erase_person(location: str, identity_id: str) -> list[str]:

@@ -196,6 +196,8 @@ RUN_FILES = (
     StoredFile("attempts/*/{stage}-_shared-*.json", Deletion.KEEP),
     StoredFile("attempts/*/{stage}-{person}-{clip}.json", Deletion.FILE),
     StoredFile("charges/*.json", Deletion.KEEP),  # Named by a hash of the id. The endpoint removes it.
+    # The destinations of batches, under a hash of the id. `magicid._delivery.removal` removes those that it cleared.
+    StoredFile("destinations/*/*.json", Deletion.KEEP),
     # Summaries.
     REJECTED,
     StoredFile("report.html", Deletion.SUMMARY),

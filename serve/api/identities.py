@@ -80,6 +80,7 @@ async def delete_identity(
         # Only the audit log names these people, who may belong to other tenants.
         photos_elsewhere=await run_in_threadpool(_is_any_visible, call, removed.photos_kept_with),
         pushed_to=removed.pushed_to,
+        videos_elsewhere=bool(removed.destinations_not_cleared),
     )
 
 

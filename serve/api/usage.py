@@ -9,13 +9,13 @@ from typing import Annotated, Literal
 
 from fastapi import APIRouter, Query, Response
 
+from magicid._spreadsheets import as_text
 from serve.api.call import Authorized
 from serve.api.errors import ApiError
 from serve.api.models import UsageList
 from serve.records.usage import TenantUsage
 
 _DEFAULT_DAYS = 30
-_FORMULA_PREFIXES = ("=", "+", "-", "@", "\t", "\r")  # spreadsheets evaluate cells that start with these
 
 StartDate = Annotated[
     date | None, Query(description="The first day in UTC, inclusive. By default, the range covers 30 days.")
@@ -66,6 +66,5 @@ def _to_csv(totals: list[TenantUsage]) -> str:
     writer = csv.writer(text)
     writer.writerow(["tenant", "videos", "gpu_seconds"])
     for row in totals:
-        name = f"'{row.tenant}" if row.tenant.startswith(_FORMULA_PREFIXES) else row.tenant
-        writer.writerow([name, row.videos, f"{row.gpu_seconds:.3f}"])
+        writer.writerow([as_text(row.tenant), row.videos, f"{row.gpu_seconds:.3f}"])
     return text.getvalue()

@@ -16,6 +16,7 @@ from time import sleep
 from typing import Literal
 
 from magicid import ids
+from magicid._delivery.records import destinations_of
 from magicid.deletion import sweep
 from magicid.errors import MagicIDError, StorageError
 from magicid.people import blocks, consent, permission, same_photos
@@ -52,6 +53,7 @@ class Removed:
         videos: The number of videos, of all tenants.
         photos_kept_with: For each other person of any tenant who has some of the same photos, their number.
         pushed_to: The locations to which the person's adapters were pushed.
+        destinations_not_cleared: The destinations of batches that may still hold the person's videos.
     """
 
     adapters: list[str] = field(default_factory=list)
@@ -59,6 +61,7 @@ class Removed:
     videos: int = 0
     photos_kept_with: dict[str, int] = field(default_factory=dict)
     pushed_to: list[str] = field(default_factory=list)
+    destinations_not_cleared: list[str] = field(default_factory=list)
 
 
 @dataclass
@@ -138,7 +141,11 @@ class PersonDeletion:
         if status == "pending" or is_resumed:
             self.enrolments.hashes.add(identity_id, request.receipts())
         if is_removed:
-            copies = {"photos_kept_with": removed.photos_kept_with, "pushed_to": removed.pushed_to}
+            copies = {
+                "photos_kept_with": removed.photos_kept_with,
+                "pushed_to": removed.pushed_to,
+                "destinations_not_cleared": removed.destinations_not_cleared,
+            }
             copies = {name: value for name, value in copies.items() if value}
             self.jobs.take_downs.people.complete(request, status=status, **copies)
         return status
@@ -185,6 +192,7 @@ class PersonDeletion:
         removed.adapters += versions
         removed.files += files
         self.jobs.take_downs.people.add_removed(identity_id, adapters=versions, files=files)
+        removed.destinations_not_cleared += destinations_of(self.run.location, identity_id)
 
     def _status_in_run(self, *identity_ids: str) -> Status:
         """Return whether the run's deletion of any of these people is still pending."""

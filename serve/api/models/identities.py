@@ -30,6 +30,11 @@ class IdentityDeleted(BaseModel):
         "The operator's audit log names all such identities, of any tenant."
     )
     pushed_to: list[str] = Field(description="The locations that the adapters were pushed to. Delete those copies too.")
+    videos_elsewhere: bool = Field(
+        False,
+        description="Whether the destination of a batch job may still hold videos of the person. The operator's audit "
+        "log names it.",
+    )
 
 
 class ModelList(BaseModel):

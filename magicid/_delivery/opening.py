@@ -1,0 +1,91 @@
+"""Gives one job at a time a destination, and keeps deleted people out of what that job leaves there."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+from magicid import ids, storage
+from magicid._delivery import records, removal
+from magicid._delivery.destination import RUN_FILE, SUMMARIES, Destination
+from magicid._delivery.results import Result, to_rows
+from magicid._threads import in_parallel
+from magicid.errors import LeaseError, StorageError
+from magicid.runs import layout, tombstones
+from magicid.runs.lease import Lease
+from magicid.runs.lock import rewriting
+
+
+def check_destination(run: str, destination: Destination) -> None:
+    """Raise StorageError if the destination holds a run's own files, or results of anything else. Nothing is written."""
+    own, location, run_file = _absolute(run), _absolute(destination.location), destination.state.path(RUN_FILE)
+    if location == own or layout.declared_in(location.removeprefix(f"{own}/").partition("/")[0]):
+        raise StorageError(f"{location} holds the run's own files", "choose another --out")
+    if storage.exists(run_file):
+        if (owner := storage.read_json(run_file)["run"]) != own:
+            action = f"choose another --out, or correct {storage.public_name(run_file)} if that run has moved"
+            raise StorageError(f"{location} holds the videos of the run {owner}", action)
+    elif found := [name for name in SUMMARIES if storage.exists(destination.path(name))]:
+        raise StorageError(f"{location} already has a file {found[0]}", "move that file, or choose another --out")
+
+
+@contextmanager
+def delivering(
+    run: str, destination: Destination, people: Iterable[str], lease_s: float, say: Callable[[str], None]
+) -> Iterator[Lease]:
+    """Hold the destination's lease, and record it in the run. Afterwards, remove the people who were deleted meanwhile.
+
+    Args:
+        people: Every id that a row names, including those of invalid rows.
+        lease_s: The seconds without a heartbeat after which another job may take over.
+        say: Receives a message if this job has to wait for a killed one.
+
+    Raises:
+        StorageError: `check_destination` fails, or the run or the destination cannot be written.
+        LeaseError: Another job delivers there.
+    """
+    check_destination(run, destination)
+    location, waiting = _absolute(destination.location), "waiting to see whether the previous job is still running"
+    try:
+        held = Lease.take(destination.state, lease_s, lambda _: say(waiting))
+    except LeaseError as error:
+        raise LeaseError(f"another job delivers to {location}", "let it finish, or choose another --out") from error
+    named = {*map(ids.key, people)}
+    try:
+        storage.write_json(destination.state.path(RUN_FILE), {"run": _absolute(run)})
+        known = {ids.key(name) for top in ("identities", "adapters") for name in storage.list_names(f"{run}/{top}")}
+        in_parallel(lambda person: records.add(run, person, location), named & known)
+        yield held
+    except BaseException:
+        held.note_interruption()
+        raise
+    finally:
+        held.release()
+    for person in _deleted(run, named):
+        removal.remove_person(run, person)
+
+
+def write_results(run: str, destination: Destination, results: Sequence[Result]) -> None:
+    """Write the tables and the gallery. A deleted person's row keeps only its line. Raises StorageError."""
+    with rewriting(destination.state):  # A deletion writes its tombstone before it takes this lock.
+        deleted = _deleted(run, {person for result in results for person in result.people})
+        problem = "the row names a person who was deleted — remove the row"
+        kept = [
+            each if deleted.isdisjoint(each.people) else Result(each.line, "denied", problem=problem)
+            for each in results
+        ]
+        destination.write_results(to_rows(kept))
+
+
+def _deleted(run: str, people: Iterable[str]) -> set[str]:
+    hashes = tombstones.erased(run)
+    return {person for person in people if tombstones.id_hash(person) in hashes}
+
+
+def _absolute(location: str) -> str:
+    """Return a location without credentials, in a form that does not depend on the working directory."""
+    location = location.removeprefix("file://")
+    return (
+        storage.public_name(location).rstrip("/") if "://" in location else str(Path(location).expanduser().resolve())
+    )

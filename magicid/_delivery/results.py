@@ -1,0 +1,118 @@
+"""The results table of a batch of videos, as Parquet and as CSV."""
+
+from __future__ import annotations
+
+import csv
+import io
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+import pyarrow as pa
+
+from magicid._spreadsheets import as_text
+from magicid.runs.layout import PEOPLE_SEPARATOR
+
+Status = Literal["completed", "failed", "invalid", "denied", "pending"]
+Row = dict[str, Any]
+VIDEOS = "videos"
+_COLUMNS = {
+    "line": pa.int64(),
+    "status": pa.string(),
+    "people": pa.string(),
+    "versions": pa.string(),
+    "prompt": pa.string(),
+    "file": pa.string(),
+    "seed": pa.uint64(),
+    "verified": pa.bool_(),
+    "likeness": pa.float64(),
+    "seconds": pa.float64(),
+    "sha256": pa.string(),
+    "problem": pa.string(),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Receipt:
+    """The record of one delivered video.
+
+    Attributes:
+        key: A hexadecimal hash of everything in the request that decides the video.
+        file: The checked file name, relative to `videos/`.
+        people: The ids of the people in the video.
+        seed: The seed of the chosen candidate.
+        verified: Whether every person passed face verification; None if that was not measured.
+        likeness: The face similarity; None if it was not measured.
+        seconds: The time that the video took on its worker.
+        sha256: The file's hash, which `Destination.deliver` sets.
+    """
+
+    key: str
+    file: str
+    people: Sequence[str]
+    seed: int | None = None
+    verified: bool | None = None
+    likeness: float | None = None
+    seconds: float | None = None
+    sha256: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Result:
+    """The outcome of one row of the requests.
+
+    Attributes:
+        line: The row's line in its file.
+        people: The ids that the row names, without versions. A deletion finds the row by them, even if it is invalid.
+        versions: The pinned version of each person.
+        problem: Why the row has no video, and what to do. For a completed row, it is a warning.
+        receipt: The video of a completed row.
+        columns: The row's further columns, which pass through.
+    """
+
+    line: int
+    status: Status
+    people: Sequence[str] = ()
+    prompt: str = ""
+    versions: Sequence[str] = ()
+    problem: str = ""
+    receipt: Receipt | None = None
+    columns: Mapping[str, Any] = field(default_factory=dict)
+
+
+def to_rows(results: Sequence[Result]) -> list[Row]:
+    """Return the table's rows. A further column that has the name of one of the table's own gets `input_` before it."""
+    given = dict.fromkeys(name for result in results for name in result.columns)
+    headings: dict[str, str] = {}
+    for name in given:
+        heading = name
+        while heading.lower() in _COLUMNS or (heading != name and heading in given):
+            heading = f"input_{heading}"
+        headings[name] = heading
+    return [_to_row(result, headings) for result in results]
+
+
+def _to_row(result: Result, headings: Mapping[str, str]) -> Row:
+    row: Row = {name: getattr(result.receipt, name, None) for name in _COLUMNS}
+    row |= {"line": result.line, "status": result.status, "prompt": result.prompt, "problem": result.problem}
+    row |= {"people": PEOPLE_SEPARATOR.join(result.people), "versions": PEOPLE_SEPARATOR.join(result.versions)}
+    if result.receipt:
+        row["file"] = f"{VIDEOS}/{result.receipt.file}"
+    for name, heading in headings.items():
+        value = result.columns.get(name)
+        row[heading] = None if value is None else str(value)
+    return row
+
+
+def schema_of(rows: Sequence[Row]) -> pa.Schema:
+    """Return the Parquet schema of the rows of `to_rows`. Further columns hold text."""
+    return pa.schema({name: _COLUMNS.get(name, pa.string()) for name in (rows[0] if rows else _COLUMNS)})
+
+
+def to_csv(rows: Sequence[Row]) -> bytes:
+    """Return the rows as CSV in which no cell is a formula. The byte order mark makes Excel read it as UTF-8."""
+    text = io.StringIO(newline="")
+    writer = csv.writer(text)
+    writer.writerow(map(as_text, schema_of(rows).names))
+    writer.writerows([as_text(value) if isinstance(value, str) else value for value in row.values()] for row in rows)
+    return text.getvalue().encode("utf-8-sig")
