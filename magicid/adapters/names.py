@@ -15,6 +15,7 @@ from typing import Annotated
 from pydantic import Field, TypeAdapter, ValidationError
 
 from magicid import storage
+from magicid.adapters import _measurements
 from magicid.adapters.versions import (
     FINAL,
     MANIFEST_NAME,
@@ -34,6 +35,7 @@ from magicid.adapters.versions import (
 )
 from magicid.errors import AdapterError
 from magicid.people import permission
+from magicid.runs.directory import Run
 from magicid.storage import join, public_name, read_bytes, write_json
 
 ALIASES_NAME = "aliases.json"
@@ -273,6 +275,8 @@ def rollback(run: str, identity_id: str, alias: str) -> Alias:
 def delete(run: str, identity_id: str, version: str | None = None) -> list[str]:
     """Remove one version, even a damaged one, or all adapters and aliases of an identity. Return the removed versions.
 
+    Their held-out measurements and clips are removed too.
+
     Raises:
         AdapterError: The adapter does not exist, or `version` is given and an alias still points to it.
         StorageError: A file cannot be removed.
@@ -290,6 +294,7 @@ def delete(run: str, identity_id: str, version: str | None = None) -> list[str]:
         _remove_from_history(run, identity_id, version)
     for target in removed:  # Remove the manifests first, so that no reader sees a partly deleted version.
         storage.remove(join(folder, target, MANIFEST_NAME))
+    _measurements.remove(Run(run), identity_id, removed)
     for location in [folder] if removed == versions else [join(folder, target) for target in removed]:
         storage.remove(location)
     return removed

@@ -18,6 +18,7 @@ from contextlib import suppress
 from magicid import adapters, ids, storage
 from magicid._delivery import removal
 from magicid._threads import in_parallel
+from magicid.adapters import _measurements
 from magicid.deletion.paths import own_entries, shared_files
 from magicid.deletion.tables import SharedTable
 from magicid.deletion.traces import files_named_by, traces_of, unfinished_tables
@@ -237,11 +238,13 @@ def remove_training_data(location: str, identity_id: str) -> None:
     """Remove the masks, clips, scores, pairs and checkpoints that were made from a person's earlier photos.
 
     The person stays in the run, with their checked photos, published adapters and the plan of their next training.
+    Each version keeps its held-out measurements and clips.
 
     Raises:
         StorageError: A file could not be read or removed. Calling again continues.
     """
     run, folder = Run(location), f"training/{identity_id}"
+    _measurements.keep(run, identity_id)
     earlier_files = files_named_by(run, traces_of(run, identity_id)) + unfinished_tables(run, identity_id)
     _remove(run, earlier_files)  # The clips go before the tables that name them.
     entries = own_entries(run, identity_id, _DERIVED_FOLDERS)
@@ -255,8 +258,9 @@ def remove_training_data(location: str, identity_id: str) -> None:
 def remove_metrics(location: str, identity_id: str) -> None:
     """Remove a person's evaluation results, so that a further version is measured afresh. Raises StorageError.
 
-    The clips stay for reuse.
+    The clips stay for reuse, and each version keeps a copy of its own results.
     """
+    _measurements.keep(Run(location), identity_id)
     tables = [f"{folder}/{identity_id}" for folder in layout.EVALUATION_FOLDERS]
     _remove(Run(location), sorted({*tables, *map(layout.folder_of_table, tables)}))
 

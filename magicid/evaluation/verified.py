@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from magicid.adapters import _measurements
 from magicid.errors import MagicIDError
 from magicid.evaluation import results
 from magicid.runs.directory import Run
@@ -47,9 +48,10 @@ class VerifiedShare:
 def read_held_out(run: Run, identity_id: str, version: str = "") -> list[MetricRow]:
     """Read a person's held-out metrics: one row per method, prompt and seed, sorted by seed. Raises StorageError.
 
+    These are the rows of the training that published `version`, or else the latest training's.
     Among several rows, that of the adapter `version` is preferred, and then a successful attempt to a failed one.
     """
-    rows = run.read_parts(f"evaluation/{identity_id}", MetricRow, without=("video_features",))
+    rows = _measurements.read(run, identity_id, version)
     current = results.without_superseded([row for row in rows if row.method != "validation"])
     kept = [
         min(attempts, key=lambda row: (not (row.adapter_sha256 or "").startswith(version), row.error is not None))

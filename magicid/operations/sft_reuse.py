@@ -7,6 +7,7 @@ validation choices are stored under fixed names instead, and have to be removed.
 from __future__ import annotations
 
 from magicid import storage
+from magicid.adapters import _measurements
 from magicid.deletion import sweep
 from magicid.deletion.paths import own_entries
 from magicid.deletion.traces import files_named_by, traces_of
@@ -24,11 +25,12 @@ def trains_same_sft(before: Recipe, after: Recipe) -> bool:
 
 
 def remove_hpo_results(run: Run, identity_id: str) -> None:
-    """Remove a person's pairs, HPO rounds and HPO metrics. Published versions stay, with their summarised metrics.
+    """Remove a person's pairs, HPO rounds and HPO metrics. Published versions stay, with their own measurements.
 
     Raises:
         StorageError: A file could not be read or removed. Calling again continues.
     """
+    _measurements.keep(run, identity_id)
     tables = [f"{folder}/{identity_id}" for folder in layout.EVALUATION_FOLDERS]
     kept_metrics = {
         table: [row for row in run.read_parts(table, MetricRow) if not row.method.startswith("hpo")] for table in tables

@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 
 from magicid.deletion import sweep
 from magicid.errors import MagicIDError
-from magicid.operations import revisions, sft_reuse
+from magicid.operations import _earlier_warnings, revisions, sft_reuse
 from magicid.operations.revisions import Revision
 from magicid.people import originals
 from magicid.people.lists.zipped_photos import expand_archives
@@ -47,6 +47,7 @@ def before_check(recipe: Recipe, run: Run, ledger: Ledger, row: ManifestRow) -> 
     number, was_checked = ledger.records[row.id].revision, run.has(identity_uri(row.id))
     changed = was_checked and not is_as_begun(row, run, ledger)
     if number > previous.number:
+        _earlier_warnings.keep(run, row.id, previous)
         own_recipe = recipe.for_identity(row.overrides)
         plan = revisions.plan_next(run, own_recipe, row.id, row.owner, number, changed=changed) if was_checked else None
         revision = plan or Revision(number)
