@@ -1,8 +1,8 @@
 """The study plans, which define the methods, settings and training steps that a study compares.
 
 Plans whose names start with `dev` were used to tune settings. They use the `dev` group of people and the first half of
-the held-out prompts. Reported results use one of the separate groups `test`, `retest` and `third`, and the other
-half of the prompts.
+the held-out prompts. The other plans use one of the separate groups `test`, `retest` and `third`, and the other half of
+the prompts.
 """
 
 from __future__ import annotations
@@ -112,10 +112,10 @@ ONE_ROUND: Mapping[str, Any] = {
     "repository.base_clips": 20, "hpo.rounds": 1, "hpo.target_likeness": 1.0, "hpo.validation_clips": 1,
     "hpo.steps": 60, "hpo.validate_every": 30,
 }  # fmt: skip
-"""Overrides for one HPO round of 60 steps and 20 base model clips, which the ablations call the short schedule."""
+"""Overrides for one HPO round of 60 steps and 20 base model clips."""
 
 DEMO_0_4_0: Mapping[str, Any] = {"hpo.head_colour": 0.0, "hpo.fully_guided_motion": 0.7}
-"""Overrides for the settings that `demo` has in version 0.4.0."""
+"""Overrides for `demo` without the colour loss, and with a limit on the motion guidance."""
 
 DEMO_0_3_0: Mapping[str, Any] = {
     "sft.masked": False, "sft.steps": 40, "sft.frames": 0, "sft.picture_shift": 0.0, "hpo.face_max_noise": 0.9,
@@ -123,7 +123,7 @@ DEMO_0_3_0: Mapping[str, Any] = {
     "hpo.face_frames": 9, "hpo.steps": 180, "hpo.validate_every": 90, "hpo.pair_every": 5,
     "hpo.fully_guided_motion": 0.5, "hpo.head_colour": 0.0,
 }  # fmt: skip
-"""Overrides for the settings that `demo` has in version 0.3.0, with SFT on whole photos."""
+"""Overrides for `demo` with SFT on whole photos, and with a weaker face-identity loss and motion guidance."""
 
 PREFERENCES: Mapping[str, Any] = {
     **ONE_ROUND,
@@ -331,7 +331,7 @@ DEV_SHORT_CLIPS = Plan(
     overrides={"hpo.head_colour": 80.0},
 )
 
-# The main result: the recipe as a run trains it, with checkpoint selection and further rounds.
+# The recipe as a run trains it, with checkpoint selection and further rounds.
 RECIPE = Plan(
     variants=(Variant("hpo", validated=True),),
     hpo_steps=(),
@@ -341,7 +341,7 @@ RECIPE = Plan(
     steered=True,
 )
 
-# Compares `demo` with its settings of version 0.4.0, after its own SFT and after a thorough one.
+# Measures `demo` with and without DEMO_0_4_0, after its own SFT and after a thorough one.
 SFT_LENGTHS = dataclasses.replace(
     RECIPE,
     variants=tuple(
@@ -387,7 +387,7 @@ LIKENESS = Plan(
 )
 
 # PAIRS reproduces the paper's tables 2 and 3 with a short HPO without the face-identity loss, starting from the
-# recipe's SFT and clips. Its first three variants compare the recipe's current and earlier pair selections.
+# recipe's SFT and clips. Its first three variants compare the kinds of pair.
 ALONE: Mapping[str, Any] = {
     "selection.static_pairs": 20, "hpo.likeness": 0.0, "hpo.learning_rate": 6e-4, "hpo.batch_size": 4, "hpo.decay": 0.0,
     "hpo.max_grad_norm": 1.0,

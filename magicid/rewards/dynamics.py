@@ -4,7 +4,7 @@ With `rewards.definition = "person"`, camera motion and flicker are removed from
 (`steady.py`), and cuts earn nothing (`cuts.py`). The reward then measures motion relative to the background.
 
 Jitter also earns this reward. `rewards.motion_window = 3` first averages the flow over three frame pairs, so that
-jitter cancels out (see docs/results/ablations.md). The definition "acting" also discounts flow that does not continue
+jitter cancels out (see docs/reference/scoring.md). The definition "acting" also discounts flow that does not continue
 from frame to frame (`continuity.py`), and counts a jump within one scene as a cut.
 
 Source: MagicID, the dynamics reward; Teed and Deng, RAFT, ECCV 2020, arXiv:2003.12039 (torchvision's implementation).
