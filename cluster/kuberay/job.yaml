@@ -47,7 +47,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: ray-job-submitter
-          image: registry.example.com/magicid:0.5.0
+          image: registry.example.com/magicid:0.6.0
           securityContext: &unprivileged
             allowPrivilegeEscalation: false
             capabilities: {drop: [ALL]}
@@ -84,7 +84,7 @@ spec:
           securityContext: *non-root
           containers:
             - name: ray-head
-              image: registry.example.com/magicid:0.5.0
+              image: registry.example.com/magicid:0.6.0
               securityContext: *unprivileged
               ports:
                 - {name: gcs-server, containerPort: 6379}
@@ -125,7 +125,7 @@ spec:
             containers:
               - &worker
                 name: ray-worker
-                image: registry.example.com/magicid:0.5.0
+                image: registry.example.com/magicid:0.6.0
                 securityContext: *unprivileged
                 ports: &worker-ports
                   - {name: metrics, containerPort: 8080}
@@ -176,7 +176,7 @@ spec:
             securityContext: *non-root
             containers:
               - name: ray-worker
-                image: registry.example.com/magicid:0.5.0
+                image: registry.example.com/magicid:0.6.0
                 securityContext: *unprivileged
                 ports: *worker-ports
                 envFrom: *storage

@@ -101,7 +101,7 @@ spec:
             seccompProfile: {type: RuntimeDefault}
           containers:
             - name: ray-head
-              image: registry.example.com/magicid:0.5.0
+              image: registry.example.com/magicid:0.6.0
               securityContext: *unprivileged
               ports:
                 - {name: gcs-server, containerPort: 6379}
@@ -155,7 +155,7 @@ spec:
             securityContext: *non-root
             containers:
               - name: ray-worker
-                image: registry.example.com/magicid:0.5.0
+                image: registry.example.com/magicid:0.6.0
                 securityContext: *unprivileged
                 ports: &worker-ports
                   - {name: metrics, containerPort: 8080}
@@ -190,7 +190,7 @@ spec:
             containers:
               - &worker
                 name: ray-worker
-                image: registry.example.com/magicid:0.5.0
+                image: registry.example.com/magicid:0.6.0
                 securityContext: *unprivileged
                 ports: *worker-ports
                 envFrom: *storage
@@ -244,7 +244,7 @@ spec:
             securityContext: *non-root
             containers:
               - name: ray-worker
-                image: registry.example.com/magicid:0.5.0
+                image: registry.example.com/magicid:0.6.0
                 securityContext: *unprivileged
                 ports: *worker-ports
                 envFrom: *storage
