@@ -18,7 +18,7 @@ from magicid.runs.lock import rewriting
 
 
 def check_destination(run: str, destination: Destination) -> None:
-    """Raise StorageError if the destination holds a run's own files, or results of anything else. Nothing is written."""
+    """Raise StorageError if the destination holds the run's own files, or results that this run did not deliver."""
     own, location, run_file = _absolute(run), _absolute(destination.location), destination.state.path(RUN_FILE)
     if location == own or layout.declared_in(location.removeprefix(f"{own}/").partition("/")[0]):
         raise StorageError(f"{location} holds the run's own files", "choose another --out")

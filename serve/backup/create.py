@@ -14,6 +14,7 @@ from typing import Any
 import sqlalchemy as sa
 
 from magicid import __version__, schema, storage
+from magicid._delivery.records import FOLDER as DESTINATIONS
 from magicid._node_check.folders import MARKERS
 from magicid.errors import StorageError
 from magicid.runs import ledger
@@ -30,7 +31,7 @@ from serve.schema import COMPLETED
 from serve.settings import ServeSettings
 from serve.tables import enrolments, jobs
 
-RUN_PARTS = ("run.json", "recipe.toml", "prompts.parquet", *PERSONAL_FOLDERS)
+RUN_PARTS = ("run.json", "recipe.toml", "prompts.parquet", DESTINATIONS, *PERSONAL_FOLDERS)
 """The files and folders of a run that a backup has, besides the ledger, the take-downs and `denials.FOLDERS`."""
 LEDGER = "ledger/snapshot-00000000-00000000.parquet"  # Lease numbers start at 1, so every driver's files sort later.
 
