@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
+from typing import Any
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -36,7 +37,7 @@ def keep(run: Run, identity_id: str) -> None:
     It can be repeated after an interruption, even if some of the rows have been removed since.
     """
     rows = [row for part in _latest_parts(run, identity_id) for row in _read_if_intact(run, part)]
-    trained = [entry for entry in list_manifests(run.location, identity_id) if entry[1].get("recipe_sha256")]
+    trained = trained_versions(run, identity_id)
     if trained and not run.has(_table_uri(identity_id, trained[-1][0].version)):
         rows = _naming_their_adapter(rows, trained[-1][0])
     for adapter, manifest in trained:
@@ -45,12 +46,19 @@ def keep(run: Run, identity_id: str) -> None:
             continue
         kept = _read_if_intact(run, _table_uri(identity_id, adapter.version))
         if not kept or _count_measured(rows, adapter.version) > _count_measured(kept, adapter.version):
-            copies = [
-                _copy(run, row, adapter)
-                for row in rows
-                if row.adapter_sha256 == adapter.sha256 or not row.method.startswith("hpo")
-            ]
-            run.write(_table_uri(identity_id, adapter.version), copies, MetricRow)
+            store(run, adapter, rows)
+
+
+def store(run: Run, adapter: AdapterRef, rows: Iterable[MetricRow]) -> None:
+    """Store a training's rows, and the clips of `adapter` among them, in that version's folder."""
+    needed = (row for row in rows if row.adapter_sha256 == adapter.sha256 or not row.method.startswith("hpo"))
+    run.write(_table_uri(adapter.identity_id, adapter.version), [_copy(run, row, adapter) for row in needed], MetricRow)
+
+
+def trained_versions(run: Run, identity_id: str) -> list[tuple[AdapterRef, dict[str, Any]]]:
+    """List a person's versions with their manifests, oldest first, without imported ones and a pilot's variants."""
+    manifests = list_manifests(run.location, identity_id)
+    return [(ref, content) for ref, content in manifests if content.get("recipe_sha256") and not content.get("variant")]
 
 
 def remove(run: Run, identity_id: str, versions: Collection[str]) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from magicid import adapters, storage
+from magicid.adapters._measurements import trained_versions
 from magicid.operations import revisions
 from magicid.runs.directory import Run
 from magicid.schema import Rejected
@@ -10,7 +11,7 @@ from magicid.schema import Rejected
 
 def keep(run: Run, identity_id: str, previous: revisions.Revision) -> None:
     """Add the previous training's warnings to its version's manifest, if that lacks the key. Raises StorageError."""
-    trained = [entry for entry in adapters.list_manifests(run.location, identity_id) if entry[1].get("recipe_sha256")]
+    trained = trained_versions(run, identity_id)
     published = [entry for entry in trained if previous.published in ("", entry[0].version)]
     if not published or "warnings" in published[-1][1]:
         return

@@ -24,6 +24,12 @@ class Evaluation(Section):
         "the published one. Someone who joins the run later is included if their id is then among the first. 0 "
         "evaluates it for all identities.",
     )
+    stop_early_after: Annotated[int, StoredIfUsed(), NotHashed()] = Field(
+        0,
+        ge=0,
+        description="Number of identities, chosen like `sft_identities`, who always get all `clips`. The others stop "
+        "at four or eight clips if they are clearly ready, so put hard prompts among the first four. 0 never stops.",
+    )
     quality: Annotated[Literal["standard", "fast", "both"], AddedLater(), NotHashed(Hash.STUDY)] = Field(
         "standard",
         description="The mode in which held-out clips are generated. `both` also evaluates each adapter in fast mode, "
@@ -93,6 +99,11 @@ class Evaluation(Section):
         0, ge=0, description="Also evaluate the adapter at this interval of training steps, for curves. 0 disables it."
     )
     seed: int = Field(1000, description="Seed of the first held-out clip. Each further clip uses the next seed.")
+
+    @property
+    def stops(self) -> list[int]:
+        """The numbers of clips, in ascending order, at which a person's evaluation can stop early."""
+        return [count for count in (4, 8) if self.stop_early_after and count < self.clips]
 
     @property
     def same_person(self) -> float | None:
