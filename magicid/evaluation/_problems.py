@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import IntEnum
-
-from magicid.evaluation.colour_check import PartColours
-from magicid.evaluation.verified import VerifiedShare
-from magicid.recipe import Evaluation
 
 
 class State(IntEnum):
@@ -36,6 +32,8 @@ PROBLEM_STATES = {
     "few_verified": State.FLAGGED,
     "skin_colour": State.FLAGGED,
     "hair_colour": State.FLAGGED,
+    "low_motion": State.FLAGGED,
+    "low_prompt_score": State.FLAGGED,
     "training_warning": State.FLAGGED,
     "not_served": State.FLAGGED,
     "no_consent": State.FLAGGED,
@@ -61,28 +59,15 @@ class Problem:
         return PROBLEM_STATES[self.code]
 
 
+@dataclass(frozen=True)
+class Hint:
+    """A reason to look at the clips, which does not change the state. `code` is `skin_light` or `hair_light`."""
+
+    code: str
+    problem: str
+    action: str
+
+
 def state_of(problems: Iterable[Problem]) -> State:
     """Return the state of the worst problem, or READY if there is none."""
     return min((problem.state for problem in problems), default=State.READY)
-
-
-def evaluation_problems(
-    settings: Evaluation, share: VerifiedShare | None, colours: Sequence[PartColours], *, has_clips: bool
-) -> list[Problem]:
-    """Return why the held-out clips do not confirm a finished adapter, or nothing if they do."""
-    look = "judge a few videos from `magicid generate` yourself"
-    if not has_clips:
-        action = f"{look}; a job measures them if it has evaluation.clips and evaluation.identity"
-        return [Problem("no_clips", "this version has no held-out clips", action)]
-    flags = [Problem(f"{each.part}_colour", *each.warning) for each in colours if each.warning]
-    if settings.same_person is None:
-        action = "judge the clips yourself, or set evaluation.verified in the run's recipe.toml"
-        return [*flags, Problem("no_threshold", "the threshold of evaluation.identity is unknown", action)]
-    needed = settings.ready_share
-    if share and share.share < needed and share.failed <= share.clips:
-        problem = f"fewer than {needed:.0%} of the clips are verified as the person"
-        return [Problem("few_verified", problem, "add sharper, more varied photos, and train again"), *flags]
-    if share is None or share.verified / (share.clips + share.failed) < needed:
-        problem = f"{'too many' if share else 'all'} held-out clips failed"
-        return [*flags, Problem("clips_failed", problem, f"see the clips' errors in the job's log, and {look}")]
-    return flags

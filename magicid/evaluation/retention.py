@@ -8,11 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from magicid.evaluation import results
+from magicid.evaluation._kept import kept
 from magicid.schema import MetricRow
 
 TITLE = "Share of the base model's value (after SFT → after HPO)"
 COLUMNS = ("motion reward", "prompt reward", "held-out motion", "held-out prompt score")
+PROMPT_METRICS = ("prompt_score", "clip_t", "siglip_t")  # The first that was measured stands for prompt following.
 _STAGES = ("sft", "hpo")
 
 
@@ -24,16 +25,18 @@ def cells(retention: Mapping[str, float], rows: Sequence[MetricRow]) -> list[str
         rows: The person's evaluation rows.
     """
     shares = [[retention.get(f"{stage}_{reward}") for stage in _STAGES] for reward in ("motion", "prompt")]
-    for metric in ("dynamic_magnitude", "prompt_score"):
-        shares.append([held_out_share(rows, stage, metric) for stage in _STAGES])
+    for metrics in (("dynamic_magnitude",), PROMPT_METRICS):
+        shares.append([held_out_share(rows, stage, *metrics) for stage in _STAGES])
     if all(share is None for column in shares for share in column):
         return []
     return [" → ".join("–" if share is None else f"{share:.0%}" for share in column) for column in shares]
 
 
-def held_out_share(rows: Sequence[MetricRow], method: str, metric: str) -> float | None:
-    """Return a method's mean metric divided by the base model's, over the prompts and seeds that both have."""
-    groups = [[row for row in rows if row.method == name] for name in (method, "base")]
-    matched = [values for _, _, values in results.matched(groups, [metric])]
-    own, base = (sum(values[side] for values in matched) for side in (0, 1))
-    return own / base if base > 0 else None
+def held_out_share(rows: Sequence[MetricRow], method: str, metric: str, *fallbacks: str) -> float | None:
+    """Return a method's mean metric divided by the base model's, over the prompts and seeds that both have.
+
+    If the clips lack `metric`, the first of `fallbacks` that they have is used.
+    """
+    own, base = ([row for row in rows if row.method == name] for name in (method, "base"))
+    found = kept(own, base, metric, *fallbacks)
+    return found.share if found else None

@@ -11,14 +11,13 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from magicid import storage
-from magicid.evaluation import colour_check, results, verified
-from magicid.evaluation._problems import Problem, State, evaluation_problems, state_of
+from magicid.evaluation import results
+from magicid.evaluation._problems import Problem, State, state_of
 from magicid.laboratory.rounds import Round
 from magicid.markdown import table
 from magicid.method._warnings import adapter_warnings, describe_loss_to_sft
 from magicid.method.rounds import Choice
-from magicid.recipe import Evaluation, Recipe
-from magicid.schema import MetricRow
+from magicid.recipe import Recipe
 
 SUFFIX = ".verdicts.json"
 _STATES = (State.FLAGGED, State.NOT_MEASURED, State.FAILED)
@@ -66,12 +65,6 @@ def validation_problems(settings: Recipe, history: Sequence[Round]) -> list[Prob
     else:
         warnings = adapter_warnings(settings, None)
     return [Problem("training_warning", *warning) for warning in warnings]
-
-
-def held_out_problems(settings: Evaluation, rows: Sequence[MetricRow], sft_rows: Sequence[MetricRow]) -> list[Problem]:
-    """Return why the held-out clips of one person's adapter do not confirm it, given those of their SFT adapter."""
-    share, colours = verified.count(rows, settings.same_person), colour_check.compare(settings, rows, sft_rows)
-    return evaluation_problems(settings, share, colours, has_clips=bool(rows))
 
 
 def summary(folder: Path) -> str:

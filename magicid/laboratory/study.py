@@ -24,7 +24,7 @@ from magicid.backbones.base import TextEmbeddings
 from magicid.clips.prompts import for_class, load_prompts
 from magicid.clips.steering import Steerer
 from magicid.errors import IdentityError, MagicIDError, RecipeError, SelectionError, TrainingError
-from magicid.evaluation import results
+from magicid.evaluation import _criteria, results
 from magicid.evaluation._problems import Problem, State, state_of
 from magicid.evaluation._samples import SampleFactory
 from magicid.laboratory import _verdicts
@@ -454,7 +454,8 @@ class Study:
         for name, earlier in training_problems.items():
             if state_of(earlier) != State.FAILED:
                 own, sft = ([row for row in results.read([str(file)]) if row.identity_id == name] for file in files)
-                problems[name] = _verdicts.held_out_problems(self.recipe.evaluation, own, sft) + earlier
+                base = results.read([str(self.rows.file("base", "", 0, name))])
+                problems[name] = _criteria.measure(self.recipe.evaluation, own, base, sft).problems + earlier
         verdicts = _verdicts.Verdicts(variant.method, variant.setting, max(self._total_steps(variant)), problems)
         verdicts.write(self._verdict_file(variant))
 

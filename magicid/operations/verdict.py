@@ -5,16 +5,17 @@ The verdict only informs: it stops no job and no request.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from statistics import fmean
 from typing import Any
 
 from magicid import adapters
 from magicid.adapters import refusals
 from magicid.errors import MagicIDError
-from magicid.evaluation import colour_check, retention, verified
-from magicid.evaluation._problems import PROBLEM_STATES, Problem, State, evaluation_problems, state_of
+from magicid.evaluation import _criteria, verified
+from magicid.evaluation._problems import PROBLEM_STATES, Hint, Problem, State, state_of
 from magicid.evaluation.colour_check import PartColours
 from magicid.evaluation.verified import VerifiedShare
 from magicid.operations import revisions
@@ -26,7 +27,7 @@ from magicid.runs.directory import Run
 from magicid.runs.ledger import Record
 from magicid.schema import Rejected
 
-__all__ = ["GO_ON", "PROBLEM_STATES", "Assessor", "Problem", "State", "Verdict"]
+__all__ = ["GO_ON", "PROBLEM_STATES", "Assessor", "Hint", "Problem", "State", "Verdict"]
 
 GO_ON = "run the same command again to resume"
 
@@ -39,6 +40,10 @@ class Verdict:
         version: It is empty if the training has published none.
         motion, prompt: The shares of the base model's motion and prompt score that the version keeps.
         clip_uri: The first held-out clip, not the best, relative to the run.
+        hints: Reasons to look at the clips, which do not change the state.
+        traits, trait_colours: The shares of clips with all traits right, and with the right colours. Only the face
+            world measures them, and they do not change the state.
+        prompt_reward: The share of the base model's prompt reward. Training used that reward, so it is no metric.
     """
 
     identity_id: str
@@ -49,6 +54,10 @@ class Verdict:
     motion: float | None = None
     prompt: float | None = None
     clip_uri: str | None = None
+    hints: list[Hint] = field(default_factory=list)
+    traits: float | None = None
+    trait_colours: float | None = None
+    prompt_reward: float | None = None
 
     @property
     def state(self) -> State:
@@ -114,15 +123,14 @@ class Assessor:
         # Rows of early releases name no adapter. They cannot be about an imported one, which has no recipe.
         owns_unnamed = is_last and manifest.get("recipe_sha256")
         own = [row for row in verified.of_version(rows, version) if row.adapter_sha256 or owns_unnamed]
-        share = verified.count(own, self.settings.same_person)
         method = own[0].method if own else ""
         sft_rows = [row for row in rows if row.method == "sft"] if method == "hpo" else []
-        colours = colour_check.compare(self.settings, own, sft_rows)
+        found = _criteria.measure(self.settings, own, [row for row in rows if row.method == "base"], sft_rows)
 
         # Until the evaluation has added its metrics to the manifest, the version has only some of its clips.
         awaits_training = is_last and not (requested and manifest.get("metrics"))
         problems = self._training_problems(name, has_adapter=True) if awaits_training else []
-        problems = problems or evaluation_problems(self.settings, share, colours, has_clips=bool(own))
+        problems = problems or found.problems
         warnings = manifest.get("warnings") or (self._last_warnings(name, version, revision) if is_last else [])
         problems += [Problem("training_warning", *warning) for warning in warnings]
         problems += self._consent_problems(name, manifest)
@@ -132,10 +140,14 @@ class Assessor:
             name,
             sorted(problems, key=lambda problem: problem.state),
             version,
-            verified=share,
-            colours=colours,
-            motion=retention.held_out_share(rows, method, "dynamic_magnitude") if own else None,
-            prompt=retention.held_out_share(rows, method, "prompt_score") if own else None,
+            verified=found.likeness,
+            colours=found.colours,
+            motion=found.motion.share if found.motion else None,
+            prompt=found.prompt.share if found.prompt else None,
+            hints=found.hints,
+            traits=_mean(row.traits for row in own),
+            trait_colours=_mean(row.trait_colours for row in own),
+            prompt_reward=(manifest.get("retention") or {}).get(f"{method}_prompt"),
             clip_uri=next((clip.video_uri for clip in own if clip.video_uri), None),
         )
 
@@ -182,3 +194,8 @@ class Assessor:
 
     def _rejections(self, name: str, kind: str) -> list[list[str]]:
         return [[row.problem, row.action] for row in self.rejected.get(name, ()) if row.kind == kind]
+
+
+def _mean(values: Iterable[float | None]) -> float | None:
+    known = [value for value in values if value is not None]
+    return fmean(known) if known else None
