@@ -17,9 +17,10 @@ import signal
 import sys
 import traceback
 import uuid
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext, suppress
+from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import dataclass
 from typing import Any
 
 import ray
@@ -102,6 +103,32 @@ def customize(
     Args:
         explicit: dotted recipe keys that the user set, which are not changed to fit the GPU.
     """
+    with open_run(settings, people, out, console, explicit) as driver:
+        return _drive(driver)
+
+
+@dataclass(frozen=True)
+class Driver:
+    """What a process needs to drive a run whose lease it holds. `people` is the manifest; `Job` explains the rest."""
+
+    settings: Recipe
+    run: Run
+    people: str
+    display: Display
+    lease: Lease
+    explicit: Collection[str] = ()
+
+    def open_ledger(self) -> Ledger:
+        """Start writing the run's ledger."""
+        with rewriting(self.run):  # a deletion may be removing a row from the ledger's files
+            return Ledger(self.run, self.lease.fence, may_write=self.lease.check)
+
+
+@contextmanager
+def open_run(
+    settings: Recipe, people: str, out: str, console: Console | None = None, explicit: Collection[str] = ()
+) -> Iterator[Driver]:
+    """Check the models, fit the recipe to the cluster, create or resume the run, and hold its lease."""
     run = Run(run_location(out))
     if shared := settings.fleet.shared_clips:
         settings = settings.with_overrides({"fleet.shared_clips": run_location(shared, "fleet.shared_clips")})
@@ -132,7 +159,7 @@ def customize(
             folders = (SharedFolder.mark("--out", run.location, role="driver"),)
             with checking_nodes(Requirements(settings, models, folders)) as check:
                 run = CheckedRun(run.location, check)
-                return _drive(with_shared_gpus(settings), run, people, display, lease, explicit)
+                yield Driver(with_shared_gpus(settings), run, people, display, lease, explicit)
         finally:
             lease.release()
 
@@ -147,13 +174,15 @@ def _load_prompts(settings: Recipe, check: NodeCheck = RELEASE_ONLY) -> list[Pro
     return run_task({"num_cpus": 0, "num_gpus": 1, "max_calls": 1}, check, prompts.load_prompts, settings.prompts)
 
 
-def _drive(
-    settings: Recipe, run: Run, people: str, display: Display, lease: Lease, explicit: Collection[str] = ()
-) -> TrainResult:
-    """Process all identities, then write the report and print the summary. The caller must hold the run's lease."""
+def run_waves(
+    driver: Driver,
+    writer: Ledger,
+    make_arrivals: Callable[[Accounts, str, str], Arrivals] = Arrivals,
+    make_job: Callable[..., Job] = Job,
+) -> Arrivals:
+    """Take everyone who arrives through all stages, close the ledger, and return the people with their accounts."""
+    settings, run, display = driver.settings, driver.run, driver.display
     start_id = uuid.uuid4().hex[:12]
-    with rewriting(run):  # a deletion may be removing a row from the ledger's files
-        writer = Ledger(run, lease.fence, may_write=lease.check)
     accounts = Accounts(settings, run, writer, display, FleetMetrics(), Traces(run.location, provider()))
     try:
         storage.remove(run.path("attempts"))  # left by killed drivers; attempts are counted per start
@@ -161,9 +190,9 @@ def _drive(
             run.write("prompts.parquet", _load_prompts(settings, check_for(run, ["prompts.model"])), Prompt)
         all_prompts = run.read("prompts.parquet", Prompt)
         report_long_prompts(all_prompts, accounts)
-        arrivals = Arrivals(accounts, people, start_id)
+        arrivals = make_arrivals(accounts, driver.people, start_id)
         base = run.stored_base_sha256() or base_sha256(settings)
-        job = Job(settings, run, base, all_prompts, lease, accounts, arrivals, start_id, explicit)
+        job = make_job(settings, run, base, all_prompts, driver.lease, accounts, arrivals, start_id, driver.explicit)
         arrivals.begin()
         with job.trainers:
             WaveLoop(job).run()
@@ -173,6 +202,13 @@ def _drive(
     with suppress(StorageError):  # the adapters are published, and the next job removes these files too
         Attempts(run, start_id, 0).forget()
         storage.remove(run.path("ray_train"))
+    return arrivals
+
+
+def _drive(driver: Driver) -> TrainResult:
+    """Process all identities, then write the report and print the summary."""
+    arrivals = run_waves(driver, driver.open_ledger())
+    accounts, people = arrivals.accounts, driver.people
     report = write_report(accounts, with_page=bool(people))
     while arrivals.resume_deletions():  # the report may have shown the person, so their deletion has removed it
         report = write_report(accounts, with_page=bool(people))

@@ -301,13 +301,13 @@ class Job:
 
         return self._map_isolating_failures(self._still_active(people), run_for)
 
-    def call(self, function: Callable[Concatenate[str, P], T], *arguments: P.args, **keywords: P.kwargs) -> T:
-        """Run a function of `steps/short_tasks.py` as a Ray task, with the run's location as its first argument.
+    def call(self, function: Callable[Concatenate[Run, P], T], *arguments: P.args, **keywords: P.kwargs) -> T:
+        """Run a function of `steps/short_tasks.py` as a Ray task, with the run as its first argument.
 
         Returns the function's result, or raises its original exception.
         """
         options = {"num_cpus": short_tasks.CPUS}
-        return run_task(options, check_for(self.run), function, self.run.location, *arguments, **keywords)
+        return run_task(options, check_for(self.run), function, self.run, *arguments, **keywords)
 
     def _still_active(self, people: Sequence[MemberOrRow]) -> list[MemberOrRow]:
         """Return the people who may start the next stage. Raises LeaseError if this driver no longer owns the run."""

@@ -22,6 +22,7 @@ HUB = "hf://"
 RELEASE_NOTES = {  # These follow the version's name in the model card and in the commands' warnings.
     adapters.PREVIEW: "is a preview: it was published after SFT, before HPO, and resembles the person less",
     adapters.HELD: "is a held version: it validated worse than the version that was served at the time",
+    adapters.PILOT: "is a variant from a pilot: it was not validated against the served version",
 }
 FIGURES = ("face_sim", "dynamic_magnitude", "prompt_score")
 

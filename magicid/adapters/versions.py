@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 WEIGHTS_NAME = "pytorch_lora_weights.safetensors"  # what `load_lora_weights` looks for in a folder
 MANIFEST_NAME = "manifest.json"
 PUSHED_NAME = "pushed.json"  # lists the destinations to which an adapter was pushed
-FINAL, PREVIEW, HELD = "final", "preview", "held"  # the values of a manifest's `release`
+FINAL, PREVIEW, HELD, PILOT = "final", "preview", "held", "pilot"  # the values of a manifest's `release`
 _PREFIX = "transformer"
 VERSION_LENGTH = 12
 VERSION = re.compile(rf"[0-9a-f]{{{VERSION_LENGTH}}}")
@@ -43,14 +43,15 @@ class AdapterManifest:
         class_word: The noun for the person in prompts, such as "woman". If it is empty, the noun is read from the
             person's `identity.parquet` in the run.
         metrics: The evaluation's results. A job adds them after publication, with `add_metrics`.
-        release: FINAL, PREVIEW for an SFT adapter that is published before HPO, or HELD for a further version that
-            validated worse than the served one and was therefore not promoted.
+        release: FINAL, PREVIEW for an SFT adapter that is published before HPO, HELD for a further version that
+            validated worse than the served one and was therefore not promoted, or PILOT for a pilot's variant.
         training_revision: The training of this identity that produced the adapter, counted from 1.
         steps: The optimizer steps of SFT and of all HPO rounds together; 0 if unknown.
         sft_fallback: Why the job published the SFT adapter although it ran HPO. It is empty for all other versions.
         retention: The shares of the base model's motion and prompt reward that remained after SFT (`sft_motion`,
             `sft_prompt`) and after HPO (`hpo_motion`, `hpo_prompt`). A share that was not measured is omitted.
         warnings: The job's warnings about this version, each as [problem, action]. They outlast further trainings.
+        variant: The name of the pilot's variant that trained it. It is empty for all other versions.
     """
 
     base_sha256: str
@@ -69,6 +70,7 @@ class AdapterManifest:
     sft_fallback: str = ""
     retention: dict[str, float] = field(default_factory=dict)
     warnings: list[list[str]] = field(default_factory=list)
+    variant: str = ""
 
 
 _DEFAULTS = AdapterManifest("", "", 0, 0)  # for the keys that manifests from earlier releases lack
@@ -136,7 +138,7 @@ def add_metrics(adapter: AdapterRef, metrics: Mapping[str, float]) -> None:
 
 
 def release_of(manifest: Mapping[str, Any]) -> str:
-    """Return whether a manifest describes a FINAL, PREVIEW or HELD version. Earlier releases made only FINAL ones."""
+    """Return whether a version is FINAL, PREVIEW, HELD or PILOT. Earlier releases made only FINAL ones."""
     return str(manifest.get("release") or FINAL)
 
 

@@ -49,7 +49,7 @@ class Adapter:
 def list_adapters(run: str = RUN) -> None:
     """List a run's published adapters, oldest first.
 
-    The column `release` says whether a version is final, a preview or held. The column `default` marks the version
+    The column `release` says whether a version is final, preview, held or pilot. The column `default` marks the version
     that the endpoint serves to requests that name no version.
     """
     from magicid.adapters import release_of

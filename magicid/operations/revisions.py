@@ -17,6 +17,8 @@ from magicid.errors import IdentityError, MagicIDError
 from magicid.recipe import Recipe
 from magicid.runs.directory import Run, revision_uri
 
+PROVISIONAL = (adapters.PREVIEW, adapters.PILOT)  # A version with such a `release` finishes no revision.
+
 
 @dataclass(frozen=True)
 class Revision:
@@ -129,6 +131,6 @@ def retention_of(run: Run, identity_id: str, version: str) -> dict[str, float]:
 
 
 def has_finished_version(run: Run, identity_id: str) -> bool:
-    """Return whether the identity has a published version that is not a preview. Raises StorageError."""
+    """Return whether the identity has a published version that is not `PROVISIONAL`. Raises StorageError."""
     manifests = adapters.list_manifests(run.location, identity_id)
-    return any(adapters.release_of(manifest) != adapters.PREVIEW for _, manifest in manifests)
+    return any(adapters.release_of(manifest) not in PROVISIONAL for _, manifest in manifests)

@@ -114,7 +114,8 @@ class Assessor:
     def _assess(self, name: str, requested: str) -> Verdict:
         run, record, revision = self.run, self.records.get(name), revisions.read(self.run, name)
         manifests = {ref.version: manifest for ref, manifest in adapters.list_manifests(run.location, name)}
-        last = revision.published or (record.adapter if record else next(reversed(manifests), "")) or ""
+        trained = [version for version in manifests if adapters.release_of(manifests[version]) != adapters.PILOT]
+        last = revision.published or (record.adapter if record else next(reversed(trained), "")) or ""
         version = requested or last
         if version not in manifests:
             return self.without_files(name)

@@ -54,7 +54,7 @@ class IdentityData:
     validation: list[tuple[int, str]]
     undecoded: int  # The number of validation samples that an older version stored only as latents.
     evaluation: list[MetricRow]
-    manifests: list[dict[str, Any]]  # Oldest first.
+    manifests: list[dict[str, Any]]  # Oldest first, without a pilot's variants.
     candidates: list[Candidate] = field(default_factory=list)
     rounds: dict[int, tuple[Candidate, Candidate]] = field(default_factory=dict)
     stills: list[StillSet] = field(default_factory=list)
@@ -167,7 +167,7 @@ def read(run: Run, limit: int, details: Collection[str] = ()) -> Contents:
             undecoded=undecoded,
             evaluation=held_out(name),
             manifests=sorted(
-                (manifest for manifest in manifests if isinstance(manifest, dict) and manifest),
+                (each for each in manifests if isinstance(each, dict) and each and not each.get("variant")),
                 key=lambda manifest: adapters.version_order(manifest, str(manifest.get("version"))),
             ),
             candidates=candidates,

@@ -46,6 +46,10 @@ class Run:
         """Return the full location of a path that is relative to the run."""
         return storage.join(self.location, *parts)
 
+    def stored_name(self, name: str) -> str:
+        """Return the run-relative path at which `name` is stored. It differs only in a pilot's view of the run."""
+        return name
+
     def open(self, recipe: Recipe, base_sha256: str, rewards: Mapping[str, str] | None = None) -> None:
         """Create the run, or check that it can be resumed with this recipe and base model.
 

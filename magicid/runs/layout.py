@@ -142,6 +142,7 @@ RUN_FILES = (
     StoredFile("memory.json", Deletion.KEEP),
     StoredFile("reward_models.json", Deletion.KEEP),
     StoredFile("prompts.parquet", Deletion.KEEP),
+    StoredFile("variants/*.toml", Deletion.KEEP),  # The recipes of a pilot's variants.
     StoredFile("sent_prompts/*", Deletion.KEEP),  # A prompt file from `magicid submit`, until its job has read it.
     StoredFile(".magicid-write-probe-*", Deletion.KEEP),
     StoredFile(".magicid-nodes/**", Deletion.KEEP),  # Empty files with which nodes prove that they share the run.

@@ -31,6 +31,7 @@ class WaveMember:
         loss_to_sft: the rewards that the first round lost on too few clips for a fallback; empty if it lost none.
         is_worse: whether continuing made the served adapter worse.
         comparison: the ids of the served version's and of the new version's clips that decide the promotion.
+        variant: the name of the pilot's variant that is being trained; empty in an ordinary training.
     """
 
     row: ManifestRow
@@ -46,6 +47,7 @@ class WaveMember:
     loss_to_sft: str = ""
     is_worse: bool = False
     comparison: tuple[list[str], list[str]] | None = None
+    variant: str = ""
 
     def __post_init__(self) -> None:
         self.in_hpo = bool(self.recipe.hpo.steps)

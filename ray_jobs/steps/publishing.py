@@ -4,6 +4,7 @@ The finished version is the SFT adapter if HPO made that worse. A preview of the
 
 A further version of an identity is first compared with the version that is being served. It is promoted by moving the
 alias `prod`, so that `magicid adapters rollback` can undo the change. If it validates worse, it is kept but held back.
+A pilot's variant is neither compared nor promoted.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ def comparison_clips(job: Job, person: WaveMember) -> list[Clip]:
     made that comparison. Without HPO, the run has no reward models for a comparison.
     """
     is_published = person.revision.published == person.adapter.sha256[:VERSION_LENGTH]
-    if person.revision.number == 1 or is_published or not person.recipe.hpo.steps:
+    if person.revision.number == 1 or is_published or person.variant or not person.recipe.hpo.steps:
         return []
     served = job.call(short_tasks.served_adapter, person.id)
     if served is None or served.sha256 == person.adapter.sha256:
@@ -56,7 +57,10 @@ def comparison_clips(job: Job, person: WaveMember) -> list[Clip]:
 
 def publish(job: Job, person: WaveMember) -> None:
     """Publish the person's finished adapter, and flag it if it lacks HPO, is held back, or has a low reward."""
-    manifest = _manifest(job, person, adapters.HELD if _is_worse(job, person) else adapters.FINAL)
+    if person.variant and person.revision.published:  # The pilot reuses that version.
+        return
+    release = adapters.HELD if _is_worse(job, person) else adapters.FINAL
+    manifest = _manifest(job, person, adapters.PILOT if person.variant else release)
     manifest = replace(manifest, retention=_retention(job, person))
     rounds = range(person.revision.first_round, person.last_accepted_round + 1)
     start = job.run.retention(person.id, rounds[-1]) if rounds else None
@@ -74,7 +78,7 @@ def publish(job: Job, person: WaveMember) -> None:
     )
     for warning in warnings:
         job.accounts.reject("adapter", person.id, MagicIDError(*warning))
-    if not revision.promoted:
+    if not (revision.promoted or person.variant):
         job.accounts.reject("adapter", person.id, revisions.held_back(person.id, revision.published))
 
 
@@ -113,4 +117,5 @@ def _manifest(job: Job, person: WaveMember, release: str) -> adapters.AdapterMan
         training_revision=person.revision.number,
         steps=person.steps,
         sft_fallback=person.sft_fallback,
+        variant=person.variant,
     )

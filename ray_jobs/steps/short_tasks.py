@@ -43,7 +43,7 @@ from ray_jobs.clips.rows import best
 CPUS = 0.1  # small, so that these tasks fit beside the actor pools on two cores
 
 
-def choose_pairs(run: str, recipe: Recipe, identity_id: str, clip_ids: list[str], hpo_round: int = 1) -> Counter[str]:
+def choose_pairs(run: Run, recipe: Recipe, identity_id: str, clip_ids: list[str], hpo_round: int = 1) -> Counter[str]:
     """Select the preference pairs of a person's HPO round, and return the number of pairs of each kind.
 
     The pairs, and the reasons for any dropped clips or pairs, are written to the run directory. Pairs that are already
@@ -57,20 +57,19 @@ def choose_pairs(run: str, recipe: Recipe, identity_id: str, clip_ids: list[str]
         SelectionError: no pair could be made.
         StorageError: rows cannot be read or written.
     """
-    directory = Run(run)
     name = pairs_uri(identity_id, hpo_round)
-    pairs = directory.read(name, Pair) if directory.has(name) else []
+    pairs = run.read(name, Pair) if run.has(name) else []
     if not pairs:
-        rows = _scored_rows(directory, identity_id)
-        data = training_data(recipe, directory.identity(identity_id), [rows[clip_id] for clip_id in clip_ids])
+        rows = _scored_rows(run, identity_id)
+        data = training_data(recipe, run.identity(identity_id), [rows[clip_id] for clip_id in clip_ids])
         rewards = reward_rows(data.clips, data.selection, recipe.rewards)
-        directory.write(rewards_uri(identity_id, hpo_round), rewards, RewardRow)
-        directory.write(dropped_uri(identity_id, hpo_round), data.selection.dropped, Rejected)
-        directory.write(retention_uri(identity_id, hpo_round), [data.retention], Retention)
+        run.write(rewards_uri(identity_id, hpo_round), rewards, RewardRow)
+        run.write(dropped_uri(identity_id, hpo_round), data.selection.dropped, Rejected)
+        run.write(retention_uri(identity_id, hpo_round), [data.retention], Retention)
         if data.faces:
-            directory.write(faces_uri(identity_id, hpo_round), data.faces, FaceClip)
+            run.write(faces_uri(identity_id, hpo_round), data.faces, FaceClip)
         pairs = data.selection.pairs
-        directory.write(name, pairs, Pair)
+        run.write(name, pairs, Pair)
         if not pairs and (errors := [text for clip in data.clips for text in clip.extra_errors.values()]):
             raise SelectionError(f"no preference pair could be made; {errors[0]}", "then run again")
     if not pairs:
@@ -79,7 +78,7 @@ def choose_pairs(run: str, recipe: Recipe, identity_id: str, clip_ids: list[str]
 
 
 def choose_adapter(
-    run: str,
+    run: Run,
     identity_id: str,
     round_clips: list[str],
     kept: Mapping[int, list[str]],
@@ -101,29 +100,28 @@ def choose_adapter(
     Raises:
         StorageError: rows cannot be read or written.
     """
-    directory = Run(run)
 
     def stored(number: int) -> list[Candidate]:
         name = candidates_uri(identity_id, number)
-        return directory.read(name, Candidate) if directory.has(name) else []
+        return run.read(name, Candidate) if run.has(name) else []
 
     judged = stored(hpo_round)
     if kept and not judged:
-        scored, tolerances = _clip_reader(directory, identity_id, recipe), _tolerances(recipe)
+        scored, tolerances = _clip_reader(run, identity_id, recipe), _tolerances(recipe)
         judged = judge(scored(round_clips), {step: scored(names) for step, names in kept.items()}, tolerances)
     choice = choose(judged, stored(1), starts_from_sft=starts_from_sft, against_base=against_base)
     if choice and not any(candidate.chosen for candidate in judged):
-        directory.write(candidates_uri(identity_id, hpo_round), choice.candidates, Candidate)
+        run.write(candidates_uri(identity_id, hpo_round), choice.candidates, Candidate)
     return choice
 
 
-def is_worse(run: str, identity_id: str, served: list[str], new: list[str], recipe: Recipe | None = None) -> bool:
+def is_worse(run: Run, identity_id: str, served: list[str], new: list[str], recipe: Recipe | None = None) -> bool:
     """Return whether a new adapter validates worse than the served one, given the ids of their scored clips.
 
     Both are compared with the person's current photos. An adapter of which too many clips failed counts as worse.
     Raises StorageError.
     """
-    served_clips, new_clips = map(_clip_reader(Run(run), identity_id, recipe), (served, new))
+    served_clips, new_clips = map(_clip_reader(run, identity_id, recipe), (served, new))
     if judged := candidates.judge_round(served_clips, {1: new_clips}, _tolerances(recipe)):
         return len(judged) == 1 or candidates.is_worse(judged[1], judged[0])
     had_faces, has_faces = (any(c.identity_reward is not None for c in clips) for clips in (served_clips, new_clips))
@@ -150,26 +148,26 @@ def _clip_reader(run: Run, identity_id: str, recipe: Recipe | None) -> Callable[
     return read
 
 
-def served_adapter(run: str, identity_id: str) -> AdapterFile | None:
+def served_adapter(run: Run, identity_id: str) -> AdapterFile | None:
     """Return the finished version that is served for an identity, or None if there is none.
 
     Raises AdapterError or StorageError.
     """
-    served = adapters.served(run, identity_id)
+    served = adapters.served(run.location, identity_id)
     if served is None or adapters.release_of(adapters.read_manifest(served.location)) == adapters.PREVIEW:
         return None
     return revisions.published_file(identity_id, served.sha256)
 
 
-def publish_preview(run: str, identity_id: str, adapter: AdapterFile, manifest: AdapterManifest) -> str | None:
+def publish_preview(run: Run, identity_id: str, adapter: AdapterFile, manifest: AdapterManifest) -> str | None:
     """Publish a preview and return its version. If the identity has a finished version, return None instead."""
-    if revisions.has_finished_version(Run(run), identity_id):
+    if revisions.has_finished_version(run, identity_id):
         return None
-    return adapters.publish(run, identity_id, storage.read_bytes(storage.join(run, adapter.uri)), manifest).version
+    return adapters.publish(run.location, identity_id, storage.read_bytes(run.path(adapter.uri)), manifest).version
 
 
 def publish(
-    run: str,
+    run: Run,
     identity_id: str,
     adapter: AdapterFile,
     manifest: AdapterManifest,
@@ -181,74 +179,75 @@ def publish(
     A further version is promoted unless it is marked as held. If the revision has already published this adapter,
     nothing changes, because an operator may have rolled it back or deleted it since. If an earlier revision has
     published the same weights, as after a second fallback to one SFT adapter, that version keeps its manifest.
+    A pilot's variant changes neither an alias nor an existing version.
 
     Args:
         rounds: the HPO rounds whose pairs the manifest records.
         warnings: see `Revision.warnings`. They are stored now, so that a report has them even if the job is killed.
     """
-    directory = Run(run)
-    revision, version = revisions.read(directory, identity_id), adapter.sha256[:VERSION_LENGTH]
-    if revision.published == version and revisions.has_finished_version(directory, identity_id):
+    revision, version = revisions.read(run, identity_id), adapter.sha256[:VERSION_LENGTH]
+    if revision.published == version and revisions.has_finished_version(run, identity_id):
         return revision
-    pairs = [pair.pair_id for number in rounds for pair in directory.read(pairs_uri(identity_id, number), Pair)]
-    serve = partial(adapters.set_alias, run, identity_id, adapters.DEFAULT_ALIAS, verify_weights=False)
-    has_alias, served = adapters.DEFAULT_ALIAS in adapters.aliases(run, identity_id), served_adapter(run, identity_id)
-    if served and revision.number > 1 and not has_alias:  # gives a rollback its target
+    pairs = [pair.pair_id for number in rounds for pair in run.read(pairs_uri(identity_id, number), Pair)]
+    serve = partial(adapters.set_alias, run.location, identity_id, adapters.DEFAULT_ALIAS, verify_weights=False)
+    has_alias = adapters.DEFAULT_ALIAS in adapters.aliases(run.location, identity_id)
+    served = served_adapter(run, identity_id)
+    is_variant = manifest.release == adapters.PILOT
+    if served and revision.number > 1 and not has_alias and not is_variant:  # gives a rollback its target
         serve(served.sha256[:VERSION_LENGTH])
-    if not _is_finished(run, identity_id, version):
-        weights = storage.read_bytes(directory.path(adapter.uri))
+    earlier = _release(run, identity_id, version)
+    if earlier is None or (earlier in revisions.PROVISIONAL and not is_variant):
+        weights = storage.read_bytes(run.path(adapter.uri))
         manifest = replace(manifest, pairs_sha256=storage.sha256_json(pairs), warnings=list(warnings))
-        adapters.publish(run, identity_id, weights, manifest)
+        adapters.publish(run.location, identity_id, weights, manifest)
     promoted = manifest.release == adapters.FINAL
     alias_names_preview = has_alias and not served
     if promoted and (alias_names_preview or (served and revision.number > 1)):
         serve(version)
     revision = replace(revision, published=version, promoted=promoted, warnings=list(warnings))
-    revisions.write(directory, identity_id, revision)
+    revisions.write(run, identity_id, revision)
     return revision
 
 
-def _is_finished(run: str, identity_id: str, version: str) -> bool:
-    """Return whether this version is published, intact and not a preview."""
+def _release(run: Run, identity_id: str, version: str) -> str | None:
+    """Return a version's `release`, or None unless it is published and intact."""
     try:
-        return (
-            adapters.release_of(adapters.verify(storage.join(folder_of(run, identity_id), version))) != adapters.PREVIEW
-        )
+        return adapters.release_of(adapters.verify(storage.join(folder_of(run.location, identity_id), version)))
     except AdapterError:
-        return False
+        return None
 
 
-def add_metrics(run: str, identity_id: str, adapter: AdapterFile, method: str, clip_ids: list[str]) -> None:
+def add_metrics(run: Run, identity_id: str, adapter: AdapterFile, method: str, clip_ids: list[str]) -> None:
     """Summarise the metrics of a published adapter's evaluation clips in its manifest, unless it has been deleted.
 
     Args:
         method: "sft" or "hpo", which selects the adapter's clips among `clip_ids`.
     """
     metrics = table.summary(_metric_rows(run, identity_id, clip_ids), identity_id, method)
-    for published in adapters.list_versions(run, identity_id):
+    for published in adapters.list_versions(run.location, identity_id):
         if published.sha256 == adapter.sha256:
             adapters.add_metrics(published, metrics)
 
 
-def reward_changes(run: str, identity_id: str, clip_ids: list[str]) -> list[str]:
+def reward_changes(run: Run, identity_id: str, clip_ids: list[str]) -> list[str]:
     """Describe each extra reward before and after HPO on these evaluation clips. Raises StorageError."""
     return extra_rewards.describe_changes(_metric_rows(run, identity_id, clip_ids))
 
 
-def _metric_rows(run: str, identity_id: str, clip_ids: list[str]) -> list[MetricRow]:
-    rows = best(Run(run).read_parts(f"evaluation/{identity_id}", MetricRow, without=("video_features",)))
+def _metric_rows(run: Run, identity_id: str, clip_ids: list[str]) -> list[MetricRow]:
+    rows = best(run.read_parts(f"evaluation/{identity_id}", MetricRow, without=("video_features",)))
     return [rows[clip_id] for clip_id in clip_ids if clip_id in rows]
 
 
-def adapter_file(run: str, uri: str) -> AdapterFile:
+def adapter_file(run: Run, uri: str) -> AdapterFile:
     """Return an adapter's URI together with its SHA-256. Raises StorageError."""
-    return AdapterFile(uri, storage.sha256_bytes(storage.read_bytes(storage.join(run, uri))))
+    return AdapterFile(run.stored_name(uri), storage.sha256_bytes(storage.read_bytes(run.path(uri))))
 
 
-def kept_adapters(run: str, identity_id: str, stage: str, every: int) -> dict[int, AdapterFile]:
+def kept_adapters(run: Run, identity_id: str, stage: str, every: int) -> dict[int, AdapterFile]:
     """Return the adapters that a stage saved at multiples of `every` steps, by step. Raises StorageError."""
     folder, kept = training_uri(identity_id, stage, "steps"), {}
-    for file in storage.list_files(storage.join(run, folder), ".safetensors"):
+    for file in storage.list_files(run.path(folder), ".safetensors"):
         name = file.rsplit("/", 1)[-1]
         step = int(name.removesuffix(".safetensors").removeprefix("step-"))
         if step % every == 0:

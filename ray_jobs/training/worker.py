@@ -156,7 +156,7 @@ class TrainingWorker:
     def _curves(self, task: Training) -> Curves:
         """Return the loggers (such as TensorBoard) for the task's training curves. They write only on rank 0."""
         settings = self.recipe.training
-        name = f"{task.identity_id}/{task.folder}"
+        name = self.run.stored_name(task.uri("")).removeprefix("training/").rstrip("/")  # such as ada/hpo-2
         place = storage.join(settings.folder, name) if settings.folder else self._path(task, "logs")
         names = settings.loggers if self.engine.rank == 0 else []
         # Deleting a person does not reach images outside the run directory.

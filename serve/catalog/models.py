@@ -58,8 +58,9 @@ class Model(BaseModel):
     versions: list[str] = Field([], description="The adapter's versions, from oldest to newest.")
     releases: dict[str, str] = Field(
         {},
-        description="The kind of each version: `final`, `preview` (published after SFT, while training continues) or "
-        "`held` (not promoted, because it validated worse than the served version).",
+        description="The kind of each version: `final`, `preview` (published after SFT, while training continues), "
+        "`held` (not promoted, because it validated worse than the served version) or `pilot` (a trial of other "
+        "settings).",
     )
     default_version: str | None = Field(
         None,

@@ -71,7 +71,7 @@ class JobWithoutRay(Job):
         return [self.person]
 
     def call(self, function, *arguments, **keywords):
-        return function(self.run.location, *arguments, **keywords)
+        return function(self.run, *arguments, **keywords)
 
     def train_here(self, trainings, on_progress, on_end):
         for training in trainings:

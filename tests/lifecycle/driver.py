@@ -97,9 +97,9 @@ class Driver:
         keep(self.run, [ScoredClip(**vars(replace(clip, video_uri=clip_file(clip, ".mp4")))) for clip in clips])
 
     def _publish(self, row: ManifestRow) -> None:
-        adapter = short_tasks.adapter_file(self.run.location, training_uri(row.id, "sft", adapters.WEIGHTS_NAME))
+        adapter = short_tasks.adapter_file(self.run, training_uri(row.id, "sft", adapters.WEIGHTS_NAME))
         manifest = adapters.AdapterManifest(BASE_SHA256, "recipe", 1, 1, owner=row.owner, consent=row.consent or "")
-        version = short_tasks.publish(self.run.location, row.id, adapter, manifest, range(0)).published
+        version = short_tasks.publish(self.run, row.id, adapter, manifest, range(0)).published
         self.published[row.id] = version
         self.accounts.published(row.id, version, 1, promoted=True)
         self.accounts.done(row.id)

@@ -15,6 +15,7 @@ from magicid.method.candidates import (
     needs_another_round,
     not_learnt,
 )
+from magicid.runs.directory import Run
 from magicid.schema import TRAINED_CLIP, Candidate, ScoredClip, from_row
 from ray_jobs.steps import short_tasks
 
@@ -83,7 +84,7 @@ def test_failures_of_one_checkpoint_leave_another_at_least_four_clips() -> None:
 def test_a_further_version_is_not_promoted_on_one_clip_of_six(scored, is_held_back, monkeypatch, tmp_path) -> None:
     rewards = {"served": [(0.5, 2.0)] * 6, "new": [(0.7, 2.0)] * scored + [(None, None)] * (6 - scored)}
     monkeypatch.setattr(short_tasks, "_clip_reader", lambda *_: lambda ids: clips(ids[0], *rewards[ids[0]]))
-    assert short_tasks.is_worse(str(tmp_path), "ada", ["served"], ["new"]) is is_held_back
+    assert short_tasks.is_worse(Run(str(tmp_path)), "ada", ["served"], ["new"]) is is_held_back
 
 
 def test_adapters_without_a_clip_in_common_are_judged_by_those_they_have() -> None:

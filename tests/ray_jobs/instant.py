@@ -100,6 +100,7 @@ def start(
     rejected_photos: MagicIDError | None = None,
     report: Callable[[Accounts], str] = lambda _: "",
     serve_gpus: int | None = None,
+    drive: Callable[[customize.Driver], object] = customize._drive,
 ) -> Outcome:
     """Start or resume a run.
 
@@ -110,6 +111,7 @@ def start(
         rejected_photos: the error with which every photo check fails, if any.
         report: writes the final report.
         serve_gpus: how many of the GPUs Ray Serve holds. None means that it does not run.
+        drive: the job to run.
     """
     run_recipe, run, outcome, at = run_recipe or settings(), Run(str(out)), Outcome(), dict(at or {})
     progress = Accounts.progress
@@ -166,13 +168,13 @@ def start(
 
     def call(job: Job, function: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
         if function is short_tasks.choose_pairs:
-            run.write(pairs_uri(arguments[1], arguments[3]), [], Pair)
+            job.run.write(pairs_uri(arguments[1], arguments[3]), [], Pair)
             return Counter(P_still=1)
         if function in (short_tasks.publish, short_tasks.publish_preview):
             outcome.events.append(function.__name__)
         if function is short_tasks.publish:
             outcome.published.append(arguments[0])
-        return function(run.location, *arguments, **keywords)
+        return function(job.run, *arguments, **keywords)
 
     def end(accounts: Accounts, *_: Any) -> int:
         outcome.rejected = accounts.rejected
@@ -194,7 +196,7 @@ def start(
                 (customize.ray.util, "list_named_actors", lambda **_: [{"namespace": namespace}]),
             ):  # fmt: skip
                 stack.enter_context(patch.object(owner, name, stand_in))
-            customize._drive(run_recipe, run, people, Display(Console(file=io.StringIO())), lease)
+            drive(customize.Driver(run_recipe, run, people, Display(Console(file=io.StringIO())), lease))
     finally:
         lease.release()
         outcome.records = ledger.read(run)

@@ -92,9 +92,9 @@ def test_the_best_adapter_is_chosen_by_its_clips_and_the_choice_is_kept(tmp_path
 
     rows = [clip("sft", "V_t", [0.6, 0.8]), clip("25", "candidate", [0.8, 0.6]), clip("50", "candidate", [0.0, 1.0])]
     run.append("scored/ada", rows, ScoredClip)
-    chosen = choose_adapter(run.location, "ada", ["sft"], {25: ["25"], 50: ["50", "not made"]})
+    chosen = choose_adapter(run, "ada", ["sft"], {25: ["25"], 50: ["50", "not made"]})
     assert chosen is not None
     assert (chosen.best.step, round(chosen.best.likeness, 2)) == (25, 0.8)
     kept = run.read(candidates_uri("ada"), Candidate)
     assert [(row.step, row.chosen) for row in kept] == [(0, False), (25, True), (50, False)]
-    assert choose_adapter(run.location, "ada", ["sft"], {50: ["50"]}) == chosen
+    assert choose_adapter(run, "ada", ["sft"], {50: ["50"]}) == chosen

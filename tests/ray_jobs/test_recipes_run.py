@@ -137,7 +137,7 @@ def test_a_production_recipe_runs_on_a_tiny_folder(name: str, tmp_path: Path) ->
     assert -1 <= logs[-1][-1]["likeness"] <= 1
     # In the first step, the adapter equals its reference, so only the motion guidance can give a hold loss.
     assert [log[0]["held"] > 0 for log in logs] == [name != "hunyuan-paper"] * len(logs)
-    kept = kept_adapters(run.location, ada.identity_id, "hpo", 1)
+    kept = kept_adapters(run, ada.identity_id, "hpo", 1)
     assert list(kept) == ([] if name == "wan22-480p" else [1])  # one expert alone cannot generate a clip
     for adapter in kept.values():
         (tried,) = through(generate, candidate_clips(recipe, base, prompts, ada, adapter, 3))

@@ -24,7 +24,7 @@ def test_pairs_and_both_fronts_are_kept_in_the_run(tmp_path: Path) -> None:
     stands = replace(clip, clip_id="stands", motion_reward=0.5, semantics_reward=2.0, still_uri=None)
     run.write("scored/ada/part-1.parquet", [clip, stands], ScoredClip)
 
-    assert choose_pairs(run.location, settings, "ada", ["moves", "stands"]) == {"P_id": 0, "P_dy": 0, "P_still": 1}
+    assert choose_pairs(run, settings, "ada", ["moves", "stands"]) == {"P_id": 0, "P_dy": 0, "P_still": 1}
     (pair,) = run.read("pairs/ada.parquet", Pair)
     assert (pair.winner_id, pair.loser_id, pair.loser_latents_uri) == ("moves", "moves-still", "s")
     rows = {row.clip_id: row for row in run.read("rewards/ada.parquet", RewardRow)}
@@ -35,4 +35,4 @@ def test_pairs_and_both_fronts_are_kept_in_the_run(tmp_path: Path) -> None:
     run.write("scored/bob/part-1.parquet", [replace(stands, clip_id="other", identity_id="bob")], ScoredClip)
     run.write("identities/bob/identity.parquet", [Identity("bob", "t", ["1.png"], references=[[1.0, 0.0]])], Identity)
     with pytest.raises(SelectionError, match="no preference pair"):
-        choose_pairs(run.location, settings, "bob", ["other"])
+        choose_pairs(run, settings, "bob", ["other"])

@@ -187,7 +187,7 @@ def test_competing_still_copies_get_their_own_score(run, settings):
 def test_a_reward_that_fails_on_every_clip_stops_the_person_with_its_error(run, settings):
     rows.keep(run, [rated("a", 0.9, None, still_uri="a.still"), rated("b", 0.5, None, still_uri="b.still")])
     with pytest.raises(SelectionError, match="it broke"):
-        short_tasks.choose_pairs(run.location, settings, "ann", ["a", "b"])
+        short_tasks.choose_pairs(run, settings, "ann", ["a", "b"])
 
 
 @pytest.mark.parametrize(("scores", "step"), [((0.5, 0.45), 2), ((0.5, 0.3), 1), ((0.3, 0.3), 0), ((0.5, None), 1)])
@@ -237,7 +237,7 @@ def test_the_endpoint_offers_enrolment_only_if_its_job_may_import_the_reward(run
 @pytest.fixture
 def report_without_import(run, settings, allowed):
     rows.keep(run, [rated("a", 0.9, 7.77), rated("b", 0.5, 3.33)])
-    short_tasks.choose_pairs(run.location, settings, "ann", ["a", "b"])
+    short_tasks.choose_pairs(run, settings, "ann", ["a", "b"])
     start = Candidate(0, 0.5, 1.0, extra={NAME: 1.11})
     run.write(candidates_uri("ann", 2), [start, replace(start, step=5, chosen=True, extra={NAME: 2.22})], Candidate)
     allowed.clear()

@@ -74,15 +74,15 @@ def run(settings, tmp_path, monkeypatch):
 def test_selection_validation_and_the_report_compare_with_each_persons_photos(run, settings):
     assert run.recipe() == settings
     for person, expected, is_worse in (("ann", [200, 200, 150, 100], True), ("bob", [200, 50, 100, 150], False)):
-        counts = short_tasks.choose_pairs(run.location, settings, person, ["photo", "base", "dark", "light"])
+        counts = short_tasks.choose_pairs(run, settings, person, ["photo", "base", "dark", "light"])
         assert counts["P_reward:shade"] == 1
         assert [row.extra["shade"] for row in run.read(rewards_uri(person), RewardRow)] == expected
-        assert short_tasks.is_worse(run.location, person, ["dark"], ["checked"], settings) == is_worse
+        assert short_tasks.is_worse(run, person, ["dark"], ["checked"], settings) == is_worse
     (shared,) = run.read_parts("scored/_shared", ScoredClip)
     assert shared.extra_rewards == {}, "a row that outlives a deletion holds nothing about a person"
     change = "shade 100 before HPO, 150 after; higher in 1 of 1 clips"
-    assert short_tasks.reward_changes(run.location, "ann", ["sft", "hpo"]) == [change]
-    assert "150 after HPO; no matching" in short_tasks.reward_changes(run.location, "ann", ["hpo"])[0]
+    assert short_tasks.reward_changes(run, "ann", ["sft", "hpo"]) == [change]
+    assert "150 after HPO; no matching" in short_tasks.reward_changes(run, "ann", ["hpo"])[0]
     page = build_report(run)
     for text in (change, "0 Pareto, 0 still-copy, 1 by shade", "the reward shade ranks 1 pair"):
         assert text in page

@@ -87,10 +87,10 @@ def test_steps_and_checkpoints_have_separate_time_limits(
 
 def test_intermediate_adapters_are_saved(worker: TrainingWorker) -> None:
     worker.train(HPO, ignore_progress)
-    kept = kept_adapters(worker.run.location, "ada", "hpo", 1)
+    kept = kept_adapters(worker.run, "ada", "hpo", 1)
     assert sorted(kept) == [1, 2, 3], "the last one has a file of its own"
     assert len({adapter.sha256 for adapter in kept.values()}) == 3
-    assert list(kept_adapters(worker.run.location, "ada", "hpo", 2)) == [2]
+    assert list(kept_adapters(worker.run, "ada", "hpo", 2)) == [2]
 
 
 def test_a_further_round_starts_from_the_given_adapter_which_is_also_its_reference(worker: TrainingWorker) -> None:
