@@ -6,10 +6,11 @@ import inspect
 import json
 import math
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from importlib import import_module
 from pathlib import Path
-from typing import Annotated, Any, Literal, Union, get_args, get_origin
+from typing import Annotated, Any, Literal, NamedTuple, Union, get_args, get_origin
 from unittest import mock
 
 import typer
@@ -45,6 +46,8 @@ COMMON_KEYS = (
 )  # fmt: skip
 SHOWN_RECIPES = ("wan-480p", "demo")
 LONGEST_VALUE = 50  # characters; a longer value, such as a list of prompts, would fill its narrow column
+POOLS = ("generator", "identity", "motion", "semantics")  # the sections of `resources` that have the same keys
+_OVERRIDES_HELP = re.compile(r"\s*Override any recipe key with --section.key=value\.".replace(" ", r"\s+"))
 _GENERATED_TABLE = re.compile(r"(<!-- generated: ([\w-]+) -->\n).*?(<!-- end -->)", re.S)
 
 
@@ -63,7 +66,25 @@ def page(title: str, *blocks: str) -> str:
     return "\n\n".join(block.strip() for block in (f"# {title}", NOTICE, *blocks) if block) + "\n"
 
 
+def shared_rows(rows: Iterable[tuple[str, ...]]) -> list[tuple[str, ...]]:
+    """Return the rows that several tables have. Of those with the same first cell, only the most frequent counts."""
+    by_name: dict[str, tuple[str, ...]] = {}
+    for row, count in Counter(rows).most_common():
+        if count > 1:
+            by_name.setdefault(row[0], row)
+    return sorted(by_name.values())
+
+
 # ---- command line ------------------------------------------------------------------------------------------------
+
+
+class Command(NamedTuple):
+    """A command's help. `usage` lists its arguments, and `rows` holds the name and the meaning of each."""
+
+    name: str
+    description: str
+    usage: list[str]
+    rows: list[tuple[str, ...]]
 
 
 def cli_page() -> str:
@@ -71,51 +92,63 @@ def cli_page() -> str:
     from magicid.cli.exit_codes import EXIT_CODES
     from serve import local
 
-    blocks = []
+    commands = []
     # Typer returns a group of commands here, but annotates it as a single command.
     for name, command in sorted(typer.main.get_command(app).commands.items()):  # type: ignore[attr-defined]
         if name == "serve":
-            blocks += _argparse_command("magicid serve", local.parser())
-        elif name in programs.PROGRAMS:  # these pass their arguments on to a program with its own parser
-            blocks += _command(f"magicid {name}", typer.main.get_command(import_module(programs.PROGRAMS[name][0]).app))
-        else:
-            blocks += _command(f"magicid {name}", command)
-    introduction = (
-        "Every command prints its options with `--help`. Commands that take `--recipe` also accept any "
-        "[recipe key](recipe.md) as `--section.key=value`."
-    )
-    return page("Command line", introduction, "## Exit codes", table(["Code", "Meaning"], EXIT_CODES.items()), *blocks)
+            commands.append(_argparse_command("magicid serve", local.parser()))
+            continue
+        if name in programs.PROGRAMS:  # these pass their arguments on to a program with its own parser
+            command = typer.main.get_command(import_module(programs.PROGRAMS[name][0]).app)
+        commands += _commands(f"magicid {name}", command)
+    heads, shared = ["Argument", "Meaning"], shared_rows(row for command in commands for row in command.rows)
+    blocks = [
+        "Optional arguments are in brackets, with their defaults. `--section.key=value` overrides any "
+        "[recipe key](recipe.md).",
+        "## Exit codes",
+        table(["Code", "Meaning"], EXIT_CODES.items()),
+        "## Common arguments",
+        "These descriptions apply unless a command has its own.",
+        table(heads, shared),
+    ]
+    for name, description, usage, rows in commands:
+        own_rows = [row for row in rows if row not in shared]
+        blocks += [f"{'#' * len(name.split())} {name}", f"Arguments: `{' '.join(usage)}`" if usage else ""]
+        blocks += [description, table(heads, own_rows) if own_rows else ""]
+    return page("Command line", *blocks)
 
 
-def _command(name: str, command: Any) -> Iterator[str]:
-    yield f"{'#' * len(name.split())} {name}"
-    yield prose(command.help)
-    rows = []
+def _commands(name: str, command: Any) -> Iterator[Command]:
+    """Yield a Typer command and its subcommands."""
+    description, takes_overrides = _OVERRIDES_HELP.subn("", prose(command.help))
+    own = Command(name, description, [], [])
     for parameter in command.params:
         is_argument = parameter.param_type_name == "argument"
-        names = parameter.name.upper() if is_argument else ", ".join([*parameter.opts, *parameter.secondary_opts])
-        has_default = parameter.default not in (None, "", [], ()) and parameter.default is not False
-        default = "required" if parameter.required else f"`{parameter.default}`" if has_default else ""
+        names = parameter.name.upper() if is_argument else "/".join([*parameter.opts, *parameter.secondary_opts])
         if not getattr(parameter, "hidden", False) and "completion" not in names:
-            rows.append([f"`{names}`", default, prose(parameter.help)])
-    if rows:
-        yield table(["Argument", "Default", "Meaning"], rows)
+            own.usage.append(names if parameter.required else _optional(names, parameter.default))
+            own.rows.append((f"`{names}`", prose(parameter.help)))
+    if takes_overrides:
+        own.usage.append("[--section.key=value]")
+    yield own
     for child_name, child in sorted(getattr(command, "commands", {}).items()):
-        yield from _command(f"{name} {child_name}", child)
+        yield from _commands(f"{name} {child_name}", child)
 
 
-def _argparse_command(name: str, parser: Any) -> list[str]:
-    rows = [
-        [
-            f"`{', '.join(action.option_strings) or action.dest.upper()}`",
-            f"`{action.default}`" if action.default else "",
-            prose(action.help),
-        ]
-        for action in parser._actions
-        if action.dest != "help"
-    ]
-    settings = "The [server settings](server-settings.md) follow as `key=value`."
-    return [f"## {name}", prose(parser.description), settings, table(["Argument", "Default", "Meaning"], rows)]
+def _argparse_command(name: str, parser: Any) -> Command:
+    command = Command(name, prose(parser.description), [], [])
+    for action in parser._actions:
+        if action.dest != "help":
+            names = "/".join(action.option_strings) or action.dest.upper()
+            command.usage.append(_optional(names, action.default))
+            command.rows.append((f"`{names}`", prose(action.help)))
+    return command
+
+
+def _optional(names: str, default: object) -> str:
+    if default is True:
+        return f"[{names} (on by default)]"
+    return f"[{names}]" if default is False or default in (None, "", [], ()) else f"[{names}={default}]"
 
 
 # ---- recipe keys and server settings -----------------------------------------------------------------------------
@@ -137,29 +170,44 @@ def _recipe_rows() -> dict[str, list[str]]:
     for key, field in _fields(recipes.Recipe):
         default = "the model's" if key in video_model_defaults else _default(field)
         values = [_shipped_value(recipe[key], default) for recipe in shipped]
-        rows[key] = [f"`{key}`", default, *values, f"{prose(field.description)} Values: {_values(field)}."]
-    return rows
+        meaning = prose(field.description)
+        if field.annotation not in (str, bool) or field.json_schema_extra:  # Otherwise the default shows the type.
+            meaning += f" Values: {_values(field)}."
+        rows[key] = [f"`{key}`", default, *values, meaning]
+    return _with_merged_pools(rows)
 
 
 def _shipped_value(as_json: str, default: str) -> str:
     cell = "not given" if as_json == "null" else f"`{as_json}`"
-    if len(as_json) > LONGEST_VALUE:
-        return "the default" if cell == default else "a long value"
-    return cell
+    if cell == default:
+        return ""
+    return "a long value" if len(as_json) > LONGEST_VALUE else cell
+
+
+def _with_merged_pools(rows: dict[str, list[str]]) -> dict[str, list[str]]:
+    """Replace the pools' rows with one row for each of their keys, which lists the pools' shipped values in order."""
+    merged, prefix = dict(rows), f"resources.{POOLS[0]}."
+    for name in [key.removeprefix(prefix) for key in rows if key.startswith(prefix)]:
+        _, defaults, *shipped, meanings = zip(*(merged.pop(f"resources.{pool}.{name}") for pool in POOLS))
+        values = [", ".join(cell or defaults[0] for cell in cells) if any(cells) else "" for cells in shipped]
+        merged[f"resources.POOL.{name}"] = [f"`resources.POOL.{name}`", defaults[0], *values, meanings[0]]
+    return merged
 
 
 def recipe_page() -> str:
     rows, heads = _recipe_rows(), ["Key", "Default", *SHOWN_RECIPES, "Meaning"]
-    blocks = ["## Common keys", table(heads, [rows[key] for key in COMMON_KEYS])]
+    blocks = ["## Common keys", ", ".join(f"[`{key}`](#{key.partition('.')[0]})" for key in COMMON_KEYS)]
     for section, field in recipes.Recipe.model_fields.items():
         if _is_model(field.annotation):
             own_rows = [row for key, row in rows.items() if key.startswith(f"{section}.")]
             blocks += [f"## {section}", prose(field.annotation.__doc__), table(heads, own_rows)]
+            if section == "resources":
+                blocks.append(f"`POOL` is one of {_choices(POOLS)}. The shipped values are listed in that order.")
     introduction = (
         "A default applies only if neither your recipe nor one that it extends sets the key, so the tables also show "
-        "the values of two [shipped recipes](../recipes.md). `magicid recipes wan22-5b` prints any recipe's values, "
-        "including long ones. At the top level, `name` names the recipe in messages and results, and `extends` names "
-        "a shipped recipe to start from."
+        "where two [shipped recipes](../recipes.md) differ from it. `magicid recipes wan22-5b` prints any recipe's "
+        "values, including long ones. At the top level, `name` names the recipe in messages and results, and `extends` "
+        "names a shipped recipe to start from."
     )
     return page("Recipe keys", introduction, *blocks)
 
@@ -234,15 +282,7 @@ def http_page() -> str:
 
     with mock.patch("serve.api.Context"):  # the OpenAPI document needs no database or model
         document = create_api(ServeSettings(), mock.Mock()).openapi()
-    blocks = ["## Routes"]
-    for path, operations in document["paths"].items():
-        for method, operation in operations.items():
-            blocks += [f"### {method.upper()} {path}", prose(operation.get("description")), _bodies(operation)]
-            rows = [
-                [f"`{item['name']}`", item["in"], _schema_type(item["schema"]), prose(item.get("description"))]
-                for item in operation.get("parameters", ())
-            ]
-            blocks.append(table(["Parameter", "In", "Type", "Meaning"], rows) if rows else "")
+    blocks = [*_routes(document["paths"])]
     errors = [[status, f"`{code}`", prose(meaning)] for code, (status, meaning) in ERROR_CODES.items()]
     blocks += ["## Error codes", "A failed request returns one of these codes in `error.code`."]
     blocks += [table(["Status", "Code", "Meaning"], sorted(errors))]
@@ -250,22 +290,57 @@ def http_page() -> str:
         "A video that fails after it was accepted has the status `failed` and one of these codes in `error.code`."
     ]
     blocks += [table(["Code", "Meaning"], [[f"`{code}`", prose(text)] for code, text in VIDEO_ERRORS.items()])]
-    blocks.append("## Objects")
-    for name, schema in sorted(document["components"]["schemas"].items()):
-        rows = [
-            [f"`{key}`", _schema_type(field), prose(field.get("description"))]
-            for key, field in schema.get("properties", {}).items()
-        ]
-        blocks += [
-            f"### {name}",
-            prose(schema.get("description")),
-            table(["Field", "Type", "Meaning"], rows) if rows else "",
-        ]
+    blocks += _objects(document["components"]["schemas"])
     introduction = (
         "Send the API key as `Authorization: Bearer KEY`. The endpoint serves the same description at `/openapi.json`. "
         "[Serving](../serving.md) has examples."
     )
     return page("HTTP API", introduction, *blocks)
+
+
+def _routes(paths: Mapping[str, Any]) -> Iterator[str]:
+    routes = {f"{method.upper()} {path}": route for path, own in paths.items() for method, route in own.items()}
+    heads = ["Parameter", "In", "Type", "Meaning"]
+    shared = shared_rows(row for route in routes.values() for row in _parameters(route))
+    yield from ("## Common parameters", "These descriptions apply unless a route has its own.", table(heads, shared))
+    yield "## Routes"
+    for title, route in routes.items():
+        rows = _parameters(route)
+        yield from (f"### {title}", prose(route.get("description")), _bodies(route))
+        # The title already names the parameters in the path.
+        if names := [row[0] for row in rows if row in shared and row[1] != "path"]:
+            yield f"[Common parameters](#common-parameters): {', '.join(names)}."
+        if own_rows := [row for row in rows if row not in shared]:
+            yield table(heads, own_rows)
+
+
+def _parameters(route: Mapping[str, Any]) -> list[tuple[str, ...]]:
+    return [
+        (f"`{item['name']}`", item["in"], _schema_type(item["schema"]), prose(item.get("description")))
+        for item in route.get("parameters", ())
+    ]
+
+
+def _objects(schemas: Mapping[str, Any]) -> Iterator[str]:
+    """Describe each object, and refer to an earlier one for the fields that both have."""
+    yield "## Objects"
+    earlier: dict[str, dict[str, Any]] = {}
+    for name, schema in sorted(schemas.items()):
+        yield from (f"### {name}", prose(schema.get("description")))
+        if name.removesuffix("Form") in earlier:  # A form's description names the object whose fields it has.
+            continue
+        fields = dict(schema.get("properties", {}))
+        for other, other_fields in earlier.items():
+            same = [key for key in fields if fields[key] == other_fields.get(key) and "const" not in fields[key]]
+            if len(same) > 1:
+                yield f"These fields are as in [{other}](#{other.lower()}): {_choices(same)}."
+                fields = {key: field for key, field in fields.items() if key not in same}
+        earlier[name] = fields
+        if "const" in fields.get("object", {}):
+            yield f"`object` is always `{fields.pop('object')['const']}`."
+        if fields:
+            rows = [[f"`{key}`", _schema_type(field), prose(field.get("description"))] for key, field in fields.items()]
+            yield table(["Field", "Type", "Meaning"], rows)
 
 
 def _bodies(operation: dict[str, Any]) -> str:
@@ -290,7 +365,7 @@ def _schema_type(schema: dict[str, Any]) -> str:
         items = _schema_type(schema["items"])
         return f"list of ({items})" if "anyOf" in schema["items"] else f"list of {items}"
     if "minimum" in schema and "maximum" in schema:
-        return f"{schema['type']} from {schema['minimum']:.15g} to {schema['maximum']:.15g}"
+        return f"{schema['type']} from {schema['minimum']:.16g} to {schema['maximum']:.16g}"
     return str(schema.get("type", "any"))
 
 

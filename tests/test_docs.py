@@ -128,15 +128,41 @@ def test_the_generated_pages_are_up_to_date() -> None:
 
 @pytest.mark.parametrize("name", ["cli", "server-settings", "http-api", "metrics"])
 def test_every_row_of_the_reference_has_a_description(name: str) -> None:
-    assert re.findall(r"^\| (.*?) \|.* \|  \|$", PAGES[f"docs/reference/{name}.md"], re.M) == []
+    assert re.findall(r"^\| (.*) \|  \|$", PAGES[f"docs/reference/{name}.md"], re.M) == []
 
 
 def test_the_recipe_reference_describes_every_key_beside_its_shipped_values() -> None:
     page = PAGES["docs/reference/recipe.md"]
-    assert [key for key in recipe.known_keys() if "." in key and f"\n| `{key}" not in page] == []
-    assert "| Values:" not in page, "a key has no description"
+    pool = rf"(?<=^resources\.)({'|'.join(generate.POOLS)})\b"
+    keys = {re.sub(pool, "POOL", key) for key in recipe.known_keys() if "." in key}
+    assert [key for key in keys if f"\n| `{key}" not in page] == []
+    assert set(generate.COMMON_KEYS) <= keys
+    assert not re.search(r"\| Values:|\|  \|$", page, re.M), "a key has no description"
     wan, demo = (recipe.load(name).sft.steps for name in ("wan-480p", "demo"))
-    assert f"| `sft.steps` | `1000` | `{wan}` | `{demo}` |" in page.partition("\n## backbone")[0]
+    assert f"| `sft.steps` | `1000` | `{wan}` | `{demo}` |" in page
+
+
+def test_the_request_fields_are_described_once() -> None:
+    page = PAGES["docs/reference/http-api.md"]
+    assert page.count("A description of the video.") == 1
+    extension = page.partition("### ExtendVideo\n")[2].partition("###")[0]
+    assert "as in [CreateVideo](#createvideo)" in extension
+    assert "`prompt`" in extension
+    assert "\n| `video` |" in extension
+    assert "`input_reference`" not in extension
+
+
+def test_a_shared_argument_has_one_meaning() -> None:
+    rows = [("--out", "a file")] * 2 + [("--out", "a run")] * 3 + [("--seed", "the seed")]
+    assert generate.shared_rows(rows) == [("--out", "a run")]
+
+
+def test_every_page_that_the_source_names_exists() -> None:
+    folders = ("magicid", "ray_jobs", "serve", "cluster", "examples", "benchmarks")
+    files = [file for name in folders for file in (ROOT / name).rglob("*") if file.suffix in (".py", ".toml", ".yaml")]
+    named = {name for file in files for name in re.findall(r"(?<![\w/])docs/[\w/-]+\.\w+", file.read_text())}
+    assert "docs/runbook.md" in named
+    assert [name for name in named if not (ROOT / name).exists()] == []
 
 
 def test_every_shipped_recipe_is_listed_with_its_clip_size() -> None:
