@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import logging
-import re
-import unicodedata
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -13,9 +11,9 @@ from magicid import storage
 from magicid.backbones.prompt_length import prompt_length
 from magicid.clips.prompts import TOKEN, for_class, with_splits
 from magicid.errors import BackboneError, ManifestError, RecipeError, StorageError
+from magicid.people.lists._prompt_lines import normalized, prompt_lines
 from magicid.people.lists.columns import UNSEEN, Columns, plain_name
-from magicid.people.lists.tables import is_table, parse_table
-from magicid.people.lists.text import open_text
+from magicid.people.lists.tables import parse_table
 from magicid.people.person_words import PERSON
 from magicid.people.text_check import TextFinding, check_text, merged_warnings
 from magicid.recipe import Prompts, Recipe
@@ -28,7 +26,6 @@ _SPLITS = {
     **dict.fromkeys(["training", "train"], "training"),
     **dict.fromkeys(["heldout", "held_out", "test", "eval", "evaluation", "val", "validation"], "heldout"),
 }
-_LIST_MARKER = re.compile(r"^([-*•]|\d+[.)]) ")
 _log = logging.getLogger(__name__)
 
 
@@ -116,27 +113,15 @@ def parse_prompts(
 def _read_entries(content: bytes, name: str) -> Iterator[_Entry]:
     """Yield the prompts of a table, or of a text file with one prompt per line."""
     columns = _PromptColumns(name)
-    if name.lower().endswith(".txt") or not is_table(name):
-        with open_text(content, name) as file:
-            lines = [(number, line.strip()) for number, line in enumerate(file, start=1) if _normalized(line)]
-        if not (lines and columns.is_header(lines[0][1].split("\t"))):  # Excel also saves tables as `.txt`.
-            yield from (_Entry(f"line {number}", _normalized(line)) for number, line in lines if line[0] != "#")
-            return
+    if (lines := prompt_lines(content, columns)) is not None:
+        yield from (_Entry(f"line {number}", line) for number, line in lines)
+        return
     for number, record in parse_table(content, columns):
         text = record.get("prompt") or ""
         if not isinstance(text, str):
             raise ManifestError(f"{name} row {number}: the prompt is not a text", "write one prompt per row")
         if UNSEEN not in record:  # A spreadsheet's hidden rows are left out, as in a manifest.
-            yield _Entry(f"row {number}", _normalized(text), plain_name(str(record.get("split") or "")))
-
-
-def _normalized(text: str) -> str:
-    """Remove what editors add to a prompt."""
-    text = " ".join(re.sub("[\ufeff\u200b\x1a]", "", unicodedata.normalize("NFC", text)).split())
-    text = _LIST_MARKER.sub("", text)
-    if quoted := re.fullmatch(r'"((?:[^"]|"")*)"', text):
-        text = quoted[1].replace('""', '"')
-    return text
+            yield _Entry(f"row {number}", normalized(text), plain_name(str(record.get("split") or "")))
 
 
 def _corrected(entries: list[_Entry]) -> list[_Entry]:

@@ -53,10 +53,13 @@ class Columns:
     needed: tuple[str, ...] = NEEDED
     help = HELP
     row_noun = "person"  # what a row describes, for messages
+    # Whether unknown Parquet columns are read too, and a row with too many cells is marked UNSEEN instead of raising.
+    _reads_everything = False
 
     def __init__(self, shown: str) -> None:
         self.shown = shown
         self.hidden: set[int] = set()  # indices of the sheet's hidden columns
+        self._line = 0  # the line on which the latest record ends; 0 in JSON and Parquet
         self._header_names: dict[str, str | None] = {}
         self._ignored_cells: list[str] = []  # descriptions of cell contents that were ignored
 
