@@ -8,6 +8,7 @@ import sys
 import typer
 
 from magicid.cli import (
+    _verdicts,
     adapters,
     backup,
     captions,
@@ -60,6 +61,7 @@ backup.register(app)
 generate.register(app)
 plan.register(app)
 runs.register(app)
+app.command()(_verdicts.verdicts)
 app.add_typer(adapters.app, name="adapters")
 evaluation.register(app)
 study.register(app)

@@ -13,6 +13,7 @@ from magicid import adapters, storage
 from magicid.errors import IdentityError, MagicIDError
 from magicid.evaluation import verified
 from magicid.operations import revisions
+from magicid.operations._all_verdicts import assess_everyone
 from magicid.operations.verdict import Assessor, State, Verdict
 from magicid.people import permission
 from magicid.people.taken_down import allowed_copies
@@ -139,7 +140,7 @@ def read(run: Run, limit: int, details: Collection[str] = ()) -> Contents:
         raise IdentityError(f"the run has no usable identity {', '.join(unknown)}", action)
     assessor = Assessor(run, attempt(partial(ledger.read, run), {}), refusals)
     published = attempt(partial(adapters.list_identities, run.location), no_ids)
-    readiness = _assess_everyone(assessor, {*names, *published}, refusals)
+    readiness = assess_everyone(assessor, {*names, *published}, refusals)
     versions = {row.identity_id: row.version for row in readiness}
 
     @cache
@@ -211,15 +212,6 @@ def read(run: Run, limit: int, details: Collection[str] = ()) -> Contents:
         first_photos=first_photos,
         losses=used_losses,
     )
-
-
-def _assess_everyone(assessor: Assessor, stored: set[str], refusals: permission.Refusals) -> list[Verdict]:
-    """Return a row for each person, worst first. `stored` has the ids of those with checked photos or an adapter."""
-    skipped = {name for name, rows in assessor.rejected.items() if any(row.kind == "identity" for row in rows)}
-    everyone = {name for name in (*stored, *assessor.records, *skipped) if refusals.denial_reason(name) is None}
-    rows = [assessor.without_files(name) for name in everyone - stored]
-    with ThreadPoolExecutor(_THREADS) as pool:
-        return sorted([*rows, *pool.map(assessor.assess, everyone & stored)], key=lambda row: row.rank)
 
 
 def _failures(rows: list[Verdict]) -> list[Rejected]:

@@ -1,0 +1,32 @@
+"""`magicid verdicts`: export everyone's verdict and metrics."""
+
+from __future__ import annotations
+
+import json
+
+import typer
+
+from magicid.cli.options import RUN
+from magicid.terminal import exits_on_error
+
+
+@exits_on_error
+def verdicts(
+    run: str = RUN,
+    as_json: bool = typer.Option(False, "--json", help="Print JSON, which adds each metric's interval."),
+    all_versions: bool = typer.Option(False, "--all-versions", help="List every version, not only the last trained."),
+) -> None:
+    """Print everyone's verdict and held-out metrics as CSV, including the people who failed.
+
+    Evaluations that stopped early have fewer clips, so use `magicid results` for means over people.
+    """
+    from magicid import storage
+    from magicid.errors import StorageError
+    from magicid.operations import _all_verdicts
+    from magicid.runs.directory import Run
+
+    directory = Run(run)
+    if not (directory.has("run.json") or directory.has("adapters")):
+        raise StorageError(f"{storage.public_name(run)} is not a run directory", "give the --out of a run")
+    entries = _all_verdicts.export(directory, all_versions=all_versions)
+    typer.echo(json.dumps(entries, indent=2) if as_json else _all_verdicts.to_csv(entries), nl=as_json)
