@@ -52,8 +52,16 @@ def customize(job: Job, rows: Sequence[ManifestRow], on_published: Callable[[Wav
 def evaluate(job: Job, people: list[WaveMember], max_processes: int | None) -> None:
     """Measure the published adapters of people from any waves. Raises PausedError if it had to make way."""
     people = job.generate_and_score("evaluation", people, measuring.shared_clips, max_processes)
-    people = job.generate_and_score("evaluation", people, measuring.measured_clips, max_processes)
-    job.for_each_person("evaluation", people, measuring.add_metrics)
+    people = job.for_each_person("evaluation", people, measuring.choose_clip_count)
+    measured: list[WaveMember] = []
+    while people:  # Each pass loads the model, so everyone who needs further clips shares one.
+        counts = {person.id: person.held_out_clips for person in people}
+        people = job.generate_and_score("evaluation", people, measuring.measured_clips, max_processes)
+        people = job.for_each_person("evaluation", people, measuring.choose_clip_count)
+        measured += [person for person in people if person.held_out_clips <= counts[person.id]]
+        people = [person for person in people if person.held_out_clips > counts[person.id]]
+    # This comes last, because the driver pauses an evaluation once one of its people is done.
+    job.for_each_person("evaluation", measured, measuring.add_metrics)
 
 
 def photo_clips(job: Job, person: WaveMember) -> list[Clip]:

@@ -92,6 +92,8 @@ def plan(
     show(["stage", "amount", "GPU-hours", "with cache"], _stage_rows(planned, people))
     if sample := max(stage.max_people for stage in planned.stages):
         typer.echo(f"SFT is evaluated only for the first {sample} people (evaluation.sft_identities).")
+    if settings.evaluation.stops:
+        _show_early_stop(planned, people)
     hours = planned.hours_on(gpus, people)
     typer.echo(f"\n{gpus} {card.title}{'s' if gpus > 1 else ''}: at least {planning.format_hours(hours)} hours")
     final, preview = (
@@ -120,6 +122,22 @@ def plan(
     if local_gpus:
         typer.echo(f"\nOn this machine ({', '.join(dict.fromkeys(local.name for local in local_gpus))}):")
         _show_machine(planned, explicit)
+
+
+def _show_early_stop(planned: Plan, people: int) -> None:
+    from magicid.planning.plan import format_hours
+
+    def describe(hours: dict[str, float]) -> str:
+        least, typical, most = (format_hours(hours[key]) for key in ("least", "typical", "most"))
+        return f"{least} to {most} GPU-hours, and about {typical} at the paper's similarity"
+
+    first = planned.recipe.evaluation.stop_early_after
+    before, after = map(planned.totals_with_early_stop, (first, first + 1))
+    typer.echo(f"After {first} people, clear verdicts need fewer clips (evaluation.stop_early_after):")
+    typer.echo(f"  each further person: {describe({key: after[key] - before[key] for key in after})}")
+    if people > first:
+        typer.echo(f"  all {people} people: {describe(planned.totals_with_early_stop(people))}")
+    typer.echo("The other figures assume that everyone gets all clips.")
 
 
 def _format_speed(planned: Plan) -> str:

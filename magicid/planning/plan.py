@@ -34,6 +34,8 @@ CACHE_FACTOR = 1.62
 SFT, HPO, CLIPS = "sft", "hpo", "GenerateClips"  # the ledger's categories of device-seconds
 PERSON, EVALUATION, CLASS_WORD = "person", "evaluation", "class word"
 PHOTOS = 10  # assumed for each person; their encoding is counted under SFT
+# The shares of the people who stop at four and eight clips at the paper's similarity (benchmarks/bench_early_stop.py)
+_TYPICAL_STOPS = {4: 0.57, 8: 0.35}
 VALIDATION = "choice of the best adapter"
 STILLS = "stills during SFT"
 
@@ -206,11 +208,23 @@ class Plan:
         """Return the GPU-hours to train and evaluate `people` people who share the base model's clips."""
         return sum(stage.repeats(people) * stage.hours(self.speed) for stage in self.stages)
 
+    def totals_with_early_stop(self, people: int) -> dict[str, float]:
+        """Return `total` with the earliest stops ("least"), with `_TYPICAL_STOPS` ("typical") and without ("most")."""
+        settings, most = self.recipe.evaluation, self.total(people)
+        optional = sum(
+            max(0, stage.repeats(people) - settings.stop_early_after) * stage.hours(self.speed)
+            for stage in self.stages
+            if stage.per == EVALUATION
+        )
+        saved = {count: optional * (1 - count / settings.clips) for count in settings.stops}
+        typical = most - sum(_TYPICAL_STOPS[count] * hours for count, hours in saved.items())
+        return {"least": most - max(saved.values(), default=0.0), "typical": typical, "most": most}
+
     def hours_on(self, gpus: int, people: int) -> float:
         """Return a lower bound on the wall-clock hours to finish `people` people on `gpus` GPUs.
 
-        It assumes that all GPUs are busy, that one person's stages run in sequence, and that the recipe's limits on
-        slots and generators apply.
+        It assumes that all GPUs are busy, that one person's stages run in sequence, that the recipe's limits on
+        slots and generators apply, and that no evaluation stops early.
         """
         bounds = [
             sum(stage.wall_hours(self.speed, gpus) for stage in self.stages),
@@ -339,6 +353,7 @@ def to_json(planned: Plan, people: int, gpus: int) -> dict[str, Any]:
                       evaluation or class word; max_people: the most people for whom it runs, or 0 for all
     gpu_hours         {person, evaluation, class_word, all}; all is for `people` who share a class word
     gpu_hours_cached  the same with `backbone.cache` enabled, for the clips with a published speed-up
+    gpu_hours_range   {least, typical, most}: `all` by how early evaluations stop. The other keys assume no stop
     people, gpus      the arguments of this function
     hours             a lower bound on the time until all are finished on `gpus` GPUs
     first_adapter_hours  {final, preview}: the time until a run of one person publishes on `gpus` GPUs
@@ -367,6 +382,7 @@ def to_json(planned: Plan, people: int, gpus: int) -> dict[str, Any]:
         ],
         "gpu_hours": _hours(planned, people),
         "gpu_hours_cached": _hours(planned.with_cache(), people),
+        "gpu_hours_range": planned.totals_with_early_stop(people),
         "people": people,
         "gpus": gpus,
         "hours": planned.hours_on(gpus, people),

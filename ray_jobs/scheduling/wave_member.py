@@ -32,6 +32,7 @@ class WaveMember:
         is_worse: whether continuing made the served adapter worse.
         comparison: the ids of the served version's and of the new version's clips that decide the promotion.
         variant: the name of the pilot's variant that is being trained; empty in an ordinary training.
+        held_out_clips: the number of clips per adapter that the evaluation has asked for so far.
     """
 
     row: ManifestRow
@@ -48,6 +49,7 @@ class WaveMember:
     is_worse: bool = False
     comparison: tuple[list[str], list[str]] | None = None
     variant: str = ""
+    held_out_clips: int = 0
 
     def __post_init__(self) -> None:
         self.in_hpo = bool(self.recipe.hpo.steps)

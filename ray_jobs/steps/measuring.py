@@ -7,8 +7,11 @@ from __future__ import annotations
 
 import ray
 
+from magicid.adapters.versions import VERSION_LENGTH
 from magicid.clips import wanted
 from magicid.clips.wanted import AdapterFile
+from magicid.evaluation import _early_stop, verified
+from magicid.operations import revisions
 from magicid.runs import ledger
 from magicid.schema import CURVE_CLIP, EVALUATION_CLIP, Clip, Identity
 from ray_jobs.job import Job
@@ -34,6 +37,16 @@ def shared_clips(job: Job, person: WaveMember) -> list[Clip]:
     return _heldout_clips(job, person, "base") if is_shared and job.recipe.resources.generator.gpus else []
 
 
+def choose_clip_count(job: Job, person: WaveMember) -> None:
+    """Set `person.held_out_clips` from the clips that are measured so far. Raises StorageError."""
+    settings = job.recipe.evaluation
+    person.held_out_clips = settings.clips
+    if _may_stop_early(job, person):
+        version = person.adapter.sha256[:VERSION_LENGTH]
+        rows = verified.read_held_out(job.run, person.id, version)
+        person.held_out_clips = _early_stop.clips_needed(settings, rows, verified.of_version(rows, version))
+
+
 def measured_clips(job: Job, person: WaveMember) -> list[Clip]:
     """List the clips to measure: those of the base model, the SFT adapter and the published HPO adapter.
 
@@ -44,7 +57,7 @@ def measured_clips(job: Job, person: WaveMember) -> list[Clip]:
     identity, sft_steps = person.identity, person.recipe.sft.steps
     clips = _heldout_clips(job, person, "base", identity)
     sft = person.trained.get("sft")  # a restored run has only the published adapters
-    if sft and (not person.reference or _is_in_sft_sample(job, person)):
+    if sft and (not person.reference or _is_among_first(job, person, job.recipe.evaluation.sft_identities)):
         clips += _heldout_clips(job, person, "sft", identity, sft, sft_steps)
     if person.reference:
         clips += _heldout_clips(job, person, "hpo", identity, person.adapter, person.steps)
@@ -52,7 +65,7 @@ def measured_clips(job: Job, person: WaveMember) -> list[Clip]:
         for step, adapter in job.call(short_tasks.kept_adapters, person.id, stage, job.recipe.evaluation.every).items():
             if adapter != person.adapter:  # the published adapter is already listed
                 clips += _heldout_clips(job, person, stage, identity, adapter, steps_before + step, CURVE_CLIP)
-    return clips
+    return [clip for clip in clips if clip.seed < job.recipe.evaluation.seed + person.held_out_clips]
 
 
 def add_metrics(job: Job, person: WaveMember) -> None:
@@ -81,9 +94,18 @@ def _heldout_clips(
     )
 
 
-def _is_in_sft_sample(job: Job, person: WaveMember) -> bool:
-    """Return whether the person's id is among the run's first `evaluation.sft_identities`, which the report shows."""
-    size, records = job.recipe.evaluation.sft_identities, list(job.accounts.ledger.records.values())
+def _may_stop_early(job: Job, person: WaveMember) -> bool:
+    """Return whether the recipe allows it, and the version is neither a pilot's variant nor already flagged."""
+    settings = job.recipe.evaluation
+    if not settings.stops or person.variant or _is_among_first(job, person, settings.stop_early_after):
+        return False
+    revision = revisions.read(job.run, person.id)
+    return revision.promoted and not revision.warnings
+
+
+def _is_among_first(job: Job, person: WaveMember, size: int) -> bool:
+    """Return whether the person's id is among the run's first `size`. A size of 0 includes everyone."""
+    records = list(job.accounts.ledger.records.values())
     active = (record for record in records if record.state not in (ledger.FAILED, ledger.CANCELLED))
     return not size or sum(record.identity_id < person.id for record in active) < size
 
