@@ -26,13 +26,13 @@ import torch
 from torch import Tensor
 
 from magicid import recipe as recipes
+from magicid._videos.sampler import BatchSampler
 from magicid.backbones import load_backbone
 from magicid.backbones.mixed_lora import LoraWeights
 from magicid.clips import distillation
 from magicid.recipe import Quality, Recipe
 from serve.api.limits import Limits
 from serve.api.models import CreateVideo
-from serve.replica.sampler import BatchSampler
 from serve.settings import ServeSettings
 from tests.distillation import with_fast, write_stand_in
 from tests.tiny_models import tiny_folder, tiny_recipe

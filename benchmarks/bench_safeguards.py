@@ -28,9 +28,9 @@ from PIL import Image
 from starlette.testclient import TestClient
 
 from magicid import markdown
+from magicid.clips.label import with_label
 from magicid.rewards.frames import evenly_spaced
 from serve.api import create_api
-from serve.label import with_label
 from serve.moderation.checks import probe
 from serve.parts import open_parts
 from serve.settings import load

@@ -29,13 +29,14 @@ import torch
 from diffusers import HunyuanVideoPipeline
 
 from magicid import adapters, recipe
+from magicid._videos.adapter_loading import load_adapter
+from magicid._videos.sampler import BatchSampler
 from magicid.backbones import load_backbone
 from magicid.backbones.mixed_lora import LoraWeights
 from magicid.models.locations import resolve
 from magicid.recipe import Recipe
 from magicid.training import lora
-from serve.replica.adapter_cache import AdapterCache, load_adapter
-from serve.replica.sampler import BatchSampler
+from serve.replica.adapter_cache import AdapterCache
 from serve.schema import VideoRequest
 
 GOALS = {"batch": 2.0, "swap": 0.01, "cold": 0.05, "alone": 1.05}

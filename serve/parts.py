@@ -7,6 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from magicid import backbones, recipe
+from magicid._videos.policy_checks import PolicyChecks
 from magicid.adapters.provenance import Signer
 from magicid.errors import RecipeError
 from magicid.models import locations
@@ -22,7 +23,7 @@ from serve.catalog.models import REFRESH_S
 from serve.database import Database
 from serve.deletion.service import Deleter
 from serve.enrolment.photo_check import InProcessPhotoChecks, PhotoChecks
-from serve.moderation.checks import ContentChecks, Moderation, PolicyChecks, probe
+from serve.moderation.checks import ContentChecks, Moderation, probe
 from serve.readiness import EngineStatus, ReadinessChecks
 from serve.records import usage
 from serve.records.audit import AuditLog

@@ -77,7 +77,7 @@ def test_the_generate_command_takes_overrides_and_steers_toward_the_photos(run, 
 
 
 def test_generate_rejects_bad_input_before_it_loads_the_model(run, monkeypatch):
-    monkeypatch.setattr("magicid.operations.video.load_backbone", None)
+    monkeypatch.setattr("magicid._videos.maker.load_backbone", None)
     Path("file").touch()
     for error, message, arguments in (
         (AdapterError, "zoe", ("zoe", PROMPT, "a.mp4")),
@@ -106,7 +106,7 @@ def test_generate_rejects_bad_input_before_it_loads_the_model(run, monkeypatch):
 
 
 def test_generate_warns_about_unknown_words_before_it_loads_the_model(run, monkeypatch, caplog):
-    monkeypatch.setattr("magicid.operations.video.load_backbone", lambda *_, **__: sys.exit())
+    monkeypatch.setattr("magicid._videos.maker.load_backbone", lambda *_, **__: sys.exit())
     with pytest.raises(SystemExit):
         api.generate(run.location, "ada", "a person smiles on the beach", "a.mp4")
     assert 'does not know "smiles"' in caplog.text

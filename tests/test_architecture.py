@@ -18,7 +18,9 @@ ORDER = {
         _strangers
         version _build _threads moved extras ids outcomes storage_errors errors storage schema markdown terminal machine
         devices external video_models recipe recipes out_of_memory models moderation runs backbones lora_formats rewards
-        method clips training world people _node_check adapters _spreadsheets _delivery deletion evaluation planning operations study
+        method clips training world people _node_check adapters _spreadsheets _delivery deletion evaluation
+        planning operations _videos operations.video
+        study
         report compat laboratory
     """,
     "ray_jobs": """
@@ -27,7 +29,7 @@ ORDER = {
     """,
     "serve": """
         tables foreign_tables postgres database schema logs slow_work clips records middleware settings
-        video_trace admin catalog enrolment run_people deletion backup moderation previews label page
+        video_trace admin catalog enrolment run_people deletion backup moderation previews page
         name_lookup webhooks readiness metrics api parts nodes replica dispatcher app local_access local migrations
     """,
 }

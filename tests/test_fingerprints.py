@@ -152,7 +152,7 @@ def test_the_memory_counts_cover_the_estimates_and_the_code_that_allocates() -> 
         "magicid/backbones/offload.py",
         "magicid/training/hpo.py",
         "magicid/rewards/semantics.py",
-        "serve/replica/sampler.py",
+        "magicid/_videos/sampler.py",
         "tests/simulated_gpu/device.cpp",
     }
 

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from magicid.backbones import faster, offload
 from magicid.backbones.base import Steers, TextEmbeddings
-from magicid.backbones.denoising import ClipState, ForwardPass, denoise
+from magicid.backbones.denoising import ClipState, Forward, ForwardPass, denoise
 from magicid.backbones.encoding import NEGATIVE_PREFIX, EncodingMixin
 from magicid.backbones.experts import experts_for
 from magicid.backbones.mixed_lora import LoraWeights, MixedLora
@@ -126,19 +126,24 @@ class SamplingMixin(EncodingMixin):
         """Take all steps of new clips, with fast mode's LoRA if it applies and with the step cache named `cache`."""
         if self.expert is not None and set(clips[0].experts) != {self.expert}:
             raise BackboneError("a whole clip needs both experts", "call load_backbone without `expert`")
+        with self.step_cache(cache, lambda batch: batch.run(self, lora)) as forward, self._distilled(len(clips)):
+            return denoise(clips, self, forward, after_step)
+
+    @contextmanager
+    def step_cache(self, cache: str, forward: Forward) -> Iterator[Forward]:
+        """Yield `forward` with the step cache named `cache`, for the steps of one clip. An empty name disables it."""
         transformers = self._transformers(self.pipeline)
 
-        def forward(batch: ForwardPass) -> Tensor:
+        def cached_forward(batch: ForwardPass) -> Tensor:
             with ExitStack() as contexts:
                 for transformer in transformers if cache else ():
                     contexts.enter_context(transformer.cache_context("uncond" if batch.is_negative else "cond"))
-                return batch.run(self, lora)
+                return forward(batch)
 
         for transformer in transformers:
             faster.begin_clip(transformer, cache)
         try:
-            with self._distilled(len(clips)):
-                return denoise(clips, self, forward, after_step)
+            yield cached_forward
         finally:
             for transformer in transformers:  # Free the cached activations before the clip is decoded.
                 faster.begin_clip(transformer, cache)

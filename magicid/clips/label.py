@@ -1,4 +1,4 @@
-"""Defines the endpoint's visible "AI" label, and removes it from the frame that a video model starts from."""
+"""Draws the visible "AI" label, and removes it from the frame that a video model starts from."""
 
 from __future__ import annotations
 
@@ -27,6 +27,14 @@ def label_layout(height: int, width: int) -> tuple[tuple[slice, slice], NDArray[
     margin = 2 * dot_px
     label = dots.repeat(dot_px, 0).repeat(dot_px, 1)[: height - margin, : width - margin]
     return (slice(-margin - label.shape[0], -margin), slice(-margin - label.shape[1], -margin)), label
+
+
+def with_label(frames_FHWC: NDArray[np.uint8]) -> NDArray[np.uint8]:
+    """Return a copy of uint8 RGB frames (F, H, W, 3) with white letters on black in the bottom right corner."""
+    (rows, columns), label = label_layout(*frames_FHWC.shape[1:3])
+    labelled = frames_FHWC.copy()
+    labelled[:, rows, columns] = label[..., None]
+    return labelled
 
 
 def without_label(frame_HWC: NDArray[np.uint8]) -> NDArray[np.uint8]:

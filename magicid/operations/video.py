@@ -4,35 +4,28 @@ from __future__ import annotations
 
 import logging
 import posixpath
-import tempfile
 from collections.abc import Collection, Sequence
 from dataclasses import replace
-from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from magicid import adapters, storage
-from magicid.adapters import provenance, refusals
-from magicid.backbones import base_sha256, load_backbone
+from magicid._videos.class_words import ClassWords, fill_in
+from magicid._videos.request import GenerationResult, PinnedAdapter, PinnedVideo, Source, VideoRequest
+from magicid._videos.safeguards import Safeguards
+from magicid.adapters import AdapterRef, refusals
+from magicid.backbones import base_sha256
 from magicid.clips import distillation
-from magicid.clips.delivery import encode_for_delivery
 from magicid.devices import device_name
 from magicid.errors import MagicIDError
 from magicid.machine import local_gpus
 from magicid.operations.prompt_hints import unknown_words, vocabulary_warning
 from magicid.operations.video_start import FirstFrameLoader, VideoStart
-from magicid.out_of_memory import explained
-from magicid.people.taken_down import load_identity
 from magicid.planning import fitting
 from magicid.planning.detection import other_programs, usable_gib
 from magicid.planning.memory import Replica
 from magicid.planning.sizes import sizes
 from magicid.recipe import FAST, STANDARD, Quality, Recipe
 from magicid.runs.directory import Run
-
-if TYPE_CHECKING:
-    from magicid.backbones.mixed_lora import LoraWeights
-    from magicid.backbones.pipeline import PipelineBackbone
-    from magicid.clips.steering import Steering
 
 _log = logging.getLogger(__name__)
 
@@ -76,27 +69,18 @@ def generate_video(
         distillation.check(recipe)
     else:
         recipe = recipe.without_fast_mode()  # so that no GPU memory is planned for it
-    alphas = {adapter.weights: adapters.verify(adapter.location, base_sha256(recipe))["alpha"] for adapter in named}
+    for adapter in named:
+        adapters.verify(adapter.location, base_sha256(recipe))
     if device.startswith("cuda"):
         recipe = _fit_to_gpu(recipe, int(device.partition(":")[2] or 0), overrides)
 
-    with explained("generation", recipe):
-        backbone = load_backbone(recipe, device=device, only_clips=True)
-        if quality == FAST:
-            backbone.load_distillation(distillation.load(recipe, backbone.transformer))
-        loras = {weights: _load_adapter(backbone, weights, alpha) for weights, alpha in alphas.items()}
-        backbone = backbone.with_quality(quality)
-        steering = _steering(backbone, Run(run), [each.identity_id if each else None for each in places], seed)
-        side_by_side = [loras[each.weights] if each else None for each in places] if people else []
-        if not people:
-            _apply_adapter(backbone, loras[named[0].weights])
-        latents = backbone.sample([prompt], [seed], side_by_side, steering, first_frames=[start.frame] if start else [])
-    with explained("decoding", recipe):
-        frames = backbone.decode(latents)[0]
-    for adapter in named:
-        refusals.check(adapter.location)  # the person may have withdrawn during the minutes of sampling
-    video = encode_for_delivery(frames, recipe.sampling.fps, after=start.video if start else b"")
-    storage.write_bytes(out, _signed(video, recipe, "+".join(adapter.version for adapter in named), start))
+    from magicid._videos.maker import VideoMaker  # Importing the model's libraries takes seconds.
+
+    video = _pinned_video(run, recipe, places, prompt, seed, quality, start)
+    maker = VideoMaker(run, recipe, device, Safeguards(), step_cache=recipe.backbone.cache)
+    made = maker.make(video, start.frame, start.video) if start else maker.make(video)
+    storage.write_bytes(out, made.mp4)
+    _warn_about(made.result)
 
 
 def _check_people(people: Sequence[str | None], identity: str, photo: str | None, video: str | None) -> None:
@@ -142,49 +126,42 @@ def _start(
     return start
 
 
-def _load_adapter(backbone: PipelineBackbone, weights: str, alpha: float) -> LoraWeights:
-    from magicid.backbones.mixed_lora import LoraWeights
+def _pinned_video(
+    run: str,
+    recipe: Recipe,
+    people: Sequence[AdapterRef | None],
+    prompt: str,
+    seed: int,
+    quality: Quality,
+    start: VideoStart | None,
+) -> PinnedVideo:
+    """Return the video with the recipe's sampling settings. The endpoint's limits do not apply to them."""
+    places = [PinnedAdapter(each.identity_id, each.version) if each else None for each in people]
+    named = tuple(adapter for adapter in places if adapter)
+    sampling, words = recipe.sampling_for(quality), ClassWords(run).of_places(places)
+    request = VideoRequest(
+        prompt=fill_in(recipe, prompt, words),
+        negative_prompt=fill_in(recipe, sampling.negative_prompt, words),
+        frames=sampling.frames,
+        height=sampling.height,
+        width=recipe.width_for(len(places)),
+        fps=sampling.fps,
+        steps=sampling.steps,
+        guidance_scale=sampling.guidance_scale,
+        seed=seed,
+        people=len(named) if len(places) > 1 else 0,
+        strangers=tuple(place for place, adapter in enumerate(places) if adapter is None),
+        steering=sampling.steering,
+        quality=quality,
+        source=Source("video" if start.video else "photo", id="", uri="", sha256=start.sha256) if start else None,
+    )
+    return PinnedVideo(request, named)
 
-    return LoraWeights.from_published(adapters.load(weights), alpha, backbone.transformer)
 
-
-def _apply_adapter(backbone: PipelineBackbone, lora: LoraWeights) -> None:
-    """Apply an adapter as the endpoint does. PEFT cannot load imported LoRAs that change biases or norms."""
-    from magicid.backbones.mixed_lora import MixedLora
-
-    MixedLora(backbone.transformer, ".*").set_rows([[lora]])
-
-
-def _steering(backbone: PipelineBackbone, run: Run, people: Sequence[str | None], seed: int) -> list[Steering]:
-    """Return the guidance that steers sampling toward the named people's faces, as a list with one element.
-
-    The list is empty if the recipe disables steering, or if the run has no face embeddings that may still be used.
-    """
-    from magicid.clips.steering import Steerer
-
-    recipe = backbone.recipe
-    if not recipe.sampling.steering:
-        return []
-    references: dict[str | None, list[list[float]]] = {}
-    for identity_id in filter(None, people):
-        person = load_identity(run.location, identity_id)
-        if not person or not person.references:
-            _log.warning("The video is not steered, because the run has no photos of %s.", identity_id)
-            return []
-        references[identity_id] = person.references
-    return [Steerer(backbone).clip([references.get(name) for name in people], recipe.sampling.steering, seed)]
-
-
-def _signed(video: bytes, recipe: Recipe, version: str, start: VideoStart | None = None) -> bytes:
-    """Return the video with signed metadata that marks it as AI-generated, as the endpoint does.
-
-    The signature uses a throwaway self-made certificate, so verifiers will not trust the signer.
-    """
-    claim = provenance.Claim(recipe.name, base_sha256(recipe), version, datetime.now(UTC).isoformat(timespec="seconds"))
-    if start:
-        claim = replace(claim, source_kind="video" if start.video else "photo", source_sha256=start.sha256)
-    if start and start.video and (earlier := provenance.read(start.video).claim):
-        source = provenance.Part("video", start.sha256, earlier.video_id, earlier.adapter_version)
-        claim = replace(claim, parts=(*earlier.known_parts, source))
-    with tempfile.TemporaryDirectory() as folder:
-        return provenance.sign(video, claim, provenance.Signer.self_made(f"{folder}/certificate"))
+def _warn_about(result: GenerationResult) -> None:
+    if result.steering == "no_photos":
+        _log.warning("The video is not steered, because the run has no photos of a person in it.")
+    if result.verified is False:
+        _log.warning("The video does not pass face verification (likeness %.2f). Try another seed.", result.likeness)
+    elif result.duplicate_face:
+        _log.warning("The video shows a person's face twice. Try another seed.")

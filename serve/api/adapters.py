@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import random
 
+from magicid._videos.class_words import CLASS_WORD
 from serve.api import own_ids
 from serve.api.call import Call
 from serve.api.errors import ApiError
 from serve.api.models import CreateVideo
-from serve.catalog.class_words import CLASS_WORD
 from serve.schema import MAX_ADAPTERS, ScaledTarget
 
 

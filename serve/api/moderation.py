@@ -14,12 +14,13 @@ from typing import Literal, TypeVar
 
 from fastapi.concurrency import run_in_threadpool
 
+from magicid._videos.policy_checks import PhotoFinding
 from magicid.moderation.interface import ModerationUnavailable
 from magicid.moderation.turns import on_behalf_of
 from serve.api.call import Call
 from serve.api.errors import ApiError
 from serve.enrolment.photo_check import Verdict, rejection
-from serve.moderation.checks import Moderation, PhotoFinding
+from serve.moderation.checks import Moderation
 from serve.records.rejections import Stage
 from serve.schema import MODERATION_BLOCKED
 

@@ -15,6 +15,7 @@ from pydantic import BaseModel, Field
 
 from magicid import storage
 from magicid.adapters import provenance
+from magicid.clips.label import with_label
 from magicid.runs import stills
 from magicid.runs.directory import Run
 from serve.api import enrolled, moderation
@@ -22,7 +23,6 @@ from serve.api.call import Authorized, Call, Context
 from serve.api.enrolled import IdentityId
 from serve.api.models.fields import constant
 from serve.api.thumbnails import JPEG_RESPONSE
-from serve.label import with_label
 from serve.records.enrolment_rows import Enrolment, UnknownPhoto
 from serve.records.enrolments import check_consent
 from serve.slow_work import IMAGE_DEADLINE_S

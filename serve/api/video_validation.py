@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from magicid.clips.prompts import TOKEN, for_people
+from magicid._videos.class_words import fill_in
+from magicid.clips.prompts import TOKEN
 from magicid.errors import BackboneError
 from magicid.models import locations
 from magicid.runs.directory import Run, identity_uri
@@ -42,10 +43,8 @@ def _fill_class_words(call: Call, body: CreateVideo, chosen: list[ScaledTarget])
     if not templates:
         return body
     words = class_words_of_people(call, body.people, chosen) if body.people else [class_word(call, chosen)]
-    together = not call.context.parts.recipe.backbone.person_width
-    return body.model_copy(
-        update={field: for_people(text, words, together=together) for field, text in templates.items()}
-    )
+    recipe = call.context.parts.recipe
+    return body.model_copy(update={field: fill_in(recipe, text, words) for field, text in templates.items()})
 
 
 def _check_takes(call: Call, count: int) -> None:

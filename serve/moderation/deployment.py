@@ -20,10 +20,11 @@ from ray.serve.exceptions import RayServeException
 from ray.serve.handle import DeploymentHandle
 
 from magicid import recipe
+from magicid._videos.policy_checks import PhotoFinding, PolicyChecks
 from magicid.moderation.interface import ModerationUnavailable
 from magicid.moderation.turns import current_caller, on_behalf_of
 from serve import logs
-from serve.moderation.checks import PhotoFinding, PolicyChecks, probe
+from serve.moderation.checks import probe
 from serve.settings import ServeSettings
 
 NAME = "Moderation"

@@ -17,23 +17,22 @@ from typing import TYPE_CHECKING
 import numpy as np
 from sqlalchemy.exc import SQLAlchemyError
 
+from magicid._videos.candidates import Candidates
+from magicid._videos.error_codes import error_code
+from magicid._videos.sampler import BatchSampler
+from magicid._videos.steering import SteeringTargets
 from magicid.backbones.mixed_lora import LoraWeights
-from magicid.errors import AdapterError, IdentityError, PhotoError, RewardError, StorageError
+from magicid.errors import StorageError
 from serve.logs import describe
 from serve.records.jobs import JobStore
 from serve.replica.gpu_time import GpuTime
 from serve.replica.job_adapters import JobAdapters
-from serve.replica.likeness import SteeringTargets
-from serve.replica.sampler import BatchSampler
 from serve.replica.sources import SourceUnavailable
 from serve.schema import (
     CANCELLED,
-    LIKENESS_UNKNOWN,
-    PHOTO_REJECTED,
     SOURCE_UNAVAILABLE,
     GenerationResult,
     Job,
-    VideoRequest,
 )
 
 if TYPE_CHECKING:
@@ -42,13 +41,6 @@ if TYPE_CHECKING:
 
 OUTAGE = (StorageError, SQLAlchemyError)
 LOST = "lost"  # the outcome of a claim whose job was deleted, went back to the queue or belongs to another worker
-_ERROR_CODES = {  # The first matching class decides.
-    PhotoError: PHOTO_REJECTED,
-    SourceUnavailable: SOURCE_UNAVAILABLE,
-    RewardError: LIKENESS_UNKNOWN,
-    IdentityError: "not_consented",
-    AdapterError: "adapter_unusable",
-}
 _LAST_PERCENT = 99  # all steps are done, but the clip is not stored yet
 _log = logging.getLogger("magicid.serve")
 
@@ -77,15 +69,13 @@ class Claim:
         steering: Guides the current candidate toward its people's faces; None if the video is not steered.
         first_frame: The frame (height, width, 3) with which each candidate begins, if the request has a source.
         percent: The progress that was last reported.
-        candidates: The number of candidates whose denoising has finished or failed.
-        best: The frames and scores of the preferred candidate so far. The frames have the shape
-            (frames, height, width, 3).
         waiting_since: The monotonic time at which the finished clip started to wait for moderation, if it has.
         needs_slot: Whether a candidate clip is waiting for the GPU, or is being denoised or decoded.
         is_ending: Whether a thread is writing the job's final state to the database, and will then close the claim.
     """
 
     job: Job
+    candidates: Candidates
     loras: list[LoraWeights] = field(default_factory=list)
     steering_targets: SteeringTargets = field(default_factory=SteeringTargets)
     steering: Steering | None = None
@@ -93,31 +83,13 @@ class Claim:
     ending: ClaimOutcome = field(default_factory=ClaimOutcome)
     started: float = field(default_factory=time.monotonic)
     percent: int = 0
-    candidates: int = 0
-    best: tuple[np.ndarray, GenerationResult] | None = None
     is_ending: bool = False
     needs_slot: bool = True
     waiting_since: float | None = None
 
-    @property
-    def next_request(self) -> VideoRequest:
-        """The job's request, with its seed replaced by the seed for the next candidate clip."""
-        return self.job.request.candidate(self.candidates)
-
-    @property
-    def has_enough_candidates(self) -> bool:
-        """Whether to stop generating candidate clips.
-
-        This is true if the best clip is verified and has no duplicate face, if it could not be scored, or if the
-        request's maximum number of candidates is reached.
-        """
-        best = self.best[1] if self.best else None
-        is_final = best is not None and ((best.verified and not best.duplicate_face) or best.likeness is None)
-        return is_final or self.candidates >= self.job.request.candidates
-
     def advance(self, candidate_percent: int) -> None:
         """Update the job's overall progress, given the progress in percent of the candidate clip being denoised."""
-        overall = (100 * self.candidates + candidate_percent) // self.job.request.candidates
+        overall = (100 * self.candidates.count + candidate_percent) // self.job.request.candidates
         self.percent = max(self.percent, min(_LAST_PERCENT, overall))
 
     def free_slot(self) -> None:
@@ -158,7 +130,7 @@ class Claims:
         """Start to track a job that this worker has claimed in the database."""
         if earlier := self.held().get(job.id):  # its lease lapsed, and this worker claimed the job again
             self.close(earlier, LOST)
-        claim = Claim(job)
+        claim = Claim(job, Candidates(job.request))
         with self._lock:
             self._held[job.id] = claim
         return claim
@@ -232,9 +204,10 @@ class Claims:
         """
         if isinstance(error, OUTAGE):
             self.retry_after_lease(claim, error)
+        elif isinstance(error, SourceUnavailable):
+            self.fail(claim, SOURCE_UNAVAILABLE, error)
         else:
-            codes = (code for kind, code in _ERROR_CODES.items() if isinstance(error, kind))
-            self.fail(claim, next(codes, default_code), error)
+            self.fail(claim, error_code(error, default_code), error)
 
     def retry_after_lease(self, claim: Claim, error: Exception) -> None:
         """Abandon the attempt without updating the database, so that the job is requeued when its lease expires.

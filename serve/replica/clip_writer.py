@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
-
 import numpy as np
 
 from magicid import storage
-from magicid.adapters.provenance import Claim, Signer, sign
-from magicid.clips.delivery import encode_for_delivery
+from magicid._videos.safeguards import new_claim, signed_mp4
+from magicid.adapters.provenance import Signer
 from magicid.clips.joining import read_tail
 from magicid.clips.label import without_label
 from serve.clips import clip_uri
-from serve.label import with_label
 from serve.replica.sources import read_source
 from serve.schema import Job, Source
 
@@ -40,19 +37,10 @@ class ClipWriter:
             SourceUnavailable: The source video was deleted.
         """
         source, fps = job.request.source, job.request.fps
-        claim = Claim(
-            base=job.target.model.split(":")[0],
-            base_sha256=self.base_sha256,
-            adapter_version="+".join(str(adapter.target.version) for adapter in job.adapters) or None,
-            created=datetime.now(UTC).isoformat(timespec="seconds"),
-            video_id=job.id,
-            source_kind=source.kind if source else None,
-            source_sha256=source.sha256 if source else None,
-        )
-        if self.visible_label:
-            frames = with_label(frames)
+        versions = [str(adapter.target.version) for adapter in job.adapters]
+        claim = new_claim(job.target.model.split(":")[0], self.base_sha256, versions, source, job.id)
         earlier = read_source(self.location, source) if source and source.kind == "video" else b""
-        video = sign(encode_for_delivery(frames, fps, after=earlier), claim, self.signer)
+        video = signed_mp4(frames, fps, claim, self.signer, visible_label=self.visible_label, earlier=earlier)
         uri = clip_uri(job.id, job.fence)
         return uri, storage.write_bytes(storage.join(self.location, uri), video)
 

@@ -7,6 +7,7 @@ import queue
 import time
 from typing import TYPE_CHECKING
 
+from magicid._videos.sampler import BatchSampler, FastUnavailable
 from magicid.errors import MagicIDError
 from magicid.out_of_memory import is_out_of_memory
 from serve.replica.claims import Claim, Claims
@@ -14,7 +15,6 @@ from serve.replica.finisher import Denoised, Finisher
 from serve.replica.gpu_time import GpuTime
 from serve.replica.job_adapters import JobAdapters
 from serve.replica.optional_model import OptionalModel
-from serve.replica.sampler import BatchSampler, FastUnavailable
 from serve.schema import FAST_UNAVAILABLE
 
 if TYPE_CHECKING:
@@ -97,10 +97,9 @@ class DenoisingLoop:
             self._sampler.drop(claim.job.id)
 
     def _add_to_batch(self, claim: Claim) -> None:
-        request, people = claim.next_request, list(claim.steering_targets)
-        steerer = self._steerer.get() if people else None
-        places = request.with_strangers(people)
-        claim.steering = steerer.clip(places, request.steering, request.seed) if steerer else None
+        request, targets = claim.candidates.next_request, claim.steering_targets
+        steerer = self._steerer.get() if targets.embeddings else None
+        claim.steering = targets.for_clip(steerer, request) if steerer else None
         self._sampler.admit(claim.job.id, request, *claim.loras, steering=claim.steering, first_frame=claim.first_frame)
 
     def _step(self) -> None:
@@ -118,7 +117,7 @@ class DenoisingLoop:
             claim = batch.get(sample.key)
             if claim is None or not self._claims.is_held(claim):
                 continue
-            claim.candidates += 1
+            claim.candidates.count += 1
             if sample.latents is not None:
                 denoised.append((claim, sample.latents))
             else:

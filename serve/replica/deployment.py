@@ -115,17 +115,19 @@ class EngineReplica:
         self._ranks = RankActors(self.settings) if self.settings.ranks > 1 else None  # Before any import can use CUDA.
         import torch
 
+        from magicid._videos.adapter_loading import load_adapter
+        from magicid._videos.likeness import Judge
+        from magicid._videos.sampler import BatchSampler
         from magicid.backbones import load_backbone
         from serve.catalog import absolute
         from serve.moderation.deployment import EngineChecks
         from serve.parts import open_jobs, open_moderation, open_signer
-        from serve.replica.adapter_cache import AdapterCache, load_adapter
+        from serve.replica.adapter_cache import AdapterCache
         from serve.replica.clip_moderation import ClipModeration
         from serve.replica.clip_writer import ClipWriter
         from serve.replica.gpu import fit_to_gpu
-        from serve.replica.likeness import Judge
         from serve.replica.metrics import EngineMetrics
-        from serve.replica.sampler import BatchSampler
+        from serve.replica.ranks.split_model import Leader
         from serve.replica.worker import Worker
 
         logs.set_up(self.settings.log_level)
@@ -140,7 +142,8 @@ class EngineReplica:
             backbone = load_backbone(recipe, device=device, only_clips=True, compiler=self.settings.compiler)
             distillation = _load_distillation(backbone)
         channel = self._ranks.connect(device) if self._ranks else None
-        sampler = BatchSampler(backbone, max_batch=self.settings.max_batch, distillation=distillation, channel=channel)
+        model = Leader(backbone, channel) if channel else None
+        sampler = BatchSampler(backbone, max_batch=self.settings.max_batch, distillation=distillation, model=model)
         load = functools.partial(load_adapter, base_sha256=backbone.base_sha256, transformer=backbone.transformer)
         run = absolute(self.settings.adapters)
         # The rating uses the replica's cores, of which each rank needs at least one.

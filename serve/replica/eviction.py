@@ -8,13 +8,13 @@ from __future__ import annotations
 import threading
 from contextlib import suppress
 
+from magicid._videos.likeness import Judge
+from magicid._videos.sampler import BatchSampler
 from magicid.adapters import refusals
 from magicid.errors import AdapterError, IdentityError, StorageError
 from serve.replica.adapter_cache import AdapterCache
-from serve.replica.likeness import Judge
 from serve.replica.optional_model import ModelUnavailable, OptionalModel
 from serve.replica.ranks.channel import RankFailure
-from serve.replica.sampler import BatchSampler
 
 PERIOD_S = 60.0
 

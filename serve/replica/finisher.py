@@ -19,9 +19,10 @@ from typing import TYPE_CHECKING
 import numpy as np
 from torch import Tensor
 
-from magicid import storage
+from magicid._videos.likeness import Judge, must_wait_for_rating
+from magicid._videos.sampler import BatchSampler
 from magicid.backbones.people import PeopleNotFound
-from magicid.errors import MagicIDError, RewardError, StorageError
+from magicid.errors import MagicIDError, StorageError
 from magicid.moderation.interface import ModerationUnavailable
 from magicid.out_of_memory import is_out_of_memory
 from serve.records.jobs import JobStore
@@ -29,14 +30,11 @@ from serve.replica.claims import LOST, OUTAGE, Claim, Claims
 from serve.replica.gpu_time import GpuTime
 from serve.replica.job_adapters import JobAdapters
 from serve.replica.optional_model import OptionalModel
-from serve.replica.sampler import BatchSampler
 from serve.replica.sources import read_source
 from serve.schema import (
     COMPLETED,
     GENERATION_FAILED,
-    LIKENESS_UNKNOWN,
     MODERATION_BLOCKED,
-    NOT_VERIFIED,
     PEOPLE_NOT_FOUND,
     GenerationResult,
     Likeness,
@@ -45,7 +43,6 @@ from serve.schema import (
 if TYPE_CHECKING:
     from serve.replica.clip_moderation import ClipModeration
     from serve.replica.clip_writer import ClipWriter
-    from serve.replica.likeness import Judge
     from serve.replica.metrics import EngineMetrics
 
 _log = logging.getLogger("magicid.serve")
@@ -108,8 +105,8 @@ class Finisher:
         best earlier candidate is delivered, or the job fails if there is none. After a storage error, the job is
         retried.
         """
-        if self._survives(claim, error):  # another seed may show the people, but would not help with other errors
-            self._thread.submit(self._continue, claim, may_generate=isinstance(error, PeopleNotFound))
+        if self._survives(claim, error):
+            self._thread.submit(self._continue, claim, may_generate=claim.candidates.may_retry(error))
 
     def wait_until_idle(self) -> None:
         """Return when everything that was submitted so far has left the GPU."""
@@ -129,13 +126,13 @@ class Finisher:
         """
         if not self._claims.is_held(claim):  # For example, a failed rank has already returned the job to the queue.
             return False
-        lacks_people = isinstance(error, PeopleNotFound)
+        candidates, lacks_people = claim.candidates, isinstance(error, PeopleNotFound)
         if isinstance(error, StorageError):
             self._claims.retry_after_lease(claim, error)
-        elif claim.best is not None or (lacks_people and not claim.has_enough_candidates):
+        elif candidates.best is not None or candidates.may_retry(error):
             return True
         else:
-            made = GenerationResult(claim.job.request.seed, claim.candidates, ()) if claim.candidates else None
+            made = GenerationResult(claim.job.request.seed, candidates.count, ()) if candidates.count else None
             self._claims.fail(claim, PEOPLE_NOT_FOUND if lacks_people else GENERATION_FAILED, error, made)
         return False
 
@@ -200,15 +197,12 @@ class Finisher:
         return list(zip(claims, clips, strict=True))
 
     def _keep_if_best(self, claim: Claim, frames: np.ndarray) -> None:
-        """Score the newest candidate clip for face similarity, and save it in `claim.best` if it is the best so far.
+        """Score the newest candidate clip for face similarity, and keep it if it is the best so far.
 
         Raises StorageError if an outage prevents scoring and the request depends on the score.
         """
-        seed = claim.job.request.candidate(claim.candidates - 1).seed
         status, steered = claim.steering_targets.outcome(claim.steering)
-        made = GenerationResult(seed, claim.candidates, self._rate(claim, frames), status, steered)
-        if claim.best is None or made.preference > claim.best[1].preference:
-            claim.best = (frames, made)
+        claim.candidates.keep_if_best(frames, self._rate(claim, frames), status, steered)
 
     def _rate(self, claim: Claim, frames: np.ndarray) -> tuple[Likeness | None, ...]:
         """Return the clip's face similarity to each adapter's person, or an empty tuple if it cannot be scored.
@@ -220,7 +214,7 @@ class Finisher:
             judge = self._judge.get()
             return judge.rate(claim.job, frames) if judge else ()
         except Exception as error:
-            if claim.job.request.needs_rating and isinstance(error, StorageError) and not storage.is_missing(error):
+            if must_wait_for_rating(claim.job.request, error):
                 raise
             _log.warning("the likeness of job %s could not be rated", claim.job.id, extra=claim.log_context(error))
             return ()
@@ -230,7 +224,7 @@ class Finisher:
 
         The job fails instead if one of its people has withdrawn consent or was deleted.
         """
-        is_last = claim.has_enough_candidates or not may_generate
+        is_last = claim.candidates.are_enough or not may_generate
         if is_last:
             claim.free_slot()
         try:
@@ -244,15 +238,11 @@ class Finisher:
             self._claims.end_after_error(claim, error, default_code=GENERATION_FAILED)
 
     def _deliver(self, claim: Claim) -> None:
-        assert claim.best is not None, "a claim without a usable candidate has ended in `_survives`"
-        frames, made = claim.best
-        made = replace(made, candidates=claim.candidates)
+        frames, made = claim.candidates.chosen()
         if made.verified is not None:
             self._metrics.verified(made.verified)
-        if claim.job.request.require_verified and not made.verified:
-            code = LIKENESS_UNKNOWN if made.verified is None else NOT_VERIFIED
-            error = RewardError(f"the best likeness is {made.likeness}", "request more candidates")
-            self._claims.fail(claim, code, error, made)
+        if rejection := claim.candidates.rejection():
+            self._claims.fail(claim, rejection.code, rejection, made)
         elif self._moderation:
             claim.waiting_since, claim.steering = time.monotonic(), None
             self._claims.release_adapters(claim)

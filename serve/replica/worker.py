@@ -16,6 +16,8 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from magicid._videos.sampler import BatchSampler
+from magicid._videos.steering import SteeringTargets
 from magicid.errors import MagicIDError, RewardError
 from magicid.out_of_memory import is_out_of_memory
 from serve.records.jobs import JobStore
@@ -26,18 +28,17 @@ from serve.replica.eviction import keep_evicting
 from serve.replica.finisher import Finisher
 from serve.replica.gpu_time import GpuTime
 from serve.replica.job_adapters import JobAdapters
-from serve.replica.likeness import SteeringTargets, steered_toward
 from serve.replica.optional_model import ModelUnavailable, OptionalModel
 from serve.replica.ranks.channel import RankFailure
-from serve.replica.sampler import BatchSampler
 from serve.replica.sources import read_source
+from serve.replica.steering import steered_toward
 from serve.schema import GENERATION_FAILED, Job, Source
 
 if TYPE_CHECKING:
+    from magicid._videos.likeness import Judge
     from magicid.clips.steering import Steerer
     from serve.replica.clip_moderation import ClipModeration
     from serve.replica.clip_writer import ClipWriter
-    from serve.replica.likeness import Judge
     from serve.replica.metrics import EngineMetrics
 
 STALLED_S = 300.0  # A renewal of the leases that takes this long has outlasted every time limit of the database.

@@ -14,6 +14,8 @@ from torch import Tensor, nn
 from typer.testing import CliRunner
 
 from magicid import adapters, recipe, video_models
+from magicid._videos.adapter_loading import load_adapter
+from magicid._videos.sampler import BatchSampler
 from magicid.adapters import comfyui, lora_files
 from magicid.backbones import base_sha256, load_backbone
 from magicid.cli import app
@@ -21,8 +23,6 @@ from magicid.deletion import sweep
 from magicid.errors import AdapterError
 from serve.catalog import Catalog
 from serve.records.tenants import Tenant
-from serve.replica.adapter_cache import load_adapter
-from serve.replica.sampler import BatchSampler
 from serve.schema import VideoRequest
 from tests.backbones.test_adapters import published_lora
 from tests.backbones.test_backbones import PROMPTS, SEEDS, plain_call, plain_pipeline

@@ -10,11 +10,11 @@ import torch
 from diffusers import UniPCMultistepScheduler
 from diffusers.pipelines.wan.pipeline_wan import prompt_clean
 
+from magicid._videos.sampler import BatchSampler
 from magicid.backbones import load_backbone
 from magicid.backbones.mixed_lora import LoraWeights
 from magicid.backbones.prompt_length import prompt_length
 from magicid.errors import GenerationError
-from serve.replica.sampler import BatchSampler
 from serve.schema import VideoRequest
 from tests.tiny_models import DEVICE, tiny_recipe
 

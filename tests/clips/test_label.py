@@ -7,8 +7,7 @@ import pytest
 
 from magicid.clips.delivery import encode_for_delivery
 from magicid.clips.joining import read_tail
-from magicid.clips.label import without_label
-from serve.label import with_label
+from magicid.clips.label import with_label, without_label
 
 
 @pytest.mark.parametrize("size", [(48, 48), (480, 832), (1280, 704)])

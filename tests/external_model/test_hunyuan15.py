@@ -9,6 +9,7 @@ import torch
 import transformers
 
 from magicid import adapters, storage
+from magicid._videos.sampler import BatchSampler
 from magicid.backbones import base_sha256, load_backbone
 from magicid.clips.mp4 import decode_mp4
 from magicid.clips.prompts import load_prompts
@@ -22,7 +23,6 @@ from magicid.world.text_encoders import llama_tokenizer
 from ray_jobs.clips.stages import EncodePhotos, GenerateClips
 from ray_jobs.training.turns import Training
 from ray_jobs.training.worker import WEIGHTS_FILE, TrainingWorker
-from serve.replica.sampler import BatchSampler
 from tests.ray_jobs.test_recipes_run import PHOTO, through
 from tests.serve.calls import post
 from tests.serve.endpoint import BASE

@@ -8,12 +8,12 @@ import numpy as np
 import pytest
 
 from magicid import recipe
+from magicid.clips.label import with_label
 from magicid.clips.mp4 import inflate_photo
 from magicid.errors import PhotoError
 from magicid.people.faces import one_face
 from magicid.people.first_frames import first_frame
 from magicid.rewards.identity import IdentityReward, references_of
-from serve.label import with_label
 from tests.real_faces import identity_folder, photo
 
 

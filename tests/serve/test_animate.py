@@ -13,6 +13,8 @@ import pytest
 from PIL import Image
 
 from magicid import recipe, storage
+from magicid._videos.likeness import Judge
+from magicid._videos.sampler import BatchSampler
 from magicid.adapters import provenance
 from magicid.backbones import load_backbone
 from magicid.backbones.mixed_lora import LoraWeights
@@ -27,8 +29,6 @@ from serve.records.rejections import RejectionLog
 from serve.replica.adapter_cache import AdapterCache
 from serve.replica.clip_moderation import ClipModeration
 from serve.replica.clip_writer import ClipWriter
-from serve.replica.likeness import Judge
-from serve.replica.sampler import BatchSampler
 from serve.replica.worker import Worker
 from serve.schema import GenerationResult, Likeness, Source
 from tests.serve.backup.site import Site

@@ -11,11 +11,11 @@ import torch
 from diffusers import WanTransformer3DModel
 from safetensors.torch import save_file
 
+from magicid._videos.sampler import BatchSampler
 from magicid.backbones import faster, load_backbone, pipeline
 from magicid.backbones.mixed_lora import LoraWeights
 from magicid.clips import distillation
 from magicid.errors import BackboneError
-from serve.replica.sampler import BatchSampler
 from serve.schema import VideoRequest
 from tests.backbones.test_adapters import trained_lora
 from tests.distillation import PUBLISHED, reference_latents, with_fast

@@ -11,8 +11,6 @@ import sqlalchemy as sa
 from magicid import adapters, storage
 from magicid.adapters import provenance
 from magicid.clips.mp4 import encode_mp4
-from magicid.operations.video import _signed
-from magicid.operations.video_start import VideoStart
 from serve.deletion.media import MediaDeletion
 from serve.replica.clip_writer import ClipWriter
 from serve.tables import jobs
@@ -22,6 +20,7 @@ from tests.serve.endpoint import BASE, BASE_SHA256, publish, store_identity
 from tests.serve.enrolment_bench import ok
 from tests.serve.failing_storage import refuse_removal
 from tests.serve.test_animate import ADA, DEMO, VERIFIED, AcceptAll, animate, enrol, extend
+from tests.videos.signing import signed
 
 GREY = np.full((13, 48, 48, 3), 128, np.uint8)
 KEY = {"Idempotency-Key": "order-17"}
@@ -172,7 +171,7 @@ def test_a_trace_leads_to_every_part_and_to_every_copy(site, is_upgraded):
 
 def test_command_line_continuations_lead_to_the_endpoints_video(site):
     def continued(video):
-        return _signed(encode_mp4(GREY, 8), DEMO, "version", VideoStart(GREY[0], 8, storage.sha256_bytes(video), video))
+        return signed(encode_mp4(GREY, 8), DEMO, "version", earlier=video)
 
     first, _, last = site.chain()
     once = continued(site.download(last))
@@ -184,7 +183,7 @@ def test_command_line_continuations_lead_to_the_endpoints_video(site):
     output = site.trace(continued(once), code=1)
     assert all(text in output for text in (first, last, "user-3", "`magicid generate`", "not proven"))
     assert not any(advice in output for advice in ("--root", "re-encoded"))
-    assert "`magicid generate`" in site.trace(_signed(encode_mp4(GREY, 8), DEMO, "version"), code=1)
+    assert "`magicid generate`" in site.trace(signed(encode_mp4(GREY, 8), DEMO, "version"), code=1)
 
 
 @either_version

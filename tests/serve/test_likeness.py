@@ -14,6 +14,8 @@ import pytest
 import sqlalchemy as sa
 
 from magicid import recipe, storage
+from magicid._videos.likeness import Judge
+from magicid._videos.sampler import Sample
 from magicid.backbones.people import PeopleNotFound
 from magicid.deletion.sweep import erase_person
 from magicid.laboratory.people import Person, acting, people
@@ -21,8 +23,6 @@ from magicid.runs.directory import Run
 from serve.database import Database
 from serve.dispatcher import Dispatcher
 from serve.records.jobs import JobStore
-from serve.replica.likeness import Judge
-from serve.replica.sampler import Sample
 from serve.schema import (
     COMPLETED,
     FAILED,

@@ -6,6 +6,9 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from magicid._videos import photo_cache
+from magicid._videos.likeness import Judge
+from magicid._videos.photo_cache import PhotoCache
 from magicid.deletion.sweep import erase_person
 from magicid.errors import StorageError
 from magicid.people import permission
@@ -13,9 +16,7 @@ from magicid.people.manifests import ManifestRow
 from magicid.runs.directory import Run, identity_uri
 from magicid.schema import Identity
 from magicid.storage import remove
-from serve.replica import eviction, photo_cache
-from serve.replica.likeness import Judge
-from serve.replica.photo_cache import PhotoCache
+from serve.replica import eviction
 from tests.serve.endpoint import store_identity
 from tests.serve.test_likeness import RECIPE, job_of
 from tests.serve.worker_bench import bench, models, until

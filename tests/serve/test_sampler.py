@@ -12,13 +12,13 @@ import pytest
 import torch
 from torch import Tensor
 
+from magicid._videos.sampler import BatchFull, BatchSampler, Sample
 from magicid.adapters import WEIGHTS_NAME, to_bytes
 from magicid.backbones import faster, load_backbone, pipeline
 from magicid.backbones.mixed_lora import LoraWeights
 from magicid.backbones.people import PeopleNotFound
 from magicid.backbones.pipeline import PipelineBackbone
 from magicid.errors import AdapterError, BackboneError, GenerationError
-from serve.replica.sampler import BatchFull, BatchSampler, Sample
 from serve.schema import VideoRequest
 from tests.backbones.test_adapters import trained_lora
 from tests.backbones.test_backbones import PROMPTS, SEEDS, plain_call, plain_pipeline

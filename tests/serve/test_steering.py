@@ -15,7 +15,7 @@ from magicid.runs.directory import Run, identity_uri
 from magicid.schema import Identity
 from serve.parts import open_jobs
 from serve.replica import deployment
-from serve.replica.likeness import steered_toward
+from serve.replica.steering import steered_toward
 from serve.schema import GenerationResult, ScaledTarget, Target, VideoRequest
 from tests.serve import people
 from tests.serve.calls import post

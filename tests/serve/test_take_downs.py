@@ -12,6 +12,7 @@ from PIL import Image
 
 from benchmarks.bench_overload import copy_video
 from magicid import storage
+from magicid._videos.photo_cache import PhotoCache
 from magicid.errors import StorageError
 from magicid.people import permission, taken_down
 from magicid.people.taken_down import load_identity
@@ -22,7 +23,6 @@ from serve.api import videos
 from serve.backup import files
 from serve.deletion import people, removal
 from serve.records.deletion import record, removals
-from serve.replica.photo_cache import PhotoCache
 from serve.slow_work import Overloaded
 from tests.serve.calls import error_of, post
 from tests.serve.endpoint import BASE, publish, store_identity

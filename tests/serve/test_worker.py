@@ -14,12 +14,12 @@ import torch
 from sqlalchemy.exc import OperationalError
 
 from magicid import adapters
+from magicid._videos.adapter_loading import load_adapter
+from magicid._videos.sampler import BatchSampler
 from magicid.backbones import load_backbone
 from magicid.backbones.mixed_lora import LoraWeights
 from magicid.errors import StorageError
 from serve.records import usage
-from serve.replica.adapter_cache import load_adapter
-from serve.replica.sampler import BatchSampler
 from serve.schema import (
     ATTEMPTS_EXHAUSTED,
     CANCELLED,

@@ -14,6 +14,8 @@ import pytest
 import torch
 
 from magicid import adapters, recipe
+from magicid._videos import likeness
+from magicid._videos.sampler import Sample
 from magicid.adapters import AdapterManifest
 from magicid.backbones.mixed_lora import LoraWeights
 from magicid.backbones.people import PeopleNotFound
@@ -23,9 +25,8 @@ from magicid.people import permission
 from magicid.people.manifests import ManifestRow
 from magicid.people.photos import read_image
 from serve.records import usage
-from serve.replica import gpu_time, likeness
+from serve.replica import gpu_time
 from serve.replica.optional_model import OptionalModel
-from serve.replica.sampler import Sample
 from serve.replica.worker import Worker
 from serve.schema import FAILED, QUEUED, Likeness, Target
 from tests.serve.job_records import REQUEST, Clock, migrated_database, open_store

@@ -16,14 +16,15 @@ import pytest
 from torch import Tensor
 
 from magicid import adapters
+from magicid._videos.adapter_loading import load_adapter
+from magicid._videos.sampler import BatchSampler, Sample
 from magicid.adapters import AdapterManifest
 from magicid.backbones import load_backbone
 from magicid.backbones.mixed_lora import LoraWeights
 from magicid.backbones.pipeline import PipelineBackbone
 from serve.records.jobs import JobStore
-from serve.replica.adapter_cache import AdapterCache, load_adapter
+from serve.replica.adapter_cache import AdapterCache
 from serve.replica.claims import ClaimOutcome
-from serve.replica.sampler import BatchSampler, Sample
 from serve.replica.worker import Worker
 from serve.schema import (
     Job,

@@ -19,6 +19,7 @@ import numpy as np
 import torch
 from torch.utils._python_dispatch import _disable_current_modes
 
+from magicid._videos.sampler import BatchSampler
 from magicid.backbones import offload
 from magicid.backbones.mixed_lora import LoraWeights
 from magicid.backbones.people import Apart
@@ -37,7 +38,6 @@ from magicid.training.objective import RoundData, build_objective
 from magicid.training.own_clips import OwnClip
 from magicid.training.pairs import PairTensors
 from magicid.training.sft import train_sft
-from serve.replica.sampler import BatchSampler
 from serve.schema import VideoRequest
 from tests.simulated_gpu import full_size
 from tests.simulated_gpu.device import DEVICE, allocated_bytes, take_peak_bytes

@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 from magicid import recipe as recipes
+from magicid._videos.sampler import BatchSampler
 from magicid.backbones import load_backbone
 from magicid.backbones.mixed_lora import LoraWeights
 from magicid.clips.steering import Steerer, Steering
@@ -14,7 +15,6 @@ from magicid.rewards.identity import IdentityReward
 from magicid.rewards.likeness import Likeness
 from magicid.rewards.recogniser import Recogniser
 from magicid.world.renderer import render_clips, sample_people
-from serve.replica.sampler import BatchSampler
 from serve.schema import VideoRequest
 from tests.backbones.test_adapters import trained_lora
 from tests.backbones.test_people import detector, face  # noqa: F401

@@ -7,14 +7,14 @@ from typing import Annotated, Any, get_args
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, model_validator
 from pydantic.json_schema import SkipJsonSchema
 
+from magicid._videos import options
+from magicid._videos.options import MAX_OVERSHOOT, MAX_PROMPT
 from magicid.recipe import Quality
 from magicid.storage import sha256_json
 from serve.api.lora import Lora, Loras, flatten_any_of
 from serve.api.texts import PLAIN, Name, PlainText, Text, from_json
-from serve.schema import MAX_ADAPTERS, MAX_CANDIDATES, MAX_PEOPLE, MAX_SEED, MAX_TAKES
+from serve.schema import MAX_ADAPTERS, MAX_PEOPLE, MAX_TAKES
 
-MAX_PROMPT = 4000  # in characters; text encoders accept only a few hundred tokens
-MAX_OVERSHOOT = 4  # a request may exceed the model's length or size by this factor and gets the nearest supported value
 MAX_METADATA_KEYS = 16
 MAX_METADATA_KEY = 64  # in characters
 MAX_METADATA_VALUE = 512  # in characters
@@ -91,40 +91,38 @@ class CreateVideo(BaseModel):
         "`<base>:<identity>@<version or alias>`. The default is the base model. Here and in `people` and `lora`, your "
         "own `id` of an enrolled person works in place of `<identity>`.",
     )
-    seconds: Annotated[str, Field(max_length=20, coerce_numbers_to_str=True)] | None = Field(
+    seconds: options.Seconds | None = Field(
         None,
         description="The video's duration in seconds. The nearest supported duration at `fps` is used. Values above "
         f"{MAX_OVERSHOOT} times the model's longest duration are rejected, except 4, 8, 12, 16 and 20. The response "
         "states the real duration.",
     )
-    size: Annotated[str, Field(pattern=r"^[0-9]{1,5}x[0-9]{1,5}$")] | None = Field(
+    size: options.Size | None = Field(
         None,
         description="The frame size in pixels, as `WIDTHxHEIGHT`. The nearest supported size is used. Sides above "
         f"{MAX_OVERSHOOT} times the model's longer side are rejected, except in 1280x720, 720x1280, 1792x1024 and "
         "1024x1792.",
     )
-    num_frames: int | None = Field(
-        None, ge=1, le=100_000, description="The number of frames, of the form 4k+1. An alternative to `seconds`."
+    num_frames: options.Count | None = Field(
+        None, description="The number of frames, of the form 4k+1. An alternative to `seconds`."
     )
-    fps: int | None = Field(None, ge=1, le=60, description="The playback rate in frames per second.")
+    fps: options.Fps | None = Field(None, description="The playback rate in frames per second.")
     quality: Quality | None = Field(
         None,
         description="`fast` samples in a few steps with a distillation LoRA, which can reduce motion. It fixes "
         "`num_inference_steps` and `guidance_scale`. If omitted, the server's default applies, but a request that sets "
         "other values for those fields, or a `negative_prompt` that fast mode would ignore, is `standard`.",
     )
-    num_inference_steps: int | None = Field(None, ge=1, le=100_000, description="The number of denoising steps.")
-    guidance_scale: float | None = Field(
-        None, ge=1, le=30, description="The guidance scale. Higher values follow the prompt more closely."
+    num_inference_steps: options.Count | None = Field(None, description="The number of denoising steps.")
+    guidance_scale: options.GuidanceScale | None = Field(
+        None, description="The guidance scale. Higher values follow the prompt more closely."
     )
-    seed: int | None = Field(None, ge=0, le=MAX_SEED, description="The seed of the initial noise. Random if omitted.")
+    seed: options.Seed | None = Field(None, description="The seed of the initial noise. Random if omitted.")
     n: int = Field(
         1, ge=1, le=MAX_TAKES, description="The number of videos to create. Their seeds count up from `seed`."
     )
-    candidates: int = Field(
+    candidates: options.CandidateCount = Field(
         1,
-        ge=1,
-        le=MAX_CANDIDATES,
         description="The maximum number of clips to generate for each video. Generation stops at the first clip that "
         "is `verified` and has no `duplicate_face`. Otherwise the clips are ranked by these two fields, in this order, "
         "and then by likeness. Every clip uses GPU time.",
@@ -132,10 +130,8 @@ class CreateVideo(BaseModel):
     require_verified: bool = Field(
         False, description="If true, the video fails with `not_verified` unless a clip passes face verification."
     )
-    steering: float | None = Field(
+    steering: options.SteeringStrength | None = Field(
         None,
-        ge=0,
-        le=1,
         description="How strongly the clip is moved toward the person's face during denoising. 0 disables steering.",
     )
     negative_prompt: Annotated[Text, Field(max_length=MAX_PROMPT)] | None = Field(

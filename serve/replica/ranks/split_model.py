@@ -14,6 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from magicid._videos.model import LocalModel
 from magicid.backbones import strips
 from magicid.backbones.denoising import ForwardPass
 from magicid.backbones.encoding import to_frames
@@ -21,7 +22,6 @@ from magicid.backbones.mixed_lora import LoraWeights
 from magicid.backbones.pipeline import PipelineBackbone
 from magicid.backbones.token_parallel import split_tokens
 from magicid.out_of_memory import explained
-from serve.replica.model import LocalModel
 from serve.replica.ranks.channel import Channel
 
 

@@ -13,6 +13,8 @@ import torch
 from torch._dynamo.testing import CompileCounter
 
 from magicid import adapters
+from magicid._videos.adapter_loading import load_adapter
+from magicid._videos.sampler import BatchSampler
 from magicid.backbones import load_backbone, strips
 from magicid.backbones.people import Apart
 from magicid.backbones.token_parallel import TokenGroup
@@ -20,9 +22,9 @@ from magicid.errors import GenerationError
 from magicid.storage import join, remove
 from serve.records.jobs import JobStore
 from serve.replica import eviction
-from serve.replica.adapter_cache import AdapterCache, load_adapter
+from serve.replica.adapter_cache import AdapterCache
 from serve.replica.ranks.channel import RankFailure
-from serve.replica.sampler import BatchSampler
+from serve.replica.ranks.split_model import Leader
 from serve.replica.worker import Worker
 from serve.schema import CANCELLED, COMPLETED, FAILED, GENERATION_FAILED, QUEUED, Target, VideoRequest
 from tests.backbones.test_adapters import published_lora
@@ -42,7 +44,7 @@ def mixed_batch(recipe, channel=None):
     backbone = load_backbone(recipe, only_clips=True)
     torch.manual_seed(0)
     ada, bruno, fast = (random_lora(backbone.transformer, extracted=number == 2) for number in range(3))
-    sampler = BatchSampler(backbone, max_batch=5, distillation=fast, channel=channel)
+    sampler = BatchSampler(backbone, max_batch=5, distillation=fast, model=channel and Leader(backbone, channel))
     side, random = 3 * backbone.token_grid().pixels, np.random.default_rng(0)
     request = replace(REQUEST, frames=9, height=side, width=side)
     sampler.admit("scaled", replace(request, lora_scale=0.5), ada)
@@ -86,7 +88,8 @@ def test_three_uneven_strips_have_no_seams_and_leave_the_decoder_unchanged(narro
 
 def test_a_clip_that_is_not_finite_leaves_the_ranks_in_step(narrow):
     with ranks(follow, narrow("wan-480p")) as channel:
-        sampler = BatchSampler(load_backbone(narrow("wan-480p")), max_batch=1, channel=channel)
+        backbone = load_backbone(narrow("wan-480p"))
+        sampler = BatchSampler(backbone, max_batch=1, model=channel and Leader(backbone, channel))
         with pytest.raises(GenerationError, match="NaN"):
             sampler.decode_all([(torch.full((1, 4, 2, 4, 6), torch.nan), REQUEST)])
         assert sampler.decode_all([(torch.zeros(1, 4, 2, 4, 6), REQUEST)])[0].shape == (5, 32, 48, 3)
@@ -98,7 +101,7 @@ def test_all_blocks_and_adapters_share_one_compiled_graph_and_dropped_adapters_l
     backbone = load_backbone(compiled, only_clips=True, compiler=compiler)
     fast = random_lora(backbone.transformer, extracted=True)
     with ranks(follow, narrow("wan-480p")) as channel:
-        sampler = BatchSampler(backbone, max_batch=1, distillation=fast, channel=channel)
+        sampler = BatchSampler(backbone, max_batch=1, distillation=fast, model=channel and Leader(backbone, channel))
         for _ in range(3):
             sampler.admit("video", replace(REQUEST, quality="fast"), random_lora(backbone.transformer))
             finish(sampler)
@@ -117,7 +120,10 @@ class Replica:
         self.target = Target("base:ada", "ada", ref.version, location=ref.location, owner="t")
         self.database = migrated_database(f"sqlite:///{folder / 'records.sqlite'}")
         self.jobs = JobStore(self.database, lease_s=60, max_attempts=3, retention_s=600, max_queued=10)
-        self.sampler, self.clips = PausableSampler(self.backbone, max_batch=2, channel=channel), FakeClipWriter()
+        self.sampler, self.clips = (
+            PausableSampler(self.backbone, max_batch=2, model=channel and Leader(self.backbone, channel)),
+            FakeClipWriter(),
+        )
         load = functools.partial(load_adapter, base_sha256=base, transformer=self.backbone.transformer)
         parts = (self.sampler, AdapterCache(load, 1 << 30), self.jobs, self.clips, FakeMetrics())
         self.worker = Worker("one", *parts, lease_s=60, gpus=2, run=run)

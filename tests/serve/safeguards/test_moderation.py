@@ -20,6 +20,8 @@ from fastapi import Response
 from PIL import Image
 
 from magicid import recipe
+from magicid._videos.policy_checks import PolicyChecks
+from magicid._videos.sampler import BatchSampler
 from magicid.backbones import load_backbone
 from magicid.backbones.mixed_lora import LoraWeights
 from magicid.clips import distillation
@@ -27,14 +29,13 @@ from serve import readiness
 from serve.api import moderation as api_moderation
 from serve.dispatcher import Dispatcher
 from serve.enrolment.photo_check import Verdict
-from serve.moderation.checks import Moderation, PolicyChecks
+from serve.moderation.checks import Moderation
 from serve.parts import open_readiness_checks
 from serve.records.rejections import RejectionLog
 from serve.replica.adapter_cache import AdapterCache
 from serve.replica.clip_moderation import ClipModeration
 from serve.replica.clip_writer import ClipWriter
 from serve.replica.deployment import EngineReplica
-from serve.replica.sampler import BatchSampler
 from serve.replica.worker import Worker
 from serve.schema import Likeness
 from tests.distillation import SIX_STEPS, write_stand_in

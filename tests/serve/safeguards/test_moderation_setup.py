@@ -22,6 +22,7 @@ from safetensors.numpy import save_file
 from typer.testing import CliRunner
 
 from magicid import recipe
+from magicid._videos.policy_checks import PolicyChecks
 from magicid.cli import app as cli
 from magicid.errors import BackboneError, RecipeError
 from magicid.models.download import fetch, hub
@@ -31,7 +32,7 @@ from magicid.moderation.interface import ModerationUnavailable
 from magicid.moderation.service import ServiceModerator
 from serve import parts, settings
 from serve.app import app
-from serve.moderation.checks import PolicyChecks, startup_warning
+from serve.moderation.checks import startup_warning
 from serve.moderation.deployment import RemoteChecks
 from tests.serve.safeguards.moderation_server import CAT, CHEERFUL, GLOOMY, KEY
 from tests.serve.safeguards.policies import service_policy

@@ -12,10 +12,11 @@ import pytest
 from PIL import Image
 
 from magicid import recipe
+from magicid._videos.policy_checks import PolicyChecks
 from magicid.moderation import policy, throttle
 from magicid.moderation.interface import ModerationUnavailable
 from magicid.moderation.service import ServiceModerator
-from serve.moderation.checks import PolicyChecks, probe
+from serve.moderation.checks import probe
 from tests.serve.safeguards.policies import service_policy
 
 URL = "http://moderation.invalid"

@@ -9,9 +9,9 @@ import pytest
 from typer.testing import CliRunner
 
 from magicid.adapters import provenance
+from magicid.clips.label import with_label
 from magicid.clips.mp4 import decode_mp4, encode_mp4
 from serve import admin
-from serve.label import with_label
 from serve.replica.clip_writer import ClipWriter
 from tests.serve.calls import error_of, finished_job, post
 from tests.serve.endpoint import BASE, BASE_SHA256

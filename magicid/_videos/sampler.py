@@ -19,17 +19,15 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from magicid._videos.model import LocalModel
+from magicid._videos.request import VideoRequest
 from magicid.backbones.base import Steers
-from magicid.backbones.denoising import ClipState, guided_velocity
+from magicid.backbones.denoising import ClipState, denoise, guided_velocity
 from magicid.backbones.mixed_lora import LoraWeights
 from magicid.backbones.people import averaged
 from magicid.backbones.pipeline import PipelineBackbone
 from magicid.errors import GenerationError, GpuMemoryError, MagicIDError
 from magicid.out_of_memory import explained
-from serve.replica.model import LocalModel
-from serve.replica.ranks.channel import Channel
-from serve.replica.ranks.split_model import Leader
-from serve.schema import VideoRequest
 
 
 @dataclass(frozen=True)
@@ -62,8 +60,8 @@ class BatchSampler:
             With `backbone.compile`, each new batch size, shape or highest LoRA rank compiles the blocks once more.
             Switching adapters does not.
         distillation: The recipe's distillation LoRA, which is added to fast videos. None disables fast mode.
-        channel: The connection to the replica's other ranks, if it has several GPUs. `step` and `decode_all` then raise
-            `RankFailure` if a rank fails or runs out of memory.
+        model: Runs the backbone's passes, by default in this process. A replica with several GPUs passes its `Leader`.
+            `step` and `decode_all` then raise `RankFailure` if a rank fails or runs out of memory.
     """
 
     def __init__(
@@ -72,10 +70,10 @@ class BatchSampler:
         *,
         max_batch: int,
         distillation: LoraWeights | None = None,
-        channel: Channel | None = None,
+        model: LocalModel | None = None,
     ) -> None:
         self._backbone, self.max_batch, self._distillation = backbone, max_batch, distillation
-        self._model = Leader(backbone, channel) if channel else LocalModel(backbone)
+        self._model = model or LocalModel(backbone)
         self._lora = self._model.lora
         self._rows: dict[str, ClipState] = {}
         self._admitting = threading.Lock()  # Tokenizers are not thread-safe.
@@ -117,17 +115,52 @@ class BatchSampler:
                 problem = f"video {key} cannot join: the batch of {self.max_batch} is full"
                 raise BatchFull(problem, "admit it when another has left")
             loras = (*([] if lora is None else [lora.scaled(request.lora_scale)]), *further)
-            if request.people:  # Average the people's adapters until their positions are known.
-                loras = (*averaged(request.with_strangers(loras[: request.people])), *loras[request.people :])
-            if request.is_fast:
-                if self._distillation is None:
-                    raise FastUnavailable("this replica has no distillation LoRA", "see the log of its start")
-                loras = (*loras, self._distillation)
-            for adapter in loras:
-                self._lora.check(adapter)
-            row = self._start(request, first_frame)
-            row.loras, row.steering = loras, steering
-            self._rows[key] = row
+            self._rows[key] = self._new_row(request, loras, steering, first_frame)
+
+    @torch.inference_mode()
+    def sample(
+        self,
+        request: VideoRequest,
+        loras: tuple[LoraWeights, ...],
+        steering: Steers | None,
+        first_frame: np.ndarray | None,
+        cache: str = "",
+    ) -> Tensor:
+        """Take all steps of one video while the batch is empty, and return its latents (1, C, F, H, W).
+
+        Args:
+            loras: The video's adapters, each at its own scale.
+            cache: The name of a step cache. It applies only to a standard, unsteered video of one person.
+
+        Raises:
+            MagicIDError: The errors of `admit` and `ClipState.advance`.
+        """
+        row = self._new_row(request, loras, steering, first_frame)
+        may_cache = not (request.people or request.is_fast or steering)
+        with (
+            explained("generation", self._backbone.recipe),
+            self._backbone.step_cache(cache if may_cache else "", self._model.forward) as forward,
+        ):
+            return denoise([row], self._backbone, forward)
+
+    def _new_row(
+        self,
+        request: VideoRequest,
+        loras: tuple[LoraWeights, ...],
+        steering: Steers | None,
+        first_frame: np.ndarray | None,
+    ) -> ClipState:
+        if request.people:  # Average the people's adapters until their positions are known.
+            loras = (*averaged(request.with_strangers(loras[: request.people])), *loras[request.people :])
+        if request.is_fast:
+            if self._distillation is None:
+                raise FastUnavailable("this replica has no distillation LoRA", "see the log of its start")
+            loras = (*loras, self._distillation)
+        for adapter in loras:
+            self._lora.check(adapter)
+        row = self._start(request, first_frame)
+        row.loras, row.steering = loras, steering
+        return row
 
     @torch.inference_mode()
     def _start(self, request: VideoRequest, first_frame: np.ndarray | None) -> ClipState:

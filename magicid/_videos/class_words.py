@@ -3,17 +3,25 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
 from magicid import adapters
+from magicid._videos.request import PinnedAdapter
+from magicid.clips.prompts import for_people
 from magicid.errors import AdapterError, StorageError
+from magicid.recipe import Recipe
 from magicid.runs.directory import Run, identity_uri
-from serve.catalog.published import READERS
 
 CLASS_WORD = "person"  # for the base model, and for identities that the run has no record of
+_READERS = 16  # An object store needs tens of milliseconds per file.
 
 _log = logging.getLogger(__name__)
+
+
+def fill_in(recipe: Recipe, text: str, words: Sequence[str]) -> str:
+    """Replace the `{class_word}` placeholders of a prompt with the nouns of the people, from left to right."""
+    return for_people(text, words, together=not recipe.backbone.person_width)
 
 
 class ClassWords:
@@ -34,6 +42,10 @@ class ClassWords:
         if key not in self._cache:
             self._cache[key] = self._read(identity_id, version)
         return self._cache[key]
+
+    def of_places(self, places: Iterable[PinnedAdapter | None]) -> list[str]:
+        """Return the class word of each person in a video, where None is a stranger. Raises like `of`."""
+        return [self.of(each.identity_id, each.version) if each else CLASS_WORD for each in places]
 
     def is_imported(self, identity_id: str, version: str) -> bool:
         """Return whether the lookup of this version's class word found no record of a person in the run."""
@@ -62,6 +74,6 @@ class ClassWords:
 
         keys = list(versions)
         missing = [key for key in keys if key not in self._cache]
-        with ThreadPoolExecutor(READERS) as pool:  # starts no thread if everything is cached
+        with ThreadPoolExecutor(_READERS) as pool:  # starts no thread if everything is cached
             words = self._cache | dict(zip(missing, pool.map(read, missing)))
         return {key[0]: words[key] for key in keys}

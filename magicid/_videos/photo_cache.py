@@ -1,4 +1,4 @@
-"""Keeps the face embeddings of recently served people's photos in a replica's memory, and nowhere else."""
+"""Keeps the face embeddings of recently served people's photos in this process's memory, and nowhere else."""
 
 from __future__ import annotations
 

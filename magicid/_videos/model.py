@@ -1,4 +1,4 @@
-"""The part of a replica's work that can be shared between GPUs: transformer passes and decoding."""
+"""The part of a sampler's work that can be shared between GPUs: transformer passes and decoding."""
 
 from __future__ import annotations
 
