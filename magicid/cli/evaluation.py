@@ -5,7 +5,7 @@ from __future__ import annotations
 import typer
 
 from magicid.evaluation.resumable import CLIPS, IDENTITIES, NAME, OUT, RECIPE, parts, prepare, save
-from magicid.terminal import OVERRIDES, exits_on_error
+from magicid.terminal import OVERRIDES, escape_controls, exits_on_error
 
 LOCATIONS = typer.Argument(
     ..., help="Run directories, or folders or files of evaluation rows. LOCATION=NAME labels that location's methods."
@@ -59,10 +59,13 @@ def show_results(
     ),
 ) -> None:
     """Build tables and figures from evaluation results, and compare them with the paper's numbers."""
-    from magicid.evaluation import document, results
+    from magicid.evaluation import _published, document, results
 
-    rows = results.read(locations)
-    files = document.write(rows, out, results.read([reference]) if reference else [], threshold)
+    counted = _published.read(locations)
+    rows = counted.rows
+    files = document.write(rows, out, results.read([reference]) if reference else [], threshold, counted.notes)
     typer.echo(f"{len(rows)} clips of {len({row.method for row in rows})} methods")
+    for note in counted.notes:
+        typer.echo(escape_controls(note))
     for file in files:
         typer.echo(f"{out}/{file}")

@@ -6,7 +6,7 @@ from dataclasses import asdict
 
 import typer
 
-from magicid.terminal import exits_on_error
+from magicid.terminal import escape_controls, exits_on_error
 
 
 def register(app: typer.Typer) -> None:
@@ -24,7 +24,9 @@ def build(
     sets: int = typer.Option(20, min=1, help="The number of clip sets that each participant sees."),
     seed: int = typer.Option(0, help="The random seed for choosing the sets."),
     others: list[str] = typer.Option(  # noqa: B008 -- Typer's API
-        [], "--results", help="The output of `magicid evaluate` for another tool's clips. May be repeated."
+        [],
+        "--results",
+        help="A further run or output of `magicid evaluate`. LOCATION=NAME names its method. May be repeated.",
     ),
 ) -> None:
     """Build a static web page for a blind comparison of methods.
@@ -32,11 +34,14 @@ def build(
     The page shows sets of clips, with one clip per method. It shuffles the clips and hides which method made each one.
     Participants answer four questions about each set, and the page saves each participant's responses as one file.
     """
+    from magicid import storage
     from magicid.study import build as study
 
     names = [name.strip() for name in methods.split(",") if name.strip()]
     count = study.build(run, names, out, sets=sets, seed=seed, others=others)
     typer.echo(f"{count} sets of {len(names)} clips")
+    for note in storage.read_json(storage.join(out, study.KEY))["notes"]:
+        typer.echo(escape_controls(note))
     typer.echo(f"page  {out}/{study.PAGE}  (put this folder on a web server)")
     typer.echo(f"key   {out}/{study.KEY}  (keep it: `magicid study score` needs it)")
 

@@ -9,6 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from magicid.evaluation import headline, paper, results
+from magicid.evaluation._adapters import steps_text
 from magicid.evaluation.cells import cell, measured, named, number
 from magicid.evaluation.intervals import difference, ratio
 from magicid.evaluation.names import MEASURES, MOTIONS, display_names, method_name
@@ -55,7 +56,8 @@ def against_reconstruction(rows: Sequence[MetricRow], threshold: float | None) -
         method_rows = last[method, setting, step]
         cells = [cell(results.compare(method_rows, base, "action", ratio), 2)]
         cells += [cell(results.share_above(method_rows, "face_sim", threshold), 2)] if threshold is not None else []
-        lines.append([named(method, setting), str(step), named(*curve), clips, *_curve_cells(by_motion), *cells])
+        labels = [named(method, setting), steps_text(method_rows), named(*curve)]
+        lines.append([*labels, clips, *_curve_cells(by_motion), *cells])
         if (method, setting) == ("hpo", ""):
             prompt_cells = _curve_cells(by_prompt[compared])
             lines.append(
@@ -79,24 +81,23 @@ def _curve_cells(by_motion: Sequence[headline.Beyond]) -> list[str]:
 def minus_hpo(rows: Sequence[MetricRow]) -> str:
     """Return a Markdown section that shows the effect of each ablation, as its metrics minus those of HPO.
 
-    Each method's last checkpoint is compared with HPO on clips with the same person, prompt and seed. The result is an
-    empty string if there is nothing to compare.
+    Each method's final adapters are compared with HPO on clips with the same person, prompt and seed. If every HPO has
+    a label, the first in `rows` is the baseline. The result is an empty string if there is nothing to compare.
     """
     last = results.last_by_method(rows)
-    hpo = next(
-        (method_rows for (method, setting, _), method_rows in last.items() if (method, setting) == ("hpo", "")), []
-    )
+    baseline = min((row.setting for row in rows if row.method == "hpo"), key=bool, default="")
+    hpo = next((method_rows for key, method_rows in last.items() if key[:2] == ("hpo", baseline)), [])
     measures = measured(hpo, DIFFERENCES)
     lines = []
-    for (method, setting, step), method_rows in last.items():
+    for (method, setting, _), method_rows in last.items():
         cells = _difference_cells(method_rows, hpo, measures) if method_rows is not hpo else []
         if cells:
-            lines.append([named(method, setting), str(step or "–"), *cells])
+            lines.append([named(method, setting), steps_text(method_rows), *cells])
     if not lines:
         return ""
     text = table(["method", "steps", "N", *display_names(measures)], lines)
     return (
-        f"## Paired differences from HPO\n\n{text}\n"
+        f"## Paired differences from {named('hpo', baseline)}\n\n{text}\n"
         "Each value is the method minus HPO, over clips with the same person, prompt and seed. With several training "
         "runs, the training seed must also match. N is the number of clips that both methods have.\n"
     )
@@ -130,7 +131,11 @@ def beside_paper(rows: Sequence[MetricRow], reference: Sequence[MetricRow]) -> s
     """
     last = results.last_by_method(rows)
     by_method = {method: members for (method, setting, _), members in last.items() if not setting}
-    names = {m: method_name(m) + (f", {step} steps" if step else "") for m, setting, step in last if not setting}
+    names = {
+        method: method_name(method) + (f", {steps_text(members)} steps" if step else "")
+        for (method, setting, step), members in last.items()
+        if not setting
+    }
     if not any(row.method(by_method) for paper_table in paper.TABLES for row in paper_table.rows):
         return ""
     measures = measured([row for members in by_method.values() for row in members], results.MEASURES)

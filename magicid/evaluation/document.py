@@ -3,21 +3,30 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Sequence
 from typing import Any
 
 from magicid import storage
 from magicid.evaluation import comparisons, figures, results
+from magicid.evaluation._adapters import by_step, steps_text
 from magicid.evaluation.cells import cell, measured, named, number
 from magicid.evaluation.intervals import LEVEL
 from magicid.evaluation.metrics.video import LEAST_CLIPS
 from magicid.evaluation.names import MEASURES, display_names
 from magicid.markdown import table
 from magicid.schema import MetricRow
+from magicid.terminal import escape_controls
+
+_MARKUP = re.compile(r"[\\<>\[\]*_&]")
 
 
 def write(
-    rows: Sequence[MetricRow], folder: str, reference: Sequence[MetricRow] = (), threshold: float | None = None
+    rows: Sequence[MetricRow],
+    folder: str,
+    reference: Sequence[MetricRow] = (),
+    threshold: float | None = None,
+    notes: Sequence[str] = (),
 ) -> list[str]:
     """Write results.md, results.json and the figures (SVG and PNG), and return the sorted file names.
 
@@ -27,14 +36,15 @@ def write(
         reference: Metric rows of the reference clips for the Fréchet video distance. If empty, the synthetic
             ground-truth clips in `rows` (method `renderer`) are used. Without those, the distance is omitted.
         threshold: If given, the document also reports the fraction of clips whose face similarity exceeds this value.
+        notes: Plain sentences to list under the first table, for example about the people who failed.
     """
     if not reference:
         renderer_rows = [row for row in results.of_usual_length(rows) if row.method == "renderer"]
         reference = [row for row in renderer_rows if row.video_features]
     images = figures.draw_all(rows)
     files = {f"{name}.{kind}": data for name, pictures in images.items() for kind, data in pictures.items()}
-    files["results.json"] = (json.dumps(to_json(rows, reference), indent=1) + "\n").encode()
-    files["results.md"] = to_markdown(rows, reference, list(images), threshold).encode()
+    files["results.json"] = (json.dumps({**to_json(rows, reference), "notes": list(notes)}, indent=1) + "\n").encode()
+    files["results.md"] = to_markdown(rows, reference, list(images), threshold, notes).encode()
     for name, data in files.items():
         storage.write_bytes(storage.join(folder, name), data)
     return sorted(files)
@@ -45,6 +55,7 @@ def to_markdown(
     reference: Sequence[MetricRow] = (),
     drawn: Sequence[str] = (),
     threshold: float | None = None,
+    notes: Sequence[str] = (),
 ) -> str:
     """Return the results document as Markdown.
 
@@ -52,7 +63,7 @@ def to_markdown(
     """
     parts = [
         "# Results\n",
-        _methods_table(rows, reference),
+        _methods_table(rows, reference) + _list_of(notes),
         comparisons.against_reconstruction(rows, threshold),
         comparisons.minus_hpo(rows),
     ]
@@ -62,28 +73,34 @@ def to_markdown(
     return "\n".join(parts)
 
 
+def _list_of(notes: Sequence[str]) -> str:
+    """Return a Markdown list. The notes may quote users' file names, which must not become markup."""
+    items = [_MARKUP.sub(r"\\\g<0>", escape_controls(note)) for note in notes]
+    return "".join(f"\n- {item}" for item in items) + "\n" if items else ""
+
+
 def to_json(rows: Sequence[MetricRow], reference: Sequence[MetricRow] = ()) -> dict[str, Any]:
     """Return the content of results.json.
 
-    It contains the measurement conditions, and each metric's mean and confidence interval for every combination of
-    method, setting and training step.
+    It contains the measurement conditions, and each metric's mean and confidence interval. `final` has them for the
+    final adapters of each method and setting, and `methods` for everyone's last adapter up to each training step.
     """
-    groups = results.grouped(results.of_usual_length(rows), results.BY)
+
+    def summary(group: tuple[Any, ...], members: Sequence[MetricRow]) -> dict[str, Any]:
+        estimates = {name: results.estimate(members, name) for name in results.MEASURES}
+        return {
+            **dict(zip(results.BY, group)),
+            "clips": len(members),
+            "fvd": results.fvd(members, reference),
+            "measures": {name: vars(estimate) if estimate else None for name, estimate in estimates.items()},
+        }
+
+    methods = results.grouped(results.of_usual_length(rows), ["method", "setting"])
     return {
         "level": LEVEL,
         "conditions": conditions(rows),
-        "methods": [
-            {
-                **dict(zip(results.BY, group)),
-                "clips": len(members),
-                "fvd": results.fvd(members, reference),
-                "measures": {
-                    name: vars(estimate) if (estimate := results.estimate(members, name)) else None
-                    for name in results.MEASURES
-                },
-            }
-            for group, members in groups.items()
-        ],
+        "methods": [summary((*key, step), part) for key, own in methods.items() for step, part in by_step(own).items()],
+        "final": [summary(group, members) for group, members in results.last_by_method(rows).items()],
     }
 
 
@@ -118,20 +135,21 @@ def _methods_table(rows: Sequence[MetricRow], reference: Sequence[MetricRow]) ->
     ]
     lines = []
     groups = results.last_by_method(rows)
-    for (method, setting, step), method_rows in groups.items():
+    for (method, setting, _), method_rows in groups.items():
         cells = [
             cell(results.estimate(method_rows, measure), MEASURES[measure].digits, len(method_rows))
             for measure in measures
         ]
         cells += [number(results.fvd(method_rows, reference), 1)] if reference else []
-        lines.append([named(method, setting), str(step or "–"), str(len(method_rows)), *cells])
+        lines.append([named(method, setting), steps_text(method_rows), str(len(method_rows)), *cells])
     counts = conditions(last)
     sizes = "; ".join(counts["sizes"])
     return (
         f"{table(headers, lines)}\n"
         f"Each cell shows the mean and its {LEVEL:.0%} confidence interval, from a hierarchical bootstrap over people, "
-        "training seeds and clips. All people have equal weight. Each method is shown at its last checkpoint that does "
-        "not exceed the step count of Hybrid Preference Optimization (HPO), a variant of Diffusion-DPO. SFT is "
+        "training seeds and clips. All people have equal weight. A run counts each person's published adapter. "
+        "Among a study's checkpoints, the last one counts that does not exceed the step count of Hybrid Preference "
+        "Optimization (HPO), a variant of Diffusion-DPO. SFT is "
         "supervised fine-tuning. The metrics are defined in `magicid.evaluation.metrics`.\n\n"
         f"People: {counts['people']}. Prompts: {counts['prompts']}. Training seeds: {counts['training_seeds']}. "
         f"Clip size: {sizes}. Clips with a failed measurement: {counts['nulls']}."

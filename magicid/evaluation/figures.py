@@ -19,6 +19,7 @@ import matplotlib
 from matplotlib.figure import Figure
 
 from magicid.evaluation import results
+from magicid.evaluation._adapters import by_step
 from magicid.evaluation.headline import RECONSTRUCTION
 from magicid.evaluation.intervals import Interval
 from magicid.evaluation.names import MEASURES, MOTIONS, method_name, order
@@ -103,21 +104,22 @@ def curve(rows: Sequence[MetricRow], method: str, motion: str) -> list[Point]:
     `motion` names the motion metric to use. Both metrics are given as a mean with its confidence interval.
     """
     points = []
-    for (step,), members in sorted(results.grouped(_rows_with_start(rows, method), ["step"]).items()):
+    for step, members in _curve_rows(rows, method).items():
         x, y = results.estimate(members, "face_sim"), results.estimate(members, motion)
         if x and y:
             points.append((step, x, y))
     return points
 
 
-def _rows_with_start(rows: Sequence[MetricRow], method: str) -> list[MetricRow]:
-    """Return the rows that form a method's curve over training steps.
+def _curve_rows(rows: Sequence[MetricRow], method: str) -> dict[int, list[MetricRow]]:
+    """Return the rows that form a method's curve, by training step.
 
     A method that trains on the photos alone starts from the base model, so the base model's rows are included as step
     0. Preference training starts from an adapter, so its curve begins at its first measured step.
     """
-    kept = {method, "base"} if method in RECONSTRUCTION else {method}
-    return [row for row in rows if row.method in kept]
+    own = [row for row in rows if row.method == method]
+    people = {row.identity_id for row in own} if method in RECONSTRUCTION else set()
+    return by_step([row for row in rows if row.method == "base" and row.identity_id in people]) | by_step(own)
 
 
 def face_sim_by_frames(rows: Sequence[MetricRow]) -> Figure:
@@ -126,7 +128,7 @@ def face_sim_by_frames(rows: Sequence[MetricRow]) -> Figure:
     Only prompts and training runs that were measured at every length are included.
     """
     kept = []
-    for method_rows in results.grouped(rows, ["method"]).values():
+    for method_rows in results.grouped(rows, ["method", "identity_id"]).values():
         lengths = results.grouped(method_rows, ["frames"])
         if len(lengths) == 1:
             continue
@@ -137,7 +139,8 @@ def face_sim_by_frames(rows: Sequence[MetricRow]) -> Figure:
     figure = Figure(figsize=(6.4, 3.4))
     axes = figure.subplots()
     for method, colour in _method_colours(rows):
-        _plot_means(axes, [row for row in kept if row.method == method], "frames", "face_sim", method, colour)
+        lengths = results.grouped((row for row in kept if row.method == method), ["frames"])
+        _plot_means(axes, {frames: part for (frames,), part in lengths.items()}, "face_sim", method, colour)
     axes.set(xlabel="frames", ylabel=MEASURES["face_sim"].with_unit, xticks=sorted({row.frames for row in kept}))
     figure.legend(loc="outside right upper")
     return figure
@@ -154,7 +157,7 @@ def motion_by_step(rows: Sequence[MetricRow]) -> Figure:
     for axes, motion in zip(panels, MOTIONS):
         for method, colour in _method_colours(rows):
             if any(row.step for row in rows if row.method == method):  # Skip the base model and the renderer.
-                _plot_means(axes, _rows_with_start(rows, method), "step", motion, method, colour)
+                _plot_means(axes, _curve_rows(rows, method), motion, method, colour)
         axes.set(xlabel="training steps", ylabel=MEASURES[motion].with_unit)
         axes.set_ylim(bottom=0)
     legends = [axes.get_legend_handles_labels() for axes in panels]
@@ -224,12 +227,9 @@ def setting_value(setting: str, key: str) -> float | None:
     return None
 
 
-def _plot_means(axes: Any, rows: Sequence[MetricRow], field: str, measure: str, method: str, colour: str) -> None:
-    """Plot the mean of the metric `measure` (y) for each value of the row attribute `field` (x), with error bars."""
-    groups = sorted(results.grouped(rows, [field]).items())
-    points = [
-        (value, estimate) for (value,), group_rows in groups if (estimate := results.estimate(group_rows, measure))
-    ]
+def _plot_means(axes: Any, groups: dict[int, list[MetricRow]], measure: str, method: str, colour: str) -> None:
+    """Plot the mean of the metric `measure` (y) in each group of rows against the group's key (x), with error bars."""
+    points = [(value, estimate) for value in sorted(groups) if (estimate := results.estimate(groups[value], measure))]
     _plot_with_error_bars(axes, [x for x, _ in points], [y for _, y in points], method_name(method), colour)
 
 

@@ -21,6 +21,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from magicid.evaluation import intervals, results
+from magicid.evaluation._adapters import by_step
 from magicid.evaluation.intervals import Interval, hierarchical
 from magicid.evaluation.names import MOTIONS
 from magicid.schema import MetricRow
@@ -74,9 +75,10 @@ def beyond(rows: Sequence[MetricRow], whole: str = "identity_id") -> list[Beyond
     }
     base, comparisons = [row for row in rows if row.method == "base"], []
     last = [row for row in results.last_steps(rows) if row.method not in (*RECONSTRUCTION, "base", "renderer")]
-    for (method, setting, step), method_rows in results.grouped(last, results.BY).items():
+    for (method, setting), method_rows in results.grouped(last, ["method", "setting"]).items():
+        step = max(row.step for row in method_rows)
         for key, curve_rows in curves.items():
-            checkpoints = [base, *(part for _, part in sorted(results.grouped(curve_rows, ["step"]).items()))]
+            checkpoints = [base, *by_step(curve_rows).values()]
             for measure in MOTIONS:
                 comparison = _compare_with_curve(method_rows, [part for part in checkpoints if part], measure, whole)
                 if comparison is not None:

@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 
 LEVEL = 0.95
 RESAMPLES = 2000
+_MANY_MEMBERS = 50  # Up to this size, a group is resampled in the order of draws that the published intervals have.
 
 Statistic = Callable[[NDArray[np.float64]], NDArray[np.float64]]
 """A function that reduces K means, such as those of K methods, to one value. It maps shape (..., K) to shape (...)."""
@@ -123,6 +124,11 @@ def _resampled(group: Any, rng: np.random.Generator, resamples: int, columns: in
     if isinstance(group, np.ndarray):
         return np.asarray(group[rng.integers(0, len(group), (resamples, len(group)))].mean(1))
     total = np.zeros((resamples, columns))
+    if len(group) > _MANY_MEMBERS:  # The loop below takes one call per pair of members.
+        counts = rng.multinomial(len(group), np.full(len(group), 1 / len(group)), resamples)
+        for part, drawn in zip(group, counts.T):
+            np.add.at(total, np.repeat(np.arange(resamples), drawn), _resampled(part, rng, drawn.sum(), columns))
+        return np.asarray(total / len(group))
     for _ in group:  # Draw as many members as the group has.
         chosen = rng.integers(0, len(group), resamples)
         for number, part in enumerate(group):

@@ -18,6 +18,7 @@ from typing import Any, TypeVar
 import numpy as np
 
 from magicid import schema, storage
+from magicid._threads import in_parallel
 from magicid.errors import StorageError
 from magicid.evaluation import names
 from magicid.evaluation.intervals import Interval, Statistic, difference, hierarchical
@@ -45,6 +46,10 @@ class Estimate:
     nulls: int  # The number of clips without a value.
 
 
+class _CheckpointRow(MetricRow):
+    """A row from a run's `curve` folder. Its adapter was not published, although it may have the higher step."""
+
+
 def write(location: str, rows: Sequence[MetricRow]) -> None:
     """Write rows as Parquet, or as JSON Lines if the location ends in `.jsonl`."""
     if location.endswith(".jsonl"):
@@ -69,22 +74,37 @@ def read(locations: Iterable[str]) -> list[MetricRow]:
         StorageError: A location has no result files, a file lacks the required columns, or one method's faces were
             measured by different values of `rewards.definition`. If only different methods were, a warning is logged.
     """
-    rows: dict[tuple[Any, ...], MetricRow] = {}
+    rows = []
     for given in locations:
         location, name = _split_name(given)
         files = _result_files(location)
         if not files:
             action = "give a run directory, or .parquet or .jsonl files of metric rows"
             raise StorageError(f"{location} holds no results", action)
-        for file in files:
-            for row in _read_file(file):
-                if name and row.method not in ("base", "renderer"):
-                    row = dataclasses.replace(row, setting=f"{name}, {row.setting}" if row.setting else name)
-                key = (row.identity_id, row.method, row.setting, row.step, row.train_seed, row.clip_id)
-                rows[key] = row
-    current = without_superseded([row for row in rows.values() if row.method != "validation"])
+        curves = set() if files == [location] else set(storage.list_files(storage.join(location, "curve")))
+        tables = in_parallel(_read_file, files)
+        for file, table in zip(files, tables):
+            rows += [_labelled(_CheckpointRow(**vars(row)) if file in curves else row, name) for row in table]
+    return _combined(rows)
+
+
+def _labelled(row: MetricRow, name: str) -> MetricRow:
+    if not name or row.method in ("base", "renderer"):
+        return row
+    return dataclasses.replace(row, setting=f"{name}, {row.setting}" if row.setting else name)
+
+
+def _combined(rows: Iterable[MetricRow]) -> list[MetricRow]:
+    """Remove the duplicate, validation and superseded rows, and check that the rest can be combined."""
+    same_clip = grouped(rows, ["identity_id", *BY, "train_seed", "clip_id"]).values()
+    distinct = [(_without_checkpoints(copies) or copies)[-1] for copies in same_clip]
+    current = without_superseded([row for row in distinct if row.method != "validation"])
     _check_definitions(current)
     return current
+
+
+def _without_checkpoints(rows: Iterable[MetricRow]) -> list[MetricRow]:
+    return [row for row in rows if not isinstance(row, _CheckpointRow)]
 
 
 def _check_definitions(rows: Sequence[MetricRow]) -> None:
@@ -181,27 +201,31 @@ def of_usual_length(rows: Sequence[MetricRow]) -> list[MetricRow]:
 
 
 def last_steps(rows: Sequence[MetricRow]) -> list[MetricRow]:
-    """Return the rows of each method's last checkpoint, separately for each variant in the `setting` column.
+    """Return the rows of each person's final adapter, for each method and each variant in the `setting` column.
 
-    So that methods are compared after equally many steps, this is the last checkpoint up to HPO's final step. A method
-    that has only later checkpoints gets its latest one. Rows of clips with an unusual length are left out.
+    In a run, that is the published adapter, whatever its step. Among a study's checkpoints, it is the last one up to
+    the person's final HPO step, so that methods are compared after equally many steps. A method that has only later
+    checkpoints gets its latest one. Rows of clips with an unusual length are left out.
     """
     usual = of_usual_length(rows)
-    hpo_step = max((row.step for row in usual if row.method == "hpo"), default=None)
+    hpo = grouped((row for row in usual if row.method == "hpo"), ["identity_id"])
     kept = []
     for members in grouped(usual, ["method", "setting"]).values():
-        steps = {row.step for row in members}
-        step = max([step for step in steps if hpo_step is None or step <= hpo_step] or steps)
-        kept += [row for row in members if row.step == step]
+        for person, own in grouped(_without_checkpoints(members) or members, ["identity_id"]).items():
+            hpo_step = max(row.step for row in hpo.get(person, own))
+            steps = {row.step for row in own}
+            step = max([step for step in steps if step <= hpo_step] or steps)
+            kept += [row for row in own if row.step == step]
     return kept
 
 
 def last_by_method(rows: Sequence[MetricRow]) -> dict[tuple[Any, ...], list[MetricRow]]:
-    """Return the rows of each method's last checkpoint, grouped by (method, setting, step).
+    """Return the rows of `last_steps`, grouped by (method, setting, the highest step among its people).
 
     The groups are in the order in which result tables list the methods.
     """
-    return grouped(sorted(last_steps(rows), key=lambda row: (order(row.method), row.setting)), BY)
+    ordered = sorted(last_steps(rows), key=lambda row: (order(row.method), row.setting))
+    return {(*key, max(row.step for row in own)): own for key, own in grouped(ordered, ["method", "setting"]).items()}
 
 
 def matched(

@@ -1,7 +1,7 @@
 """Builds a blinded preference study: a static site to publish, and an answer key to keep private.
 
     OUT/page/       The site to publish: index.html, style.css, study.js, data.js and media/.
-    OUT/key.json    The method behind each clip. Do not publish this file.
+    OUT/key.json    The method behind each clip, and notes on the people who are missing. Do not publish this file.
 
 The study consists of sets. Each set shows a person's photos and one clip per method, all generated with the same prompt
 and seed. Media files have random names, and the page shuffles sets and clips for each participant, so only a clip's
@@ -25,7 +25,7 @@ from PIL import Image
 
 from magicid import storage
 from magicid.errors import StorageError
-from magicid.evaluation import results
+from magicid.evaluation import _published, results
 from magicid.people import permission
 from magicid.people.taken_down import allowed_copies
 from magicid.runs.directory import Run
@@ -67,7 +67,9 @@ def build(
         out: Output directory, as a path or fsspec URL.
         sets: The maximum number of sets, spread evenly over the people.
         seed: Random seed for choosing the sets.
-        others: Output folders of `magicid evaluate` for external clips with the same people, prompts and seeds.
+        others: Output folders of `magicid evaluate`, or further runs, with the same people, prompts and seeds.
+            `LOCATION=NAME` names the method. A further run contributes its published adapters, by default under the
+            name of its folder.
 
     Raises:
         StorageError: Fewer than two methods are given, `out` already contains a study, or the methods share no clips.
@@ -78,7 +80,8 @@ def build(
         raise StorageError(
             f"{out} already contains a study", "choose another --out, because scoring that study needs its key"
         )
-    chosen = choose(comparisons(run, methods, others), sets, seed)
+    found, notes = _comparisons_and_notes(run, methods, others)
+    chosen = choose(found, sets, seed)
     identifier = secrets.token_hex(8)
     data: dict[str, Any] = {"study": identifier, "questions": QUESTIONS, "sets": []}
     key: dict[str, Any] = {"study": identifier, "methods": list(dict.fromkeys(methods)), "clips": {}, "sets": {}}
@@ -101,26 +104,43 @@ def build(
     for name in ("index.html", "style.css", "study.js"):
         storage.write_bytes(storage.join(out, PAGE, name), (files / name).read_bytes())
     storage.write_bytes(storage.join(out, PAGE, "data.js"), f"const STUDY = {json.dumps(data, indent=1)};\n".encode())
-    storage.write_json(storage.join(out, KEY), key)
+    storage.write_json(storage.join(out, KEY), {**key, "notes": notes})
     return len(chosen)
 
 
 def comparisons(run: str, methods: Sequence[str], others: Sequence[str] = ()) -> list[Comparison]:
-    """Return a comparison for each (person, prompt, seed) that has a clip from every method's last checkpoint.
+    """Return a comparison for each (person, prompt, seed) that has a clip from every method's final adapter.
 
     People who withdrew consent are excluded.
 
     Raises:
-        StorageError: The methods share no clips.
+        StorageError: The methods share no clips, or two locations have a method of the same name.
     """
-    directory, refusals = Run(run), permission.read(run)
+    return _comparisons_and_notes(run, methods, others)[0]
+
+
+def _comparisons_and_notes(
+    run: str, methods: Sequence[str], others: Sequence[str]
+) -> tuple[list[Comparison], list[str]]:
+    directory, notes = Run(run), []
+    locations = [(run, ""), *map(results._split_name, others)]
+    consents = [permission.read(location) for location, _ in locations if _published.is_run(location)]
     clips: dict[tuple[str, str, int], dict[str, str]] = {}
-    for location in (run, *others):
-        rows = [row for row in results.last_steps(results.read([location])) if row.method in methods]
+    for location, name in locations:
+        counted = _published.read([location])
+        rows = results.last_steps(counted.rows)
+        notes += counted.notes
+        if location != run and _published.is_run(location):
+            rows = [row for row in rows if row.method == "hpo"] or [row for row in rows if row.method == "sft"]
+            name = name or _published.short_names([location])[0]
         for row in rows:
-            if row.video_uri is not None and refusals.denial_reason(row.identity_id) is None:
-                clip_location = directory.path(row.video_uri) if location == run else row.video_uri
-                clips.setdefault((row.identity_id, row.prompt, row.seed), {})[row.method] = clip_location
+            method = name or row.method
+            is_allowed = all(consent.denial_reason(row.identity_id) is None for consent in consents)
+            if method in methods and row.video_uri is not None and is_allowed:
+                by_method = clips.setdefault((row.identity_id, row.prompt, row.seed), {})
+                if by_method.setdefault(method, row.video_uri) != row.video_uri:
+                    problem = f"{method} has several clips of {row.identity_id} with the same prompt and seed"
+                    raise StorageError(problem, "give each method its own name, as in --results LOCATION=NAME")
     complete = {key: by_method for key, by_method in clips.items() if set(by_method) == set(methods)}
     if not complete:
         available = sorted({method for by_method in clips.values() for method in by_method})
@@ -132,7 +152,9 @@ def comparisons(run: str, methods: Sequence[str], others: Sequence[str] = ()) ->
         person: [directory.path(uri) for uri in allowed_copies(run, directory.identity(person))[:PHOTOS]]
         for person in {key[0] for key in complete}
     }
-    return [Comparison(key[0], key[1], photos[key[0]], complete[key]) for key in sorted(complete)]
+    if absent := sorted({key[0] for key in clips} - set(photos)):
+        notes.append(f"These people are left out, because a method has no clip of them: {', '.join(absent)}.")
+    return [Comparison(key[0], key[1], photos[key[0]], complete[key]) for key in sorted(complete)], notes
 
 
 def choose(found: Sequence[Comparison], count: int, seed: int) -> list[Comparison]:

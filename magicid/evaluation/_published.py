@@ -1,0 +1,139 @@
+"""Reads results so that each person of a run counts once, with a published adapter, or is named as missing."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from magicid import adapters, storage
+from magicid._threads import in_parallel
+from magicid.evaluation import results, verified
+from magicid.evaluation._adapters import seeds_after_a_stop
+from magicid.runs import ledger
+from magicid.runs.directory import Run
+from magicid.schema import MetricRow, Rejected
+
+STOP_NOTE = "Some evaluations stopped early. To avoid a bias, only the clips before the first stop count for everyone."
+
+
+@dataclass(frozen=True)
+class Counted:
+    """The rows that count, and sentences about everyone who is missing or counts in a special way."""
+
+    rows: list[MetricRow]
+    notes: list[str]
+
+
+def read(locations: Sequence[str]) -> Counted:
+    """Read locations as `results.read` does, but label one that would otherwise be averaged with an earlier one.
+
+    A run's `video_uri` becomes a full location. Raises StorageError.
+    """
+    rows: list[MetricRow] = []
+    notes: list[str] = []
+    skipped_seeds: set[int] = set()
+    unlabelled: dict[tuple[Any, ...], str] = {}
+    given = [results._split_name(location) for location in locations]
+    for (location, label), short_name in zip(given, short_names([location for location, _ in given])):
+        from_run = is_run(location)
+        counted = _of_run(Run(location)) if from_run else Counted(results.read([location]), [])
+        notes += [f"{label or short_name}: {note}" for note in counted.notes]
+        skipped_seeds |= seeds_after_a_stop(counted.rows) if from_run else set()
+        clips = _clips_by_place(counted.rows, from_run=from_run)
+        if not label and any(unlabelled.get(place, clip) != clip for place, clip in clips.items()):
+            label = short_name
+            notes.append(f"{label} has the same methods and people as an earlier location, so its rows carry its name.")
+        elif not label:
+            unlabelled |= clips
+        rows += [results._labelled(row, label) for row in counted.rows]
+    kept = results._combined(row for row in rows if row.seed not in skipped_seeds)
+    return Counted(kept, [*notes, STOP_NOTE] if skipped_seeds else notes)
+
+
+def is_run(location: str) -> bool:
+    """Return whether a location is a run directory, or a copy of a run's evaluation. Raises StorageError."""
+    if location.endswith((".parquet", ".jsonl")):
+        return False
+    return Run(location).has("run.json") or bool(storage.list_names(storage.join(location, "evaluation")))
+
+
+def short_names(locations: Sequence[str]) -> list[str]:
+    """Return each location's last component, or the whole location if another one ends in the same."""
+    public = [storage.public_name(location).rstrip("/") for location in locations]
+    ends = [location.rpartition("/")[2] for location in public]
+    return [end if ends.count(end) == 1 else location for end, location in zip(ends, public)]
+
+
+def missing_people(run: Run, measured: Collection[str]) -> dict[str, str]:
+    """Return why each of the run's people who is not in `measured` has no result. Raises StorageError."""
+    rejected = run.read("rejected.parquet", Rejected) if run.has("rejected.parquet") else []
+    reasons = {row.name: f"failed: {row.problem}" for row in rejected if row.kind == "identity"}
+    reasons |= dict.fromkeys(adapters.list_identities(run.location), "not measured")
+    for name, record in ledger.read(run).items():
+        by_state = {ledger.FAILED: f"failed: {record.problem or 'no reason was stored'}", ledger.DONE: "not measured"}
+        reasons[name] = by_state.get(record.state, "unfinished")
+    return {name: reason for name, reason in sorted(reasons.items()) if name not in measured}
+
+
+def _clips_by_place(rows: Iterable[MetricRow], *, from_run: bool) -> dict[tuple[Any, ...], str]:
+    """Map the place of each clip in a table to its id. A study's files may add checkpoints and seeds to a method."""
+    fields = (
+        "identity_id",
+        "method",
+        "setting",
+        *(() if from_run else ("prompt", "seed", "frames", "step", "train_seed")),
+    )
+    groups = results.grouped((row for row in rows if row.method not in ("base", "renderer")), fields)
+    return {place: min(row.clip_id for row in own) for place, own in groups.items()}
+
+
+@dataclass(frozen=True)
+class _Person:
+    """All rows of one person's counted training, and those of the adapter that it published."""
+
+    rows: list[MetricRow]
+    published: list[MetricRow]
+    has_other_versions: bool = False
+
+
+def _of_run(run: Run) -> Counted:
+    stored = results.grouped(results.read([run.location]), ["identity_id"])
+    names = sorted({*(name for (name,) in stored), *(trained := set(adapters.list_identities(run.location)))})
+
+    def read_person(name: str) -> _Person:
+        rows = stored.get((name,), [])
+        if name in trained:
+            return _newest_measured(run, name, rows)
+        return _Person(rows, [row for row in rows if row.method == "hpo"])  # The rows were copied without the adapters.
+
+    people = dict(zip(names, in_parallel(read_person, names)))
+    rows = [row for person in people.values() for row in person.rows]
+    missing = missing_people(run, {name for name, person in people.items() if person.published})
+    notes = [f"{name} is not counted ({reason})." for name, reason in missing.items()]
+    # Omitting the people for whom HPO did not beat its start would flatter HPO.
+    kept_sft = [row for person in people.values() for row in person.published if row.method == "sft"]
+    if kept_sft and (hpo := next((row for row in rows if row.method == "hpo"), None)):
+        rows += [replace(row, method="hpo", train_seed=hpo.train_seed) for row in kept_sft]
+        listed = ", ".join(sorted({row.identity_id for row in kept_sft}))
+        notes.append(f"the job published the SFT adapter of {listed}, which therefore also counts under HPO.")
+    if several := [name for name, person in people.items() if person.has_other_versions]:
+        notes.append(
+            f"the newest measured version of {', '.join(several)} counts. `magicid compare` takes any version."
+        )
+    return Counted([replace(row, video_uri=row.video_uri and run.path(row.video_uri)) for row in rows], notes)
+
+
+def _newest_measured(run: Run, name: str, latest: list[MetricRow]) -> _Person:
+    """Find a person's newest version with held-out clips. `latest` has the rows of their latest training."""
+    manifests = adapters.list_manifests(run.location, name)
+    versions = [ref.version for ref, manifest in manifests if adapters.release_of(manifest) != adapters.PREVIEW]
+    for version in reversed(versions):
+        rows = latest
+        if not verified.of_version(results._without_checkpoints(rows), version):
+            rows = verified.read_held_out(run, name, version)
+        final = results._without_checkpoints(rows)
+        if published := verified.of_version(final, version):
+            others = {row.clip_id for row in final if row.method == "hpo"} - {row.clip_id for row in published}
+            return _Person([row for row in rows if row.clip_id not in others], published, len(versions) > 1)
+    return _Person(latest, [])
