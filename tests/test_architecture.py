@@ -21,7 +21,7 @@ ORDER = {
         method clips training world people _node_check adapters _spreadsheets _delivery deletion evaluation
         planning operations _videos operations.video
         study
-        report compat laboratory
+        report _comparison compat laboratory
     """,
     "ray_jobs": """
         runtime people clips steps.short_tasks monitoring training scheduling job steps method scheduling.wave_loop

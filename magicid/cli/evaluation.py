@@ -1,6 +1,8 @@
-"""`magicid evaluate` and `magicid results`: measure clips, and turn the measurements into tables and figures."""
+"""`magicid evaluate`, `results` and `compare`: measure clips, tabulate the measurements and compare settings."""
 
 from __future__ import annotations
+
+import json
 
 import typer
 
@@ -10,12 +12,18 @@ from magicid.terminal import OVERRIDES, escape_controls, exits_on_error
 LOCATIONS = typer.Argument(
     ..., help="Run directories, or folders or files of evaluation rows. LOCATION=NAME labels that location's methods."
 )
+SIDES = typer.Argument(
+    ...,
+    help="The baseline, then the others: RUN, RUN@VERSION or the output of `magicid evaluate`. =NAME adds a label.",
+)
+DETAILS = typer.Option([], "--details", help="Show this person's clips instead of a sample. May be repeated.")
 
 
 def register(app: typer.Typer) -> None:
-    """Add the `evaluate` and `results` commands to `app`."""
+    """Add the `evaluate`, `results` and `compare` commands to `app`."""
     app.command(context_settings=OVERRIDES)(exits_on_error(evaluate))
     app.command("results")(exits_on_error(show_results))
+    app.command("compare")(exits_on_error(show_comparison))
 
 
 def evaluate(
@@ -69,3 +77,22 @@ def show_results(
         typer.echo(escape_controls(note))
     for file in files:
         typer.echo(f"{out}/{file}")
+
+
+def show_comparison(
+    locations: list[str] = SIDES,
+    out: str = typer.Option("", help="The folder for the page. The default is the first run, or else `comparison`."),
+    as_json: bool = typer.Option(False, "--json", help="Print JSON instead of the table."),
+    details: list[str] = DETAILS,
+) -> None:
+    """Say whether runs, versions or other tools' clips are better or worse than a baseline."""
+    from magicid import storage
+    from magicid._comparison import compared, output, sides
+    from magicid.runs.directory import Run
+
+    comparison = compared.compare(sides.read(locations))
+    typer.echo(json.dumps(output.to_json(comparison), indent=2) if as_json else output.text(comparison))
+    out = out or next((side.run.location for side in comparison.sides if side.run), "comparison")
+    typer.echo(f"\npage  {storage.public_name(output.store(comparison, out, details))}", err=as_json)
+    if not Run(out).has("run.json"):
+        typer.echo("This folder is outside a run, so remove it yourself when you delete a person.", err=as_json)

@@ -10,7 +10,7 @@ PANELS = {
     "Prepare": ("examples", "recipes", "models", "identities", "check", "plan", "rehearse"),
     "Train": ("run", "submit", "status", "retry", "retrain", "cancel", "report", "verdicts"),
     "Use adapters": ("generate", "serve", "admin", "backup", "restore", "adapters", "provenance"),
-    "Evaluate": ("evaluate", "results", "study"),
+    "Evaluate": ("compare", "evaluate", "results", "study"),
 }
 """The titles of the panels in `magicid --help`, each with its commands in the order of display."""
 

@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from magicid.evaluation import results
+from magicid.recipe.evaluation import _STOPS
 from magicid.schema import MetricRow
-
-_STOPS = (4, 8)  # The numbers of clips after which a job may stop a person's evaluation.
 
 
 def by_step(rows: Sequence[MetricRow]) -> dict[int, list[MetricRow]]:

@@ -8,12 +8,14 @@ from typing import Any
 
 from magicid import adapters, storage
 from magicid._threads import in_parallel
+from magicid.adapters.versions import FINAL, HELD
 from magicid.evaluation import results, verified
 from magicid.evaluation._adapters import seeds_after_a_stop
 from magicid.runs import ledger
 from magicid.runs.directory import Run
 from magicid.schema import MetricRow, Rejected
 
+NOT_MEASURED = "not measured"
 STOP_NOTE = "Some evaluations stopped early. To avoid a bias, only the clips before the first stop count for everyone."
 
 
@@ -69,9 +71,9 @@ def missing_people(run: Run, measured: Collection[str]) -> dict[str, str]:
     """Return why each of the run's people who is not in `measured` has no result. Raises StorageError."""
     rejected = run.read("rejected.parquet", Rejected) if run.has("rejected.parquet") else []
     reasons = {row.name: f"failed: {row.problem}" for row in rejected if row.kind == "identity"}
-    reasons |= dict.fromkeys(adapters.list_identities(run.location), "not measured")
+    reasons |= dict.fromkeys(adapters.list_identities(run.location), NOT_MEASURED)
     for name, record in ledger.read(run).items():
-        by_state = {ledger.FAILED: f"failed: {record.problem or 'no reason was stored'}", ledger.DONE: "not measured"}
+        by_state = {ledger.FAILED: f"failed: {record.problem or 'no reason was stored'}", ledger.DONE: NOT_MEASURED}
         reasons[name] = by_state.get(record.state, "unfinished")
     return {name: reason for name, reason in sorted(reasons.items()) if name not in measured}
 
@@ -99,7 +101,8 @@ class _Person:
 
 def _of_run(run: Run) -> Counted:
     stored = results.grouped(results.read([run.location]), ["identity_id"])
-    names = sorted({*(name for (name,) in stored), *(trained := set(adapters.list_identities(run.location)))})
+    trained = set(adapters.list_identities(run.location))
+    names = sorted({*(name for (name,) in stored), *trained})
 
     def read_person(name: str) -> _Person:
         rows = stored.get((name,), [])
@@ -127,7 +130,7 @@ def _of_run(run: Run) -> Counted:
 def _newest_measured(run: Run, name: str, latest: list[MetricRow]) -> _Person:
     """Find a person's newest version with held-out clips. `latest` has the rows of their latest training."""
     manifests = adapters.list_manifests(run.location, name)
-    versions = [ref.version for ref, manifest in manifests if adapters.release_of(manifest) != adapters.PREVIEW]
+    versions = [ref.version for ref, manifest in manifests if adapters.release_of(manifest) in (FINAL, HELD)]
     for version in reversed(versions):
         rows = latest
         if not verified.of_version(results._without_checkpoints(rows), version):

@@ -36,14 +36,14 @@ def prepare(
 
     `clips` is the folder of clips, and `identities` is the location of the identity manifest. If `identities` is empty,
     the second result is None. If a person has not consented or has an invalid manifest row, all of their clips are
-    skipped and the reason is printed to stderr.
+    skipped and the reason is printed to stderr. A new `out` gets a record of the networks and the manifest.
 
     Raises:
         StorageError: The faces in `out` were measured with another `rewards.definition`, so the rows would not combine.
     """
     from magicid import ids, storage
     from magicid.errors import IdentityError, StorageError
-    from magicid.evaluation import folder, results
+    from magicid.evaluation import _setup, folder, results
     from magicid.people import permission
     from magicid.people.lists.photo_files import read_bytes
     from magicid.people.manifests import read_manifest
@@ -78,6 +78,8 @@ def prepare(
     people = folder.read_people(
         consenting, metrics, lambda location: decode_photo(read_bytes(location), location, settings.identities)
     )
+    if not measured:
+        _setup.write(out, _setup.Setup.of(settings.evaluation, identities))
     return pending, people
 
 

@@ -202,6 +202,8 @@ RUN_FILES = (
     # Summaries.
     REJECTED,
     StoredFile("report.html", Deletion.SUMMARY),
+    StoredFile("comparison.html", Deletion.SUMMARY),
+    StoredFile("comparison.json", Deletion.SUMMARY),
     # Permission. A tombstone holds hashes instead of the id.
     StoredFile("consent/events/*/*.json", Deletion.CONSENT, people=_IDENTITY_ID),
     StoredFile("consent/blocks/*/*.json", Deletion.CONSENT, people=_IDENTITY_ID),

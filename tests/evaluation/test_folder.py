@@ -60,6 +60,10 @@ def test_a_folder_is_measured_once_and_merged(workspace) -> None:
     assert result.exit_code == 0, result.output
     assert "2 clips of 1 methods" in result.output
     assert "| ID-Animator |" in (workspace / "merged" / "results.md").read_text()
+    result = CliRunner().invoke(app, ["compare", f"{out}=a", f"{out}=b", "--out", str(workspace / "compared")])
+    assert "remove it yourself when you delete a person" in result.output
+    page = (workspace / "compared" / "comparison.html").read_text()
+    assert (page.count("<video "), page.count("<img ")) == (4, 6)
 
 
 def test_a_folder_is_resumed_only_with_its_own_definition(workspace, tmp_path) -> None:

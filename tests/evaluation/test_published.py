@@ -37,7 +37,7 @@ def clips_of(person, method, step, likeness, sha256="", clips=6):
 def publish(run, person, likeness, step=200, method="hpo", clips=6, release=adapters.FINAL):
     """Store a version with its held-out rows as a job does, and return its name."""
     manifest = adapters.AdapterManifest("b" * 64, "r" * 64, 1, 1.0, metrics={"face_sim": likeness}, release=release)
-    adapter = adapters.publish(run.location, person, f"{person} {likeness}".encode(), replace(manifest, consent="form"))
+    adapter = adapters.publish(run.location, person, f"{person} {likeness}".encode(), manifest)
     rows = clips_of(person, "base", 0, 0.05, clips=clips) + clips_of(
         person, method, step, likeness, adapter.sha256, clips
     )

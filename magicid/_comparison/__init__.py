@@ -1,0 +1,1 @@
+"""Compares runs, versions and evaluated clips with a baseline, for `magicid compare` and the pilot."""

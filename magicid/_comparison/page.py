@@ -1,0 +1,133 @@
+"""Renders a comparison as one HTML file, with the report's style and player.
+
+The page embeds a bounded number of downscaled clips, so only its table of people grows with their number.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+
+from PIL import Image
+
+from magicid import ids, storage
+from magicid._comparison.compared import EXPLANATION, HEADERS, Comparison
+from magicid._comparison.sides import Side
+from magicid.errors import IdentityError, MagicIDError
+from magicid.people import permission
+from magicid.people.lists.photo_files import read_bytes
+from magicid.people.manifests import read_manifest
+from magicid.people.photos import decode_photo
+from magicid.people.taken_down import allowed_copies
+from magicid.recipe.people import Identities
+from magicid.report.build import TEMPLATES, Shot, _shot
+from magicid.report.media import PHOTO_SIDE, Media, picture
+from magicid.rewards.frames import evenly_spaced
+from magicid.runs.directory import Run
+
+CLIPS_SHOWN = 100  # The limit for the whole page. The next two limits are per person.
+_PROMPTS_SHOWN = 4
+_PHOTOS_SHOWN = 4
+_PEOPLE_SHOWN = 10
+
+Take = tuple[str, int, list[Shot]]
+"""A prompt, a seed, and each side's clip."""
+
+
+class _AnyLocation(Run):
+    """Lets the report's `Media` read full locations, because the sides are in different places."""
+
+    def path(self, *parts: str) -> str:
+        return "/".join(parts)
+
+
+@dataclass(frozen=True)
+class _PersonView:
+    name: str
+    photos: list[str]
+    takes: list[Take]
+
+
+def render(comparison: Comparison, details: Collection[str] = ()) -> str:
+    """Return the page. It plays the clips of the people in `details`, or of a sample across the changes in likeness.
+
+    Raises:
+        IdentityError: `details` has an id without paired clips.
+    """
+    sides, ranked = comparison.sides, _by_change(comparison)
+    if unknown := sorted(set(details) - set(ranked)):
+        raise IdentityError(f"the comparison has no clips of {', '.join(unknown)}", "give ids that two sides have")
+    rows = max(1, CLIPS_SHOWN // len(sides))
+    names = list(details) or [ranked[index] for index in evenly_spaced(len(ranked), min(_PEOPLE_SHOWN, rows))]
+    media = Media(_AnyLocation(""))
+    photos, people = _photos(sides, names, media), []
+    for index, name in enumerate(names):
+        media.share(len(names) - index)
+        takes = _takes(sides, name, max(1, min(_PROMPTS_SHOWN, rows // len(names))), media)
+        people.append(_PersonView(name, photos.get(name, []), takes))
+    return TEMPLATES.get_template("comparison.html.jinja").render(
+        comparison=comparison,
+        headers=HEADERS,
+        explanation=EXPLANATION,
+        people=people,
+        compared=len(ranked),
+        is_sample=not details,
+        everyone=[*sorted({name for side in sides for name in side.people} - set(ranked)), *ranked],
+        clips_json=json.dumps(media.clips),
+    )
+
+
+def _by_change(comparison: Comparison) -> list[str]:
+    """Return the people with paired clips, from the largest loss of likeness on any side to the largest gain."""
+    sides = comparison.differences.values()
+    names = sorted({name for side in sides for found in side.values() for name in found.by_person})
+    return sorted(names, key=lambda name: min(side["likeness"].by_person.get(name, 0.0) for side in sides))
+
+
+def _takes(sides: Sequence[Side], name: str, count: int, media: Media) -> list[Take]:
+    """Embed the clips that most sides have, in the order of their seeds, so that none is cherry-picked."""
+    clips = [{(row.seed, row.prompt): row for row in side.rows if row.identity_id == name} for side in sides]
+    shared_by = Counter(key for own in clips for key in own)
+    takes = []
+    for seed, prompt in sorted(shared_by, key=lambda key: (-shared_by[key], key))[:count]:
+        shots = [_shot(side.name, own.get((seed, prompt)), media) for side, own in zip(sides, clips)]
+        takes.append((prompt, seed, [_without_credentials(shot) for shot in shots]))
+    return takes
+
+
+def _without_credentials(shot: Shot) -> Shot:
+    return replace(shot, video=storage.public_text(shot.video)) if isinstance(shot.video, str) else shot
+
+
+def _photos(sides: Sequence[Side], names: Sequence[str], media: Media) -> dict[str, list[str]]:
+    """Return the people's readable photos as data URIs. Only a run knows of take-downs, so it takes precedence."""
+    runs = [side.run for side in sides if side.run]
+    if not runs:
+        manifests = [side.setup.manifest for side in sides if side.setup and side.setup.manifest]
+        return _photos_of_manifest(manifests[0], names) if manifests else {}
+    photos = {}
+    for name in names:
+        with suppress(MagicIDError):
+            uris = allowed_copies(runs[0].location, runs[0].identity(name))[:_PHOTOS_SHOWN]
+            photos[name] = [photo for uri in uris if (photo := media.photo(runs[0].path(uri)))]
+    return photos
+
+
+def _photos_of_manifest(manifest: str, names: Sequence[str]) -> dict[str, list[str]]:
+    try:
+        rows, _ = read_manifest(manifest)
+    except MagicIDError:  # It may be on the machine that evaluated the clips.
+        return {}
+    limits = Identities.model_validate({"require_consent": False})  # A withdrawal still counts.
+    photos: dict[str, list[str]] = {}
+    for row in rows:
+        name = ids.known_as(row.id, names)
+        for location in row.photos[:_PHOTOS_SHOWN] if name in names else ():
+            with suppress(MagicIDError):
+                permission.check_consent(row, limits)
+                pixels = decode_photo(read_bytes(location), location, limits)
+                photos.setdefault(name, []).append(picture(Image.fromarray(pixels), PHOTO_SIDE))
+    return photos
