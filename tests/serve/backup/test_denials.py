@@ -7,6 +7,7 @@ from unittest import mock
 import pytest
 
 from magicid import adapters, storage
+from magicid._delivery import records
 from magicid.deletion import sweep
 from magicid.people import blocks, consent, permission
 from magicid.runs import ledger, tombstones
@@ -52,6 +53,15 @@ def test_denials_since_the_backup_stay_in_force_wherever_they_survive(site: Site
     assert sorted(ledger.read(site.run)) == sorted([withdrawn, blocked])
     ok(site.a.put("/v1/identities/withdrawn/consent", json={"consent_status": "granted", "consent": "form 18"}))
     assert site.get("withdrawn")["consent_status"] == "granted"
+
+
+def test_a_restored_run_knows_where_a_persons_videos_were_delivered(site: Site) -> None:
+    records.add(site.run.location, "ada", "memory://missing-campaign")
+    site.back_up()
+    site.lose("run", "data")
+    site.restore()
+    assert ok(site.a.delete("/v1/identities/ada"))["videos_elsewhere"] is True
+    assert ok(site.root.delete("/v1/identities/bruno"))["videos_elsewhere"] is False
 
 
 def test_more_deleted_people_add_no_files_to_a_backup_and_none_is_forgotten(site: Site) -> None:

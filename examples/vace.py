@@ -1,0 +1,111 @@
+"""Compare a run's served adapters with Wan VACE, which needs reference photos but no training.
+
+    python examples/vace.py RUN new-photos.jsonl
+
+VACE generates each adapter's held-out clips from the first training photos. Both methods are then scored against the
+manifest's photos, which neither has seen. Everything is stored in the run, where a person's deletion finds it.
+This example has run only with a narrow model with random weights.
+"""
+
+from __future__ import annotations
+
+import json
+
+import torch
+import typer
+from diffusers import AutoencoderKLWan, WanVACEPipeline
+from PIL import Image
+
+from magicid import adapters, storage
+from magicid.cli import app
+from magicid.clips.mp4 import encode_mp4
+from magicid.errors import IdentityError
+from magicid.evaluation.verified import of_version, read_held_out
+from magicid.people import permission
+from magicid.people.lists.photo_files import read_bytes
+from magicid.people.manifests import ManifestRow, read_manifest
+from magicid.people.photos import read_image
+from magicid.runs.directory import Run
+from magicid.schema import MetricRow
+from magicid.terminal import exits_on_error
+
+REFERENCE_PHOTOS = 3
+METHODS = ("vace", "adapter")
+
+
+def held_out_clips(run: Run, person: ManifestRow) -> list[MetricRow]:
+    """Return the served adapter's clips. Raises IdentityError if there are none, or if a photo is not new."""
+    permission.check(run.location, person.id)
+    version = adapters.resolve(run.location, person.id).version
+    if {storage.sha256_bytes(read_bytes(photo)) for photo in person.photos} & {*run.identity(person.id).originals}:
+        raise IdentityError(f"the run was trained on a photo of {person.id} in this manifest", "list only new photos")
+    if clips := [clip for clip in of_version(read_held_out(run, person.id, version), version) if clip.video_uri]:
+        return clips
+    raise IdentityError(f"{person.id} has no held-out clips", "let the run finish its evaluation")
+
+
+def generate(pipeline: WanVACEPipeline, run: Run, clip: MetricRow, steps: int) -> bytes:
+    """Return VACE's MP4 with the prompt, seed and size of one of the adapter's clips."""
+    photos = run.identity(clip.identity_id).photos[:REFERENCE_PHOTOS]
+    frames = pipeline(
+        prompt=clip.prompt,
+        negative_prompt=run.recipe().sampling.negative_prompt,
+        reference_images=[Image.fromarray(read_image(run.path(photo))) for photo in photos],
+        height=clip.height,
+        width=clip.width,
+        num_frames=clip.frames,
+        num_inference_steps=steps,
+        generator=torch.Generator().manual_seed(clip.seed),
+    ).frames[0]
+    return encode_mp4((frames * 255).round().astype("uint8"), clip.fps)
+
+
+def main(location: str, new_photos: str, model: str = "Wan-AI/Wan2.1-VACE-14B-diffusers", steps: int = 30) -> None:
+    """Generate the missing clips, score both methods, and print their comparison."""
+    run, device = Run(location), "cuda" if torch.cuda.is_available() else "cpu"
+    people, _ = read_manifest(new_photos)  # `magicid evaluate` names the invalid rows.
+    clips = {f"{clip.clip_id}.mp4": clip for person in people for clip in held_out_clips(run, person)}
+    index = [
+        {"file": name, "identity": clip.identity_id, "prompt": clip.prompt, "seed": clip.seed}
+        for name, clip in clips.items()
+    ]
+    # Other clips, settings or photos get another folder, so that no earlier result is reused for them.
+    folder = run.path("vace", storage.sha256_json([index, model, steps, [each.photos for each in people]])[:8])
+    for method in METHODS:
+        storage.write_bytes(f"{folder}/{method}/clips.jsonl", "\n".join(map(json.dumps, index)).encode())
+
+    vae = AutoencoderKLWan.from_pretrained(model, subfolder="vae", torch_dtype=torch.float32, use_safetensors=True)
+    dtype = torch.bfloat16 if device == "cuda" else torch.float32
+    pipeline = WanVACEPipeline.from_pretrained(model, vae=vae, torch_dtype=dtype, use_safetensors=True)
+    if device == "cuda":
+        pipeline.enable_model_cpu_offload()
+    for name, clip in clips.items():
+        if not storage.exists(f"{folder}/vace/{name}"):
+            video = generate(pipeline, run, clip, steps)
+            permission.check(location, clip.identity_id)
+            storage.write_bytes(f"{folder}/adapter/{name}", storage.read_bytes(run.path(str(clip.video_uri))))
+            storage.write_bytes(f"{folder}/vace/{name}", video)
+
+    scoring = ["--identities", new_photos, "--recipe", run.path("recipe.toml"), "--device", device]
+    for method in METHODS:
+        magicid(
+            "evaluate",
+            "--clips",
+            f"{folder}/{method}",
+            "--name",
+            method,
+            "--out",
+            f"{folder}/{method}-scores",
+            *scoring,
+        )
+    magicid("compare", *(f"{folder}/{method}-scores={method}" for method in METHODS), "--out", location)
+
+
+def magicid(*arguments: str) -> None:
+    """Run a `magicid` command, and end the program if it fails."""
+    if exit_code := app(arguments, standalone_mode=False):
+        raise typer.Exit(exit_code)
+
+
+if __name__ == "__main__":
+    typer.run(exits_on_error(main))
