@@ -74,9 +74,9 @@ def main(location: str, new_photos: str, model: str = "Wan-AI/Wan2.1-VACE-14B-di
     for method in METHODS:
         storage.write_bytes(f"{folder}/{method}/clips.jsonl", "\n".join(map(json.dumps, index)).encode())
 
-    vae = AutoencoderKLWan.from_pretrained(model, subfolder="vae", torch_dtype=torch.float32, use_safetensors=True)
+    vae = AutoencoderKLWan.from_pretrained(model, subfolder="vae", dtype=torch.float32, use_safetensors=True)
     dtype = torch.bfloat16 if device == "cuda" else torch.float32
-    pipeline = WanVACEPipeline.from_pretrained(model, vae=vae, torch_dtype=dtype, use_safetensors=True)
+    pipeline = WanVACEPipeline.from_pretrained(model, vae=vae, dtype=dtype, use_safetensors=True)
     if device == "cuda":
         pipeline.enable_model_cpu_offload()
     for name, clip in clips.items():

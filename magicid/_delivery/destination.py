@@ -12,8 +12,8 @@ from magicid._delivery.names import checked_file_name, file_key
 from magicid._delivery.results import VIDEOS, Receipt, Row
 from magicid._threads import in_parallel
 from magicid.errors import ManifestError, StorageError
+from magicid.people.blocks import id_hash
 from magicid.runs.directory import Run
-from magicid.runs.tombstones import id_hash
 
 TABLE, CSV, GALLERY = "results.parquet", "results.csv", "gallery.html"
 SUMMARIES = (GALLERY, CSV, TABLE)

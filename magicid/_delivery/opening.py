@@ -12,7 +12,8 @@ from magicid._delivery.destination import RUN_FILE, SUMMARIES, Destination
 from magicid._delivery.results import Result, to_rows
 from magicid._threads import in_parallel
 from magicid.errors import LeaseError, StorageError
-from magicid.runs import layout, tombstones
+from magicid.people import permission
+from magicid.runs import layout
 from magicid.runs.lease import Lease
 from magicid.runs.lock import rewriting
 
@@ -79,8 +80,7 @@ def write_results(run: str, destination: Destination, results: Sequence[Result])
 
 
 def _deleted(run: str, people: Iterable[str]) -> set[str]:
-    hashes = tombstones.erased(run)
-    return {person for person in people if tombstones.id_hash(person) in hashes}
+    return set(filter(permission.read_deletions(run).is_deleted, people))
 
 
 def _absolute(location: str) -> str:

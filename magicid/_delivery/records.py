@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from magicid import storage
 from magicid.errors import StorageError
-from magicid.runs.tombstones import id_hash
+from magicid.people.blocks import id_hash
 
 FOLDER = "destinations"
 
