@@ -21,7 +21,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeVar
 
 import ray
 import typer
@@ -68,6 +68,8 @@ from ray_jobs.scheduling.wave_loop import WaveLoop
 _NONE_PUBLISHED, _ERROR, _INTERRUPTED, _SOME_FAILED = 1, 2, 3, 4  # exit codes
 _NAMED_FAILURES = 5
 
+A = TypeVar("A", bound=Arrivals)
+
 
 def train(identities: str | None, out: str, recipe_name: str, overrides: dict[str, Any]) -> TrainResult:
     """Connect to Ray and run the whole job. `magicid.api.train` documents the arguments and errors.
@@ -88,9 +90,15 @@ def train(identities: str | None, out: str, recipe_name: str, overrides: dict[st
             keys = {external.REWARDS.key, external.VIDEO_MODELS.key} & overrides.keys()
             recipe.load(recipe_name, {key: overrides[key] for key in keys})
     connect(settings)
+    with explaining_ray_errors(), nullcontext() if people else last_failure.recording(run):
+        return customize(settings, people, out, explicit=explicit)
+
+
+@contextmanager
+def explaining_ray_errors() -> Iterator[None]:
+    """Turn an error of Ray in the block into a MagicIDError that names its cause."""
     try:
-        with nullcontext() if people else last_failure.recording(run):
-            return customize(settings, people, out, explicit=explicit)
+        yield
     except ray.exceptions.RayError as error:
         raise MagicIDError(cause(error), "run the same command again to resume") from error
 
@@ -177,9 +185,9 @@ def _load_prompts(settings: Recipe, check: NodeCheck = RELEASE_ONLY) -> list[Pro
 def run_waves(
     driver: Driver,
     writer: Ledger,
-    make_arrivals: Callable[[Accounts, str, str], Arrivals] = Arrivals,
+    make_arrivals: Callable[[Accounts, str, str], A],
     make_job: Callable[..., Job] = Job,
-) -> Arrivals:
+) -> A:
     """Take everyone who arrives through all stages, close the ledger, and return the people with their accounts."""
     settings, run, display = driver.settings, driver.run, driver.display
     start_id = uuid.uuid4().hex[:12]
@@ -207,7 +215,7 @@ def run_waves(
 
 def _drive(driver: Driver) -> TrainResult:
     """Process all identities, then write the report and print the summary."""
-    arrivals = run_waves(driver, driver.open_ledger())
+    arrivals = run_waves(driver, driver.open_ledger(), Arrivals)
     accounts, people = arrivals.accounts, driver.people
     report = write_report(accounts, with_page=bool(people))
     while arrivals.resume_deletions():  # the report may have shown the person, so their deletion has removed it
@@ -264,6 +272,26 @@ def report_long_prompts(all_prompts: Sequence[Prompt], accounts: Accounts) -> No
             )
 
 
+@contextmanager
+def exiting_on_error() -> Iterator[None]:
+    """End the process with a message and an exit code if the job in the block fails or is stopped."""
+    console, code = Console(), _ERROR
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # `ray job stop` sends it
+    try:
+        yield
+    except MagicIDError as error:
+        console.print(Text(f"error {error}", style="red"), soft_wrap=True)
+    except KeyboardInterrupt:
+        console.print(Text("stopped; run the same command again to resume", style="yellow"))
+        code = _INTERRUPTED
+    except Exception:
+        traceback.print_exc()
+    else:
+        return
+    sys.stdout.flush()
+    os._exit(code)  # a normal exit would wait for the threads of running waves
+
+
 app = typer.Typer(add_completion=False, pretty_exceptions_enable=False, rich_markup_mode="markdown")
 
 
@@ -288,27 +316,15 @@ def main(
         context.fail("Missing option '--identities'.")
     if identities is not None and enrolled_only:
         context.fail("Give only one of --identities and --enrolled-only.")
-    console, code = Console(), _ERROR
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # `ray job stop` sends it
-    try:
+    with exiting_on_error():
         result = train(identities, out, recipe_name, recipe.parse_overrides(context.args))
-    except MagicIDError as error:
-        console.print(Text(f"error {error}", style="red"), soft_wrap=True)
-    except KeyboardInterrupt:
-        console.print(Text("stopped; run the same command again to resume", style="yellow"))
-        code = _INTERRUPTED
-    except Exception:
-        traceback.print_exc()
-    else:
-        if strict and result.adapters and result.failed:
-            names = ", ".join(list(result.failed)[:_NAMED_FAILURES])
-            problem = f"--strict: {len(result.failed)} failed or were rejected, including {names}"
-            console.print(Text(f"error {problem} — see the reasons above", style="red"), soft_wrap=True)
-            sys.exit(_SOME_FAILED)
-        is_idle = enrolled_only and not result.failed  # The queued people were cancelled or deleted meanwhile.
-        sys.exit(0 if result.adapters or is_idle else _NONE_PUBLISHED)
-    sys.stdout.flush()
-    os._exit(code)  # a normal exit would wait for the threads of running waves
+    if strict and result.adapters and result.failed:
+        names = ", ".join(list(result.failed)[:_NAMED_FAILURES])
+        problem = f"--strict: {len(result.failed)} failed or were rejected, including {names}"
+        Console().print(Text(f"error {problem} — see the reasons above", style="red"), soft_wrap=True)
+        sys.exit(_SOME_FAILED)
+    is_idle = enrolled_only and not result.failed  # The queued people were cancelled or deleted meanwhile.
+    sys.exit(0 if result.adapters or is_idle else _NONE_PUBLISHED)
 
 
 if __name__ == "__main__":

@@ -21,11 +21,11 @@ ORDER = {
         method clips training world people _node_check adapters _spreadsheets _delivery deletion evaluation
         planning operations _videos operations.video
         study
-        report _comparison compat laboratory
+        report _comparison _pilot compat laboratory
     """,
     "ray_jobs": """
         runtime people clips steps.short_tasks monitoring training scheduling job steps method scheduling.wave_loop
-        customize evaluate check submit
+        customize variants pilot evaluate check submit
     """,
     "serve": """
         tables foreign_tables postgres database schema logs slow_work clips records middleware settings

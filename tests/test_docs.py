@@ -13,6 +13,7 @@ from ray.scripts.scripts import cli as ray
 
 import magicid.cli
 import ray_jobs.customize
+import ray_jobs.pilot
 import ray_jobs.submit
 import serve.admin
 from docs import generate
@@ -25,10 +26,12 @@ PAGES = {file.relative_to(ROOT).as_posix(): file.read_text() for file in sorted(
 FENCED_BLOCK = re.compile(r"^ *```(\w*)\n(.*?)^ *```$", re.M | re.S)
 PROGRAMS = {  # Longer names come first: `magicid` passes the arguments of these commands on without parsing them.
     "magicid run": typer.main.get_command(ray_jobs.customize.app),
+    "magicid pilot": typer.main.get_command(ray_jobs.pilot.app),
     "magicid submit": typer.main.get_command(ray_jobs.submit.app),
     "magicid admin": typer.main.get_command(serve.admin.app),
     "magicid": typer.main.get_command(magicid.cli.app),
     "python -m ray_jobs.customize": typer.main.get_command(ray_jobs.customize.app),
+    "python -m ray_jobs.pilot": typer.main.get_command(ray_jobs.pilot.app),
     "python -m serve.admin": typer.main.get_command(serve.admin.app),
     "ray": ray,
 }

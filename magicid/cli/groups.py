@@ -8,7 +8,7 @@ import typer.core
 
 PANELS = {
     "Prepare": ("examples", "recipes", "models", "identities", "check", "plan", "rehearse"),
-    "Train": ("run", "submit", "status", "retry", "retrain", "cancel", "report", "verdicts"),
+    "Train": ("run", "pilot", "submit", "status", "retry", "retrain", "cancel", "report", "verdicts"),
     "Use adapters": ("generate", "serve", "admin", "backup", "restore", "adapters", "provenance"),
     "Evaluate": ("compare", "evaluate", "results", "study"),
 }

@@ -19,6 +19,7 @@ from magicid.terminal import exits_on_error
 
 PROGRAMS = {
     "run": ("ray_jobs.customize", "Train one LoRA adapter per identity, locally or inside a Ray cluster."),
+    "pilot": ("ray_jobs.pilot", "Train variants of a recipe for a few people, and compare them."),
     "submit": ("ray_jobs.submit", "Submit a run to a Ray cluster, or follow its running job."),
     "serve": ("serve.local", "Serve a run's adapters on this machine, with an HTTP API and a web page."),
     "admin": ("serve.admin", "Manage the endpoint's tenants, API keys and grants, and read its audit log."),

@@ -159,7 +159,9 @@ def start(
         for training in trainings:
             name, uri = f"{training.identity_id}/{training.folder}", identity_uri(training.identity_id)
             inputs = storage.read_bytes(run.path(uri)) if run.has(uri) else b""  # a test may have deleted the person
-            content = np.frombuffer(name.encode() + inputs, np.uint8)
+            # A pilot's variants differ only in their folders.
+            folder = run.stored_name(training.uri("")).removeprefix("training/").rstrip("/")
+            content = np.frombuffer(folder.encode() + inputs, np.uint8)
             storage.write_arrays(run.path(training.uri()), {"transformer.x.lora_A.weight": content})
             outcome.trained.append(name)
             outcome.trainings.append(training)

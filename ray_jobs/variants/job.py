@@ -1,0 +1,93 @@
+"""The job of one variant. It starts people from their checked photos, and measures only the clips that are missing."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from magicid._pilot import reuse
+from magicid.adapters import _measurements
+from magicid.adapters.versions import VERSION_LENGTH
+from magicid.operations import revisions, sft_reuse
+from magicid.operations.revisions import Revision
+from magicid.people.manifests import ManifestRow
+from magicid.runs import lifecycle
+from magicid.runs.directory import Run
+from magicid.schema import EVALUATION_CLIP, Clip, MetricRow
+from ray_jobs.job import Job
+from ray_jobs.people.row_changes import another_row, is_as_begun, may_ignore_additions
+from ray_jobs.scheduling.wave_member import WaveMember
+
+Wanted = Callable[[Job, WaveMember], Sequence[Clip]]
+
+
+class VariantJob(Job):
+    """A `Job` on a `VariantRun`. The remaining arguments are those of `Job`.
+
+    Args:
+        variant: the variant's name.
+        baseline: each person's version with the default settings, whose measurements of shared clips are reused.
+    """
+
+    def __init__(self, variant: str, baseline: Mapping[str, str], *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._variant, self._baseline = variant, baseline
+        self._plain_run = Run(self.run.location)
+
+    def check(self, rows: Sequence[ManifestRow]) -> list[WaveMember]:
+        return self._map_isolating_failures(self._still_active(rows), self._start)
+
+    def _start(self, row: ManifestRow) -> WaveMember:
+        run, ledger = self._plain_run, self.accounts.ledger
+        as_checked = replace(row, overrides=run.identity(row.id).overrides)
+        if not (is_as_begun(as_checked, run, ledger) or may_ignore_additions(as_checked, run, ledger)):
+            raise another_row(row, "its photos were checked")
+        identity = self.run.identity(row.id)
+        row, recipe = replace(row, overrides=identity.overrides), self.recipe.for_identity(identity.overrides)
+        revision = Revision(revisions.read(run, row.id).number, promoted=False)
+        if manifest := reuse.existing_version(run, self.recipe, row):
+            return self._reusing(WaveMember(row, identity, recipe, revision, variant=self._variant), manifest)
+        revision = replace(
+            revision, keeps_sft=sft_reuse.trains_same_sft(self.recipe.for_identity(as_checked.overrides), recipe)
+        )
+        revisions.write(self.run, row.id, revision)
+        sft_reuse.remove_incomplete_scores(run, recipe, row.id)
+        return WaveMember(row, identity, recipe, revision, variant=self._variant)
+
+    def _reusing(self, person: WaveMember, manifest: Mapping[str, Any]) -> WaveMember:
+        """Return the person as they were when this version was published, so that only the evaluation remains."""
+        sha256, recipe = manifest["sha256"], person.recipe
+        version = sha256[:VERSION_LENGTH]
+        steps = manifest.get("steps") or recipe.sft.steps + recipe.hpo.steps  # earlier releases did not store them
+        person = replace(person, revision=replace(person.revision, continues=sha256, steps=steps, published=version))
+        person.in_hpo = False
+        if manifest.get("reference_sha256") in ("", None, sha256):
+            person.trained["sft"] = person.adapter
+        else:
+            person.reference = person.adapter  # Any reference marks the adapter as HPO's.
+        self.accounts.ledger.apply(person.id, lifecycle.Published(version, person.revision.number, promoted=False))
+        self.accounts.display.say(f"reused {person.id}: {version}")
+        return person
+
+    def generate_and_score(
+        self, stage: str, people: list[WaveMember], wanted: Wanted, max_processes: int | None = None, **options: str
+    ) -> list[WaveMember]:
+        if stage == "evaluation":
+            wanted = partial(self._compared_clips, wanted)
+        return super().generate_and_score(stage, people, wanted, max_processes, **options)
+
+    def _compared_clips(self, wanted: Wanted, job: Job, person: WaveMember) -> list[Clip]:
+        """List the wanted clips of the base model and the adapter, and copy the measurements that exist already."""
+        clips = [clip for clip in wanted(job, person) if clip.kind == EVALUATION_CLIP]
+        table = f"evaluation/{person.id}"
+        missing = {clip.clip_id for clip in clips} - {row.clip_id for row in self.run.read_parts(table, MetricRow)}
+        known = {
+            row.clip_id: row
+            for version in (self._baseline.get(person.id, ""), person.adapter.sha256[:VERSION_LENGTH])
+            for row in _measurements.read(self._plain_run, person.id, version)
+            if row.clip_id in missing and not row.error
+        }
+        self.run.append(table, known.values(), MetricRow)
+        return [clip for clip in clips if clip.adapter_sha256 in (None, person.adapter.sha256)]

@@ -1,0 +1,107 @@
+"""Trains a pilot's variants one after the other. It resumes, because each stage looks for its result first."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+
+from magicid import storage
+from magicid._pilot import reuse
+from magicid._pilot.variants import Variant
+from magicid.adapters import _measurements
+from magicid.errors import MagicIDError
+from magicid.people import permission
+from magicid.people.manifests import ManifestRow
+from magicid.runs import ledger
+from ray_jobs.customize import Driver, run_waves
+from ray_jobs.monitoring.summary import write_report
+from ray_jobs.scheduling.arrivals import Arrivals
+from ray_jobs.variants.job import VariantJob
+from ray_jobs.variants.people import ChosenArrivals, VariantLedger
+from ray_jobs.variants.view import VariantRun
+
+
+@dataclass
+class Outcome:
+    """A variant's measured version, or else the reason why there is none, and its device-seconds, by person."""
+
+    variant: Variant
+    versions: dict[str, str] = field(default_factory=dict)
+    failed: dict[str, str] = field(default_factory=dict)
+    seconds: dict[str, float] = field(default_factory=dict)
+
+
+def train_all(driver: Driver, variants: Sequence[Variant]) -> tuple[list[Outcome], Arrivals]:
+    """Train and measure the variants, of which the first is the default. People who fail in it get no others.
+
+    Returns:
+        Each variant's outcome, and the last job's arrivals, which can complete further deletions.
+
+    Raises:
+        MagicIDError: no one has a version with the default settings, or the job cannot continue.
+    """
+    # After an interruption, a preview would count as a served version, which a pilot must not replace.
+    settings = driver.settings.with_overrides({"sft.preview": False, "evaluation.stop_early_after": 0})
+    driver = replace(driver, settings=settings)
+    first = _train_new_people(driver)
+    default, *others = outcomes = [Outcome(variant) for variant in variants]
+    default.failed = {row.name: row.problem for row in first.accounts.rejected if row.kind == "identity"}
+    rows = [row for _, row in sorted(first.listed.items()) if row.id not in default.failed]
+    arrivals = _train_variant(driver, rows, default, {})
+    if not default.versions:
+        raise MagicIDError(f"no identity of {driver.people} can be used", "correct the problems listed above")
+    for outcome in others:
+        arrivals = _train_variant(
+            driver, [row for row in rows if row.id in default.versions], outcome, default.versions
+        )
+    # A person's own training counts for the variant that reuses it.
+    for name, record in first.ledger.records.items():
+        if reusing := next((each for each in outcomes if each.versions.get(name, "") == record.adapter), None):
+            reusing.seconds[name] += record.device_seconds
+    return outcomes, arrivals
+
+
+def _train_new_people(driver: Driver) -> ChosenArrivals:
+    """Give people without a version their ordinary first one, which is served and which the default reuses."""
+    writer = driver.open_ledger()
+
+    def is_new(name: str) -> bool:
+        return reuse.needs_first_training(driver.run, name, writer.records.get(name))
+
+    arrivals = run_waves(driver, writer, partial(ChosenArrivals, is_new))
+    if arrivals.accounts.begun:
+        write_report(arrivals.accounts)
+    return arrivals
+
+
+def _train_variant(
+    driver: Driver, rows: Sequence[ManifestRow], outcome: Outcome, baseline: Mapping[str, str]
+) -> Arrivals:
+    """Run the job for one variant, and add each person's result to `outcome`."""
+    variant, workspaces = outcome.variant, {}
+    driver.display.say(" ".join([f"variant {variant.name}", *variant.changes]), "bold")
+    for row in rows:
+        try:
+            permission.check(driver.run.location, row.id, row.consent or "")
+            reuse.check_person(driver.run, row.id)
+            workspaces[row.id] = reuse.workspace(driver.run, driver.settings, variant.applied_to(row))
+        except MagicIDError as error:
+            outcome.failed[row.id] = error.problem
+            driver.display.say(f"skipped identity {row.id}: {error}", "yellow")
+    view = VariantRun(driver.run, workspaces)
+    arrivals = run_waves(
+        replace(driver, run=view),
+        VariantLedger(view, driver.lease.fence, driver.lease.check),
+        partial(ChosenArrivals, lambda name: name in workspaces),
+        partial(VariantJob, variant.name, baseline),
+    )
+    for name, record in arrivals.ledger.records.items():
+        outcome.seconds[name] = record.device_seconds
+        if record.state == ledger.DONE and record.adapter:
+            _measurements.keep(view, name)
+            storage.remove(view.path("evaluation", name))  # The rows now belong to the version, and end with it.
+            outcome.versions[name] = record.adapter
+        else:
+            outcome.failed[name] = record.problem or "the manifest no longer names this person"
+    return arrivals

@@ -1,0 +1,34 @@
+"""A pilot that is submitted to a Ray head, in a copy of a finished run."""
+
+import json
+import shutil
+
+import pytest
+
+from magicid import adapters, storage
+from magicid.runs import layout, ledger
+from magicid.runs.directory import Run
+from tests.head.conftest import RUN, SMALL
+from tests.head.shell import sh
+
+pytestmark = [pytest.mark.process_timing, pytest.mark.slow, pytest.mark.xdist_group("ray")]
+
+
+def test_a_pilot_reuses_the_served_version_and_compares_another_seed_with_it(head, home, finished, tmp_path):
+    out = shutil.copytree(finished, tmp_path / "run")
+    run, people = Run(str(out)), home / "people" / "pilot.jsonl"
+    people.write_text((home / "people" / "demo.jsonl").read_text().splitlines()[0])
+    served, records = adapters.served(run.location, "ada"), ledger.read(run)
+
+    command = f"python -m ray_jobs.pilot --recipe demo --identities {people} --out {out} {SMALL}"
+    output = sh(f"ray job submit -- {command} --variant seed:hpo.seed=1,hpo.validation_clips=0", home, head)
+
+    assert output.index("Estimated cost") < output.index(f"reused ada: {served.version}") < output.index("cannot tell")
+    default, seed = json.loads((out / "comparison.json").read_text())["sides"]
+    assert default["versions"]["ada"] == served.version != seed["versions"]["ada"]
+    assert seed["measures"]["motion"]["clips"] == RUN["evaluation.clips"]
+    assert "<video" in (out / "comparison.html").read_text()
+    assert "seed = 1" in (out / "variants" / "seed.toml").read_text()
+    assert [file.parent.name for file in out.glob(f"training/ada/pilot/*/*/{adapters.WEIGHTS_NAME}")] == ["hpo"]
+    assert (adapters.served(run.location, "ada"), ledger.read(run)) == (served, records)
+    assert layout.undeclared(storage.list_relative(run.location)) == []
