@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from magicid import storage
+from magicid import adapters, storage
 from magicid._pilot import reuse
 from magicid._pilot.variants import Variant
 from magicid.adapters import _measurements
@@ -14,6 +14,8 @@ from magicid.errors import MagicIDError
 from magicid.people import permission
 from magicid.people.manifests import ManifestRow
 from magicid.runs import ledger
+from magicid.runs.directory import Run
+from magicid.schema import MetricRow
 from ray_jobs.customize import Driver, run_waves
 from ray_jobs.monitoring.summary import write_report
 from ray_jobs.scheduling.arrivals import Arrivals
@@ -99,9 +101,19 @@ def _train_variant(
     for name, record in arrivals.ledger.records.items():
         outcome.seconds[name] = record.device_seconds
         if record.state == ledger.DONE and record.adapter:
-            _measurements.keep(view, name)
-            storage.remove(view.path("evaluation", name))  # The rows now belong to the version, and end with it.
+            _move_measurements(view, name, record.adapter)
             outcome.versions[name] = record.adapter
         else:
             outcome.failed[name] = record.problem or "the manifest no longer names this person"
     return arrivals
+
+
+def _move_measurements(view: VariantRun, name: str, version: str) -> None:
+    """Move a variant's held-out rows to its version, unless that was deleted, or is an ordinary one that has them."""
+    run, rows = Run(view.location), view.read_parts(f"evaluation/{name}", MetricRow)
+    known = {row.clip_id for row in _measurements.read(run, name, version) if not row.error}
+    has_new_rows = any(row.clip_id not in known for row in rows)
+    for adapter, manifest in adapters.list_manifests(run.location, name):
+        if adapter.version == version and (has_new_rows or manifest.get("variant")):
+            _measurements.store(run, adapter, rows)
+    storage.remove(view.path("evaluation", name))

@@ -22,6 +22,8 @@ from ray_jobs.steps import short_tasks
 from ray_jobs.variants import training
 from tests.ray_jobs.instant import manifest, person, settings, start, stop
 
+pytestmark = pytest.mark.slow
+
 SETTINGS = settings(evaluation__clips=2)
 SEED = "seed:hpo.seed=1"
 
