@@ -13,9 +13,9 @@ from dataclasses import replace
 from typing import Annotated, Any
 
 import typer
-from magicid._comparison import compared, output, sides
 
 from magicid import recipe, storage, terminal
+from magicid._comparison import compared, output, sides
 from magicid._pilot import cost, recipe_files, variants
 from magicid._pilot.variants import Variant
 from magicid.errors import ManifestError
