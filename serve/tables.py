@@ -8,6 +8,8 @@ metadata = sa.MetaData()
 
 # The guard columns that replica versions 1 to 6 introduced. The last one also serves all later versions.
 GUARDS = ("people_fence", "candidates_fence", "fast_fence", "safeguards_fence", "metadata_fence", "version_fence")
+_LIST_ORDER = ("tenant", "created_at", "id")
+_HAS_FURTHER = sa.text("further is not null")
 
 jobs = sa.Table(
     "jobs",
@@ -57,6 +59,7 @@ jobs = sa.Table(
     sa.Column("made", sa.JSON(none_as_null=True)),
     sa.Column("lineage", sa.JSON(none_as_null=True)),  # The photo and the earlier videos that the video contains.
     sa.Column("body_sha256", sa.String),
+    sa.Column("priority", sa.Integer, nullable=False, server_default="0"),  # It orders only one tenant's jobs.
     sa.CheckConstraint("status in ('queued', 'in_progress', 'completed', 'failed')", name="status_known"),
     sa.CheckConstraint("progress between 0 and 100", name="progress_in_per_cent"),
     sa.CheckConstraint(
@@ -77,6 +80,10 @@ jobs = sa.Table(
     sa.Index("jobs_completed_at", "completed_at"),
     sa.Index("jobs_recently_ended", "status", "completed_at"),
     sa.Index("jobs_expires_at", "expires_at"),
+    # These serve `serve.records.video_filter`. SQLite cannot index the entries of a JSON object.
+    *(sa.Index(f"jobs_by_{name}", name, *_LIST_ORDER) for name in ("status", "identity_id", "end_user")),
+    sa.Index("jobs_with_further", *_LIST_ORDER, sqlite_where=_HAS_FURTHER, postgresql_where=_HAS_FURTHER),
+    sa.Index("jobs_by_metadata", sa.text("(client_metadata::jsonb)"), postgresql_using="gin").ddl_if("postgresql"),
 )
 
 # Each tenant's position in the fair order: the highest tags among its claimed jobs.

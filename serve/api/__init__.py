@@ -6,7 +6,7 @@ other routes read the jobs and the stored video files.
 
 from __future__ import annotations
 
-from fastapi import FastAPI, Request
+from fastapi import Depends, FastAPI, Request
 from starlette.responses import Response
 
 from magicid import __version__
@@ -29,6 +29,7 @@ from serve.api import (
 from serve.api.call import Context, Parts
 from serve.api.guard import Guard
 from serve.api.models import ErrorBody, Health, Ready
+from serve.api.request_warnings import check_query
 from serve.api.uploads import allow_upload
 from serve.metrics import queue_metrics
 from serve.middleware import body_bounds, cross_origin
@@ -58,6 +59,7 @@ def create_api(settings: ServeSettings, parts: Parts) -> FastAPI:
         redoc_url=None,
         redirect_slashes=False,  # the Guard middleware strips trailing slashes instead
         generate_unique_id_function=openapi.operation_id,
+        dependencies=[Depends(check_query)],
         responses=_ERROR_RESPONSES,  # type: ignore[arg-type]
     )
     app.state.version = describe(__version__, commit())

@@ -10,8 +10,11 @@ from fastapi import Request
 from pydantic import ValidationError
 from starlette.datastructures import UploadFile
 
+from magicid._strangers import STRANGER
+from magicid.clips.prompts import TOKEN
 from serve.api.errors import ApiError, field_error
 from serve.api.models import CreateVideo, ExtendVideo
+from serve.api.request_warnings import warn
 
 EXTENSIONS = "/v1/videos/extensions"
 MAX_FIELDS = 64
@@ -36,10 +39,13 @@ async def read_body(request: Request) -> CreateVideo:
         raise ApiError(415, "unsupported_media_type", f"send {MULTIPART} or {JSON}, not {media_type[:60] or 'nothing'}")
     model = ExtendVideo if request.url.path.endswith(EXTENSIONS) else CreateVideo
     try:
-        return model.model_validate(fields)
+        body = model.model_validate(fields)
     except ValidationError as error:
         # Report only the first error, and not with pydantic's full text, which quotes the input.
         raise field_error(error.errors(include_url=False, include_input=False)[0]) from None
+    if media_type == MULTIPART and body.people and body.prompt.count(TOKEN) > len(body.people):
+        warn(request, f"the prompt has more placeholders than people: form data drops null, so write {STRANGER}")
+    return body
 
 
 def _parse_json(data: bytes) -> Any:

@@ -184,9 +184,16 @@ def authorize(request: Request, bearer: Bearer) -> Call:
 
 def authorize_any_key(request: Request, bearer: Bearer) -> Call:
     """Authenticate the request's API key and enforce its rate limit. Raises ApiError (401 or 429)."""
+    call = identify(request, bearer)
+    enforce_rate_limit(request, call.tenant)
+    return call
+
+
+def identify(request: Request, bearer: Bearer) -> Call:
+    """Authenticate the request's API key, and leave the rate limit to the caller. Raises ApiError (401)."""
     context: Context = request.app.state.context
     tenant = authenticate(context, bearer)
-    enforce_rate_limit(request, tenant)
+    request.state.tenant = tenant.name
     address = context.settings.public_url or str(request.base_url)
     return Call(context, tenant, request.state.request_id, address.rstrip("/"))
 
@@ -200,14 +207,14 @@ def authenticate(context: Context, bearer: HTTPAuthorizationCredentials | None) 
     return tenant
 
 
-def enforce_rate_limit(request: Request, tenant: Tenant) -> None:
-    """Count the request against the tenant's rate limit. Raises ApiError (429) if the limit is exceeded.
+def enforce_rate_limit(request: Request, tenant: Tenant, *, is_free: bool = False) -> None:
+    """Count the request against the tenant's rate limit, unless it is free. Raises ApiError (429) beyond the limit.
 
     This also stores the tenant's name for the request log, and sets the response's rate-limit headers.
     """
     context: Context = request.app.state.context
     request.state.tenant = tenant.name
-    wait_s = context.parts.tenants.count_request(tenant)
+    wait_s = 0.0 if is_free else context.parts.tenants.count_request(tenant)
     limit, remaining = tenant.requests_per_minute, context.parts.tenants.remaining(tenant)
     request.state.headers = {  # the same headers as OpenAI's API
         "x-ratelimit-limit-requests": f"{limit}",

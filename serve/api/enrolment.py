@@ -17,7 +17,15 @@ from magicid.people.lists.rows import read_row
 from serve.api import enrolled, moderation, reenrolment
 from serve.api.call import Authorized, Call
 from serve.api.enrolled import IdentityId
-from serve.api.enrolment_models import CreateIdentity, EnrolmentSettings, Identity, IdentityList, Rollback, SetConsent
+from serve.api.enrolment_models import (
+    CreateIdentity,
+    EnrolmentSettings,
+    Identity,
+    IdentityList,
+    Rollback,
+    SetConsent,
+    TrainingStatus,
+)
 from serve.api.errors import ApiError
 from serve.api.texts import Name
 from serve.catalog.published import PublishedIdentity
@@ -60,9 +68,11 @@ def list_identities(
     call: Authorized,
     limit: Annotated[int, Query(ge=1, le=100, description="The maximum number of identities on the page.")] = 20,
     after: Annotated[Name | None, Query(description="The `last_id` of the previous page.")] = None,
+    status: Annotated[TrainingStatus | None, Query(description="List only identities with this status.")] = None,
 ) -> IdentityList:
     """List your enrolled identities, newest first. An admin key gets those of all tenants."""
-    found = call.context.parts.enrolments.page(call.scope, limit + 1, enrolled.find(call, after) if after else None)
+    last = enrolled.find(call, after) if after else None
+    found = call.context.parts.enrolments.page(call.scope, limit + 1, last, status)
     page = enrolled.describe_all(call, found[:limit])
     first_id, last_id = (page[0].identity, page[-1].identity) if page else (None, None)
     return IdentityList(data=page, first_id=first_id, last_id=last_id, has_more=len(found) > limit)

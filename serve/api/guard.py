@@ -28,7 +28,7 @@ class Guard:
     """ASGI middleware that checks headers, assigns a request id, converts exceptions to responses and logs requests.
 
     It exchanges values with the routes through `scope["state"]`. The middleware sets `request_id` there. A route may
-    set `headers`, which are added to the response, and `tenant`, which is logged.
+    set `headers` and `warnings`, which are added to the response, and `tenant`, which is logged.
     """
 
     def __init__(self, app: ASGIApp) -> None:
@@ -53,6 +53,8 @@ class Guard:
                 headers = MutableHeaders(scope=message)
                 headers["x-request-id"] = request_id
                 headers.update(state.get("headers", {}))
+                if warnings := state.get("warnings"):
+                    headers["x-magicid-warning"] = "; ".join(warnings)
                 for name, value in _SECURITY_HEADERS.items():
                     headers.setdefault(name, value)
                 headers.setdefault("Cache-Control", _DEFAULT_CACHE_CONTROL)

@@ -12,12 +12,13 @@ from functools import partial
 from typing import Annotated, Literal
 
 import sqlalchemy as sa
-from fastapi import APIRouter, Depends, Query, Response
+from fastapi import APIRouter, Depends, Query, Request, Response
 from fastapi.concurrency import run_in_threadpool
 
+from magicid._strangers import STRANGER
 from serve.api import own_ids, sources
 from serve.api.body import EXTENSIONS, read_body
-from serve.api.call import Authorized, Call, VideoId
+from serve.api.call import Authorized, Bearer, Call, VideoId, enforce_rate_limit, identify
 from serve.api.deletion import Cascade, deleting
 from serve.api.errors import ApiError
 from serve.api.idempotency import check_same_request
@@ -34,15 +35,23 @@ from serve.api.models import (
 )
 from serve.api.moderation import check_field
 from serve.api.prompt_tags import without_tags
+from serve.api.request_warnings import warn
 from serve.api.retries import AuthorizedAttempt, IdempotencyKey, RetryCount, track_attempt
 from serve.api.texts import Name
+from serve.api.video_filters import Filters
 from serve.api.video_validation import validate
+from serve.catalog import UnknownModel
+from serve.records.free_polls import SHORTEST_PAUSE_MS
 from serve.records.job_limits import CapacityError
-from serve.schema import OPEN, Job, ScaledTarget, VideoRequest
+from serve.records.jobs import NotFound
+from serve.schema import FAILED, OPEN, Job, ScaledTarget, VideoRequest
 
 _log = logging.getLogger("magicid.serve")
 # clients far back in the queue should poll less often
-_POLL_MS, _POLL_MS_PER_POSITION, _MAX_POLL_MS = 1000, 100, 10_000
+_POLL_MS_PER_POSITION, _MAX_POLL_MS = 100, 10_000
+_PRIORITIES = {"low": -1, "normal": 0, "high": 1}
+_UNLESS_FAILED_S = 1e10  # This `dedupe_s` covers every stored video. Unlike infinity, it skips the failed ones.
+_MISSPELT_STRANGERS = {"null", "none", "stranger"}  # These are valid ids, so they cannot stand for a stranger.
 
 router = APIRouter(tags=["videos"])
 Body = Annotated[CreateVideo, Depends(read_body)]
@@ -50,7 +59,11 @@ Body = Annotated[CreateVideo, Depends(read_body)]
 
 @router.post("/v1/videos", response_model=Video)
 async def create_video(
-    call: AuthorizedAttempt, body: Body, idempotency_key: IdempotencyKey = None, retry_count: RetryCount = None
+    request: Request,
+    call: AuthorizedAttempt,
+    body: Body,
+    idempotency_key: IdempotencyKey = None,
+    retry_count: RetryCount = None,
 ) -> Response:
     """Queue a video for generation. If `n` is above 1, either all `n` videos are queued or the request is rejected.
 
@@ -61,24 +74,31 @@ async def create_video(
         call.context, call.tenant.name, body, None if idempotency_key else retry_count
     ) as is_retry:
         if idempotency_key:
-            dedupe_key, dedupe_s = f"key:{hashlib.sha256(idempotency_key.encode()).hexdigest()}", math.inf
+            dedupe_key = f"key:{hashlib.sha256(idempotency_key.encode()).hexdigest()}"
+            dedupe_s = _UNLESS_FAILED_S if body.retry_failed else math.inf
         else:
             dedupe_key, dedupe_s = f"body:{body.sha256()}", call.context.settings.dedupe_s if is_retry else 0
         job = await _find_or_create(call, body, dedupe_key, dedupe_s)
         if idempotency_key:
             await run_in_threadpool(check_same_request, call, body, job)
+            if job.status == FAILED and not body.retry_failed:
+                warn(request, "this Idempotency-Key belongs to a failed video: send retry_failed or a new key")
     return _video_response(await run_in_threadpool(call.video, job))
 
 
 @router.post(EXTENSIONS, response_model=Video)
 async def extend_video(
-    call: AuthorizedAttempt, body: Body, idempotency_key: IdempotencyKey = None, retry_count: RetryCount = None
+    request: Request,
+    call: AuthorizedAttempt,
+    body: Body,
+    idempotency_key: IdempotencyKey = None,
+    retry_count: RetryCount = None,
 ) -> Response:
     """Queue a new video that consists of a verified video and a clip that starts from its last frame.
 
     The model must have `can_extend`. Only the new clip is rated and charged. Poll the result like any other video.
     """
-    return await create_video(call, body, idempotency_key, retry_count)
+    return await create_video(request, call, body, idempotency_key, retry_count)
 
 
 async def _find_or_create(call: Call, body: CreateVideo, dedupe_key: str, dedupe_s: float) -> Job:
@@ -87,7 +107,12 @@ async def _find_or_create(call: Call, body: CreateVideo, dedupe_key: str, dedupe
     find_repeated = partial(call.jobs.duplicate, tenant.name, dedupe_key, dedupe_s)
     if dedupe_s and (job := await run_in_threadpool(find_repeated)):
         return job
-    chosen, takes = await run_in_threadpool(validate, call, body)
+    try:
+        chosen, takes = await run_in_threadpool(validate, call, body)
+    except UnknownModel as error:
+        if _MISSPELT_STRANGERS.isdisjoint(map(str.lower, body.named_people)):
+            raise
+        raise UnknownModel(error.problem, f'for a stranger, write "{STRANGER}" in people') from None
     if call.context.parts.moderation:  # A request that a limit rejects must cost no classification.
         try:
             await run_in_threadpool(
@@ -131,6 +156,7 @@ def _queue(
         end_user=body.user,
         client_metadata=body.metadata,
         needs_safeguards=bool(call.context.settings.moderation) or call.context.settings.visible_label,
+        priority=_PRIORITIES[body.priority or "normal"],
         limit=call.tenant.max_open,
         gpu_seconds_per_month=call.tenant.gpu_seconds_per_month,
         note=check_and_audit,
@@ -143,6 +169,7 @@ def _queue(
 @router.get("/v1/videos")
 def list_videos(
     call: Authorized,
+    filters: Filters,
     limit: Annotated[int, Query(ge=1, le=100, description="The maximum number of videos to return.")] = 20,
     after: Annotated[str | None, Query(description="The `last_id` of the previous page.")] = None,
     order: Annotated[Literal["asc", "desc"], Query(description="The sort order by creation time.")] = "desc",
@@ -150,9 +177,9 @@ def list_videos(
         Name | None, Query(description="List only this tenant's videos. Naming another tenant requires an admin key.")
     ] = None,
 ) -> VideoList:
-    """List your tenant's videos. An admin key lists the videos of all tenants."""
+    """List your tenant's videos that match all given filters. An admin key lists the videos of all tenants."""
     scope = call.scope if tenant is None else call.authorize_tenant(tenant)
-    jobs, has_more = call.jobs.list(scope, limit=limit, after=after, order=order)
+    jobs, has_more = call.jobs.list(scope, limit=limit, after=after, order=order, matching=filters)
     videos = [call.video(job) for job in jobs]
     ends = (videos[0].id, videos[-1].id) if videos else (None, None)
     return VideoList(data=videos, first_id=ends[0], last_id=ends[1], has_more=has_more)
@@ -171,9 +198,20 @@ def measure_prompt(call: Authorized, body: Prompt) -> PromptLength:
 
 
 @router.get("/v1/videos/{video_id}", response_model=Video)
-def retrieve_video(call: Authorized, video_id: VideoId) -> Response:
-    """Return a video's status and details. Until it finishes, the `openai-poll-after-ms` header says when to poll."""
-    return _video_response(call.video(*call.jobs.get_with_position(video_id, call.scope)))
+def retrieve_video(request: Request, bearer: Bearer, video_id: VideoId) -> Response:
+    """Return a video's status and details. Until it finishes, the `openai-poll-after-ms` header says when to poll.
+
+    Polling each video at most once a second until it finishes does not count against the rate limit.
+    """
+    call = identify(request, bearer)
+    try:
+        call.reject_verifier()
+        job, position = call.jobs.get_with_position(video_id, call.scope)
+    except (ApiError, NotFound):
+        enforce_rate_limit(request, call.tenant)
+        raise
+    enforce_rate_limit(request, call.tenant, is_free=call.context.parts.tenants.free_polls.take(call.tenant.name, job))
+    return _video_response(call.video(job, position))
 
 
 @router.post("/v1/videos/{video_id}/cancel", response_model=Video)
@@ -246,6 +284,6 @@ def _video_response(video: Video) -> Response:
     """Serialize a video with its polling header. Returning a `Response` skips FastAPI's redundant validation."""
     headers = {}
     if video.status in OPEN:
-        wait_ms = min(_POLL_MS + _POLL_MS_PER_POSITION * (video.queue_position or 0), _MAX_POLL_MS)
+        wait_ms = min(SHORTEST_PAUSE_MS + _POLL_MS_PER_POSITION * (video.queue_position or 0), _MAX_POLL_MS)
         headers["openai-poll-after-ms"] = str(wait_ms)
     return Response(video.model_dump_json(), headers=headers, media_type="application/json")

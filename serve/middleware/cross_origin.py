@@ -20,6 +20,7 @@ _EXPOSED_HEADERS = [  # response headers that scripts may read, in addition to t
     "ETag",
     "Retry-After",
     "openai-poll-after-ms",
+    "x-magicid-warning",
     "x-ratelimit-limit-requests",
     "x-ratelimit-remaining-requests",
     "x-ratelimit-reset-requests",

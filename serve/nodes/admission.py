@@ -109,6 +109,7 @@ class Admission:
                 self._checks.check_recogniser()
         if not self._role.uses_stores:
             return ()
+        self._checks.import_database_code()
         with self._time_limit(NODE_DATABASE, "the database"):
             self._checks.connect()
         models: tuple[Model, ...] = ()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import uuid
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
+from importlib import import_module
 
 import sqlalchemy as sa
 
@@ -75,6 +76,10 @@ class NodeChecks:
                 expected = Model(_RECOGNISER, location, sha256)
                 if expected not in describe_models(loaded, {_RECOGNISER: location}):
                     expected.check(self.node, loaded)
+
+    def import_database_code(self) -> None:
+        """Import what `connect` needs. A slow node takes seconds for that, which must not count as the database's."""
+        import_module("serve.parts")
 
     def connect(self) -> None:
         """Check that the database can be opened, which also migrates it."""

@@ -122,12 +122,16 @@ class EnrolmentStore:
         with self._database.reading() as connection:
             return bool(_count(connection, enrolments.c.identity_id == identity_id))
 
-    def page(self, tenant: str | None, limit: int, after: Enrolment | None = None) -> list[Enrolment]:
+    def page(
+        self, tenant: str | None, limit: int, after: Enrolment | None = None, status: str | None = None
+    ) -> list[Enrolment]:
         """Return up to `limit` enrolments of one tenant, or of all tenants if it is None, newest first."""
         order = (enrolments.c.created_at, enrolments.c.identity_id)
         query = SELECT.order_by(*(column.desc() for column in order)).limit(limit)
         if tenant is not None:
             query = query.where(enrolments.c.tenant == tenant)
+        if status is not None:
+            query = query.where(enrolments.c.status == status)
         if after is not None:
             query = query.where(sa.tuple_(*order) < (after.created_at, after.identity_id))
         with self._database.reading() as connection:

@@ -6,7 +6,7 @@ tenant that returns after a pause starts at the tag currently being served, so i
 
 Tags are assigned when a job is created. A job that is requeued after its worker died therefore returns to the front of
 the queue and is not charged twice. A queued job's tags increase only if another job of the same tenant generates extra
-candidate clips.
+candidate clips, or overtakes it with a higher priority.
 """
 
 from __future__ import annotations
@@ -35,6 +35,21 @@ def start_tag(connection: sa.Connection, tenant: str) -> tuple[float, float]:
     return max(tag or 0.0 for tag in tags), tenant_weight or 1.0
 
 
+def overtake(connection: sa.Connection, tenant: str, priority: int, length: float) -> float | None:
+    """Make room before the tenant's queued jobs of a lower priority, and return the start tag of that room.
+
+    These jobs move back by `length`, so the tenant gains nothing on other tenants. Return None if there are none. Jobs
+    whose turn has already come, such as requeued ones, keep their place.
+    """
+    served = sa.select(shares.c.start_tag).where(shares.c.tenant == tenant).scalar_subquery()
+    is_lower = (jobs.c.priority < priority, sa.or_(served.is_(None), jobs.c.start_tag > served))
+    first = sa.select(sa.func.min(jobs.c.start_tag)).where(jobs.c.tenant == tenant, jobs.c.status == QUEUED, *is_lower)
+    start: float | None = connection.scalar(first)
+    if start is not None:
+        _move_back(connection, tenant, length, jobs.c.start_tag >= start)
+    return start
+
+
 def advance_share(connection: sa.Connection, row: sa.RowMapping) -> None:
     """Record that a job was claimed, by raising its tenant's fair-queue tags in `shares` to the tags of the job.
 
@@ -59,16 +74,17 @@ def charge_extra_work(connection: sa.Connection, row: sa.RowMapping, times: int)
     """
     if not times:
         return
-    extra, tags = times * (row["finish_tag"] - row["start_tag"]), ("start_tag", "finish_tag")
+    extra = times * (row["finish_tag"] - row["start_tag"])
     is_tenant = shares.c.tenant == row["tenant"]
     connection.execute(sa.update(shares).where(is_tenant).values(finish_tag=shares.c.finish_tag + extra))
-    queued = sa.select(jobs.c.id).where(jobs.c.tenant == row["tenant"], jobs.c.status == QUEUED)
-    unlocked = queued.with_for_update(
-        skip_locked=True
-    )  # Waiting could deadlock with transactions in another lock order.
-    connection.execute(
-        sa.update(jobs).where(jobs.c.id.in_(unlocked)).values({tag: jobs.c[tag] + extra for tag in tags})
-    )
+    _move_back(connection, row["tenant"], extra)
+
+
+def _move_back(connection: sa.Connection, tenant: str, length: float, *conditions: sa.ColumnElement[bool]) -> None:
+    queued = sa.select(jobs.c.id).where(jobs.c.tenant == tenant, jobs.c.status == QUEUED, *conditions)
+    unlocked = queued.with_for_update(skip_locked=True)  # Waiting could deadlock with another lock order.
+    tags = {tag: jobs.c[tag] + length for tag in ("start_tag", "finish_tag")}
+    connection.execute(sa.update(jobs).where(jobs.c.id.in_(unlocked)).values(tags))
 
 
 def _count_before() -> sa.ColumnElement[int | None]:

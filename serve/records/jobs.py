@@ -31,6 +31,7 @@ from serve.records.fair_order import (
     JOB_AND_POSITION,
     advance_share,
     charge_extra_work,
+    overtake,
     start_tag,
 )
 from serve.records.job_limits import check_capacity
@@ -53,6 +54,7 @@ from serve.records.job_rows import (
 from serve.records.queue_statistics import OpenWork, TenantQueue
 from serve.records.rejected_attempts import RejectedAttempts
 from serve.records.verified import VerificationCounts
+from serve.records.video_filter import VideoFilter
 from serve.schema import (
     ATTEMPTS_EXHAUSTED,
     CANCELLED,
@@ -133,6 +135,7 @@ class JobStore:
         end_user: str | None = None,
         client_metadata: Mapping[str, str] | None = None,
         needs_safeguards: bool = False,
+        priority: int = 0,
         limit: float = math.inf,
         gpu_seconds_per_month: float = math.inf,
         note: JobHook = lambda *_: None,
@@ -149,6 +152,7 @@ class JobStore:
             end_user: The tenant's id for the user who asked for the videos.
             client_metadata: The tenant's own data about the videos, which their webhooks return.
             needs_safeguards: Whether the clips must be moderated or labelled, which earlier versions cannot do.
+            priority: The videos start before this tenant's queued videos with a lower value.
             limit: The maximum number of open jobs of this tenant.
             gpu_seconds_per_month: The tenant's monthly budget.
             note: Called for each new job inside the transaction, so that its writes are committed with the job.
@@ -168,6 +172,8 @@ class JobStore:
             self._check_limits(connection, tenant, takes, limit, gpu_seconds_per_month, now)
             lineage = request.source and dataclasses.asdict(lineages.starting_from(connection, request.source))
             start, weight = start_tag(connection, tenant)
+            room = overtake(connection, tenant, priority, sum(take.charged_steps for take in takes) / weight)
+            start = start if room is None else room
             created = []
             for number, take in enumerate(takes):
                 finish = start + take.charged_steps / weight
@@ -191,6 +197,7 @@ class JobStore:
                     "steps": take.steps,
                     "start_tag": start,
                     "finish_tag": finish,
+                    "priority": priority,
                     "status": QUEUED,
                     "progress": 0,
                     "attempt": 1,
@@ -246,13 +253,20 @@ class JobStore:
         return to_job(row), row["place"]
 
     def list(
-        self, tenant: str | None, *, limit: int = 20, after: str | None = None, order: str = "desc"
+        self,
+        tenant: str | None,
+        *,
+        limit: int = 20,
+        after: str | None = None,
+        order: str = "desc",
+        matching: VideoFilter | None = None,
     ) -> tuple[Jobs, bool]:
         """Return a page of jobs sorted by (created_at, id), and whether more pages follow.
 
         Args:
-            after: The id of the last job on the previous page, which may have been deleted since.
+            after: The id of the last job on the previous page, which may have been deleted or changed since.
             order: `asc` or `desc`.
+            matching: If given, only these jobs are listed.
 
         Raises:
             NotFound: The tenant never had the job `after`.
@@ -264,8 +278,10 @@ class JobStore:
             if after is not None:
                 query = query.where(_follows(connection, after, tenant, is_ascending=order == "asc"))
             query = query.order_by(*(column.asc() if order == "asc" else column.desc() for column in BY_AGE))
-            rows = [to_job(row) for row in fetch_rows(connection, query.limit(limit + 1))]
-            return rows[:limit], len(rows) > limit
+            conditions = (matching or VideoFilter()).alternatives(is_sqlite=self._database.is_sqlite)
+            rows = [row for each in conditions for row in fetch_rows(connection, query.where(each).limit(limit + 1))]
+        rows.sort(key=lambda row: (row["created_at"], row["id"]), reverse=order != "asc")
+        return [to_job(row) for row in rows[:limit]], len(rows) > limit
 
     def queue_position(self, job: Job) -> int | None:
         """Return the number of queued jobs ahead of this job, or None if it is no longer queued."""

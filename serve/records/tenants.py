@@ -19,6 +19,7 @@ from serve.database import Database
 from serve.records import budget, keys
 from serve.records.audit import AuditLog
 from serve.records.budget import TenantBudget
+from serve.records.free_polls import FreePolls
 from serve.tables import audit, final_charges, former_keys, grants, jobs, shares, tenants, usage, verified
 
 ALL_TENANTS = "*"  # the owner of adapters that every tenant may use, such as styles
@@ -95,6 +96,7 @@ class TenantStore:
         self._database = database
         self._clock = clock or database.clock
         self._log = AuditLog(database, clock)
+        self.free_polls = FreePolls(self._clock)
         self._lock = threading.Lock()
         self._key_cache: dict[bytes, tuple[float, Tenant]] = {}  # By key digest: monotonic expiry time and tenant.
         self._prepaid: dict[str, int] = {}  # By tenant: tokens taken from the bucket and not yet used.

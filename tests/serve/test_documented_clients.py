@@ -1,4 +1,4 @@
-"""Tests that run the example clients of the README and docs/serving.md exactly as documented."""
+"""Tests that run the example clients of the README and the manual exactly as documented."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import httpx
 import pytest
 
 from magicid import storage
@@ -17,15 +18,20 @@ from tests.serve.endpoint import Endpoint, Server
 
 ROOT = Path(__file__).parents[2]
 (CURL,) = section_blocks("serving.md", "Generate a video")
-(README,) = re.findall(r"^```python\n(.*?)^```", (ROOT / "README.md").read_text(), re.M | re.S)
+README, OPENAI = (
+    re.search(r"^```python\n([^`]*127.0.0.1:8000[^`]*)^```", (ROOT / page).read_text(), re.M)[1]
+    for page in ("README.md", "docs/clients.md")
+)
 PROGRAMS = {
     "README": README,
+    "openai": OPENAI,
     "curl": CURL,
     "Python": (ROOT / "examples/video.py").read_text(),
     "JavaScript": (ROOT / "examples/video.mjs").read_text(),
 }
 COMMANDS = {
-    "README": [sys.executable, "-c"],
+    "README": [sys.executable, "-W", "error::DeprecationWarning", "-c"],
+    "openai": [sys.executable, "-c"],
     "curl": ["bash", "-euc"],
     "Python": [sys.executable, "-c"],
     "JavaScript": ["node", "--input-type=module", "-e"],
@@ -46,10 +52,12 @@ def test_documented_client_generates_and_downloads_a_clip(
             pytest.skip(f"{needed} is not installed")
     program = PROGRAMS[language].replace("http://127.0.0.1:8000", server.address)
     assert server.address in program
-    program = program.replace('api_key="..."', f"api_key={endpoint.keys['team-a']!r}")
+    program = re.sub(r"\bKEY\b", endpoint.keys["team-a"], program)
     environment = {**os.environ, "MAGICID_API_KEY": endpoint.keys["team-a"]}
     with endpoint.replica():
-        subprocess.run([*COMMANDS[language], program], check=True, env=environment, cwd=tmp_path, timeout=120)
+        output = subprocess.check_output([*COMMANDS[language], program], env=environment, cwd=tmp_path, timeout=120)
+    if language == "README":  # It prints the video's link.
+        (tmp_path / "clip.mp4").write_bytes(httpx.get(output.decode().strip()).content)
     (job,), _ = endpoint.jobs.list("team-a")
     assert (job.status, job.target.identity_id, job.request.prompt) == (
         "completed",

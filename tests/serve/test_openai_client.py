@@ -173,3 +173,25 @@ def test_retry_after_a_lost_response_creates_only_one_video(endpoint: Endpoint) 
     assert dropper.posts == 3
     jobs, _ = endpoint.jobs.list(None)
     assert [job.id for job in jobs] == [video.id]
+
+
+def test_a_stranger_survives_form_data_and_other_spellings_get_advice(endpoint, server):
+    publish(endpoint.run, "chidi", "team-a")
+    prompt = "a {class_word}, a {class_word} and a {class_word} talk"
+    with connect(server, endpoint.keys["team-a"]) as client:
+
+        def create(stranger):
+            people = ["ada", stranger, "chidi"]
+            return client.videos.with_raw_response.create(prompt=prompt, extra_body={"people": people})
+
+        assert [name is None for name in create("(stranger)").parse().people] == [False, True, False]
+        assert "(stranger)" in create(None).headers["x-magicid-warning"]
+        with pytest.raises(openai.NotFoundError, match=r"\(stranger\)"):
+            create("null")
+
+
+def test_a_filtered_list_is_complete_while_its_videos_are_deleted(endpoint, server):
+    with connect(server, endpoint.keys["team-a"]) as client:
+        created = [client.videos.create(prompt="a", extra_body={"metadata": {"odd": n % 2}}).id for n in range(6)]
+        odd = client.videos.list(limit=1, order="asc", extra_query={"metadata": {"odd": "1"}})
+        assert [client.videos.delete(video.id).id for video in odd] == created[1::2]

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, get_args
+from typing import Annotated, Any, Literal, get_args
 
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, model_validator
 from pydantic.json_schema import SkipJsonSchema
 
+from magicid._strangers import STRANGER, is_stranger
 from magicid._videos import options
 from magicid._videos.options import MAX_OVERSHOOT, MAX_PROMPT
 from magicid.recipe import Quality
@@ -31,19 +32,22 @@ def _has_boolean(annotation: object) -> bool:
     return annotation is bool or isinstance(annotation, bool) or any(map(_has_boolean, get_args(annotation)))
 
 
-def _not_alone(people: Any) -> Any:
-    """Explain a list of one person, which is what the `openai` client sends for a person and a stranger."""
-    if isinstance(people, list) and len(people) == 1:
+def _read_strangers(people: Any) -> Any:
+    """Turn each stranger into None, and explain a list of which a client or a gateway has left only one entry."""
+    if not isinstance(people, list):
+        return people
+    if len(people) == 1:
         raise ValueError(
-            'needs at least 2 entries; form data drops null, so send a stranger in JSON text: ["ada", null]'
+            "needs at least 2 entries; form data drops null, and some gateways keep only a list's last entry, so send "
+            f'JSON text such as ["ada", "{STRANGER}"]'
         )
-    return people
+    return [None if isinstance(name, str) and is_stranger(name) else name for name in people]
 
 
 People = Annotated[
     list[Name | None],
     Field(min_length=2, max_length=MAX_PEOPLE),
-    BeforeValidator(_not_alone),
+    BeforeValidator(_read_strangers),
     from_json('a list such as ["ada", "bruno"]'),
 ]
 Metadata = Annotated[
@@ -146,9 +150,15 @@ class CreateVideo(BaseModel):
     people: People | None = Field(
         None,
         description="The people to show side by side, from left to right, each as `<identity>` or "
-        "`<identity>@<version or alias>`, or null for a stranger, whom the base model draws. Use this instead of "
-        "naming a person in `model`. Styles still go in `lora`. In a multipart body, send a list with null as JSON "
-        "text.",
+        f"`<identity>@<version or alias>`. `{STRANGER}` or null is a stranger, whom the base model draws. Use this "
+        "instead of naming a person in `model`. Styles still go in `lora`.",
+    )
+    priority: Literal["low", "normal", "high"] | None = Field(
+        None,
+        description="The video starts before your tenant's queued videos of a lower priority. The default is `normal`.",
+    )
+    retry_failed: bool = Field(
+        False, description="If true, an `Idempotency-Key` whose videos have all failed creates new ones."
     )
     webhook_url: Annotated[Text, Field(min_length=1, max_length=2000)] | None = Field(
         None, description="A URL that receives a signed webhook when the video completes or fails."
@@ -172,7 +182,7 @@ class CreateVideo(BaseModel):
 
     def sha256(self) -> str:
         """Return a hash of the fields, which does not depend on the media type in which they were sent."""
-        return sha256_json(self.model_dump(mode="json", exclude_none=True))
+        return sha256_json(self.model_dump(mode="json", exclude_none=True, exclude={"retry_failed"}))
 
     @property
     def named_people(self) -> list[str]:

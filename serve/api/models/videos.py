@@ -48,6 +48,7 @@ FAILURE_MESSAGES = {
     "the operator to look at the server's log",
     "storage_failed": "the finished video could not be stored: retry later",
 }
+VideoStatus = Literal["queued", "in_progress", "completed", "failed"]
 
 
 class VideoError(ModerationDetails):
@@ -97,7 +98,7 @@ class Video(BaseModel):
     id: str = Field(description="The video's unique id.")
     object: Literal["video"] = constant("video")
     model: str = Field(description="The model with its resolved version, as `<base>:<identity>@<version>`.")
-    status: Literal["queued", "in_progress", "completed", "failed"] = Field(
+    status: VideoStatus = Field(
         description="The video's status. A cancelled video is `failed` with the error code `cancelled`."
     )
     progress: int = Field(ge=0, le=100, description="The percentage of denoising steps that are done.")
@@ -177,7 +178,7 @@ class Video(BaseModel):
     contains: VideoContents | None = Field(
         None, description="The photo and all earlier videos that this video shows. Null for a video from text alone."
     )
-    remixed_from_video_id: None = Field(None, description="Always null. It exists for the `openai` client.")
+    remixed_from_video_id: str | None = Field(None, description="Always null. It exists for the `openai` client.")
 
     @classmethod
     def from_job(

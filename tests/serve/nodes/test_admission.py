@@ -222,3 +222,13 @@ def test_a_hanging_check_is_reported_until_it_passes(cluster, monkeypatch):
     may_respond.set()
     attempt.join()
     assert not cluster.failures()
+
+
+def test_the_databases_time_limit_starts_after_the_imports(cluster, monkeypatch):
+    events, time_limit = [], admission.Admission._time_limit
+    monkeypatch.setattr("serve.nodes.checks.import_module", events.append)
+    monkeypatch.setattr(
+        admission.Admission, "_time_limit", lambda *given: events.append(given[1]) or time_limit(*given)
+    )
+    cluster.start_api()
+    assert events[:2] == ["serve.parts", "node_database"]

@@ -1,0 +1,38 @@
+"""Decides which reads of a video's status do not count against the tenant's rate limit.
+
+A longer pause for a tenant with many videos would not be enough. The `openai` client keeps the first pause that it gets
+for a video, and the tenant's other requests can use up the limit.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+
+from serve.schema import Job
+
+SHORTEST_PAUSE_MS = 1000  # No client is asked to poll a video more often.
+_GAP_S = SHORTEST_PAUSE_MS / 1000 / 2  # The network can shorten the gap between two punctual polls.
+_RESULT_S = 3600.0  # A finished video has one more free poll within this time.
+_PRUNE_S = 60.0
+
+
+class FreePolls:
+    """Remembers the free polls of one API process, so that a poll writes nothing to the database. It is thread-safe."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock, self._lock, self._pruned_at = clock, threading.Lock(), 0.0
+        self._used_until: dict[tuple[str, str, float | None], float] = {}
+
+    def take(self, tenant: str, job: Job) -> bool:
+        """Use the tenant's free poll of this video, and return whether it had one."""
+        now, key = self._clock(), (tenant, job.id, job.completed_at)
+        until = now + _GAP_S if job.completed_at is None else job.completed_at + _RESULT_S
+        with self._lock:
+            if now > self._pruned_at + _PRUNE_S:
+                self._used_until = {each: end for each, end in self._used_until.items() if end > now}
+                self._pruned_at = now
+            is_free = self._used_until.get(key, now) <= now < until
+            if is_free:
+                self._used_until[key] = until
+        return is_free
