@@ -67,7 +67,7 @@ def show(heads: list[str], rows: Iterable[Sequence[str | list[str]]], styles: di
 
     table = Table(box=None, header_style="bold", pad_edge=False, padding=(0, 3, 0, 0))
     for head in heads:
-        table.add_column(head, overflow="fold")
+        table.add_column(head, overflow="fold", no_wrap=head == "version")  # Users copy versions.
     for row in rows:
         style = next((colour for key, colour in (styles or {}).items() if key in row), None)
         cells = ([cell] if isinstance(cell, str) else cell for cell in row)

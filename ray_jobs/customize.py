@@ -28,7 +28,7 @@ import typer
 from rich.console import Console
 from rich.text import Text
 
-from magicid import adapters, external, recipe, storage, video_models
+from magicid import _help, adapters, external, recipe, storage, video_models
 from magicid._node_check import Requirements, SharedFolder, last_failure
 from magicid.backbones import base_sha256
 from magicid.backbones.prompt_length import prompt_length
@@ -295,7 +295,7 @@ def exiting_on_error() -> Iterator[None]:
 app = typer.Typer(add_completion=False, pretty_exceptions_enable=False, rich_markup_mode="markdown")
 
 
-@app.command(context_settings={"allow_extra_args": True, "ignore_unknown_options": True})
+@app.command(cls=_help.Command, context_settings={"allow_extra_args": True, "ignore_unknown_options": True})
 def main(
     context: typer.Context,
     identities: str | None = typer.Option(

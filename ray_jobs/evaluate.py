@@ -14,7 +14,7 @@ import pyarrow as pa
 import ray
 import typer
 
-from magicid import recipe
+from magicid import _help, recipe
 from magicid._node_check import Requirements
 from magicid.evaluation import folder, resumable
 from magicid.evaluation.metrics import Metrics
@@ -59,7 +59,7 @@ def evaluate(settings: Recipe, clips: str, identities: str, name: str, out: str)
 app = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
 
 
-@app.command(context_settings=OVERRIDES)
+@app.command(cls=_help.Command, context_settings=OVERRIDES)
 @exits_on_error
 def main(
     context: typer.Context,

@@ -14,7 +14,7 @@ from typing import Annotated, Any
 
 import typer
 
-from magicid import recipe, storage, terminal
+from magicid import _help, recipe, storage, terminal
 from magicid._comparison import compared, output, sides
 from magicid._pilot import cost, recipe_files, variants
 from magicid._pilot.variants import Variant
@@ -89,7 +89,7 @@ def _side(driver: Driver, outcome: Outcome) -> sides.Side:
 app = typer.Typer(add_completion=False, pretty_exceptions_enable=False, rich_markup_mode="markdown")
 
 
-@app.command(context_settings={"allow_extra_args": True, "ignore_unknown_options": True})
+@app.command(cls=_help.Command, context_settings={"allow_extra_args": True, "ignore_unknown_options": True})
 def main(
     context: typer.Context,
     identities: str = typer.Option(..., help="A manifest or a folder of a few people, as for `magicid run`."),

@@ -36,7 +36,7 @@ from ray.job_submission import JobDetails, JobSubmissionClient
 from rich.console import Console
 from rich.text import Text
 
-from magicid import recipe, storage
+from magicid import _help, recipe, storage
 from magicid.errors import BackboneError, MagicIDError, StorageError, cause
 from magicid.models.locations import is_remote
 from magicid.operations import run_prompts
@@ -363,7 +363,7 @@ def _in_event_loop() -> bool:
 app = typer.Typer(add_completion=False, pretty_exceptions_enable=False, rich_markup_mode="markdown")
 
 
-@app.command(context_settings={"allow_extra_args": True, "ignore_unknown_options": True})
+@app.command(cls=_help.Command, context_settings={"allow_extra_args": True, "ignore_unknown_options": True})
 def main(
     context: typer.Context,
     identities: str = typer.Option(

@@ -22,7 +22,7 @@ from typing import Annotated, NamedTuple
 
 import typer
 
-from magicid import storage
+from magicid import _help, storage
 from magicid.errors import StorageError
 from magicid.terminal import escape_controls, exits_on_error, show
 from serve.database import Database
@@ -32,7 +32,9 @@ from serve.records.jobs import JobStore
 from serve.records.tenants import KEY_CACHE_S, TenantError, TenantStore
 from serve.settings import ServeSettings, load
 
-app = typer.Typer(add_completion=False, no_args_is_help=True, pretty_exceptions_enable=False, help=__doc__)
+app = typer.Typer(
+    cls=_help.Group, add_completion=False, no_args_is_help=True, pretty_exceptions_enable=False, help=__doc__
+)
 Settings = Annotated[
     list[str] | None,
     typer.Argument(

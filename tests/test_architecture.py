@@ -15,7 +15,7 @@ ROOT = Path(__file__).parent.parent
 
 ORDER = {
     "magicid": """
-        _strangers
+        _strangers _help
         version _build _threads moved extras ids outcomes storage_errors errors storage schema markdown terminal machine
         devices external video_models recipe recipes out_of_memory models moderation runs backbones lora_formats rewards
         method clips training world people _node_check adapters _spreadsheets _delivery deletion evaluation

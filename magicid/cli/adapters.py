@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from magicid.cli.options import RUN
-from magicid.terminal import STATES, exits_on_error, show
+from magicid.terminal import STATES, escape_controls, exits_on_error, show
 
 if TYPE_CHECKING:
     from magicid.adapters import AdapterRef, Alias
@@ -70,7 +71,22 @@ def list_adapters(run: str = RUN) -> None:
         ]
         for adapter in versions
     ]
-    show(["identity", "version", "created", "release", "default", "base", "aliases"], rows)
+    _show_fitting(dict(zip(["identity", "version", "created", "release", "default", "base", "aliases"], zip(*rows))))
+
+
+def _show_fitting(columns: dict[str, tuple[str, ...]]) -> None:
+    """Print the list of adapters, with fewer details if its lines would be wider than the terminal."""
+    from rich.console import Console
+
+    def is_too_wide() -> bool:
+        return len("   ".join(max(head, *cells, key=len) for head, cells in columns.items())) > Console().width
+
+    if is_too_wide():
+        columns["created"] = tuple(time.partition("T")[0] for time in columns["created"])
+    for head in ("base", "created"):
+        if is_too_wide():
+            del columns[head]
+    show(list(columns), zip(*columns.values()))
 
 
 @app.command("show")
@@ -170,7 +186,7 @@ def export_adapter(
         ..., "--out", help="A .safetensors file for ComfyUI, and otherwise a folder, as a path or an fsspec URL."
     ),
     file_format: Annotated[
-        str, typer.Option("--format", help="comfyui, peft (for PEFT and SGLang) or vllm-omni (for Wan only).")
+        str, typer.Option("--format", help="comfyui, peft (for PEFT, or SGLang with Wan) or vllm-omni (for Wan only).")
     ] = "comfyui",
 ) -> None:
     """Export an adapter for ComfyUI or as a PEFT folder. If no version is given, the served one is exported.
@@ -185,13 +201,34 @@ def export_adapter(
     ref, locations = result.adapter, " and ".join(map(public_name, result.locations))
     typer.echo(f"{ref.identity_id}@{ref.version} was exported to {locations}")
     _warn_unless_final(ref)
-    target = "the expert that each is named after" if len(result.locations) > 1 else result.base
+    target = result.base or "the base model that it was trained on"
+    if len(result.locations) > 1:
+        target += ", each on the expert that it is named after; the published experts switch at the noise level 0.875"
     if file_format != "comfyui":
-        typer.echo(f"load it with scale 1.0 on {target or 'the base model that it was trained on'}")
+        typer.echo(f"load it with scale 1.0 on {target}")
     elif result.base is None:
         typer.echo("warning the size of the adapter's base model matches no model that ComfyUI supports", err=True)
     else:
         typer.echo(f"put it into ComfyUI's models/loras and load it with strength 1.0 on {target}")
+    _print_usage(run, ref)
+
+
+def _print_usage(run: str, ref: AdapterRef) -> None:
+    """Print an adapter's class word and the run's sampling settings, which other programs' defaults may not match."""
+    from magicid._videos.class_words import ClassWords
+    from magicid.errors import MagicIDError
+    from magicid.runs.directory import Run
+
+    with suppress(MagicIDError):  # A run of imported adapters has no recipe.
+        word = ClassWords(run).of(ref.identity_id, ref.version)
+        typer.echo(f'in prompts, call the person "{escape_controls(word)}"')
+        sampling = Run(run).recipe().sampling
+        typer.echo(
+            f"the run samples {sampling.frames} frames of {sampling.width}x{sampling.height} at {sampling.fps} fps, "
+            f"with {sampling.steps} steps, guidance {sampling.guidance_scale:g} and shift {sampling.shift:g}"
+        )
+        if sampling.negative_prompt:
+            typer.echo(f"its negative prompt is: {escape_controls(sampling.negative_prompt)}")
 
 
 @app.command("push")

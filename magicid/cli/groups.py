@@ -6,6 +6,8 @@ from typing import Any
 
 import typer.core
 
+from magicid import _help
+
 PANELS = {
     "Prepare": ("examples", "recipes", "models", "identities", "check", "plan", "rehearse"),
     "Train": ("run", "pilot", "submit", "status", "retry", "retrain", "cancel", "report", "verdicts"),
@@ -15,7 +17,7 @@ PANELS = {
 """The titles of the panels in `magicid --help`, each with its commands in the order of display."""
 
 
-class CommandsInPanels(typer.core.TyperGroup):
+class CommandsInPanels(_help.Group):
     """The top-level command group, which sorts the commands in `magicid --help` into titled panels.
 
     `PANELS` assigns the commands to panels. Any other command appears last, in Typer's default panel.

@@ -331,7 +331,7 @@ def to_json(status: Status) -> dict[str, Any]:
     verified          [{identity, share, verified, clips}]: the verified held-out clips of the 50 identities that
                       finished last; share is null and the counts are 0 if not measured; omitted if empty
     verdicts          [{identity, version, state, problems: [{code, problem, action}]}] of the same identities; state:
-                      ready, flagged, not_measured or unfinished; omitted if empty
+                      ready, flagged, not_measured or unfinished; any hints have the form of problems; omitted if empty
     """
     driver = status.driver
     not_consented = [
@@ -349,6 +349,7 @@ def to_json(status: Status) -> dict[str, Any]:
     ]
     verdicts = [
         {"identity": name, "version": v.version, "state": v.state.code, "problems": [asdict(p) for p in v.problems]}
+        | ({"hints": [asdict(hint) for hint in v.hints]} if v.hints else {})
         for name, v in status.verdicts.items()
     ]
     return {

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
@@ -73,7 +74,7 @@ def _table(headers: Sequence[str], rows: Sequence[Sequence[str | Text]], numeric
         if header in numeric_columns:
             table.add_column(header, no_wrap=True, justify="right")
         else:
-            table.add_column(header, overflow="fold")
+            table.add_column(header, overflow="fold", no_wrap=header == "version")
     for row in rows:
         table.add_row(*(cell if isinstance(cell, Text) else Text(cell) for cell in row))
     return table
@@ -144,7 +145,9 @@ def render_verdicts(verdicts: Iterable[Verdict], limit: int | None = None) -> Ta
             verdict.identity_id,
             Text(verdict.state.label, style="green" if verdict.state == State.READY else "yellow"),
             f"{verdict.verified.share:.0%} ({verdict.verified.counts})" if verdict.verified else DASH,
-            "; ".join(problem.problem for problem in verdict.problems),
+            "; ".join(
+                [each.problem for each in verdict.problems] + [f"hint: {hint.problem}" for hint in verdict.hints]
+            ),
         ]
         for verdict in sorted(verdicts, key=lambda verdict: verdict.rank)[:limit]
     ]
@@ -160,10 +163,17 @@ def _verdicts(status: Status) -> RenderableType:
     return Group(table, Text(f"the worst of the last {len(status.verdicts)} finished; for all: {command}", style="dim"))
 
 
+def _activity(category: str) -> str:
+    """Spell out a category of the ledger, so that `GenerateClips` becomes "generate clips"."""
+    return re.sub(r"\B(?=[A-Z])", " ", category).lower()
+
+
 def _cost(status: Status) -> Table:
     """Return a table of device-seconds by category, with the most expensive first."""
     total = sum(status.seconds.values()) or 1.0
-    rows = [[name, f"{seconds:.0f}", f"{seconds / total:.0%}"] for name, seconds in status.seconds.most_common()]
+    rows = [
+        [_activity(name), f"{seconds:.0f}", f"{seconds / total:.0%}"] for name, seconds in status.seconds.most_common()
+    ]
     return _table(["spent on", "device-seconds", "share"], rows, ["device-seconds", "share"])
 
 
@@ -185,7 +195,7 @@ def _planned(plan: Plan, done: Sequence[Record], people: int) -> Table:
     rows = []
     for name, seconds in plan.person_seconds(people).items():
         used = sum(record.seconds.get(name, 0.0) for record in done) / len(done) if done else None
-        rows.append([name, f"{seconds / 3600:.2f}", DASH if used is None else f"{used / 3600:.2f}"])
+        rows.append([_activity(name), f"{seconds / 3600:.2f}", DASH if used is None else f"{used / 3600:.2f}"])
     headers = ["GPU-hours per person", f"estimate for {plan.card.title}", f"mean of {len(done)} finished"]
     return _table(headers, rows, headers[1:])
 

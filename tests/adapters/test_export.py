@@ -15,6 +15,7 @@ from peft import PeftModel
 from typer.testing import CliRunner
 
 from magicid import adapters, lora_formats
+from magicid import recipe as recipes
 from magicid.adapters.export import export
 from magicid.backbones import load_backbone
 from magicid.backbones.mixed_lora import LoraWeights, MixedLora
@@ -147,3 +148,23 @@ def test_a_held_version_is_served_only_between_its_promotion_and_the_rollback(tm
     assert served() == held
     command("rollback", tmp_path, "zoe", "prod")
     assert served() == final
+
+
+def test_an_export_says_how_to_sample(tmp_path):
+    tensors = matrices("transformer.blocks.0.attn1.to_q", "transformer_2.blocks.0.attn1.to_q")
+    publish(
+        tmp_path,
+        {name: tensor.repeat(1, 2560) if "_A" in name else tensor for name, tensor in tensors.items()},
+        class_word="woman",
+    )
+    (tmp_path / "recipe.toml").write_text(recipes.load("wan22-480p").to_toml())
+    output = command("export", tmp_path, "zoe", "--format", "peft", "--out", tmp_path / "out").stdout
+    assert all(part in output for part in ("A14B", "0.875", '"woman"', "shift 12")), output
+
+
+@pytest.mark.parametrize("name", ["zoe", "enrolled-0123456789abcdef"])
+def test_a_listed_version_can_be_copied_at_80_columns(tmp_path, name):
+    version = publish(tmp_path, matrices("transformer.proj")).version
+    (tmp_path / "adapters/zoe").rename(tmp_path / "adapters" / name)
+    _, row = CliRunner().invoke(app, ["adapters", "list", str(tmp_path)], env={"COLUMNS": "80"}).stdout.splitlines()
+    assert row.split()[:2] == [name, version]

@@ -215,6 +215,7 @@ def test_the_view_shows_the_driver_progress_cost_and_failures(run: Run) -> None:
     assert row == ["b", "1", "0", "0", "1", "10", "min", "0"], "a state without identities has no column"
     (row,) = [line.split() for line in text.splitlines() if line.startswith("sft ")]
     assert row == ["sft", "70", "45%"]
+    assert "generate clips" in text
     write_lease(run, heard_s=100)
     text = rendered(status.read(run, NOW))
     assert "lost:" in text
