@@ -92,6 +92,7 @@ class Limits:
             qualities=list(qualities.available),
             by_quality={quality: qualities.settings(quality) for quality in qualities.available},
             defaults=defaults,
+            draws_people_separately=bool(self._recipe.backbone.person_width),
             example_prompts=example_prompts(self._recipe),
         )
 

@@ -6,7 +6,7 @@ import { $, button, clear, element, option, show } from "./dom.js";
 import { emit, on } from "./events.js";
 import { showStatus } from "./identity-text.js";
 import { avatar } from "./images.js";
-import { refreshVerdict, verdictOf, verdictStatus } from "./verdicts.js";
+import { refreshVerdict, verdictOf, verdictStatus, withVersion } from "./verdicts.js";
 
 const MAX_WITHOUT_SEARCH = 10; // A longer list of people gets a search box.
 const STRANGER = ":stranger"; // Menu values. No identity contains a colon.
@@ -20,6 +20,12 @@ export const selectedModel = () =>
   catalog.models.find((model) => model.id === $("people").querySelector(":checked")?.value);
 
 export const hasSeveralPeople = () => leftStrangers.length + extraPeople.length > 0;
+
+// Return the noun of each person in the video, from left to right.
+export function classWords() {
+  const others = extraPeople.map((name) => name && modelOf(identityOf(name)));
+  return [...leftStrangers, selectedModel(), ...others].map((model) => model?.class_word ?? "person");
+}
 
 // A continuation needs its source's people and adapters, so the controls that add or remove one are then hidden.
 export const fixAdapters = (areFixed) => $("form").classList.toggle("fixed-adapters", areFixed);
@@ -118,8 +124,8 @@ function showVersions(model, selected) {
 }
 
 function showSelectedVerdict() {
-  const model = selectedModel()?.identity ? selectedModel() : undefined;
-  const problem = verdictOf(model)?.problems[0];
+  const model = selectedModel()?.identity ? withVersion(selectedModel(), $("version").value) : undefined;
+  const problem = verdictOf(model)?.problems[0] ?? verdictOf(model)?.hints[0];
   $("verdict").hidden = !model;
   showStatus($("verdict-state"), verdictStatus(model));
   $("verdict-reason").textContent = problem ? asSentence(problem.message) : "";
@@ -206,6 +212,7 @@ function showStrength() {
 
 $("find").addEventListener("input", findPeople);
 $("find").addEventListener("keydown", (event) => event.key === "Enter" && event.preventDefault()); // Do not submit.
+$("version").addEventListener("change", showSelectedVerdict);
 $("strength").addEventListener("input", showStrength);
 $("next").addEventListener("change", () => {
   const { value } = $("next");

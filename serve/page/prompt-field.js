@@ -1,6 +1,6 @@
 // The prompt of the video form: its examples, its length and the warning about words that the model does not know.
 
-import { hasSeveralPeople, selectedModel } from "./adapter-picker.js";
+import { classWords, selectedModel } from "./adapter-picker.js";
 import { callJson } from "./api.js";
 import { catalog } from "./catalog.js";
 import { $, button, clear, replaceIfChanged, show } from "./dom.js";
@@ -14,11 +14,17 @@ let checkedPrompt = "";
 
 const withClassWord = (prompt) => prompt.replaceAll("{class_word}", selectedModel()?.class_word ?? "person");
 
+function fillExample(template) {
+  const words = catalog.limits.draws_people_separately ? [withClassWord("{class_word}")] : classWords();
+  const people = words.map((word) => `${/^[aeiou]/i.test(word) ? "an" : "a"} ${word}`);
+  return template.replace("a {class_word}", () => people.join(" and "));
+}
+
 function showExamples() {
   const templates = catalog.limits?.example_prompts ?? [];
   const chosen = examples.indexOf($("prompt").value);
-  // Only the server knows how to name several people in place of `{class_word}`.
-  examples = hasSeveralPeople() ? templates : templates.map(withClassWord);
+  examples = templates.map(fillExample);
+  $("people-hint").hidden = !catalog.limits?.draws_people_separately || classWords().length < 2;
   // A chosen example follows the person, so that it does not keep another person's class word.
   if (chosen >= 0 && $("prompt").value !== examples[chosen]) $("prompt").value = examples[chosen];
   $("prompt").placeholder = examples[0] ?? "";

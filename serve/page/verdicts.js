@@ -33,12 +33,28 @@ export function refreshVerdict(target, model) {
   observer.observe(target);
 }
 
+// Return a model whose verdict is about one version, given by its hash or an alias. Without one, it is the default's.
+export function withVersion(model, name) {
+  if (!model || !name) return model;
+  const version = model.aliases[name]?.version ?? name;
+  return { ...model, id: `${model.id}@${version}`, default_version: version };
+}
+
+// Fetch the verdict on the version that videos use. If the last training has another version, `notes` say so.
+async function fetchVerdict({ id, default_version: served }) {
+  const get = (name) => callJson(`models/${encodeURIComponent(name)}/verdict`);
+  const last = await get(id);
+  if (!served || !last.version || last.version === served) return last;
+  const notes = last.problems.filter(({ code }) => ["not_served", "training_failed", "unfinished"].includes(code));
+  return { ...(await get(`${id}@${served}`)), notes };
+}
+
 async function load(model) {
   const entry = entryOf(model);
   if (Date.now() < entry.expiresAt) return;
   entry.expiresAt = Infinity;
   try {
-    entry.verdict = await callJson(`models/${encodeURIComponent(model.id)}/verdict`);
+    entry.verdict = await fetchVerdict(model);
     entry.expiresAt = Date.now() + (entry.verdict.state === "unfinished" ? RETRY_MS : MAX_AGE_MS);
     emit("verdict-loaded");
   } catch (error) {
@@ -54,12 +70,15 @@ export function showVerdict(target, model) {
   replaceIfChanged(target, verdict, () => (verdict ? paragraphs(verdict) : []));
 }
 
-function paragraphs({ clips, verified, problems }) {
-  const warnings = problems.map(({ message, action }) =>
-    element("p", { className: "warning" }, `${asSentence(message)} ${asSentence(action)}`.replaceAll("`", "")),
-  );
-  const share = element("p", { className: "dim" }, `${verified} of ${clips} test clips were verified as this person.`);
-  return clips ? [share, ...warnings] : warnings;
+function paragraphs({ version, clips, verified, problems, hints, notes = [] }) {
+  const paragraph = (className, text) => element("p", { className }, text);
+  const advice = ({ message, action }) => `${asSentence(message)} ${asSentence(action)}`;
+  const share = clips ? ` ${verified} of its ${clips} test clips were verified as this person.` : "";
+  return [
+    ...(version ? [paragraph("dim", `Videos use version ${version}.${share}`)] : []),
+    ...problems.map((problem) => paragraph("warning", advice(problem))),
+    ...[...hints, ...notes].map((note) => paragraph("dim", advice(note))),
+  ];
 }
 
 on("signed-out", () => {

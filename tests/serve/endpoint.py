@@ -48,11 +48,11 @@ FRAMES, SIDE, FPS = 13, 48, 8
 _ROUTES: dict[int, BaseRoute] = {}  # The first app's routes by position, which all later apps share.
 
 
-def publish(run: str, identity_id: str, owner: str, value: float = 1.0) -> AdapterRef:
+def publish(run: str, identity_id: str, owner: str, value: float = 1.0, **details) -> AdapterRef:
     """Publish a tiny adapter. A different `value` gives a different version."""
     tensors = {f"transformer.proj.lora_{side}.weight": torch.full((1, 2), value) for side in "AB"}
     manifest = AdapterManifest(
-        BASE_SHA256, "r" * 64, rank=1, alpha=1.0, owner=owner, consent=f"s3://forms/{identity_id}"
+        BASE_SHA256, "r" * 64, rank=1, alpha=1.0, owner=owner, consent=f"s3://forms/{identity_id}", **details
     )
     return adapters.publish(run, identity_id, adapters.to_bytes(tensors, 1, 1.0), manifest)
 

@@ -306,6 +306,19 @@ def test_examples_are_understood_and_unknown_words_are_named(endpoint: Endpoint,
     page.get_by_role("radio", name="None").check()
     expect(prompt).to_have_value(re.compile("a person"))  # The example does not keep ada's class word.
 
+    page.get_by_role("radio", name="ada").check()
+    page.locator("#next").select_option(label="A stranger", force=True)
+    expect(page.locator("#people-hint")).to_be_visible()
+    expect(prompt).to_have_value("a woman talks in the snow")
+    screenshot(page, "two-people")
+    limits = endpoint.app.state.context.limits.describe().model_dump()
+    limits |= {"draws_people_separately": False, "example_prompts": ["Shot of a {class_word} waving"]}
+    page.route("**/v1/limits", lambda route: route.fulfill(json=limits))
+    page.reload()
+    page.get_by_role("radio", name="ada").check()
+    page.locator("#next").select_option(label="A stranger on the left", force=True)
+    expect(examples).to_have_text(["Shot of a person and a woman waving"])
+
 
 def test_code_snippets_match_the_form_and_contain_no_key(
     endpoint: Endpoint, page: Page, server: Server, tmp_path: Path

@@ -20,7 +20,7 @@ from serve.enrolment.progress import GPU, JOB, WAIT_REASONS
 from tests.serve.browser import browser, open_page, screenshot, sign_in
 from tests.serve.endpoint import BASE, BASE_SHA256, Server, store_identity
 from tests.serve.enrolment_bench import Bench, ok
-from tests.serve.test_verdicts import STATES, store_people
+from tests.serve.test_verdicts import STATES, hold_version, store_people
 
 __all__ = ["browser"]
 
@@ -380,3 +380,17 @@ def test_the_page_and_the_report_give_the_same_verdict_for_every_person(bench: B
     button(page, "Generate a video").click()
     expect(page.locator("#verdict-state")).to_have_text("Flagged")
     screenshot(page, "verdict")
+
+
+def test_the_page_judges_the_version_that_videos_use(bench, page):
+    store_people(bench)
+    held = hold_version(bench, "ada")
+    open_people(page, bench.endpoint.keys["team-a"])
+    page.get_by_role("button", name="ada").click()
+    expect(page.locator("#unenrolled-state")).to_have_text("Ready")
+    expect(page.locator("#unenrolled-verdict p")).to_contain_text([bench.endpoint.ada.version, "did worse"])
+    screenshot(page, "people-held")
+    button(page, "Generate a video").click()
+    expect(page.locator("#verdict-state")).to_have_text("Ready")
+    page.locator("#version").select_option(held, force=True)
+    expect(page.locator("#verdict-state")).to_have_text("Not measured")

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import re
+from types import SimpleNamespace
 
 import pytest
 
 from magicid import adapters, recipe, storage
-from magicid.operations.verdict import PROBLEM_STATES, Problem
+from magicid.method._warnings import adapter_warnings
+from magicid.operations import revisions, status, status_view
+from magicid.operations.verdict import PROBLEM_STATES, Assessor, Hint, Problem, Verdict
 from magicid.report import reading
 from magicid.schema import MetricRow
-from serve.api import verdicts
+from serve.api.tenant_advice import for_tenant
 from tests.serve.endpoint import BASE, publish
 from tests.serve.enrolment_bench import Bench, ok
 
@@ -42,6 +45,13 @@ def store_people(bench: Bench) -> None:
         bench.record(name, state=state, adapter=adapter.version, problem=f"cannot read {run.location}")
 
 
+def hold_version(bench, name):
+    """Give a person a further training, whose version was held back as worse."""
+    version = publish(bench.run.location, name, "team-a", 2, release=adapters.HELD).version
+    revisions.write(bench.run, name, revisions.Revision(2, published=version, promoted=False))
+    return version
+
+
 @pytest.fixture
 def bench(tmp_path):
     store_people(created := Bench(tmp_path))
@@ -65,8 +75,44 @@ def test_a_tenant_gets_no_advice_that_only_the_operator_can_follow(bench):
     (colour,), (share,) = (ok(verdict(*asked))["problems"] for asked in ((bench.b, "bruno"), (bench.a, "chidi")))
     assert colour["message"] == "the skin is darker in the clips than in the photos"
     others = [Problem(code, "", "lower hpo.steps") for code in PROBLEM_STATES if code != share["code"]]
-    for action in (colour["action"], share["action"], *(verdicts._describe(each).action for each in others)):
+    for action in (
+        colour["action"],
+        share["action"],
+        *(for_tenant(each, can_train=True, is_held=False)[1] for each in others),
+    ):
         assert not re.search(r"\w\.\w|`", action)
+
+
+def test_a_tenant_is_not_sent_to_a_worse_version(bench):
+    hold_version(bench, "ada")
+    problem = ok(verdict(bench.a, "ada"))["problems"][0]
+    assert "did worse" in problem["message"]
+    assert problem["action"] == "keep using the current version"
+
+
+def test_only_a_key_that_can_train_the_person_is_advised_to(bench):
+    person = bench.create(bench.a)
+    bench.record(person, state="failed", adapter=publish(bench.run.location, person, "team-a").version)
+    bench.endpoint.tenants.grant("team-b", person)
+    asked = ((bench.a, "42"), (bench.b, person), (bench.a, "eve"))
+    actions = [ok(verdict(*each))["problems"][0]["action"] for each in asked]
+    assert actions == ["train again", *["ask the operator to train again"] * 2]
+
+
+def test_each_warning_of_the_job_gets_plain_words_and_its_own_advice():
+    scores, settings = SimpleNamespace(likeness=-1, motion_kept=0.1, prompt_kept=0.1), recipe.load(BASE)
+    warnings = adapter_warnings(settings, scores, sft_fallback="HPO lost") + adapter_warnings(settings, None)
+    advice = dict(for_tenant(Problem("training_warning", *each), can_train=True, is_held=False) for each in warnings)
+    assert ["photos" in action for action in advice.values()] == [False, True, False, True, False]
+    assert not re.search("SFT|HPO|reward|adapter|published", str(advice))
+
+
+def test_hints_reach_the_tenant_and_the_status(bench, monkeypatch):
+    hinted = Verdict("ada", [], hints=[Hint("skin_light", "darker", "look")])
+    monkeypatch.setattr(Assessor, "assess", lambda *_: hinted)
+    assert ok(verdict(bench.a, "ada"))["hints"] == [{"code": "skin_light", "message": "darker", "action": "look"}]
+    assert status.to_json(status.read(bench.run))["verdicts"][0]["hints"][0]["code"] == "skin_light"
+    assert [str(cell) for cell in status_view.render_verdicts([hinted]).columns[-1].cells] == ["hint: darker"]
 
 
 def test_each_version_has_its_own_verdict(bench):

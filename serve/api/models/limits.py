@@ -48,6 +48,9 @@ class VideoLimits(BaseModel):
     qualities: list[Quality] = Field(description="The values of `quality` that this server offers.")
     by_quality: dict[Quality, QualitySettings] = Field(description="The sampling settings of each of them.")
     defaults: VideoDefaults = Field(description="The values used for omitted fields.")
+    draws_people_separately: bool = Field(
+        False, description="Whether each of several `people` follows the prompt as if alone, as in the face world."
+    )
     example_prompts: list[str] = Field(
         description="Prompts that the video model understands. Each contains `{class_word}` for the person."
     )
