@@ -43,8 +43,8 @@ async def delete_photo(
     """Delete a photo, so that the endpoint no longer shows it, animates it or compares videos with it.
 
     An upload is deleted, and further versions are trained without it. During a training, that needs `cascade`, which
-    cancels the training. Versions that were trained on the photo, and the job's copy of it, stay until the identity is
-    deleted. The response names the videos that begin with the photo.
+    cancels the training. Versions that were trained on the photo stay until you delete them, and the job's copy stays
+    until the next training. The response names the videos that begin with the photo.
     """
     with deleting(call) as deleter:
         queue = call.context.queues.removals
