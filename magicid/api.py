@@ -1,7 +1,7 @@
-"""magicid's Python API: train adapters, submit a run to a cluster, read its status and generate a video.
+"""magicid's Python API: train adapters, submit a run to a cluster, read its status and generate videos.
 
-These functions do the same as the commands `magicid run`, `submit`, `status` and `generate`. Each function imports Ray
-or torch only when it needs them. docs/python-api.md has an example of each.
+These functions do the same as the commands `magicid run`, `submit`, `status`, `generate` and `batch`. Each function
+imports Ray or torch only when it needs them. docs/python-api.md and docs/batch.md have examples.
 """
 
 from __future__ import annotations
@@ -10,12 +10,22 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal
 
-from magicid.outcomes import Submission, TrainResult
+from magicid.outcomes import BatchResult, BatchVideo, Submission, TrainResult
 
 if TYPE_CHECKING:
     from magicid.operations.status import Status
 
-__all__ = ["Submission", "TrainResult", "generate", "status", "submit", "train"]
+__all__ = [
+    "BatchResult",
+    "BatchVideo",
+    "Submission",
+    "TrainResult",
+    "generate",
+    "generate_batch",
+    "status",
+    "submit",
+    "train",
+]
 
 Location = str | os.PathLike[str]
 """A local path or an fsspec URL."""
@@ -113,7 +123,7 @@ def generate(
 ) -> str:
     """Generate one video of a person in this process, write it to `out` as MP4, and return that location.
 
-    Every call loads the video model, so use the endpoint for many videos.
+    Every call loads the video model, so use `generate_batch` or the endpoint for many videos.
 
     Args:
         run: the run directory. Its stored recipe gives the model and the sampling settings.
@@ -153,3 +163,38 @@ def generate(
         people,
     )
     return os.fspath(out)
+
+
+def generate_batch(
+    run: Location,
+    out: Location,
+    *,
+    requests: Location = "",
+    prompts: Location = "",
+    dry_run: bool = False,
+    overrides: Mapping[str, Any] | None = None,
+    max_frames: int = 0,
+    moderation: Location = "",
+    visible_label: bool = False,
+    certificate: Location = "",
+    private_key: Location = "",
+) -> BatchResult:
+    """Generate many videos into the folder `out`, on Ray as `train` does. The same call resumes an interrupted batch.
+
+    Args:
+        requests: a table with the columns `person` and `prompt`.
+        prompts: instead of `requests`, a file of prompts for every ready person.
+        dry_run: whether to only check the rows and estimate their cost.
+        overrides: recipe values by dotted key.
+        max_frames, moderation, visible_label, certificate, private_key: as in the endpoint's settings.
+
+    Raises:
+        MagicIDError: the batch cannot start or continue. A row that fails is reported in the result instead.
+    """
+    from ray_jobs.generate import generate
+
+    return generate(
+        os.fspath(run), os.fspath(out), requests=os.fspath(requests), prompts=os.fspath(prompts), dry_run=dry_run,
+        overrides=overrides, max_frames=max_frames, moderation=os.fspath(moderation), visible_label=visible_label,
+        certificate=os.fspath(certificate), private_key=os.fspath(private_key),
+    )  # fmt: skip

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
@@ -33,3 +33,34 @@ class Submission:
     job_id: str
     state: Literal["unfinished", "succeeded", "failed", "stopped"]
     exit_code: int | None = None
+
+
+@dataclass(frozen=True)
+class BatchVideo:
+    """The outcome of one row of `generate_batch`.
+
+    Attributes:
+        problem: why the row has no video, and what to do.
+        location: the MP4 of a completed row.
+        verified: whether all its people passed face verification; None if that was not measured.
+    """
+
+    line: int
+    people: Sequence[str]
+    status: Literal["completed", "failed", "invalid", "denied", "pending"]
+    problem: str
+    location: str | None
+    verified: bool | None
+
+
+@dataclass(frozen=True)
+class BatchResult:
+    """The outcome of `generate_batch`.
+
+    Attributes:
+        videos: every row, in the file's order.
+        gpu_hours: the estimated H100-hours for one candidate of each video that was missing at the start.
+    """
+
+    videos: Sequence[BatchVideo]
+    gpu_hours: float

@@ -13,6 +13,7 @@ from ray.scripts.scripts import cli as ray
 
 import magicid.cli
 import ray_jobs.customize
+import ray_jobs.generate
 import ray_jobs.pilot
 import ray_jobs.submit
 import serve.admin
@@ -27,6 +28,7 @@ FENCED_BLOCK = re.compile(r"^ *```(\w*)\n(.*?)^ *```$", re.M | re.S)
 PROGRAMS = {  # Longer names come first: `magicid` passes the arguments of these commands on without parsing them.
     "magicid run": typer.main.get_command(ray_jobs.customize.app),
     "magicid pilot": typer.main.get_command(ray_jobs.pilot.app),
+    "magicid batch": typer.main.get_command(ray_jobs.generate.app),
     "magicid submit": typer.main.get_command(ray_jobs.submit.app),
     "magicid admin": typer.main.get_command(serve.admin.app),
     "magicid": typer.main.get_command(magicid.cli.app),

@@ -62,6 +62,11 @@ class Destination:
         storage.write_bytes(self.path(VIDEOS, receipt.file), video, staging=staging)
         return receipt
 
+    def delivered(self, receipt: Receipt) -> Receipt | None:
+        """Return the stored receipt with the same key and people, or None unless it and its video exist."""
+        stored = self._read_receipt(self._receipt_file(receipt))
+        return stored if stored and storage.exists(self.path(VIDEOS, stored.file)) else None
+
     def discard(self, receipt: Receipt) -> None:
         """Remove a video, and then its receipt."""
         storage.remove(self.path(VIDEOS, receipt.file))

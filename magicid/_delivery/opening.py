@@ -67,8 +67,12 @@ def delivering(
         removal.remove_person(run, person)
 
 
-def write_results(run: str, destination: Destination, results: Sequence[Result]) -> None:
-    """Write the tables and the gallery. A deleted person's row keeps only its line. Raises StorageError."""
+def write_results(run: str, destination: Destination, results: Sequence[Result]) -> list[Result]:
+    """Write the tables and the gallery, and return their rows. A deleted person's row keeps only its line.
+
+    Raises:
+        StorageError: The run cannot be read, or the destination cannot be written.
+    """
     with rewriting(destination.state):  # A deletion writes its tombstone before it takes this lock.
         deleted = _deleted(run, {person for result in results for person in result.people})
         problem = "the row names a person who was deleted — remove the row"
@@ -77,6 +81,7 @@ def write_results(run: str, destination: Destination, results: Sequence[Result])
             for each in results
         ]
         destination.write_results(to_rows(kept))
+    return kept
 
 
 def _deleted(run: str, people: Iterable[str]) -> set[str]:

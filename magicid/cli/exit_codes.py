@@ -2,13 +2,15 @@
 
 EXIT_CODES = {
     0: "The command succeeded. For `run` and `submit`, at least one identity has an adapter; "
+    "for `batch`, at least one row has a video; "
     "`submit --no-wait` only confirms that the job was submitted.",
     1: "The command ran, but its result is negative: no adapter was published, the submitted job failed or was "
     "stopped, a check, verification or deletion proof found a problem, some items could not be processed, or a "
     "confirmation prompt was declined.",
     2: "The arguments or the input are invalid, or the command could not continue. The message names the cause.",
-    3: "`run` was interrupted, or `submit` stopped following a job that continues. Repeat the command to resume. "
-    "For `provenance`, the file has no provenance record.",
-    4: "With `--strict`: `run` or `submit` finished, but at least one identity failed or was rejected.",
-    130: "Ctrl-C interrupted a command other than `run` or `submit`. `serve` exits with 0 once Ray Serve has started.",
+    3: "`run` or `batch` was interrupted, or `submit` stopped following a job that continues. "
+    "Repeat the command to resume. For `provenance`, the file has no provenance record.",
+    4: "With `--strict`: `run`, `submit` or `batch` finished, but an identity or row failed or was rejected.",
+    130: "Ctrl-C interrupted a command other than `run`, `submit` or `batch`. "
+    "`serve` exits with 0 once Ray Serve has started.",
 }

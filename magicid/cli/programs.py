@@ -1,4 +1,4 @@
-"""`magicid run`, `submit`, `serve` and `admin`: commands that start programs of the ray_jobs and serve packages.
+"""The commands that start programs of the ray_jobs and serve packages, such as `magicid run` and `magicid serve`.
 
 A program is imported only when its command runs, so the library works without Ray and `--help` loads nothing heavy.
 Unlike `python -m` and Ray's workers, these commands do not look for packages in the working directory first.
@@ -21,6 +21,7 @@ PROGRAMS = {
     "run": ("ray_jobs.customize", "Train one LoRA adapter per identity, locally or inside a Ray cluster."),
     "pilot": ("ray_jobs.pilot", "Train variants of a recipe for a few people, and compare them."),
     "submit": ("ray_jobs.submit", "Submit a run to a Ray cluster, or follow its running job."),
+    "batch": ("ray_jobs.generate", "Generate the videos of a table into a folder or bucket."),
     "serve": ("serve.local", "Serve a run's adapters on this machine, with an HTTP API and a web page."),
     "admin": ("serve.admin", "Manage the endpoint's tenants, API keys and grants, and read its audit log."),
 }
@@ -31,7 +32,7 @@ _PASS_THROUGH = {"allow_extra_args": True, "ignore_unknown_options": True, "help
 
 
 def register(app: typer.Typer) -> None:
-    """Add the `run`, `submit`, `serve` and `admin` commands to `app`."""
+    """Add the commands of `PROGRAMS` to `app`."""
     for name, (module, help_text) in PROGRAMS.items():
         app.command(name, help=help_text, context_settings=_PASS_THROUGH)(_program(name, module))
 

@@ -15,6 +15,7 @@ from magicid.errors import MagicIDError
 from magicid.machine import Gpu, local_gpus
 from magicid.planning import fitting, requirements
 from magicid.planning.detection import other_programs, usable_gib
+from magicid.planning.memory import Replica
 from magicid.planning.sizes import sizes
 from magicid.recipe import Memory, Recipe
 from magicid.runs.directory import Run
@@ -58,29 +59,14 @@ def fit_to_cluster(
         kept = {key: getattr(stored, key.removeprefix("backbone.")) for key in fitting.LOSSY if key not in explicit}
         recipe = recipe.with_overrides({key: value for key, value in kept.items() if value})
         explicit = {*explicit, *fitting.LOSSY}
-    requests_gpus = requirements.requests_gpus(recipe)
-    nodes = [node["NodeID"] for node in ray.nodes() if node["Alive"] and node["Resources"].get("GPU")]
     if is_local := is_own_instance():
-        _require_local_resources(recipe)
-        gpus = local_gpus()
-    elif nodes:
-        gpus = _gpus_of(nodes)
-    elif requests_gpus and not recipe.memory.gpu_gib and not recipe.backbone.path.startswith("world:"):
-        report("Waiting for a GPU node, to fit the recipe to its memory. Set --memory.gpu_gib to start without it.")
-        gpus = result_of(_start_probe(num_gpus=0.01))  # the request makes an autoscaler add a node
-    else:
-        gpus = []
-    gpu_gib = usable_gib(recipe, gpus)
-    if not requests_gpus:
+        resources = recipe.resources
+        _require_local_gpus(recipe, max(resources.worker_gpus * resources.workers_per_slot, resources.generator.gpus))
+        cpus = ray.cluster_resources().get("CPU", 0)
+        requirements.enforce(requirements.compare_cpus(recipe, cpus, owner="this machine's "))
+    gpus = _cluster_gpus(recipe, report)
+    if not (fit := _fit(recipe, gpus, explicit, report)):
         return recipe, recipe
-    if not gpu_gib:
-        report("The GPU's memory is unknown, so no memory-saving setting was chosen. Set --memory.gpu_gib to give it.")
-        return recipe, recipe
-    if held := other_programs(recipe, gpus):
-        report(held)
-    fit = fitting.require_fit(recipe, sizes(recipe), gpu_gib, explicit=explicit)
-    for line in (fit.summary(), *fit.warnings()):
-        report(line)
     if is_local and gpus and (host := requirements.compare_host_memory(fit, len(gpus))).level != "ok":
         if not resumes:  # A started run may be past the stage that needs the most.
             requirements.enforce([host])
@@ -88,19 +74,65 @@ def fit_to_cluster(
     return recipe.with_overrides(fit.lossy).model_copy(update={"memory": Memory()}), fit.recipe
 
 
-def _require_local_resources(recipe: Recipe) -> None:
-    """Raise MagicIDError if this machine's driver does not work, or if the job would wait forever for a resource."""
+def fit_generator(recipe: Recipe, replica: Replica, explicit: Collection[str], report: Callable[[str], None]) -> Recipe:
+    """Return the recipe for a job that only generates videos, each actor on a whole GPU. See `fit_to_cluster`."""
+    if recipe.resources.generator.gpus and "resources.generator.gpus" not in explicit:
+        recipe = recipe.with_overrides({"resources.generator.gpus": 1})
+    pool = recipe.resources.generator
+    recipe = recipe.with_overrides({"resources.worker_gpus": 0})  # Only the generator decides whether a GPU is needed.
+    if is_own_instance():
+        _require_local_gpus(recipe, pool.gpus, "ray job submit")
+        if pool.cpus > (cpus := ray.cluster_resources().get("CPU", 0)):
+            problem = f"a generator needs {pool.cpus:g} of this machine's {cpus:g} CPUs"
+            raise MagicIDError(problem, "lower resources.generator.cpus")
+    fit = _fit(recipe, _cluster_gpus(recipe, report), explicit, report, replica) if pool.gpus else None
+    return fit.recipe if fit else recipe
+
+
+def _cluster_gpus(recipe: Recipe, report: Callable[[str], None]) -> list[Gpu]:
+    if is_own_instance():
+        return local_gpus()
+    if nodes := [node["NodeID"] for node in ray.nodes() if node["Alive"] and node["Resources"].get("GPU")]:
+        return _gpus_of(nodes)
+    if not requirements.requests_gpus(recipe) or recipe.memory.gpu_gib or recipe.backbone.path.startswith("world:"):
+        return []
+    report("Waiting for a GPU node, to fit the recipe to its memory. Set --memory.gpu_gib to start without it.")
+    return list(result_of(_start_probe(num_gpus=0.01)))  # the request makes an autoscaler add a node
+
+
+def _fit(
+    recipe: Recipe,
+    gpus: list[Gpu],
+    explicit: Collection[str],
+    report: Callable[[str], None],
+    replica: Replica | None = None,
+) -> fitting.Fit | None:
+    """Choose and report the settings. Return None if the recipe needs no GPU, or the GPUs' memory is unknown."""
+    gpu_gib = usable_gib(recipe, gpus, trains=replica is None)
+    if not requirements.requests_gpus(recipe):
+        return None
+    if not gpu_gib:
+        report("The GPU's memory is unknown, so no memory-saving setting was chosen. Set --memory.gpu_gib to give it.")
+        return None
+    if held := other_programs(recipe, gpus):
+        report(held)
+    fit = fitting.require_fit(recipe, sizes(recipe), gpu_gib, explicit=explicit, replica=replica)
+    for line in (fit.summary(), *fit.warnings()):
+        report(line)
+    return fit
+
+
+def _require_local_gpus(recipe: Recipe, needed: float, submit: str = "magicid submit") -> None:
+    """Raise MagicIDError if this machine's driver does not work, or if the job would wait forever for a GPU."""
     available, needs_gpu = ray.cluster_resources(), requirements.requests_gpus(recipe)
     if (needs_gpu or available.get("GPU")) and (error := cuda_error()):
         raise error if needs_gpu else MagicIDError(error.problem, f"{error.action}; {CPU_ADVICE}")
-    needed = max(recipe.resources.worker_gpus * recipe.resources.workers_per_slot, recipe.resources.generator.gpus)
     if needed > available.get("GPU", 0):
         raise MagicIDError(
             f"recipe {recipe.name} needs {needed:g} of this machine's {available.get('GPU', 0):g} GPUs",
-            "check `nvidia-smi` and CUDA_VISIBLE_DEVICES, send the job to a cluster with `magicid submit`, or use the "
+            f"check `nvidia-smi` and CUDA_VISIBLE_DEVICES, send the job to a cluster with `{submit}`, or use the "
             "recipe demo",
         )
-    requirements.enforce(requirements.compare_cpus(recipe, available.get("CPU", 0), owner="this machine's "))
 
 
 def _gpus_of(nodes: list[str]) -> list[Gpu]:

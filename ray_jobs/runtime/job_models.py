@@ -40,6 +40,17 @@ def of_evaluation(recipe: Recipe) -> tuple[Model, ...]:
     return _describe(recipe, {key: needed[key] for key in needed if key.startswith("evaluation.")})
 
 
+def of_videos(recipe: Recipe, *, steers: bool) -> tuple[Model, ...]:
+    """Hash the models that generate, steer and verify a batch's videos on this node. Raises like `of_run`."""
+    located = {
+        "backbone.path": recipe.backbone.path,
+        "fast.lora": recipe.fast.lora,
+        "rewards.identity": recipe.rewards.identity if steers else "",
+        "evaluation.identity": recipe.evaluation.identity,
+    }
+    return _describe(recipe, {key: location for key, location in located.items() if location})
+
+
 def _describe(recipe: Recipe, located: Mapping[str, str]) -> tuple[Model, ...]:
     """Hash the models, except those on the Hub that no run records, which a hash could force the head to download."""
     recorded = {recipe.backbone.path, *registry.models(recipe).values()}

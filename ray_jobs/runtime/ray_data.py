@@ -142,6 +142,7 @@ def _create_stage(stage: type, arguments: dict[str, Any]) -> Callable[[pa.Table]
 def actor_pool(
     *,
     actors: int = 1,
+    max_actors: int = 0,
     cpus: float = 0.0,
     gpus: float = 0.0,
     on_demand: bool = False,
@@ -154,13 +155,14 @@ def actor_pool(
 
     Args:
         actors: size of the pool. All actors are requested at once, so that an autoscaler sees the whole demand.
+        max_actors: a larger size, up to which Ray Data grows the pool while rows are waiting.
         cpus, gpus: resources of each actor.
         on_demand: start with one actor instead, and let Ray Data grow the pool up to `actors` while rows are waiting.
         calls: the number of rows that an actor processes at once, each in its own thread.
     """
     pool = ActorPoolStrategy(
         min_size=1 if on_demand else actors,
-        max_size=actors,
+        max_size=max(actors, max_actors),
         max_tasks_in_flight_per_actor=calls,
         max_concurrent_calls_per_actor=calls,
         enable_true_multi_threading=calls > 1,

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import os
+import shutil
 from pathlib import Path
 
 import pytest
 
 import magicid
+from magicid import storage
+from magicid.adapters import provenance
 from tests.head.shell import sh
+from tests.ray_jobs.job import ROOT
 
 pytestmark = [pytest.mark.process_timing, pytest.mark.slow, pytest.mark.xdist_group("ray")]
 
@@ -23,3 +27,13 @@ def test_the_commands_run_from_the_installed_wheel(installed: Path, tmp_path: Pa
         "magicid admin tenants data=records; python -c 'import serve; print(serve.__file__)'", tmp_path, environment
     )
     assert str(installed) in output
+
+
+def test_a_submitted_batch_turns_the_example_into_a_gallery(finished, head, home, tmp_path) -> None:
+    run, out = shutil.copytree(finished, tmp_path / "run"), tmp_path / "videos"  # The job adds records to the run.
+    options = f"--run {run} --requests {ROOT}/examples/videos.csv --out {out} --strict"
+    assert "Rows: 6 completed" in sh(f"ray job submit -- magicid batch {options}", home, head)
+    for row in storage.read_table(out / "results.parquet"):
+        assert row["likeness"] is not None
+        assert row["file"] in (out / "gallery.html").read_text()
+        assert provenance.read((out / row["file"]).read_bytes()).claim.adapter_version == row["versions"]

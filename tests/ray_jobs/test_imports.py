@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 MODEL_LIBRARIES = {"torch", "diffusers", "transformers", "deepspeed", "peft"}
 # The code of each process, and the modules that it must not import.
 PROCESSES = {
-    "driver": ("import ray_jobs.customize", {*MODEL_LIBRARIES, "ray.train", "insightface"}),
+    "driver": ("import ray_jobs.customize, ray_jobs.generate", {*MODEL_LIBRARIES, "ray.train", "insightface"}),
     "short tasks and training queue": (
         "import ray_jobs.steps.short_tasks, ray_jobs.training.turns",
         {*MODEL_LIBRARIES, "ray.data", "pandas", "insightface"},

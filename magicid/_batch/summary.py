@@ -1,0 +1,65 @@
+"""Words a batch's findings and its outcome, for the terminal and for the Python API."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+
+from magicid._batch.checking import Batch
+from magicid._delivery.destination import Destination
+from magicid._delivery.results import VIDEOS, Result
+from magicid._videos.estimate import gpu_hours
+from magicid.operations.prompt_hints import unknown_words, vocabulary_warning
+from magicid.outcomes import BatchResult, BatchVideo
+from magicid.planning.plan import format_hours
+from magicid.recipe import Recipe
+
+MAX_LISTED = 20
+
+
+def problems(results: Sequence[Result]) -> list[str]:
+    """Return one line for each row that has ended without a video."""
+    return [f"line {row.line}: {row.problem}" for row in results if row.status not in ("completed", "pending")]
+
+
+def shortened(lines: Sequence[str], where: str) -> list[str]:
+    """Return the first lines, followed by the number of the others, which `where` lists."""
+    rest = len(lines) - MAX_LISTED
+    return [*lines[:MAX_LISTED], f"... and {rest:,} more, which {where} lists"] if rest > 0 else list(lines)
+
+
+def notes(batch: Batch, recipe: Recipe, unlisted: int) -> Iterator[str]:
+    """Yield the findings that reject no row. The list of copied columns reveals a misspelt option."""
+    if columns := dict.fromkeys(name for row in batch.rows for name in row.columns):
+        yield f"These columns are only copied to the results: {', '.join(columns)}"
+    prompts = {task.video.request.prompt for task in batch.tasks.values()}
+    words = sorted({word for prompt in prompts for word in unknown_words(recipe, prompt)})
+    if warning := vocabulary_warning(words[:MAX_LISTED]):
+        yield warning
+    if unlisted:
+        yield f"Earlier videos that no valid row asks for stay in the destination: {unlisted:,}"
+
+
+def estimate(batch: Batch, recipe: Recipe) -> tuple[float, str]:
+    """Return the H100-hours of the missing videos' first candidates, and a sentence about the cost."""
+    least, most = gpu_hours(recipe, [task.video.request for task in batch.missing()])
+    upper = f", or {format_hours(most)} with every candidate" if format_hours(most) != format_hours(least) else ""
+    return least, f"Estimated GPU-hours on an H100: {format_hours(least)}{upper}"
+
+
+def counts(results: Sequence[Result]) -> str:
+    """Return a line such as "Rows: 5 completed (1 not verified), 2 invalid"."""
+    unverified = sum(1 for row in results if row.receipt and row.receipt.verified is False)
+    remarks = {"completed": f" ({unverified:,} not verified)"} if unverified else {}
+    statuses = sorted(Counter(row.status for row in results).items())
+    return "Rows: " + ", ".join(f"{count:,} {status}{remarks.get(status, '')}" for status, count in statuses)
+
+
+def to_result(results: Sequence[Result], destination: Destination, hours: float) -> BatchResult:
+    """Return the value of `magicid.api.generate_batch`."""
+    videos = []
+    for row in results:
+        location = destination.path(VIDEOS, row.receipt.file) if row.receipt else None
+        verified = row.receipt.verified if row.receipt else None
+        videos.append(BatchVideo(row.line, tuple(row.people), row.status, row.problem, location, verified))
+    return BatchResult(videos, hours)

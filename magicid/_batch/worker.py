@@ -1,0 +1,87 @@
+"""Generates a batch's videos one at a time, and writes each only while its people consent."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, NamedTuple
+
+from magicid import storage_errors
+from magicid._delivery.destination import Destination
+from magicid._delivery.results import Receipt, Status
+from magicid._videos.request import PinnedVideo
+from magicid.errors import AdapterError, GpuMemoryError, IdentityError, MagicIDError, StorageError, described
+from magicid.moderation.interface import ModerationUnavailable
+from magicid.runs.attempts import Attempts
+
+if TYPE_CHECKING:
+    from magicid._videos.maker import MadeVideo
+
+
+@dataclass(frozen=True, slots=True)
+class Task:
+    """The video of one valid row.
+
+    Attributes:
+        index: The row's position in its batch.
+        key, file: As in `Receipt`.
+    """
+
+    index: int
+    key: str
+    file: str
+    video: PinnedVideo
+
+    @property
+    def people(self) -> list[str]:
+        """The ids of the named people, from left to right."""
+        return [adapter.identity_id for adapter in self.video.adapters]
+
+
+class Outcome(NamedTuple):
+    """How a row ended. `Result` describes the fields."""
+
+    status: Status
+    problem: str = ""
+    receipt: Receipt | None = None
+
+
+@dataclass(frozen=True)
+class Worker:
+    """Delivers the videos of `make`, which is `VideoMaker.make`. A task may be repeated after a worker's death."""
+
+    run: str
+    destination: Destination
+    attempts: Attempts
+    make: Callable[[PinnedVideo], MadeVideo]
+
+    def deliver(self, task: Task) -> Outcome:
+        """Generate and write a video unless it exists. A fault of the row becomes its outcome.
+
+        Raises:
+            GpuMemoryError, ModerationUnavailable, StorageError: The next rows would fail too.
+        """
+        receipt = Receipt(task.key, task.file, task.people)
+        try:
+            receipt = self.destination.delivered(receipt) or self._generate(task, receipt)
+            task.video.check_permission(self.run)  # A deletion during the write may have missed the file.
+        except (IdentityError, AdapterError) as error:
+            self.destination.discard(receipt)
+            return Outcome("denied" if isinstance(error, IdentityError) else "failed", str(error))
+        except Exception as error:
+            is_outage = isinstance(error, StorageError) and storage_errors.outage(error)
+            if is_outage or isinstance(error, GpuMemoryError | ModerationUnavailable):
+                raise
+            advice = "" if isinstance(error, MagicIDError) else " — repeat the command to try again"
+            return Outcome("failed", described(error) + advice)
+        return Outcome("completed", receipt=receipt)
+
+    def _generate(self, task: Task, receipt: Receipt) -> Receipt:
+        began = time.perf_counter()
+        with self.attempts.trying(task.key):
+            made = self.make(task.video)
+        result, seconds = made.result, round(time.perf_counter() - began, 2)
+        receipt = replace(receipt, seed=result.seed, verified=result.verified, likeness=result.likeness)
+        task.video.check_permission(self.run)
+        return self.destination.deliver(replace(receipt, seconds=seconds), made.mp4)

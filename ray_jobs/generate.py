@@ -1,0 +1,184 @@
+"""The job that turns a table of requests into a folder or bucket of signed videos.
+
+    python -m ray_jobs.generate --run runs/demo --requests examples/videos.csv --out runs/videos
+
+All rows are checked before Ray starts. Repeating the command generates only the missing videos.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import traceback
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import nullcontext, suppress
+from typing import Any
+
+import ray
+import typer
+
+from magicid import _help, storage
+from magicid._batch import summary, table
+from magicid._batch.checking import Batch, check_rows
+from magicid._batch.versions import Pins, readiness
+from magicid._delivery import opening
+from magicid._delivery.destination import CSV, GALLERY, Destination
+from magicid._delivery.results import Result
+from magicid._threads import in_parallel
+from magicid._videos.checker import RequestChecker
+from magicid._videos.safeguards import Safeguards, signer_from
+from magicid.errors import MagicIDError, ManifestError, cause
+from magicid.moderation import policy
+from magicid.outcomes import BatchResult
+from magicid.recipe import Recipe, parse_overrides
+from magicid.runs.directory import Run
+from magicid.runs.lease import Lease
+from magicid.terminal import OVERRIDES, escape_controls, exits_on_error
+from ray_jobs.monitoring.progress import Display
+from ray_jobs.runtime.cluster import run_location, submission
+from ray_jobs.video_pool import MakerFactory, VideoPool, load_maker
+
+_NO_VIDEO, _ERROR, _INTERRUPTED, _SOME_FAILED = 1, 2, 3, 4  # exit codes
+
+
+def generate(
+    run: str,
+    out: str,
+    *,
+    requests: str = "",
+    prompts: str = "",
+    dry_run: bool = False,
+    overrides: Mapping[str, Any] | None = None,
+    max_frames: int = 0,
+    moderation: str = "",
+    visible_label: bool = False,
+    certificate: str = "",
+    private_key: str = "",
+    maker: MakerFactory = load_maker,
+) -> BatchResult:
+    """Run the whole job. `magicid.api.generate_batch` documents the arguments and errors.
+
+    Args:
+        maker: Creates each actor's `VideoMaker`. Benchmarks and tests give a stand-in.
+    """
+    run, destination, overrides = run_location(run, "--run"), Destination(run_location(out)), dict(overrides or {})
+    recipe = Run(run).recipe().with_overrides(overrides)
+    safeguards = Safeguards(signer_from(certificate, private_key), moderation, visible_label)
+    if moderation:
+        policy.load(moderation)  # Otherwise a worker would report a bad policy after it has loaded the model.
+    opening.check_destination(run, destination)
+    with Display() as display:
+
+        def warn(lines: list[str]) -> None:
+            _say(display, lines if dry_run else summary.shortened(lines, "--dry-run"), "yellow")
+
+        rows = _read_rows(Run(run), destination, requests, prompts, warn)
+        people = {person for row in rows for person in row.identity_ids}
+        pins = Pins(destination, people)
+        # Other overrides, such as those that save memory, must not repeat finished videos.
+        sampling = {key: value for key, value in overrides.items() if key.startswith(("sampling.", "fast."))}
+        checker = RequestChecker(run, recipe, max_frames)
+        batch = check_rows(rows, checker, pins, [sampling, bool(moderation), visible_label])
+
+        holding = opening.delivering(run, destination, people, recipe.fleet.lease_s, display.say)
+        with nullcontext() if dry_run else holding as lease:
+            batch.resume(inventory := destination.inventory(batch.files()))
+            results, (hours, cost) = batch.results(), summary.estimate(batch, recipe)
+            warn(summary.problems(results))
+            _say(display, [*summary.notes(batch, recipe, inventory.unlisted), summary.counts(results), cost])
+            if lease:
+                pins.store()
+                in_parallel(destination.discard, inventory.outdated)
+                results = opening.write_results(run, destination, results)
+                if batch.missing():
+                    pool = VideoPool(run, destination, safeguards, {*overrides}, maker)
+                    results = _complete(batch, pool, recipe, display, lease)
+                display.say(f"Gallery: {storage.public_name(destination.path(GALLERY))}")
+    return summary.to_result(results, destination, hours)
+
+
+def _read_rows(
+    run: Run, destination: Destination, requests: str, prompts: str, warn: Callable[[list[str]], None]
+) -> list[table.Row]:
+    if bool(requests) == bool(prompts):
+        raise MagicIDError("a batch needs exactly one input", "give either --requests or --prompts")
+    if submission() and "://" not in (file := requests or prompts) and not os.path.exists(file):
+        action = "upload its folder with `ray job submit --working-dir`, or give a URL"
+        raise ManifestError(f"{file} does not exist on the cluster", action)
+    if requests:
+        return table.read_requests(requests)
+    rows, problems = table.read_prompts(prompts), readiness(run, destination)
+    warn([f"{person} is not ready and gets no video: {problem}" for person, problem in problems.items() if problem])
+    if all(problems.values()):
+        raise MagicIDError("no person of the run is ready", "see `magicid status`, or name the people in --requests")
+    return table.for_everyone(rows, [person for person, problem in problems.items() if not problem])
+
+
+def _complete(batch: Batch, pool: VideoPool, recipe: Recipe, display: Display, lease: Lease) -> list[Result]:
+    """Generate the missing videos and rewrite the results, also after an error or an interruption."""
+    started = sorted(task.index for task in batch.missing())
+    try:
+        pool.generate(batch, recipe, display, lease)
+    except BaseException as error:
+        with suppress(MagicIDError):  # The first error is the one to report.
+            lease.check()
+            opening.write_results(pool.run, pool.destination, batch.results())
+        if isinstance(error, ray.exceptions.RayError):
+            raise MagicIDError(cause(error), "run the same command again to resume") from error
+        raise
+    results = opening.write_results(pool.run, pool.destination, batch.results())
+    _say(display, summary.shortened(summary.problems([results[index] for index in started]), CSV), "yellow")
+    display.say(summary.counts(results))
+    return results
+
+
+def _say(display: Display, lines: Iterable[str], style: str = "") -> None:
+    if text := "\n".join(map(escape_controls, lines)):
+        display.say(text, style)
+
+
+app = typer.Typer(add_completion=False, pretty_exceptions_enable=False, rich_markup_mode="markdown")
+
+
+@app.command(cls=_help.Command, context_settings=OVERRIDES)
+@exits_on_error
+def main(
+    context: typer.Context,
+    run: str = typer.Option(..., help="The run directory, as a path or an fsspec URL."),
+    out: str = typer.Option(..., help="The folder or fsspec URL for the videos, the results and the gallery."),
+    requests: str = typer.Option("", help="A table with the columns person and prompt."),
+    prompts: str = typer.Option("", help="Instead of --requests: a file of prompts for every ready person."),
+    dry_run: bool = typer.Option(False, "--dry-run", help="Only check the rows and estimate the GPU-hours."),
+    strict: bool = typer.Option(False, "--strict", help="Exit with code 4 if any row failed or was rejected."),
+    max_frames: int = typer.Option(0, min=0, help="The most frames of a video. 0 uses the recipe's length."),
+    moderation: str = typer.Option("", help="A moderation policy for the prompts and frames."),
+    visible_label: bool = typer.Option(False, "--visible-label", help='Draw "AI" in a corner of every frame.'),
+    certificate: str = typer.Option("", help="A PEM certificate chain for signing. The default is self-signed."),
+    private_key: str = typer.Option("", help="The PEM file with the certificate's private key."),
+) -> None:
+    """Generate a table's videos, on this machine or on the Ray cluster that runs this command.
+
+    Repeat the command to resume. Override any recipe key with --section.key=value.
+    """
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # `ray job stop` sends it.
+    try:
+        result = generate(
+            run, out, requests=requests, prompts=prompts, dry_run=dry_run, overrides=parse_overrides(context.args),
+            max_frames=max_frames, moderation=moderation, visible_label=visible_label, certificate=certificate,
+            private_key=private_key,
+        )  # fmt: skip
+    except KeyboardInterrupt:
+        typer.echo("stopped; run the same command again to resume")
+        sys.exit(_INTERRUPTED)
+    except MagicIDError:
+        raise
+    except Exception:  # Python's own exit code would mean that the job finished without a video.
+        traceback.print_exc()
+        sys.exit(_ERROR)
+    succeeded = [video.status in ("completed", "pending") for video in result.videos]
+    sys.exit(_NO_VIDEO if not any(succeeded) else _SOME_FAILED if strict and not all(succeeded) else 0)
+
+
+if __name__ == "__main__":
+    app()

@@ -1,0 +1,151 @@
+"""Generates a batch's missing videos in a Ray Data actor pool. Each actor loads the model once."""
+
+from __future__ import annotations
+
+import math
+import uuid
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import pyarrow as pa
+import ray
+
+from magicid import storage
+from magicid._batch.checking import Batch
+from magicid._batch.worker import Outcome, Task, Worker
+from magicid._delivery.destination import Destination
+from magicid._node_check import Requirements, SharedFolder
+from magicid._videos.safeguards import Safeguards
+from magicid.errors import StorageError
+from magicid.planning.memory import Replica
+from magicid.recipe import Pool, Recipe
+from magicid.runs.attempts import Attempts
+from magicid.runs.lease import Lease
+from ray_jobs.clips.passes import CLIPS_PER_CPU_PROCESS
+from ray_jobs.monitoring.progress import Display
+from ray_jobs.runtime import job_models, process_limits, ray_data
+from ray_jobs.runtime.cluster import connect, own_device, with_shared_gpus
+from ray_jobs.runtime.gpus import fit_generator
+from ray_jobs.runtime.imports import preload
+from ray_jobs.runtime.memory_fallback import MemoryFallback
+from ray_jobs.runtime.node_check import NodeCheck, checking_nodes
+from ray_jobs.runtime.ray_start import is_own_instance
+
+if TYPE_CHECKING:
+    from magicid._videos.maker import VideoMaker
+
+MakerFactory = Callable[[str, Recipe, str, Safeguards], "VideoMaker"]
+# Small blocks keep all actors busy until the end, but each block costs the driver some milliseconds.
+_WANTED_BLOCKS, _MAX_BLOCK_SIZE = 500, 16
+
+
+def load_maker(run: str, recipe: Recipe, device: str, safeguards: Safeguards) -> VideoMaker:
+    """Load the models in an actor. The driver never imports their libraries."""
+    preload("magicid.backbones.pipeline", "magicid._videos.maker")
+    from magicid._videos.maker import VideoMaker
+
+    process_limits.limit_threads(recipe.resources.threads)
+    return VideoMaker(run, recipe, device, safeguards)
+
+
+@dataclass(frozen=True)
+class VideoPool:
+    """The settings that all actors of a batch share.
+
+    Attributes:
+        explicit: The dotted recipe keys that the user set, which are not changed to fit the GPU.
+    """
+
+    run: str
+    destination: Destination
+    safeguards: Safeguards
+    explicit: Collection[str]
+    maker: MakerFactory
+
+    def generate(self, batch: Batch, recipe: Recipe, display: Display, lease: Lease) -> None:
+        """Connect to Ray, and give every unfinished row its outcome.
+
+        Raises:
+            MagicIDError: A node fails its check, the lease is lost, or the pool fails repeatedly without a result.
+        """
+        requests, state = [task.video.request for task in batch.missing()], self.destination.state
+        is_fast = any(request.is_fast for request in requests)
+        recipe = recipe if is_fast else recipe.without_fast_mode()
+        models = job_models.of_videos(recipe, steers=any(request.steering for request in requests))
+        connect(recipe)
+        replica = Replica(cache_bytes=0, max_frames=max(request.frames for request in requests))
+        recipe = with_shared_gpus(fit_generator(recipe, replica, self.explicit, display.say))
+        folders = (SharedFolder.mark("--run", self.run), SharedFolder.mark("--out", state.location, role="driver"))
+        with checking_nodes(Requirements(recipe, models, folders)) as check:
+            self._until_done(batch, recipe, check, display, lease)
+        with suppress(StorageError):
+            storage.remove(state.path("attempts"))
+
+    def _until_done(self, batch: Batch, recipe: Recipe, check: NodeCheck, display: Display, lease: Lease) -> None:
+        fallback = MemoryFallback(self.destination.state, display.say, self.explicit)
+        attempts = Attempts(self.destination.state, uuid.uuid4().hex, recipe.repository.attempts)
+        earlier = len(batch.outcomes)
+
+        def missing() -> list[Task]:
+            lease.check()
+            return batch.missing()
+
+        def show_progress() -> None:
+            display.show("videos", len(batch.outcomes) - earlier, len(batch.rows) - earlier)
+
+        def work(tasks: Sequence[Task]) -> None:
+            current = fallback.apply(recipe)
+            arguments = {"pool": self, "recipe": current, "attempts": attempts}
+            for outcomes in _process(_blocks(tasks), arguments, current.resources.generator, check):
+                batch.outcomes.update(outcomes)
+                lease.check()
+                show_progress()
+
+        show_progress()
+        ray_data.until_done(
+            missing, work, "no video can be generated", lambda stage: fallback.recover(fallback.apply(recipe), stage)
+        )
+
+
+class GenerateVideos:
+    """A Ray Data actor that turns a block of tasks into (index, outcome) pairs."""
+
+    def __init__(self, pool: VideoPool, recipe: Recipe, attempts: Attempts) -> None:
+        maker = pool.maker(pool.run, recipe, own_device(), pool.safeguards)
+        self._worker = Worker(pool.run, pool.destination, attempts, maker.make)
+        self._clip_limit_s = recipe.fleet.clip_limit_s
+        process_limits.limit_memory(recipe.fleet.memory_limit_gib)
+
+    def __call__(self, block: pa.Table) -> pa.Table:
+        outcomes = []
+        for task in ray_data.unpacked(block):
+            with process_limits.time_limit(self._clip_limit_s * task.video.request.candidates):
+                outcomes.append((task.index, self._worker.deliver(task)))
+        return ray_data.packed(outcomes)
+
+
+def _process(
+    blocks: Sequence[Sequence[Task]], arguments: dict[str, Any], pool: Pool, check: NodeCheck
+) -> Iterator[list[tuple[int, Outcome]]]:
+    actor = ray_data.checked_actor(GenerateVideos, arguments, check)
+    return ray_data.results(ray_data.dataset_of(blocks).map_batches(actor, **pool_options(pool, len(blocks))))
+
+
+def pool_options(pool: Pool, blocks: int) -> dict[str, Any]:
+    """Return the options of a pool that starts on all present GPUs or CPUs, and grows while blocks wait for a GPU."""
+    resources, most = ray.cluster_resources(), min(blocks, pool.max_size or blocks)
+    if not pool.gpus:
+        cpus = max(1, int(resources.get("CPU", 0) / max(1, pool.cpus)))
+        first = most = min(most, cpus, math.ceil(blocks / CLIPS_PER_CPU_PROCESS))
+    elif is_own_instance():
+        first = most = min(most, int(resources["GPU"]))
+    else:  # Ray Data adds one actor at a time, so an autoscaler sees a larger demand only through the first request.
+        first = min(most, max(int(resources.get("GPU", 0)), ray_data.DEFAULT_POOL_SIZE))
+    return ray_data.actor_pool(actors=first, max_actors=most, cpus=pool.cpus, gpus=pool.gpus)
+
+
+def _blocks(tasks: Sequence[Task]) -> list[Sequence[Task]]:
+    size = min(math.ceil(len(tasks) / _WANTED_BLOCKS), _MAX_BLOCK_SIZE)
+    return [tasks[first : first + size] for first in range(0, len(tasks), size)]
