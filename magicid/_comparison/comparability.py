@@ -9,6 +9,7 @@ from magicid.evaluation import results
 from magicid.schema import MetricRow, face_definition
 
 _NAMED = 10  # A note names at most this many people. The JSON output has everyone.
+_ENOUGH_PEOPLE = 5
 _NETWORK_KEYS = {
     "face_sim": "identity", "dynamic_magnitude": "motion", "warp_error": "motion", "prompt_score": "classifier",
     "clip_t": "clip", "siglip_t": "clip",
@@ -55,8 +56,8 @@ def notes_between(baseline: Side, side: Side) -> Iterator[str]:
     shared = {row.identity_id for row in baseline.rows} & {row.identity_id for row in side.rows}
     if unpaired := sum(row.identity_id in shared for row in (*baseline.rows, *side.rows)) - 2 * len(paired):
         yield f"clips left out, because only one side has their prompt and seed: {unpaired}"
-    if len({row.identity_id for row, _ in paired}) == 1:
-        yield "one person gives no interval, so compare at least five"
+    if 0 < len({row.identity_id for row, _ in paired}) < _ENOUGH_PEOPLE:
+        yield f"with fewer than {_ENOUGH_PEOPLE} people, even a large difference may go undetected"
     if same := [name for name, version in side.versions.items() if baseline.versions.get(name) == version]:
         yield f"both sides have the same version of {_listed(same)}"
     if _differ(baseline, side, "base_sha256"):

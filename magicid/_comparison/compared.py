@@ -97,13 +97,14 @@ def compare(sides: Sequence[Side]) -> Comparison:
             f"no side has a clip with the same person, prompt and seed as the baseline: {examples}",
             "evaluate all sides on the same people, prompts and seeds",
         )
-    notes = [f"{side.name}: {note}." for side in sides for note in comparability.notes_on(side)]
-    notes += [STOP_NOTE] if skipped else []
-    notes += [f"People omitted, because they withdrew consent or were deleted: {len(denied)}."] if denied else []
-    differences = {}
+    differences, by_side = {}, {side.name: list(comparability.notes_on(side)) for side in sides}
     for side in others:
         differences[side.name], obstacles = _differences(baseline, side, len(others))
-        notes += [f"{side.name}: {note}." for note in (*comparability.notes_between(baseline, side), *obstacles)]
+        by_side[side.name] += [*comparability.notes_between(baseline, side), *obstacles]
+    distinct = dict.fromkeys(note for own in by_side.values() for note in own)
+    notes = [f"{', '.join(name for name in by_side if note in by_side[name])}: {note}." for note in distinct]
+    notes += [STOP_NOTE] if skipped else []
+    notes += [f"People omitted, because they withdrew consent or were deleted: {len(denied)}."] if denied else []
     return Comparison(list(sides), differences, notes)
 
 

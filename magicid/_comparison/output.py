@@ -17,7 +17,7 @@ from magicid.terminal import escape_controls
 
 PAGE, DATA = "comparison.html", "comparison.json"
 _COLUMNS = 80
-_ROW = "  {:<10}{:<14}{:>9}  {:<27}{:>14}"
+_ROW = "  {:<10}{:<14}{:>9}  {:<29}{:>12}"
 
 
 def text(comparison: Comparison) -> str:

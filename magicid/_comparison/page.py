@@ -28,9 +28,9 @@ from magicid.report.media import PHOTO_SIDE, Media, picture
 from magicid.rewards.frames import evenly_spaced
 from magicid.runs.directory import Run
 
-CLIPS_SHOWN = 100  # The limit for the whole page. The next two limits are per person.
-_PROMPTS_SHOWN = 4
-_PHOTOS_SHOWN = 4
+CLIPS_SHOWN = 60  # On the whole page, because downscaling a real clip takes seconds.
+_PROMPTS_PER_PERSON = 4
+_PHOTOS_PER_PERSON = 4
 _PEOPLE_SHOWN = 10
 
 Take = tuple[str, int, list[Shot]]
@@ -66,7 +66,7 @@ def render(comparison: Comparison, details: Collection[str] = ()) -> str:
     photos, people = _photos(sides, names, media), []
     for index, name in enumerate(names):
         media.share(len(names) - index)
-        takes = _takes(sides, name, max(1, min(_PROMPTS_SHOWN, rows // len(names))), media)
+        takes = _takes(sides, name, max(1, min(_PROMPTS_PER_PERSON, rows // len(names))), media)
         people.append(_PersonView(name, photos.get(name, []), takes))
     return TEMPLATES.get_template("comparison.html.jinja").render(
         comparison=comparison,
@@ -111,7 +111,7 @@ def _photos(sides: Sequence[Side], names: Sequence[str], media: Media) -> dict[s
     photos = {}
     for name in names:
         with suppress(MagicIDError):
-            uris = allowed_copies(runs[0].location, runs[0].identity(name))[:_PHOTOS_SHOWN]
+            uris = allowed_copies(runs[0].location, runs[0].identity(name))[:_PHOTOS_PER_PERSON]
             photos[name] = [photo for uri in uris if (photo := media.photo(runs[0].path(uri)))]
     return photos
 
@@ -125,7 +125,7 @@ def _photos_of_manifest(manifest: str, names: Sequence[str]) -> dict[str, list[s
     photos: dict[str, list[str]] = {}
     for row in rows:
         name = ids.known_as(row.id, names)
-        for location in row.photos[:_PHOTOS_SHOWN] if name in names else ():
+        for location in row.photos[:_PHOTOS_PER_PERSON] if name in names else ():
             with suppress(MagicIDError):
                 permission.check_consent(row, limits)
                 pixels = decode_photo(read_bytes(location), location, limits)

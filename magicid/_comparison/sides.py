@@ -136,11 +136,11 @@ def _of_run(run: Run, name: str, people: list[str], selector: str) -> Side:
     }
     side, records = of_versions(run, name, versions, missing), ledger.read(run)
     hours = sum(record.device_seconds for record in records.values()) / 3600
-    is_last = all(person in records and records[person].adapter == versions[person] for person in versions)
-    if is_last and all(record.revision == 1 for record in records.values()):
+    is_last = all(records[person].adapter == versions[person] for person in versions if person in records)
+    if records and is_last and all(record.revision == 1 for record in records.values()):
         return replace(side, hours=hours)
     notes = [f"the run records only the total cost of all its trainings, {hours:,.2f} hours"] if hours else []
-    if records and not selector and not is_last:
+    if not selector and not is_last:
         notes.append("these are the served versions; add @latest to the run for the newest ones")
     return replace(side, notes=notes)
 

@@ -100,18 +100,23 @@ class _Person:
 
 
 def _of_run(run: Run) -> Counted:
-    stored = results.grouped(results.read([run.location]), ["identity_id"])
     trained = set(adapters.list_identities(run.location))
+    records = ledger.read(run)
+    is_only_in_versions = trained and not storage.list_files(run.path("evaluation"))  # As after a restore.
+    stored = {} if is_only_in_versions else results.grouped(results.read([run.location]), ["identity_id"])
     names = sorted({*(name for (name,) in stored), *trained})
 
     def read_person(name: str) -> _Person:
         rows = stored.get((name,), [])
         if name in trained:
-            return _newest_measured(run, name, rows)
+            return _newest_measured(run, name, rows, records[name].adapter if name in records else None)
         return _Person(rows, [row for row in rows if row.method == "hpo"])  # The rows were copied without the adapters.
 
     people = dict(zip(names, in_parallel(read_person, names)))
     rows = [row for person in people.values() for row in person.rows]
+    if not rows:
+        action = "give a run whose evaluation has finished, or use `magicid compare` for a pilot's variants"
+        raise StorageError(f"{storage.public_name(run.location)} holds no results", action)
     missing = missing_people(run, {name for name, person in people.items() if person.published})
     notes = [f"{name} is not counted ({reason})." for name, reason in missing.items()]
     # Omitting the people for whom HPO did not beat its start would flatter HPO.
@@ -127,11 +132,14 @@ def _of_run(run: Run) -> Counted:
     return Counted([replace(row, video_uri=row.video_uri and run.path(row.video_uri)) for row in rows], notes)
 
 
-def _newest_measured(run: Run, name: str, latest: list[MetricRow]) -> _Person:
-    """Find a person's newest version with held-out clips. `latest` has the rows of their latest training."""
+def _newest_measured(run: Run, name: str, latest: list[MetricRow], last_trained: str | None) -> _Person:
+    """Find a person's newest version with held-out clips.
+
+    `latest` has the rows of their latest training, whose version `last_trained` precedes any that was added by hand.
+    """
     manifests = adapters.list_manifests(run.location, name)
     versions = [ref.version for ref, manifest in manifests if adapters.release_of(manifest) in (FINAL, HELD)]
-    for version in reversed(versions):
+    for version in sorted(reversed(versions), key=lambda version: version != last_trained):
         rows = latest
         if not verified.of_version(results._without_checkpoints(rows), version):
             rows = verified.read_held_out(run, name, version)

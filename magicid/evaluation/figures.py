@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import io
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import Any
 
 import matplotlib
@@ -20,6 +21,7 @@ from matplotlib.figure import Figure
 
 from magicid.evaluation import results
 from magicid.evaluation._adapters import by_step
+from magicid.evaluation.cells import named
 from magicid.evaluation.headline import RECONSTRUCTION
 from magicid.evaluation.intervals import Interval
 from magicid.evaluation.names import MEASURES, MOTIONS, method_name, order
@@ -61,6 +63,7 @@ def draw_all(rows: Sequence[MetricRow]) -> dict[str, Pictures]:
 
 
 def _figures(rows: Sequence[MetricRow]) -> Iterator[tuple[str, Figure]]:
+    rows = [_with_label_in_method(row) for row in rows]
     every_length = [row for row in rows if row.frames and not row.setting]  # An unreadable clip has 0 frames.
     rows = results.of_usual_length(rows)
     default_rows = [row for row in rows if not row.setting]
@@ -74,6 +77,12 @@ def _figures(rows: Sequence[MetricRow]) -> Iterator[tuple[str, Figure]]:
     for key in SETTINGS:
         if lines := setting_lines(results.last_steps(rows), key):
             yield f"settings_{key.replace('.', '_')}", by_setting(lines, key)
+
+
+def _with_label_in_method(row: MetricRow) -> MetricRow:
+    """Give a labelled run curves of its own. Rows with `key=value` settings belong to the plots of sweeps instead."""
+    is_label = row.setting and "=" not in row.setting
+    return replace(row, method=named(row.method, row.setting), setting="") if is_label else row
 
 
 def identity_against_motion(rows: Sequence[MetricRow], motion: str) -> Figure:

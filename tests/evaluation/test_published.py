@@ -114,6 +114,8 @@ def test_two_runs_are_kept_apart_and_paired(run, tmp_path):
         rows = _published.read([run.location + first, other.location + second]).rows
         assert hpo_means(rows) == {baseline: 0.65, "b": 0.733}
         assert "| HPO, b | 200 | 12 | 0.083 [0.083, 0.083] |" in document.to_markdown(rows)
+    _, figure = next(figures._figures(rows))
+    assert {"HPO, b", "HPO, z"} <= set(figure.axes[0].get_legend_handles_labels()[1])
     first_set = study.comparisons(run.location, ["hpo", "b"], [other.location])[0]
     assert first_set.clips == {"hpo": run.path("personal/ada/clip.mp4"), "b": other.path("personal/ada/clip.mp4")}
     with pytest.raises(StorageError, match="hpo has several clips of ada"):
