@@ -9,6 +9,7 @@ from typing import Any
 from magicid import adapters, storage
 from magicid._threads import in_parallel
 from magicid.adapters.versions import FINAL, HELD
+from magicid.errors import StorageError
 from magicid.evaluation import results, verified
 from magicid.evaluation._adapters import seeds_after_a_stop
 from magicid.runs import ledger
@@ -139,7 +140,7 @@ def _newest_measured(run: Run, name: str, latest: list[MetricRow], last_trained:
     """
     manifests = adapters.list_manifests(run.location, name)
     versions = [ref.version for ref, manifest in manifests if adapters.release_of(manifest) in (FINAL, HELD)]
-    for version in sorted(reversed(versions), key=lambda version: version != last_trained):
+    for version in sorted(versions[::-1], key=lambda version: version != last_trained):
         rows = latest
         if not verified.of_version(results._without_checkpoints(rows), version):
             rows = verified.read_held_out(run, name, version)

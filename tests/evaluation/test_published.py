@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import numpy as np
 import pytest
 
@@ -133,3 +131,13 @@ def test_the_bootstrap_of_many_people_has_the_width_of_their_standard_error():
     values = np.random.default_rng(0).normal(size=500)
     found = intervals.hierarchical(values, range(500))
     assert found.high - found.low == pytest.approx(2 * 1.96 * values.std() / 500**0.5, rel=0.08)
+
+
+def test_a_run_without_its_evaluation_folder_counts_the_rows_that_its_versions_keep(run):
+    remove_hpo_results(run, "ada")
+    storage.remove(run.path("evaluation"))
+    counted = _published.read([run.location])
+    assert (hpo_means(counted.rows), counted.notes) == ({"": 0.8}, ["a: bo is not counted (not measured)."])
+    storage.remove(run.path("adapters", "ada"))
+    with pytest.raises(StorageError, match="holds no results"):
+        _published.read([run.location])
