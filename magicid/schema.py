@@ -332,6 +332,8 @@ class MetricRow:
     trait_colours: float | None = None  # as traits, but only for the colours of the skin and the hair
     true_traits: float | None = None  # as traits, but against the renderer's parameters; laboratory only
     true_trait_colours: float | None = None
+    light: list[float] | None = field(default=None, hash=False)  # CIELAB of the scene around the head
+    photo_light: list[float] | None = field(default=None, hash=False)  # the same of the median photo
 
 
 T = TypeVar("T")

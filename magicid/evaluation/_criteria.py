@@ -10,6 +10,7 @@ import numpy as np
 from magicid.evaluation import colour_check, verified
 from magicid.evaluation._kept import Kept, kept
 from magicid.evaluation._problems import Hint, Problem
+from magicid.evaluation.head_colours import SKIN
 from magicid.evaluation.retention import PROMPT_METRICS
 from magicid.method.retention import LOW_MOTION, LOW_PROMPT
 from magicid.recipe import Evaluation
@@ -43,7 +44,7 @@ class Findings:
     @property
     def hints(self) -> list[Hint]:
         """The differences in colour that light can explain."""
-        return []
+        return [Hint(f"{each.part}_light", *each.hint) for each in self.colours if each.hint]
 
     def _likeness_problems(self) -> Iterator[Problem]:
         share, needed = self.likeness, self.settings.ready_share
@@ -87,7 +88,7 @@ def measure(
         likeness=verified.count(rows, settings.same_person),
         motion=kept(rows, base_rows, "dynamic_magnitude"),
         prompt=kept(rows, base_rows, *PROMPT_METRICS),
-        colours=colour_check.compare(settings, rows, sft_rows),
+        colours=colour_check.compare(settings, rows, sft_rows, base_rows),
     )
 
 
@@ -106,7 +107,9 @@ def passes_clearly(
         is_measured = any(getattr(row, metric) is not None for row in rows for metric in metrics)
         if is_measured and not (share and share.is_clearly_above(limit)):
             return False
-    return True
+    if any(row.photo_colours.get(SKIN) for row in rows) and SKIN not in {each.part for each in found.colours}:
+        return False
+    return all(reading.is_close for each in found.colours for reading in each.readings)
 
 
 def _is_clearly_verified(rows: Sequence[MetricRow], threshold: float | None) -> bool:

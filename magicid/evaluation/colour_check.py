@@ -1,6 +1,7 @@
 """Compares the skin and hair colours of an adapter's held-out clips with those of the person's photos.
 
-Light changes the colours, so only the median clip counts, and only a large difference.
+Light changes the colours, so only the median clip counts, and only a large difference. A difference that
+disappears when the clips are relit towards the light of the photos is only a hint.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from magicid.evaluation._relighting import relit
 from magicid.evaluation.head_colours import HAIR, SKIN, Floats, Lab
 from magicid.recipe import Evaluation
 from magicid.schema import MetricRow
@@ -17,6 +19,8 @@ from magicid.schema import MetricRow
 MIN_CLIPS = 3  # With fewer, one dim scene would decide the median.
 _MOVED_SHARE = 0.75  # HPO must have moved this share of the clips in the same direction.
 _MIN_CHROMA = 5.0  # A greyer colour, as in a black-and-white photo, has no hue.
+_SKIN_HUE = 50.0  # Hue angles wrap around opposite this usual hue of skin, in degrees.
+_HUE, _CHROMA, _SATURATED = "hue angle", "chroma", "more saturated"
 
 
 @dataclass(frozen=True)
@@ -28,6 +32,7 @@ class Axis:
         tolerance: The distance from the median photo that other light can explain, even if all photos share one light.
         margin: The size of a clear step, beyond the photos' range or from SFT.
         directions: The words for a lower and a higher value.
+        scale: Converts values to the scale of `tolerance` and `margin`.
     """
 
     part: str
@@ -36,18 +41,25 @@ class Axis:
     tolerance: float
     margin: float
     directions: tuple[str, str]
+    scale: Callable[[Floats], Floats] = np.asarray
+
+
+def _chroma(colours: Floats) -> Floats:
+    return np.asarray(np.hypot(colours[:, 1], colours[:, 2]))
 
 
 def _hue_degrees(colours: Floats) -> Floats:
-    _, a, b = colours.T
-    return np.where(np.hypot(a, b) >= _MIN_CHROMA, np.degrees(np.arctan2(b, a)), np.nan)
+    from_skin = (np.degrees(np.arctan2(colours[:, 2], colours[:, 1])) - _SKIN_HUE + 180) % 360 - 180
+    return np.where(_chroma(colours) >= _MIN_CHROMA, _SKIN_HUE + from_skin, np.nan)
 
 
 def _axes(settings: Evaluation) -> list[Axis]:
     return [
         Axis(SKIN, "L*", lambda colours: colours[:, 0], settings.skin_tolerance, 5, ("darker", "lighter")),
         # At the chroma of skin, about 20, a step of 14 degrees is as large as one of 5 in L*.
-        Axis(SKIN, "hue angle", _hue_degrees, 25, 14, ("redder", "yellower")),
+        Axis(SKIN, _HUE, _hue_degrees, 25, 14, ("redder", "yellower")),
+        # On the scale of roots, a chroma of 20 may fall to 8 or rise to 37.
+        Axis(SKIN, _CHROMA, _chroma, 1.6, 0.8, ("greyer", _SATURATED), np.sqrt),
         # Black, grey and white hair have no hue angle.
         Axis(HAIR, "L*", lambda colours: colours[:, 0], 25, 8, ("darker", "lighter")),
         Axis(HAIR, "a*", lambda colours: colours[:, 1], 15, 5, ("less red", "redder")),
@@ -64,6 +76,7 @@ class Reading:
         clips, sft: The median clip of the adapter, and of SFT if that was measured on the same prompts and seeds.
         is_outside: Whether the median clip lies clearly outside the photos' range.
         is_moved: Whether HPO moved the clips clearly away from the photos, to a median outside that range.
+        is_close: Whether the clips stay within half of the limits, so that further clips are unlikely to pass them.
     """
 
     axis: Axis
@@ -73,29 +86,56 @@ class Reading:
     sft: float | None
     is_outside: bool
     is_moved: bool
+    is_close: bool = False
 
     @property
     def direction(self) -> str:
         """How the clips differ from the photos, such as "darker". It is empty unless they differ clearly."""
-        return self.axis.directions[self.clips > self.high] if self.is_outside or self.is_moved else ""
+        if not (self.is_outside or self.is_moved):
+            return ""
+        is_higher = self.clips > self.high
+        if self.axis.name == _HUE and (self.clips > 110 if is_higher else self.clips < -20):  # Beyond yellow or red.
+            return "greener" if is_higher else "bluer"
+        return self.axis.directions[is_higher]
 
 
 @dataclass(frozen=True)
 class PartColours:
-    """The comparison of the skin or the hair. `photos` and `clips` are the median colours."""
+    """The comparison of the skin or the hair.
+
+    Attributes:
+        photos, clips: The median colours.
+        light_explains: Whether the colours differ clearly, but no more than the light does.
+    """
 
     part: str
     photos: Lab
     clips: Lab
     readings: list[Reading]
+    light_explains: bool = False
+
+    @property
+    def _name(self) -> str:
+        return "hair or head covering" if self.part == HAIR else self.part
+
+    @property
+    def _directions(self) -> str:
+        return " and ".join(reading.direction for reading in self.readings if reading.direction)
+
+    @property
+    def hint(self) -> tuple[str, str] | None:
+        """The difference and the action if light can explain the difference, or else None."""
+        if not self.light_explains:
+            return None
+        difference = f"the {self._name} looks {self._directions} in the clips than in the photos"
+        return f"{difference}, which their light can explain", "look at a few videos to check the colour"
 
     @property
     def warning(self) -> tuple[str, str] | None:
-        """The problem and the action, or None if the colours do not differ clearly."""
-        directions = " and ".join(reading.direction for reading in self.readings if reading.direction)
-        if not directions:
+        """The problem and the action, or None if the colours do not differ clearly or light can explain it."""
+        name, directions = self._name, self._directions
+        if not directions or self.light_explains:
             return None
-        name = "hair or head covering" if self.part == HAIR else self.part
         if any(reading.is_moved for reading in self.readings):
             action = "raise hpo.head_colour or lower hpo.learning_rate for this person, and train again"
             return f"HPO made the {name} {directions}, away from the photos", action
@@ -103,41 +143,90 @@ class PartColours:
         return f"the {name} is {directions} in the clips than in the photos", action
 
 
-def compare(settings: Evaluation, rows: Sequence[MetricRow], sft_rows: Sequence[MetricRow] = ()) -> list[PartColours]:
+def compare(
+    settings: Evaluation,
+    rows: Sequence[MetricRow],
+    sft_rows: Sequence[MetricRow] = (),
+    base_rows: Sequence[MetricRow] = (),
+) -> list[PartColours]:
     """Compare one adapter's held-out clips with the photos. A part that fewer than `MIN_CLIPS` clips show is omitted.
 
     Args:
         sft_rows: The clips of the SFT adapter from which HPO started, if they were measured.
+        base_rows: The base model's clips, which show how much coloured light the prompts ask for.
     """
     parts = []
     for part in (SKIN, HAIR):
         shown = [row for row in rows if part in row.colours and row.photo_colours.get(part)]
-        if len(shown) < MIN_CLIPS:
-            continue
-        twins = {(row.prompt, row.seed): row.colours[part] for row in sft_rows if part in row.colours}
-        photos, clips = np.array(shown[0].photo_colours[part]), np.array([row.colours[part] for row in shown])
-        sft = np.array([twins.get((row.prompt, row.seed), [np.nan] * 3) for row in shown])
-        axes = [axis for axis in _axes(settings) if axis.part == part]
-        readings = [_read(axis, *map(axis.values, (photos, clips, sft))) for axis in axes]
-        photo, clip = (np.median(colours, axis=0).tolist() for colours in (photos, clips))
-        parts.append(PartColours(part, photo, clip, list(filter(None, readings))))
+        if len(shown) >= MIN_CLIPS:
+            axes = [axis for axis in _axes(settings) if axis.part == part]
+            parts.append(_compare_part(part, axes, shown, sft_rows, base_rows))
     return parts
+
+
+def _compare_part(
+    part: str,
+    axes: Sequence[Axis],
+    rows: Sequence[MetricRow],
+    sft_rows: Sequence[MetricRow],
+    base_rows: Sequence[MetricRow],
+) -> PartColours:
+    sft_twins = _twins(rows, [row for row in sft_rows if part in row.colours])
+    photos, clips = np.array(rows[0].photo_colours[part]), np.array([row.colours[part] for row in rows])
+    sft = np.array([twin.colours[part] if twin else [np.nan] * 3 for twin in sft_twins])
+
+    def read(colours: Floats) -> list[Reading]:
+        return list(filter(None, (_read(axis, *map(axis.values, (photos, colours, sft))) for axis in axes)))
+
+    readings = read(clips)
+
+    def persists(differs: Callable[[Reading], bool], lights: list[Lab | None], targets: list[Lab | None]) -> bool:
+        """Return whether the clips differ as they are, and in every light between `lights` and `targets`."""
+        if not any(map(differs, readings)):
+            return False
+        # A light that turns the skin grey only hides its hue, so it explains nothing.
+        axes_of_photos = len(read(np.resize(photos, clips.shape)))
+        candidates = map(read, relit(clips, lights, targets))
+        return all(len(found) < axes_of_photos or any(map(differs, found)) for found in candidates)
+
+    own_lights, photo_lights = [row.light for row in rows], [row.photo_light for row in rows]
+    base_lights = [(twin.light if twin else None) or row.light for row, twin in zip(rows, _twins(rows, base_rows))]
+    light_explains = any(reading.direction for reading in readings) and not (
+        # Light would have to cancel the skin's colour exactly, in most scenes, to leave it without a hue.
+        any(each.is_outside and each.axis.name == _CHROMA and each.clips < _MIN_CHROMA for each in readings)
+        or persists(lambda reading: reading.is_outside, own_lights, photo_lights)
+        or persists(lambda reading: reading.is_moved, own_lights, [twin.light if twin else None for twin in sft_twins])
+        # An adapter that oversaturates the whole picture would otherwise pass for warm light.
+        or persists(lambda reading: reading.direction == _SATURATED, base_lights, photo_lights)
+    )
+    photo, clip = (np.median(colours, axis=0).tolist() for colours in (photos, clips))
+    return PartColours(part, photo, clip, readings, light_explains)
+
+
+def _twins(rows: Sequence[MetricRow], others: Sequence[MetricRow]) -> list[MetricRow | None]:
+    """Return each row's clip of the same prompt and seed among `others`."""
+    by_clip = {(row.prompt, row.seed): row for row in others}
+    return [by_clip.get((row.prompt, row.seed)) for row in rows]
 
 
 def _read(axis: Axis, photos: Floats, clips: Floats, sft: Floats) -> Reading | None:
     """Compare the values on one axis, or return None if too few are known. `sft` has one value for each clip."""
-    photos = photos[np.isfinite(photos)]
+    # Black-and-white photos say nothing about the chroma of the skin.
+    photos = photos[photos >= _MIN_CHROMA if axis.name == _CHROMA else np.isfinite(photos)]
     if not len(photos) or np.isfinite(clips).sum() < MIN_CLIPS:
         return None
-    low, high, median = float(photos.min()), float(photos.max()), float(np.nanmedian(clips))
-    centre, margin = float(np.median(photos)), axis.margin
-    is_outside = abs(median - centre) > axis.tolerance and not low - margin <= median <= high + margin
     paired = np.isfinite(clips - sft)
-    if paired.sum() < MIN_CLIPS:
-        return Reading(axis, low, high, median, None, is_outside, is_moved=False)
-    # Two clips of one prompt and seed have a similar light, so a smaller difference counts here.
-    after, before = clips[paired], sft[paired]
-    is_consistent = np.mean(after > before if median > high else after < before) >= _MOVED_SHARE
-    step = np.median(np.abs(after - centre) - np.abs(before - centre))
-    is_moved = is_consistent and step > margin and not low <= median <= high
-    return Reading(axis, low, high, median, float(np.median(before)), is_outside, bool(is_moved))
+    sft_median = float(np.median(sft[paired])) if paired.sum() >= MIN_CLIPS else None
+    values = float(photos.min()), float(photos.max()), float(np.nanmedian(clips)), sft_median
+
+    photos, clips, sft = map(axis.scale, (photos, clips, sft))
+    centre, median = np.median(photos), np.nanmedian(clips)
+    beyond_range = max(photos.min() - median, median - photos.max())
+    # Both distances are in multiples of their limits.
+    outside, moved = min(abs(median - centre) / axis.tolerance, beyond_range / axis.margin), 0.0
+    if sft_median is not None and beyond_range > 0:
+        # Two clips of one prompt and seed have a similar light, so a smaller difference counts here.
+        after, before = clips[paired], sft[paired]
+        if np.mean(after > before if median > centre else after < before) >= _MOVED_SHARE:
+            moved = float(np.median(np.abs(after - centre) - np.abs(before - centre))) / axis.margin
+    return Reading(axis, *values, bool(outside > 1), moved > 1, is_close=bool(max(outside, moved) <= 0.5))

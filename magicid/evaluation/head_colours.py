@@ -1,4 +1,6 @@
-"""Measures the colours of the skin and the hair, at places relative to a face's five landmarks.
+"""Measures the colours of the skin, the hair and the light around a head.
+
+A face's five landmarks propose places, and each picture's own colours decide which of them show skin or hair.
 
 "Hair" is whatever covers the top of the head, so it may also be a scalp or a scarf. No training loss may use this
 module, because it checks their result.
@@ -26,11 +28,16 @@ def _region(half_width: float, top: float, bottom: float, bend: float = 0.0) -> 
     return np.array([(x, y + bend * x**2) for x in columns for y in rows])
 
 
-_CHEEKS, _FOREHEAD = _region(0.7, 0.3, 0.8), _region(0.45, -0.95, -0.55)
-_NOSE = _region(0.12, -0.5, 0.4)  # Too narrow and shiny to measure, but some of it is always bare.
+_FACE = np.concatenate([_region(0.7, 0.3, 0.8), _region(0.45, -0.7, -0.4)])  # The cheeks and the lower forehead.
+_NOSE = _region(0.2, 0.15, 0.45)  # Too narrow and shiny to measure, but neither a beard nor a fringe covers it.
 _CROWN = _region(0.6, -1.55, -1.3, bend=0.3)  # Above the usual hairline, but within the outline of a bald head.
-_COVERED = 12.0  # Cheeks are covered if their colours vary, or differ from the nose, by this CIELAB distance.
+_BESIDE = [_region(0.15, -2.0, -1.5) + np.array([side, 0]) for side in (-2, 2)]  # The background on each side.
+_SAME_SKIN, _SAME_BACKGROUND = 12.0, 4.0  # The colour distances within which a place is taken for these.
+_SHADE_WEIGHTS = np.array([0.5, 1, 1])  # Shade changes the lightness of a surface more than its colour.
+_CROWN_DEPTH = 1.5  # When the head turns, the crown moves this many times as far as the nose, the other way.
 _MIN_PLACES = 16  # A part with fewer visible places is not measured.
+_MAX_TURN = 0.3  # If the nose is this many eye distances off centre, the crown's places may lie beside the head.
+_LIGHT_GRID = 32  # The light is read at this many places along each side of the picture.
 
 
 @dataclass(frozen=True)
@@ -40,10 +47,12 @@ class PhotoColours:
     Attributes:
         colours: One colour for each photo that shows the part.
         places: The places (N, 2) that most photos' masks count as the person. Clips have no masks, and use these.
+        light: The light of the median photo, or None if no photo shows more than a head.
     """
 
     colours: dict[str, list[Lab]]
     places: dict[str, Floats]
+    light: Lab | None = None
 
 
 def of_photos(
@@ -55,59 +64,129 @@ def of_photos(
         landmarks: The person's landmarks (5, 2) in each photo, in pixels, or NaN if it shows no face.
         masks: Each photo's mask (H, W), which is 0 on the background, or None. It may be empty.
     """
-    colours, places = {}, {}
-    for part, grid in ((SKIN, _bare_skin(photos, landmarks)), (HAIR, _CROWN)):
-        samples = [
-            _sample(photo, points, grid, mask)
-            for photo, points, mask in zip(photos, landmarks, masks or [None] * len(photos), strict=True)
-        ]
-        if visible := [np.isfinite(sample[:, 0]) for sample in samples if _medians([sample])]:
-            on_person = np.mean(visible, axis=0) > 0.5
-            colours[part], places[part] = _medians([sample[on_person] for sample in samples]), grid[on_person]
-    return PhotoColours(colours, places)
+    pictures = list(zip(photos, landmarks, masks or [None] * len(photos), strict=True))
+    places = {}
+    for part, grid in ((SKIN, _FACE), (HAIR, _CROWN)):
+        visible = [np.isfinite(_sample(photo, points, grid, mask)[:, 0]) for photo, points, mask in pictures]
+        if shown := [each for each in visible if each.sum() >= _MIN_PLACES]:
+            places[part] = grid[np.mean(shown, axis=0) > 0.5]
+    colours = _by_part([_read(photo, points, places, mask) for photo, points, mask in pictures])
+    lights = [light for photo, points, _ in pictures if (light := _light(photo[None], points[None]))]
+    return PhotoColours(colours, places, np.median(lights, axis=0).tolist() if lights else None)
 
 
 def of_clip(frames_FHWC: Pixels, landmarks_F52: Floats, photos: PhotoColours) -> dict[str, Lab]:
     """Return the median colour of each part that a clip shows. Frames whose landmarks are NaN do not count."""
-    colours = {}
-    for part, places in photos.places.items():
-        if by_frame := _medians([_sample(frame, points, places) for frame, points in zip(frames_FHWC, landmarks_F52)]):
-            colours[part] = np.median(by_frame, axis=0).tolist()
-    return colours
+    by_part = _by_part([_read(frame, points, photos.places) for frame, points in zip(frames_FHWC, landmarks_F52)])
+    return {part: np.median(colours, axis=0).tolist() for part, colours in by_part.items()}
 
 
-def _bare_skin(photos: Sequence[Pixels], landmarks: Sequence[Floats]) -> Floats:
-    """Return the cheeks, or the forehead if a beard or glasses cover the cheeks and the forehead is bare."""
+def columns(frames_FHWC: Pixels, landmarks_F52: Floats, photos: PhotoColours) -> dict[str, Any]:
+    """Return a clip's `colours`, `light`, `photo_colours` and `photo_light`, which are fields of `MetricRow`."""
+    return {
+        "colours": of_clip(frames_FHWC, landmarks_F52, photos),
+        "light": _light(frames_FHWC, landmarks_F52),
+        "photo_colours": photos.colours,
+        "photo_light": photos.light,
+    }
 
-    def distances(sample: Floats, to: Lab) -> Floats:
-        return np.asarray(np.linalg.norm(sample - np.array(to), axis=1))
 
-    votes = []
-    for photo, points in zip(photos, landmarks):
-        cheeks, forehead, nose = (_sample(photo, points, region) for region in (_CHEEKS, _FOREHEAD, _NOSE))
-        if len(medians := _medians([cheeks, forehead, nose])) == 3:
-            to_cheeks, to_forehead = (np.nanquantile(distances(nose, median), 0.25) for median in medians[:2])
-            is_covered = max(np.nanmedian(distances(cheeks, medians[0])), to_cheeks) > _COVERED
-            votes.append(bool(is_covered and to_forehead < to_cheeks))
-    return _FOREHEAD if 2 * sum(votes) > len(votes) else _CHEEKS
+def _light(frames_FHWC: Pixels, landmarks_F52: Floats) -> Lab | None:
+    """Estimate the light as the mean colour of everything but the head, or return None if no frame shows both.
+
+    This is the grey-world assumption, so a dark or coloured background also counts as dim or coloured light.
+    """
+    height, width = frames_FHWC.shape[1:3]
+    steps = (np.arange(_LIGHT_GRID) + 0.5) / _LIGHT_GRID
+    x, y = np.meshgrid((steps * width).astype(int), (steps * height).astype(int))
+    scenes = []
+    for frame, points in zip(frames_FHWC, landmarks_F52):
+        eyes, _, down = _head_axes(points)
+        scenes.append(frame[y, x][np.hypot(x - eyes[0], y - eyes[1]) > 2 * np.linalg.norm(down)])
+    if len(pixels := np.concatenate(scenes)) < _MIN_PLACES:
+        return None
+    return [float(value) for value in _to_lab(pixels.mean(axis=0, keepdims=True))[0]]
+
+
+def _read(
+    image: Pixels, landmarks_52: Floats, places: dict[str, Floats], mask: Pixels | None = None
+) -> dict[str, Floats]:
+    """Return the colours (N, 3) of the places that show each part in one picture."""
+
+    def visible(grid: Floats, within: Pixels | None = mask) -> Floats:
+        colours = _sample(image, landmarks_52, grid, within)
+        return np.asarray(colours[np.isfinite(colours[:, 0])])
+
+    if SKIN not in places or len(face := visible(places[SKIN])) < _MIN_PLACES or not len(nose := visible(_NOSE)):
+        return {}
+    # A beard, glasses, a fringe and the background beside a turned head all differ from the nose.
+    to_nose = _distances(face, _lit_half(nose))
+    skin = face[to_nose <= max(_SAME_SKIN, float(np.quantile(to_nose, 1 / 3)))]
+    parts = {SKIN: _lit_half(skin)}
+    if HAIR in places and abs(turn := _turn(landmarks_52)) <= _MAX_TURN:
+        crown = visible(places[HAIR] - np.array([_CROWN_DEPTH * turn, 0]))
+        for side in _BESIDE:
+            if len(background := visible(side, None)):
+                crown = crown[_distances(crown, background) > _SAME_BACKGROUND]
+        if len(crown) >= _MIN_PLACES and not _is_on_hairline(crown, skin):
+            parts[HAIR] = _matt_half(crown)
+    return parts
+
+
+def _is_on_hairline(crown: Floats, skin: Floats) -> bool:
+    """Return whether the crown shows both skin and hair, so that the slightest nod would change its colour."""
+    nearest, farthest = np.quantile(_distances(crown, skin), [0.25, 0.75])
+    return bool(nearest < _SAME_SKIN and farthest > 1.5 * _SAME_SKIN)
+
+
+def _lit_half(colours: Floats) -> Floats:
+    """Return the lighter half of the colours, so that a shadow on one side of the face does not count."""
+    return np.asarray(colours[colours[:, 0] >= np.median(colours[:, 0])])
+
+
+def _matt_half(colours: Floats) -> Floats:
+    """Return the darker half of the colours, because the shine on hair has the colour of the light."""
+    return np.asarray(colours[colours[:, 0] <= np.median(colours[:, 0])])
+
+
+def _distances(colours: Floats, others: Floats) -> Floats:
+    """Return each colour's weighted CIELAB distance from the median of `others`."""
+    return np.asarray(np.linalg.norm((colours - np.median(others, axis=0)) * _SHADE_WEIGHTS, axis=1))
+
+
+def _head_axes(landmarks_52: Floats) -> tuple[Floats, Floats, Floats]:
+    """Return the point between the eyes, the vector from eye to eye, and that from the eyes to the mouth."""
+    eyes = landmarks_52[:2].mean(axis=0)
+    return eyes, landmarks_52[1] - landmarks_52[0], landmarks_52[3:].mean(axis=0) - eyes
+
+
+def _turn(landmarks_52: Floats) -> float:
+    """Return how far the tip of the nose lies to the right of the face's midline, in eye distances."""
+    eyes, right, down = _head_axes(landmarks_52)
+    return float((np.linalg.pinv(np.stack([right, down], axis=1)) @ (landmarks_52[2] - eyes))[0])
 
 
 def _sample(image: Pixels, landmarks_52: Floats, places: Floats, mask: Pixels | None = None) -> Floats:
     """Return the colours (N, 3) at a head's places, with NaN outside the image or the mask."""
-    eyes = landmarks_52[:2].mean(axis=0)
-    down = landmarks_52[3:].mean(axis=0) - eyes
-    right = landmarks_52[1] - landmarks_52[0]
+    eyes, right, down = _head_axes(landmarks_52)
     points = np.rint(eyes + places @ np.stack([right, down]))
     inside = ((points >= 0) & (points < image.shape[1::-1])).all(axis=1)
     colours = np.full((len(places), 3), np.nan)
     if inside.any():
         x, y = points[inside].astype(int).T
-        lab = cv2.cvtColor(image[None, y, x].astype(np.float32) / 255, cv2.COLOR_RGB2Lab)[0]
+        lab = _to_lab(image[y, x])
         colours[inside] = lab if mask is None else np.where(mask[y, x, None] > 0, lab, np.nan)
     return colours
 
 
-def _medians(samples: Sequence[Floats]) -> list[Lab]:
-    """Return the median colour of each sample that has enough visible places."""
-    visible = (sample[np.isfinite(sample[:, 0])] for sample in samples)
-    return [np.median(colours, axis=0).tolist() for colours in visible if len(colours) >= _MIN_PLACES]
+def _to_lab(rgb_N3: Pixels | Floats) -> Floats:
+    return np.asarray(cv2.cvtColor(rgb_N3[None].astype(np.float32) / 255, cv2.COLOR_RGB2Lab)[0])
+
+
+def _by_part(pictures: Sequence[dict[str, Floats]]) -> dict[str, list[Lab]]:
+    """Return each part's median colour in each picture that shows it."""
+    medians: dict[str, list[Lab]] = {}
+    for picture in pictures:
+        for part, colours in picture.items():
+            medians.setdefault(part, []).append(np.median(colours, axis=0).tolist())
+    return medians

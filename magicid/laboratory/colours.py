@@ -96,7 +96,7 @@ def _photo_colours(person: StudySubject, landmarks: Floats) -> head_colours.Phot
 def _row(seed: int, clip: Pixels, landmarks: Floats, photos: head_colours.PhotoColours) -> MetricRow:
     return MetricRow(
         "", "", "", "", seed, None, None, None, None, 0, 0, 0, 0, None,
-        colours=head_colours.of_clip(clip, landmarks, photos), photo_colours=photos.colours,
+        **head_colours.columns(clip, landmarks, photos),
     )  # fmt: skip
 
 

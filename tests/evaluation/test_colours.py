@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+from dataclasses import replace
 
 import cv2
 import numpy as np
@@ -55,12 +56,25 @@ def lit(head, gain):
     return (head[0] * np.array(gain)).clip(0, 255).astype(np.uint8), head[1]
 
 
+def in_lab(head, factors):
+    lab = cv2.cvtColor(head[0].astype(np.float32) / 255, cv2.COLOR_RGB2Lab) * np.float32(factors)
+    return np.rint(255 * cv2.cvtColor(lab, cv2.COLOR_Lab2RGB).clip(0, 1)).astype(np.uint8), head[1]
+
+
+def only_face(head, changed):
+    """Return `head` with the face of `changed`, so that the light stays the same."""
+    image, landmarks = head
+    y, x = np.indices(image.shape[:2]) - landmarks[:3].mean(axis=0)[::-1, None, None]
+    is_face = np.hypot(x, y) < 1.2 * np.linalg.norm(landmarks[0] - landmarks[3])
+    return np.where(is_face[..., None], changed[0], image), landmarks
+
+
 def rows_of(photos, clips, masks=()):
     known = head_colours.of_photos(*zip(*photos), masks)
-    colours = [head_colours.of_clip(image[None], landmarks[None], known) for image, landmarks in clips]
+    columns = [head_colours.columns(image[None], landmarks[None], known) for image, landmarks in clips]
     return [
-        MetricRow("c", "ada", "hpo", "p", seed, 1, 1, 1, 1, 8, 1, 9, 9, None, colours=each, photo_colours=known.colours)
-        for seed, each in enumerate(colours)
+        MetricRow("c", "ada", "hpo", "p", seed, 1, 1, 1, 1, 8, 1, 9, 9, None, **each)
+        for seed, each in enumerate(columns)
     ]
 
 
@@ -85,15 +99,58 @@ def test_another_photo_and_a_few_dim_or_warm_scenes_raise_no_flag(head, names, t
 @pytest.mark.parametrize("names", ["a1 a2", "b1 b2"])
 def test_a_clearly_lighter_or_darker_person_is_flagged(head, names, top):
     light, dark = [head(name, top) for name in names.split()], head("c", top)
-    assert warnings(light, scenes(dark))["skin"] == "the skin is darker in the clips than in the photos"
-    assert warnings([dark], scenes(light[0]))["skin"] == "the skin is lighter in the clips than in the photos"
+    for photos, shown, direction in ((light, dark, "darker"), ([dark], light[1], "lighter")):
+        rows = rows_of(photos, scenes(shown))
+        in_same_light = [replace(row, light=row.photo_light) for row in rows]
+        assert compare(in_same_light)[0].warning[0] == f"the skin is {direction} in the clips than in the photos"
+        skin = compare(rows)[0]  # The darker person's photo also has a darker background, which can pass for light.
+        assert direction in (skin.warning or skin.hint)[0]
 
 
-@pytest.mark.parametrize(("gain", "direction"), [(DIM, "darker"), (WARM, "yellower"), ((1, 0.9, 1.25), "redder")])
-def test_a_tint_in_most_clips_is_flagged_unless_a_photo_has_it(head, gain, direction):
-    plain, tinted = head("a2"), lit(head("a2"), gain)
-    assert direction in warnings([plain], [tinted, tinted, plain])["skin"]
-    assert warnings([plain, plain, tinted], [tinted] * 3) == {}
+@pytest.mark.parametrize(
+    ("gain", "direction"),
+    [(DIM, "darker"), (WARM, "yellower"), ((1, 0.92, 1.1), "redder"), ((0.75, 0.9, 1.2), "bluer")],
+)
+def test_tinted_skin_in_most_clips_is_flagged_unless_a_photo_or_the_scene_has_the_tint(head, gain, direction):
+    plain, in_light = head("b2"), lit(head("b2"), gain)
+    tinted = only_face(plain, in_light)
+    skin = compare(rows_of([plain], [tinted, tinted, plain]))[0]
+    assert direction in skin.warning[0]
+    assert skin.hint is None
+    assert not any(each.warning or each.hint for each in compare(rows_of([plain, plain, tinted], [tinted] * 3)))
+
+    rows = rows_of([plain], [in_light] * 3)
+    assert not any(each.warning for each in compare(rows))
+    difference, action = compare(rows)[0].hint
+    assert direction in difference
+    assert "train" not in action
+    of_earlier_release = [replace(row, light=None, photo_light=None) for row in rows]
+    assert direction in compare(of_earlier_release)[0].warning[0]
+
+
+@pytest.mark.parametrize("name", ["a1", "a2", "b1", "b2", "c", "d"])
+def test_one_stop_less_exposure_raises_no_flag(head, name):
+    right, dim = (rows_of([head(name)], [lit(head(name), gain)] * 3) for gain in (1, 0.73))
+    parts = compare(dim, right)
+    assert parts[0].hint
+    assert not any(each.warning for each in parts)
+
+
+@pytest.mark.parametrize("name", ["a1", "a2", "b1", "b2", "c", "d"])
+@pytest.mark.parametrize(("factor", "direction"), [(0, "greyer"), (2.5, "more saturated")])
+def test_grey_or_oversaturated_skin_is_flagged(head, name, factor, direction):
+    plain, changed = head(name), in_lab(head(name), (1, factor, factor))
+    for shown in (changed, only_face(plain, changed)):
+        skin = compare(rows_of([plain], [shown] * 3), base_rows=rows_of([plain], [plain] * 3))[0]
+        assert direction in skin.warning[0]
+
+
+def test_the_background_is_read_as_neither_skin_nor_hair(head):
+    image, landmarks = whole = head("a2")
+    cut = image.copy()  # The head ends above the eyes and beside the nose, as if it were raised and turned.
+    cut[: int(landmarks[:2, 1].min())] = cut[:, int(landmarks[1, 0]) :] = BLUE
+    (skin,) = compare(rows_of([whole], [(cut, landmarks)] * 3))
+    assert skin.clips == pytest.approx(skin.photos, abs=8)
 
 
 @pytest.mark.parametrize(
@@ -113,13 +170,14 @@ def test_a_changed_top_of_the_head_flags_only_the_hair(head, name, known, shown,
 
 @pytest.mark.parametrize(("name", "gain", "direction"), [("b2", 0.87, "darker"), ("c", 1.25, "lighter")])
 def test_a_smaller_difference_counts_if_hpo_caused_it(head, name, gain, direction):
-    right, off = [head(name)] * 4, [lit(head(name), gain)] * 4
+    right, off = [head(name)] * 4, [only_face(head(name), lit(head(name), gain))] * 4
     assert warnings(right, off, sft=right) == {"skin": f"HPO made the skin {direction}, away from the photos"}
     assert warnings(right, off) == warnings(right, off, sft=off) == warnings(right, right, sft=off) == {}
 
 
 def test_a_recipe_with_steady_light_flags_a_smaller_difference(head):
-    rows = rows_of([head("a2")], [head("a1")] * 3)
+    rows = rows_of([head("a2")], [only_face(head("a2"), lit(head("a2"), 0.85))] * 3)
+    assert compare(rows)[0].warning is None
     assert "darker" in colour_check.compare(recipe.load("demo").evaluation, rows)[0].warning[0]
 
 

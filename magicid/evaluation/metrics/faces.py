@@ -68,9 +68,7 @@ class FaceMetrics:
 
 
 def _colour_columns(sample: Sample, frames: NDArray[np.uint8], landmarks_F52: NDArray[Any]) -> Columns:
-    if (photos := sample.photo_colours) is None:
-        return {}
-    return {"colours": head_colours.of_clip(frames, landmarks_F52, photos), "photo_colours": photos.colours}
+    return head_colours.columns(frames, landmarks_F52, sample.photo_colours) if sample.photo_colours else {}
 
 
 def person_columns(frames: Sequence[FrameFaces], references: NDArray[Any], duration_s: float) -> Columns:
