@@ -138,9 +138,9 @@ def _newest_measured(run: Run, name: str, latest: list[MetricRow], last_trained:
 
     `latest` has the rows of their latest training, whose version `last_trained` precedes any that was added by hand.
     """
-    manifests = adapters.list_manifests(run.location, name)
+    manifests = reversed(adapters.list_manifests(run.location, name))
     versions = [ref.version for ref, manifest in manifests if adapters.release_of(manifest) in (FINAL, HELD)]
-    for version in sorted(versions[::-1], key=lambda version: version != last_trained):
+    for version in sorted(versions, key=lambda version: version != last_trained):
         rows = latest
         if not verified.of_version(results._without_checkpoints(rows), version):
             rows = verified.read_held_out(run, name, version)
