@@ -9,8 +9,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from magicid._videos.request import (  # noqa: F401 (the server takes all of its data types from this module)
-    FAST_UNAVAILABLE,
-    GENERATION_FAILED,
     LIKENESS_UNKNOWN,
     MAX_CANDIDATES,
     MAX_PEOPLE,
@@ -18,8 +16,6 @@ from magicid._videos.request import (  # noqa: F401 (the server takes all of its
     MAX_TAKES,
     MODERATION_BLOCKED,
     NOT_VERIFIED,
-    PEOPLE_NOT_FOUND,
-    PHOTO_REJECTED,
     GenerationResult,
     Likeness,
     Source,
@@ -30,6 +26,10 @@ from magicid._videos.request import (  # noqa: F401 (the server takes all of its
 QUEUED, IN_PROGRESS, COMPLETED, FAILED = "queued", "in_progress", "completed", "failed"
 OPEN = (QUEUED, IN_PROGRESS)
 CANCELLED = "cancelled"
+PEOPLE_NOT_FOUND = "people_not_found"
+GENERATION_FAILED = "generation_failed"
+FAST_UNAVAILABLE = "fast_unavailable"
+PHOTO_REJECTED = "photo_rejected"
 ATTEMPTS_EXHAUSTED = "attempts_exhausted"
 SOURCE_UNAVAILABLE = "source_unavailable"
 VIDEO_ERRORS: dict[str, str] = {

@@ -114,12 +114,17 @@ class RequestChecker:
         return PinnedAdapter(adapter.identity_id, adapter.version)
 
     def _resolve(self, name: str) -> adapters.AdapterRef:
-        """Resolve a name. Bare and unknown ids avoid `adapters.resolve`, which lists all people for every call."""
+        """Resolve a name. Only aliases and prefixes need `adapters.resolve`, which lists all people for every call."""
         person, _, version = name.partition("@")
         if (identity_id := self._ids.get(ids.key(person))) is None:
             raise AdapterError(f"the run has no adapter of {person!r}", "check the id with `magicid status`")
-        served = None if version else adapters.served(self._run, identity_id)
-        return served or adapters.resolve(self._run, name)
+        if version:
+            found = next(
+                (ref for ref in adapters.list_versions(self._run, identity_id) if ref.version == version), None
+            )
+        else:
+            found = adapters.served(self._run, identity_id)
+        return found or adapters.resolve(self._run, name)
 
     @cached_property
     def _fast_mode_error(self) -> MagicIDError | None:

@@ -13,13 +13,9 @@ from magicid.errors import MagicIDError
 
 T = TypeVar("T")
 
-PEOPLE_NOT_FOUND = "people_not_found"
 NOT_VERIFIED = "not_verified"
-GENERATION_FAILED = "generation_failed"
 LIKENESS_UNKNOWN = "likeness_unknown"
-FAST_UNAVAILABLE = "fast_unavailable"
 MODERATION_BLOCKED = "moderation_blocked"
-PHOTO_REJECTED = "photo_rejected"
 
 MAX_SEED = 2**53 - 1  # The largest integer that every JSON parser represents exactly.
 MAX_TAKES = 50  # Videos per request.
@@ -106,7 +102,7 @@ class VideoRequest:
 
         The seeds are `MAX_TAKES` apart, so they do not collide with the consecutive seeds of a request's `n` videos.
         """
-        return replace(self, seed=(self.seed + number * MAX_TAKES) % (MAX_SEED + 1)) if number else self
+        return replace(self, seed=(self.seed + number * MAX_TAKES) % (MAX_SEED + 1))
 
     @property
     def is_fast(self) -> bool:
@@ -198,16 +194,9 @@ class PinnedVideo:
             refusals.check(adapter.location(run))
 
     def to_json(self) -> str:
-        """Serialize a video that has no `source`. The derived `cost` is left out, so it cannot change the text."""
+        """Return a stable text that identifies a video without a `source`. The derived `cost` is left out."""
         request = {name: value for name, value in vars(self.request).items() if name != "cost"}
         return json.dumps({"request": request, "adapters": [vars(each) for each in self.adapters]}, sort_keys=True)
-
-    @classmethod
-    def from_json(cls, text: str) -> PinnedVideo:
-        """Read the result of `to_json`."""
-        stored = json.loads(text)
-        request = VideoRequest(**stored["request"] | {"strangers": tuple(stored["request"]["strangers"])})
-        return cls(request, tuple(PinnedAdapter(**each) for each in stored["adapters"]))
 
 
 @dataclass(frozen=True)

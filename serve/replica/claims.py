@@ -18,11 +18,10 @@ import numpy as np
 from sqlalchemy.exc import SQLAlchemyError
 
 from magicid._videos.candidates import Candidates
-from magicid._videos.error_codes import error_code
 from magicid._videos.sampler import BatchSampler
 from magicid._videos.steering import SteeringTargets
 from magicid.backbones.mixed_lora import LoraWeights
-from magicid.errors import StorageError
+from magicid.errors import AdapterError, IdentityError, PhotoError, RewardError, StorageError
 from serve.logs import describe
 from serve.records.jobs import JobStore
 from serve.replica.gpu_time import GpuTime
@@ -30,6 +29,8 @@ from serve.replica.job_adapters import JobAdapters
 from serve.replica.sources import SourceUnavailable
 from serve.schema import (
     CANCELLED,
+    LIKENESS_UNKNOWN,
+    PHOTO_REJECTED,
     SOURCE_UNAVAILABLE,
     GenerationResult,
     Job,
@@ -41,6 +42,13 @@ if TYPE_CHECKING:
 
 OUTAGE = (StorageError, SQLAlchemyError)
 LOST = "lost"  # the outcome of a claim whose job was deleted, went back to the queue or belongs to another worker
+_ERROR_CODES = {  # The first matching class decides.
+    PhotoError: PHOTO_REJECTED,
+    SourceUnavailable: SOURCE_UNAVAILABLE,
+    RewardError: LIKENESS_UNKNOWN,
+    IdentityError: "not_consented",
+    AdapterError: "adapter_unusable",
+}
 _LAST_PERCENT = 99  # all steps are done, but the clip is not stored yet
 _log = logging.getLogger("magicid.serve")
 
@@ -204,10 +212,9 @@ class Claims:
         """
         if isinstance(error, OUTAGE):
             self.retry_after_lease(claim, error)
-        elif isinstance(error, SourceUnavailable):
-            self.fail(claim, SOURCE_UNAVAILABLE, error)
         else:
-            self.fail(claim, error_code(error, default_code), error)
+            codes = (code for kind, code in _ERROR_CODES.items() if isinstance(error, kind))
+            self.fail(claim, next(codes, default_code), error)
 
     def retry_after_lease(self, claim: Claim, error: Exception) -> None:
         """Abandon the attempt without updating the database, so that the job is requeued when its lease expires.

@@ -16,7 +16,7 @@ EXAMPLES = Path(__file__).parents[2] / "examples" / "identities"
 @pytest.fixture
 def run(tmp_path):
     """A run with random adapters of the woman cleo and the man dan, who have photos, and of the imported ink."""
-    run = Run(str(tmp_path / "run"))
+    run = Run(str(tmp_path / "trained" / "run"))
     run.open(recipe.load("face-world", {"sampling.steps": 4, "sampling.steering": 0}), people.base_sha256())
     for seed, name in enumerate(("cleo", "dan", "ink"), 1):
         people.publish(run.location, name, seed=seed, owner="team-a")

@@ -9,7 +9,7 @@ import pytest
 from magicid import adapters, recipe
 from magicid._videos.checker import RequestChecker
 from magicid._videos.estimate import gpu_hours
-from magicid._videos.request import InvalidRequest, PinnedVideo, VideoRequest
+from magicid._videos.request import InvalidRequest, VideoRequest
 from magicid.errors import AdapterError, IdentityError
 from magicid.people import consent
 from tests.serve import people
@@ -25,7 +25,7 @@ def test_cell_texts_become_a_complete_request(run):
     assert (request.seed, request.frames, request.candidates, request.require_verified) == (7, 9, 3, True)
     assert (request.people, request.strangers, request.size) == (2, (1,), "144x48")
     assert [adapter.identity_id for adapter in video.adapters] == ["dan", "cleo"]
-    assert PinnedVideo.from_json(video.to_json()) == video
+    assert replace(video, request=replace(request, cost=0)).to_json() == video.to_json()
 
 
 def test_a_bad_request_names_its_field(run):

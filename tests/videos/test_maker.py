@@ -6,14 +6,13 @@ import numpy as np
 import pytest
 
 from magicid._videos.checker import RequestChecker
-from magicid._videos.error_codes import error_code
 from magicid._videos.maker import VideoMaker
 from magicid._videos.safeguards import Safeguards
 from magicid.adapters import provenance
 from magicid.backbones.people import PeopleNotFound
 from magicid.clips.label import with_label
 from magicid.clips.mp4 import decode_mp4
-from magicid.errors import GenerationError, MagicIDError
+from magicid.errors import GenerationError, IdentityError, MagicIDError
 from magicid.moderation.interface import ModerationUnavailable
 from magicid.people import consent
 from tests.serve import people
@@ -54,7 +53,7 @@ def make(run, policy, monkeypatch):
 def failure(make, *candidates, **options):
     with pytest.raises(MagicIDError) as caught:
         make(*candidates, **options)
-    return error_code(caught.value)
+    return caught.value
 
 
 def test_the_first_verified_or_else_the_best_candidate_is_labelled_and_signed(make):
@@ -71,20 +70,20 @@ def test_the_first_verified_or_else_the_best_candidate_is_labelled_and_signed(ma
     assert (provenance.read(made.mp4).state, made.result.moderated, made.result.labelled) == ("valid", True, True)
 
 
-def test_a_failed_video_has_the_endpoint_s_code(make):
-    assert failure(make, NOBODY, NOBODY) == "people_not_found"
-    assert failure(make, BROKEN, 0.9) == "generation_failed"
-    assert failure(make, 0.3, 0.4, require_verified=True) == "not_verified"
-    assert failure(make, None, require_verified=True) == "likeness_unknown"
+def test_a_failed_video_names_its_cause(make):
+    assert failure(make, NOBODY, NOBODY) is NOBODY
+    assert failure(make, BROKEN, 0.9) is BROKEN
+    assert failure(make, 0.3, 0.4, require_verified=True).code == "not_verified"
+    assert failure(make, None, require_verified=True).code == "likeness_unknown"
 
 
 def test_blocked_or_unchecked_content_is_not_delivered(make, policy):
     policy.check_frames.side_effect = ["violence", ModerationUnavailable("no response", "")]
-    assert failure(make, 0.9) == "moderation_blocked"
+    assert failure(make, 0.9).code == "moderation_blocked"
     with pytest.raises(ModerationUnavailable):
         make(0.9)
     policy.check_text.return_value = "violence"
-    assert failure(make, BROKEN) == "moderation_blocked", "nothing is sampled"
+    assert failure(make, BROKEN).code == "moderation_blocked", "nothing is sampled"
     policy.check_text.assert_called_with("a woman nods")
 
 
@@ -93,5 +92,5 @@ def test_consent_is_checked_last_and_first(make, policy, run):
         consent.withdraw(run.location, "cleo")
 
     policy.check_frames.side_effect = withdraw
-    assert failure(make, 0.9) == "not_consented"
-    assert failure(make, BROKEN) == "not_consented", "nothing is sampled"
+    assert isinstance(failure(make, 0.9), IdentityError)
+    assert isinstance(failure(make, BROKEN), IdentityError), "nothing is sampled"
