@@ -8,9 +8,7 @@ All rows are checked before Ray starts. Repeating the command generates only the
 from __future__ import annotations
 
 import os
-import signal
 import sys
-import traceback
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import nullcontext, suppress
 from typing import Any
@@ -34,12 +32,13 @@ from magicid.outcomes import BatchResult
 from magicid.recipe import Recipe, parse_overrides
 from magicid.runs.directory import Run
 from magicid.runs.lease import Lease
-from magicid.terminal import OVERRIDES, escape_controls, exits_on_error
+from magicid.terminal import OVERRIDES, escape_controls
+from ray_jobs.customize import exiting_on_error
 from ray_jobs.monitoring.progress import Display
 from ray_jobs.runtime.cluster import run_location, submission
 from ray_jobs.video_pool import MakerFactory, VideoPool, load_maker
 
-_NO_VIDEO, _ERROR, _INTERRUPTED, _SOME_FAILED = 1, 2, 3, 4  # exit codes
+_NO_VIDEO, _SOME_FAILED = 1, 4  # exit codes
 
 
 def generate(
@@ -63,7 +62,7 @@ def generate(
         maker: Creates each actor's `VideoMaker`. Benchmarks and tests give a stand-in.
     """
     run, destination, overrides = run_location(run, "--run"), Destination(run_location(out)), dict(overrides or {})
-    recipe = Run(run).recipe().with_overrides(overrides)
+    recipe = Run(run).recipe().without_extra_rewards().with_overrides(overrides)
     safeguards = Safeguards(signer_from(certificate, private_key), moderation, visible_label)
     if moderation:
         policy.load(moderation)  # Otherwise a worker would report a bad policy after it has loaded the model.
@@ -142,7 +141,6 @@ app = typer.Typer(add_completion=False, pretty_exceptions_enable=False, rich_mar
 
 
 @app.command(cls=_help.Command, context_settings=OVERRIDES)
-@exits_on_error
 def main(
     context: typer.Context,
     run: str = typer.Option(..., help="The run directory, as a path or an fsspec URL."),
@@ -161,21 +159,12 @@ def main(
 
     Repeat the command to resume. Override any recipe key with --section.key=value.
     """
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # `ray job stop` sends it.
-    try:
+    with exiting_on_error():
         result = generate(
             run, out, requests=requests, prompts=prompts, dry_run=dry_run, overrides=parse_overrides(context.args),
             max_frames=max_frames, moderation=moderation, visible_label=visible_label, certificate=certificate,
             private_key=private_key,
         )  # fmt: skip
-    except KeyboardInterrupt:
-        typer.echo("stopped; run the same command again to resume")
-        sys.exit(_INTERRUPTED)
-    except MagicIDError:
-        raise
-    except Exception:  # Python's own exit code would mean that the job finished without a video.
-        traceback.print_exc()
-        sys.exit(_ERROR)
     succeeded = [video.status in ("completed", "pending") for video in result.videos]
     sys.exit(_NO_VIDEO if not any(succeeded) else _SOME_FAILED if strict and not all(succeeded) else 0)
 

@@ -112,7 +112,13 @@ class _RequestColumns(Columns):
                     header += "_"
                 further[header] = _text(value) or None
         record = super().record(options) | {"person": people, _FURTHER: further}
+        for given, value in options:  # The base class blanks a formula's error, which would select the default.
+            if record[str(self.known(given))] is None and str(value).startswith(("#", "Err:")):
+                record[UNSEEN] = f"has {value} in the column {given} — correct the formula"
         return record | {UNSEEN: STRUCK_ROW} if is_struck else record
+
+    def log_ignored(self) -> None:
+        """Log nothing, because each row reports its own problem."""
 
 
 class _PromptColumns(_RequestColumns):
@@ -165,7 +171,7 @@ def _people(cell: Any) -> list[str | None]:
     """Return the entries of a list, of a text such as `ada; bruno`, or of a list that was saved as text."""
     if isinstance(cell, list):
         return [name for entry in cell for name in ([None] if entry is None else _people(entry))]
-    text = _text(cell).replace(STROKE, "")
+    text = unicodedata.normalize("NFKC", _text(cell)).replace(STROKE, "")
     nulls = ("null", "None") if text.startswith("[") else ()
     names = filter(None, (normalized(part).strip("[]'\" ") for part in _BETWEEN_PEOPLE.split(text)))
     return [None if is_stranger(name) or name in nulls else name for name in names]

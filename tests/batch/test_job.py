@@ -1,5 +1,6 @@
 """The batch job checks its rows, resumes, survives faults and obeys consent."""
 
+import sys
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -157,6 +158,13 @@ def test_a_lasting_outage_stops_the_job_without_failing_rows(campaign):
     assert campaign.column("status") == ["completed", "pending"]
 
 
+def test_a_batch_does_not_need_the_package_of_an_extra_reward(campaign):
+    file = Path(campaign.run, "recipe.toml")
+    file.write_text(file.read_text().replace("[rewards]\n", '[rewards]\nextra = ["absent:Reward"]\n'))
+    assert "absent" in file.read_text()
+    assert campaign.generate("ada,nods")[0].status == "completed"
+
+
 def test_a_missing_policy_is_reported_by_a_dry_run(campaign):
     with pytest.raises(MagicIDError, match=r"missing\.toml"):
         campaign.generate("ada,nods", moderation="missing.toml", dry_run=True)
@@ -181,7 +189,8 @@ def test_every_ready_person_gets_every_prompt(campaign, tmp_path, monkeypatch, c
     [("ada zoe", "", 0), ("zoe", "", 1), ("ada", "--prompts=both.txt", 2), ("ada zoe", "--strict", 4)],
 )
 def test_exit_codes(campaign, monkeypatch, names, option, code):
-    monkeypatch.setattr(generate.signal, "signal", lambda *_: None)
+    monkeypatch.setattr("signal.signal", lambda *_: None)
+    monkeypatch.setattr("os._exit", sys.exit)
     campaign.generate(*(f"{name},nods" for name in names.split()))
     command = f"--run {campaign.run} --out {campaign.out} --requests {campaign.table} {option}"
     assert CliRunner().invoke(generate.app, command).exit_code == code

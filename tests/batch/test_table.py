@@ -61,6 +61,11 @@ def test_an_unquoted_comma_spoils_only_its_row(read):
     assert not second.problem
 
 
+def test_a_formula_error_does_not_select_the_default(read):
+    (row,) = read("person,prompt,require_verified\nada,nods,#REF!\n")
+    assert "#REF! in the column require_verified" in row.problem
+
+
 def test_hidden_and_struck_rows_are_rejected_but_keep_their_people(read):
     def edit(sheet):
         sheet.row_dimensions[2].hidden = True
