@@ -82,7 +82,7 @@ jobs = sa.Table(
     sa.Index("jobs_expires_at", "expires_at"),
     # These serve `serve.records.video_filter`. SQLite cannot index the entries of a JSON object.
     *(sa.Index(f"jobs_by_{name}", name, *_LIST_ORDER) for name in ("status", "identity_id", "end_user")),
-    sa.Index("jobs_with_further", *_LIST_ORDER, sqlite_where=_HAS_FURTHER, postgresql_where=_HAS_FURTHER),
+    sa.Index("jobs_with_further", "id", sqlite_where=_HAS_FURTHER, postgresql_where=_HAS_FURTHER),
     sa.Index("jobs_by_metadata", sa.text("(client_metadata::jsonb)"), postgresql_using="gin").ddl_if("postgresql"),
 )
 

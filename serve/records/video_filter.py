@@ -39,8 +39,9 @@ class VideoFilter:
         common = sa.and_(sa.true(), *self._conditions(is_sqlite=is_sqlite))
         if (person := self.identity_id) is None:
             return [common]
-        is_further = jobs.c.further.is_not(None) & jobs.c.identity_id.is_distinct_from(person) & has_identity(person)
-        is_further &= jobs.c.created_at > 0  # Without a range, SQLite sees no advantage in the partial index.
+        only_further = (jobs.c.further.is_not(None), jobs.c.identity_id.is_distinct_from(person), has_identity(person))
+        # Without the subquery, SQLite ignores the partial index of the videos with several adapters.
+        is_further = jobs.c.id.in_(sa.select(jobs.c.id).where(*only_further).correlate(None))
         return [common & (jobs.c.identity_id == person), common & is_further]
 
     def _conditions(self, *, is_sqlite: bool) -> Iterator[Condition]:

@@ -16,6 +16,6 @@ def upgrade() -> None:
     op.add_column("jobs", sa.Column("priority", sa.Integer, nullable=False, server_default="0"))
     for name in ("status", "identity_id", "end_user"):
         op.create_index(f"jobs_by_{name}", "jobs", [name, *order])
-    op.create_index("jobs_with_further", "jobs", order, sqlite_where=has_further, postgresql_where=has_further)
+    op.create_index("jobs_with_further", "jobs", ["id"], sqlite_where=has_further, postgresql_where=has_further)
     if connection.dialect.name == "postgresql":
         op.create_index("jobs_by_metadata", "jobs", [sa.text("(client_metadata::jsonb)")], postgresql_using="gin")
