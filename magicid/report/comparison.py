@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 from magicid.clips.wanted import FAST_SUFFIX
 from magicid.evaluation import results
+from magicid.evaluation._adapters import seeds_after_a_stop
 from magicid.evaluation.cells import cell
 from magicid.evaluation.intervals import Interval
 from magicid.evaluation.names import MEASURES, MOTIONS
@@ -114,13 +115,16 @@ def column_groups(metrics: Sequence[str]) -> list[list[str]]:
 def whole(rows: Sequence[MetricRow]) -> list[MetricRow]:
     """Return the rows of the identities that were evaluated with all three methods: base model, SFT and HPO.
 
-    The result is [] if there are fewer than two such identities.
+    Clips that an early stop skipped for one of them are omitted for all. The result is [] if there are
+    fewer than two such identities.
     """
     methods: dict[str, set[str]] = {}
     for row in rows:
         methods.setdefault(row.identity_id, set()).add(row.method)
     people = {person for person, evaluated in methods.items() if evaluated >= set(METHODS)}
-    return [row for row in rows if row.identity_id in people] if len(people) > 1 else []
+    own = [row for row in rows if row.identity_id in people] if len(people) > 1 else []
+    skipped = seeds_after_a_stop(own)
+    return [row for row in own if row.seed not in skipped]
 
 
 def pooled(rows: Sequence[MetricRow]) -> list[MetricRow]:

@@ -36,6 +36,7 @@ def take(report: Path, out: Path) -> None:
         page.add_style_tag(content=HIDE_EXTRAS)
         page.locator("details:has(> #person-0) > summary").click()
         person = page.locator("#person-0")
+        person.locator(".preferences").evaluate("details => { details.open = true; }")
         _save(person.locator(".preferences"), out / "pairs.png")
         page.add_style_tag(content=".preferences, .preferences ~ * { display: none !important; }")
         _save(page.locator(".readiness"), out / "report.png")

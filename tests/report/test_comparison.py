@@ -47,6 +47,13 @@ def test_the_headline_does_not_claim_a_change_within_the_noise() -> None:
     assert sentences[0] == "Face similarity showed no clear change for 1 identity."
 
 
+def test_an_early_stop_does_not_bias_the_pooled_line() -> None:
+    people = {"stopped": [0.8] * 4, "continued": [0.4] * 4 + [0.1] * 8}
+    rows = [row for name in people for method in comparison.METHODS for row in _rows(name, method, people[name])]
+    pooled = comparison.lines(rows, {})[0]
+    assert (pooled.clips, pooled.means["face_sim"].mean) == (8, pytest.approx(0.6))
+
+
 def test_the_headline_uses_only_clips_that_both_methods_have() -> None:
     rows = _rows("ada", "sft", [0.2, 0.4, 0.9]) + _rows("ada", "hpo", [0.3, 0.5], prompt_score=0.4)
     headline, _ = _verdict(rows)

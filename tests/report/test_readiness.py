@@ -179,6 +179,19 @@ def test_the_kept_shares_compare_the_published_adapter_with_the_base_model(run):
     change_metrics(run, lambda r: replace(r, dynamic_magnitude=levels[r.method][0], prompt_score=levels[r.method][1]))
     row = rows_of(run)["ada"]
     assert (row.motion, row.prompt) == (0.75, 0.5)
+    assert [problem.code for problem in row.problems] == ["low_prompt_score"]
+
+
+def test_a_ready_row_shows_its_hint_its_traits_and_the_prompt_following_by_clip(run):
+    dim = {"colours": {"skin": [45, 11, 14]}, "light": [35, 0, 0]}
+    photos = {"photo_colours": {"skin": [[70, 15, 20]]}, "photo_light": [55, 0, 0]}
+    change_metrics(run, lambda row: replace(row, **dim, **photos, traits=row.seed % 2, trait_colours=1))
+    change_metrics(run, lambda row: replace(row, clip_t=30 if row.method == "base" else 27))
+    assert rows_of(run)["ada"].state == State.READY
+    page = build_report(run, 0)
+    assert "Hint: the skin looks darker" in page
+    assert "right in <b>50%</b> of the clips, and the colours in <b>100%</b>" in page
+    assert "prompt kept</span> <b>90%</b>" in page
 
 
 def test_the_rejected_table_decides_only_for_earlier_releases(run):
@@ -219,6 +232,9 @@ def test_the_page_opens_short_fits_a_phone_and_finds_a_person_among_many(tmp_pat
         assert tab.locator(".solo :is(img, video):visible").count() == 4
         assert not tab.locator(".take:visible, .curve:visible").count()
         tab.get_by_text("Clips and training of ada").click()
+        assert tab.locator("#person-0").bounding_box()["height"] < 2000
+        for summary in tab.locator("#person-0 details:not([open]) > summary").element_handles():
+            summary.click()
         assert tab.locator("#person-0 .curve").first.is_visible()
         assert tab.evaluate("document.documentElement.scrollWidth") == 360
 

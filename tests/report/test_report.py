@@ -42,7 +42,7 @@ def page(run: Run) -> str:
 
 def row_of(page: str, name: str) -> str:
     """Return the markup of a person's row, with their details."""
-    return page.split(f'class="who"><b>{name}</b>')[1].split("</details>")[0]
+    return page.split(f'class="who"><b>{name}</b>')[1].split('<div class="row"')[0].split("</section>")[0]
 
 
 def test_the_numbers_of_the_table_are_in_the_page(run: Run, page: str) -> None:
@@ -146,6 +146,7 @@ def test_a_browser_plays_the_pairs_and_highlights_the_hovered_pair(page: str, tm
         tab.locator(".row summary").first.click()
         assert tab.evaluate("document.documentElement.scrollWidth") == 390
         pairs = tab.locator(".preferences").first
+        pairs.evaluate("details => { details.open = true; }")
         pair = pairs.locator("article").nth(1)
         pair.scroll_into_view_if_needed()
         tab.wait_for_function("v => v.currentTime > 0", arg=pair.locator("video").first.element_handle())
@@ -318,7 +319,7 @@ def test_large_clips_are_downscaled_and_the_size_budget_is_enforced(
 
 
 def test_unknown_log_columns_get_a_chart(page: str) -> None:
-    titles = re.findall("<h4>([^<]+)</h4>", page.split("<h3>Training</h3>")[1])
+    titles = re.findall("<h4>([^<]+)</h4>", page.split("<summary>Training</summary>")[1])
     assert titles[:7] == [
         "SFT loss",
         "Preference loss",
