@@ -12,7 +12,6 @@ from typing import Any, TypeVar
 from magicid import adapters, storage
 from magicid.errors import IdentityError, MagicIDError
 from magicid.evaluation import verified
-from magicid.evaluation._adapters import seeds_after_a_stop
 from magicid.operations import revisions
 from magicid.operations._all_verdicts import assess_everyone
 from magicid.operations.verdict import Assessor, State, Verdict
@@ -72,7 +71,6 @@ class Contents:
 
     `readiness` has everyone, worst first. `people` has those who are shown in full, by id. `evaluation` has the rows of
     the first identities by id instead, because the worst people would distort the comparison of the methods.
-    It omits the clips that an early stop skipped for any of them.
     """
 
     run: Run
@@ -191,8 +189,6 @@ def read(run: Run, limit: int, details: Collection[str] = ()) -> Contents:
         used_losses = dict(zip(sorted(names), pool.map(losses_of, sorted(names))))
     worst = [row.identity_id for row in readiness if row.identity_id in names][:limit]
     people = [data for name in sorted({*worst, *details}) if (data := person(name)) is not None]
-    pooled = [row for name in sorted(names)[:limit] for row in held_out(name)]
-    skipped_seeds = seeds_after_a_stop(pooled)
     return Contents(
         run=run,
         recipe_name=str(marker.get("recipe", "unknown recipe")),
@@ -202,7 +198,7 @@ def read(run: Run, limit: int, details: Collection[str] = ()) -> Contents:
         begun=_modified(run, "run.json"),
         ended=_modified(run, "rejected.parquet"),
         people=people,
-        evaluation=[row for row in pooled if row.seed not in skipped_seeds],
+        evaluation=[row for name in sorted(names)[:limit] for row in held_out(name)],
         clips=len({clip.clip_id for data in people for clip in data.clips if clip.kind != STILL_CLIP})
         + len({row.clip_id for data in people for row in data.evaluation if row.error is None}),
         rejected=list(dict.fromkeys([*rejected, *_failures(readiness)])),

@@ -14,7 +14,6 @@ from magicid.clips.prompts import load_prompts
 from magicid.errors import LeaseError
 from magicid.operations.verdict import Assessor
 from magicid.planning import plan
-from magicid.report import reading
 from magicid.runs.directory import Run
 from magicid.schema import MetricRow
 from ray_jobs.clips import passes
@@ -63,8 +62,6 @@ def test_only_unclear_verdicts_get_further_clips_in_shared_passes(tmp_path, inte
         ((_, manifest),) = adapters.list_manifests(run.location, name)
         assert rows[name, "hpo"] == rows[name, "base"] == manifest["metrics"]["face_sim_n"] == clips
         assert Assessor(run, records).assess(name).state.code == state
-    pooled = Counter(row.identity_id for row in reading.read(run, len(PEOPLE)).evaluation if row.method == "hpo")
-    assert pooled == dict.fromkeys(PEOPLE, 4), "the report's means must not depend on who stopped"
 
 
 def test_the_gpu_recipes_stop_except_the_papers():
