@@ -28,7 +28,8 @@ def _region(half_width: float, top: float, bottom: float, bend: float = 0.0) -> 
     return np.array([(x, y + bend * x**2) for x in columns for y in rows])
 
 
-_FACE = np.concatenate([_region(0.7, 0.3, 0.8), _region(0.45, -0.7, -0.4)])  # The cheeks and the lower forehead.
+_CHEEKS, _FOREHEAD = _region(0.7, 0.3, 0.8), _region(0.45, -0.95, -0.55)
+_FACE = np.concatenate([_CHEEKS, _region(0.45, -0.7, -0.4)])  # With the lower forehead, which hair covers less often.
 _NOSE = _region(0.2, 0.15, 0.45)  # Too narrow and shiny to measure, but neither a beard nor a fringe covers it.
 _CROWN = _region(0.6, -1.55, -1.3, bend=0.3)  # Above the usual hairline, but within the outline of a bald head.
 _BESIDE = [_region(0.15, -2.0, -1.5) + np.array([side, 0]) for side in (-2, 2)]  # The background on each side.
@@ -48,11 +49,13 @@ class PhotoColours:
         colours: One colour for each photo that shows the part.
         places: The places (N, 2) that most photos' masks count as the person. Clips have no masks, and use these.
         light: The light of the median photo, or None if no photo shows more than a head.
+        covered_cheeks: Whether a beard or glasses cover much of the cheeks, while the forehead is bare.
     """
 
     colours: dict[str, list[Lab]]
     places: dict[str, Floats]
     light: Lab | None = None
+    covered_cheeks: bool = False
 
 
 def of_photos(
@@ -70,14 +73,20 @@ def of_photos(
         visible = [np.isfinite(_sample(photo, points, grid, mask)[:, 0]) for photo, points, mask in pictures]
         if shown := [each for each in visible if each.sum() >= _MIN_PLACES]:
             places[part] = grid[np.mean(shown, axis=0) > 0.5]
-    colours = _by_part([_read(photo, points, places, mask) for photo, points, mask in pictures])
+    covered_cheeks = _has_covered_cheeks(photos, landmarks)
+    colours = _by_part([_read(photo, points, places, covered_cheeks, mask) for photo, points, mask in pictures])
     lights = [light for photo, points, _ in pictures if (light := _light(photo[None], points[None]))]
-    return PhotoColours(colours, places, np.median(lights, axis=0).tolist() if lights else None)
+    return PhotoColours(colours, places, np.median(lights, axis=0).tolist() if lights else None, covered_cheeks)
 
 
 def of_clip(frames_FHWC: Pixels, landmarks_F52: Floats, photos: PhotoColours) -> dict[str, Lab]:
     """Return the median colour of each part that a clip shows. Frames whose landmarks are NaN do not count."""
-    by_part = _by_part([_read(frame, points, photos.places) for frame, points in zip(frames_FHWC, landmarks_F52)])
+    by_part = _by_part(
+        [
+            _read(frame, points, photos.places, photos.covered_cheeks)
+            for frame, points in zip(frames_FHWC, landmarks_F52)
+        ]
+    )
     return {part: np.median(colours, axis=0).tolist() for part, colours in by_part.items()}
 
 
@@ -109,7 +118,7 @@ def _light(frames_FHWC: Pixels, landmarks_F52: Floats) -> Lab | None:
 
 
 def _read(
-    image: Pixels, landmarks_52: Floats, places: dict[str, Floats], mask: Pixels | None = None
+    image: Pixels, landmarks_52: Floats, places: dict[str, Floats], covered_cheeks: bool, mask: Pixels | None = None
 ) -> dict[str, Floats]:
     """Return the colours (N, 3) of the places that show each part in one picture."""
 
@@ -120,9 +129,16 @@ def _read(
     if SKIN not in places or len(face := visible(places[SKIN])) < _MIN_PLACES or not len(nose := visible(_NOSE)):
         return {}
     # A beard, glasses, a fringe and the background beside a turned head all differ from the nose.
+    # The most similar places always count, because the nose may shine.
     to_nose = _distances(face, _lit_half(nose))
     skin = face[to_nose <= max(_SAME_SKIN, float(np.quantile(to_nose, 1 / 3)))]
     parts = {SKIN: _lit_half(skin)}
+    if covered_cheeks:
+        # In a blurred clip, a beard or glasses darken even the nose. A lighter forehead then shows the skin better.
+        forehead = visible(_FOREHEAD)
+        forehead = forehead[_distances(forehead, parts[SKIN]) <= 2 * _SAME_SKIN]
+        if len(forehead) >= _MIN_PLACES:
+            parts[SKIN] = max(parts[SKIN], _lit_half(forehead), key=lambda colours: float(np.median(colours[:, 0])))
     if HAIR in places and abs(turn := _turn(landmarks_52)) <= _MAX_TURN:
         crown = visible(places[HAIR] - np.array([_CROWN_DEPTH * turn, 0]))
         for side in _BESIDE:
@@ -131,6 +147,17 @@ def _read(
         if len(crown) >= _MIN_PLACES and not _is_on_hairline(crown, skin):
             parts[HAIR] = _matt_half(crown)
     return parts
+
+
+def _has_covered_cheeks(photos: Sequence[Pixels], landmarks: Sequence[Floats]) -> bool:
+    """Return whether most photos show a bare forehead, and a beard or glasses on the cheeks."""
+    votes = []
+    for photo, points in zip(photos, landmarks):
+        cheeks, forehead, nose = samples = [_sample(photo, points, region) for region in (_CHEEKS, _FOREHEAD, _NOSE)]
+        if np.isfinite(samples).all():
+            bare = [np.mean(_distances(part, _lit_half(nose)) <= _SAME_SKIN) for part in (cheeks, forehead)]
+            votes.append(bool(bare[0] < 0.65 and bare[1] > 0.75))
+    return 2 * sum(votes) > len(votes)
 
 
 def _is_on_hairline(crown: Floats, skin: Floats) -> bool:

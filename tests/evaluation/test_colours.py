@@ -189,6 +189,16 @@ def test_a_full_beard_is_not_taken_for_skin(head):
     assert warnings([(bearded, landmarks)], scenes(head("b1"))) == {}
 
 
+def test_a_beard_that_blurs_over_the_nose_does_not_darken_the_skin():
+    landmarks = np.array([[40.0, 50], [60, 50], [50, 60], [42, 70], [58, 70]])
+    sharp = np.full((100, 100, 3), (215, 150, 105), np.uint8)
+    sharp[60:] = (50, 25, 20)
+    blurred = sharp.copy()
+    blurred[40:60] = (150, 105, 80)
+    skin = compare(rows_of([(sharp, landmarks)], [(blurred, landmarks)] * 3))[0]
+    assert skin.clips == pytest.approx(skin.photos)
+
+
 def test_a_black_and_white_photo_has_no_hue_to_compare(head):
     image, landmarks = head("a2")
     grey = cv2.cvtColor(image, cv2.COLOR_RGB2GRAY)[..., None].repeat(3, axis=2)
