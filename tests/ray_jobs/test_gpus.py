@@ -79,3 +79,12 @@ def test_a_local_job_reads_its_machine_and_never_waits_for_another(start, fake_g
     assert held.startswith("Other programs hold 0.9 of the 23.5 GiB")
     assert "for a GPU with 22.6 GiB" in summary
     assert [gpu.free_gib for gpu in gpus._node_gpus()] == [23.5], "on a cluster, Ray's own processes hold that memory"
+
+
+def test_a_batch_of_videos_takes_whole_gpus_and_needs_none_for_training(fake_gpus, monkeypatch):  # noqa: F811
+    monkeypatch.setattr(gpus, "is_own_instance", lambda: True)
+    monkeypatch.setattr(gpus.ray, "cluster_resources", lambda: {"CPU": 2, "GPU": 1})
+    fake_gpus("NVIDIA GeForce RTX 4090, 24564, 8.9, 900")
+    trained = recipes.load("wan22-5b", {"resources.workers_per_slot": 2})
+    fitted = gpus.fit_generator(trained, gpus.Replica(cache_bytes=0), (), print)
+    assert (fitted.resources.generator.gpus, fitted.memory.offload_text_encoder) == (1, True)

@@ -1,5 +1,6 @@
 """Runs the batch job with the real model, but holds some finished videos before they are written."""
 
+import os
 import socket
 import sys
 import time
@@ -15,7 +16,7 @@ class HoldingMaker:
     def __init__(self, run, *arguments):
         self._maker, self._folder = load_maker(run, *arguments), Path(run).parent
         with (self._folder / "loads").open("a") as loads:
-            print(socket.gethostname(), file=loads)
+            print(f"{socket.gethostname()}:{os.getpid()}", file=loads)
 
     def make(self, video):
         made = self._maker.make(video)

@@ -76,7 +76,7 @@ def test_a_workbook_is_delivered_despite_a_killed_worker_and_a_withdrawal(cluste
         assert storage.sha256_bytes(video := bucket.cat(file)) == row["sha256"]
         assert provenance.read(video).claim.adapter_version == row["versions"]
     loads = (tmp_path / "loads").read_text().split()
-    assert len(loads) == len({*loads}), "each host loads the model once"
+    assert len(loads) == len({*loads}) <= 3, "two actors and one replacement each load the model once"
 
     cluster.head.run(f"python -m magicid.cli identities delete ada --run {run} --yes")
     assert bucket.find("bucket/out/videos") == ["bucket/out/videos/after.mp4"]
