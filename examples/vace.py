@@ -25,6 +25,7 @@ from magicid.people import permission
 from magicid.people.lists.photo_files import read_bytes
 from magicid.people.manifests import ManifestRow, read_manifest
 from magicid.people.photos import read_image
+from magicid.people.taken_down import allowed_copies
 from magicid.runs.directory import Run
 from magicid.schema import MetricRow
 from magicid.terminal import exits_on_error
@@ -46,7 +47,7 @@ def held_out_clips(run: Run, person: ManifestRow) -> list[MetricRow]:
 
 def generate(pipeline: WanVACEPipeline, run: Run, clip: MetricRow, steps: int) -> bytes:
     """Return VACE's MP4 with the prompt, seed and size of one of the adapter's clips."""
-    photos = run.identity(clip.identity_id).photos[:REFERENCE_PHOTOS]
+    photos = allowed_copies(run.location, run.identity(clip.identity_id))[:REFERENCE_PHOTOS]
     frames = pipeline(
         prompt=clip.prompt,
         negative_prompt=run.recipe().sampling.negative_prompt,

@@ -10,8 +10,8 @@ from magicid._comparison import comparability, statistics
 from magicid._comparison.sides import Side
 from magicid.errors import MagicIDError
 from magicid.evaluation import results
-from magicid.evaluation._adapters import seeds_after_a_stop
 from magicid.evaluation._published import STOP_NOTE
+from magicid.evaluation._row_selection import seeds_after_a_stop
 from magicid.evaluation.cells import cell, measured, number
 from magicid.evaluation.intervals import Interval
 from magicid.evaluation.names import MEASURES
@@ -27,7 +27,8 @@ METRICS: dict[str, Sequence[str]] = {
 """Each measure uses the first of its columns that both sides have."""
 HEADERS = ("result", "baseline", "difference [interval]", "gained")
 EXPLANATION = (
-    "More likeness, motion and prompt following and less jitter count as better. The intervals are over people, and "
+    "More likeness, motion and prompt following and less jitter count as better. "
+    'The column "gained" counts the people who improved. The intervals are over people, and '
     'are so wide that at most one comparison in ten has any false winner. "Cannot tell" does not mean equal.'
 )
 

@@ -13,7 +13,8 @@ from magicid._delivery.results import Result, to_rows
 from magicid._threads import in_parallel
 from magicid.errors import LeaseError, StorageError
 from magicid.people import permission
-from magicid.runs import layout
+from magicid.runs import layout, ledger
+from magicid.runs.directory import Run
 from magicid.runs.lease import Lease
 from magicid.runs.lock import rewriting
 
@@ -55,8 +56,7 @@ def delivering(
     named = {*map(ids.key, people)}
     try:
         storage.write_json(destination.state.path(RUN_FILE), {"run": _absolute(run)})
-        known = {ids.key(name) for top in ("identities", "adapters") for name in storage.list_names(f"{run}/{top}")}
-        in_parallel(lambda person: records.add(run, person, location), named & known)
+        in_parallel(lambda person: records.add(run, person, location), named & _people_of(Run(run)))
         yield held
     except BaseException:
         held.note_interruption()
@@ -82,6 +82,14 @@ def write_results(run: str, destination: Destination, results: Sequence[Result])
         ]
         destination.write_results(to_rows(kept))
     return kept
+
+
+def _people_of(run: Run) -> set[str]:
+    """Return the lower-cased ids of all people of a run, including those who are waiting or were rejected."""
+    stored = [
+        name for top in ("adapters", "identities", "sent", "uploads") for name in storage.list_names(run.path(top))
+    ]
+    return {*map(ids.key, [*stored, *ledger.read(run)])}
 
 
 def _deleted(run: str, people: Iterable[str]) -> set[str]:

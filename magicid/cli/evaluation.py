@@ -96,3 +96,6 @@ def show_comparison(
     typer.echo(f"\npage  {storage.public_name(output.store(comparison, out, details))}", err=as_json)
     if not Run(out).has("run.json"):
         typer.echo("This folder is outside a run, so remove it yourself when you delete a person.", err=as_json)
+    elif any(side.run and side.run.location != Run(out).location for side in comparison.sides):
+        reminder = f"It shows another run's people. When you delete one, also give --run {storage.public_name(out)}."
+        typer.echo(reminder, err=as_json)

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from magicid.evaluation import colour_check, verified
-from magicid.evaluation._kept import Kept, kept
+from magicid.evaluation._kept import KeptShare, kept
 from magicid.evaluation._problems import Hint, Problem
 from magicid.evaluation.head_colours import SKIN
 from magicid.evaluation.retention import PROMPT_METRICS
@@ -28,8 +28,8 @@ class Findings:
     settings: Evaluation
     has_clips: bool
     likeness: verified.VerifiedShare | None
-    motion: Kept | None
-    prompt: Kept | None
+    motion: KeptShare | None
+    prompt: KeptShare | None
     colours: list[colour_check.PartColours]
 
     @property

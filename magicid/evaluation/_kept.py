@@ -15,7 +15,7 @@ _STANDARD_ERRORS = 2.0
 
 
 @dataclass(frozen=True)
-class Kept:
+class KeptShare:
     """An adapter's mean metric divided by the base model's. The standard error of a single clip is infinite."""
 
     share: float
@@ -30,12 +30,12 @@ class Kept:
         return self.share - _STANDARD_ERRORS * self.standard_error >= limit
 
 
-def kept(rows: Sequence[MetricRow], base_rows: Sequence[MetricRow], *metrics: str) -> Kept | None:
+def kept(rows: Sequence[MetricRow], base_rows: Sequence[MetricRow], *metrics: str) -> KeptShare | None:
     """Compare clips of the same prompts and seeds in the first of `metrics` that they have, or return None."""
     for metric in metrics:
         own, base = np.reshape([values for _, _, values in results.matched([rows, base_rows], [metric])], (-1, 2)).T
         if (total := math.fsum(base)) > 0:
             share = math.fsum(own) / total
             spread = float(np.std(own - share * base, ddof=1)) if len(own) > 1 else math.inf
-            return Kept(share, spread * math.sqrt(len(own)) / total)
+            return KeptShare(share, spread * math.sqrt(len(own)) / total)
     return None

@@ -11,24 +11,25 @@ from magicid._threads import in_parallel
 from magicid.adapters.versions import FINAL, HELD
 from magicid.errors import StorageError
 from magicid.evaluation import results, verified
-from magicid.evaluation._adapters import seeds_after_a_stop
+from magicid.evaluation._row_selection import seeds_after_a_stop
+from magicid.people import permission
 from magicid.runs import ledger
 from magicid.runs.directory import Run
 from magicid.schema import MetricRow, Rejected
 
 NOT_MEASURED = "not measured"
-STOP_NOTE = "Some evaluations stopped early. To avoid a bias, only the clips before the first stop count for everyone."
+STOP_NOTE = "Some evaluations stopped early or are unfinished. To avoid a bias, only everyone's first clips count."
 
 
 @dataclass(frozen=True)
-class Counted:
+class RowsWithNotes:
     """The rows that count, and sentences about everyone who is missing or counts in a special way."""
 
     rows: list[MetricRow]
     notes: list[str]
 
 
-def read(locations: Sequence[str]) -> Counted:
+def read(locations: Sequence[str]) -> RowsWithNotes:
     """Read locations as `results.read` does, but label one that would otherwise be averaged with an earlier one.
 
     A run's `video_uri` becomes a full location. Raises StorageError.
@@ -40,7 +41,7 @@ def read(locations: Sequence[str]) -> Counted:
     given = [results._split_name(location) for location in locations]
     for (location, label), short_name in zip(given, short_names([location for location, _ in given])):
         from_run = is_run(location)
-        counted = _of_run(Run(location)) if from_run else Counted(results.read([location]), [])
+        counted = _of_run(Run(location)) if from_run else RowsWithNotes(results.read([location]), [])
         notes += [f"{label or short_name}: {note}" for note in counted.notes]
         skipped_seeds |= seeds_after_a_stop(counted.rows) if from_run else set()
         clips = _clips_by_place(counted.rows, from_run=from_run)
@@ -51,7 +52,7 @@ def read(locations: Sequence[str]) -> Counted:
             unlabelled |= clips
         rows += [results._labelled(row, label) for row in counted.rows]
     kept = results._combined(row for row in rows if row.seed not in skipped_seeds)
-    return Counted(kept, [*notes, STOP_NOTE] if skipped_seeds else notes)
+    return RowsWithNotes(kept, [*notes, STOP_NOTE] if skipped_seeds else notes)
 
 
 def is_run(location: str) -> bool:
@@ -100,7 +101,7 @@ class _Person:
     has_other_versions: bool = False
 
 
-def _of_run(run: Run) -> Counted:
+def _of_run(run: Run) -> RowsWithNotes:
     trained = set(adapters.list_identities(run.location))
     records = ledger.read(run)
     is_only_in_versions = trained and not storage.list_files(run.path("evaluation"))  # As after a restore.
@@ -119,7 +120,10 @@ def _of_run(run: Run) -> Counted:
         action = "give a run whose evaluation has finished, or use `magicid compare` for a pilot's variants"
         raise StorageError(f"{storage.public_name(run.location)} holds no results", action)
     missing = missing_people(run, {name for name, person in people.items() if person.published})
-    notes = [f"{name} is not counted ({reason})." for name, reason in missing.items()]
+    denied = set(filter(permission.read(run.location).denial_reason, missing))
+    notes = [f"{name} is not counted ({reason})." for name, reason in missing.items() if name not in denied]
+    if denied:
+        notes.append(f"people without consent are not named here; {len(denied)} of them had no result.")
     # Omitting the people for whom HPO did not beat its start would flatter HPO.
     kept_sft = [row for person in people.values() for row in person.published if row.method == "sft"]
     if kept_sft and (hpo := next((row for row in rows if row.method == "hpo"), None)):
@@ -130,7 +134,7 @@ def _of_run(run: Run) -> Counted:
         notes.append(
             f"the newest measured version of {', '.join(several)} counts. `magicid compare` takes any version."
         )
-    return Counted([replace(row, video_uri=row.video_uri and run.path(row.video_uri)) for row in rows], notes)
+    return RowsWithNotes([replace(row, video_uri=row.video_uri and run.path(row.video_uri)) for row in rows], notes)
 
 
 def _newest_measured(run: Run, name: str, latest: list[MetricRow], last_trained: str | None) -> _Person:

@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from magicid.evaluation import headline, paper, results
-from magicid.evaluation._adapters import steps_text
+from magicid.evaluation._row_selection import steps_text
 from magicid.evaluation.cells import cell, measured, named, number
 from magicid.evaluation.intervals import difference, ratio
 from magicid.evaluation.names import MEASURES, MOTIONS, display_names, method_name

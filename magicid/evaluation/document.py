@@ -9,7 +9,7 @@ from typing import Any
 
 from magicid import storage
 from magicid.evaluation import comparisons, figures, results
-from magicid.evaluation._adapters import by_step, steps_text
+from magicid.evaluation._row_selection import by_step, steps_text
 from magicid.evaluation.cells import cell, measured, named, number
 from magicid.evaluation.intervals import LEVEL
 from magicid.evaluation.metrics.video import LEAST_CLIPS

@@ -20,7 +20,7 @@ import matplotlib
 from matplotlib.figure import Figure
 
 from magicid.evaluation import results
-from magicid.evaluation._adapters import by_step
+from magicid.evaluation._row_selection import by_step
 from magicid.evaluation.cells import named
 from magicid.evaluation.headline import RECONSTRUCTION
 from magicid.evaluation.intervals import Interval

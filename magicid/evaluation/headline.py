@@ -21,7 +21,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from magicid.evaluation import intervals, results
-from magicid.evaluation._adapters import by_step
+from magicid.evaluation._row_selection import by_step
 from magicid.evaluation.intervals import Interval, hierarchical
 from magicid.evaluation.names import MOTIONS
 from magicid.schema import MetricRow

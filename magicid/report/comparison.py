@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 from magicid.clips.wanted import FAST_SUFFIX
 from magicid.evaluation import results
-from magicid.evaluation._adapters import seeds_after_a_stop
+from magicid.evaluation._row_selection import seeds_after_a_stop
 from magicid.evaluation.cells import cell
 from magicid.evaluation.intervals import Interval
 from magicid.evaluation.names import MEASURES, MOTIONS

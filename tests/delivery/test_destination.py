@@ -16,7 +16,9 @@ from magicid._delivery.results import Receipt, Result, to_rows
 from magicid.cli import app
 from magicid.deletion import sweep
 from magicid.errors import LeaseError, ManifestError, StorageError
-from magicid.runs import layout
+from magicid.runs import layout, ledger
+from magicid.runs.directory import Run
+from tests.evaluation.test_published import record
 
 RECEIPTS = [
     Receipt("a1", "one.mp4", ["Zoe"], verified=True),
@@ -117,6 +119,14 @@ def test_a_deletion_removes_the_videos_and_rows_of_one_person(run, out, protocol
     assert layout.undeclared(storage.list_relative(run)) == []
     assert out.path("videos/pairs/three.mp4") in sweep.delete(run, "ZOE")
     assert_only_bruno_remains(run, out)
+
+
+def test_a_deletion_removes_the_row_of_a_person_who_was_never_trained(run, out):
+    record(Run(run), "eve", state=ledger.FAILED)
+    with opening.delivering(run, out, ["eve"], 3, print):
+        opening.write_results(run, out, [Result(2, "invalid", ["eve"])])
+    sweep.delete(run, "eve")
+    assert storage.read_table(out.path("results.parquet")) == []
 
 
 def test_a_job_removes_what_it_wrote_after_a_deletion(run, out):
