@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping, Sequence
 from functools import cache
-from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+from docs.job_results import DATA
 from magicid import markdown
 from magicid.evaluation import results
 from magicid.evaluation.intervals import Interval, ratio
@@ -23,14 +24,13 @@ class Source(NamedTuple):
 
 
 STAGES = {
-    "Base model": Source("sft-lengths", "base"),
-    "After SFT": Source("sft-lengths", "sft_captions", 50),
-    "**After HPO**": Source("sft-lengths", "hpo_after_50"),
+    "Base model": Source("job", "base"),
+    "After SFT": Source("job", "sft"),
+    "**Published adapter**": Source("job", "published"),
 }
 SFT_LENGTHS = {
-    "50 SFT steps and 0.4.0's HPO": Source("sft-lengths", "hpo_0_4_0_after_50"),
+    "50 SFT steps and HPO": Source("sft-lengths", "hpo_after_50"),
     "150 SFT steps": Source("sft-lengths", "sft_captions", 150),
-    "150 SFT steps and 0.4.0's HPO": Source("sft-lengths", "hpo_0_4_0_after_150"),
     "**150 SFT steps and HPO**": Source("sft-lengths", "hpo_after_150"),
 }
 LOSSES = {
@@ -41,18 +41,8 @@ LOSSES = {
     "Without the preference loss": Source("dev-parts", "no_pairs"),
     "Without the colour loss": Source("dev-parts", "no_colour_loss"),
 }
-CONDITIONS = {
-    "**One room, with masks: HPO**": Source("dev-one-room", "hpo"),
-    "One room, without masks: HPO": Source("dev-one-room-unmasked", "hpo"),
-    "True CFG: SFT": Source("dev-true-cfg", "sft_captions"),
-    "**True CFG: HPO**": Source("dev-true-cfg", "hpo"),
-}
-CLIP_LENGTHS = {
-    "Trained on 13 frames": Source("dev-short-clips", "hpo"),
-    "Trained on 9 frames": Source("dev-short-clips", "short_clips"),
-}
 _MEANS = {  # heading -> the metric and its format
-    "Face similarity": ("face_sim", ".2f"),
+    "Face similarity": ("face_sim", "z.2f"),
     "Colours": ("trait_colours", ".0%"),
     "Traits": ("traits", ".0%"),
     "Face consistency": ("face_consistency", ".2f"),
@@ -70,14 +60,33 @@ _UNMEASURED = "–"
 def blocks() -> dict[str, str]:
     """Return each table by the name of its generated block."""
     columns = ["Face similarity", "Verified", "Colours", "Traits", *_SHARES_OF_BASE]
+    summary = _table(STAGES, ["Verified", "Colours", "Traits", "Motion", "Prompt score"])
     return {
-        "results-summary": _table(STAGES, ["Verified", "Colours", "Traits", "Motion", "Prompt score"]),
-        "results": _table(STAGES, [*columns, "Face consistency", "Action accuracy"], intervals_for="hpo_after_50"),
+        "results-summary": f"{_ready()}\n\n{summary}",
+        "results": _table(STAGES, [*columns, "Face consistency", "Action accuracy"], intervals_for="published"),
+        "results-people": f"{_ready()}\n\n{_problems()}",
         "results-sft-lengths": _table(SFT_LENGTHS, columns, intervals_for="hpo_after_150"),
         "results-losses": _table(LOSSES, columns),
-        "results-conditions": _table(CONDITIONS, columns),
-        "results-clip-lengths": _table(CLIP_LENGTHS, columns),
     }
+
+
+def _verdicts() -> dict[str, Any]:
+    """Return each person's state and problems in the job."""
+    return dict(json.loads((DATA / "job.json").read_text(encoding="utf-8")))
+
+
+def _ready() -> str:
+    states = [verdict["state"] for verdict in _verdicts().values()]
+    ready = states.count("ready")
+    return f"**{ready} of the {len(states)} people {'is' if ready == 1 else 'are'} ready.**"
+
+
+def _problems() -> str:
+    return "".join(
+        f"- `{name}` ({verdict['state']}): {'; '.join(problem['message'] for problem in verdict['problems'])}.\n"
+        for name, verdict in _verdicts().items()
+        if verdict["problems"]
+    )
 
 
 def _table(rows: Mapping[str, Source], columns: Sequence[str], intervals_for: str = "") -> str:
@@ -113,5 +122,5 @@ def _estimate(clips: Sequence[MetricRow], base: Sequence[MetricRow], column: str
 @cache
 def _clips(file: str) -> dict[str, list[MetricRow]]:
     """Return a file's clips by method."""
-    rows = results.read([str(Path(__file__).parent / "results" / f"{file}.parquet")])
+    rows = results.read([str(DATA / f"{file}.parquet")])
     return {method: clips for (method,), clips in results.grouped(rows, ["method"]).items()}

@@ -34,6 +34,7 @@ PROGRAMS = {  # Longer names come first: `magicid` passes the arguments of these
     "magicid": typer.main.get_command(magicid.cli.app),
     "python -m ray_jobs.customize": typer.main.get_command(ray_jobs.customize.app),
     "python -m ray_jobs.pilot": typer.main.get_command(ray_jobs.pilot.app),
+    "python -m ray_jobs.generate": typer.main.get_command(ray_jobs.generate.app),
     "python -m serve.admin": typer.main.get_command(serve.admin.app),
     "ray": ray,
 }
