@@ -8,9 +8,9 @@ EXIT_CODES = {
     "stopped, a check, verification or deletion proof found a problem, some items could not be processed, or a "
     "confirmation prompt was declined.",
     2: "The arguments or the input are invalid, or the command could not continue. The message names the cause.",
-    3: "`run` or `batch` was interrupted, or `submit` stopped following a job that continues. "
+    3: "`run`, `pilot` or `batch` was interrupted, or `submit` stopped following a job that continues. "
     "Repeat the command to resume. For `provenance`, the file has no provenance record.",
     4: "With `--strict`: `run`, `submit` or `batch` finished, but an identity or row failed or was rejected.",
-    130: "Ctrl-C interrupted a command other than `run`, `submit` or `batch`. "
+    130: "Ctrl-C interrupted a command other than `run`, `pilot`, `submit` or `batch`. "
     "`serve` exits with 0 once Ray Serve has started.",
 }

@@ -31,6 +31,8 @@ def _region(half_width: float, top: float, bottom: float, bend: float = 0.0) -> 
 _CHEEKS, _FOREHEAD = _region(0.7, 0.3, 0.8), _region(0.45, -0.95, -0.55)
 _FACE = np.concatenate([_CHEEKS, _region(0.45, -0.7, -0.4)])  # With the lower forehead, which hair covers less often.
 _NOSE = _region(0.2, 0.15, 0.45)  # Too narrow and shiny to measure, but neither a beard nor a fringe covers it.
+_NOSE_TIP = _region(0.3, 0.45, 0.7)  # Below the bridge of glasses, but a moustache may reach it.
+_TIP_LEAD = 1.5  # The tip replaces the nose if this many times as much of the face resembles it.
 _CROWN = _region(0.6, -1.55, -1.3, bend=0.3)  # Above the usual hairline, but within the outline of a bald head.
 _BESIDE = [_region(0.15, -2.0, -1.5) + np.array([side, 0]) for side in (-2, 2)]  # The background on each side.
 _SAME_SKIN, _SAME_BACKGROUND = 12.0, 4.0  # The colour distances within which a place is taken for these.
@@ -130,7 +132,7 @@ def _read(
         return {}
     # A beard, glasses, a fringe and the background beside a turned head all differ from the nose.
     # The most similar places always count, because the nose may shine.
-    to_nose = _distances(face, _lit_half(nose))
+    to_nose = _distances(face, _bare_nose(nose, visible(_NOSE_TIP), face))
     skin = face[to_nose <= max(_SAME_SKIN, float(np.quantile(to_nose, 1 / 3)))]
     parts = {SKIN: _lit_half(skin)}
     if covered_cheeks:
@@ -147,6 +149,14 @@ def _read(
         if len(crown) >= _MIN_PLACES and not _is_on_hairline(crown, skin):
             parts[HAIR] = _matt_half(crown)
     return parts
+
+
+def _bare_nose(nose: Floats, tip: Floats, face: Floats) -> Floats:
+    """Return the lit colours of the nose, or those of its tip if the bridge of glasses covers the nose."""
+    if not len(tip):
+        return _lit_half(nose)
+    like_nose, like_tip = (np.sum(_distances(face, _lit_half(part)) <= _SAME_SKIN) for part in (nose, tip))
+    return _lit_half(tip if like_tip > _TIP_LEAD * like_nose else nose)
 
 
 def _has_covered_cheeks(photos: Sequence[Pixels], landmarks: Sequence[Floats]) -> bool:
