@@ -82,7 +82,7 @@ def train_and_compare(driver: Driver, tried: Sequence[Variant]) -> tuple[compare
 
 
 def _side(driver: Driver, outcome: Outcome) -> sides.Side:
-    hours = sum(outcome.seconds.values()) / 3600
+    hours = None if outcome.seconds is None else outcome.seconds / 3600
     return sides.of_versions(driver.run, outcome.variant.name, outcome.versions, outcome.failed, hours)
 
 

@@ -13,8 +13,9 @@ from magicid.planning import plan
 from magicid.recipe import Recipe
 from magicid.runs.directory import Run
 
-# A variant has no learning curves. Sampling SFT's evaluation makes that a stage of its own, which a variant skips.
-_VARIANT = {"evaluation.every": 0, "evaluation.sft_identities": 1}
+# A variant evaluates only its final adapter. With these overrides, a plan has no clips of checkpoints, and lists the
+# evaluation of SFT as a separate stage with `max_people`, which `_is_needed` then omits.
+_FINAL_ADAPTER_ONLY = {"evaluation.every": 0, "evaluation.sft_identities": 1}
 
 
 @dataclass
@@ -41,7 +42,9 @@ def estimate(run: Run, recipe: Recipe, rows: Sequence[ManifestRow], variants: Se
             if reuse.existing_version(run, recipe, row):
                 cost.reused += 1
                 continue
-            own = recipe.for_identity(row.overrides).with_overrides({} if cost.variant == DEFAULT else _VARIANT)
+            own = recipe.for_identity(row.overrides)
+            if cost.variant != DEFAULT:
+                own = own.with_overrides(_FINAL_ADAPTER_ONLY)
             folder = reuse.workspace(run, recipe, row).sft_folder
             has_sft = folder in sft_folders or run.has(f"{folder}/{adapters.WEIGHTS_NAME}")
             cost.trained += 1

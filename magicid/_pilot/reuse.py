@@ -56,10 +56,9 @@ def needs_first_training(run: Run, identity_id: str, record: lifecycle.Record | 
 
 
 def check_person(run: Run, identity_id: str) -> None:
-    """Raise IdentityError unless the person's photos are checked, and no variant could become their served version."""
-    releases = {adapters.release_of(manifest) for _, manifest in adapters.list_manifests(run.location, identity_id)}
-    is_pinned = adapters.FINAL in releases or adapters.DEFAULT_ALIAS in adapters.aliases(run.location, identity_id)
-    if not is_pinned or not run.has(identity_uri(identity_id)) or revisions.read(run, identity_id).restarting:
+    """Raise IdentityError unless the person has a finished version, and checked photos that are not being replaced."""
+    is_finished = revisions.has_finished_version(run, identity_id)
+    if not is_finished or not run.has(identity_uri(identity_id)) or revisions.read(run, identity_id).restarting:
         raise IdentityError(
             f"{identity_id} has no finished training in this run", "finish it with `magicid run`, or use another --out"
         )

@@ -24,6 +24,7 @@ from magicid.adapters.versions import (
     AdapterRef,
     default_version,
     folder_of,
+    latest_version,
     list_manifests,
     list_versions,
     listing,
@@ -40,7 +41,7 @@ from magicid.storage import join, public_name, read_bytes, write_json
 
 ALIASES_NAME = "aliases.json"
 
-LATEST = "latest"  # always means the newest version, and cannot be set as an alias
+LATEST = "latest"  # means the newest version outside pilots, and cannot be set as an alias
 DEFAULT_ALIAS = "prod"  # the endpoint serves it for a model name without @, if the identity has this alias
 
 _ALIAS = re.compile(r"[A-Za-z0-9_-]{1,63}")
@@ -80,7 +81,7 @@ def select_version(
         The version, or None if `reference` selects none of `releases`.
     """
     if reference == LATEST:
-        return next(reversed(list(releases)), None)
+        return latest_version(releases)
     if reference in releases:
         return reference
     if table is None:  # The owner's choice is unknown, so any version could be the wrong one.
@@ -126,18 +127,17 @@ def find(run: str, adapter: str) -> AdapterRef:
     identity_id = spelled(run, identity_id)
     manifests = list_manifests(run, identity_id)
     versions = [ref for ref, _ in manifests]
-    if not version:
-        version = default_version({ref.version: release_of(manifest) for ref, manifest in manifests}) or ""
-    elif version == LATEST:
-        version = ""
+    prefix: str | None = version
+    if version in ("", LATEST):
+        prefix = select_version({ref.version: release_of(manifest) for ref, manifest in manifests}, {}, version or None)
     elif not VERSION.fullmatch(version):
         alias = aliases(run, identity_id).get(version)
-        version = alias.version if alias else version
-    matches = [ref for ref in versions if ref.version.startswith(version)]
+        prefix = alias.version if alias else version
+    matches = [ref for ref in versions if prefix and ref.version.startswith(prefix)]
     if not matches:
         available = ", ".join(ref.version for ref in versions) or "none"
         raise AdapterError(f"run {run} has no adapter {adapter}", f"versions of {identity_id}: {available}")
-    if version and len(matches) > 1:
+    if len(matches) > 1:
         ambiguous = ", ".join(ref.version for ref in matches)
         raise AdapterError(f"{adapter} may be {len(matches)} versions: {ambiguous}", "give more digits")
     return matches[-1]

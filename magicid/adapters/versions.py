@@ -143,15 +143,20 @@ def release_of(manifest: Mapping[str, Any]) -> str:
 
 
 def default_version(releases: Mapping[str, str]) -> str | None:
-    """Return the version that an identity's bare name selects if no alias decides, or None if there are no versions.
+    """Return the version that an identity's bare name selects if no alias decides, or None if none qualifies.
 
-    This is the newest final version. Without one, it is the newest version of any kind.
+    This is the newest final version. Without one, it is `latest_version`.
 
     Args:
         releases: The `release` of each version, oldest first.
     """
     final = [version for version, release in releases.items() if release == FINAL]
-    return next(reversed(final or list(releases)), None)
+    return final[-1] if final else latest_version(releases)
+
+
+def latest_version(releases: Mapping[str, str]) -> str | None:
+    """Return the newest version that is not a pilot's variant, if any. `releases` is as in `default_version`."""
+    return next((version for version in reversed(list(releases)) if releases[version] != PILOT), None)
 
 
 def version_order(manifest: Mapping[str, Any], version: str) -> tuple[int, str, str]:

@@ -26,12 +26,12 @@ from ray_jobs.variants.view import VariantRun
 
 @dataclass
 class Outcome:
-    """A variant's measured version, or else the reason why there is none, and its device-seconds, by person."""
+    """A variant's measured version or its failure by person, and its total device-seconds if they are known."""
 
     variant: Variant
     versions: dict[str, str] = field(default_factory=dict)
     failed: dict[str, str] = field(default_factory=dict)
-    seconds: dict[str, float] = field(default_factory=dict)
+    seconds: float | None = None
 
 
 def train_all(driver: Driver, variants: Sequence[Variant]) -> tuple[list[Outcome], Arrivals]:
@@ -57,11 +57,17 @@ def train_all(driver: Driver, variants: Sequence[Variant]) -> tuple[list[Outcome
         arrivals = _train_variant(
             driver, [row for row in rows if row.id in default.versions], outcome, default.versions
         )
-    # A person's own training counts for the variant that reuses it.
-    for name, record in first.ledger.records.items():
-        if reusing := next((each for each in outcomes if each.versions.get(name, "") == record.adapter), None):
-            reusing.seconds[name] += record.device_seconds
+    for name in default.versions:
+        _add_own_training(driver.run, name, first.ledger.records.get(name), outcomes)
     return outcomes, arrivals
+
+
+def _add_own_training(run: Run, name: str, record: ledger.Record | None, outcomes: Sequence[Outcome]) -> None:
+    """Add the cost of each of a person's ordinary versions to the first variant that reuses it."""
+    for adapter, _ in _measurements.trained_versions(run, name):
+        reusing = next((each for each in outcomes if each.versions.get(name) == adapter.version), None)
+        if reusing and reusing.seconds is not None:  # The ledger has only the total of all revisions.
+            reusing.seconds = reusing.seconds + record.device_seconds if record and record.revision == 1 else None
 
 
 def _train_new_people(driver: Driver) -> ChosenArrivals:
@@ -98,8 +104,8 @@ def _train_variant(
         partial(ChosenArrivals, lambda name: name in workspaces),
         partial(VariantJob, variant.name, baseline),
     )
+    outcome.seconds = sum(record.device_seconds for record in arrivals.ledger.records.values())
     for name, record in arrivals.ledger.records.items():
-        outcome.seconds[name] = record.device_seconds
         if record.state == ledger.DONE and record.adapter:
             _move_measurements(view, name, record.adapter)
             outcome.versions[name] = record.adapter

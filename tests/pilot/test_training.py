@@ -9,7 +9,7 @@ import pytest
 from magicid import adapters, storage
 from magicid._pilot import variants
 from magicid.deletion import sweep
-from magicid.errors import LeaseError, MagicIDError
+from magicid.errors import AdapterError, LeaseError, MagicIDError
 from magicid.evaluation import verified
 from magicid.operations import revisions
 from magicid.operations.verdict import Assessor
@@ -130,6 +130,17 @@ def test_earlier_versions_with_the_same_photos_and_settings_are_reused(out):
     work, sides = try_variants(out, SEED)
     assert work.events == []
     assert [side["versions"]["ada"] for side in sides.values()] == [first, served(out)]
+    assert [side["cpu_worker_hours"] for side in sides.values()] == [None, None]
+
+
+def test_only_its_version_names_a_variant(out):
+    first, variant = (side["versions"]["ada"] for side in try_variants(out, SEED)[1].values())
+    assert adapters.resolve(str(out), "ada@latest").version == first
+    adapters.delete(str(out), "ada", first)
+    assert adapters.resolve(str(out), f"ada@{variant}").version == variant
+    for name in ("ada", "ada@latest"):
+        with pytest.raises(AdapterError, match="has no adapter"):
+            adapters.resolve(str(out), name)
 
 
 def test_a_continued_version_is_not_the_default(out):
@@ -196,7 +207,7 @@ def test_one_deletion_covers_all_variants(out, is_running):
 
 def test_a_retraining_that_repeats_a_variant_makes_it_final(out):
     try_variants(out, SEED)
-    run, variant = Run(str(out)), adapters.find(str(out), "ada@latest")
+    run, variant = Run(str(out)), adapters.list_versions(str(out), "ada")[-1]
     revisions.write(run, "ada", revisions.Revision(2))
     final = adapters.AdapterManifest("base", "recipe", 1, 1)
     short_tasks.publish(run, "ada", revisions.published_file("ada", variant.sha256), final, range(0))
