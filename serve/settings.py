@@ -13,6 +13,7 @@ from typing import Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, ValidationInfo, field_validator, model_validator
 
+from magicid._videos.defaults import MAX_STEPS, MODERATION_FRAMES
 from magicid.errors import RecipeError
 from serve.middleware.cross_origin import check_origin
 from serve.middleware.proxy import MAX_BODY_BYTES
@@ -122,7 +123,7 @@ class ServeSettings(BaseModel):
         "seconds are 81 frames with `wan-480p` and `wan22-480p`, and 121 with `wan22-5b`. A replica does not start "
         "if such a video does not fit its GPU.",
     )
-    max_steps: int = Field(100, ge=1, description="Maximum number of denoising steps that a request may ask for.")
+    max_steps: int = Field(MAX_STEPS, ge=1, description="Maximum number of denoising steps that a request may ask for.")
     lease_s: float = Field(
         30, gt=0, description="Seconds without a heartbeat after which a replica's videos return to the queue."
     )
@@ -161,7 +162,10 @@ class ServeSettings(BaseModel):
         "clips must pass. If empty, nothing is checked. docs/safeguards.md describes the file.",
     )
     moderation_frames: int = Field(
-        8, ge=2, le=64, description="Number of evenly spaced frames of each clip that moderation checks."
+        MODERATION_FRAMES,
+        ge=2,
+        le=64,
+        description="Number of evenly spaced frames of each clip that moderation checks.",
     )
     selfie_similarity: float | None = Field(
         None,

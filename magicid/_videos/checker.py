@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import cached_property, lru_cache
 
 from pydantic import ValidationError
 
 from magicid import adapters, ids
+from magicid._threads import in_parallel
 from magicid._videos.class_words import ClassWords, fill_in
+from magicid._videos.defaults import MAX_STEPS
 from magicid._videos.options import MAX_PROMPT, VideoOptions
 from magicid._videos.request import MAX_PEOPLE, InvalidRequest, PinnedAdapter, PinnedVideo
 from magicid._videos.rules import RequestRules
@@ -22,8 +23,6 @@ from magicid.models.fingerprint import is_same_model
 from magicid.recipe import FAST, Recipe
 
 OPTIONS = tuple(VideoOptions.model_fields)
-_MAX_STEPS = 100  # The endpoint has the same default.
-_READERS = 16  # An object store needs tens of milliseconds per file.
 _CACHED_REQUESTS = 4096
 
 
@@ -39,7 +38,7 @@ class RequestChecker:
 
     def __init__(self, run: str, recipe: Recipe, max_frames: int = 0) -> None:
         self._run, self._recipe, self._base_sha256 = run, recipe, base_sha256(recipe)
-        rules = RequestRules(recipe, max_frames, max(_MAX_STEPS, recipe.sampling.steps))
+        rules = RequestRules(recipe, max_frames, max(MAX_STEPS, recipe.sampling.steps))
         self._request = lru_cache(_CACHED_REQUESTS)(rules.request)
         self._class_words = ClassWords(run)
         self._ids = {ids.key(name): name for name in adapters.list_folders(run)}
@@ -48,8 +47,7 @@ class RequestChecker:
     def preload(self, names: Iterable[str]) -> None:
         """Look up names concurrently, so that `check` does not wait for the storage. Raises StorageError."""
         missing = list(set(names) - self._found.keys())
-        with ThreadPoolExecutor(_READERS) as pool:
-            self._found.update(zip(missing, pool.map(self._look_up, missing), strict=True))
+        self._found.update(zip(missing, in_parallel(self._look_up, missing), strict=True))
 
     def check(self, people: Sequence[str | None], prompt: str, options: Mapping[str, object]) -> PinnedVideo:
         """Return the complete request, with the class words in its prompts.

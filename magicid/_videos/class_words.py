@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 
 from magicid import adapters
+from magicid._threads import in_parallel
 from magicid._videos.request import PinnedAdapter
 from magicid.clips.prompts import for_people
 from magicid.errors import AdapterError, StorageError
@@ -14,7 +14,6 @@ from magicid.recipe import Recipe
 from magicid.runs.directory import Run, identity_uri
 
 CLASS_WORD = "person"  # for the base model, and for identities that the run has no record of
-_READERS = 16  # An object store needs tens of milliseconds per file.
 
 _log = logging.getLogger(__name__)
 
@@ -74,6 +73,5 @@ class ClassWords:
 
         keys = list(versions)
         missing = [key for key in keys if key not in self._cache]
-        with ThreadPoolExecutor(_READERS) as pool:  # starts no thread if everything is cached
-            words = self._cache | dict(zip(missing, pool.map(read, missing)))
+        words = self._cache | dict(zip(missing, in_parallel(read, missing)))
         return {key[0]: words[key] for key in keys}

@@ -14,15 +14,12 @@ from magicid.planning.video_time import video_time
 from magicid.recipe import Quality, Recipe
 
 
-def gpu_hours(recipe: Recipe, requests: Iterable[VideoRequest], gpu: str = "H100") -> tuple[float, float]:
-    """Return the GPU-hours if every first candidate is accepted, and if all candidates are generated.
+def gpu_hours(recipe: Recipe, requests: Iterable[VideoRequest]) -> tuple[float, float]:
+    """Return the H100 GPU-hours if every first candidate is accepted, and if all candidates are generated.
 
     The estimate leaves out loading, steering and moderation.
-
-    Raises:
-        MagicIDError: The GPU model is unknown.
     """
-    speed, model_sizes = SHARE * cards.get(gpu).tflops * 1e12, sizes(recipe)
+    speed, model_sizes = SHARE * cards.get("h100").tflops * 1e12, sizes(recipe)
 
     @cache
     def clip_hours(quality: Quality, **changes: float) -> float:

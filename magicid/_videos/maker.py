@@ -22,7 +22,7 @@ from magicid._videos.request import (
     PinnedVideo,
     VideoRejected,
 )
-from magicid._videos.safeguards import Safeguards, new_claim, signed_mp4, with_earlier_parts
+from magicid._videos.safeguards import Safeguards, moderate_clip, new_claim, signed_mp4, with_earlier_parts
 from magicid._videos.sampler import BatchSampler
 from magicid._videos.steering import SteeringTargets, steering_targets
 from magicid.backbones import load_backbone
@@ -32,7 +32,6 @@ from magicid.clips.steering import Steerer
 from magicid.errors import GpuMemoryError, MagicIDError, RewardError, StorageError
 from magicid.out_of_memory import explained
 from magicid.recipe import Recipe
-from magicid.rewards.frames import evenly_spaced
 
 _log = logging.getLogger(__name__)
 
@@ -92,8 +91,7 @@ class VideoMaker:
             raise rejection
         frames, result = candidates.chosen()
         if self._policy:
-            checked = frames[evenly_spaced(len(frames), safeguards.moderation_frames)]
-            _reject_if_blocked("clip", self._policy.check_frames(checked))
+            _reject_if_blocked("clip", moderate_clip(self._policy.check_frames, frames))
         versions = [adapter.version for adapter in video.adapters]
         claim = new_claim(self._recipe.name, self._backbone.base_sha256, versions, request.source)
         claim, has_label = with_earlier_parts(claim, earlier), safeguards.visible_label

@@ -1,20 +1,22 @@
-"""Labels, encodes and signs a finished clip."""
+"""Moderates, labels, encodes and signs a finished clip."""
 
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 
 import numpy as np
 
+from magicid._videos.defaults import MODERATION_FRAMES
 from magicid._videos.request import Source
 from magicid.adapters import provenance
 from magicid.adapters.certificates import ProvenanceError
 from magicid.adapters.provenance import Claim, Signer
 from magicid.clips.delivery import encode_for_delivery
 from magicid.clips.label import with_label
+from magicid.rewards.frames import evenly_spaced
 
 
 def signer_from(certificate: str = "", private_key: str = "") -> Signer:
@@ -38,13 +40,18 @@ class Safeguards:
     Attributes:
         moderation: The location of the policy that prompts and clips must pass. If it is empty, nothing is checked.
         visible_label: Whether to draw "AI" on every frame.
-        moderation_frames: The number of evenly spaced frames of each clip that the policy checks.
     """
 
     signer: Signer = field(default_factory=signer_from)
     moderation: str = ""
     visible_label: bool = False
-    moderation_frames: int = 8
+
+
+def moderate_clip(
+    check: Callable[[np.ndarray], str | None], frames: np.ndarray, count: int = MODERATION_FRAMES
+) -> str | None:
+    """Return the category for which `check` blocks one of `count` evenly spaced frames of (F, H, W, 3), or None."""
+    return check(frames[evenly_spaced(len(frames), count)])
 
 
 def new_claim(

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from magicid._videos.safeguards import moderate_clip
 from magicid.moderation.turns import on_behalf_of
-from magicid.rewards.frames import evenly_spaced
 from serve.moderation.checks import Moderation
 from serve.schema import Job
 
@@ -38,7 +38,7 @@ class ClipModeration:
             ModerationUnavailable: The clip was not checked.
         """
         with on_behalf_of(job.tenant):
-            category = self.moderation.checks.check_frames(frames[evenly_spaced(len(frames), self.frame_count)])
+            category = moderate_clip(self.moderation.checks.check_frames, frames, self.frame_count)
         if category:
             self.moderation.rejections.record(
                 "clip", category, tenant=job.tenant, request_id=job.request_id, subject=job.id, user=job.end_user
