@@ -17,7 +17,7 @@ import ray
 import typer
 
 from magicid import _help, storage
-from magicid._batch import summary, table
+from magicid._batch import settings, summary, table
 from magicid._batch.checking import Batch, check_rows
 from magicid._batch.versions import Pins, readiness
 from magicid._delivery import opening
@@ -75,18 +75,17 @@ def generate(
         rows = _read_rows(Run(run), destination, requests, prompts, warn)
         people = {person for row in rows for person in row.identity_ids}
         pins = Pins(destination, people)
-        # Other overrides, such as those that save memory, must not repeat finished videos.
-        sampling = {key: value for key, value in overrides.items() if key.startswith(("sampling.", "fast."))}
-        checker = RequestChecker(run, recipe, max_frames)
-        batch = check_rows(rows, checker, pins, [sampling, bool(moderation), visible_label])
+        batch = check_rows(rows, RequestChecker(run, recipe, max_frames), pins)
 
         holding = opening.delivering(run, destination, people, recipe.fleet.lease_s, display.say)
         with nullcontext() if dry_run else holding as lease:
+            settings.check(destination, options := settings.fixed_options(overrides, safeguards))
             batch.resume(inventory := destination.inventory(batch.files()))
             results, (hours, cost) = batch.results(), summary.estimate(batch, recipe)
             warn(summary.problems(results))
             _say(display, [*summary.notes(batch, recipe, inventory.unlisted), summary.counts(results), cost])
             if lease:
+                settings.store(destination, options)
                 pins.store()
                 in_parallel(destination.discard, inventory.outdated)
                 results = opening.write_results(run, destination, results)

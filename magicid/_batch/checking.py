@@ -41,10 +41,10 @@ class Batch:
         return {task.key: task.file for task in self.tasks.values()}
 
     def resume(self, inventory: Inventory) -> None:
-        """Finish the rows whose file the destination already holds."""
+        """Finish the rows whose file or rejection the destination already holds."""
         for index, task in self.tasks.items():
             if task.key in inventory.delivered:
-                self.outcomes[index] = Outcome("completed", receipt=inventory.delivered[task.key])
+                self.outcomes[index] = Outcome.of(inventory.delivered[task.key])
             elif task.key in inventory.occupied:
                 self.outcomes[index] = _OCCUPIED
 
@@ -65,11 +65,8 @@ class Batch:
         return results
 
 
-def check_rows(rows: Sequence[Row], checker: RequestChecker, pins: Pins, settings: object) -> Batch:
+def check_rows(rows: Sequence[Row], checker: RequestChecker, pins: Pins) -> Batch:
     """Check all rows, and add their versions to `pins`. A bad row gets its outcome. Nothing is written.
-
-    Args:
-        settings: JSON values that affect all videos. If they change, so do the keys, but not the seeds or file names.
 
     Raises:
         StorageError, BackboneError: The run or the model's description cannot be read.
@@ -77,8 +74,7 @@ def check_rows(rows: Sequence[Row], checker: RequestChecker, pins: Pins, setting
     checker.preload({pins.apply(name) for row in rows for name in row.people if name})
     batch = Batch(rows, {}, {})
     copies: Counter[str] = Counter()
-    # Equal requests are numbered in the order of their further columns, so that each keeps its video when it moves.
-    for index, row in sorted(enumerate(rows), key=lambda entry: json.dumps(entry[1].columns, sort_keys=True)):
+    for index, row in enumerate(rows):
         if row.problem:
             batch.outcomes[index] = Outcome("invalid", row.problem)
             continue
@@ -90,14 +86,17 @@ def check_rows(rows: Sequence[Row], checker: RequestChecker, pins: Pins, setting
             batch.outcomes[index] = Outcome("denied" if isinstance(error, IdentityError) else "invalid", str(error))
             continue
         pins.add(row.people, video)
-        request = _digest(video.to_json(), file, "seed" in row.options)
+        # Without a file name, only the further cells tell one customer's row from an equal request of another.
+        label = file or {name: cell for name, cell in row.columns.items() if cell}
+        request = _digest(video.to_json(), label, "seed" in row.options)
         copies[request] += 1
         people, copy = "+".join(adapter.identity_id for adapter in video.adapters), copies[request]
         if "seed" not in row.options:
-            seed = int(_digest(people, video.request.prompt, file, copy), 16) % _SEEDS
+            seed = int(_digest(people, video.request.prompt, label, copy), 16) % _SEEDS
             video = replace(video, request=replace(video.request, seed=seed))
-        file = file or f"{people[:_NAME_CHARS]}-{_digest(request, copy)[:_NAME_DIGITS]}{SUFFIX}"
-        batch.tasks[index] = Task(index, _digest(request, copy, settings), file, video)
+        key = _digest(request, copy)
+        file = file or f"{people[:_NAME_CHARS]}-{key[:_NAME_DIGITS]}{SUFFIX}"
+        batch.tasks[index] = Task(index, key, file, video)
     _reject_shared_names(batch)
     return batch
 

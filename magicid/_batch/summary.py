@@ -1,4 +1,4 @@
-"""Words a batch's findings and its outcome, for the terminal and for the Python API."""
+"""Formats a batch's findings and its outcome, for the terminal and for the Python API."""
 
 from __future__ import annotations
 

@@ -23,7 +23,7 @@ MAX_VIDEOS = 200_000  # The driver holds all rows in memory.
 
 _NAMES = {
     **{name: name for name in OPTIONS},
-    **dict.fromkeys(["person", "people", "persons", "person_id", "identity", "identity_id"], "person"),
+    **dict.fromkeys(["person", "people", "persons"], "person"),
     **dict.fromkeys(["prompt", "prompts"], "prompt"),
     **dict.fromkeys(["file", "file_name", "filename"], "file"),
 }
@@ -98,11 +98,16 @@ class _RequestColumns(Columns):
         return given if self.known(given) else super().hide(given)
 
     def record(self, cells: Iterable[tuple[str, Any]]) -> dict[str, Any]:
-        options, people, is_struck = [], [], False
+        options, people, is_struck, person_header = [], [], False, ""
         further: dict[str, str | None] = {}
         for given, value in cells:
             self._header_names[given] = name = self.known(given)
             if name == "person":
+                if not given.rstrip()[-1].isdigit():  # Only numbered columns list several people.
+                    if person_header:
+                        problem = f"{self.shown} names people in both {person_header!r} and {given!r}"
+                        raise ManifestError(problem, "rename one, or number them as `person 1` and `person 2`")
+                    person_header = given
                 people += _people(value)
                 is_struck |= STROKE in _text(value)
             elif name:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from magicid import storage_errors
 from magicid._delivery.destination import Destination
 from magicid._delivery.results import Receipt, Status
-from magicid._videos.request import PinnedVideo
+from magicid._videos.request import MODERATION_BLOCKED, NOT_VERIFIED, PinnedVideo, VideoRejected
 from magicid.errors import AdapterError, GpuMemoryError, IdentityError, MagicIDError, StorageError, described
 from magicid.moderation.interface import ModerationUnavailable
 from magicid.runs.attempts import Attempts
@@ -46,6 +46,11 @@ class Outcome(NamedTuple):
     problem: str = ""
     receipt: Receipt | None = None
 
+    @classmethod
+    def of(cls, receipt: Receipt) -> Outcome:
+        """Return the outcome that a stored receipt records."""
+        return cls("failed", receipt.rejection) if receipt.rejection else cls("completed", receipt=receipt)
+
 
 @dataclass(frozen=True)
 class Worker:
@@ -75,12 +80,17 @@ class Worker:
                 raise
             advice = "" if isinstance(error, MagicIDError) else " — repeat the command to try again"
             return Outcome("failed", described(error) + advice)
-        return Outcome("completed", receipt=receipt)
+        return Outcome.of(receipt)
 
     def _generate(self, task: Task, receipt: Receipt) -> Receipt:
         began = time.perf_counter()
-        with self.attempts.trying(task.key):
-            made = self.make(task.video)
+        try:
+            with self.attempts.trying(task.key):
+                made = self.make(task.video)
+        except VideoRejected as error:
+            if error.code not in (MODERATION_BLOCKED, NOT_VERIFIED):  # Only these would recur with the same seeds.
+                raise
+            return self.destination.deliver(replace(receipt, rejection=str(error)), b"")
         result, seconds = made.result, round(time.perf_counter() - began, 2)
         receipt = replace(receipt, seed=result.seed, verified=result.verified, likeness=result.likeness)
         task.video.check_permission(self.run)

@@ -4,6 +4,7 @@
     results.csv, results.parquet               one row for each request
     gallery.html                               the same rows, with the videos
     .magicid/run.json                          the location of the run that delivers here
+    .magicid/options.json                      the options that a resumed job must repeat
     .magicid/receipts/<key>-<people>.json      each video's measurements, for resuming and for deletion
     .magicid/unfinished/of-<people>/           the temporary files of writes to a disk
     .magicid/versions/<id hash>.json           the versions that the job has pinned for a person

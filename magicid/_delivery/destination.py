@@ -26,7 +26,7 @@ class Inventory:
     """What a destination holds of the videos that a job wants.
 
     Attributes:
-        delivered: The receipts of the wanted videos that exist, by key.
+        delivered: The receipts of the wanted videos that exist or were rejected, by key.
         occupied: The keys whose file name belongs to a file that magicid did not write. These rows must not run.
         outdated: The receipts to discard before generating, because their video is missing or an edited row needs
             its name.
@@ -59,17 +59,19 @@ class Destination:
         receipt = replace(receipt, sha256=storage.sha256_bytes(video))
         staging = self.state.path("unfinished", _with_people("of", receipt))
         storage.write_bytes(self._receipt_file(receipt), json.dumps(asdict(receipt)).encode(), staging=staging)
-        storage.write_bytes(self.path(VIDEOS, receipt.file), video, staging=staging)
+        if not receipt.rejection:
+            storage.write_bytes(self.path(VIDEOS, receipt.file), video, staging=staging)
         return receipt
 
     def delivered(self, receipt: Receipt) -> Receipt | None:
-        """Return the stored receipt with the same key and people, or None unless it and its video exist."""
+        """Return the stored receipt with the same key and people, or None if it or its video is missing."""
         stored = self._read_receipt(self._receipt_file(receipt))
-        return stored if stored and storage.exists(self.path(VIDEOS, stored.file)) else None
+        return stored if stored and (stored.rejection or storage.exists(self.path(VIDEOS, stored.file))) else None
 
     def discard(self, receipt: Receipt) -> None:
         """Remove a video, and then its receipt."""
-        storage.remove(self.path(VIDEOS, receipt.file))
+        if not receipt.rejection:
+            storage.remove(self.path(VIDEOS, receipt.file))
         storage.remove(self._receipt_file(receipt))
 
     def inventory(self, files: Mapping[str, str]) -> Inventory:
@@ -78,12 +80,12 @@ class Destination:
         wanted = {*map(file_key, files.values())}
         delivered, outdated = {}, []
         for receipt in receipts:
-            exists = file_key(receipt.file) in stored
-            if exists and files.get(receipt.key) == receipt.file:
+            exists = not receipt.rejection and file_key(receipt.file) in stored
+            if (exists or receipt.rejection) and files.get(receipt.key) == receipt.file:
                 delivered[receipt.key] = receipt
             elif not exists or receipt.key in files or file_key(receipt.file) in wanted:
                 outdated.append(receipt)
-        foreign = stored - {file_key(receipt.file) for receipt in receipts}
+        foreign = stored - {file_key(receipt.file) for receipt in receipts if not receipt.rejection}
         occupied = {key for key, file in files.items() if file_key(file) in foreign}
         return Inventory(delivered, occupied, outdated, len(receipts) - len(delivered) - len(outdated))
 
@@ -106,7 +108,7 @@ class Destination:
         receipts = self.receipts(identity_id)
         in_parallel(self.discard, receipts)
         in_parallel(storage.remove, [*self._entries("unfinished", identity_id), self._versions_file(identity_id)])
-        return receipts
+        return [receipt for receipt in receipts if not receipt.rejection]
 
     def write_results(self, rows: Sequence[Row]) -> None:
         """Write both tables and the gallery. The caller holds the lock of `state`."""

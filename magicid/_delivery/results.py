@@ -34,7 +34,7 @@ _COLUMNS = {
 
 @dataclass(frozen=True, slots=True)
 class Receipt:
-    """The record of one delivered video.
+    """The record of one delivered or rejected video.
 
     Attributes:
         key: A hexadecimal hash of everything in the request that decides the video.
@@ -45,6 +45,7 @@ class Receipt:
         likeness: The face similarity; None if it was not measured.
         seconds: The time that the video took on its worker.
         sha256: The file's hash, which `Destination.deliver` sets.
+        rejection: Why moderation or verification rejected the video. Such a receipt has no file.
     """
 
     key: str
@@ -55,6 +56,7 @@ class Receipt:
     likeness: float | None = None
     seconds: float | None = None
     sha256: str = ""
+    rejection: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from typing import Literal, Protocol, TypeVar
 
 from magicid import storage
@@ -194,8 +194,9 @@ class PinnedVideo:
             refusals.check(adapter.location(run))
 
     def to_json(self) -> str:
-        """Return a stable text that identifies a video without a `source`. The derived `cost` is left out."""
-        request = {name: value for name, value in vars(self.request).items() if name != "cost"}
+        """Return a stable text that identifies a video without a `source`. It omits `cost` and all defaults."""
+        values = ((each, getattr(self.request, each.name)) for each in fields(self.request) if each.compare)
+        request = {each.name: value for each, value in values if value != each.default}  # New fields change no text.
         return json.dumps({"request": request, "adapters": [vars(each) for each in self.adapters]}, sort_keys=True)
 
 

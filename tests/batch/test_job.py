@@ -9,6 +9,7 @@ from typer.testing import CliRunner
 
 from magicid import adapters, api
 from magicid._delivery.destination import Destination
+from magicid._videos.request import NOT_VERIFIED, VideoRejected
 from magicid.errors import GpuMemoryError, MagicIDError
 from magicid.moderation.interface import ModerationUnavailable
 from magicid.operations.verdict import Assessor
@@ -78,6 +79,21 @@ def test_equal_rows_get_different_videos_and_keep_them_when_reordered(campaign):
     assert len(campaign.loaded) == 1
 
 
+def test_a_removed_row_does_not_pass_its_video_to_an_equal_request(campaign):
+    _, second = campaign.generate("ada,nods,,,first", "ada,nods,,,second")
+    assert campaign.generate("ada,nods,,,second")[0].location == second.location
+
+
+def test_a_rejected_video_is_repeated_only_after_an_edit(campaign):
+    campaign.while_making = raising(VideoRejected("no clip passed", "change the seed", NOT_VERIFIED), "nods")
+    (rejected,) = campaign.generate("ada,nods,a")
+    assert (rejected.status, campaign.files()) == ("failed", [])
+    campaign.while_making = lambda request: None
+    assert campaign.generate("ada,nods,a") == [rejected]
+    campaign.generate("ada,nods,a,2")
+    assert campaign.files() == ["a.mp4"]
+
+
 def test_only_edited_rows_and_lost_files_are_repeated(campaign):
     campaign.generate("ada,nods,a", "ada,talks,b,,old", "ada,jumps,c")
     (campaign.out / "videos/c.mp4").unlink()
@@ -87,12 +103,12 @@ def test_only_edited_rows_and_lost_files_are_repeated(campaign):
     assert "walks" in (campaign.out / "videos/a.mp4").read_text()
 
 
-def test_a_label_replaces_the_videos_but_a_memory_setting_does_not(campaign):
+def test_a_resumed_job_may_change_a_memory_setting_but_not_the_label(campaign):
     campaign.generate("ada,nods")
     campaign.generate("ada,nods", overrides={"backbone.tile_vae": True})
     assert not campaign.made
-    campaign.generate("ada,nods", visible_label=True)
-    assert campaign.made
+    with pytest.raises(MagicIDError, match="default options, but this job has --visible-label"):
+        campaign.generate("ada,nods", visible_label=True)
     assert len(campaign.files()) == 1
 
 

@@ -61,6 +61,13 @@ def test_an_unquoted_comma_spoils_only_its_row(read):
     assert not second.problem
 
 
+def test_only_numbered_columns_add_people(read):
+    (row,) = read("person,person_id,prompt\nada,17,nods\n")
+    assert (row.people, row.columns) == (["ada"], {"person_id": "17"})
+    with pytest.raises(ManifestError, match="both 'person' and 'people'"):
+        read("person,people,prompt\nada,bruno,nods\n")
+
+
 def test_a_formula_error_does_not_select_the_default(read):
     (row,) = read("person,prompt,require_verified\nada,nods,#REF!\n")
     assert "#REF! in the column require_verified" in row.problem
