@@ -89,7 +89,7 @@ class _RequestColumns(Columns):
     names, row_noun = (), "video"
     needed: tuple[str, ...] = ("prompt", "person")
     help = "a table of requests needs the columns `person` and `prompt`; give prompts for everyone as --prompts"
-    _reads_everything = True
+    _reads_unknown_columns = _keeps_overlong_rows = True
 
     def known(self, given: str) -> str | None:
         return _known(given)

@@ -53,8 +53,8 @@ class Columns:
     needed: tuple[str, ...] = NEEDED
     help = HELP
     row_noun = "person"  # what a row describes, for messages
-    # Whether unknown Parquet columns are read too, and a row with too many cells is marked UNSEEN instead of raising.
-    _reads_everything = False
+    _reads_unknown_columns = False  # whether `record` also receives a Parquet file's unknown columns
+    _keeps_overlong_rows = False  # whether a row with too many cells is marked UNSEEN, instead of rejecting the file
 
     def __init__(self, shown: str) -> None:
         self.shown = shown

@@ -177,7 +177,7 @@ def _records(rows: Iterable[Row], columns: Columns, overflow_action: str) -> Ite
     for number, (line, cells, unseen) in enumerate(itertools.chain(top_rows[starts[0] + 1 :], stripped), start=1):
         columns._line = line
         if _has_any(cells[len(header) :]):
-            if not columns._reads_everything:
+            if not columns._keeps_overlong_rows:
                 raise ManifestError(f"{columns.shown} line {line} has more cells than the header", overflow_action)
             unseen = f"has more cells than the header — {overflow_action}"
         if _has_any(cells) and cells[: len(header)] != header:
@@ -236,7 +236,7 @@ def _read_parquet(data: bytes, columns: Columns) -> Iterator[Record]:
         check_rows(file.metadata.num_rows, columns.shown)
         columns.record((name, None) for name in file.schema_arrow.names)
         # Other columns may hold values that Python cannot represent.
-        used = [name for name in file.schema_arrow.names if columns.known(name) or columns._reads_everything]
+        used = [name for name in file.schema_arrow.names if columns.known(name) or columns._reads_unknown_columns]
         batches = file.iter_batches(_PARQUET_BATCH_ROWS, columns=used)
         records = (record for batch in batches for record in batch.to_pylist(maps_as_pydicts="strict"))
         for number, record in enumerate(records, start=1):
