@@ -13,7 +13,7 @@ from magicid.errors import AdapterError, IdentityError, StorageError
 from magicid.evaluation import resumable
 from magicid.people import consent, permission
 from magicid.people.manifests import ManifestRow
-from magicid.recipe import Identities
+from magicid.recipe import Evaluation, Identities
 from magicid.report import reading
 from magicid.runs.tombstones import id_hash
 from magicid.study import build as study
@@ -91,7 +91,7 @@ def test_clips_of_people_who_have_not_consented_are_not_measured(
     monkeypatch.setattr(
         "magicid.evaluation.folder.read_people", lambda found, *_: measured_ids.extend(r.id for r in found)
     )
-    settings = SimpleNamespace(identities=LIMITS)
+    settings = SimpleNamespace(identities=LIMITS, evaluation=Evaluation())
     waiting, _ = resumable.prepare(settings, None, f"{tmp_path}/clips", f"{tmp_path}/people.csv", f"{tmp_path}/rows")
     assert (measured_ids, [clip.identity_id for clip in waiting]) == (["bo"], ["BO"])
     stderr = capsys.readouterr().err

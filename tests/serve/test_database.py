@@ -178,7 +178,7 @@ def test_the_upgrade_keeps_steered_videos_that_are_already_open_from_old_replica
     opened = _database_at_revision(database_url, "0008")
     later_columns = ["fast_fence", "safeguards_fence", "end_user", "blocked_category"]
     later_columns += ["client_metadata", "metadata_fence", "moderation_since", "replica_version", "version_fence"]
-    later_columns += ["lineage", "body_sha256"]
+    later_columns += ["lineage", "body_sha256", "priority"]
     with opened.session() as connection:  # Today's code needs these columns to create the rows.
         for column in later_columns:
             definition = sa.schema.CreateColumn(jobs.c[column]).compile(connection)
