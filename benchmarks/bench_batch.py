@@ -86,7 +86,7 @@ def in_loop(run: Path, folder: Path, requests: Requests, counted: range) -> Seco
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("run", help="a finished local run")
+    parser.add_argument("run", nargs="?", default="runs/demo", help="a finished local run")
     parser.add_argument("--videos", type=int, default=24, help="the videos that count; a multiple of --max-batch")
     parser.add_argument("--max-batch", type=int, default=1, help="the replica's; its default is 1 on a GPU, else 4")
     options = parser.parse_args()

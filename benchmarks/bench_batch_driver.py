@@ -56,7 +56,7 @@ def peak_mib() -> int:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("run", help="a finished local run")
+    parser.add_argument("run", nargs="?", default="runs/demo", help="a finished local run")
     parser.add_argument("--rows", type=int, default=10_000, help="the rows of the smaller batch")
     parser.add_argument("--dry-run", action="store_true", help="only read and check the rows, without Ray")
     options = parser.parse_args()
