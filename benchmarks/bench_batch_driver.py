@@ -19,10 +19,9 @@ from contextlib import redirect_stdout
 from pathlib import Path
 from types import SimpleNamespace
 
-from ray_jobs.generate import generate
-
 from magicid import adapters
 from magicid._videos.request import GenerationResult, Likeness, PinnedVideo
+from ray_jobs.generate import generate
 
 
 class StandInMaker:
