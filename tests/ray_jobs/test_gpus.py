@@ -81,6 +81,7 @@ def test_a_local_job_reads_its_machine_and_never_waits_for_another(start, fake_g
     assert [gpu.free_gib for gpu in gpus._node_gpus()] == [23.5], "on a cluster, Ray's own processes hold that memory"
 
 
+# The argument names an imported fixture, which ruff takes for a redefinition.
 def test_a_batch_of_videos_takes_whole_gpus_and_needs_none_for_training(fake_gpus, monkeypatch):  # noqa: F811
     monkeypatch.setattr(gpus, "is_own_instance", lambda: True)
     monkeypatch.setattr(gpus.ray, "cluster_resources", lambda: {"CPU": 2, "GPU": 1})
