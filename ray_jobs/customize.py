@@ -284,7 +284,7 @@ def exiting_on_error() -> Iterator[None]:
     except KeyboardInterrupt:
         console.print(Text("stopped; run the same command again to resume", style="yellow"))
         code = _INTERRUPTED
-    except Exception:
+    except Exception:  # Python's own exit code would mean that the job finished without an adapter.
         traceback.print_exc()
     else:
         return
