@@ -14,6 +14,7 @@ import time
 from dataclasses import replace
 from itertools import cycle
 from pathlib import Path
+from typing import Annotated
 
 import typer
 from playwright.sync_api import Browser
@@ -73,7 +74,7 @@ def measure(chromium: Browser, run: Run) -> float:
     return load_s
 
 
-def main(finished_run: Path, people: int = 1000) -> None:
+def main(finished_run: Annotated[Path, typer.Argument()] = Path("runs/demo"), people: int = 1000) -> None:
     """Measure a copy of the run before and after it has grown."""
     with tempfile.TemporaryDirectory() as folder, launch_browser() as chromium:
         run = Run(str(shutil.copytree(finished_run, Path(folder, "run"))))
