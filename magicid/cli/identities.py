@@ -238,7 +238,9 @@ def delete_identity(
                 f"{destination} may still hold videos of {identity}, because it is unreachable or a job writes there"
             )
             record = storage.public_name(file_of(location, identity, destination))
-            typer.echo(f"{problem}: repeat this command, or delete them yourself and remove {record}", err=True)
+            # Deleting only the videos would leave the person in the batch's results, gallery and receipts.
+            by_hand = f"delete the whole batch yourself and remove {record}"
+            typer.echo(f"{problem}: repeat this command once it is reachable and idle, or {by_hand}", err=True)
         file_counts = ", ".join(f"{count} {method}" for method, count in sorted(remaining.scanned.items()))
         nothing = "" if removed else f"found no data of {identity} to delete; "
         verdict = f"{len(mentions)} still name {identity}" if mentions else f"none names {identity}"

@@ -153,6 +153,17 @@ def test_the_proof_names_an_unreachable_destination_until_a_repetition_clears_it
     assert_only_bruno_remains(run, out)
 
 
+def test_following_the_advice_for_a_deleted_destination_completes_the_deletion(run, out):
+    command = ["identities", "delete", "zoe", "--run", run, "--yes"]
+    deliver(run, out)
+    shutil.rmtree(out.location)
+    result = CliRunner().invoke(app, command)
+    assert result.exit_code == 1
+    record = result.stderr.split("delete the whole batch yourself and remove ")[1].splitlines()[0]
+    Path(record).unlink()
+    assert CliRunner().invoke(app, command).exit_code == 0
+
+
 def test_an_edited_receipt_removes_no_file_outside_the_destination(run, out):
     deliver(run, out)
     file = next(Path(out.state.path("receipts")).glob("a1-*"))
