@@ -16,6 +16,11 @@ VERIFIED = $$($(BIN)/python -c 'from magicid.world import SAME_PERSON; print(SAM
 SHARED := -n 2 --dist loadgroup --no-loadscope-reorder  # two workers, see tests/scheduling.py
 QUICK := not slow and not distributed and not studies and not soak
 ALSO :=
+RUN_PYTEST := OMP_NUM_THREADS=1 $(BIN)/python -m pytest $(SHARED)
+# A release relies on the long targets, so they follow CI's rules (see tests/strict_skips.py and tests/timing.py).
+RUN_LONG_TESTS := STRICT_SKIPS=1 $(RUN_PYTEST) --retry-timing
+# $(call marked,MARKER) selects a marker's tests and names their files, because collecting all files is slow.
+marked = -m $(1) $$(grep -rl --include='test_*.py' 'pytest.mark.$(1)' tests | sort)
 export OMP_WAIT_POLICY := PASSIVE
 export TOKENIZERS_PARALLELISM := false
 export RAY_USAGE_STATS_ENABLED := 0
@@ -55,7 +60,7 @@ serve: $(READY)  ## Serve the demo's adapters at http://127.0.0.1:8000.
 	@$(BIN)/python -m serve.local adapters=$(RUN)
 
 test: $(READY)  ## Run the quick tests. PYTEST="-k name" selects some, and ALSO="slow distributed" adds those.
-	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest -m "$(QUICK) $(ALSO:%=or %)" $(SHARED) $(PYTEST)
+	@$(RUN_PYTEST) -m "$(QUICK) $(ALSO:%=or %)" $(PYTEST)
 
 .PHONY: simulated-gpu
 simulated-gpu: $(READY)  # Compile the simulated GPU's library before the tests, which otherwise do it themselves.
@@ -65,20 +70,20 @@ test-simulated-gpu: $(READY)  ## Test GPU behaviour on a simulated device. Needs
 	@OMP_NUM_THREADS=1 $(BIN)/python -m tests.simulated_gpu -k "not test_memory_estimates" $(SHARED) $(PYTEST)
 
 test-gpu-memory: $(READY)  ## Compare the memory estimates with full-size models on the simulated device.
-	@OMP_NUM_THREADS=1 $(BIN)/python -m tests.memory_counts $(PYTEST)
+	@$(RUN_LONG_TESTS) tests/simulated_gpu/test_memory_estimates.py $(PYTEST)
 
 test-jobs: $(READY)  ## Run the slow tests: a whole job, an enrolment and the web page.
-	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest -m slow $(SHARED) $(PYTEST)
+	@$(RUN_PYTEST) -m slow $(PYTEST)
 
 test-slow: test-jobs test-distributed
 
 test-distributed: $(READY)  ## Test training, serving and recovery on several Ray nodes or ranks.
-	@OMP_NUM_THREADS=1 $(BIN)/python -m tests.distributed $(PYTEST)
+	@$(RUN_LONG_TESTS) $(call marked,distributed) $(PYTEST)
 
 test-studies: $(READY)  ## Measure the shipped networks and repeat the small studies.
-	@OMP_NUM_THREADS=1 $(BIN)/python -m tests.studies $(PYTEST)
+	@$(RUN_LONG_TESTS) $(call marked,studies) $(PYTEST)
 
-test-all: lint test-studies test test-simulated-gpu test-gpu-memory test-jobs test-distributed  ## Run all of the above, before a release.
+test-all: lint site test test-simulated-gpu test-jobs test-distributed test-studies test-gpu-memory  ## Run CI's checks and the long tests, before a release.
 
 test-gpu: $(READY)  ## Test this machine's GPU, and measure its speed on RECIPE=wan-480p.
 	@$(BIN)/python -m tests.gpu; tests=$$?; $(BIN)/magicid rehearse --recipe $(RECIPE) && exit $$tests

@@ -1,6 +1,6 @@
 """A pytest plugin that turns an unexpected skip into a failure.
 
-CI and the runs that record a fingerprint load it, because their result must mean that the tests ran.
+CI and the Makefile's long targets load it, because their result must mean that the tests ran.
 """
 
 from __future__ import annotations

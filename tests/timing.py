@@ -1,7 +1,7 @@
 """A pytest plugin whose option `--retry-timing` repeats the failed tests once, if all are marked `process_timing`.
 
-A test that waits for processes, threads, servers or browsers can fail on an overloaded machine, so CI and the targets
-with a fingerprint give it a second attempt. Any other test fails for a reason, and a retry could only hide that reason.
+A test that waits for processes, threads, servers or browsers can fail on an overloaded machine, so CI and the long
+targets give it a second attempt. Any other test fails for a reason, and a retry could only hide that reason.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-# The tests of .ci/run as parallel jobs. This workflow passes actionlint, but has not run on GitHub yet.
+# The targets of `make test-all` as parallel jobs. This workflow passes actionlint, but has not run on GitHub yet.
 name: Tests
 
 on:
