@@ -1,25 +1,24 @@
-"""Shows progress as bars in a terminal, and as plain lines elsewhere (`ray job logs`, CI)."""
+"""Shows the progress of a job, a pilot or a batch: as bars in a terminal, and as plain lines elsewhere."""
 
 from __future__ import annotations
 
+import math
 import threading
-import time
-from collections.abc import Mapping
-from types import TracebackType
+from collections.abc import Hashable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import TypeVar
 
-from rich.console import Console
-from rich.progress import (
-    BarColumn,
-    MofNCompleteColumn,
-    Progress,
-    TaskID,
-    TextColumn,
-    TimeElapsedColumn,
-    TimeRemainingColumn,
-)
+from rich.console import Console, RenderableType
+from rich.live import Live
 from rich.text import Text
 
 from magicid.operations.status import duration
+from magicid.terminal import escape_controls
+from ray_jobs.monitoring import bars
+from ray_jobs.monitoring.time_left import TimeLeft
+from ray_jobs.monitoring.worker_activity import Activity, EventChannel
+
+K = TypeVar("K", bound=Hashable)
 
 LINE_EVERY_S = 10.0
 # The other training metrics need the report's explanations, so only the report and the training loggers show them.
@@ -32,53 +31,210 @@ def describe_metrics(metrics: Mapping[str, float]) -> str:
 
 
 class Display:
-    """Prints log lines and named progress bars, each with an estimate of the remaining time."""
+    """Prints log lines, and below them a row for each running stage. Several threads may use it at once.
+
+    Attributes:
+        variant: the pilot's current variant, with which the names of new rows begin; empty outside a variant.
+        rows: the rows that have not ended.
+    """
 
     def __init__(self, console: Console | None = None) -> None:
         self.console = console or Console()
-        self._live = self.console.is_terminal
-        self._progress = Progress(
-            TextColumn("{task.description:<34}", markup=False),
-            BarColumn(bar_width=30),
-            MofNCompleteColumn(),
-            TimeElapsedColumn(),
-            TextColumn("left"),
-            TimeRemainingColumn(),
-            TextColumn("{task.fields[note]}", style="dim", markup=False),
-            console=self.console,
-            disable=not self._live,
-        )
-        self._bars: dict[str, TaskID] = {}
-        self._last_printed: dict[str, float] = {}
-        self._lock = threading.Lock()  # several waves report at the same time
+        self.channel = EventChannel()
+        self.variant = ""
+        self.rows: list[Row] = []
+        self._named: dict[str, Row] = {}
+        self._live = Live(console=self.console, get_renderable=self._render, refresh_per_second=2, transient=True)
 
     def __enter__(self) -> Display:
-        self._progress.start()
+        if self.console.is_interactive:
+            self._live.start()
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self._progress.stop()
+    def __exit__(self, *_: object) -> None:
+        self.end_rows()
+        self._live.stop()
+        self.channel.close()
 
     def say(self, text: str, style: str = "") -> None:
-        """Print a line above the bars. Rich markup is not interpreted, because the text may come from users."""
-        self.console.print(Text(text, style=style), soft_wrap=True)
+        """Print lines above the bars. Markup and control characters stay text, because users may have written them."""
+        self.console.print(Text("\n".join(map(escape_controls, text.split("\n"))), style=style), soft_wrap=True)
 
-    def show(self, name: str, done: int, total: int, note: str = "") -> None:
-        """Set the bar `name` to `done` of `total`, and create it on first use."""
+    @contextmanager
+    def for_variant(self, name: str) -> Iterator[None]:
+        """Name a pilot's variant in the block's rows and messages. No count carries over into or out of the block."""
+        self.end_rows()
+        self.variant = name
+        try:
+            yield
+        finally:
+            self.end_rows()
+            self.variant = ""
+
+    def begin(self, name: str, total: int, done: int = 0, *, is_visible: bool = True) -> Row:
+        """Start a new count. `done` items were finished earlier. Call `Row.end` when the stage is over."""
+        name = f"{self.variant}: {name}" if self.variant else name
+        row = Row(self, escape_controls(name), total, done, is_visible)
+        self.rows.append(row)
+        return row
+
+    @contextmanager
+    def stage(self, name: str, total: int, *, gpus: float, done: int = 0, is_visible: bool = True) -> Iterator[Row]:
+        """Yield the row of a stage whose actor pools this thread runs within the block.
+
+        Args:
+            gpus: the GPUs that one actor needs.
+            done: the number of items that were finished earlier. If that is all of them, nothing is shown.
+        """
+        row = self.begin(name, total, done, is_visible=is_visible and done < total)
+        try:
+            with Activity(self.channel, gpus, row.wait, row.time_item).watching():
+                row.log()
+                yield row
+        finally:
+            row.end()
+
+    def show(self, name: str, done: int, total: int, note: str = "", *, failed: int = 0) -> None:
+        """Set the row `name`, which ends at its total. If further work follows, a new count starts under that name."""
+        is_complete = done + failed >= total
+        row = self._named.get(name)
+        if row is None or (row.has_ended and not is_complete):
+            row = self._named[name] = self.begin(name, total, done)
+            row.failed = failed
+        row.total = total
+        row.update(done, note, failed=failed)
+        if is_complete:
+            row.end()
+
+    def end_rows(self) -> None:
+        """End all rows, so that later output follows them."""
+        for row in self.rows.copy():
+            row.end()
+        self._named.clear()
+
+    def remove(self, row: Row) -> None:
+        """Move an ended row from the bars into the terminal's history, so that the bars never outgrow the screen."""
+        self.rows.remove(row)
+        if self.console.is_interactive and row.is_visible:
+            self._live.refresh()
+            self.console.print(bars.render([row.bar()], self.console.width))
+
+    def _render(self) -> RenderableType:
+        return bars.render([row.bar() for row in self.rows.copy() if row.is_visible], self.console.width)
+
+
+class Row:
+    """The progress of one stage. `Display` creates it.
+
+    Attributes:
+        done, failed: the numbers of items that have succeeded and failed.
+        waiting: what the stage is waiting for; empty while it works.
+        is_visible: False if the row prints only its first failure.
+    """
+
+    def __init__(self, display: Display, name: str, total: int, done: int, is_visible: bool) -> None:
+        self.name = name
+        self.total = total
+        self.done = done
+        self.failed = 0
+        self.waiting = ""
+        self.is_visible = is_visible
+        self.has_ended = False
+        self._display = display
+        self._clock = display.console.get_time
+        self._began = self._clock()
+        self._done_earlier = done
+        self._note = ""
+        self._succeeded: set[Hashable] = set()
+        self._failures: set[Hashable] = set()
+        self._by_worker = TimeLeft()
+        self._by_count = TimeLeft()  # for stages whose workers do not report single items
+        self._logged: tuple[object, ...] = ()
+        self._logged_at = -math.inf
+        # Rich holds its own lock while it reads the row, so nothing may be printed under this one.
+        self._lock = threading.Lock()
+
+    def update(self, done: int, note: str = "", *, failed: int = 0) -> None:
+        """Set the counts, and a note such as the loss."""
         with self._lock:
-            if name not in self._bars:
-                self._bars[name] = self._progress.add_task(name, total=total, note=note)
-            self._progress.update(self._bars[name], completed=done, total=total, note=note)
-            if not self._live:
-                self._print_progress_line(name, done, total, note)
+            added = done + failed - self.done - self.failed
+            if added > 0:
+                self._by_count.add(self._clock(), added)
+            elif added < 0:  # The work restarts, and its jump to a checkpoint will say nothing about its speed.
+                self._by_count = TimeLeft()
+            self.done = done
+            self.failed = failed
+            self._note = note
+        self.log()
 
-    def _print_progress_line(self, name: str, done: int, total: int, note: str) -> None:
-        now, last = time.monotonic(), self._last_printed.get(name)
-        if last is not None and (last == float("inf") or (done < total and now - last < LINE_EVERY_S)):
-            return
-        self._last_printed[name] = float("inf") if done >= total else now
-        left = self._progress.tasks[list(self._bars).index(name)].time_remaining
-        tail = f", about {duration(left)} left" if left and done < total else ""
-        self.say(f"{name}: {done} of {total}{tail}{'  ' + note if note else ''}")
+    def count(self, problems: Mapping[K, str]) -> None:
+        """Count finished items, each with its problem or with "". An item's later outcome replaces its earlier one."""
+        for item, problem in problems.items():
+            if problem and not self._failures:
+                self._display.say(f"{self.name}: first failure: {escape_controls(problem)}", "yellow")
+            (self._failures if problem else self._succeeded).add(item)
+            (self._succeeded if problem else self._failures).discard(item)
+        self.waiting = ""
+        self.update(self._done_earlier + len(self._succeeded), failed=len(self._failures))
+
+    def wait(self, reason: str) -> None:
+        """Set what the stage is waiting for, or "" if it works."""
+        self.waiting = reason
+        self.log()
+
+    def time_item(self, worker: str, age_s: float) -> None:
+        """Record for the time left that a worker finished an item `age_s` seconds ago."""
+        with self._lock:
+            self._by_worker.add(self._clock() - age_s, worker=worker)
+
+    def end(self) -> None:
+        """Print the row for the last time. Further calls do nothing."""
+        with self._lock:
+            if self.has_ended:
+                return
+            self.has_ended = True
+        self._display.remove(self)
+        self._print_line()
+
+    def seconds_left(self) -> float | None:
+        """Estimate the remaining seconds. Return None before a worker has finished two items, and after a stall."""
+        with self._lock:
+            # Workers are ahead of the count, which includes only whole blocks.
+            finished = max(self.done + self.failed, self._done_earlier + self._by_worker.items)
+            estimate = self._by_worker if self._by_worker.items else self._by_count
+            return estimate.seconds(self.total - finished, self._clock())
+
+    def bar(self) -> bars.Bar:
+        """Return the row's current contents."""
+        return bars.Bar(self.name, self.done, self.failed, self.total, self._status(), self._note)
+
+    def log(self) -> None:
+        """Print a plain line if the row has changed, at most once in `LINE_EVERY_S`. `end` prints the last line."""
+        state = (self.done, self.failed, self.total, self.waiting, self._note, self._by_worker.items)
+        with self._lock:
+            if self.has_ended or (self._is_complete() and not self.waiting):
+                return
+            if state == self._logged or self._clock() - self._logged_at < LINE_EVERY_S:
+                return
+            self._logged = state
+            self._logged_at = self._clock()
+        self._print_line()
+
+    def _is_complete(self) -> bool:
+        return self.done + self.failed >= self.total
+
+    def _status(self) -> str:
+        if self.has_ended:
+            return f"took {duration(self._clock() - self._began)}" if self._is_complete() else "stopped"
+        if self.waiting:
+            return self.waiting
+        if self._is_complete():
+            return "finishing"
+        left = self.seconds_left()
+        return f"about {duration(max(1, left))} left" if left else "running"
+
+    def _print_line(self) -> None:
+        if self.is_visible and not self._display.console.is_interactive:
+            failed = f", {self.failed} failed" if self.failed else ""
+            line = f"{self.name}: {self.done} of {self.total}{failed}, {self._status()}  {self._note}"
+            self._display.say(line.rstrip())
