@@ -24,6 +24,7 @@ from magicid.recipe import Pool, Recipe
 from magicid.runs.attempts import Attempts
 from magicid.runs.lease import Lease
 from ray_jobs.clips.passes import CLIPS_PER_CPU_PROCESS
+from ray_jobs.monitoring import worker_activity
 from ray_jobs.monitoring.progress import Display
 from ray_jobs.runtime import job_models, process_limits, ray_data
 from ray_jobs.runtime.cluster import connect, own_device, with_shared_gpus
@@ -86,14 +87,10 @@ class VideoPool:
     def _until_done(self, batch: Batch, recipe: Recipe, check: NodeCheck, display: Display, lease: Lease) -> None:
         fallback = MemoryFallback(self.destination.state, display.say, self.explicit)
         attempts = Attempts(self.destination.state, uuid.uuid4().hex, recipe.repository.attempts)
-        earlier = len(batch.outcomes)
 
         def missing() -> list[Task]:
             lease.check()
             return batch.missing()
-
-        def show_progress() -> None:
-            display.show("videos", len(batch.outcomes) - earlier, len(batch.rows) - earlier)
 
         def work(tasks: Sequence[Task]) -> None:
             current = fallback.apply(recipe)
@@ -101,12 +98,15 @@ class VideoPool:
             for outcomes in _process(_blocks(tasks), arguments, current.resources.generator, check):
                 batch.outcomes.update(outcomes)
                 lease.check()
-                show_progress()
+                row.count({index: outcome.problem for index, outcome in outcomes})
 
-        show_progress()
-        ray_data.until_done(
-            missing, work, "no video can be generated", lambda stage: fallback.recover(fallback.apply(recipe), stage)
-        )
+        with display.stage("videos", len(batch.missing()), gpus=recipe.resources.generator.gpus) as row:
+            ray_data.until_done(
+                missing,
+                work,
+                "no video can be generated",
+                lambda stage: fallback.recover(fallback.apply(recipe), stage),
+            )
 
 
 class GenerateVideos:
@@ -123,6 +123,7 @@ class GenerateVideos:
         for task in ray_data.unpacked(block):
             with process_limits.time_limit(self._clip_limit_s * task.video.request.candidates):
                 outcomes.append((task.index, self._worker.deliver(task)))
+            worker_activity.item_finished()
         return ray_data.packed(outcomes)
 
 

@@ -26,12 +26,14 @@ class Task:
     Attributes:
         index: The row's position in its batch.
         key, file: As in `Receipt`.
+        replaces: The earlier video whose file this one takes over.
     """
 
     index: int
     key: str
     file: str
     video: PinnedVideo
+    replaces: Receipt | None = None
 
     @property
     def people(self) -> list[str]:

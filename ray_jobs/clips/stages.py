@@ -48,6 +48,7 @@ from magicid.runs.directory import Run, identity_uri
 from magicid.schema import EVALUATION_CLIP, REWARD_NAMES, STATIC_CLIP, Clip, ScoredClip
 from ray_jobs.clips.overlap import Overlap, overlaps, own_stream
 from ray_jobs.clips.rows import MeasuredClip, best, is_measured, keep, metric_row
+from ray_jobs.monitoring import worker_activity
 from ray_jobs.runtime import process_limits
 from ray_jobs.runtime.cluster import own_device
 from ray_jobs.runtime.imports import preload
@@ -211,6 +212,7 @@ class GenerateClips(ClipStage):
                 (made,) = self.generator.make([clip])
             # While this clip is encoded and stored, the next clip pays for the GPU.
             seconds = {self.name: self.model_lock.held_seconds - held_before}
+            worker_activity.item_finished()
             yield ScoredClip(**vars(made), seconds=seconds, definition=self.recipe.rewards.definition)
 
 

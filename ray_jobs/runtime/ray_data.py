@@ -18,6 +18,7 @@ from ray.data import ActorPoolStrategy, DataContext, Dataset
 from magicid._node_check import NodeError
 from magicid.errors import GpuMemoryError, MagicIDError, cause
 from magicid.recipe import Pool
+from ray_jobs.monitoring import worker_activity
 from ray_jobs.runtime.node_check import NodeCheck, mentioning_node
 from ray_jobs.runtime.releases import original_error
 
@@ -114,7 +115,7 @@ def _is_unexplained(record: logging.LogRecord) -> bool:
 
 def checked_actor(stage: type, arguments: dict[str, Any], check: NodeCheck) -> type:
     """Return an actor class for `map_batches` that checks its node, and then acts as `stage(**arguments)`."""
-    create = check.before(partial(_create_stage, stage, arguments))
+    create = check.before(worker_activity.reporting(partial(_create_stage, stage, arguments)))
 
     class Actor:  # A worker with another release can load a local class.
         def __init__(self) -> None:

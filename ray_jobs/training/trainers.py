@@ -26,6 +26,7 @@ from magicid._node_check import NodeError
 from magicid.errors import MagicIDError, TrainingError, cause
 from magicid.recipe import Recipe
 from magicid.runs.directory import Run
+from ray_jobs.monitoring import worker_activity
 from ray_jobs.runtime.cluster import WAITING_TRAINERS, set_environment
 from ray_jobs.runtime.job_models import TRAINING_MODELS
 from ray_jobs.runtime.node_check import check_for
@@ -318,6 +319,7 @@ def poller(
         if unwanted := [name for name in unfinished if not is_wanted(name)]:
             ray.get(turns.stop.remote(unwanted))
         view: View = ray.get(turns.view.remote())
+        worker_activity.count_trainers(view.started, len(view.held))
         for name, outcome in view.ended.items():
             if name in unfinished:
                 unfinished.remove(name)
