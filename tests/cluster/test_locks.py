@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import re
+import subprocess
+import sys
 import tomllib
+from pathlib import Path
 
 import pytest
 from packaging.requirements import Requirement
@@ -54,6 +57,14 @@ def test_image_has_runtime_packages_but_no_development_tools() -> None:
     assert "boto3" in image  # `ray up`
     assert "setuptools" in image  # builds magicid itself without contacting a package index
     assert not {"pytest", "ruff", "mypy"} & set(image)
+
+
+def test_time_zones_need_no_database_of_the_system(tmp_path: Path) -> None:
+    assert re.search(r"^tzdata==\S+ \\$", (CLUSTER / IMAGE).read_text(), re.M), "it is locked for every platform"
+    script = "import pyarrow as pa; print(pa.scalar(0, pa.timestamp('s', 'Asia/Tokyo')).as_py())"
+    script = f"import sys; sys.modules.update(pytz=None); {script}"  # The image has no pytz.
+    output = subprocess.check_output([sys.executable, "-c", script], env={"PYTHONTZPATH": str(tmp_path)}, text=True)
+    assert output == "1970-01-01 09:00:00+09:00\n"
 
 
 def test_no_allowed_deepspeed_version_needs_nvcc() -> None:
