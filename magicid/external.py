@@ -1,7 +1,7 @@
 """The trust rule for code from other packages, which recipes name as `package.module:ATTRIBUTE`.
 
 An import runs code, so an import path is only text until the operator allows it, either in their own recipe or in an
-environment variable. Anyone who can write to a run's bucket can edit its stored recipe, so that allows nothing.
+environment variable. Others may be able to edit a run's stored recipe or a recipe at a URL, so those allow nothing.
 """
 
 from __future__ import annotations
@@ -48,8 +48,8 @@ class ExtensionPoint:
         """Return the object at an import path. Raises `error` if it is not allowed or cannot be imported."""
         if not self.is_allowed(path):
             raise self.error(
-                f"the {self.noun} {path} is in another package, which a run's recipe.toml alone cannot import",
-                f"if you trust it, set {self.variable}={path}, or give your own recipe in a file with another name",
+                f"the {self.noun} {path} is in another package, which a URL or a run's recipe.toml alone cannot import",
+                f"if you trust it, set {self.variable}={path}, or give your recipe as a local file with another name",
             )
         try:
             return pkgutil.resolve_name(path)

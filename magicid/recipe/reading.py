@@ -10,11 +10,11 @@ from importlib import resources
 from pathlib import Path
 from typing import Any
 
-from magicid import external, video_models
+from magicid import external, storage, video_models
 from magicid.errors import RecipeError
+from magicid.recipe._files import is_recipe_file, is_trusted, read_recipe_file
 from magicid.recipe.whole import Recipe, parse_value, set_dotted, validate
 
-_STORED_NAME = "recipe.toml"  # The recipe in a run directory.
 _SHARED_SETTINGS = {"_measured", "_motion"}  # Shipped files that recipes extend, but that are not complete recipes.
 
 
@@ -55,26 +55,26 @@ def _toml(value: Any) -> str:
 
 
 def load(name_or_path: str | Path, overrides: dict[str, Any] | None = None) -> Recipe:
-    """Read the operator's recipe: a shipped recipe by name, or a TOML file.
+    """Read the operator's recipe: a shipped recipe by name, or a TOML file at a path or an fsspec URL.
 
     This allows the import paths in `backbone.kind` and `rewards.extra` (see `magicid.external`), and imports the video
-    model. A file named `recipe.toml` counts as a run's stored recipe, which allows nothing. So does a symbolic link to
-    it. A copy under another name is trusted, so check those keys first.
+    model. A URL allows nothing. Neither does a file named `recipe.toml`, which counts as a run's stored recipe, or a
+    symbolic link to it. A local copy under another name is trusted, so check those keys first.
 
     Raises:
         RecipeError: the recipe does not exist, is not TOML, or has an unknown key or an invalid value.
         BackboneError: the model that it names cannot or may not be imported.
     """
     name = str(name_or_path)
-    values = _overridden(_values(_read(name), name), overrides)
-    is_trusted = _STORED_NAME not in (Path(name).name, Path(name).resolve().name)
+    shown = storage.public_name(name)
+    values = _overridden(_values(_read(name), shown), overrides)
     match values:
         case {"backbone": {"kind": str(kind)}} if external.is_import_path(kind):
-            if is_trusted:
+            if is_trusted(name):
                 external.allow(kind)
             video_models.get(kind)
-    recipe = validate(values, name)
-    if is_trusted:
+    recipe = validate(values, shown)
+    if is_trusted(name):
         for path in recipe.rewards.extra:
             external.allow(path)
     return recipe
@@ -137,12 +137,9 @@ def _read_shipped(name: str) -> str:
 def _read(name: str) -> str:
     if name in shipped():
         return _read_shipped(name)
-    path = Path(name)
-    if path.suffix.lower() == ".toml" and path.is_file():
-        try:
-            return path.read_text("utf-8-sig")  # Windows editors may add a byte order mark
-        except UnicodeDecodeError as error:
-            raise RecipeError(f"recipe {name} is not UTF-8 text", "save it as UTF-8") from error
+    if is_recipe_file(name):
+        return read_recipe_file(name)
     near = difflib.get_close_matches(name, shipped(), 1)
     hint = f"did you mean {near[0]!r}? " if near else ""
-    raise RecipeError(f"no recipe {name!r}", f"{hint}shipped recipes: {', '.join(shipped())}; or give a .toml file")
+    action = f"{hint}shipped recipes: {', '.join(shipped())}; or give a .toml file"
+    raise RecipeError(f"no recipe {storage.public_name(name)!r}", action)
