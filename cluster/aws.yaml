@@ -27,6 +27,12 @@ docker:
 
 # No file_mounts are needed. `ray up` copies your token (~/.ray/auth_token, created if missing) to all nodes, and Ray
 # rejects requests without it.
+#
+# A batch needs the signing certificate on the head:
+#   ray rsync-up cluster/aws.yaml signing/ /opt/magicid/signing/
+# For a moderation service, store the line MAGICID_MODERATION_API_KEY=... in Secrets Manager, and let both instance
+# profiles read it. Then add `--env-file /home/ubuntu/moderation.env` to run_options, and this initialization command:
+#   umask 077 && aws secretsmanager get-secret-value --region us-east-1 --secret-id magicid-moderation --query SecretString --output text > ~/moderation.env
 
 initialization_commands:
   # These run on the host before the container starts.

@@ -55,16 +55,27 @@ spec:
             envFrom: &storage
               # AWS_ACCESS_KEY_ID etc., if no IAM role grants access
               - secretRef: {name: magicid-storage, optional: true}
+            env: &environment
+              - name: MAGICID_MODERATION_API_KEY  # only for a batch whose policy has a [service] that needs a key
+                valueFrom:
+                  secretKeyRef: {name: magicid-moderation, key: api-key, optional: true}
             resources:
               # The driver holds one row per identity and clip, and the GCS and dashboard keep the job history. Requests
               # equal limits, so the head is the last pod that a node under pressure evicts.
               requests: &head-size {cpu: "4", memory: 16Gi, ephemeral-storage: 20Gi}
               limits: *head-size
-            volumeMounts: &models
-              - {name: models, mountPath: /opt/magicid/models, readOnly: true}  # the driver hashes the base model
-        volumes: &volumes
-          - name: models
+            volumeMounts:
+              - &models {name: models, mountPath: /opt/magicid/models, readOnly: true}  # the driver hashes the base model
+              - {name: signing, mountPath: /opt/magicid/signing, readOnly: true}
+        volumes:
+          - &models-volume
+            name: models
             persistentVolumeClaim: {claimName: magicid-models, readOnly: true}
+          - name: signing  # a batch's driver reads the certificate and passes it to its workers
+            secret:
+              secretName: magicid-signing
+              defaultMode: 0440
+              optional: true  # training needs no certificate
   workerGroupSpecs:
     - groupName: gpu-spot
       priority: 10  # tried first: spot costs about a third, and a lost node loses one checkpoint interval
@@ -94,6 +105,7 @@ spec:
               ports: &worker-ports
                 - {name: metrics, containerPort: 8080}
               envFrom: *storage
+              env: *environment
               lifecycle: &drain
                 preStop:
                   exec:
@@ -106,8 +118,8 @@ spec:
                 # plan` reports. The disk holds spilled objects and logs.
                 requests: &gpu-size {cpu: "14", memory: 200Gi, ephemeral-storage: 100Gi, nvidia.com/gpu: "1"}
                 limits: *gpu-size
-              volumeMounts: *models
-          volumes: *volumes
+              volumeMounts: [*models]
+          volumes: [*models-volume]
     - groupName: gpu-on-demand
       priority: 0  # used when a spot pod has not started in time, or the spot group is full
       replicas: 0
@@ -125,7 +137,7 @@ spec:
           terminationGracePeriodSeconds: 120  # same as for spot; a longer period would only delay node upgrades
           securityContext: *non-root
           containers: [*worker]
-          volumes: *volumes
+          volumes: [*models-volume]
     - groupName: gpu-eight
       replicas: 0
       minReplicas: 0
@@ -149,11 +161,12 @@ spec:
               securityContext: *unprivileged
               ports: *worker-ports
               envFrom: *storage
+              env: *environment
               lifecycle: *drain
               resources:
                 # A p5.48xlarge has eight 80 GB H100s with NVLink, 192 CPUs and 2 TiB. KubeRay gives /dev/shm the size
                 # of this memory limit, which leaves NCCL room beside Ray's object store.
                 requests: &eight-size {cpu: "180", memory: 1600Gi, ephemeral-storage: 800Gi, nvidia.com/gpu: "8"}
                 limits: *eight-size
-              volumeMounts: *models
-          volumes: *volumes
+              volumeMounts: [*models]
+          volumes: [*models-volume]

@@ -94,14 +94,25 @@ spec:
                 - {name: dash-metrics, containerPort: 44227}
               envFrom: &storage
                 - secretRef: {name: magicid-storage, optional: true}
+              env: &environment
+                - name: MAGICID_MODERATION_API_KEY
+                  valueFrom:
+                    secretKeyRef: {name: magicid-moderation, key: api-key, optional: true}
               resources:
                 requests: &head-size {cpu: "4", memory: 16Gi, ephemeral-storage: 20Gi}
                 limits: *head-size
-              volumeMounts: &models
-                - {name: models, mountPath: /opt/magicid/models, readOnly: true}
-          volumes: &volumes
-            - name: models
+              volumeMounts:
+                - &models {name: models, mountPath: /opt/magicid/models, readOnly: true}
+                - {name: signing, mountPath: /opt/magicid/signing, readOnly: true}
+          volumes:
+            - &models-volume
+              name: models
               persistentVolumeClaim: {claimName: magicid-models, readOnly: true}
+            - name: signing
+              secret:
+                secretName: magicid-signing
+                defaultMode: 0440
+                optional: true
     workerGroupSpecs:
       - groupName: gpu-spot
         priority: 10
@@ -130,6 +141,7 @@ spec:
                 ports: &worker-ports
                   - {name: metrics, containerPort: 8080}
                 envFrom: *storage
+                env: *environment
                 lifecycle: &drain
                   preStop:
                     exec:
@@ -137,8 +149,8 @@ spec:
                 resources:
                   requests: &gpu-size {cpu: "14", memory: 200Gi, ephemeral-storage: 100Gi, nvidia.com/gpu: "1"}
                   limits: *gpu-size
-                volumeMounts: *models
-            volumes: *volumes
+                volumeMounts: [*models]
+            volumes: [*models-volume]
       - groupName: gpu-on-demand
         priority: 0
         replicas: 1
@@ -156,7 +168,7 @@ spec:
             terminationGracePeriodSeconds: 120
             securityContext: *non-root
             containers: [*worker]
-            volumes: *volumes
+            volumes: [*models-volume]
       - groupName: gpu-eight
         replicas: 0
         minReplicas: 0
@@ -180,9 +192,10 @@ spec:
                 securityContext: *unprivileged
                 ports: *worker-ports
                 envFrom: *storage
+                env: *environment
                 lifecycle: *drain
                 resources:
                   requests: &eight-size {cpu: "180", memory: 1600Gi, ephemeral-storage: 800Gi, nvidia.com/gpu: "8"}
                   limits: *eight-size
-                volumeMounts: *models
-            volumes: *volumes
+                volumeMounts: [*models]
+            volumes: [*models-volume]

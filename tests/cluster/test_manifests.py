@@ -236,7 +236,9 @@ def test_secrets_are_referenced_but_never_embedded() -> None:
             KEY_VARIABLE: "magicid-moderation",
             settings.SECRET_VARIABLE: "magicid-webhooks",
         }
-        assert database == (expected if name.startswith("serve") else {}), name
+        if not name.startswith("serve"):
+            expected = {} if name == "submitter" else {KEY_VARIABLE: "magicid-moderation"}
+        assert database == expected, name
     credentials = SERVE["applications"][0]["args"]["database"].split("//")[1].split("@")[0]
     assert ":" not in credentials  # the URL contains no password
 
@@ -255,6 +257,18 @@ def test_every_pod_of_the_endpoint_signs_with_the_certificate_in_the_secret(
     monkeypatch.chdir(tmp_path)
     signer = open_signer(settings.load(SERVE["applications"][0]["args"]))
     assert signer.chain == (secret / certificates.CERTIFICATE_NAME).read_bytes()
+
+
+@pytest.mark.parametrize("name", ["cluster", "job"])
+def test_a_batch_gets_the_endpoints_certificate_and_moderation_key_but_training_needs_neither(name: str) -> None:
+    head = CLUSTERS[name]["headGroupSpec"]["template"]
+    endpoint = container(CLUSTERS["serve"]["headGroupSpec"]["template"])
+    assert container(head)["volumeMounts"] == endpoint["volumeMounts"]
+    secret = {"secretName": "magicid-signing", "defaultMode": 0o440, "optional": True}
+    assert {"name": "signing", "secret": secret} in head["spec"]["volumes"]
+    (key,) = (variable for variable in endpoint["env"] if variable["name"] == KEY_VARIABLE)
+    assert key["valueFrom"]["secretKeyRef"]["optional"]
+    assert all(container(group["template"])["env"] == [key] for group in groups(CLUSTERS[name]))
 
 
 def test_all_objects_share_one_namespace() -> None:
@@ -280,20 +294,26 @@ def test_rayjob_and_rayservice_match_the_long_running_cluster_except_for_known_d
     by_name["gpu-on-demand"].update(replicas=0, minReplicas=0)
     assert job == reference
 
+    reference = copy.deepcopy(reference)
     serve = copy.deepcopy(CLUSTERS["serve"])
     _relabel(serve, "cluster")
     serve["workerGroupSpecs"] = [g for g in serve["workerGroupSpecs"] if g["groupName"] != "door"]
     for group, reference_group in zip(groups(serve), groups(reference), strict=True):
         ray_container = container(group["template"])
-        ray_container.pop("env")
-        for entries in (ray_container["volumeMounts"], group["template"]["spec"]["volumes"]):
-            assert entries.pop()["name"] == "signing"
+        _remove_secrets(group["template"])
+        _remove_secrets(reference_group["template"])
         ray_container["ports"] = [port for port in ray_container["ports"] if port["name"] != "serve"]
         if "groupName" in group:
             group["maxReplicas"] = reference_group["maxReplicas"]
             group["template"]["spec"]["terminationGracePeriodSeconds"] = 120
             ray_container["lifecycle"] = container(reference_group["template"])["lifecycle"]
     assert serve == reference
+
+
+def _remove_secrets(template: Manifest) -> None:
+    del container(template)["env"]
+    for entries in (container(template)["volumeMounts"], template["spec"]["volumes"]):
+        entries[:] = [entry for entry in entries if entry["name"] != "signing"]
 
 
 def _relabel(cluster: Manifest, component: str) -> None:
