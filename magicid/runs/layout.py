@@ -143,6 +143,7 @@ RUN_FILES = (
     StoredFile("reward_models.json", Deletion.KEEP),
     StoredFile("prompts.parquet", Deletion.KEEP),
     StoredFile("variants/*.toml", Deletion.KEEP),  # The recipes of a pilot's variants.
+    StoredFile("sent_recipes/*/recipe.toml", Deletion.KEEP),  # Recipe files from `magicid submit`.
     StoredFile("sent_prompts/*", Deletion.KEEP),  # A prompt file from `magicid submit`, until its job has read it.
     StoredFile(".magicid-write-probe-*", Deletion.KEEP),
     StoredFile(".magicid-nodes/**", Deletion.KEEP),  # Empty files with which nodes prove that they share the run.
@@ -204,6 +205,7 @@ RUN_FILES = (
     StoredFile("report.html", Deletion.SUMMARY),
     StoredFile("comparison.html", Deletion.SUMMARY),
     StoredFile("comparison.json", Deletion.SUMMARY),
+    StoredFile("sent_tables/**", Deletion.SUMMARY),  # The tables of submitted batches, while their jobs run.
     # Permission. A tombstone holds hashes instead of the id.
     StoredFile("consent/events/*/*.json", Deletion.CONSENT, people=_IDENTITY_ID),
     StoredFile("consent/blocks/*/*.json", Deletion.CONSENT, people=_IDENTITY_ID),

@@ -1,0 +1,42 @@
+"""Holds the table that `magicid submit batch` uploaded, which is personal data, only while its job runs."""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from magicid import storage
+from magicid.errors import StorageError
+
+_FOLDER = "sent_tables"
+_log = logging.getLogger(__name__)
+
+
+def upload(run: str, job: str, file: str) -> str:
+    """Copy a local table into a run, and return its location there. Raises StorageError.
+
+    Args:
+        job: A name that all jobs of one batch share. The table replaces any that a killed job has left.
+    """
+    folder = storage.join(run, _FOLDER, job)
+    name = re.sub(r"[^\w.-]", "_", os.path.basename(file))  # A `#` or `?` would end the path of a URL.
+    location = storage.join(folder, name)
+    storage.remove(folder)
+    storage.write_bytes(location, storage.read_bytes(file))
+    return location
+
+
+@contextmanager
+def removing_afterwards(run: str, table: str) -> Iterator[None]:
+    """Remove a table when the block ends, if `upload` stored it. The user's own tables stay."""
+    try:
+        yield
+    finally:
+        if re.fullmatch(rf"{re.escape(storage.join(run, _FOLDER))}/[\w-]+/[\w.-]+", table):
+            try:
+                storage.remove(table.rpartition("/")[0])
+            except StorageError as error:
+                _log.warning("The uploaded table was not removed: %s", error)
