@@ -1,4 +1,4 @@
-"""Exports the job's Prometheus metrics through Ray's exporter on the driver's node, which adds the prefix `ray_`.
+"""Exports the jobs' Prometheus metrics through Ray's exporter on the driver's node, which adds the prefix `ray_`.
 
 | metric                          | labels          | meaning                                                          |
 |---------------------------------|-----------------|------------------------------------------------------------------|
@@ -7,6 +7,8 @@
 | magicid_fleet_queue_age_seconds | owner           | seconds that a tenant's oldest waiting identity has waited       |
 | magicid_fleet_attempts          | stage           | a counter: attempts at clips and at training stages              |
 | magicid_fleet_device_seconds    | stage, identity | a counter: GPU-seconds, or worker-seconds without GPUs           |
+| magicid_batch_rows              | batch, status   | a batch's rows: pending, completed, failed, invalid, denied      |
+| magicid_batch_stalled_seconds   | batch           | seconds since a batch started or last finished a row             |
 
 Prometheus keeps a series for every label value, so the label `identity` is bounded. The first `IDENTITIES` identities
 of a run get their own value, later ones get `others`, and shared clips get `shared`. The ledger has all figures.
@@ -14,17 +16,27 @@ of a run get their own value, later ones get `others`, and shared clips get `sha
 
 from __future__ import annotations
 
+import threading
+import time
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, get_args
 
 from ray.util import metrics as ray_metrics
 
+from magicid import storage
+from magicid._delivery.results import Status
 from magicid.recipe import Recipe
 from magicid.runs import ledger
 from magicid.runs.ledger import Record
 from ray_jobs.clips.stages import stages_of
 
+if TYPE_CHECKING:
+    from magicid._batch.checking import Batch
+
 IDENTITIES, OTHERS, SHARED = 100, "others", "shared"
+_REFRESH_S = 5.0  # Ray exports gauges every 10 s, and drops a series that it has not received for 20 s.
 
 
 def devices(recipe: Recipe) -> dict[str, float]:
@@ -106,3 +118,51 @@ class FleetMetrics:
         if len(self._named) < IDENTITIES:
             self._named.add(identity_id)
         return identity_id if identity_id in self._named else OTHERS
+
+
+class BatchMetrics:
+    """The Prometheus gauges of one batch job. It needs a Ray connection."""
+
+    def __init__(self) -> None:
+        self._rows = ray_metrics.Gauge(
+            "magicid_batch_rows",
+            "Number of a batch's rows with each status: pending, completed, failed, invalid or denied.",
+            ("batch", "status"),
+        )
+        self._stalled_seconds = ray_metrics.Gauge(
+            "magicid_batch_stalled_seconds", "Seconds since a batch's job started or last finished a row.", ("batch",)
+        )
+        self._pending: int | None = None
+        self._progress_time = 0.0
+
+    @contextmanager
+    def exporting(self, batch: Batch, destination: str) -> Iterator[None]:
+        """Export a batch's counts during the block, even while it hangs. Its destination is the label `batch`."""
+        has_ended = threading.Event()
+
+        def refresh() -> None:
+            while not has_ended.is_set():
+                self.report(batch, destination, time.monotonic())
+                has_ended.wait(_REFRESH_S)
+
+        thread = threading.Thread(target=refresh, name="batch-metrics", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            has_ended.set()
+            thread.join()
+            self.report(batch, destination, time.monotonic())
+
+    def report(self, batch: Batch, destination: str, now: float) -> None:
+        """Set all gauges. `now` is a monotonic time in seconds."""
+        outcomes = batch.outcomes.copy()  # Another thread adds to them.
+        counts = Counter(outcome.status for outcome in outcomes.values())
+        counts["pending"] += len(batch.rows) - len(outcomes)
+        if counts["pending"] != self._pending:
+            self._pending = counts["pending"]
+            self._progress_time = now
+        labels = {"batch": storage.public_name(destination).rstrip("/")}
+        for status in get_args(Status):
+            self._rows.set(counts[status], {**labels, "status": status})
+        self._stalled_seconds.set(now - self._progress_time, labels)

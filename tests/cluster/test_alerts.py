@@ -16,7 +16,11 @@ MINUTES = 90
 
 
 def assert_fires(folder, alert, series, expected):
-    """Check whether an alert fires after `MINUTES`. `series` maps names to `first value+increase per minute`."""
+    """Check whether an alert fires after `MINUTES`.
+
+    `series` maps names to values in promtool's notation, such as `first value+increase per minute`. The last term is
+    continued until the end.
+    """
     (rules,) = (d["spec"] for d in documents("monitoring/prometheus.yaml") if d["kind"] == "PrometheusRule")
     query = f'group(ALERTS{{alertname="{alert}", alertstate="firing"}})'
     samples = [{"labels": "{}", "value": 1}] if expected else []
@@ -79,3 +83,37 @@ def test_an_alert_fires_only_for_its_fault(tmp_path, alert, series, healthy, fau
     }
     assert_fires(tmp_path, alert, successes | {series: healthy}, False)
     assert_fires(tmp_path, alert, successes | {series: faulty}, True)
+
+
+@pytest.mark.parametrize(
+    ("stalled_seconds", "completed", "failed", "expected"),
+    [
+        pytest.param("900+0", 100, 6, False, id="slow videos and a few failures"),
+        pytest.param("0+60", 0, 0, True, id="no row finishes"),
+        pytest.param("0+0", 100, 20, True, id="many rows fail"),
+        pytest.param("0+0", 0, 1, False, id="the first row fails"),
+    ],
+)
+def test_a_running_batch_is_reported_if_it_stalls_or_fails(tmp_path, stalled_seconds, completed, failed, expected):
+    rows = {"completed": completed, "failed": failed, "pending": 500, "invalid": 500, "denied": 500}
+    series = {f'ray_magicid_batch_rows{{batch="a", status="{status}"}}': f"{count}+0" for status, count in rows.items()}
+    series['ray_magicid_batch_stalled_seconds{batch="a"}'] = stalled_seconds
+    series['ray_magicid_batch_rows{batch="another", status="completed"}'] = "10000+0"
+    assert_fires(tmp_path, "MagicidBatchStalledOrFailing", series, expected)
+
+
+@pytest.mark.parametrize(
+    ("pending_rows_of_jobs", "expected"),
+    [
+        pytest.param(["9x50 stale _"], True, id="the job ended early"),
+        pytest.param(["9x50 0 stale _"], False, id="the job finished"),
+        pytest.param(["9x50 stale _", "_x70 9"], False, id="a second job is running"),
+        pytest.param(["9x50 stale _", "_x60 9 0 stale _"], False, id="a second job finished"),
+    ],
+)
+def test_a_batch_that_ended_with_pending_rows_is_reported(tmp_path, pending_rows_of_jobs, expected):
+    series = {
+        f'ray_magicid_batch_rows{{batch="a", status="pending", WorkerId="{job}"}}': values
+        for job, values in enumerate(pending_rows_of_jobs)
+    }
+    assert_fires(tmp_path, "MagicidBatchStalledOrFailing", series, expected)
