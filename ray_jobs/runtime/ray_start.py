@@ -80,6 +80,8 @@ def _start_local_instance(jobs_api: bool) -> None:
     print("starting Ray ...", file=sys.stderr, flush=True)
     # A small machine runs more actors than it has cores, about which Ray would otherwise warn.
     os.environ.setdefault("RAY_worker_maximum_startup_concurrency", "8")
+    # By default Ray lowers its workers' priority, so that any other busy program would starve them.
+    os.environ.setdefault("RAY_worker_niceness", "0")
     for number in range(1, TRIES + 1):
         others = psutil.Process().children()
         try:

@@ -62,6 +62,16 @@ def test_a_slow_start_is_cleaned_up_and_retried(fake: Any, capfd: pytest.Capture
     assert lines == ["starting Ray ...", f"Ray was not up in time, trying again (2 of {TRIES}) ..."]
 
 
+@pytest.mark.parametrize(("chosen", "expected"), [({}, "0"), ({"RAY_worker_niceness": "7"}, "7")])
+def test_workers_get_normal_priority_unless_the_user_chose_another(chosen, expected, fake, monkeypatch):
+    fake(0, Exception())
+    seen = []
+    monkeypatch.setattr(os, "environ", dict(chosen))
+    monkeypatch.setattr(ray_start.ray, "init", lambda **_: seen.append(dict(os.environ)))
+    start_ray()
+    assert seen[0]["RAY_worker_niceness"] == expected
+
+
 @pytest.mark.parametrize("address", ["", "127.0.0.1:6379"])
 def test_the_callers_sigterm_handler_stays_in_place(address, fake, monkeypatch):
     fake(0, Exception())
