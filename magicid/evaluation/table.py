@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 import rich.table
+from rich.console import Console
 from rich.text import Text
 
 from magicid.evaluation import results, retention
@@ -14,6 +16,7 @@ from magicid.evaluation.intervals import LEVEL
 from magicid.evaluation.names import MEASURES, method_name, order
 from magicid.evaluation.verified import VerifiedShare
 from magicid.schema import MetricRow
+from magicid.terminal import _build_table
 
 SHOWN = ("face_sim", "dynamic_magnitude", "prompt_score")  # The terminal shows one metric per reward.
 
@@ -42,17 +45,10 @@ def summary(rows: Sequence[MetricRow], identity_id: str, method: str) -> dict[st
 
 def render_retention(cells: Mapping[str, Sequence[str]]) -> rich.table.Table:
     """Build the table of `retention.cells`, which are given by identity, for an 80-column terminal."""
-    table = rich.table.Table(
-        "identity",
-        *retention.COLUMNS,
-        box=None,
-        padding=(0, 1, 0, 0),
-        pad_edge=False,
-        title=retention.TITLE,
-        title_justify="left",
-    )
-    for identity_id, row in cells.items():
-        table.add_row(*map(Text, (identity_id, *row)))
+    rows = [[identity_id, *row] for identity_id, row in cells.items()]
+    table = _build_table(["identity", *retention.COLUMNS], rows, retention.COLUMNS)
+    table.title = retention.TITLE
+    table.title_justify = "left"
     return table
 
 
@@ -69,31 +65,46 @@ def render_verified(shares: Mapping[str, VerifiedShare | None], limit: int | Non
     return table
 
 
-def render(rows: Sequence[MetricRow]) -> rich.table.Table:
-    """Build the evaluation table for an 80-column terminal."""
-    table = rich.table.Table(
-        box=None,
-        padding=(0, 1, 0, 0),
-        pad_edge=False,
-        caption=f"mean [{LEVEL:.0%} bootstrap interval over N clips]",
-        caption_justify="left",
-    )
-    table.add_column("identity")
-    table.add_column("method")
-    for header in ("N", *(MEASURES[metric].name for metric in SHOWN)):
-        table.add_column(header, justify="right")
+def render(rows: Sequence[MetricRow], width: int = 80) -> rich.table.Table:
+    """Build the evaluation table for a terminal of `width` columns, without wrapping a number.
+
+    If the table is too wide, each identity moves to its own line. If it is still too wide, the intervals are left out.
+    """
+    for has_identity_column in (True, False):
+        table = _evaluation_table(rows, has_identity_column=has_identity_column, has_intervals=True)
+        if Console(width=10 * width).measure(table).maximum <= width:
+            return table
+    return _evaluation_table(rows, has_identity_column=True, has_intervals=False)
+
+
+def _evaluation_table(rows: Sequence[MetricRow], *, has_identity_column: bool, has_intervals: bool) -> rich.table.Table:
     has_traits = any(row.traits is not None for row in rows)
-    if has_traits:
-        table.add_column("traits", justify="right")
+    lines: list[Sequence[str | Text]] = []
     previous = None
     for (identity_id, method), method_rows in by_method(rows).items():
         if previous not in (None, identity_id):
-            table.add_row()
-        means = [cell(results.estimate(method_rows, metric), 2, len(method_rows)) for metric in SHOWN]
+            lines.append([])
+        cells = [method_name(method), str(len(method_rows))]
+        for metric in SHOWN:
+            estimate = results.estimate(method_rows, metric)
+            if estimate and not has_intervals:
+                estimate = replace(estimate, low=None, high=None)
+            cells.append(cell(estimate, 2, len(method_rows)))
         if has_traits:  # A fourth interval would not fit.
             traits = results.estimate(method_rows, "traits")
-            means.append(f"{traits.mean:.0%}" if traits else "–")
-        label = identity_id if identity_id != previous else ""
-        table.add_row(*map(Text, (label, method_name(method), str(len(method_rows)), *means)))
+            cells.append(f"{traits.mean:.0%}" if traits else "–")
+        if has_identity_column:
+            cells.insert(0, identity_id if identity_id != previous else "")
+        elif identity_id != previous:
+            lines.append([Text(identity_id, style="bold")])
+        lines.append(cells)
         previous = identity_id
+    labels = ["identity", "method"] if has_identity_column else [""]
+    numbers = ["N", *(MEASURES[metric].name for metric in SHOWN), *(["traits"] if has_traits else [])]
+    table = _build_table([*labels, *numbers], lines, numbers, gap=1)
+    table.caption_justify = "left"
+    if has_intervals:
+        table.caption = f"mean [{LEVEL:.0%} bootstrap interval over N clips]"
+    else:
+        table.caption = "mean over N clips; the report has the intervals"
     return table

@@ -20,7 +20,7 @@ from magicid.planning.plan import Plan
 from magicid.runs import ledger, stills
 from magicid.runs.ledger import Record
 from magicid.storage import public_name
-from magicid.terminal import by_reason
+from magicid.terminal import _build_table, by_reason, escape_controls
 
 EVERY_S = 2.0
 SHOWN_UNDER_WAY, SHOWN_FAILED, SHOWN_TENANTS, SHOWN_REASONS = 16, 8, 20, 10
@@ -31,7 +31,7 @@ _COLOURS = {ledger.DONE: "green", ledger.FAILED: "red", INTERRUPTED: "yellow", l
 
 
 def render(status: Status) -> RenderableType:
-    """Render the complete status. Names and reasons are untrusted text, so Rich markup in them is not interpreted."""
+    """Render the complete status. Names and reasons are untrusted text, so they are escaped."""
     parts: list[RenderableType] = [_header(status), _tenants(status)]
     if status.under_way:
         parts += [Text(), _running(status)]
@@ -54,7 +54,7 @@ def render(status: Status) -> RenderableType:
         ]
         command = f"magicid identities {public_name(status.location)}"
         more = f"and {len(errors) - len(rows)} more: {command}" if len(errors) > len(rows) else ""
-        parts += [Text(), _table(["adapters without consent", "what to do"], rows), Text(more)]
+        parts += [Text(), _build_table(["adapters without consent", "what to do"], rows), Text(more)]
     return Group(*parts)
 
 
@@ -63,21 +63,9 @@ def _header(status: Status) -> Text:
     left = DASH if status.left_s is None else f"about {duration(status.left_s)}"
     colour = {DRIVING: "cyan", ENDED: "green"}.get(status.driver.state, "yellow")
     return Text.assemble(
-        ("driver    ", "bold"), (str(status.driver), colour),
+        ("driver    ", "bold"), (escape_controls(str(status.driver)), colour),
         ("\nfinished  ", "bold"), f"{ended} of {len(status.records)} identities", ("   time left ", "bold"), left, "\n",
     )  # fmt: skip
-
-
-def _table(headers: Sequence[str], rows: Sequence[Sequence[str | Text]], numeric_columns: Sequence[str] = ()) -> Table:
-    table = Table(box=None, header_style="bold", pad_edge=False, padding=(0, 2, 0, 0))
-    for header in headers:
-        if header in numeric_columns:
-            table.add_column(header, no_wrap=True, justify="right")
-        else:
-            table.add_column(header, overflow="fold", no_wrap=header == "version")
-    for row in rows:
-        table.add_row(*(cell if isinstance(cell, Text) else Text(cell) for cell in row))
-    return table
 
 
 def _tenants(status: Status) -> Table:
@@ -99,7 +87,7 @@ def _tenants(status: Status) -> Table:
         for tenant in tenants
     ]
     headers = ["tenant", *states, "wait", "device-s"]
-    return _table(headers, rows, headers[1:])
+    return _build_table(headers, rows, headers[1:])
 
 
 def _count(number: int, state: str) -> Text:
@@ -115,7 +103,7 @@ def _running(status: Status) -> RenderableType:
         [r.identity_id, r.owner, r.stage or DASH, _progress(r), duration(status.at - r.began) if r.began else DASH]
         for r in status.under_way
     ]
-    return _table([title, "tenant", "stage", "progress", "elapsed"], rows, ["progress", "elapsed"])
+    return _build_table([title, "tenant", "stage", "progress", "elapsed"], rows, ["progress", "elapsed"])
 
 
 def _progress(record: Record) -> str:
@@ -124,7 +112,7 @@ def _progress(record: Record) -> str:
 
 def _sft_fallbacks(records: Sequence[Record]) -> RenderableType:
     rows = [[r.identity_id, r.adapter or DASH, r.sft_fallback] for r in records[:SHOWN_FAILED]]
-    table = _table(["SFT adapter published", "version", "reason"], rows)
+    table = _build_table(["SFT adapter published", "version", "reason"], rows)
     if len(rows) == len(records):
         return table
     return Group(table, Text(f"and {len(records) - len(rows)} more: use --json for all", style="dim"))
@@ -135,7 +123,7 @@ def _stills(status: Status) -> RenderableType:
     rows = [[name, stills.describe(sets)] for name, sets in status.stills.items()]
     run = public_name(status.location)
     where = f"images: {run}/{stills.folder_uri('ID')}, or `magicid report {run}`"
-    return Group(_table(["stills", "face similarity during SFT"], rows), Text(where, style="dim"))
+    return Group(_build_table(["stills", "face similarity during SFT"], rows), Text(where, style="dim"))
 
 
 def render_verdicts(verdicts: Iterable[Verdict], limit: int | None = None) -> Table:
@@ -151,7 +139,7 @@ def render_verdicts(verdicts: Iterable[Verdict], limit: int | None = None) -> Ta
         ]
         for verdict in sorted(verdicts, key=lambda verdict: verdict.rank)[:limit]
     ]
-    return _table(["identity", "verdict", "verified", "reason"], rows)
+    return _build_table(["identity", "verdict", "verified", "reason"], rows)
 
 
 def _verdicts(status: Status) -> RenderableType:
@@ -174,7 +162,7 @@ def _cost(status: Status) -> Table:
     rows = [
         [_activity(name), f"{seconds:.0f}", f"{seconds / total:.0%}"] for name, seconds in status.seconds.most_common()
     ]
-    return _table(["spent on", "device-seconds", "share"], rows, ["device-seconds", "share"])
+    return _build_table(["spent on", "device-seconds", "share"], rows, ["device-seconds", "share"])
 
 
 def render_failures(status: Status, page: int = 1) -> RenderableType:
@@ -184,7 +172,7 @@ def render_failures(status: Status, page: int = 1) -> RenderableType:
     counts = by_reason(((r.identity_id, r.problem or DASH) for r in status.failed), SHOWN_REASONS)
     first = (page - 1) * FAILED_EACH_PAGE
     shown = replace(status, failed=status.failed[first : first + FAILED_EACH_PAGE])
-    parts: list[RenderableType] = [_table(["failed", "reason"], counts, ["failed"]), Text(), render_failed(shown)]
+    parts: list[RenderableType] = [_build_table(["failed", "reason"], counts, ["failed"]), Text(), render_failed(shown)]
     if pages > 1:
         parts.append(Text(f"page {page} of {pages}: use --page for another page, or --json for all", style="dim"))
     return Group(*parts)
@@ -197,7 +185,7 @@ def _planned(plan: Plan, done: Sequence[Record], people: int) -> Table:
         used = sum(record.seconds.get(name, 0.0) for record in done) / len(done) if done else None
         rows.append([_activity(name), f"{seconds / 3600:.2f}", DASH if used is None else f"{used / 3600:.2f}"])
     headers = ["GPU-hours per person", f"estimate for {plan.card.title}", f"mean of {len(done)} finished"]
-    return _table(headers, rows, headers[1:])
+    return _build_table(headers, rows, headers[1:])
 
 
 def render_failed(status: Status, most: int | None = None) -> RenderableType:
@@ -214,7 +202,7 @@ def render_failed(status: Status, most: int | None = None) -> RenderableType:
         ]
         for r in shown
     ]
-    table = _table(["failed", "tenant", "stage", "attempts", "reason", "what to do"], rows, ["attempts"])
+    table = _build_table(["failed", "tenant", "stage", "attempts", "reason", "what to do"], rows, ["attempts"])
     if len(shown) == len(status.failed):
         return table
     command = f"magicid status {public_name(status.location)} --failed"

@@ -85,7 +85,7 @@ def summarise(accounts: Accounts, manifest: str, report: str) -> int:
     held_out = {r.identity_id: verified.read_held_out(accounts.run, r.identity_id, r.adapter or "") for r in shown}
     measured = [row for rows in held_out.values() for row in rows]
     if measured:
-        console.print(table.render(measured))
+        console.print(table.render(measured, console.width))
     shares = {
         record.identity_id: cells for record in shown if (cells := _retention_cells(accounts.run, record, measured))
     }

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import io
+import re
+from dataclasses import replace
 
 import pytest
 from rich.console import Console
@@ -54,3 +56,19 @@ def test_the_terminal_table_fits_80_columns() -> None:
     assert "[bold]bob" in text
     assert text.count("ann") == 1
     assert "95% bootstrap interval over N clips" in text
+
+
+@pytest.mark.parametrize(
+    ("identity", "numbers"),
+    [
+        ("bruno", "-0.10 [-0.10, -0.10] 12.00 [12.00, 12.00] 0.25 [0.25, 0.25] 100%"),
+        ("z" * 60, "-0.10 12.00 0.25 100%"),
+    ],
+)
+def test_wide_numbers_and_long_names_do_not_wrap_the_numbers(identity, numbers):
+    rows = [replace(row(number, identity, "base", face=-0.1, motion=12.0), traits=1.0) for number in range(12)]
+    console = Console(width=80, record=True, file=io.StringIO())
+    console.print(render(rows))
+    text = console.export_text()
+    assert f"base model 12 {numbers}" in re.sub(" +", " ", text)
+    assert "…" not in text

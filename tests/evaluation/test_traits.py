@@ -62,7 +62,7 @@ def test_the_summary_and_the_report_show_the_column_only_if_it_was_measured(trai
     console.print(table.render(rows))
     text = console.export_text()
     assert ("traits" in text) == ("traits" in comparison.shown(comparison.lines(rows, {}))) == bool(traits)
-    assert re.search(r"bruno +base model +12 +0.50 .*8.00 .*0.90.*" + ("100%" if traits else ""), text)
+    assert re.search(r"bruno\s+base model +12 +0.50 .*8.00 .*0.90.*" + ("100%" if traits else ""), text)
 
 
 def test_results_without_the_column_still_open():

@@ -253,6 +253,15 @@ def test_markup_in_a_reason_is_text(run: Run) -> None:
     assert "[bold]x[/nope]" in rendered(status.read(run, NOW))
 
 
+def test_control_characters_in_the_tables_are_escaped(run: Run) -> None:
+    writer = Ledger(run, 7, every_s=0)
+    writer.update("di", owner="b\u202e", problem="\x1b[2J", action="a\nb")
+    writer.close()
+    text = rendered(status.read(run, NOW))
+    assert all(escaped in text for escaped in (r"b\u202e", r"\x1b[2J", r"a\nb"))
+    assert all(line.isprintable() for line in text.splitlines())
+
+
 def test_durations() -> None:
     formatted = [status.duration(s) for s in (0.4, 119, 120, 7199, 7200, 12_000, 48 * 3600, 100 * 3600)]
     assert formatted == ["0 s", "119 s", "2 min", "2 h 0 min", "2 h 0 min", "3 h 20 min", "2 d 0 h", "4 d 4 h"]
