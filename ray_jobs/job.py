@@ -41,6 +41,7 @@ T = TypeVar("T")
 P = ParamSpec("P")
 MemberOrRow = TypeVar("MemberOrRow", WaveMember, ManifestRow)
 MAX_SHORT_TASKS = 32  # threads that do per-person work at the same time
+_ROUND_STAGES = ("trained clips", "validation clips")  # the clip stages that each HPO round repeats
 
 
 class Job:
@@ -92,15 +93,19 @@ class Job:
         def check_photos(missing: Sequence[ManifestRow]) -> None:
             nonlocal attempted
             attempted = self.fallback.apply(self.recipe)
-            problems.update(checks.check(attempted, self.run, self.name, missing, report_warnings))
+            for name, error in checks.check(attempted, self.run, self.name, missing, report_warnings):
+                problems[name] = error
+                shown.count({name: error.problem if error else ""})
 
         rows = self._map_isolating_failures(self._still_active(rows), prepare)
-        until_done(
-            lambda: [row for row in rows if starts[row.id].stamp_to_check and row.id not in problems],
-            check_photos,
-            "photos cannot be checked",
-            lambda stage: self.fallback.recover(attempted, stage),  # captioning uses a GPU
-        )
+        unchecked = [row.id for row in rows if starts[row.id].stamp_to_check]
+        with self.accounts.rows.pool("check", unchecked, len(unchecked)) as shown:
+            until_done(
+                lambda: [rows_by_id[name] for name in unchecked if name not in problems],
+                check_photos,
+                "photos cannot be checked",
+                lambda stage: self.fallback.recover(attempted, stage),  # captioning uses a GPU
+            )
 
         def to_member(row: ManifestRow) -> WaveMember:
             revision = starting.after_check(self.run, self.accounts.ledger, row, starts[row.id], problems.get(row.id))
@@ -150,9 +155,14 @@ class Job:
                 self.accounts.progress(name, stage, done[name], total[name])
 
             def generated(block: Sequence[Clip | Made]) -> None:
+                shown.count({passes.key(clip): _problem(clip) for clip in block})
                 if (name := str(block[0].identity_id)) in needed:
                     done[name] += len(block)
                     self.accounts.progress(name, stage, done[name], total[name])
+
+            def finished(block: list[Made]) -> None:
+                shown.count({passes.key(clip): _problem(clip) for clip in block})  # Scoring may have failed since.
+                self.accounts.add_clips(block)
 
             missing = [clip for key, clip in all_clips.items() if key not in made]
             if next_training:
@@ -161,13 +171,22 @@ class Job:
                 ]
                 self.idle_gpus.prepare(next_training, sum(not self.run.has(task.uri()) for task in tasks), missing)
             is_awaited = stage != "evaluation"
-            with self.idle_gpus.releasing_on_error():
+            involved = [person for person in people if needed[person.id]]
+            row = self.accounts.rows.pool(
+                stage,
+                [person.id for person in involved],
+                len(all_clips),
+                gpus=self.recipe.resources.generator.gpus,
+                done=len(made),
+                hpo_round=min((person.hpo_round for person in involved), default=1) if stage in _ROUND_STAGES else 1,
+            )
+            with self.idle_gpus.releasing_on_error(), row as shown:
                 made |= passes.make(
                     self.recipe,
                     self.run,
                     self.name,
                     missing,
-                    self.accounts.add_clips,
+                    finished,
                     generated,
                     max_processes=max_processes,
                     is_wanted=self.arrivals.is_wanted,
@@ -207,13 +226,15 @@ class Job:
             name = turn.training.identity_id
             if reported_steps.get(name) != turn.step:  # this is called every second, and a step may take minutes
                 reported_steps[name] = turn.step
-                self.accounts.progress(name, stage, turn.step, turn.training.steps, turn.metrics)
+                self.accounts.progress(name, stage, turn.step, turn.training.steps)
+            shown.advance(turn)
             self.accounts.add_training_time(name, stage, turn.slots * PROGRESS_INTERVAL_S)
 
         ended: dict[str, Ended] = {}
 
         def on_end(name: str, outcome: Ended) -> None:
             ended[name] = outcome
+            shown.end(name, outcome)
             self.accounts.add_training(name, stage, outcome.tries, outcome.seconds)
             if not outcome.error:  # show completion now, because the rest of the wave may take long
                 self.accounts.progress(name, stage, tasks[name].steps, tasks[name].steps)
@@ -229,19 +250,22 @@ class Job:
                 else:
                     on_end(name, outcome)
 
+            for training in missing:
+                shown.requeue(training.identity_id)
             self.trainers.train(missing, on_progress, end_or_retry)
 
         for training in trainings:
             self.accounts.progress(training.identity_id, stage, 0, training.steps)
         use_spare_gpus = partial(self._make_ahead, people, clips_ahead) if clips_ahead else None
-        self.idle_gpus.train(stage, trainings, on_progress, on_end, use_spare_gpus)
         slot_gpus = self.recipe.resources.worker_gpus * self.recipe.resources.workers_per_slot
-        with self.idle_gpus.beside(stage, len(trainings) - len(ended), slot_gpus, use_spare_gpus, are_placed=False):
-            until_done(
-                lambda: [training for training in trainings if training.identity_id not in ended],
-                train_missing,
-                "training cannot continue",
-            )
+        with self.accounts.rows.trainings(trainings, slot_gpus) as shown:
+            self.idle_gpus.train(stage, trainings, on_progress, on_end, use_spare_gpus)
+            with self.idle_gpus.beside(stage, len(trainings) - len(ended), slot_gpus, use_spare_gpus, are_placed=False):
+                until_done(
+                    lambda: [training for training in trainings if training.identity_id not in ended],
+                    train_missing,
+                    "training cannot continue",
+                )
 
         def attach_adapter(person: WaveMember) -> WaveMember:
             if task := tasks.get(person.id):
@@ -341,6 +365,11 @@ class Job:
 
         with ThreadPoolExecutor(MAX_SHORT_TASKS) as threads:
             return [result for result in threads.map(attempt, people) if result is not None]
+
+
+def _problem(clip: Clip | Made) -> str:
+    """Return why a clip could not be generated or scored, or "" if it has not failed."""
+    return (clip.again if isinstance(clip, Made) else clip.error) or ""
 
 
 def _training(

@@ -17,14 +17,14 @@ from magicid.runs import charges, layout, ledger, lifecycle
 from magicid.runs.directory import Run
 from magicid.runs.ledger import Ledger
 from magicid.schema import Identity, Made, Rejected, to_row
+from ray_jobs.monitoring.job_rows import JobRows
 from ray_jobs.monitoring.metrics import devices
-from ray_jobs.monitoring.progress import Display, describe_metrics
+from ray_jobs.monitoring.progress import Display
 from ray_jobs.monitoring.tracing import Traces
 
 PROGRESS_STEP = 0.02  # the ledger is updated when a stage has advanced by this fraction
 RECORDING_INTERVAL_S = 60.0  # a running training's time reaches the ledger in steps of this length
 MAX_LOGGED_ROWS = 20  # bad manifest rows logged per read; one misnamed column makes every row bad
-MAX_PROGRESS_BARS = 8  # runs with at most this many identities show a progress bar for each
 FLAGGED_KINDS = ("adapter", "prompt")  # reported, but still published or used
 
 
@@ -40,6 +40,7 @@ class Accounts:
     Attributes:
         rejected: the inputs that this driver skipped or flagged, with the reasons.
         begun: the identities that this driver has started or resumed.
+        rows: opens the progress rows of the job's stages.
     """
 
     def __init__(
@@ -54,6 +55,7 @@ class Accounts:
     ) -> None:
         self.recipe, self.run, self.ledger, self.display = recipe, run, run_ledger, display
         self.metrics, self.traces, self.clock = metrics, traces, clock
+        self.rows = JobRows(display, run_ledger, clock)
         self.rejected: list[Rejected] = []
         self.begun: set[str] = set()
         self._rejected_clips: defaultdict[str, set[str]] = defaultdict(set)  # clip ids by identity id
@@ -74,15 +76,8 @@ class Accounts:
         self.ledger.apply(row.id, lifecycle.Started(self.clock()))
         self.traces.begin(row.id, row.owner)
 
-    def progress(
-        self, identity_id: str, stage: str, done: float, total: float, metrics: Mapping[str, float] | None = None
-    ) -> None:
-        """Record an identity's progress within a stage.
-
-        Args:
-            done, total: the stage's finished and total numbers of steps or clips.
-            metrics: training metrics to show beside the progress bar.
-        """
+    def progress(self, identity_id: str, stage: str, done: float, total: float) -> None:
+        """Record in the ledger and the trace that an identity has finished `done` of a stage's steps or clips."""
         record = self.ledger.records.get(identity_id)
         if record is None or record.state != ledger.RUNNING:  # deleted or cancelled meanwhile
             return
@@ -90,9 +85,6 @@ class Accounts:
         if milestone or abs(done - record.done) >= PROGRESS_STEP * total:
             self.ledger.apply(identity_id, lifecycle.Progressed(stage, done, total))
             self.traces.stage(identity_id, stage)
-        if len(self.ledger.records) <= MAX_PROGRESS_BARS and total > 1:
-            note = describe_metrics(metrics or {})
-            self.display.show(f"{stage} {identity_id}", int(done), int(total), note)
 
     def report(self) -> None:
         """Update the Prometheus gauges and, for a large run, the overall progress bar.
@@ -101,11 +93,7 @@ class Accounts:
         """
         records = list(self.ledger.records.values())
         self.metrics.report(records, self.clock())
-        if len(records) > MAX_PROGRESS_BARS:
-            stages = Counter(record.stage for record in records if record.state == ledger.RUNNING)
-            ended = sum(self.ledger.states[state] for state in (ledger.DONE, ledger.FAILED, ledger.CANCELLED))
-            note = ", ".join(f"{count} in {stage}" for stage, count in stages.items())
-            self.display.show("identities", ended, len(records), note)
+        self.rows.show_identities(records)
         if self.ledger.problem and self.ledger.problem is not self._logged_ledger_error:
             self._logged_ledger_error = self.ledger.problem
             self.display.say(
@@ -169,6 +157,10 @@ class Accounts:
         """Record and log an input that is skipped or flagged. The run continues."""
         with self._lock:
             self.rejected.append(Rejected(kind, name, error.problem, error.action))
+        if kind == "adapter" and self.display.variant:  # The advice is about repairing a served adapter.
+            problem = error.problem.removeprefix("published, but ").replace("was published", "was kept")
+            self.display.say(f"flagged adapter {name}@{self.display.variant}: {problem}", "yellow")
+            return
         verb = "flagged" if kind in FLAGGED_KINDS else "skipped"
         self.display.say(f"{verb} {kind} {name}: {error}", "yellow")
 
@@ -230,7 +222,10 @@ class Accounts:
     ) -> None:
         """Record and log the finished version of an identity's revision. Its evaluation is still to come."""
         self.ledger.apply(identity_id, lifecycle.Published(version, revision, promoted, sft_fallback))
-        self.display.say(f"published {identity_id}: {version}")
+        if variant := self.display.variant:
+            self.display.say(f"trained {identity_id}@{variant}: {version}, which is not served")
+        else:
+            self.display.say(f"published {identity_id}: {version}")
 
     def done(self, identity_id: str) -> None:
         """Mark an identity as done, once its adapter is published and evaluated."""

@@ -11,7 +11,7 @@ from rich.table import Table
 from rich.text import Text
 
 # These least widths align the bars of stages that are printed at different times.
-_NAME_SHARE = 0.4
+_NAME_WIDTH = 32
 _BAR_SHARE = 0.125
 _COUNT_WIDTH = len("150/150")
 
@@ -41,7 +41,7 @@ def render(bars: Sequence[Bar], width: int) -> Table:
     bar_width = int(_BAR_SHARE * width)
     count_width = max(_COUNT_WIDTH, *(len(bar.fraction) for bar in bars))
     room = width - bar_width - count_width - 3  # for the name and the state, without the gaps between the four columns
-    name_width = max(int(_NAME_SHARE * width), *(cell_len(bar.name) for bar in bars))
+    name_width = max(_NAME_WIDTH, *(cell_len(bar.name) for bar in bars))
     name_width = max(1, min(name_width, room - max(map(len, states))))
     table.add_column(width=name_width, overflow="fold")
     table.add_column(width=bar_width)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Hashable, Iterator, Mapping
+from collections.abc import Callable, Hashable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import TypeVar
 
@@ -94,14 +94,29 @@ class Display:
         finally:
             row.end()
 
-    def show(self, name: str, done: int, total: int, note: str = "", *, failed: int = 0) -> None:
-        """Set the row `name`, which ends at its total. If further work follows, a new count starts under that name."""
+    def show(
+        self,
+        name: str,
+        done: int,
+        total: int,
+        note: str = "",
+        *,
+        failed: int = 0,
+        waiting: str = "",
+        estimate: Callable[[], float | None] | None = None,
+    ) -> None:
+        """Set the row `name`, which ends at its total. If further work follows, a new count starts under that name.
+
+        `Row` describes the other arguments.
+        """
         is_complete = done + failed >= total
         row = self._named.get(name)
         if row is None or (row.has_ended and not is_complete):
             row = self._named[name] = self.begin(name, total, done)
             row.failed = failed
         row.total = total
+        row.waiting = waiting
+        row.estimate = estimate
         row.update(done, note, failed=failed)
         if is_complete:
             row.end()
@@ -129,6 +144,7 @@ class Row:
     Attributes:
         done, failed: the numbers of items that have succeeded and failed.
         waiting: what the stage is waiting for; empty while it works.
+        estimate: returns the remaining seconds, for a row whose caller knows more than the counts.
         is_visible: False if the row prints only its first failure.
     """
 
@@ -138,6 +154,7 @@ class Row:
         self.done = done
         self.failed = 0
         self.waiting = ""
+        self.estimate: Callable[[], float | None] | None = None
         self.is_visible = is_visible
         self.has_ended = False
         self._display = display
@@ -171,11 +188,15 @@ class Row:
         """Count finished items, each with its problem or with "". An item's later outcome replaces its earlier one."""
         for item, problem in problems.items():
             if problem and not self._failures:
-                self._display.say(f"{self.name}: first failure: {escape_controls(problem)}", "yellow")
+                self.print_first_failure(problem)
             (self._failures if problem else self._succeeded).add(item)
             (self._succeeded if problem else self._failures).discard(item)
         self.waiting = ""
         self.update(self._done_earlier + len(self._succeeded), failed=len(self._failures))
+
+    def print_first_failure(self, problem: str) -> None:
+        """Print the cause of the stage's first failure. The others are listed when the stage has ended."""
+        self._display.say(f"{self.name}: first failure: {escape_controls(problem)}", "yellow")
 
     def wait(self, reason: str) -> None:
         """Set what the stage is waiting for, or "" if it works."""
@@ -198,11 +219,12 @@ class Row:
 
     def seconds_left(self) -> float | None:
         """Estimate the remaining seconds. Return None before a worker has finished two items, and after a stall."""
+        if self.estimate:
+            return self.estimate()
         with self._lock:
             # Workers are ahead of the count, which includes only whole blocks.
             finished = max(self.done + self.failed, self._done_earlier + self._by_worker.items)
-            estimate = self._by_worker if self._by_worker.items else self._by_count
-            return estimate.seconds(self.total - finished, self._clock())
+            return self._time_left().seconds(self.total - finished, self._clock())
 
     def bar(self) -> bars.Bar:
         """Return the row's current contents."""
@@ -210,7 +232,8 @@ class Row:
 
     def log(self) -> None:
         """Print a plain line if the row has changed, at most once in `LINE_EVERY_S`. `end` prints the last line."""
-        state = (self.done, self.failed, self.total, self.waiting, self._note, self._by_worker.items)
+        is_stalled = self._stalled_minutes() > 0
+        state = (self.done, self.failed, self.total, self.waiting, self._note, self._by_worker.items, is_stalled)
         with self._lock:
             if self.has_ended or (self._is_complete() and not self.waiting):
                 return
@@ -219,6 +242,13 @@ class Row:
             self._logged = state
             self._logged_at = self._clock()
         self._print_line()
+
+    def _time_left(self) -> TimeLeft:
+        return self._by_worker if self._by_worker.items else self._by_count
+
+    def _stalled_minutes(self) -> int:
+        with self._lock:
+            return 0 if self.estimate else int(self._time_left().stalled_seconds(self._clock()) / 60)
 
     def _is_complete(self) -> bool:
         return self.done + self.failed >= self.total
@@ -230,8 +260,10 @@ class Row:
             return self.waiting
         if self._is_complete():
             return "finishing"
-        left = self.seconds_left()
-        return f"about {duration(max(1, left))} left" if left else "running"
+        if left := self.seconds_left():
+            return f"about {duration(max(1, left))} left"
+        minutes = self._stalled_minutes()
+        return f"no progress for {minutes} min" if minutes else "running"
 
     def _print_line(self) -> None:
         if self.is_visible and not self._display.console.is_interactive:

@@ -65,6 +65,13 @@ class TimeLeft:
             end = max(end, start + period)
         return end or None
 
+    def stalled_seconds(self, now: float) -> float:
+        """Return the time since the last item if all workers have been silent for unusually long, and otherwise 0."""
+        latest = max(self._paces.values(), key=lambda pace: pace.times[-1], default=None)
+        if latest is None or not latest.seconds_per_item or self._active_workers(now):
+            return 0.0
+        return now - latest.times[-1]
+
     def _active_workers(self, now: float) -> list[tuple[float, float]]:
         """Return each worker's latest report and seconds per item. A new worker is assumed to be like the others."""
         paces = self._paces.values()

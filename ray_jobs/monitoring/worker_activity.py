@@ -187,6 +187,12 @@ def count_trainers(started: int, busy: int) -> None:
         activity.busy_trainers = busy
 
 
+def expect_gpus(gpus: float) -> None:
+    """Record, in the driver, that the current stage's next pool needs this many GPUs for each actor."""
+    if activity := _watched.get():
+        activity.gpus = gpus
+
+
 def reporting(load: Callable[[], T]) -> Callable[[], T]:
     """Wrap the function with which a pool's actor loads its models, so that the actor reports to the current stage.
 

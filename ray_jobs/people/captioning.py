@@ -15,6 +15,7 @@ from magicid.rewards.registry import rewarded
 from magicid.runs.attempts import Attempts
 from magicid.runs.directory import Run
 from magicid.schema import Identity
+from ray_jobs.monitoring import worker_activity
 from ray_jobs.runtime import job_models, process_limits
 from ray_jobs.runtime.cluster import WAITING_TRAINERS, own_device
 from ray_jobs.runtime.network import this_node
@@ -50,6 +51,7 @@ def caption(recipe: Recipe, run: Run, job: str, people: Sequence[Identity]) -> I
         job: the id of this driver process, under which attempts are counted.
     """
     if gpus := gpu_share(recipe):
+        worker_activity.expect_gpus(gpus)
         WAITING_TRAINERS.wait_for_earlier()
     photos = sum(not caption for person in people for caption in person.captions)
     pool = recipe.resources.semantics.model_copy(update={"max_size": pool_size(recipe, photos)})
