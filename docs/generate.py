@@ -90,14 +90,10 @@ class Command(NamedTuple):
 def cli_page() -> str:
     from magicid.cli import app, programs
     from magicid.cli.exit_codes import EXIT_CODES
-    from serve import local
 
     commands = []
     # Typer returns a group of commands here, but annotates it as a single command.
     for name, command in sorted(typer.main.get_command(app).commands.items()):  # type: ignore[attr-defined]
-        if name == "serve":
-            commands.append(_argparse_command("magicid serve", local.parser()))
-            continue
         if name in programs.PROGRAMS:  # these pass their arguments on to a program with its own parser
             command = typer.main.get_command(import_module(programs.PROGRAMS[name][0]).app)
         commands += _commands(f"magicid {name}", command)
@@ -133,16 +129,6 @@ def _commands(name: str, command: Any) -> Iterator[Command]:
     yield own
     for child_name, child in sorted(getattr(command, "commands", {}).items()):
         yield from _commands(f"{name} {child_name}", child)
-
-
-def _argparse_command(name: str, parser: Any) -> Command:
-    command = Command(name, prose(parser.description), [], [])
-    for action in parser._actions:
-        if action.dest != "help":
-            names = "/".join(action.option_strings) or action.dest.upper()
-            command.usage.append(_optional(names, action.default))
-            command.rows.append((f"`{names}`", prose(action.help)))
-    return command
 
 
 def _optional(names: str, default: object) -> str:

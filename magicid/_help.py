@@ -1,4 +1,7 @@
-"""Typer commands whose help shows no type after a flag. Typer's own `<bool>` suggests that the flag takes a value."""
+"""Typer commands that also accept `-h`, and whose help shows no type after a flag.
+
+Typer's own `<bool>` suggests that the flag takes a value.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ class Command(typer.core.TyperCommand):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Prepare the help, which parsing may print."""
-        _hide_flag_types(self, ctx)
+        _prepare_help(self, ctx)
         return super().parse_args(ctx, args)
 
 
@@ -21,8 +24,13 @@ class Group(typer.core.TyperGroup):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Prepare the help, which parsing may print."""
-        _hide_flag_types(self, ctx)
+        _prepare_help(self, ctx)
         return super().parse_args(ctx, args)
+
+
+def _prepare_help(command: Any, ctx: Any) -> None:
+    ctx.help_option_names = ["--help", "-h"]  # The contexts of subcommands inherit the names.
+    _hide_flag_types(command, ctx)
 
 
 def _hide_flag_types(command: Any, ctx: Any) -> None:

@@ -7,20 +7,23 @@ Pass the webhook secret as $MAGICID_WEBHOOK_SECRET to keep it out of the process
 
 from __future__ import annotations
 
-import argparse
+import json
 import logging
 import re
 import signal
 import socket
 import sys
+import textwrap
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import Annotated
 
 import httpx
+import typer
 
-from magicid import adapters, storage
+from magicid import _help, adapters, storage
 from magicid.errors import MagicIDError, StorageError
 from magicid.planning.detection import local_gpus
 from magicid.recipe import load as load_recipe
@@ -38,31 +41,41 @@ from serve.settings import API_CPUS, DISPATCHER_CPUS, MODERATION_CPUS, ServeSett
 HOST = "127.0.0.1"
 
 
-def parser() -> argparse.ArgumentParser:
-    """Return the argument parser of `magicid serve`."""
-    arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    arguments.add_argument("--port", type=int, default=8000, help=f"Port to listen on at {HOST} (default: 8000).")
-    arguments.add_argument(
-        "settings",
-        nargs="*",
-        metavar="RUN or key=value",
-        help="The run directory to serve (default: runs/demo), and server settings such as max_batch=2. "
-        "docs/reference/server-settings.md lists them.",
-    )
-    return arguments
+app = typer.Typer(add_completion=False, pretty_exceptions_enable=False, rich_markup_mode="markdown")
 
 
-def main() -> None:
+@app.command(cls=_help.Command, help=__doc__, context_settings={"ignore_unknown_options": True})
+def main(
+    context: typer.Context,
+    settings: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="[RUN] [key=value]...",
+            help="The run directory to serve (default: runs/demo), and server settings such as max_batch=2.",
+        ),
+    ] = None,
+    port: int = typer.Option(8000, help=f"Port to listen on at {HOST}."),
+    list_settings: bool = typer.Option(False, "--list-settings", help="Describe all server settings and exit."),
+) -> None:
+    """Run `magicid serve`."""
+    for text in settings or ():
+        if text.startswith("-"):  # Report only the option's name, because its value may be a secret.
+            context.fail(f"there is no option {text.partition('=')[0]}; settings are key=value")
+    if list_settings:
+        for name, field in ServeSettings.model_fields.items():
+            typer.echo(f"{name} (default: {json.dumps(field.default)})")
+            typer.echo(textwrap.indent(textwrap.fill(field.description or ""), "    "))
+    else:
+        start(settings or [], port)
+
+
+def start(arguments: Sequence[str], port: int) -> None:
     """Start the server, print its address and API key, and serve until interrupted."""
-    arguments = parser()
-    options, unknown = arguments.parse_known_intermixed_args()
-    if unknown:  # Report only the option's name, because its value may be a secret.
-        arguments.error(f"there is no option {unknown[0].partition('=')[0]}; settings are key=value")
     try:
-        assignments = [text if "=" in text else f"adapters={text}" for text in options.settings]
+        assignments = [text if "=" in text else f"adapters={text}" for text in arguments]
         values = with_run_defaults(dict(text.split("=", 1) for text in assignments))
         settings = load(values)
-        if settings.adapters in options.settings and not storage.list_folder(settings.adapters)[1]:
+        if settings.adapters in arguments and not storage.list_folder(settings.adapters)[1]:
             action = f"correct it, or give adapters={settings.adapters} for a run that does not exist yet"
             raise StorageError(f"there is no run {settings.adapters}", action)
         check_split(settings)
@@ -72,12 +85,12 @@ def main() -> None:
         values = with_local_defaults(values)
         settings = load(values)
         if not ray_start.cluster_address():  # On a cluster, the new server replaces a running one.
-            check_port(options.port)
+            check_port(port)
             fit_to_gpu(settings)  # Reject a GPU that is too small or too old before Ray starts.
             NodeChecks(settings, socket.gethostname()).check_recogniser()  # A replica would wait for the repair.
         identities = adapters.list_identities(settings.adapters)
         key = set_up_access(settings, identities)
-        serve_until_interrupted(values, options.port, lambda: print_summary(settings, identities, key, options.port))
+        serve_until_interrupted(values, port, lambda: print_summary(settings, identities, key, port))
     except MagicIDError as error:
         print(f"error {error}", file=sys.stderr)
         sys.exit(2)
@@ -240,4 +253,4 @@ def startup_error(messages: Sequence[str]) -> str:
 
 
 if __name__ == "__main__":
-    main()
+    app()

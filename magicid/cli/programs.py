@@ -42,8 +42,7 @@ def _program(name: str, module: str) -> Callable[[typer.Context], None]:
     def start(context: typer.Context) -> None:
         check_packages(os.getcwd())
         sys.argv = [f"{sys.argv[0]} {name}", *context.args]
-        program = importlib.import_module(module)
-        (program.app if hasattr(program, "app") else program.main)()
+        importlib.import_module(module).app()
 
     return start
 

@@ -28,7 +28,7 @@ def register(app: typer.Typer) -> None:
 
 @exits_on_error
 def examples(folder: str = typer.Argument(..., help="The local folder to write. It is created if necessary.")) -> None:
-    """Write photos of synthetic example people, and manifests that list them, for the CPU demo."""
+    """Write photos of synthetic example people, their manifests and a table of video requests, for the CPU demo."""
     from magicid.world.examples import write_folder
 
     typer.echo(write_folder(_local_path(folder)))

@@ -30,6 +30,16 @@ CLASS_WORD = "person"  # All examples use the same class word so that they can s
 PHOTO_COUNTS = (5, 6, 4, 5)
 PHOTO_SIZE = 96
 
+_VIDEO_REQUESTS = """\
+person,prompt,file,seed,candidates,campaign
+ada,a {class_word} talks in the snow,winter/ada.mp4,,3,Winter
+bruno,a {class_word} talks in the snow,winter/bruno.mp4,,3,Winter
+ada,a {class_word} nods on the beach,summer/ada.mp4,7,,Summer
+bruno,a {class_word} nods on the beach,summer/bruno.mp4,7,,Summer
+ada,a {class_word} turns around in the kitchen,,,,"Home, part 1"
+bruno,a {class_word} shakes the head in the forest,,,,Outdoors
+"""
+
 
 def write_examples(out: Path) -> list[dict[str, Any]]:
     """Write the example people's photos and manifest, and return the manifest's rows.
@@ -69,7 +79,8 @@ def write_examples(out: Path) -> list[dict[str, Any]]:
 def write_folder(out: Path) -> Path:
     """Recreate the data of the repository's ``examples/`` folder in ``out``.
 
-    All example people are written to ``out/identities``. A separate demo manifest lists the first two of them.
+    All example people are written to ``out/identities``. A separate demo manifest lists the first two of them,
+    and ``out/videos.csv`` requests a batch of their videos. An existing table is kept, because users edit it.
 
     Returns:
         The path of the demo manifest, ``out/demo.jsonl``.
@@ -77,6 +88,8 @@ def write_folder(out: Path) -> Path:
     rows = write_examples(out / "identities")[:DEMO_PEOPLE]
     demo = out / "demo.jsonl"
     _write_manifest(demo, [{**row, "photos": [f"identities/{photo}" for photo in row["photos"]]} for row in rows])
+    if not (table := out / "videos.csv").exists():
+        table.write_text(_VIDEO_REQUESTS, encoding="utf-8")
     return demo
 
 

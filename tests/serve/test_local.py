@@ -78,9 +78,9 @@ def test_a_run_is_a_positional_argument_and_a_port_in_use_is_rejected(
         monkeypatch.setattr(sys, "argv", arguments)
         other.listen()
         with pytest.raises(SystemExit):
-            local.main()
+            local.app()
         assert f"error port {port} cannot be used" in capsys.readouterr().err
-    local.main()
+    local.app(standalone_mode=False)
     assert served == [f"{tmp_path}/run"]
 
 
@@ -94,12 +94,12 @@ def test_settings_may_come_in_any_order_and_the_secret_is_never_printed(
     monkeypatch.setattr(local, "serve_until_interrupted", lambda values, port, ready: served.append((port, values)))
     command = ["magicid serve", f"{tmp_path}/run", "--port", "0", f"data={tmp_path}/data", f"webhook_secret={secret}"]
     monkeypatch.setattr(sys, "argv", command)
-    local.main()
+    local.app(standalone_mode=False)
     ((port, values),) = served
     assert (port, values["webhook_secret"]) == (0, secret)
     monkeypatch.setattr(sys, "argv", [*command[:-1], f"--webhook-secret={secret}"])
     with pytest.raises(SystemExit):
-        local.main()
+        local.app()
     output = capsys.readouterr()
     assert "there is no option --webhook-secret" in output.err
     assert secret not in output.err + output.out
@@ -159,7 +159,7 @@ def test_invalid_settings_are_rejected_before_ray_starts(
     }.items():
         monkeypatch.setattr(sys, "argv", ["magicid serve", "--port", "0", f"data={tmp_path}/data", setting])
         with pytest.raises(SystemExit):
-            local.main()
+            local.app()
         assert f"error {output}" in capsys.readouterr().err
 
 
