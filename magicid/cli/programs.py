@@ -20,7 +20,7 @@ from magicid.terminal import exits_on_error
 PROGRAMS = {
     "run": ("ray_jobs.customize", "Train one LoRA adapter per identity, locally or inside a Ray cluster."),
     "pilot": ("ray_jobs.pilot", "Train variants of a recipe for a few people, and compare them."),
-    "submit": ("ray_jobs.submit", "Submit a run to a Ray cluster, or follow its running job."),
+    "submit": ("ray_jobs.submit", "Submit a run, a pilot or a batch to a Ray cluster, or follow its running job."),
     "batch": ("ray_jobs.generate", "Generate the videos of a table into a folder or bucket."),
     "serve": ("serve.local", "Serve a run's adapters on this machine, with an HTTP API and a web page."),
     "admin": ("serve.admin", "Manage the endpoint's tenants, API keys and grants, and read its audit log."),
