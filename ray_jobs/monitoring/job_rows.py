@@ -13,7 +13,7 @@ from contextlib import AbstractContextManager, contextmanager
 from magicid.operations.status import _remaining_seconds
 from magicid.runs import ledger
 from ray_jobs.monitoring.progress import Display, Row, describe_metrics
-from ray_jobs.monitoring.worker_activity import Activity
+from ray_jobs.runtime.worker_activity import Activity
 from ray_jobs.training.turns import STOPPED, Ended, Training, Turn
 
 MAX_DETAILED_PEOPLE = 8  # runs with at most this many identities show their stages

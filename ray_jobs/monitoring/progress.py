@@ -16,7 +16,7 @@ from magicid.operations.status import duration
 from magicid.terminal import escape_controls
 from ray_jobs.monitoring import bars
 from ray_jobs.monitoring.time_left import TimeLeft
-from ray_jobs.monitoring.worker_activity import Activity, EventChannel
+from ray_jobs.runtime.worker_activity import Activity, EventChannel
 
 K = TypeVar("K", bound=Hashable)
 

@@ -6,8 +6,8 @@ from unittest.mock import Mock
 import pytest
 import ray
 
-from ray_jobs.monitoring import worker_activity
-from ray_jobs.monitoring.worker_activity import LOADING, NO_GPU, STARTING, Activity, WorkerEvents
+from ray_jobs.runtime import worker_activity
+from ray_jobs.runtime.worker_activity import LOADING, NO_GPU, STARTING, Activity, WorkerEvents
 
 
 class Stage:
