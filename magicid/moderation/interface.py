@@ -9,6 +9,8 @@ from PIL import Image
 
 from magicid.errors import MagicIDError
 
+_MISCONFIGURED = "moderation_misconfigured"  # The code of a `ModerationUnavailable` that waiting cannot end.
+
 
 class ModerationUnavailable(MagicIDError):
     """The content was not checked, so it must not be used. A later attempt may succeed."""

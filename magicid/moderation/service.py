@@ -14,12 +14,13 @@ import httpx
 from PIL import Image
 from pydantic import BaseModel, Field, FiniteFloat, StrictBool, ValidationError
 
-from magicid.moderation.interface import ModerationUnavailable
+from magicid.moderation.interface import _MISCONFIGURED, ModerationUnavailable
 from magicid.moderation.policy import Category, Service
 from magicid.moderation.throttle import Throttle
 
 KEY_VARIABLE = "MAGICID_MODERATION_API_KEY"
 _MAX_UNFINISHED = 1024
+_WRONG_KEY_OR_URL = (401, 403, 404)
 _ACTION = f"check the service, the policy's [service] table and ${KEY_VARIABLE}"
 _log = logging.getLogger(__name__)
 
@@ -95,7 +96,10 @@ class ServiceModerator:
             problem = f"the moderation service cannot be reached: {type(error).__name__}"
             raise ModerationUnavailable(problem, _ACTION) from None
         if not response.is_success:
-            raise ModerationUnavailable(f"the moderation service returned the status {response.status_code}", _ACTION)
+            problem = f"the moderation service returned the status {response.status_code}"
+            failure = ModerationUnavailable(problem, _ACTION)
+            failure.code = _MISCONFIGURED if response.status_code in _WRONG_KEY_OR_URL else ""
+            raise failure
         try:
             results = _Response.model_validate_json(response.content).results
         except ValidationError:

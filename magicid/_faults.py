@@ -1,0 +1,267 @@
+"""Decides whose fault an error is. Generators, scorers, trainers, batch actors and replicas all follow this rule."""
+
+from __future__ import annotations
+
+import enum
+import logging
+import os
+import socket
+import sys
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from typing import TypeVar
+
+import tenacity
+
+from magicid import storage, storage_errors
+from magicid.errors import (
+    AdapterError,
+    GenerationError,
+    IdentityError,
+    MagicIDError,
+    StorageError,
+    TrainingError,
+    described,
+)
+from magicid.moderation.interface import _MISCONFIGURED, ModerationUnavailable
+from magicid.out_of_memory import is_out_of_memory
+
+T = TypeVar("T")
+
+FAILURES_IN_A_ROW = 3
+OUTAGE_S = 300.0  # the longest time for which a call is repeated
+_FIRST_PAUSE_S = 0.25
+_LONGEST_PAUSE_S = 15.0
+_INPUT_NOTE = "This happened while a person's adapter or photo was read."
+_RETRIED_NOTE = "The call was repeated after an outage."
+_log = logging.getLogger(__name__)
+
+
+class Fault(enum.Enum):
+    """What an error is about, which decides what the worker does next."""
+
+    ITEM = enum.auto()  # Only this clip, video or training fails.
+    PROCESS = enum.auto()  # The process is replaced, and its item runs again.
+    OUTAGE = enum.auto()  # The call is repeated.
+    SETUP = enum.auto()  # A full disk, a denied access or too little GPU memory would fail the next items too.
+
+
+class BrokenProcess(MagicIDError):
+    """A process can no longer use its GPU. CUDA recovers only in a new process."""
+
+    @classmethod
+    def after(cls, error: BaseException) -> BrokenProcess:
+        """Return the error that names this process's node and GPU, with the first line of its cause."""
+        if isinstance(error, BrokenProcess):
+            return error
+        original = next(filter(_is_device_error, _causes(error)), error)
+        problem = f"{this_gpu()} failed with {described(original).splitlines()[0]}"
+        return cls(problem, "check it with `nvidia-smi` and `dmesg`")
+
+
+class EveryItemFails(MagicIDError):
+    """Unrelated items failed one after the other, so the job stops."""
+
+
+class Rejection(MagicIDError):
+    """A check worked, and rejected an item's content. No number of rejections stops a job."""
+
+
+def fault_of(error: BaseException) -> Fault:
+    """Return whose fault an error is. Call this in the process that raised it, whose GPU it may test."""
+    if isinstance(error, ModerationUnavailable):
+        is_lasting = any(getattr(cause, "code", "") == _MISCONFIGURED for cause in _causes(error))
+        return Fault.SETUP if is_lasting else Fault.OUTAGE
+    if isinstance(error, StorageError) and storage_errors.outage(error):
+        return Fault.OUTAGE if storage_errors.transient(error) else Fault.SETUP
+    if isinstance(error, EveryItemFails) or is_out_of_memory(error):
+        return Fault.SETUP
+    if any(map(_is_device_error, _causes(error))) or not device_works():
+        return Fault.PROCESS
+    return Fault.ITEM
+
+
+def this_gpu() -> str:
+    """Return the name of this process's GPU and node, for messages."""
+    return f"GPU {os.environ.get('CUDA_VISIBLE_DEVICES') or 0} of node {socket.gethostname()}"
+
+
+def device_works() -> bool:
+    """Return whether this process's GPU still multiplies matrices correctly. It is True if the process uses none.
+
+    cuBLAS, cuDNN and Triton each report a broken device in their own words, and a damaged result may raise any error.
+    """
+    torch = sys.modules.get("torch")
+    if torch is None or not torch.cuda.is_initialized():
+        return True
+    try:
+        ones = torch.ones(2, 2, device="cuda")
+        return bool((ones @ ones).sum().item() == 8)
+    except RuntimeError as error:
+        return is_out_of_memory(error)
+
+
+def _is_device_error(error: BaseException) -> bool:
+    """Return whether this is torch's error for a failed call of CUDA (see its c10/util/Exception.h)."""
+    if torch := sys.modules.get("torch"):
+        types = (getattr(torch, "AcceleratorError", ()), torch.cuda.CudaError, torch.cuda.DeferredCudaCallError)
+        if isinstance(error, types):
+            return True
+    # Versions without AcceleratorError raise the same message as a plain RuntimeError.
+    return isinstance(error, BrokenProcess) or (type(error) is RuntimeError and str(error).startswith("CUDA error: "))
+
+
+def _causes(error: BaseException | None) -> Iterator[BaseException]:
+    while error is not None:
+        yield error
+        error = error.__cause__
+
+
+def retry_outages(call: Callable[[], T], is_wanted: Callable[[], bool] = lambda: True) -> T:
+    """Return the call's result. During an outage, repeat it while it is wanted, for at most `OUTAGE_S` seconds."""
+
+    def is_outage(error: BaseException) -> bool:
+        is_new = isinstance(error, MagicIDError) and not _has_note(error, _RETRIED_NOTE)
+        return is_new and fault_of(error) is Fault.OUTAGE and is_wanted()
+
+    try:
+        return call()  # The time limit starts with the first failure, because the call itself may take hours.
+    except MagicIDError as error:
+        if not (OUTAGE_S and is_outage(error)):
+            raise
+        _log.warning("%s; trying again for up to %g s", error.problem, OUTAGE_S)
+    retrying = tenacity.Retrying(
+        retry=tenacity.retry_if_exception(is_outage),
+        wait=tenacity.wait_exponential(_FIRST_PAUSE_S, max=_LONGEST_PAUSE_S),
+        stop=tenacity.stop_after_delay(OUTAGE_S),
+        reraise=True,
+    )
+    try:
+        return retrying(call)
+    except MagicIDError as error:
+        error.add_note(_RETRIED_NOTE)  # An enclosing call must not wait for as long again.
+        raise
+
+
+def _has_note(error: BaseException, note: str) -> bool:
+    return note in getattr(error, "__notes__", ())
+
+
+@contextmanager
+def reading_input() -> Iterator[None]:
+    """Attribute the block's error to the item's people, whichever library raises it."""
+    try:
+        yield
+    except Exception as error:
+        error.add_note(_INPUT_NOTE)
+        raise
+
+
+@dataclass(frozen=True)
+class Failure:
+    """An item's failure that may have a common cause.
+
+    Attributes:
+        people: The people whose adapters or photos could explain it. It is empty if they cannot.
+    """
+
+    problem: str
+    people: frozenset[str] = frozenset()
+
+    @classmethod
+    def of(cls, error: Exception, people: Iterable[str | None]) -> Failure | None:
+        """Describe the error of an item that shows these people. Return None for a rejection."""
+        if isinstance(error, Rejection | IdentityError):
+            return None
+        is_personal = (
+            isinstance(error, AdapterError | GenerationError | TrainingError)
+            or (isinstance(error, StorageError) and storage.is_missing(error))
+            or _has_note(error, _INPUT_NOTE)
+        )
+        return cls(described(error), frozenset(filter(None, people) if is_personal else ()))
+
+
+class FailureStreak:
+    """One worker's failures since its last success. Those that one person could explain count once."""
+
+    def __init__(self) -> None:
+        self._failures: list[Failure] = []
+        self._lock = threading.Lock()
+
+    def add(self, failure: Failure) -> EveryItemFails | None:
+        """Count a failure, and return the error that stops the work if there are too many."""
+        with self._lock:
+            if not any(failure.people & earlier.people for earlier in self._failures):
+                self._failures.append(failure)
+            if len(self._failures) < FAILURES_IN_A_ROW:
+                return None
+        problem = f"a worker failed {FAILURES_IN_A_ROW} items in a row, the last with {failure.problem}"
+        return EveryItemFails(problem, "remove the cause")
+
+    def reset(self) -> None:
+        """Record a success."""
+        with self._lock:
+            self._failures.clear()
+
+
+@dataclass(frozen=True)
+class KnownFailures:
+    """Marks the items of a run or a batch that have failed before.
+
+    A resumed job retries these one after the other. If they counted again, three bad items would stop it every time.
+    """
+
+    folder: str
+
+    def add(self, key: str) -> bool:
+        """Mark an item, and return whether this is its first failure."""
+        file = storage.join(self.folder, "failures", self._name(key))
+        with suppress(StorageError):  # The item's own error is the one to report.
+            if storage.exists(file):
+                return False
+            storage.write_json(file, {})
+        return True
+
+    def among(self, keys: Iterable[str]) -> set[str]:
+        """Return the marked keys. Raises StorageError."""
+        names = set(storage.list_names(storage.join(self.folder, "failures")))
+        return {key for key in keys if names and self._name(key) in names}
+
+    def _name(self, key: str) -> str:
+        return f"{storage.sha256_json(key)}.json"  # A key may contain a person's id.
+
+
+class FaultRule:
+    """Applies the rule to the items of one worker of a pool. `folder` is the location for `KnownFailures`."""
+
+    def __init__(self, folder: str) -> None:
+        self._known = KnownFailures(folder)
+        self._streak = FailureStreak()
+        self._stop: MagicIDError | None = None
+
+    def check(self) -> None:
+        """Raise BrokenProcess or EveryItemFails if the worker must start no further item."""
+        if self._stop:
+            raise self._stop
+
+    def raise_unless_items_fault(self, error: Exception) -> None:
+        """Return if the item is at fault. Otherwise raise BrokenProcess, or the error itself."""
+        fault = fault_of(error)
+        if fault is Fault.PROCESS:
+            self._stop = BrokenProcess.after(error)
+            raise self._stop
+        if fault is not Fault.ITEM:
+            raise error
+
+    def failed(self, error: Exception, key: str, people: Iterable[str | None]) -> None:
+        """Return if only this item fails. Otherwise raise EveryItemFails, or as `raise_unless_items_fault` does."""
+        self.raise_unless_items_fault(error)
+        if (failure := Failure.of(error, people)) and self._known.add(key):
+            self._stop = self._stop or self._streak.add(failure)
+            self.check()
+
+    def succeeded(self) -> None:
+        """Record that an item was computed."""
+        self._streak.reset()
