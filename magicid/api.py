@@ -71,7 +71,8 @@ def submit(
         identities: a manifest or folder. A relative path is uploaded from this machine with its photos; an absolute
             path or URL must be readable on the cluster.
         out: the run directory, as a URL or an absolute path that all nodes share.
-        recipe: the name of a shipped recipe, or a TOML file on the cluster.
+        recipe: the name of a shipped recipe, or a TOML file. A relative path is uploaded if this machine has the file;
+            any other path or URL is read on the cluster.
         overrides: recipe values by dotted key.
         address: the URL of the cluster's dashboard. None uses RAY_ADDRESS.
         working_dir: a checkout to upload, for nodes that have magicid's dependencies but not magicid.

@@ -31,12 +31,16 @@ def test_a_recipe_at_a_url_imports_only_what_the_environment_allows(url, monkeyp
         recipe.load(url)
 
 
-@pytest.mark.parametrize(("content", "problem"), [(None, "unavailable"), (b"\xff", "not UTF-8"), (b"[", "not valid")])
+@pytest.mark.parametrize(("content", "problem"), [(b"\xff", "not UTF-8"), (b"[", "not valid")])
 def test_an_unusable_url_is_reported_without_its_signature(url, content, problem):
     signed = f"{url}?signature=private"
-    if content:
-        storage.write_bytes(signed, content)
+    storage.write_bytes(signed, content)
     with pytest.raises(RecipeError, match=problem) as raised:
         recipe.load(signed)
     assert url in str(raised.value)
     assert "private" not in str(raised.value)
+
+
+def test_a_missing_url_is_named(url):
+    with pytest.raises(RecipeError, match=f"the recipe is unavailable: .*{url}"):
+        recipe.load(url)

@@ -15,18 +15,18 @@ _FOLDER = "sent_tables"
 _log = logging.getLogger(__name__)
 
 
-def upload(run: str, job: str, file: str) -> str:
-    """Copy a local table into a run, and return its location there. Raises StorageError.
-
-    Args:
-        job: A name that all jobs of one batch share. The table replaces any that a killed job has left.
-    """
-    folder = storage.join(run, _FOLDER, job)
+def location(run: str, job: str, file: str) -> str:
+    """Return where `upload` stores a file. `job` is a name that all jobs of one batch share."""
     name = re.sub(r"[^\w.-]", "_", os.path.basename(file))  # A `#` or `?` would end the path of a URL.
-    location = storage.join(folder, name)
-    storage.remove(folder)
-    storage.write_bytes(location, storage.read_bytes(file))
-    return location
+    return storage.join(run, _FOLDER, job, name)
+
+
+def upload(run: str, job: str, file: str) -> str:
+    """Copy a local table to its `location`, and return that. Raises StorageError."""
+    uploaded = location(run, job, file)
+    storage.remove(storage.join(run, _FOLDER, job))  # A killed job leaves its table, which may have another name.
+    storage.write_bytes(uploaded, storage.read_bytes(file))
+    return uploaded
 
 
 @contextmanager

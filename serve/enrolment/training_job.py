@@ -17,7 +17,7 @@ from magicid.recipe import Resources, load, shipped
 from magicid.rewards import registry
 from magicid.runs.directory import Run
 from magicid.runs.handover import ENROLMENT_SUFFIX
-from ray_jobs import submit
+from ray_jobs.submitting import job_server
 from serve.catalog.models import absolute
 from serve.settings import ServeSettings
 
@@ -40,8 +40,9 @@ class RayTrainingJob:
     def __init__(self, settings: ServeSettings) -> None:
         self._address = settings.ray_jobs_address
         run = absolute(settings.adapters)
-        self._first_id = submit.submission_id(run) + ENROLMENT_SUFFIX
-        recipe = os.path.abspath(settings.recipe) if settings.recipe not in shipped() else settings.recipe
+        self._first_id = job_server.submission_id(run) + ENROLMENT_SUFFIX
+        is_path = settings.recipe not in shipped() and "://" not in settings.recipe
+        recipe = os.path.abspath(settings.recipe) if is_path else settings.recipe
         self._arguments = ["-m", "ray_jobs.customize", "--enrolled-only", "--recipe", recipe, "--out", run]
 
     def command(self) -> str:
@@ -55,16 +56,15 @@ class RayTrainingJob:
 
     @cached_property
     def _client(self) -> JobSubmissionClient:
-        return submit.connect(self._address or ray.get_runtime_context().gcs_address)
+        return job_server.connect(self._address or ray.get_runtime_context().gcs_address)
 
     def is_running(self) -> bool:
         """Return whether a job that was submitted earlier is pending or running."""
-        jobs = submit.jobs_of_run(self._client, self._first_id)
-        return bool(jobs) and not jobs[max(jobs)].status.is_terminal()
+        return job_server.is_running(self._client, self._first_id)
 
     def submit(self) -> None:
         """Submit the job, unless it is pending or running. Ray accepts only one of two simultaneous submissions."""
-        submit.submit(self._client, self._first_id, self.command(), None, _log.info)
+        job_server.submit(self._client, self._first_id, self.command(), None, _log.info)
 
 
 def import_error(settings: ServeSettings) -> MagicIDError | None:

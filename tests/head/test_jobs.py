@@ -12,7 +12,7 @@ import pytest
 from magicid import storage
 from magicid.runs import lease
 from magicid.runs.directory import Run
-from ray_jobs.submit import submission_id
+from ray_jobs.submitting.job_server import submission_id
 from tests.ray_jobs import job
 
 pytestmark = [pytest.mark.process_timing, pytest.mark.slow, pytest.mark.xdist_group("ray")]

@@ -23,7 +23,10 @@ from magicid.errors import BackboneError, MagicIDError, ManifestError, StorageEr
 from magicid.runs.directory import Run
 from ray_jobs import submit
 from ray_jobs.runtime.cluster import check_manifest_location
-from ray_jobs.submit import app, check_models, connect, entrypoint, location, submission_id
+from ray_jobs.submit import app, entrypoint
+from ray_jobs.submitting import job_server
+from ray_jobs.submitting.inputs import check_models, location
+from ray_jobs.submitting.job_server import connect, submission_id
 from serve.enrolment.training_job import RayTrainingJob
 from serve.settings import ServeSettings
 from tests.ray_jobs.job import free_ports, write_people
@@ -129,7 +132,7 @@ VERSION, LISTING, SUBMISSION = "GET /api/version", "GET /api/jobs", "POST /api/j
 def test_a_request_to_a_silent_cluster_times_out(
     request_line: str, problem: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(submit, "REQUEST_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(job_server, "REQUEST_TIMEOUT_S", 1.0)
     with http_server(200, {request_line: None}) as head, pytest.raises(MagicIDError, match=f"{problem}.*timed out"):
         RayTrainingJob(ServeSettings(adapters=str(tmp_path), ray_jobs_address=head)).submit()
 
@@ -139,13 +142,13 @@ class AuthenticationErrorOfRay260(Exception):
 
 
 @pytest.mark.process_timing
-@pytest.mark.parametrize("error_type", [submit.AuthenticationError, AuthenticationErrorOfRay260])
+@pytest.mark.parametrize("error_type", [job_server.AuthenticationError, AuthenticationErrorOfRay260])
 @pytest.mark.parametrize("request_line", [VERSION, LISTING, SUBMISSION])
 def test_a_token_that_any_request_rejects_is_explained(
     request_line: str, error_type: type[Exception], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ray.dashboard.modules.dashboard_sdk.AuthenticationError", error_type)
-    monkeypatch.setattr(submit, "AuthenticationError", error_type)
+    monkeypatch.setattr(job_server, "AuthenticationError", error_type)
     with http_server(200, {request_line: 403}) as head:
         result = CliRunner().invoke(app, ["--identities", "/people.jsonl", "--out", "s3://b/run", "--address", head])
     assert result.exit_code == submit.ERROR
@@ -158,8 +161,8 @@ def test_a_token_that_any_request_rejects_is_explained(
 def test_a_cluster_that_fails_while_the_log_is_followed_leaves_the_job_unfinished(
     fault: int | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(submit, "REQUEST_TIMEOUT_S", 1.0)
-    monkeypatch.setattr(submit, "submit", lambda *_: "run-ab")
+    monkeypatch.setattr(job_server, "REQUEST_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(job_server, "submit", lambda *_: "run-ab")
     with http_server(200, {"GET /api/jobs/run-ab": fault}) as head:
         result = CliRunner().invoke(app, ["--identities", "/people.jsonl", "--out", "s3://b/run", "--address", head])
     assert result.exit_code == submit.DETACHED
@@ -216,7 +219,7 @@ def test_each_submission_prints_only_its_own_jobs_log(cluster: Cluster) -> None:
 
 def test_each_start_gets_a_new_id_and_a_running_job_is_followed(cluster: Cluster) -> None:
     def start() -> str:
-        return submit.submit(cluster, "run-ab", "true", None, print)
+        return job_server.submit(cluster, "run-ab", "true", None, print)
 
     cluster.submit_job("run-ab-other", "true")
     assert [start() for _ in range(3)] == ["run-ab", "run-ab-2", "run-ab-3"]
@@ -232,7 +235,7 @@ def test_the_second_of_two_simultaneous_submissions_follows_the_first(
     cluster.submit_job("run-ab", "true")
     cluster.jobs["run-ab"].status = JobStatus.PENDING
     monkeypatch.setattr(cluster, "list_jobs", mock.Mock(side_effect=[[], cluster.list_jobs()]))
-    assert submit.submit(cluster, "run-ab", "true", None, print) == "run-ab"
+    assert job_server.submit(cluster, "run-ab", "true", None, print) == "run-ab"
     assert list(cluster.jobs) == ["run-ab"]
 
 
@@ -266,7 +269,7 @@ def test_a_log_whose_connections_end_early_is_printed_once_and_whole(
         if is_cut:
             raise RuntimeError("WebSocket connection closed unexpectedly")
 
-    monkeypatch.setattr(submit, "_FIRST_PAUSE_S", 0)
+    monkeypatch.setattr(job_server, "_FIRST_PAUSE_S", 0)
     monkeypatch.setattr(cluster, "tail_job_logs", ends_early)
     result = CliRunner().invoke(app, ["--identities", "s3://b/people.jsonl", "--out", "s3://b/run"])
     assert (result.exit_code, result.output.splitlines()[1:-1]) == (0, ["first", "second", "last"])
@@ -282,7 +285,7 @@ def test_a_quiet_job_is_followed_to_its_end_even_if_its_log_never_closes(
         cluster.jobs[name].status = JobStatus.SUCCEEDED
         await asyncio.Event().wait()
 
-    monkeypatch.setattr(submit, "REQUEST_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(job_server, "REQUEST_TIMEOUT_S", 0.01)
     monkeypatch.setattr(cluster, "tail_job_logs", quiet)
     result = CliRunner().invoke(app, ["--identities", "s3://b/people.jsonl", "--out", "s3://b/run"])
     assert result.exit_code == 0
@@ -353,6 +356,6 @@ def test_working_dir_rejects_relative_model_folders() -> None:
 
 
 def test_arguments_with_spaces_are_quoted() -> None:
-    command = entrypoint("face-world", "/my people", "/data/x", ['--prompts.name="a b"'])
+    command = entrypoint("ray_jobs.customize", ["--identities", "/my people", '--prompts.name="a b"'], {})
     assert "'/my people'" in command
     assert """'--prompts.name="a b"'""" in command
