@@ -13,6 +13,7 @@ from typing import Any
 
 from magicid import ids, storage
 from magicid.errors import StorageError
+from magicid.storage._single_files import read_if_present
 
 TOMBSTONES = "erased"
 
@@ -61,13 +62,7 @@ def update(run: str, identity_id: str, **found: Iterable[str]) -> None:
 
 def exists(run: str, identity_id: str) -> bool:
     """Return whether a person has a tombstone, which means that they were deleted from the run. Raises StorageError."""
-    try:  # `storage.exists` returns False for a local folder that may not be read
-        storage.file_size(_file(run, identity_id))
-    except StorageError as error:
-        if storage.is_missing(error) or isinstance(error.__cause__, NotADirectoryError):
-            return False
-        raise
-    return True
+    return read_if_present(_file(run, identity_id)) is not None
 
 
 def erased(run: str) -> set[str]:

@@ -6,6 +6,7 @@ import errno
 import fnmatch
 import glob
 import hashlib
+import mimetypes
 import os
 import posixpath
 import uuid
@@ -36,6 +37,7 @@ _VERSION_FIELDS = ("ETag", "etag", "mtime", "blob_id", "modify", "modificationTi
 _WRITER = "magicid-writer"  # the metadata key that identifies the `create_bytes` call that wrote an object
 # Each store's keyword for a new object's metadata. Only these stores are known to support exclusive creation.
 _METADATA = {"s3": "Metadata", "s3a": "Metadata", "gs": "metadata", "gcs": "metadata", "memory": ""}
+_CONTENT_TYPE = {"s3": "ContentType", "s3a": "ContentType", "gs": "content_type", "gcs": "content_type"}
 
 
 def exists(location: str | Path) -> bool:
@@ -88,21 +90,19 @@ def write_bytes(location: str | Path, data: bytes, *, staging: str = "") -> str:
     """Write a file atomically and return its SHA-256. Raises StorageError, for example on a full disk.
 
     Args:
-        staging: The folder for the temporary file of a local write, which a killed process leaves behind. It must
-            be on the file's disk. By default, the file's own folder is used.
+        staging: The folder for the temporary file of a local write, which a killed process leaves behind. By default,
+            or if it is on another disk, the file's own folder is used.
     """
     fs, path = open_fs(location)
 
     def write() -> None:
         if isinstance(fs, LocalFileSystem):
-            with _temporary(path, data, staging and fs._strip_protocol(staging)) as temporary:
-                check_write()
-                os.replace(temporary, path)
+            _write_local(path, data, staging and fs._strip_protocol(staging))
         else:
             _make_folder(fs, path)
             check_write()
             with _naming_missing_bucket(fs, path):
-                fs.pipe_file(path, data)
+                fs.pipe_file(path, data, **_content_type(fs, path))
 
     call_with_retries("write", location, _WRITE_ACTION, write)
     return sha256_bytes(data)
@@ -128,12 +128,13 @@ def create_bytes(location: str | Path, data: bytes) -> bool:
             "use a local or shared disk, S3 or GCS",
         )
     writer = uuid.uuid4().hex
+    metadata = {keyword: {_WRITER: writer}} if keyword else {}
 
     def create() -> bool:
         _make_folder(fs, path)
         try:
             with _naming_missing_bucket(fs, path):
-                fs.pipe_file(path, data, mode="create", **({keyword: {_WRITER: writer}} if keyword else {}))
+                fs.pipe_file(path, data, mode="create", **metadata, **_content_type(fs, path))
         except Exception as error:
             if not isinstance(error, FileExistsError) and storage_errors.code(error) != "PreconditionFailed":
                 raise
@@ -151,7 +152,7 @@ def upload(file: Path, location: str | Path) -> None:
     def put() -> None:
         _make_folder(fs, path)
         with _naming_missing_bucket(fs, path):
-            fs.put_file(str(file), path)
+            fs.put_file(str(file), path, **_content_type(fs, path))
 
     call_with_retries("write", location, _WRITE_ACTION, put)
 
@@ -231,6 +232,13 @@ def check_creates_once(location: str | Path) -> None:
         )
 
 
+def _content_type(fs: fsspec.AbstractFileSystem, path: str) -> dict[str, str]:
+    """Return the argument that gives a new object its type. Without one, a browser downloads pages and videos."""
+    keyword = _CONTENT_TYPE.get(protocols_of(fs)[0])
+    kind, compression = mimetypes.guess_type(path)
+    return {keyword: kind} if keyword and kind and not compression else {}
+
+
 def _make_folder(fs: fsspec.AbstractFileSystem, path: str) -> None:
     if _OBJECT_STORES.isdisjoint(protocols_of(fs)):
         fs.makedirs(posixpath.dirname(path), exist_ok=True)
@@ -271,6 +279,17 @@ def _temporary(path: str, data: bytes, staging: str = "") -> Iterator[str]:
     finally:
         if os.path.exists(temporary):
             os.unlink(temporary)
+
+
+def _write_local(path: str, data: bytes, staging: str = "") -> None:
+    try:
+        with _temporary(path, data, staging) as temporary:
+            check_write()
+            os.replace(temporary, path)
+    except OSError as error:
+        if error.errno != errno.EXDEV or not staging:
+            raise
+        _write_local(path, data)
 
 
 def _create_local(path: str, data: bytes) -> bool:

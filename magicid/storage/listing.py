@@ -6,6 +6,7 @@ import errno
 import itertools
 import os
 import stat
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -14,7 +15,7 @@ import fsspec
 from fsspec.implementations.local import LocalFileSystem
 
 from magicid import storage_errors
-from magicid.storage.connection import call_with_retries, open_fs, wrap_storage_errors
+from magicid.storage.connection import S3, call_with_retries, open_fs, protocols_of, wrap_storage_errors
 from magicid.storage.locations import join
 
 _LIST_ACTION = "check that the folder is readable"
@@ -77,6 +78,8 @@ def list_folder(location: str | Path) -> tuple[list[str], list[str]]:
             if isinstance(fs, LocalFileSystem):  # fsspec's listing takes fifteen times as long
                 with os.scandir(path) as entries:
                     children = [(entry.name, entry.is_dir()) for entry in entries]
+            elif "/" in path and not S3.isdisjoint(protocols_of(fs)):
+                children = list(_s3_children(fs, path))
             else:
                 children = [
                     (entry["name"].rstrip("/"), entry["type"] == "directory") for entry in fs.ls(path, detail=True)
@@ -129,6 +132,19 @@ def find_remote(fs: fsspec.AbstractFileSystem, path: str) -> dict[str, dict[str,
         elif entry["name"].rstrip("/") != path.rstrip("/"):
             files |= find_remote(fs, entry["name"])
     return files
+
+
+def _s3_children(fs: fsspec.AbstractFileSystem, path: str) -> Iterator[tuple[str, bool]]:
+    """Yield each entry's path, and whether it is a folder. For an empty folder, `ls` would list its parent as well."""
+    bucket, _, folder = path.rstrip("/").partition("/")
+    request = {"Bucket": bucket, "Prefix": f"{folder}/".lstrip("/"), "Delimiter": "/", **fs.req_kw}
+    while True:
+        page = fs.call_s3("list_objects_v2", **request)
+        yield from ((f"{bucket}/{entry['Prefix']}".rstrip("/"), True) for entry in page.get("CommonPrefixes", []))
+        yield from ((f"{bucket}/{entry['Key']}".rstrip("/"), False) for entry in page.get("Contents", []))
+        if not page.get("IsTruncated"):
+            return
+        request["ContinuationToken"] = page["NextContinuationToken"]
 
 
 def _raise_if_bucket_is_missing(error: OSError) -> None:
