@@ -133,8 +133,9 @@ class SharedTable:
         return removed
 
     def _remove(self, name: str) -> list[str]:
+        existed = self.run.has(name)  # A row may name a video that was moved, which the proof must not list.
         storage.remove(self.run.path(name))
-        return [name]
+        return [name] if existed else []
 
 
 def _json_row(record: bytes) -> dict[str, Any]:
