@@ -43,6 +43,7 @@ class BatchVideo:
         problem: why the row has no video, and what to do.
         location: the MP4 of a completed row.
         verified: whether all its people passed face verification; None if that was not measured.
+        duplicate_face: whether a person's face appears twice at the same time; None if that was not measured.
     """
 
     line: int
@@ -51,6 +52,7 @@ class BatchVideo:
     problem: str
     location: str | None
     verified: bool | None
+    duplicate_face: bool | None = None
 
 
 @dataclass(frozen=True)

@@ -17,19 +17,24 @@ import ray
 import typer
 
 from magicid import _help, storage
-from magicid._batch import settings, summary, table
-from magicid._batch.checking import Batch, check_rows
+from magicid._batch import summary, table
+from magicid._batch.checking import Batch, check_rows, fill_rows
+from magicid._batch.keys import Keys
+from magicid._batch.placeholders import Placeholders
+from magicid._batch.reporting import Reporter
+from magicid._batch.settings import FixedSettings
 from magicid._batch.versions import Pins, readiness
 from magicid._delivery import opening
 from magicid._delivery.destination import CSV, GALLERY, Destination
+from magicid._delivery.inventory import Inventory
 from magicid._delivery.results import Result
 from magicid._threads import in_parallel
 from magicid._videos.checker import RequestChecker
 from magicid._videos.safeguards import Safeguards, signer_from
 from magicid.errors import MagicIDError, ManifestError, cause
-from magicid.moderation import policy
 from magicid.outcomes import BatchResult
 from magicid.recipe import Recipe, parse_overrides
+from magicid.runs import _sent_tables
 from magicid.runs.directory import Run
 from magicid.runs.lease import Lease
 from magicid.terminal import OVERRIDES, escape_controls
@@ -64,8 +69,7 @@ def generate(
     run, destination, overrides = run_location(run, "--run"), Destination(run_location(out)), dict(overrides or {})
     recipe = Run(run).recipe().without_extra_rewards().with_overrides(overrides)
     safeguards = Safeguards(signer_from(certificate, private_key), moderation, visible_label)
-    if moderation:
-        policy.load(moderation)  # Otherwise a worker would report a bad policy after it has loaded the model.
+    settings = FixedSettings.of(overrides, safeguards, has_certificate=bool(certificate))
     opening.check_destination(run, destination)
     with Display() as display:
 
@@ -75,23 +79,33 @@ def generate(
         rows = _read_rows(Run(run), destination, requests, prompts, warn)
         people = {person for row in rows for person in row.identity_ids}
         pins = Pins(destination, people)
-        batch = check_rows(rows, RequestChecker(run, recipe, max_frames), pins)
+        checker = RequestChecker(run, recipe, max_frames)
+        checker.preload({pins.apply(name) for row in rows for name in row.people if name})
 
         holding = opening.delivering(run, destination, people, recipe.fleet.lease_s, display.say)
         with nullcontext() if dry_run else holding as lease:
-            settings.check(destination, options := settings.fixed_options(overrides, safeguards))
-            batch.resume(inventory := destination.inventory(batch.files()))
-            results, (hours, cost) = batch.results(), summary.estimate(batch, recipe)
+            inventory = Inventory(destination, destination.receipts())
+            warn(settings.check(destination, inventory))
+            placeholders = Placeholders(rows)
+            rows, warnings = fill_rows(rows, placeholders, checker, pins, inventory)
+            warn(warnings)
+            keys = Keys(destination, inventory)
+            batch = check_rows(rows, checker, pins, keys, inventory)
+            results = batch.results(inventory)
             warn(summary.problems(results))
-            _say(display, [*summary.notes(batch, recipe, inventory.unlisted), summary.counts(results), cost])
+            hours, cost = summary.estimate(batch, recipe)
+            notes = summary.notes(batch, recipe, inventory, placeholders.used)
+            _say(display, [*notes, summary.counts(results), summary.plan(batch), cost])
             if lease:
-                settings.store(destination, options)
+                settings.store(destination)
                 pins.store()
-                in_parallel(destination.discard, inventory.outdated)
-                results = opening.write_results(run, destination, results)
+                keys.store()
+                in_parallel(destination.confirm, inventory.unconfirmed())
+                reporter = Reporter(run, destination, batch, inventory, lease)
+                results = reporter.write_first()
                 if batch.missing():
                     pool = VideoPool(run, destination, safeguards, {*overrides}, maker)
-                    results = _complete(batch, pool, recipe, display, lease)
+                    results = _complete(batch, pool, recipe, display, lease, reporter)
                 display.say(f"Gallery: {storage.public_name(destination.path(GALLERY))}")
     return summary.to_result(results, destination, hours)
 
@@ -102,7 +116,7 @@ def _read_rows(
     if bool(requests) == bool(prompts):
         raise MagicIDError("a batch needs exactly one input", "give either --requests or --prompts")
     if submission() and "://" not in (file := requests or prompts) and not os.path.exists(file):
-        action = "upload its folder with `ray job submit --working-dir`, or give a URL"
+        action = "give `magicid submit batch` its relative path, which uploads it, or give a URL"
         raise ManifestError(f"{file} does not exist on the cluster", action)
     if requests:
         return table.read_requests(requests)
@@ -113,20 +127,23 @@ def _read_rows(
     return table.for_everyone(rows, [person for person, problem in problems.items() if not problem])
 
 
-def _complete(batch: Batch, pool: VideoPool, recipe: Recipe, display: Display, lease: Lease) -> list[Result]:
+def _complete(
+    batch: Batch, pool: VideoPool, recipe: Recipe, display: Display, lease: Lease, reporter: Reporter
+) -> list[Result]:
     """Generate the missing videos and rewrite the results, also after an error or an interruption."""
-    started = sorted(task.index for task in batch.missing())
+    reported = {index for index, outcome in batch.outcomes.items() if outcome.status != "completed"}
     try:
-        pool.generate(batch, recipe, display, lease)
+        with reporter.refreshing():
+            pool.generate(batch, recipe, display, lease)
     except BaseException as error:
         with suppress(MagicIDError):  # The first error is the one to report.
-            lease.check()
-            opening.write_results(pool.run, pool.destination, batch.results())
+            reporter.refresh()
         if isinstance(error, ray.exceptions.RayError):
             raise MagicIDError(cause(error), "run the same command again to resume") from error
         raise
-    results = opening.write_results(pool.run, pool.destination, batch.results())
-    _say(display, summary.shortened(summary.problems([results[index] for index in started]), CSV), "yellow")
+    results = reporter.refresh()
+    problems = summary.problems([result for index, result in enumerate(results) if index not in reported])
+    _say(display, summary.shortened(problems, CSV), "yellow")
     display.say(summary.counts(results))
     return results
 
@@ -158,7 +175,7 @@ def main(
 
     Repeat the command to resume. Override any recipe key with --section.key=value.
     """
-    with exiting_on_error():
+    with exiting_on_error(), _sent_tables.removing_afterwards(run, requests or prompts):
         result = generate(
             run, out, requests=requests, prompts=prompts, dry_run=dry_run, overrides=parse_overrides(context.args),
             max_frames=max_frames, moderation=moderation, visible_label=visible_label, certificate=certificate,

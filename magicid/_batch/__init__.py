@@ -1,5 +1,6 @@
 """The steps of a batch of videos that need no Ray. `ray_jobs.generate` runs them.
 
-`table` reads the rows, `versions` chooses each person's adapter, `checking` turns rows into tasks, `worker` delivers a
-task's video, and `summary` formats the outcome.
+`table` reads the rows, `placeholders` fills them in, and `versions` chooses each person's adapter. `checking` turns
+rows into tasks, to which `keys` assigns the earlier videos. `worker` delivers a task's video, `reporting` writes the
+results, and `summary` formats the outcome.
 """

@@ -1,31 +1,31 @@
-"""Checks every row of a batch, and gives each valid row a key, a seed and a file name.
-
-None of these depends on a row's position, so reordering the rows repeats no video.
-"""
+"""Checks every row of a batch, and decides which videos are kept, new or replaced."""
 
 from __future__ import annotations
 
-import json
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
-from magicid import storage
+from magicid._batch.keys import CheckedRow, Keys
+from magicid._batch.placeholders import Placeholders, shown, with_braces
 from magicid._batch.table import Row
 from magicid._batch.versions import Pins
 from magicid._batch.worker import Outcome, Task
-from magicid._delivery.destination import Inventory
-from magicid._delivery.names import SUFFIX, checked_file_name, file_key
+from magicid._delivery.inventory import Inventory, Video
+from magicid._delivery.names import checked_file_name, file_key
 from magicid._delivery.results import Result
 from magicid._videos.checker import RequestChecker
 from magicid._videos.request import PinnedVideo
 from magicid.errors import AdapterError, BackboneError, IdentityError, MagicIDError, ManifestError, StorageError
 
-_SEEDS = 10**9  # A spreadsheet shows such a number with all its digits.
-_NAME_CHARS, _NAME_DIGITS = 100, 12  # of the people and of the hash in a default file name
 _PENDING = Outcome("pending", "the video has not been generated yet — if no job is running, repeat the command")
-_OCCUPIED = Outcome("invalid", "the destination has another file of this name — move that file, or change the name")
+_OCCUPIED = Outcome(
+    "invalid",
+    "the destination has another file of this name, which a user added or changed — move that file, or change the name",
+)
+_LOST = "the video is no longer in the destination — move it back, or repeat the command to generate it again"
+_CHANGED = "the file was changed after its delivery, so the measurements describe the original"
 
 
 @dataclass(frozen=True)
@@ -36,69 +36,123 @@ class Batch:
     tasks: dict[int, Task]
     outcomes: dict[int, Outcome]
 
-    def files(self) -> dict[str, str]:
-        """Return the file name of each task by its key."""
-        return {task.key: task.file for task in self.tasks.values()}
-
     def resume(self, inventory: Inventory) -> None:
-        """Finish the rows whose file or rejection the destination already holds."""
+        """Finish the rows whose video or rejection the destination holds, and note which videos the others replace."""
+        verdicts = inventory.compare({task.key: task.file for task in self.tasks.values()})
         for index, task in self.tasks.items():
-            if task.key in inventory.delivered:
-                self.outcomes[index] = Outcome.of(inventory.delivered[task.key])
-            elif task.key in inventory.occupied:
+            kept, replaces, is_occupied = verdicts[task.key]
+            if kept:
+                self.outcomes[index] = Outcome.of(kept.receipt)
+            elif is_occupied:
                 self.outcomes[index] = _OCCUPIED
+            elif replaces:
+                self.tasks[index] = replace(task, replaces=replaces)
 
     def missing(self) -> list[Task]:
         """Return the unfinished tasks. They are sorted by person, so that a worker seldom changes its adapters."""
         tasks = (task for index, task in self.tasks.items() if index not in self.outcomes)
         return sorted(tasks, key=lambda task: (task.people, task.index))
 
-    def results(self) -> list[Result]:
-        """Return the current result of every row, in the file's order."""
+    def results(self, inventory: Inventory) -> list[Result]:
+        """Return the current result of every row, in the file's order. The inventory has all outcomes' receipts."""
         results = []
         for index, row in enumerate(self.rows):
-            task, (status, problem, receipt) = self.tasks.get(index), self.outcomes.get(index, _PENDING)
-            people = task.people if task else row.identity_ids
-            prompt = task.video.request.prompt if task else row.prompt
-            versions = [adapter.version for adapter in task.video.adapters] if task else []
-            results.append(Result(row.line, status, people, prompt, versions, problem, receipt, row.columns))
+            task, outcome = self.tasks.get(index), self.outcomes.get(index, _PENDING)
+            result = Result(
+                row.line,
+                outcome.status,
+                people=task.people if task else row.identity_ids,
+                prompt=task.video.request.prompt if task else shown(row.prompt),
+                versions=[adapter.version for adapter in task.video.adapters] if task else [],
+                problem=outcome.problem,
+                columns=row.columns,
+                requested_file=row.file or None,
+                video_seconds=float(task.video.request.seconds) if task else None,
+            )
+            results.append(_with_video(result, inventory.videos[outcome.receipt.key]) if outcome.receipt else result)
         return results
 
 
-def check_rows(rows: Sequence[Row], checker: RequestChecker, pins: Pins) -> Batch:
-    """Check all rows, and add their versions to `pins`. A bad row gets its outcome. Nothing is written.
+def _with_video(result: Result, video: Video) -> Result:
+    if video.path is None:
+        return replace(result, status="pending", problem=_LOST)
+    path = video.path.encode(errors="replace").decode()  # A user's own file name need not be valid Unicode.
+    if video.copies:
+        return replace(result, receipt=video.receipt, path=path)
+    return replace(result, receipt=replace(video.receipt, sha256=video.changed_sha256), path=path, problem=_CHANGED)
+
+
+def fill_rows(
+    rows: Sequence[Row], placeholders: Placeholders, checker: RequestChecker, pins: Pins, inventory: Inventory
+) -> tuple[list[Row], list[str]]:
+    """Return the rows with their placeholders filled in, and the warnings. Raises like `check_rows`.
+
+    0.6.0 had no placeholders. A row that it delivered as typed stays so, because an upgrade must repeat no video.
+    """
+    filled = [placeholders.fill(row) for row in rows]
+    warnings = [
+        f"line {line}: {text} names no column, and stays as typed" for text, line in placeholders.unknown.items()
+    ]
+    old_keys = {key for key, video in inventory.videos.items() if video.receipt.size is None and video.path}
+    for index, row in enumerate(rows if old_keys else ()):
+        typed = _check_row(index, row, checker, pins)[0] if row != filled[index] else None
+        if typed and typed.key(typed.label) in old_keys:
+            filled[index] = row
+            warnings.append(
+                f"line {row.line}: an earlier version ignored the placeholders — delete the video to redo it"
+            )
+    return filled, warnings
+
+
+def check_rows(rows: Sequence[Row], checker: RequestChecker, pins: Pins, keys: Keys, inventory: Inventory) -> Batch:
+    """Check all rows, and compare them with the destination. A bad row gets its outcome. Nothing is written.
 
     Raises:
-        StorageError, BackboneError: The run or the model's description cannot be read.
+        StorageError, BackboneError: The run, the destination or the model's description cannot be read.
     """
-    checker.preload({pins.apply(name) for row in rows for name in row.people if name})
     batch = Batch(rows, {}, {})
-    copies: Counter[str] = Counter()
+    readable = []
     for index, row in enumerate(rows):
+        checked, error = _check_row(index, row, checker, pins)
         if row.problem:
             batch.outcomes[index] = Outcome("invalid", row.problem)
-            continue
-        try:
-            video, file = _check_request(row, checker, pins), row.file and checked_file_name(row.file)
-        except (StorageError, BackboneError):
-            raise
-        except MagicIDError as error:
+        elif error:
             batch.outcomes[index] = Outcome("denied" if isinstance(error, IdentityError) else "invalid", str(error))
-            continue
-        pins.add(row.people, video)
-        # Without a file name, only the further cells tell one customer's row from an equal request of another.
-        label = file or {name: cell for name, cell in row.columns.items() if cell}
-        request = _digest(video.to_json(), label, "seed" in row.options)
-        copies[request] += 1
-        people, copy = "+".join(adapter.identity_id for adapter in video.adapters), copies[request]
-        if "seed" not in row.options:
-            seed = int(_digest(people, video.request.prompt, label, copy), 16) % _SEEDS
-            video = replace(video, request=replace(video.request, seed=seed))
-        key = _digest(request, copy)
-        file = file or f"{people[:_NAME_CHARS]}-{key[:_NAME_DIGITS]}{SUFFIX}"
-        batch.tasks[index] = Task(index, key, file, video)
+        elif checked:
+            pins.add(row.people, checked.video)
+        if checked:  # A row that a filter hides takes part too, or a new row could receive its video.
+            readable.append(checked)
+    for task in keys.assign(sorted(readable, key=lambda each: bool(each.row.problem))):
+        if not rows[task.index].problem and (task.index not in batch.outcomes or inventory.has(task.key)):
+            batch.tasks[task.index] = task
     _reject_shared_names(batch)
+    batch.resume(inventory)
     return batch
+
+
+def _check_row(
+    index: int, row: Row, checker: RequestChecker, pins: Pins
+) -> tuple[CheckedRow | None, MagicIDError | None]:
+    """Return a row's request and its fault. It has both if only its version is gone, which a stored video outlives."""
+    fault = None
+    try:
+        try:
+            video = _check_request(row, checker, pins)
+        except AdapterError as error:
+            fault = error
+            video = _with_removed_versions(row, checker, pins)
+        return CheckedRow(index, row, with_braces(video), row.file and checked_file_name(row.file)), fault
+    except (StorageError, BackboneError):
+        raise
+    except MagicIDError as error:
+        return None, error if isinstance(error, IdentityError) else fault or error
+
+
+def _with_removed_versions(row: Row, checker: RequestChecker, pins: Pins) -> PinnedVideo:
+    """Check a row with its people's served adapters, and return its video with the pinned versions."""
+    video = checker.check([name and name.partition("@")[0] for name in row.people], row.prompt, row.options)
+    versions = [pins.apply(name).partition("@")[2] for name in row.people if name]
+    return replace(video, adapters=tuple(replace(each, version=pin) for each, pin in zip(video.adapters, versions)))
 
 
 def _check_request(row: Row, checker: RequestChecker, pins: Pins) -> PinnedVideo:
@@ -128,7 +182,3 @@ def _reject_shared_names(batch: Batch) -> None:
             if batch.tasks.pop(index, None):
                 line = batch.rows[others[0] if index == first else first].line
                 batch.outcomes[index] = Outcome("invalid", f"line {line} has the same file name — change one of them")
-
-
-def _digest(*values: object) -> str:
-    return storage.sha256_bytes(json.dumps(values, sort_keys=True, default=str).encode())[:32]

@@ -28,9 +28,12 @@ _NAMES = {
     **dict.fromkeys(["file", "file_name", "filename"], "file"),
 }
 _NUMBERED_PERSON = re.compile(r"person[_.]?\d+")
-_NOT_COPIED = re.compile(r"|Unnamed: \d+|__index_level_\d+__|\(hidden\) .*", re.DOTALL)
+_NOT_COPIED = re.compile(r"|Unnamed: \d+|__index_level_\d+__")
+_HIDDEN = "(hidden) "  # `Columns.hide` puts it before a header.
+_RESULT_COLUMNS = frozenset({"status", "versions", "verified", "likeness", "sha256", "problem", "compute_seconds"})
+_MIN_RESULT_COLUMNS = 5  # A team's own table may well have a few of these names.
 _BETWEEN_PEOPLE = re.compile(r"[,;+&|\n]| and ")
-_FURTHER = "further columns"  # their key in a record
+_FURTHER, _HIDDEN_CELLS = "further columns", "hidden columns"  # their keys in a record
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +46,7 @@ class Row:
         options: The cells of the endpoint's options that are not blank.
         columns: The further cells, by their headers.
         problem: Why the row could not be read.
+        uncopied: The cells of the hidden columns and of the options, which only placeholders use.
     """
 
     line: int
@@ -52,6 +56,12 @@ class Row:
     options: Mapping[str, str] = field(default_factory=dict)
     columns: Mapping[str, str | None] = field(default_factory=dict)
     problem: str = ""
+    uncopied: Mapping[str, str | None] = field(default_factory=dict)
+
+    @property
+    def cells(self) -> dict[str, str | None]:
+        """The values that a placeholder can name, by header."""
+        return {**self.uncopied, **self.columns, "person": "+".join(self.identity_ids)}
 
     @property
     def identity_ids(self) -> list[str]:
@@ -83,6 +93,11 @@ def for_everyone(prompts: Sequence[Row], people: Sequence[str]) -> list[Row]:
     ]
 
 
+def column_name(header: str) -> str:
+    """Return a name that is equal for all spellings of a header."""
+    return _NAMES.get(plain := plain_name(header), plain)
+
+
 class _RequestColumns(Columns):
     """The columns of a table of requests. Unknown columns are kept as text."""
 
@@ -100,6 +115,7 @@ class _RequestColumns(Columns):
     def record(self, cells: Iterable[tuple[str, Any]]) -> dict[str, Any]:
         options, people, is_struck, person_header = [], [], False, ""
         further: dict[str, str | None] = {}
+        hidden = {}
         for given, value in cells:
             self._header_names[given] = name = self.known(given)
             if name == "person":
@@ -112,11 +128,16 @@ class _RequestColumns(Columns):
                 is_struck |= STROKE in _text(value)
             elif name:
                 options.append((given, value))
+            elif given.startswith(_HIDDEN):
+                hidden[_text(given.removeprefix(_HIDDEN))] = _text(value)
             elif not _NOT_COPIED.fullmatch(header := _text(given)):
                 while header in further:
                     header += "_"
                 further[header] = _text(value) or None
-        record = super().record(options) | {"person": people, _FURTHER: further}
+        if len(_RESULT_COLUMNS & further.keys()) >= _MIN_RESULT_COLUMNS:
+            problem = f"{self.shown} holds the results of a batch, in which `seconds` and `file` have other meanings"
+            raise ManifestError(problem, "edit the original table of requests, and repeat the command with that table")
+        record = super().record(options) | {"person": people, _FURTHER: further, _HIDDEN_CELLS: hidden}
         for given, value in options:  # The base class blanks a formula's error, which would select the default.
             if record[str(self.known(given))] is None and str(value).startswith(("#", "Err:")):
                 record[UNSEEN] = f"has {value} in the column {given} — correct the formula"
@@ -169,7 +190,8 @@ def _row(line: int, record: Mapping[str, Any]) -> Row:
         problem = "the prompt is not a text — write one prompt per row"
     options = {name: _option(name, text) for name in OPTIONS if name in record and (text := _text(record[name]))}
     prompt = normalized(_text(record.get("prompt")))
-    return Row(line, record["person"], prompt, _text(record.get("file")), options, record[_FURTHER], problem)
+    uncopied = record[_HIDDEN_CELLS] | {name: options.get(name) for name in OPTIONS if name in record}
+    return Row(line, record["person"], prompt, _text(record.get("file")), options, record[_FURTHER], problem, uncopied)
 
 
 def _people(cell: Any) -> list[str | None]:

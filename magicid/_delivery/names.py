@@ -32,6 +32,17 @@ def checked_file_name(name: str) -> str:
     return name if name.lower().endswith(SUFFIX) else name + SUFFIX
 
 
+def as_name_part(text: str) -> str:
+    """Return a cell's text in a form that adds no folder and no forbidden character to a file name."""
+    return _FORBIDDEN.sub("-", text).replace("/", "-").strip(". ")
+
+
+def with_tag(name: str, tag: str) -> str:
+    """Return a checked name that ends in `-<tag>.mp4`, shortening the original if necessary."""
+    stem = name[: -len(SUFFIX)].encode()[: MAX_BYTES - len(tag) - 1].decode(errors="ignore")
+    return f"{stem}-{tag}{SUFFIX}"
+
+
 def file_key(name: str) -> str:
     """Return a value that is equal for two checked names if a file system that ignores case treats them as one."""
     return name.casefold()

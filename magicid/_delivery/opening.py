@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import uuid
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from pathlib import Path
 
 from magicid import ids, storage
 from magicid._delivery import records, removal
 from magicid._delivery.destination import RUN_FILE, SUMMARIES, Destination
+from magicid._delivery.records import absolute
 from magicid._delivery.results import Result, to_rows
 from magicid._threads import in_parallel
 from magicid.errors import LeaseError, StorageError
@@ -21,11 +22,11 @@ from magicid.runs.lock import rewriting
 
 def check_destination(run: str, destination: Destination) -> None:
     """Raise StorageError if the destination holds the run's own files, or results that this run did not deliver."""
-    own, location, run_file = _absolute(run), _absolute(destination.location), destination.state.path(RUN_FILE)
+    own, location, run_file = absolute(run), absolute(destination.location), destination.state.path(RUN_FILE)
     if location == own or layout.declared_in(location.removeprefix(f"{own}/").partition("/")[0]):
         raise StorageError(f"{location} holds the run's own files", "choose another --out")
     if storage.exists(run_file):
-        if (owner := storage.read_json(run_file)["run"]) != own:
+        if (owner := destination.run_location()) != own:
             action = f"choose another --out, or correct {storage.public_name(run_file)} if that run has moved"
             raise StorageError(f"{location} holds the videos of the run {owner}", action)
     elif found := [name for name in SUMMARIES if storage.exists(destination.path(name))]:
@@ -48,15 +49,17 @@ def delivering(
         LeaseError: Another job delivers there.
     """
     check_destination(run, destination)
-    location, waiting = _absolute(destination.location), "waiting to see whether the previous job is still running"
+    location, waiting = absolute(destination.location), "waiting to see whether the previous job is still running"
     try:
         held = Lease.take(destination.state, lease_s, lambda _: say(waiting))
     except LeaseError as error:
         raise LeaseError(f"another job delivers to {location}", "let it finish, or choose another --out") from error
     named = {*map(ids.key, people)}
     try:
-        storage.write_json(destination.state.path(RUN_FILE), {"run": _absolute(run)})
-        in_parallel(lambda person: records.add(run, person, location), named & _people_of(Run(run)))
+        batch_id = destination.batch_id()
+        record = records.Record(location, uuid.uuid4().hex if batch_id is None else batch_id)
+        storage.write_json(destination.state.path(RUN_FILE), {"run": absolute(run), "batch": record.batch})
+        in_parallel(lambda person: records.add(run, person, *record), named & _people_of(Run(run)))
         yield held
     except BaseException:
         held.note_interruption()
@@ -67,8 +70,13 @@ def delivering(
         removal.remove_person(run, person)
 
 
-def write_results(run: str, destination: Destination, results: Sequence[Result]) -> list[Result]:
+def write_results(
+    run: str, destination: Destination, results: Sequence[Result], *, adds_rows: bool = True
+) -> list[Result]:
     """Write the tables and the gallery, and return their rows. A deleted person's row keeps only its line.
+
+    Args:
+        adds_rows: False if this job has written the same rows before.
 
     Raises:
         StorageError: The run cannot be read, or the destination cannot be written.
@@ -80,7 +88,7 @@ def write_results(run: str, destination: Destination, results: Sequence[Result])
             each if deleted.isdisjoint(each.people) else Result(each.line, "denied", problem=problem)
             for each in results
         ]
-        destination.write_results(to_rows(kept))
+        destination.write_results(to_rows(kept), adds_rows=adds_rows)
     return kept
 
 
@@ -94,11 +102,3 @@ def _people_of(run: Run) -> set[str]:
 
 def _deleted(run: str, people: Iterable[str]) -> set[str]:
     return set(filter(permission.read_deletions(run).is_deleted, people))
-
-
-def _absolute(location: str) -> str:
-    """Return a location without credentials, in a form that does not depend on the working directory."""
-    location = location.removeprefix("file://")
-    return (
-        storage.public_name(location).rstrip("/") if "://" in location else str(Path(location).expanduser().resolve())
-    )

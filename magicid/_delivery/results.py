@@ -16,7 +16,7 @@ from magicid.runs.layout import PEOPLE_SEPARATOR
 Status = Literal["completed", "failed", "invalid", "denied", "pending"]
 Row = dict[str, Any]
 VIDEOS = "videos"
-_COLUMNS = {
+_FIRST_COLUMNS = {
     "line": pa.int64(),
     "status": pa.string(),
     "people": pa.string(),
@@ -30,6 +30,13 @@ _COLUMNS = {
     "sha256": pa.string(),
     "problem": pa.string(),
 }
+_COLUMNS = _FIRST_COLUMNS | {  # The tables of 0.6.0 lack these.
+    "requested_file": pa.string(),
+    "duplicate_face": pa.bool_(),
+    "video_seconds": pa.float64(),
+    "compute_seconds": pa.float64(),
+}
+_RENAMED = "input_"
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,15 +44,18 @@ class Receipt:
     """The record of one delivered or rejected video.
 
     Attributes:
-        key: A hexadecimal hash of everything in the request that decides the video.
+        key: A hexadecimal hash of everything in the request that decides the video. The key of a superseded video
+            has a suffix, so that only a deletion still finds it.
         file: The checked file name, relative to `videos/`.
         people: The ids of the people in the video.
         seed: The seed of the chosen candidate.
         verified: Whether every person passed face verification; None if that was not measured.
         likeness: The face similarity; None if it was not measured.
         seconds: The time that the video took on its worker.
-        sha256: The file's hash, which `Destination.deliver` sets.
+        sha256, size: The file's hash and bytes, which `Destination.deliver` sets. The receipts of 0.6.0 have no size.
         rejection: Why moderation or verification rejected the video. Such a receipt has no file.
+        duplicate_face: Whether a person's face appears twice at the same time; None if that was not measured.
+        is_stored: Whether the file should exist. It is False until the write ends, and after magicid removed the file.
     """
 
     key: str
@@ -57,6 +67,19 @@ class Receipt:
     seconds: float | None = None
     sha256: str = ""
     rejection: str = ""
+    duplicate_face: bool | None = None
+    size: int | None = None
+    is_stored: bool = True
+
+    @property
+    def is_superseded(self) -> bool:
+        """Whether the video no longer belongs to any row."""
+        return "." in self.key
+
+    @property
+    def path(self) -> str:
+        """Where the video was written, relative to the destination."""
+        return f"{VIDEOS}/{self.file}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +93,9 @@ class Result:
         problem: Why the row has no video, and what to do. For a completed row, it is a warning.
         receipt: The video of a completed row.
         columns: The row's further columns, which pass through.
+        path: Where the video of a completed row is now, relative to the destination.
+        requested_file: The row's own file name, which identifies it even if it has no video.
+        video_seconds: The video's length.
     """
 
     line: int
@@ -80,6 +106,9 @@ class Result:
     problem: str = ""
     receipt: Receipt | None = None
     columns: Mapping[str, Any] = field(default_factory=dict)
+    path: str | None = None
+    requested_file: str | None = None
+    video_seconds: float | None = None
 
 
 def to_rows(results: Sequence[Result]) -> list[Row]:
@@ -89,7 +118,7 @@ def to_rows(results: Sequence[Result]) -> list[Row]:
     for name in given:
         heading = name
         while heading.lower() in _COLUMNS or (heading != name and heading in given):
-            heading = f"input_{heading}"
+            heading = _RENAMED + heading
         headings[name] = heading
     return [_to_row(result, headings) for result in results]
 
@@ -98,17 +127,38 @@ def _to_row(result: Result, headings: Mapping[str, str]) -> Row:
     row: Row = {name: getattr(result.receipt, name, None) for name in _COLUMNS}
     row |= {"line": result.line, "status": result.status, "prompt": result.prompt, "problem": result.problem}
     row |= {"people": PEOPLE_SEPARATOR.join(result.people), "versions": PEOPLE_SEPARATOR.join(result.versions)}
-    if result.receipt:
-        row["file"] = f"{VIDEOS}/{result.receipt.file}"
+    row |= {"file": result.path, "requested_file": result.requested_file}
+    row |= {"video_seconds": result.video_seconds, "compute_seconds": row["seconds"]}
     for name, heading in headings.items():
         value = result.columns.get(name)
         row[heading] = None if value is None else str(value)
     return row
 
 
+def is_first_format(row: Row) -> bool:
+    """Return whether 0.6.0 wrote a stored row."""
+    return not _COLUMNS.keys() <= row.keys()
+
+
+def copied_cells(row: Row) -> dict[str, str]:
+    """Return the further cells of a stored row that are not empty, by their headers in the requests."""
+    own = _own_columns(row)
+    cells = {}
+    for heading, cell in row.items():
+        if cell and heading not in own:
+            name = heading.removeprefix(_RENAMED)
+            cells[name if name.lower() in own else heading] = cell
+    return cells
+
+
+def _own_columns(row: Row) -> dict[str, pa.DataType]:
+    return _FIRST_COLUMNS if is_first_format(row) else _COLUMNS
+
+
 def schema_of(rows: Sequence[Row]) -> pa.Schema:
     """Return the Parquet schema of the rows of `to_rows`. Further columns hold text."""
-    return pa.schema({name: _COLUMNS.get(name, pa.string()) for name in (rows[0] if rows else _COLUMNS)})
+    first = rows[0] if rows else _COLUMNS
+    return pa.schema({name: _own_columns(first).get(name, pa.string()) for name in first})
 
 
 def to_csv(rows: Sequence[Row]) -> bytes:

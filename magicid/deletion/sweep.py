@@ -36,7 +36,7 @@ __all__ = [
 
 _ADAPTERS = "adapters"
 _DERIVED_FOLDERS = (PERSONAL_CLIPS, "scored", "rewards", "pairs", *layout.EVALUATION_FOLDERS)
-_SUMMARIES = [kind.pattern for kind in layout.RUN_FILES if kind.deletion is Deletion.SUMMARY]
+_SUMMARIES = [kind.top for kind in layout.RUN_FILES if kind.deletion is Deletion.SUMMARY]
 _SWEEPS = 3  # If this many sweeps in a row find files, a worker is still writing, and the deletion stays pending.
 
 
@@ -161,7 +161,7 @@ def _sweep_until_clean(run: Run, identity_id: str) -> tuple[list[str], bool]:
             break
         removed += found
     # The destinations come last, so that a silent bucket does not delay the removal of the photos.
-    return list(dict.fromkeys(removed)) + removal.remove_person(run.location, identity_id), not found
+    return list(dict.fromkeys(removed)) + sorted(removal.remove_person(run.location, identity_id).removed), not found
 
 
 def erase_person(location: str, identity_id: str) -> list[str]:

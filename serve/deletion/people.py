@@ -16,7 +16,7 @@ from time import sleep
 from typing import Literal
 
 from magicid import ids
-from magicid._delivery.records import destinations_of
+from magicid._delivery.records import destinations_of, left_by_deletion
 from magicid.deletion import sweep
 from magicid.errors import MagicIDError, StorageError
 from magicid.people import blocks, consent, permission, same_photos
@@ -176,6 +176,8 @@ class PersonDeletion:
         pending = [name for name in own if self._may_resume(sender, name)]
         for identity_id in pending:
             self._sweep(identity_id, removed)
+        for person in id_hashes - of_others - {*map(blocks.id_hash, own)}:
+            removed.destinations_not_cleared += left_by_deletion(self.run.location, person)
         return "pending" if "pending" in statuses else self._status_in_run(*pending)
 
     def _may_resume(self, sender: Sender, identity_id: str) -> bool:

@@ -11,6 +11,7 @@ from typer.testing import CliRunner
 from magicid import storage
 from magicid._delivery import gallery, opening, records
 from magicid._delivery.destination import Destination
+from magicid._delivery.inventory import Inventory, Verdict
 from magicid._delivery.names import checked_file_name, file_key
 from magicid._delivery.results import Receipt, Result, to_rows
 from magicid.cli import app
@@ -47,7 +48,7 @@ def delivering(run, out):
 def deliver_videos(out):
     out.pin_versions("Zoe", {"prod": "0123456789ab"})
     results = [
-        Result(line, "completed", each.people, receipt=out.deliver(each, b"video"))
+        Result(line, "completed", each.people, receipt=out.deliver(each, each.key.encode()), path=each.path)
         for line, each in enumerate(RECEIPTS, 2)
     ]
     return [*results, Result(5, "invalid", ["zoe"], problem="no prompt", columns={"mail": "zoe@example.com"})]
@@ -84,14 +85,13 @@ def test_spellings_of_one_file_have_one_key():
 
 def test_a_missing_video_and_an_edited_row_are_generated_again(run, out):
     deliver(run, out)
-    assert out.inventory(FILES).delivered.keys() == FILES.keys()
+    assert all(verdict.kept for verdict in Inventory(out, out.receipts()).compare(FILES).values())
     storage.remove(out.path("videos/one.mp4"))
     storage.write_bytes(out.path("videos/theirs.mp4"), b"")
 
-    found = out.inventory({"a1": "one.mp4", "d4": "two.mp4", "e5": "Theirs.mp4"})
+    found = Inventory(out, out.receipts()).compare({"a1": "one.mp4", "d4": "two.mp4", "e5": "Theirs.mp4"})
 
-    assert [receipt.key for receipt in found.outdated] == ["a1", "b2"]
-    assert (found.delivered, found.occupied, found.unlisted) == ({}, {"e5"}, 1)
+    assert (found["a1"], found["d4"].replaces.key, found["e5"]) == (Verdict(), "b2", Verdict(is_occupied=True))
 
 
 def test_text_stays_text_in_the_tables_and_the_gallery(run, out):
@@ -153,10 +153,10 @@ def test_the_proof_names_an_unreachable_destination_until_a_repetition_clears_it
     assert_only_bruno_remains(run, out)
 
 
-def test_following_the_advice_for_a_deleted_destination_completes_the_deletion(run, out):
+def test_following_the_advice_for_an_unreadable_destination_completes_the_deletion(run, out):
     command = ["identities", "delete", "zoe", "--run", run, "--yes"]
     deliver(run, out)
-    shutil.rmtree(out.location)
+    Path(out.state.path("run.json")).write_text("damaged")
     result = CliRunner().invoke(app, command)
     assert result.exit_code == 1
     record = result.stderr.split("delete the whole batch yourself and remove ")[1].splitlines()[0]

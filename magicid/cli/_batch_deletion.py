@@ -1,0 +1,51 @@
+"""The part of `magicid identities delete` that concerns the destinations of batches."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from magicid import storage
+from magicid._delivery import records, removal
+from magicid._delivery.removal import Findings
+
+_STATEMENT = "The operator stated that this is gone. magicid did not find it, and did not remove it."
+
+
+def follow_moves(runs: Sequence[str], identity_id: str, locations: Sequence[str]) -> Iterator[str]:
+    """Record the new locations of moved batches, and yield a warning for each that fits no run. Raises StorageError."""
+    for location in locations:
+        if not any(removal.follow_move(run, identity_id, location) for run in runs):
+            yield f"--moved-to is ignored: {storage.public_name(location)} is no uncleared batch of {identity_id}"
+
+
+def problems(run: str, identity_id: str, findings: Findings) -> Iterator[str]:
+    """Yield a message with the next action for everything that a deletion has left."""
+    for video in sorted({*findings.videos_not_found}):
+        problem = f"{video} was delivered, but is no longer in its destination"
+        yield f"{problem}: move it back, or delete it yourself and add --confirm-gone {shlex.quote(video)}"
+    for video in sorted({*findings.videos_changed}):
+        problem = f"{video} was changed after its delivery and may still show {identity_id}, but it was not removed"
+        yield f"{problem}: delete it, or rename it if it does not, and add --confirm-gone {shlex.quote(video)}"
+    for batch in findings.batches_not_found:
+        problem = f"a batch that may hold videos of {identity_id} was delivered to {batch}, but is no longer there"
+        by_hand = f"delete the whole batch yourself and add --confirm-gone {shlex.quote(batch)}"
+        yield f"{problem}: give its new location as --moved-to, or {by_hand}"
+    for record in findings.postponed:
+        cause = "it cannot be read or changed, or a job writes there"
+        problem = f"{record.location} may still hold videos of {identity_id}, because {cause}"
+        file = storage.public_name(records.file_of(run, identity_id, record))
+        # Deleting only the videos would leave the person in the batch's results, gallery and receipts.
+        by_hand = f"delete the whole batch yourself and remove {file}"
+        yield f"{problem}: repeat this command once it is reachable and idle, or {by_hand}"
+
+
+def proof_fields(findings: Findings) -> dict[str, Any]:
+    """Return the proof's entries on what the deletion has not removed itself."""
+    return {
+        "videos_not_found": sorted({*findings.videos_not_found}),
+        "videos_changed": sorted({*findings.videos_changed}),
+        "batches_not_found": findings.batches_not_found,
+        "confirmed_gone": [{"location": each, "statement": _STATEMENT} for each in sorted({*findings.confirmed_gone})],
+    }
