@@ -48,6 +48,14 @@ def without_fsync():
         yield
 
 
+@pytest.fixture(scope="session", autouse=True)
+def without_waiting_for_outages():
+    """Let an injected outage fail at once. Tests of the retries set their own limit."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("magicid._faults.OUTAGE_S", 0)
+        yield
+
+
 @pytest.fixture
 def network(tmp_path):
     """Yield a network for separate hosts, which share only `tmp_path`."""

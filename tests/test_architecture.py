@@ -17,15 +17,15 @@ ORDER = {
     "magicid": """
         _strangers _help
         version _build _threads moved extras ids outcomes storage_errors errors storage schema markdown terminal machine
-        devices external video_models recipe recipes out_of_memory models moderation runs backbones lora_formats rewards
-        method clips training world people _node_check adapters _spreadsheets _delivery deletion evaluation
+        devices external video_models recipe recipes out_of_memory models moderation runs _faults backbones lora_formats
+        rewards method clips training world people _node_check adapters _spreadsheets _delivery deletion evaluation
         planning operations _videos _batch operations.video
         study
         report _comparison _pilot compat laboratory
     """,
     "ray_jobs": """
         runtime people clips steps.short_tasks monitoring training scheduling job steps method scheduling.wave_loop
-        customize variants pilot evaluate video_pool generate check submit
+        customize variants pilot evaluate video_pool generate check submitting submit
     """,
     "serve": """
         tables foreign_tables postgres database schema logs slow_work clips records middleware settings

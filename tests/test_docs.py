@@ -29,6 +29,8 @@ PROGRAMS = {  # Longer names come first: `magicid` passes the arguments of these
     "magicid run": typer.main.get_command(ray_jobs.customize.app),
     "magicid pilot": typer.main.get_command(ray_jobs.pilot.app),
     "magicid batch": typer.main.get_command(ray_jobs.generate.app),
+    "magicid submit pilot": typer.main.get_command(ray_jobs.pilot.app),
+    "magicid submit batch": typer.main.get_command(ray_jobs.generate.app),
     "magicid submit": typer.main.get_command(ray_jobs.submit.app),
     "magicid admin": typer.main.get_command(serve.admin.app),
     "magicid": typer.main.get_command(magicid.cli.app),

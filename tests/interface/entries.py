@@ -11,11 +11,13 @@ from pathlib import Path
 from unittest import mock
 
 import typer
+from typer.testing import CliRunner
 
 from magicid import cli, moved, recipe
 from magicid.cli.exit_codes import EXIT_CODES
 from magicid.cli.programs import PROGRAMS
 from magicid.people.lists.columns import COLUMNS
+from ray_jobs import submit
 from serve import local
 from serve.api import create_api
 from serve.api.errors import ERROR_CODES
@@ -98,8 +100,11 @@ def _aliases():
 
 def _commands():
     yield from command_entries("command magicid", typer.main.get_command(cli.app))
-    yield from (f"command serve.local {flag}" for action in local.parser()._actions for flag in action.option_strings)
-    for module in {"ray_jobs.evaluate", *(module for module, _ in PROGRAMS.values())} - {local.__name__}:
+    yield from command_entries("command magicid submit", typer.main.get_command(submit.other_jobs))
+    for flag in ("-h", "--help"):
+        if CliRunner().invoke(local.app, [flag]).exit_code == 0:
+            yield f"command serve.local {flag}"
+    for module in {"ray_jobs.evaluate", *(module for module, _ in PROGRAMS.values())}:
         yield from command_entries(f"command {module}", typer.main.get_command(import_module(module).app))
 
 
