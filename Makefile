@@ -32,7 +32,7 @@ export HF_HUB_OFFLINE := 1
 # Jobs and tests start many Python processes, each of which would otherwise compile its imports again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: setup demo serve test test-simulated-gpu test-gpu-memory test-jobs test-slow test-distributed test-studies test-all test-gpu soak lint lint-style lint-types docs interface site bench lab lab-full world clean help
+.PHONY: setup demo serve test test-simulated-gpu test-gpu-memory test-jobs test-slow test-distributed test-studies test-image test-all test-gpu soak lint lint-style lint-types docs interface site bench lab lab-full world clean help
 
 help:  ## List the targets.
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/' | expand -t 20
@@ -100,7 +100,10 @@ test-distributed: $(READY)  ## Test training, serving and recovery on several Ra
 test-studies: $(READY)  ## Measure the shipped networks and repeat the small studies.
 	@$(RUN_LONG_TESTS) $(call marked,studies) $(PYTEST)
 
-test-all: lint site test test-simulated-gpu test-jobs test-distributed test-studies test-gpu-memory  ## Run CI's checks and the long tests, before a release.
+test-image: $(READY)  ## Build cluster/Dockerfile on a stand-in base, and make a video in it. Needs root.
+	@OMP_NUM_THREADS=1 $(BIN)/python -m tests.cluster.image
+
+test-all: lint site test test-simulated-gpu test-jobs test-distributed test-studies test-gpu-memory test-image  ## Run CI's checks and the long tests, before a release.
 
 test-gpu: $(READY)  ## Test this machine's GPU, and measure its speed on RECIPE=wan-480p.
 	@$(BIN)/python -m tests.gpu; tests=$$?; $(BIN)/magicid rehearse --recipe $(RECIPE) && exit $$tests

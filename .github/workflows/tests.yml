@@ -32,7 +32,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [lint, site, test, test-simulated-gpu, test-gpu-memory, test-jobs, test-distributed, test-studies]
+        target: [lint, site, test, test-simulated-gpu, test-gpu-memory, test-jobs, test-distributed, test-studies, test-image]
     steps:
       - uses: actions/checkout@v6
         with:
@@ -46,11 +46,13 @@ jobs:
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
       - uses: mamba-org/setup-micromamba@v2  # The next step installs MinIO with it.
       - run: .ci/install-programs
+      - run: sudo apt-get update && sudo apt-get install --yes buildah debootstrap debian-archive-keyring
+        if: matrix.target == 'test-image'
       - run: make setup
       - run: ${AS_ROOT:+sudo --preserve-env env "PATH=$PATH"} make "$TARGET"
         env:
-          # The distributed tests create a namespace for each host.
-          AS_ROOT: ${{ matrix.target == 'test-distributed' && 'yes' || '' }}
+          # The distributed tests create a namespace for each host, and the image is built in a chroot.
+          AS_ROOT: ${{ contains(fromJSON('["test-distributed", "test-image"]'), matrix.target) && 'yes' || '' }}
           TARGET: ${{ matrix.target }}
           STRICT_SKIPS: "1"
 
