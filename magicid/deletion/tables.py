@@ -133,9 +133,8 @@ class SharedTable:
         return removed
 
     def _remove(self, name: str) -> list[str]:
-        existed = self.run.has(name)  # A row may name a video that was moved, which the proof must not list.
         storage.remove(self.run.path(name))
-        return [name] if existed else []
+        return [name]
 
 
 def _json_row(record: bytes) -> dict[str, Any]:
