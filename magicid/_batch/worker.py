@@ -95,5 +95,6 @@ class Worker:
             return self.destination.deliver(replace(receipt, rejection=str(error)), b"")
         result, seconds = made.result, round(time.perf_counter() - began, 2)
         receipt = replace(receipt, seed=result.seed, verified=result.verified, likeness=result.likeness)
+        receipt = replace(receipt, seconds=seconds, duplicate_face=result.duplicate_face)
         task.video.check_permission(self.run)
-        return self.destination.deliver(replace(receipt, seconds=seconds), made.mp4)
+        return self.destination.deliver(receipt, made.mp4, task.replaces)
