@@ -1,4 +1,4 @@
-"""Replay the evaluation's early stop on stored face-world clips, and count the clips and the changed verdicts.
+"""Replay the evaluation's early stop on stored and simulated clips, and count the clips and the changed verdicts.
 
 Run it from the repository root: `python -m benchmarks.bench_early_stop [FILE.parquet ...]`.
 """
@@ -24,6 +24,10 @@ DEFAULTS = RESULTS / "sft-lengths.parquet"  # The test people, trained with the 
 GPU = recipe.load("wan-480p").evaluation
 FACE_WORLD = recipe.load("demo", {"evaluation.stop_early_after": GPU.stop_early_after}).evaluation
 SIMILARITY, SPREAD = 0.60, 0.10  # The paper's mean, and SFace's standard deviation on published clips.
+# The standard deviation between people of the logarithm of one scene's motion, in 30 clips of the paper's project page:
+# in its three steadiest scenes, and in all five.
+MOTION_SPREADS = (0.20, 0.42)
+MOTION_KEPT = 0.91  # The share that `demo` keeps in docs/results.md.
 
 Clips = list[tuple[MetricRow, MetricRow]]
 """An adapter's clips, each with the base model's clip of the same prompt and seed."""
@@ -59,14 +63,23 @@ def shuffled(adapters: Iterable[Clips], repeats: int) -> Iterator[Clips]:
     return (generator.sample(clips, len(clips)) for clips in adapters for _ in range(repeats))
 
 
-def at_the_papers_similarity(repeats: int) -> Iterator[Clips]:
-    """Yield adapters with simulated similarities, and the stored motion and colours of the default settings."""
+def with_published_spread(repeats: int, motion_spread: float) -> Iterator[Clips]:
+    """Yield simulated adapters whose likeness and motion vary between clips as those of published clips do.
+
+    Each scene's usual motion is that of a stored base clip. The clips have no colours, which can only prevent stops,
+    and no prompt score, which the GPU recipes do not measure.
+    """
     generator = random.Random(1)
-    for clips in shuffled(stored_adapters(DEFAULTS, "hpo_after"), repeats):
-        # The GPU recipes have no model that measures prompt following.
+
+    def clip(method: str, similarity: float, mean_motion: float) -> MetricRow:
+        motion = mean_motion * generator.lognormvariate(0, motion_spread)
+        return MetricRow("", "", method, "", 0, similarity, 1.0, motion, None, 0, 0, 0, 0, None)
+
+    for stored in shuffled(stored_adapters(DEFAULTS, "hpo_after"), repeats):
+        scene_motions = [base.dynamic_magnitude or 0.0 for _, base in stored]
         yield [
-            (replace(own, face_sim=generator.gauss(SIMILARITY, SPREAD), prompt_score=None, clip_t=None), base)
-            for own, base in clips
+            (clip("hpo", generator.gauss(SIMILARITY, SPREAD), MOTION_KEPT * motion), clip("base", 0.0, motion))
+            for motion in scene_motions
         ]
 
 
@@ -97,7 +110,7 @@ def main() -> None:
         "stored order": replay(FACE_WORLD, adapters),
         "random orders": replay(FACE_WORLD, shuffled(adapters, 5)),
         "default settings, random orders": replay(FACE_WORLD, shuffled(stored_adapters(DEFAULTS, "hpo_after"), 50)),
-        "the paper's similarity": replay(GPU, at_the_papers_similarity(50)),
+        **{f"motion spread {spread}": replay(GPU, with_published_spread(50, spread)) for spread in MOTION_SPREADS},
     }.items():
         total = outcome.clips.total()
         stops = ", ".join(f"{number / total:.0%} at {count}" for count, number in sorted(outcome.clips.items()))

@@ -129,7 +129,7 @@ def _show_early_stop(planned: Plan, people: int) -> None:
 
     def describe(hours: dict[str, float]) -> str:
         least, typical, most = (format_hours(hours[key]) for key in ("least", "typical", "most"))
-        return f"{least} to {most} GPU-hours, and about {typical} at the paper's similarity"
+        return f"{least} to {most} GPU-hours, and about {typical} if the clips vary like published ones"
 
     first = planned.recipe.evaluation.stop_early_after
     before, after = map(planned.totals_with_early_stop, (first, first + 1))

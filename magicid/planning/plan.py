@@ -34,8 +34,9 @@ CACHE_FACTOR = 1.62
 SFT, HPO, CLIPS = "sft", "hpo", "GenerateClips"  # the ledger's categories of device-seconds
 PERSON, EVALUATION, CLASS_WORD = "person", "evaluation", "class word"
 PHOTOS = 10  # assumed for each person; their encoding is counted under SFT
-# The shares of the people who stop at four and eight clips at the paper's similarity (benchmarks/bench_early_stop.py)
-_TYPICAL_STOPS = {4: 0.57, 8: 0.35}
+# The shares of the people who stop at four and eight clips if likeness and motion vary as in published clips. They are
+# the means over the two motion spreads of benchmarks/bench_early_stop.py.
+_TYPICAL_STOPS = {4: 0.25, 8: 0.20}
 VALIDATION = "choice of the best adapter"
 STILLS = "stills during SFT"
 

@@ -92,15 +92,16 @@ def test_at_most_one_stored_verdict_in_a_hundred_changes():
     assert outcome.changed <= 0.01 * outcome.clips.total()
 
 
-def test_a_person_costs_at_most_1_6_hours_at_the_papers_similarity():
-    outcome = bench.replay(bench.GPU, bench.at_the_papers_similarity(12))
+def test_the_plan_estimates_the_stops_with_the_spread_of_published_clips():
+    people = [clips for spread in bench.MOTION_SPREADS for clips in bench.with_published_spread(8, spread)]
+    outcome = bench.replay(bench.GPU, people)
     shares = {count: outcome.clips[count] / outcome.clips.total() for count in (4, 8)}
     assert shares == pytest.approx(plan._TYPICAL_STOPS, abs=0.08)
 
     command = ["plan", "--recipe=wan-480p", "--gpu=h100", "--people=500"]
     hours = json.loads(CliRunner().invoke(app, [*command, "--json"]).output)["gpu_hours_range"]
-    assert hours["least"] < hours["typical"] <= 1.6 * 500 < 2.0 * 500 < hours["most"]
-    assert "each further person: 1.4 to 2.0 GPU-hours, and about 1." in CliRunner().invoke(app, command).output
+    assert hours["least"] < 1.75 * 500 < hours["typical"] < 1.9 * 500 < 2.0 * 500 < hours["most"]
+    assert "each further person: 1.4 to 2.0 GPU-hours, and about 1.8 " in CliRunner().invoke(app, command).output
 
 
 @pytest.mark.parametrize(("name", "people"), [("wan-480p", 10), ("hunyuan-paper", 500), ("wan-trial", 500)])
