@@ -9,6 +9,7 @@ import typer
 
 from docs import job_results, result_tables
 from magicid import recipe
+from magicid.evaluation import _criteria, results
 
 ROOT = Path(__file__).parent.parent
 README, RESULTS, TROUBLESHOOTING = (
@@ -34,6 +35,15 @@ def test_the_readmes_generated_table_equals_plain_means(method):
     (title,) = (title for title, source in result_tables.STAGES.items() if source.method == method)
     shown = re.findall(r"(\d+)%", README.partition(f"| {title} |")[2])[: len(cells)]
     assert [int(cell) / 100 for cell in shown] == pytest.approx(cells, abs=0.00501)
+
+
+def test_the_published_verdicts_follow_from_the_stored_clips():
+    clips = results.grouped(results.read([str(ROOT / "docs/results/job.parquet")]), ["identity_id", "method"])
+    settings = recipe.load("demo").evaluation
+    for name, problems in pd.read_json(ROOT / "docs/results/job.json", orient="index").problems.items():
+        found = _criteria.measure(settings, clips[name, "published"], clips[name, "base"], clips[name, "sft"])
+        published = [problem for problem in problems if problem["code"] != "training_warning"]
+        assert [{"code": each.code, "message": each.problem} for each in found.problems] == published
 
 
 def test_the_published_job_has_the_people_that_the_manuals_command_writes(tmp_path):

@@ -52,6 +52,7 @@ class AdapterManifest:
             `sft_prompt`) and after HPO (`hpo_motion`, `hpo_prompt`). A share that was not measured is omitted.
         warnings: The job's warnings about this version, each as [problem, action]. They outlast further trainings.
         variant: The name of the pilot's variant that trained it. It is empty for all other versions.
+        warning_codes: The code of each of `warnings`, in the same order. Releases up to 0.6.0 stored none.
     """
 
     base_sha256: str
@@ -71,6 +72,7 @@ class AdapterManifest:
     retention: dict[str, float] = field(default_factory=dict)
     warnings: list[list[str]] = field(default_factory=list)
     variant: str = ""
+    warning_codes: list[str] = field(default_factory=list)
 
 
 _DEFAULTS = AdapterManifest("", "", 0, 0)  # for the keys that manifests from earlier releases lack

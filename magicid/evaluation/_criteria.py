@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from statistics import fmean
 
 import numpy as np
 
@@ -31,6 +32,8 @@ class Findings:
     motion: KeptShare | None
     prompt: KeptShare | None
     colours: list[colour_check.PartColours]
+    traits: float | None
+    trait_colours: float | None
 
     @property
     def problems(self) -> list[Problem]:
@@ -38,13 +41,23 @@ class Findings:
         if not self.has_clips:
             action = f"{_LOOK}; a job measures them if it has evaluation.clips and evaluation.identity"
             return [Problem("no_clips", "this version has no held-out clips", action)]
-        colours = [Problem(f"{each.part}_colour", *each.warning) for each in self.colours if each.warning]
+        colours = [
+            Problem(f"{each.part}_colour", *each.warning, cause="hpo_colour" if each.is_moved else "")
+            for each in self.colours
+            if each.warning
+        ]
         return sorted([*self._likeness_problems(), *colours, *self._losses()], key=lambda problem: problem.state)
 
     @property
     def hints(self) -> list[Hint]:
-        """The differences in colour that light can explain."""
-        return [Hint(f"{each.part}_light", *each.hint) for each in self.colours if each.hint]
+        """The differences in colour that light can explain, and the face world's traits if they are often wrong."""
+        hints = [Hint(f"{each.part}_light", *each.hint) for each in self.colours if each.hint]
+        if self.traits is not None and self.traits < self.settings.ready_share:
+            problem = (
+                f"the hair, skin tone, beard or glasses differ from the photos in {1 - self.traits:.0%} of the clips"
+            )
+            hints.append(Hint("wrong_traits", problem, "look at each video before you use it"))
+        return hints
 
     def _likeness_problems(self) -> Iterator[Problem]:
         share, needed = self.likeness, self.settings.ready_share
@@ -80,7 +93,7 @@ def measure(
 
     Args:
         base_rows: The base model's clips, as measured for the same person.
-        sft_rows: The clips of the SFT adapter from which HPO started, if they were measured.
+        sft_rows: The clips of the SFT adapter from which HPO started, if they were measured. They affect only advice.
     """
     return Findings(
         settings,
@@ -89,17 +102,22 @@ def measure(
         motion=kept(rows, base_rows, "dynamic_magnitude"),
         prompt=kept(rows, base_rows, *PROMPT_METRICS),
         colours=colour_check.compare(settings, rows, sft_rows, base_rows),
+        traits=_mean(row.traits for row in rows),
+        trait_colours=_mean(row.trait_colours for row in rows),
     )
 
 
-def passes_clearly(
-    settings: Evaluation, rows: Sequence[MetricRow], base_rows: Sequence[MetricRow], sft_rows: Sequence[MetricRow] = ()
-) -> bool:
+def _mean(values: Iterable[float | None]) -> float | None:
+    known = [value for value in values if value is not None]
+    return fmean(known) if known else None
+
+
+def passes_clearly(settings: Evaluation, rows: Sequence[MetricRow], base_rows: Sequence[MetricRow]) -> bool:
     """Return whether an adapter's first clips pass every criterion so clearly that further clips are not needed.
 
     A criterion that the recipe does not measure is skipped, as in the verdict. The arguments are those of `measure`.
     """
-    found = measure(settings, rows, base_rows, sft_rows)
+    found = measure(settings, rows, base_rows)
     if found.problems or any(row.error for row in rows) or not _is_clearly_verified(rows, settings.same_person):
         return False
     shares = (found.motion, LOW_MOTION, ("dynamic_magnitude",)), (found.prompt, LOW_PROMPT, PROMPT_METRICS)

@@ -22,10 +22,9 @@ def clips_needed(settings: Evaluation, rows: Sequence[MetricRow], own: Sequence[
     if settings.same_person is None or (share.verified if share else 0) < len(own):
         return settings.clips  # No later stop is possible, and each further pass would load the model.
     base = [row for row in rows if row.method == "base"]
-    sft = [row for row in rows if row.method == "sft" and row not in own]
     for count in settings.stops:
         if any(row.seed >= settings.seed + count for row in own):
             continue
-        if min(len(own), len(base)) < count or _criteria.passes_clearly(settings, own, base, sft):
+        if min(len(own), len(base)) < count or _criteria.passes_clearly(settings, own, base):
             return count
     return settings.clips

@@ -47,11 +47,18 @@ PROBLEM_STATES = {
 
 @dataclass(frozen=True)
 class Problem:
-    """One reason why a version is not ready, and the operator's next step. `code` is a key of `PROBLEM_STATES`."""
+    """One reason why a version is not ready, and the operator's next step.
+
+    Attributes:
+        code: A key of `PROBLEM_STATES`.
+        cause: The code of a `training_warning`, or `hpo_colour` for a colour that HPO changed. It is empty otherwise,
+            and for the warnings that releases up to 0.6.0 stored.
+    """
 
     code: str
     problem: str
     action: str
+    cause: str = ""
 
     @property
     def state(self) -> State:
@@ -61,7 +68,10 @@ class Problem:
 
 @dataclass(frozen=True)
 class Hint:
-    """A reason to look at the clips, which does not change the state. `code` is `skin_light` or `hair_light`."""
+    """A reason to look at the clips, which does not change the state.
+
+    `code` is `skin_light`, `hair_light` or `wrong_traits`.
+    """
 
     code: str
     problem: str

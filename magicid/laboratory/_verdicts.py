@@ -64,7 +64,7 @@ def validation_problems(settings: Recipe, history: Sequence[Round]) -> list[Prob
         warnings = adapter_warnings(settings, scores, sft_fallback=first.sft_fallback, loss_to_sft=loss)
     else:
         warnings = adapter_warnings(settings, None)
-    return [Problem("training_warning", *warning) for warning in warnings]
+    return [Problem("training_warning", problem, action, cause=code) for code, (problem, action) in warnings.items()]
 
 
 def summary(folder: Path) -> str:

@@ -65,22 +65,15 @@ def clip_sets(recipe: Recipe, subjects: Sequence[StudySubject], adapters: dict[s
 def measure(
     recipe: Recipe, subjects: Sequence[StudySubject], sets: Iterable[ClipSet]
 ) -> dict[tuple[str, ...], Outcomes]:
-    """Return the outcomes by (source, "own" or "others'" photos, part). SFT sets must precede HPO sets."""
+    """Return the outcomes by (source, "own" or "others'" photos, part)."""
     faces, reader = evaluation_recogniser(recipe, 1), TraitReader.from_pretrained(resolve("world:traits"))
     photos = {person.name: _photo_colours(person, faces.largest(person.photos)[1]) for person in subjects}
     outcomes: dict[tuple[str, ...], Outcomes] = defaultdict(Counter)
-    sft_rows: dict[tuple[str, str], list[MetricRow]] = {}
     for each in sets:
         landmarks, traits = [faces.largest(clip)[1] for clip in each.clips], [reader.read(clip) for clip in each.clips]
         for person in subjects:
-            case = each.person, person.name
             rows = [_row(seed, *clip, photos[person.name]) for seed, clip in enumerate(zip(each.clips, landmarks))]
-            if each.source == "SFT":
-                sft_rows[case] = rows
-            parts = colour_check.compare(
-                recipe.evaluation, rows, sft_rows.get(case, []) if each.source == "HPO" else []
-            )
-            flagged = {found.part for found in parts if found.warning}
+            flagged = {found.part for found in colour_check.compare(recipe.evaluation, rows) if found.warning}
             wrong = Counter(name for shown in traits for name in wrong_traits(shown, true_traits(person.look)[0]))
             for part, trait in _TRAITS.items():
                 group = each.source, "own" if each.person == person.name else "others'", part

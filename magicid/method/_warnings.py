@@ -24,8 +24,10 @@ def adapter_warnings(
     loss_to_sft: str = "",
     start: Retention | None = None,
     is_held: bool = False,
-) -> list[list[str]]:
-    """Return the warnings about the quality of a finished adapter, each as [problem, action].
+) -> dict[str, list[str]]:
+    """Return the warnings about the quality of a finished adapter, as [problem, action] by code.
+
+    Runs store the codes, so they must not change.
 
     Args:
         recipe: The recipe with the person's overrides.
@@ -35,21 +37,22 @@ def adapter_warnings(
         start: The retention that was measured at the start of the adapter's round. They decide only the advice.
         is_held: Whether the adapter is published without being served.
     """
-    warnings: list[MagicIDError | None] = []
+    warnings: dict[str, MagicIDError | None] = {}
     least = recipe.identities.outlier_similarity
     was_validated = recipe.hpo.steps and recipe.hpo.validates
     if sft_fallback:
         problem = f"the SFT adapter was published, because {sft_fallback}"
         action = "lower hpo.learning_rate in the person's overrides and run `magicid retrain`, which reuses their SFT"
-        warnings.append(MagicIDError(problem, action))
+        warnings["sft_fallback"] = MagicIDError(problem, action)
     if loss_to_sft:
         problem = f"published, but HPO's first round validated worse than SFT: {loss_to_sft}"
         action = (
             f"compare their clips in report.html; with {FALLBACK_CLIPS} or more hpo.validation_clips and "
             "repository.trained_clips, the job would publish the SFT adapter instead"
         )
-        warnings.append(MagicIDError(problem, action))
+        warnings["worse_than_sft"] = MagicIDError(problem, action)
     if was_validated and not is_held:
-        warnings.append(candidates.not_learnt(scores, least))
-    warnings += [retention.lost_motion(scores, recipe.hpo, start), retention.lost_prompt(scores)]
-    return [[warning.problem, warning.action] for warning in warnings if warning]
+        warnings["low_likeness" if scores else "likeness_not_measured"] = candidates.not_learnt(scores, least)
+    warnings["lost_motion"] = retention.lost_motion(scores, recipe.hpo, start)
+    warnings["lost_prompt"] = retention.lost_prompt(scores)
+    return {code: [warning.problem, warning.action] for code, warning in warnings.items() if warning}

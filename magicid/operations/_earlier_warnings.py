@@ -22,4 +22,5 @@ def keep(run: Run, identity_id: str, previous: revisions.Revision) -> None:
         rows = (row for row in run.read("rejected.parquet", Rejected) if row.problem != held_back)
         warnings = [[row.problem, row.action] for row in rows if (row.kind, row.name) == ("adapter", identity_id)]
     if warnings:
-        storage.write_json(storage.join(adapter.location, adapters.MANIFEST_NAME), manifest | {"warnings": warnings})
+        manifest |= {"warnings": warnings, "warning_codes": previous.warning_codes}
+        storage.write_json(storage.join(adapter.location, adapters.MANIFEST_NAME), manifest)

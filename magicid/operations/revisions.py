@@ -36,6 +36,7 @@ class Revision:
         keeps_sft: Whether the restart keeps the SFT adapter and its clips, and therefore checks no photos.
         warnings: The job's warnings about the published version, each as [problem, action]. It is None until then, and
             in runs of earlier releases, which stored them only in `rejected.parquet` when the job ended.
+        warning_codes: The code of each of `warnings`, in the same order. Releases up to 0.6.0 stored none.
     """
 
     number: int = 1
@@ -47,6 +48,7 @@ class Revision:
     promoted: bool = True
     keeps_sft: bool = False
     warnings: list[list[str]] | None = field(default=None, compare=False)
+    warning_codes: list[str] = field(default_factory=list, compare=False)
 
     @property
     def has_outdated_sft(self) -> bool:

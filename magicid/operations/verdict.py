@@ -5,10 +5,10 @@ The verdict only informs: it stops no job and no request.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from statistics import fmean
+from itertools import chain, repeat
 from typing import Any
 
 from magicid import adapters
@@ -65,9 +65,15 @@ class Verdict:
         return state_of(self.problems)
 
     @property
-    def rank(self) -> tuple[State, float, str]:
-        """The key that sorts the worst person first."""
-        return self.state, self.verified.share if self.verified else -1.0, self.identity_id
+    def rank(self) -> tuple[State, float, bool, str]:
+        """The key that sorts the worst person first.
+
+        It compares the state, then the lower of the verified share and `traits`, and then whether there is a hint.
+        """
+        share = self.verified.share if self.verified else -1.0
+        if self.traits is not None:
+            share = min(share, self.traits)
+        return self.state, share, not self.hints, self.identity_id
 
 
 class Assessor:
@@ -132,8 +138,10 @@ class Assessor:
         awaits_training = is_last and not (requested and manifest.get("metrics"))
         problems = self._training_problems(name, has_adapter=True) if awaits_training else []
         problems = problems or found.problems
-        warnings = manifest.get("warnings") or (self._last_warnings(name, version, revision) if is_last else [])
-        problems += [Problem("training_warning", *warning) for warning in warnings]
+        if manifest.get("warnings"):
+            problems += _warning_problems(manifest["warnings"], manifest.get("warning_codes", ()))
+        elif is_last:
+            problems += _warning_problems(self._last_warnings(name, version, revision), revision.warning_codes)
         problems += self._consent_problems(name, manifest)
         if not requested:
             problems += self._serving_problems(name, version, revision)
@@ -146,8 +154,8 @@ class Assessor:
             motion=found.motion.share if found.motion else None,
             prompt=found.prompt.share if found.prompt else None,
             hints=found.hints,
-            traits=_mean(row.traits for row in own),
-            trait_colours=_mean(row.trait_colours for row in own),
+            traits=found.traits,
+            trait_colours=found.trait_colours,
             prompt_reward=(manifest.get("retention") or {}).get(f"{method}_prompt"),
             clip_uri=next((clip.video_uri for clip in own if clip.video_uri), None),
         )
@@ -197,6 +205,9 @@ class Assessor:
         return [[row.problem, row.action] for row in self.rejected.get(name, ()) if row.kind == kind]
 
 
-def _mean(values: Iterable[float | None]) -> float | None:
-    known = [value for value in values if value is not None]
-    return fmean(known) if known else None
+def _warning_problems(warnings: Sequence[list[str]], codes: Sequence[str]) -> list[Problem]:
+    """Convert the job's stored warnings to problems. Releases up to 0.6.0 stored no codes."""
+    return [
+        Problem("training_warning", problem, action, cause=code)
+        for (problem, action), code in zip(warnings, chain(codes, repeat("")))
+    ]

@@ -60,7 +60,8 @@ class Evaluation(Section):
         gt=0,
         le=100,
         description="Difference in the skin's lightness (CIELAB L*) between the median clip and the median photo that "
-        "the verdict attributes to light. Like `ready_share`, it is read from the run's `recipe.toml`.",
+        "the verdict attributes to light, for skin of L* 70. Other skin may change by the same factor of luminance. "
+        "Like `ready_share`, it is read from the run's `recipe.toml`.",
     )
     detection_size: int = Field(
         0, ge=0, description="Side of its face detector's square input, in pixels. 0 uses `rewards.detection_size`."

@@ -76,7 +76,7 @@ def publish(job: Job, person: WaveMember) -> None:
     job.accounts.published(
         person.id, revision.published, revision.number, promoted=revision.promoted, sft_fallback=person.sft_fallback
     )
-    for warning in warnings:
+    for warning in warnings.values():
         job.accounts.reject("adapter", person.id, MagicIDError(*warning))
     if not (revision.promoted or person.variant):
         job.accounts.reject("adapter", person.id, revisions.held_back(person.id, revision.published))

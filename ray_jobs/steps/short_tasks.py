@@ -7,7 +7,7 @@ starts in about a second.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
 
@@ -172,7 +172,7 @@ def publish(
     adapter: AdapterFile,
     manifest: AdapterManifest,
     rounds: range,
-    warnings: Sequence[list[str]] = (),
+    warnings: dict[str, list[str]] | None = None,
 ) -> Revision:
     """Publish a finished adapter, and return the identity's revision with the version that it published.
 
@@ -183,8 +183,9 @@ def publish(
 
     Args:
         rounds: the HPO rounds whose pairs the manifest records.
-        warnings: see `Revision.warnings`. They are stored now, so that a report has them even if the job is killed.
+        warnings: the result of `adapter_warnings`. It is stored now, so that a report has it even if the job is killed.
     """
+    warnings = warnings or {}
     revision, version = revisions.read(run, identity_id), adapter.sha256[:VERSION_LENGTH]
     if revision.published == version and revisions.has_finished_version(run, identity_id):
         return revision
@@ -198,13 +199,15 @@ def publish(
     earlier = _release(run, identity_id, version)
     if earlier is None or (earlier in revisions.PROVISIONAL and not is_variant):
         weights = storage.read_bytes(run.path(adapter.uri))
-        manifest = replace(manifest, pairs_sha256=storage.sha256_json(pairs), warnings=list(warnings))
+        manifest = replace(manifest, pairs_sha256=storage.sha256_json(pairs))
+        manifest = replace(manifest, warnings=list(warnings.values()), warning_codes=list(warnings))
         adapters.publish(run.location, identity_id, weights, manifest)
     promoted = manifest.release == adapters.FINAL
     alias_names_preview = has_alias and not served
     if promoted and (alias_names_preview or (served and revision.number > 1)):
         serve(version)
-    revision = replace(revision, published=version, promoted=promoted, warnings=list(warnings))
+    revision = replace(revision, published=version, promoted=promoted)
+    revision = replace(revision, warnings=list(warnings.values()), warning_codes=list(warnings))
     revisions.write(run, identity_id, revision)
     return revision
 

@@ -32,8 +32,8 @@ _SHARPER, _OTHER_PLACES = "sharper, more varied photos", "captioned photos from 
 _BY_CODE = {
     "training_failed": _Advice("the last training failed", "train again", needs_training=True),
     "few_verified": _add_photos(_SHARPER),
-    "skin_colour": _add_photos("photos that show the skin in daylight"),
-    "hair_colour": _add_photos("photos that show the top of the head in daylight"),
+    "skin_colour": _add_photos("photos that show the skin in other light"),
+    "hair_colour": _add_photos("photos that show the top of the head in other light"),
     "low_motion": _Advice("", _OTHER_SETTINGS),
     "low_prompt_score": _add_photos(_OTHER_PLACES),
     "training_warning": _Advice("the training did not improve the videos as expected", _OTHER_SETTINGS),
@@ -45,17 +45,31 @@ _BY_CODE = {
     "unreadable": _Advice("the measurements cannot be read", "try again later, or ask the operator"),
     "unfinished": _Advice("the last training or its measurement has not finished", f"wait for it, or {_JUDGE}"),
 }
-# Runs store the job's warnings as text without a code, so a phrase identifies each kind.
-_BY_WARNING = {
-    "base model's motion": _Advice("the person moves less than usual in this version's videos", _OTHER_SETTINGS),
-    "base model's prompt": _add_photos(_OTHER_PLACES, "this version follows prompts less closely than usual"),
-    "does not resemble": _add_photos(_SHARPER, "this version does not resemble the person"),
-    "could not be measured": _Advice("the likeness could not be measured during the training", _JUDGE),
+_BY_CAUSE = {  # Any other cause gets the advice for the problem's code.
+    "lost_motion": _Advice("the person moves less than usual in this version's videos", _OTHER_SETTINGS),
+    "lost_prompt": _add_photos(_OTHER_PLACES, "this version follows prompts less closely than usual"),
+    "low_likeness": _add_photos(_SHARPER, "this version does not resemble the person"),
+    "likeness_not_measured": _Advice("the likeness could not be measured during the training", _JUDGE),
+}
+_CHANGED_BY_HPO = {  # Other photos would not help.
+    "skin_colour": _Advice("the training changed the colour of the skin", _OTHER_SETTINGS),
+    "hair_colour": _Advice("the training changed the colour of the hair or head covering", _OTHER_SETTINGS),
+}
+# Releases up to 0.6.0 stored the job's warnings without a code, so a phrase identifies each kind.
+_LEGACY_CAUSES = {
+    "base model's motion": "lost_motion",
+    "base model's prompt": "lost_prompt",
+    "does not resemble": "low_likeness",
+    "could not be measured": "likeness_not_measured",
 }
 _HELD = _Advice(
     "the last trained version did worse in tests than an earlier one, so videos do not use it",
     "keep using the current version",
 )
+
+
+def _legacy_cause(warning: str) -> str:
+    return next((cause for phrase, cause in _LEGACY_CAUSES.items() if phrase in warning), "")
 
 
 def for_tenant(problem: Problem, *, can_train: bool, is_held: bool) -> tuple[str, str]:
@@ -67,11 +81,11 @@ def for_tenant(problem: Problem, *, can_train: bool, is_held: bool) -> tuple[str
     """
     advice = _BY_CODE[problem.code]
     if problem.code == "training_warning":
-        advice = next((each for phrase, each in _BY_WARNING.items() if phrase in problem.problem), advice)
+        advice = _BY_CAUSE.get(problem.cause or _legacy_cause(problem.problem), advice)
     elif problem.code == "not_served" and is_held:
         advice = _HELD
-    elif not advice.message and "HPO" in problem.problem:  # The photos are not the cause.
-        advice = _Advice(problem.problem.replace("HPO", "the training"), _OTHER_SETTINGS)
+    elif problem.cause == "hpo_colour":
+        advice = _CHANGED_BY_HPO[problem.code]
     needs_operator = advice.needs_training and not can_train
     return (
         advice.message or problem.problem,

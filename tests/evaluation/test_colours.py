@@ -78,8 +78,8 @@ def rows_of(photos, clips, masks=()):
     ]
 
 
-def warnings(photos, clips, sft=()):
-    parts = compare(rows_of(photos, clips), rows_of(photos, sft))
+def warnings(photos, clips):
+    parts = compare(rows_of(photos, clips))
     assert [each.part for each in parts] == ["skin", "hair"]
     return {each.part: each.warning[0] for each in parts if each.warning}
 
@@ -92,7 +92,7 @@ def scenes(head):
 @pytest.mark.parametrize("names", ["a1 a2", "a2 a1", "b1 b2", "b2 b1", "c c", "d d"])
 def test_another_photo_and_a_few_dim_or_warm_scenes_raise_no_flag(head, names, top):
     known, shown = (head(name, top) for name in names.split())
-    assert warnings([known], scenes(shown), sft=[shown] * 12) == {}
+    assert warnings([known], scenes(shown)) == {}
 
 
 @pytest.mark.parametrize("top", [None, "bald", WHITE])
@@ -130,9 +130,7 @@ def test_tinted_skin_in_most_clips_is_flagged_unless_a_photo_or_the_scene_has_th
 
 @pytest.mark.parametrize("name", ["a1", "a2", "b1", "b2", "c", "d"])
 def test_one_stop_less_exposure_raises_no_flag(head, name):
-    right, dim = (rows_of([head(name)], [lit(head(name), gain)] * 3) for gain in (1, 0.73))
-    parts = compare(dim, right)
-    assert parts[0].hint
+    parts = compare(rows_of([head(name)], [lit(head(name), 0.73)] * 3))
     assert not any(each.warning for each in parts)
 
 
@@ -166,13 +164,6 @@ def test_a_changed_top_of_the_head_flags_only_the_hair(head, name, known, shown,
     found = warnings([head(name, known)], scenes(head(name, shown)))
     assert list(found) == ["hair"]
     assert direction in found["hair"]
-
-
-@pytest.mark.parametrize(("name", "gain", "direction"), [("b2", 0.87, "darker"), ("c", 1.25, "lighter")])
-def test_a_smaller_difference_counts_if_hpo_caused_it(head, name, gain, direction):
-    right, off = [head(name)] * 4, [only_face(head(name), lit(head(name), gain))] * 4
-    assert warnings(right, off, sft=right) == {"skin": f"HPO made the skin {direction}, away from the photos"}
-    assert warnings(right, off) == warnings(right, off, sft=off) == warnings(right, right, sft=off) == {}
 
 
 def test_a_recipe_with_steady_light_flags_a_smaller_difference(head):

@@ -62,10 +62,10 @@ def set_records(run, names, **fields):
     writer.close()
 
 
-def change_metrics(run, change):
-    rows = run.read_parts("evaluation/ada", MetricRow)
-    storage.remove(run.path("evaluation/ada"))
-    run.append("evaluation/ada", filter(None, map(change, rows)), MetricRow)
+def change_metrics(run, change, name="ada"):
+    rows = run.read_parts(f"evaluation/{name}", MetricRow)
+    storage.remove(run.path(f"evaluation/{name}"))
+    run.append(f"evaluation/{name}", filter(None, map(change, rows)), MetricRow)
 
 
 def test_the_report_the_summary_and_the_status_give_one_verdict(job):
@@ -110,11 +110,11 @@ def test_the_recipe_sets_the_share_that_ready_needs(run):
 
 
 def test_a_colour_that_hpo_has_moved_is_flagged_and_shown_beside_that_of_the_photos(run):
-    skin, photos = {"base": 30, "sft": 70, "hpo": 60}, {"skin": [[70, 15, 20]]}
+    skin, photos = {"base": 30, "sft": 70, "hpo": 50}, {"skin": [[70, 15, 20]]}
     change_metrics(run, lambda row: replace(row, colours={"skin": [skin[row.method], 15, 20]}, photo_colours=photos))
     assert rows_of(run)["ada"].state == State.FLAGGED
     page = build_report(run, 0)
-    for text in ("HPO made the skin darker", "in the photos: lab(70 15 20)", "in the clips: lab(60 15 20)"):
+    for text in ("HPO made the skin darker", "in the photos: lab(70 15 20)", "in the clips: lab(50 15 20)"):
         assert text in page
 
 
@@ -192,6 +192,33 @@ def test_a_ready_row_shows_its_hint_its_traits_and_the_prompt_following_by_clip(
     assert "Hint: the skin looks darker" in page
     assert "right in <b>50%</b> of the clips, and the colours in <b>100%</b>" in page
     assert "prompt kept</span> <b>90%</b>" in page
+
+
+def test_a_ready_person_with_wrong_traits_is_explained_and_comes_first(run):
+    change_metrics(run, lambda row: replace(row, traits=1))
+    change_metrics(run, lambda row: replace(row, face_sim=0.9, traits=row.seed % 2), "bruno")
+    assert [name for name, row in rows_of(run).items() if row.state == State.READY] == ["bruno", "ada"]
+    bruno, ada = build_report(run, 0).split('<div class="row"')[-2:]
+    for explanation in ("differ from the photos in 50% of the clips", "still ready, because traits do not count"):
+        assert explanation in bruno
+        assert explanation not in ada
+
+
+def test_a_hint_breaks_a_tie_in_the_order(run):
+    hair = {"colours": {"hair": [6, 0, 0]}, "photo_colours": {"hair": [[36, 0, 0]]}}
+    change_metrics(run, lambda row: replace(row, face_sim=0.9, **hair), "bruno")
+    assert [name for name, row in rows_of(run).items() if row.state == State.READY] == ["bruno", "ada"]
+
+
+@pytest.mark.parametrize(
+    ("missing", "cause"), [("", "low_likeness"), ("warnings", "low_likeness"), ("warning_codes", "")]
+)
+def test_a_stored_warning_has_its_code_unless_an_earlier_release_wrote_it(run, missing, cause):
+    location = adapters.served(run.location, "dana").location
+    manifest = adapters.read_manifest(location)
+    manifest.pop(missing, None)
+    storage.write_json(f"{location}/manifest.json", manifest)
+    assert [(each.code, each.cause) for each in rows_of(run)["dana"].problems] == [("training_warning", cause)]
 
 
 def test_the_rejected_table_decides_only_for_earlier_releases(run):

@@ -101,10 +101,33 @@ def test_only_a_key_that_can_train_the_person_is_advised_to(bench):
 
 def test_each_warning_of_the_job_gets_plain_words_and_its_own_advice():
     scores, settings = SimpleNamespace(likeness=-1, motion_kept=0.1, prompt_kept=0.1), recipe.load(BASE)
-    warnings = adapter_warnings(settings, scores, sft_fallback="HPO lost") + adapter_warnings(settings, None)
-    advice = dict(for_tenant(Problem("training_warning", *each), can_train=True, is_held=False) for each in warnings)
+    warnings = adapter_warnings(settings, scores, sft_fallback="HPO lost") | adapter_warnings(settings, None)
+    reworded = [Problem("training_warning", "does not resemble", "", cause=code) for code in warnings]
+    advice = dict(for_tenant(problem, can_train=True, is_held=False) for problem in reworded)
     assert ["photos" in action for action in advice.values()] == [False, True, False, True, False]
     assert not re.search("SFT|HPO|reward|adapter|published", str(advice))
+
+
+@pytest.mark.parametrize(
+    ("stored", "cause"),
+    [
+        ("keeps only 10% of the base model's motion", "lost_motion"),
+        ("keeps only 10% of the base model's prompt reward", "lost_prompt"),
+        ("the adapter does not resemble the person", "low_likeness"),
+        ("the likeness could not be measured", "likeness_not_measured"),
+        ("the SFT adapter was published", "sft_fallback"),
+    ],
+)
+def test_a_warning_of_an_earlier_release_is_recognised_by_its_wording(stored, cause):
+    earlier = for_tenant(Problem("training_warning", stored, ""), can_train=True, is_held=False)
+    assert earlier == for_tenant(Problem("training_warning", "", "", cause), can_train=True, is_held=False)
+
+
+@pytest.mark.parametrize("part", ["skin", "hair"])
+def test_a_colour_that_hpo_changed_is_not_blamed_on_the_photos(part):
+    message, action = for_tenant(Problem(f"{part}_colour", "", "", "hpo_colour"), can_train=True, is_held=False)
+    assert f"the training changed the colour of the {part}" in message
+    assert "photos" not in action
 
 
 def test_hints_reach_the_tenant_and_the_status(bench, monkeypatch):
