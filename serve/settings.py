@@ -111,10 +111,15 @@ class ServeSettings(BaseModel):
         64 << 10,
         ge=1 << 10,
         le=MAX_BODY_BYTES,
-        description="Maximum size of a request body other than a photo, in bytes.",
+        description="Maximum size of a request body other than a photo or a video, in bytes.",
     )
     max_photo_bytes: int = Field(
         25_000_000, ge=1 << 10, description="Maximum size of an uploaded photo, in bytes. Phone photos have 2 to 12 MB."
+    )
+    max_video_bytes: int = Field(
+        500_000_000,
+        ge=1 << 10,
+        description="Maximum size of an uploaded video, in bytes. Thirty seconds of 4K at 100 Mbit/s have 375 MB.",
     )
     max_frames: int = Field(
         0,
@@ -141,6 +146,11 @@ class ServeSettings(BaseModel):
         False,
         description="Let clients create and train identities over HTTP. The endpoint then writes to the `adapters` run "
         "and submits its training job. `magicid serve` defaults to true.",
+    )
+    video_enrolment: bool = Field(
+        True,
+        description="With `enrolment`, also accept a video and store its stills as photos. The API's nodes decode it, "
+        "and need the recipe's face models.",
     )
     ray_jobs_address: str = Field(
         "",

@@ -20,6 +20,8 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import TypeVar
 
+from magicid import machine
+
 MAX_PER_TENANT = 100
 IMAGE_DEADLINE_S = 50.0  # An <img> does not retry, so it may wait almost as long as gateways often allow.
 _MIN_SAMPLES = 3  # The first task may also load a model.
@@ -188,6 +190,8 @@ class WorkQueues:
         self.text_moderation = WorkQueue("moderation", slots=32, tenant_slots=8)
         self.image_moderation = WorkQueue("moderation", slots=32, tenant_slots=8)
         self.photo_checks = WorkQueue("the photo check", slots=8, tenant_slots=4, max_tasks=16)  # Each holds a file.
+        decoders = min(4, max(1, machine.cpus() // 2))  # Each uses a core, and half of the cores stay free for polls.
+        self.video_decoders = WorkQueue("the video decoder", slots=decoders, tenant_slots=2)
         self.previews = WorkQueue("preview images", slots=2, tenant_slots=2)  # Each decoder uses a core.
         # These take far less time than previews, so one queue could not estimate the waits of both.
         self.small_images = WorkQueue("stills and avatars", slots=4, tenant_slots=2)

@@ -6,6 +6,9 @@
 # endpoint's proxy enforces the limits: 256 KiB, or `max_photo_bytes` for a photo from a caller with a valid key. Any
 # other gateway must let PUT /v1/identities/*/photos/* and /v1/identities/*/verification carry 25 MB for up to 120 s.
 # For NGINX, whose default is 1 MB, set `client_max_body_size 25m` and `proxy_request_buffering off`.
+#
+# PUT /v1/identities/*/video carries 500 MB for up to 900 s, and can respond minutes later. For this route, set
+# `client_max_body_size 500m` and `proxy_read_timeout 600s`. A gateway that buffers requests writes videos to its disk.
 apiVersion: gateway.networking.k8s.io/v1
 kind: GatewayClass
 metadata:

@@ -61,6 +61,7 @@ spec:
           enrolment: false
           ray_jobs_address: http://magicid-batch-head-svc:8265  # cluster.yaml; an endpoint upgrade leaves it running
           max_photo_bytes: 25000000  # every gateway in front of the endpoint must allow bodies of this size
+          max_video_bytes: 500000000  # the same for a selfie video; video_enrolment: false rejects videos
           # Enable moderation before others get an API key (docs/safeguards.md): copy cluster/moderation.toml to models/,
           # run `magicid models fetch --moderation models/moderation.toml`, and name that file here.
           moderation: ""  # models/moderation.toml
@@ -138,7 +139,8 @@ spec:
     workerGroupSpecs:
       - groupName: door
         # CPU nodes for the API and the dispatcher, which always run and would otherwise keep a GPU node alive. The
-        # memory also covers enrolment's photo check and moderation, each of which decodes one photo at a time.
+        # memory also covers enrolment's photo check and moderation, each of which decodes one photo at a time,
+        # and one video decoder of at most 3 GiB.
         replicas: 1
         minReplicas: 1
         maxReplicas: 2  # allows a second node while the first is being replaced

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import itertools
 import logging
+import math
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
+from typing import IO
 
 import av
 import numpy as np
@@ -22,6 +24,7 @@ from numpy.typing import NDArray
 from magicid.errors import MagicIDError
 from magicid.people.video_display import as_displayed
 
+_SAMPLED_FRAMES = 48
 # FFmpeg's playlist formats would open further files and URLs.
 _CONTAINERS = "mov,matroska,avi,mpegts,mpeg,asf,flv,ogg,dv,mxf"
 _DECODER_OPTIONS = {"max_pixels": str(8192 * 8192)}
@@ -43,6 +46,40 @@ class _Position:
     keyframe: int
 
 
+@dataclass(frozen=True)
+class _Source:
+    """A video, and the limits within which FFmpeg reads it.
+
+    Attributes:
+        name: The video's name in messages.
+        file: Its path, or an open file that can seek.
+        max_decoded_pixels: The approximate number of pixels that may be decoded for all samples together.
+    """
+
+    name: str
+    file: Path | IO[bytes]
+    container_options: Mapping[str, str] = field(default_factory=lambda: {"format_whitelist": _CONTAINERS})
+    decoder_options: Mapping[str, str] = field(default_factory=lambda: _DECODER_OPTIONS)
+    max_decoded_pixels: float = math.inf
+
+    @contextmanager
+    def open(self) -> Iterator[tuple[InputContainer, av.VideoStream]]:
+        """Yield the container and its main video stream. Raises MagicIDError, FFmpegError or OSError."""
+        if not isinstance(self.file, Path):
+            self.file.seek(0)
+        with av.open(
+            f"file:{self.file}" if isinstance(self.file, Path) else self.file,
+            "r",
+            options=dict(self.decoder_options),
+            container_options=dict(self.container_options),
+            metadata_errors="ignore",
+        ) as container:
+            stream = container.streams.best("video")  # The first one may be a cover or a preview.
+            if not isinstance(stream, av.VideoStream) or not stream.codec_context:
+                raise MagicIDError(f"{self.name} has no video frames in a known format", _ACTION)
+            yield container, stream
+
+
 def sample_frames(
     video: Path, count: int, warn: Callable[[str], object] = _log.warning
 ) -> dict[float, NDArray[np.uint8]]:
@@ -54,17 +91,21 @@ def sample_frames(
     Raises:
         MagicIDError: The file is missing, it is not a video, or none of its frames can be decoded.
     """
+    return _sample(_Source(str(video), Path(video)), count, warn)
+
+
+def _sample(video: _Source, count: int, warn: Callable[[str], object]) -> dict[float, NDArray[np.uint8]]:
     try:
-        positions = _list_frames(video, warn)
-        wanted = _evenly_spaced(positions, count, warn)
+        positions, frame_pixels = _list_frames(video, warn)
+        wanted = _evenly_spaced(positions, count, min(_MAX_DECODED, video.max_decoded_pixels / frame_pixels), warn)
         frames, damaged = _decode(video, positions, wanted, "AUTO")
         if damaged:  # Parallel decoding reports an error several packets late, and loses intact frames with it.
             frames.clear()
             frames, damaged = _decode(video, positions, wanted, "NONE")
     except (av.FFmpegError, OSError) as error:
-        raise MagicIDError(f"cannot read {video} as a video: {error.strerror}", _ACTION) from error
+        raise MagicIDError(f"cannot read {video.name} as a video: {error.strerror}", _ACTION) from error
     if not frames:
-        raise MagicIDError(f"{video} has no video frames that can be decoded", _ACTION)
+        raise MagicIDError(f"{video.name} has no video frames that can be decoded", _ACTION)
 
     # Damage smears the following frames, up to the next keyframe.
     kept = [each for each in frames if damaged.isdisjoint(range(each.keyframe, each.packet + 1))]
@@ -76,31 +117,20 @@ def sample_frames(
     return {each.seconds - wanted[0].seconds: frames[each] for each in kept}
 
 
-@contextmanager
-def _open(video: Path) -> Iterator[tuple[InputContainer, av.VideoStream]]:
-    options = {"format_whitelist": _CONTAINERS}
-    with av.open(
-        f"file:{video}", "r", options=_DECODER_OPTIONS, container_options=options, metadata_errors="ignore"
-    ) as container:
-        stream = container.streams.best("video")  # The first one may be a cover or a preview.
-        if not isinstance(stream, av.VideoStream) or not stream.codec_context:
-            raise MagicIDError(f"{video} has no video frames in a known format", _ACTION)
-        yield container, stream
-
-
 def _packets(container: InputContainer) -> Iterator[av.Packet]:
     """Yield the packets of all streams, up to the end of the file or of its readable part."""
     with suppress(av.InvalidDataError, av.EOFError):
         yield from (packet for packet in container.demux() if packet.size)
 
 
-def _list_frames(video: Path, warn: Callable[[str], object]) -> dict[int, _Position]:
-    """Return the frames that a player shows, by the numbers of their packets in the video stream."""
+def _list_frames(video: _Source, warn: Callable[[str], object]) -> tuple[dict[int, _Position], int]:
+    """Return the frames that a player shows, by the numbers of their packets, and the pixels per frame."""
     positions = {}
     keyframes: deque[_Position] = deque(maxlen=2)
     numbers = itertools.count()
     seconds = start_s = offset_s = latest_s = end_s = 0.0
-    with _open(video) as (container, stream):
+    with video.open() as (container, stream):
+        frame_pixels = max(1, stream.width * stream.height)
         frame_s = float(1 / (stream.guessed_rate or 25))
         for packet in _packets(container):
             ticks = packet.dts if packet.pts is None else packet.pts
@@ -127,27 +157,29 @@ def _list_frames(video: Path, warn: Callable[[str], object]) -> dict[int, _Posit
     gaps = np.diff(sorted(each.seconds for each in positions.values()))
     if len(gaps) and (missing_s := gaps[gaps > _MAX_GAP * np.median(gaps)].sum()):
         warn(f"the video has no frames for {missing_s:.1f} seconds, so it was paused or has lost a part")
-    return positions
+    return positions, frame_pixels
 
 
-def _evenly_spaced(positions: dict[int, _Position], count: int, warn: Callable[[str], object]) -> list[_Position]:
+def _evenly_spaced(
+    positions: dict[int, _Position], count: int, max_decoded: float, warn: Callable[[str], object]
+) -> list[_Position]:
     """Choose up to `count` frames, each so near its keyframe that all can be decoded in a bounded time."""
     starts = min(count, len({each.keyframe for each in positions.values()}))
-    near = sorted(each for each in positions.values() if (each.packet - each.keyframe) * starts <= _MAX_DECODED)
+    near = sorted(each for each in positions.values() if (each.packet - each.keyframe) * starts <= max_decoded)
     if skipped := len(positions) - len(near):
         warn(f"the video has few keyframes, so {skipped} of its {len(positions)} frames were skipped to save time")
     return [near[round(index)] for index in np.linspace(0, len(near) - 1, min(count, len(near)))]
 
 
 def _decode(
-    video: Path, positions: dict[int, _Position], wanted: list[_Position], thread_type: str
+    video: _Source, positions: dict[int, _Position], wanted: list[_Position], thread_type: str
 ) -> tuple[dict[_Position, NDArray[np.uint8]], set[int]]:
     """Return the wanted frames, or the next ones where they are missing, and the numbers of the damaged packets."""
     pending, frames = deque(wanted), {}
     damaged: set[int] = set()
-    with _open(video) as (container, stream):
+    with video.open() as (container, stream):
         stream.thread_type = thread_type
-        stream.codec_context.options = dict(_DECODER_OPTIONS)
+        stream.codec_context.options = dict(video.decoder_options)
         for neighbours in _with_neighbours(_decode_pending(container, stream, pending, damaged)):
             position = positions.get(neighbours[1].pts or 0)
             if position and pending and position >= pending[0]:

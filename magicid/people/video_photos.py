@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import io
-from collections import Counter
+import statistics
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import cast
@@ -16,15 +16,17 @@ from scipy.cluster.hierarchy import cut_tree, linkage
 from scipy.spatial.distance import pdist
 from scipy.stats import median_abs_deviation
 
-from magicid.errors import IdentityError, PhotoError
-from magicid.people.faces import group_by_person, has_second_person, upright_turns
+from magicid.errors import PhotoError
+from magicid.people.faces import FaceReader, group_by_person, has_second_person, upright_turns
 from magicid.people.photo_rules import check_photo
 from magicid.people.photos import Copies, decode_photo
 from magicid.people.video_display import without_black_bars
+from magicid.people.video_files import _SAMPLED_FRAMES
 from magicid.recipe import Recipe
-from magicid.rewards.identity import Face, IdentityReward
+from magicid.rewards.identity import Face
 
-SAMPLED_FRAMES = 48
+SAMPLED_FRAMES = _SAMPLED_FRAMES
+_MAX_STILLS = 12  # from an uploaded video, or from one in a manifest
 _ORIENTATION_FRAMES = 6
 _FACE_PX = 112  # Sharpness is measured at one size, so that near and distant faces can be compared.
 _MIN_SHARPNESS = 0.75  # as a fraction of the person's median
@@ -53,8 +55,32 @@ class VideoPhoto:
     noise: float = 0.0
 
 
+@dataclass(frozen=True)
+class _Selection:
+    """The chosen frames, and the findings from which each caller words its advice.
+
+    Attributes:
+        groups: The usable frames of each person, with the chosen person first.
+        distinct: The number of that person's clear frames that are no copies of each other.
+        similarity: The mean cosine similarity between the chosen faces, or 0 for a single one.
+    """
+
+    photos: list[VideoPhoto]
+    groups: list[list[int]]
+    distinct: int
+    similarity: float
+
+    @property
+    def has_two_people(self) -> bool:
+        return has_second_person(self.groups)
+
+    @property
+    def is_alike(self) -> bool:
+        return self.similarity >= _ALIKE_SIMILARITY
+
+
 def choose_frames(
-    frames: Mapping[float, NDArray[np.uint8]], count: int, recipe: Recipe, faces: IdentityReward
+    frames: Mapping[float, NDArray[np.uint8]], count: int, recipe: Recipe, faces: FaceReader
 ) -> tuple[list[VideoPhoto], list[str]]:
     """Return up to `count` photos of the person who appears most often, in the video's order, and warnings about them.
 
@@ -66,6 +92,32 @@ def choose_frames(
         RewardError: A face model failed.
     """
     limits = recipe.identities
+    selection = _select_frames(frames, count, recipe, faces)
+    groups = selection.groups
+    warnings = []
+    if selection.has_two_people:
+        warnings.append(
+            f"two people appear often, in {len(groups[0])} and {len(groups[1])} of {len(frames)} sampled frames: "
+            "check that the photos show the person who consented, or trim the video"
+        )
+    if selection.distinct < limits.min_photos:
+        warnings.append(
+            f"the frames are too alike or unusable: training needs {limits.min_photos} photos, and the video gives "
+            f"{selection.distinct}; add photos, or film the head from several sides"
+        )
+    elif selection.is_alike:
+        warnings.append(
+            f"the photos are too alike (mean face similarity {selection.similarity:.2f}), so an adapter may also learn "
+            "their light and background: add photos from other days and places"
+        )
+    return selection.photos, warnings
+
+
+def _select_frames(
+    frames: Mapping[float, NDArray[np.uint8]], count: int, recipe: Recipe, faces: FaceReader
+) -> _Selection:
+    """Choose the frames for `choose_frames`. If none is usable, raise a PhotoError with their most frequent code."""
+    limits = recipe.identities
     usable = _usable_frames(without_black_bars(frames), recipe, faces)
     groups = group_by_person(np.stack([photo.face.embedding for photo in usable]), limits.outlier_similarity)
     copies = Copies()
@@ -75,48 +127,31 @@ def choose_frames(
         if not copies.earlier(decode_photo(photo.jpeg, "a frame", limits), "a frame", photo.face.box)
     ]
     chosen = _best_of_each_pose(distinct, count)
-
-    warnings = []
-    if has_second_person(groups):
-        warnings.append(
-            f"two people appear often, in {len(groups[0])} and {len(groups[1])} of {len(frames)} sampled frames: "
-            "check that the photos show the person who consented, or trim the video"
-        )
     similarities = 1 - pdist([photo.face.embedding for photo in chosen], "cosine")
-    if len(distinct) < limits.min_photos:
-        warnings.append(
-            f"the frames are too alike or unusable: training needs {limits.min_photos} photos, and the video gives "
-            f"{len(distinct)}; add photos, or film the head from several sides"
-        )
-    elif len(similarities) and similarities.mean() >= _ALIKE_SIMILARITY:
-        warnings.append(
-            f"the photos are too alike (mean face similarity {similarities.mean():.2f}), so an adapter may also learn "
-            "their light and background: add photos from other days and places"
-        )
-    return chosen, warnings
+    return _Selection(chosen, groups, len(distinct), float(similarities.mean()) if len(similarities) else 0.0)
 
 
-def _usable_frames(
-    frames: Mapping[float, NDArray[np.uint8]], recipe: Recipe, faces: IdentityReward
-) -> list[VideoPhoto]:
+def _usable_frames(frames: Mapping[float, NDArray[np.uint8]], recipe: Recipe, faces: FaceReader) -> list[VideoPhoto]:
     # A phone records the wrong rotation if it lies flat when the recording starts.
     turns = upright_turns(list(frames.values())[:: max(1, len(frames) // _ORIENTATION_FRAMES)], faces)
     usable = []
-    problems: Counter[str] = Counter()
+    problems = []
     for seconds, pixels in frames.items():
         file = io.BytesIO()
         Image.fromarray(np.rot90(pixels, turns)).save(file, "JPEG", quality=95, subsampling=0)
         try:
             photo = check_photo(file.getvalue(), "a typical frame", recipe, faces, Copies())
         except PhotoError as error:
-            problems[error.problem] += 1
+            problems.append((error.code, error.problem))
             continue
         face = cast(Face, photo.face)
         usable.append(VideoPhoto(seconds, file.getvalue(), face, *_sharpness_and_noise(photo.pixels, face)))
     if not usable:
-        raise IdentityError(
-            f"none of {len(frames)} frames is usable with the recipe {recipe.name}: {problems.most_common(1)[0][0]}",
+        code = statistics.mode(code for code, _ in problems)
+        raise PhotoError(
+            f"none of {len(frames)} frames is usable with the recipe {recipe.name}: {dict(problems)[code]}",
             "film one person from nearby, and name the recipe that you will train with in --recipe",
+            code,
         )
     return usable
 

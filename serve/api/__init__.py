@@ -20,6 +20,7 @@ from serve.api import (
     identities,
     openapi,
     photos,
+    selfie_video,
     stills,
     usage,
     verdicts,
@@ -70,6 +71,7 @@ def create_api(settings: ServeSettings, parts: Parts) -> FastAPI:
     app.include_router(verdicts.router)
     app.include_router(enrolment.router)
     app.include_router(photos.router)
+    app.include_router(selfie_video.router)
     app.include_router(stills.router)
     app.include_router(blocks.router)
     app.include_router(verification.router)

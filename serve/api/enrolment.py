@@ -29,6 +29,7 @@ from serve.api.enrolment_models import (
 from serve.api.errors import ApiError
 from serve.api.texts import Name
 from serve.catalog.published import PublishedIdentity
+from serve.enrolment import video_rules
 from serve.records.enrolment_rows import Enrolment, IdentityBlocked, IdentityExists, NotConsented
 from serve.records.enrolments import check_consent
 
@@ -37,13 +38,17 @@ router = APIRouter(tags=["identities"])
 
 @router.get("/v1/enrolment")
 def retrieve_enrolment_settings(call: Authorized) -> EnrolmentSettings:
-    """Return whether this endpoint enrols people, and its limits on photos, identities and trainings."""
+    """Return whether this endpoint enrols people, and its limits on uploads, identities and trainings."""
     settings, limits = call.context.settings, call.context.parts.recipe.identities
     return EnrolmentSettings(
         enabled=settings.enrolment,
         min_photos=limits.min_photos,
         max_photos=limits.max_photos,
         max_photo_bytes=settings.max_photo_bytes,
+        video_enabled=settings.enrolment and settings.video_enrolment,
+        max_video_bytes=settings.max_video_bytes,
+        max_video_seconds=video_rules.MAX_SECONDS,
+        max_video_side=video_rules.MAX_SIDE_PX,
         max_identities=settings.max_identities,
         max_trainings=settings.max_trainings,
         admin=call.tenant.admin,

@@ -84,6 +84,17 @@ class UploadedPhoto(IdentityPhoto):
     odd_photos: list[str] = Field(description="The names of the stored photos that now have the warning `odd_photo`.")
 
 
+class UploadedVideo(BaseModel):
+    """The stills of an uploaded video."""
+
+    object: Literal["video_upload"] = Field("video_upload", description="Always `video_upload`.")
+    accepted: bool = Field(description="Whether at least one still is among the identity's photos.")
+    code: str | None = Field(description="Why the video was rejected, or advice for a better one, or null.")
+    message: str | None = Field(description="A sentence for `code`, written for the person in the video.")
+    photos: list[IdentityPhoto] = Field(description="The chosen stills in the video's order, including rejected ones.")
+    odd_photos: list[str] = Field(description="The names of the stored photos that now have the warning `odd_photo`.")
+
+
 class PhotoDeleted(BaseModel):
     """Confirmation that an uploaded photo was deleted."""
 
@@ -196,6 +207,10 @@ class EnrolmentSettings(BaseModel):
     min_photos: int = Field(description="The number of photos that training needs.")
     max_photos: int = Field(description="The maximum number of photos per identity.")
     max_photo_bytes: int = Field(description="The maximum size of one photo.")
+    video_enabled: bool = Field(description="Whether a video can be uploaded for its stills.")
+    max_video_bytes: int = Field(description="The maximum size of such a video.")
+    max_video_seconds: int = Field(description="The maximum length of such a video.")
+    max_video_side: int = Field(description="The maximum width and height of such a video, in pixels.")
     max_identities: int = Field(description="The maximum number of identities per tenant.")
     max_trainings: int = Field(description="The maximum number of queued and running trainings per tenant.")
     admin: bool = Field(False, description="Whether this key is an admin's, which sees and may block all identities.")

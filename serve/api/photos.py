@@ -18,7 +18,7 @@ from magicid.runs.directory import Run
 from serve.api import deletion, enrolled, model_photos, moderation, photo_body, reenrolment, thumbnails
 from serve.api.call import Authorized, Call
 from serve.api.enrolled import IdentityId
-from serve.api.enrolment_models import UploadedPhoto
+from serve.api.enrolment_models import IdentityPhoto, UploadedPhoto
 from serve.api.errors import field_error
 from serve.api.texts import PlainText
 from serve.enrolment.odd_photos import ODD_PHOTO
@@ -54,30 +54,13 @@ async def upload_photo(
     an admin key lifts an admin's.
     """
     enrolment, others = await run_in_threadpool(prepare_upload, call, identity_id, name)
-    run_id = enrolment.identity_id
     data, texts = await photo_body.read_photo(request, _FORM_FIELDS)
-    caption = (_form_caption(texts) or caption).strip()
+    caption = choose_caption(texts, caption)
     await run_in_threadpool(reenrolment.check_upload, call, enrolment.tenant, data)
-    verdict = await moderation.moderate_upload(call, run_id, data, for_class(caption, enrolment.class_word))
-    verdict = verdict or await check_photo(call, data, others)
-    if verdict.accepted and (code := await run_in_threadpool(_store, call, enrolment, name, caption, data, verdict)):
-        verdict = Verdict(False, code, MESSAGES[code])
+    verdict = await add_photo(call, enrolment, name, data, caption, others, lifts=True)
     stored = await run_in_threadpool(enrolled.describe_photos, call, enrolment)
-    odd_photos = [photo.name for photo in stored if photo.code == ODD_PHOTO]
-    for photo in stored:
-        if verdict.accepted and photo.name == name:  # Its warning also covers photos that arrived during its check.
-            return UploadedPhoto(**photo.model_dump(), odd_photos=odd_photos)
-    return UploadedPhoto(
-        name=name,
-        accepted=verdict.accepted,
-        code=verdict.code or None,
-        message=verdict.message or None,
-        stage=verdict.stage,
-        category=verdict.category,
-        caption=caption or None,
-        bytes=len(data),
-        odd_photos=odd_photos,
-    )
+    result = describe_upload(name, data, caption, verdict, stored)
+    return UploadedPhoto(**result.model_dump(), odd_photos=odd_names(stored))
 
 
 router.include_router(deletion.router)  # The OpenAPI document lists the routes in this order.
@@ -98,26 +81,71 @@ def prepare_upload(call: Call, requested_id: str, name: str) -> tuple[Enrolment,
     return enrolment, call.context.parts.photos.other_fingerprints(enrolment, name)
 
 
+async def add_photo(
+    call: Call, enrolment: Enrolment, name: str, data: bytes, caption: str, others: list[str], *, lifts: bool
+) -> Verdict:
+    """Moderate and check a photo, and store it if it passes.
+
+    Args:
+        enrolment, others: The results of `prepare_upload`.
+        lifts: Whether the upload lifts the photo's take-down. Otherwise a take-down rejects it.
+    """
+    text = for_class(caption, enrolment.class_word)
+    verdict = await moderation.moderate_upload(call, enrolment.identity_id, data, text)
+    verdict = verdict or await check_photo(call, data, others)
+    if not verdict.accepted:
+        return verdict
+    code = await run_in_threadpool(_store, call, enrolment, name, caption, data, verdict, lifts=lifts)
+    return Verdict(False, code, MESSAGES[code]) if code else verdict
+
+
+def describe_upload(
+    name: str, data: bytes, caption: str, verdict: Verdict, stored: list[IdentityPhoto]
+) -> IdentityPhoto:
+    """Build the response for one upload, given the identity's photos after it."""
+    for photo in stored:
+        if verdict.accepted and photo.name == name:  # Its warning also covers photos that arrived during its check.
+            return photo
+    return IdentityPhoto(
+        name=name,
+        accepted=verdict.accepted,
+        code=verdict.code or None,
+        message=verdict.message or None,
+        stage=verdict.stage,
+        category=verdict.category,
+        caption=caption or None,
+        bytes=len(data),
+    )
+
+
+def odd_names(stored: list[IdentityPhoto]) -> list[str]:
+    """Return the names of the photos that seem to show another person than most."""
+    return [photo.name for photo in stored if photo.code == ODD_PHOTO]
+
+
 async def check_photo(call: Call, data: bytes, others: list[str]) -> Verdict:
     """Call `PhotoChecks.check` in the tenant's turn. Raises Overloaded or PhotoCheckUnavailable."""
     async with call.context.queues.photo_checks.turn(call.tenant.name, _CHECK_S):
         return await call.context.parts.photo_checks.check(data, others)
 
 
-def _form_caption(texts: dict[str, str]) -> str:
+def choose_caption(texts: dict[str, str], from_query: str) -> str:
+    """Return the caption among a form's text fields, or else the query's. Raises ApiError (400) if it is invalid."""
     try:
-        return _FormTexts.model_validate(texts).caption
+        return (_FormTexts.model_validate(texts).caption or from_query).strip()
     except ValidationError as error:
         raise field_error(error.errors(include_url=False, include_input=False)[0]) from None
 
 
-def _store(call: Call, enrolment: Enrolment, name: str, caption: str, data: bytes, verdict: Verdict) -> str:
+def _store(
+    call: Call, enrolment: Enrolment, name: str, caption: str, data: bytes, verdict: Verdict, *, lifts: bool
+) -> str:
     """Write an accepted photo's file and then its row. Return the code that rejects it after all, if any."""
     run, identity_id = Run(call.context.settings.adapters), enrolment.identity_id
     uri = enrolment_queue.new_upload_uri(identity_id)
     with stored_file(run, identity_id, uri, data) as sha256:
         photo = Photo(name, uri, sha256, len(data), caption)
-        return call.context.parts.deleter.admit_upload(call.sender, enrolment, photo, verdict)
+        return call.context.parts.deleter.admit_upload(call.sender, enrolment, photo, verdict, lifts=lifts)
 
 
 @contextmanager

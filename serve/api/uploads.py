@@ -1,4 +1,4 @@
-"""Decide from a request's headers and path whether the endpoint reads an uploaded photo."""
+"""Decide from a request's headers and path whether the endpoint reads an uploaded photo or video."""
 
 from __future__ import annotations
 
@@ -12,17 +12,18 @@ from starlette.types import Scope
 from serve.api.call import Call, Context, authenticate, enforce_rate_limit
 from serve.api.errors import ApiError, from_exception
 from serve.api.photos import NAME_PATTERN, prepare_upload
+from serve.api.selfie_video import prepare_video
 from serve.api.verification import prepare_attestation
-from serve.middleware.uploads import PHOTO_PATH, Allowance
+from serve.middleware.uploads import UPLOAD_PATH, Allowance
 from serve.records.enrolment_rows import EnrolmentError
 
 
 async def allow_upload(scope: Scope) -> Allowance:
-    """Return the caller's allowance for one photo. The route counts an allowed request toward the rate limit.
+    """Return the caller's allowance for one upload. The route counts an allowed request toward the rate limit.
 
     Raises:
-        ApiError: The key is invalid (401), `Content-Length` exceeds the `max_photo_bytes` setting (413), the rate limit
-            is reached (429), or the identity cannot take this photo. The body is then not read.
+        ApiError: The key is invalid (401), `Content-Length` exceeds the setting for its kind (413), the rate limit
+            is reached (429), or the identity cannot take this upload. The body is then not read.
     """
     request = Request(scope)
     try:
@@ -38,15 +39,20 @@ async def allow_upload(scope: Scope) -> Allowance:
 
 def _allow(request: Request, bearer: HTTPAuthorizationCredentials | None) -> Allowance:
     context: Context = request.app.state.context
-    tenant, limit = authenticate(context, bearer), context.settings.max_photo_bytes
+    tenant = authenticate(context, bearer)
+    ((requested_id, name, video),) = UPLOAD_PATH.findall(request.scope["path"])
+    limit = context.settings.max_video_bytes if video else context.settings.max_photo_bytes
+    allowance = Allowance(tenant.name, limit, is_video=bool(video))
     if int(request.headers.get("content-length", "0")[:20]) > limit:
-        raise ApiError(413, "body_too_large", f"the body is larger than {limit} bytes: send a smaller photo")
+        raise ApiError(413, "body_too_large", f"the body is larger than {limit} bytes: {allowance.size_advice}")
     if context.parts.tenants.remaining(tenant) < 1:
         enforce_rate_limit(request, tenant)
-    ((requested_id, name),) = PHOTO_PATH.findall(request.scope["path"])
     call = Call(context, tenant, request.state.request_id, "")
     try:
-        if not name:
+        if video:
+            call.reject_verifier()
+            prepare_video(call, requested_id)
+        elif not name:
             prepare_attestation(call, requested_id)
         elif re.fullmatch(NAME_PATTERN, name):  # The route rejects any other name, which a database may not accept.
             call.reject_verifier()
@@ -54,4 +60,4 @@ def _allow(request: Request, bearer: HTTPAuthorizationCredentials | None) -> All
     except (ApiError, EnrolmentError):
         enforce_rate_limit(request, tenant)  # The route will not see this request.
         raise
-    return Allowance(tenant.name, limit)
+    return allowance

@@ -28,7 +28,7 @@ from serve.records.deletion.deletion_requests import receipt
 from serve.records.deletion.record import label_key
 from serve.records.deletion.removals import EXPIRED, Removal
 from serve.records.deletion.sender import AdminsTakeDown, Sender
-from serve.records.deletion.take_downs import is_source_gone
+from serve.records.deletion.take_downs import TakenDown, check_not_taken_down, is_source_gone
 from serve.records.enrolment_photos import Photo, PhotoStore
 from serve.records.enrolment_rows import Enrolment, UnknownPhoto
 from serve.records.enrolments import EnrolmentStore
@@ -110,15 +110,25 @@ class Deleter:
         store.copy_to_run(self._run.location, item=last.item)
         return str(last.photo_sha256)
 
-    def admit_upload(self, sender: Sender, enrolment: Enrolment, photo: Photo, verdict: Verdict) -> str:
-        """Store an upload's row, lift its take-down and remove a replaced file. Return a rejection's code, if any."""
+    def admit_upload(
+        self, sender: Sender, enrolment: Enrolment, photo: Photo, verdict: Verdict, *, lifts: bool = True
+    ) -> str:
+        """Store an upload's row, and remove a replaced file. Return a rejection's code, if any.
+
+        Args:
+            lifts: Whether to lift the photo's take-down. Otherwise one of its content or of its name rejects it.
+        """
         identity_id = enrolment.identity_id
-        item = photo_key(person_key(enrolment.tenant, identity_id), photo.sha256)
-        lift = partial(self._take_downs.lift, sender, identity_id, item)
+        holder = person_key(enrolment.tenant, identity_id)
+        item = photo_key(holder, photo.sha256)
+        if lifts:
+            admit = partial(self._take_downs.lift, sender, identity_id, item)
+        else:
+            admit = partial(check_not_taken_down, item, label_key(holder, photo.name))
         try:
-            is_stored, unused = self._photos.put(identity_id, photo, verdict.fingerprint, verdict.thumbnail, lift)
+            is_stored, unused = self._photos.put(identity_id, photo, verdict.fingerprint, verdict.thumbnail, admit)
             code = "" if is_stored else "duplicate_photo"
-        except AdminsTakeDown:
+        except (AdminsTakeDown, TakenDown):
             code, unused = "photo_taken_down", photo.uri
         if unused:
             storage.remove(self._run.path(unused))

@@ -10,12 +10,15 @@ import functools
 import threading
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from magicid.errors import MagicIDError, PhotoError
-from magicid.people.photo_formats import READABLE, format_of
+from magicid.people.photo_formats import READABLE, VIDEO, format_of
 from magicid.recipe import Recipe
 from serve.records.rejections import Stage
+
+if TYPE_CHECKING:
+    from magicid.rewards.identity import IdentityReward
 
 MESSAGES = {
     "empty_file": "This file is empty. Upload the photo again.",
@@ -84,15 +87,9 @@ class PhotoChecker:
 
     def __init__(self, recipe: Recipe) -> None:
         from magicid.models.locations import resolve
-        from magicid.rewards.identity import IdentityReward
 
         self._recipe = recipe
-        self._faces = IdentityReward.from_pretrained(
-            resolve(recipe.rewards.identity),
-            detection_size=recipe.rewards.detection_size,
-            detection_threshold=recipe.identities.detection_threshold,
-            threads=1,
-        )
+        self._faces = load_faces(recipe, str(resolve(recipe.rewards.identity)))
 
     def check(self, data: bytes, others: Sequence[str]) -> Verdict:
         """Check one photo, alone and against the identity's other photos.
@@ -160,8 +157,21 @@ class InProcessPhotoChecks:
             return self._checker().check(data, others)
 
 
+def load_faces(recipe: Recipe, folder: str) -> IdentityReward:
+    """Load the recipe's face models from their local folder, for one CPU core. Raises RewardError."""
+    from magicid.rewards.identity import IdentityReward
+
+    return IdentityReward.from_pretrained(
+        folder,
+        detection_size=recipe.rewards.detection_size,
+        detection_threshold=recipe.identities.detection_threshold,
+        threads=1,
+    )
+
+
 def rejection(code: str, data: bytes) -> Verdict:
     """Return the verdict that rejects a file. A known format, such as a zip archive or a video, gets its own advice."""
     if code == "unsupported_format" and (known := format_of(data)) and not known.decoder:
-        return Verdict(False, code, f"This file is {known.is_a}. {known.action[0].upper()}{known.action[1:]}.")
+        action = "upload a photo here" if known is VIDEO else known.action  # An app's user has no command line.
+        return Verdict(False, code, f"This file is {known.is_a}. {action[0].upper()}{action[1:]}.")
     return Verdict(False, code, MESSAGES[code])

@@ -13,6 +13,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from serve.middleware.refusal import send_error
 
 BODY_S = 20.0  # timeout for the whole body, which usually fits in one packet
+SILENCE_S = 60.0  # A phone that loses its network does not close the connection of a streamed body.
 
 
 class BodyBounds:
@@ -38,14 +39,19 @@ class BodyBounds:
             self._check_length(scope)
             async with asyncio.timeout(self._within_s):
                 body = await self._read(receive)
-        except _TooLarge:
-            message = f"the body is larger than {self._max_bytes} bytes: {self._action}"
-            await send_error(send, 413, "body_too_large", message)
-        except TimeoutError:
-            await send_error(send, 408, "request_timeout", f"the body did not arrive within {self._within_s:g} s")
+        except (_TooLarge, TimeoutError) as error:
+            await self._reject(error, send)
         else:
             if body is not None:  # None means that the client disconnected
                 await self._app(scope, _replay(body, receive), send)
+
+    async def _reject(self, error: Exception, send: Send) -> None:
+        if isinstance(error, _TooLarge):
+            message = f"the body is larger than {self._max_bytes} bytes: {self._action}"
+            await send_error(send, 413, "body_too_large", message)
+        else:
+            message = f"the body stalled, or did not arrive within {self._within_s:g} s"
+            await send_error(send, 408, "request_timeout", message)
 
     def _check_length(self, scope: Scope) -> None:
         for name, value in scope["headers"]:
@@ -65,6 +71,44 @@ class BodyBounds:
             chunks.append(chunk)
             more_body = message.get("more_body", False)
         return b"".join(chunks)
+
+
+class StreamedBodyBounds(BodyBounds):
+    """Applies the same limits while the app reads the body. If one is exceeded, the app sees a disconnect."""
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Handle one HTTP request."""
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + self._within_s
+        size = 0
+        is_complete = has_responded = False
+        failure: Exception | None = None
+
+        async def receive_within_bounds() -> Message:
+            nonlocal size, is_complete, failure
+            if is_complete:
+                return await receive()
+            try:
+                async with asyncio.timeout_at(min(deadline, clock() + SILENCE_S)):
+                    message = await receive()
+                size += len(message.get("body", b""))
+                if size > self._max_bytes:
+                    raise _TooLarge
+            except (_TooLarge, TimeoutError) as error:
+                failure = error
+                return {"type": "http.disconnect"}
+            is_complete = not message.get("more_body", False)
+            return message
+
+        async def send_unless_failed(message: Message) -> None:
+            nonlocal has_responded
+            if has_responded or not failure:
+                has_responded = True
+                await send(message)
+
+        await self._app(scope, receive_within_bounds, send_unless_failed)
+        if failure and not has_responded:
+            await self._reject(failure, send)
 
 
 class _TooLarge(Exception):

@@ -1,4 +1,4 @@
-"""Body limits with one exception: a caller with a valid API key may send a large body to the photo routes.
+"""Body limits with one exception: a caller with a valid API key may send a large body to the upload routes.
 
 The key is checked before the body is read. The API can do that itself, but the Ray Serve proxy in front of it has no
 database, and it would buffer a whole body before the API sees the key. The proxy therefore first sends the API a probe,
@@ -20,27 +20,37 @@ from weakref import WeakValueDictionary
 from starlette.responses import JSONResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from serve.middleware.body_bounds import BodyBounds, without_body
+from serve.middleware.body_bounds import BodyBounds, StreamedBodyBounds, without_body
 from serve.middleware.refusal import send_error
 
 UPLOAD_S = 120.0  # The time for a whole photo. A photo of 12 MB needs 96 s at 1 Mbit/s.
 UPLOADS_PER_TENANT = 8  # This many photos of one tenant are in a process's memory at once. Further uploads wait.
 WAIT_S = 30.0  # The time that an upload may wait for the probe's response, and again for its turn.
+VIDEO_UPLOAD_S = 900.0  # The time for a whole video. A video of 100 MB needs 800 s at 1 Mbit/s.
+VIDEOS_PER_TENANT = 4
+MAX_VIDEOS = 16  # This many videos of all tenants are in a process's temporary files at once.
 RETRY_S = 5
-PHOTO_PATH = re.compile(r"/v1/identities/([^/]+)/(?:photos/([^/]+)|verification)/*")  # A selfie has no name.
+UPLOAD_PATH = re.compile(r"/v1/identities/([^/]+)/(?:photos/([^/]+)|verification|(video))/*")
+_VIDEO_BYTES_PER_S = 25e6
 _PROBE_HEADER = (b"x-magicid-upload-probe", b"1")
 
 
 @dataclass(frozen=True)
 class Allowance:
-    """The permission to upload one photo of at most `max_bytes` bytes, for the tenant that the API key belongs to."""
+    """The permission to upload one file of at most `max_bytes` bytes, for the tenant that the API key belongs to."""
 
     tenant: str
     max_bytes: int
+    is_video: bool = False
+
+    @property
+    def size_advice(self) -> str:
+        """The action for a client whose file is larger."""
+        return "send a shorter video" if self.is_video else "send a smaller photo"
 
 
 class _UploadBounds(ABC):
-    """Applies `BodyBounds` to every request, with the limits of an `Allowance` for a photo upload.
+    """Applies `BodyBounds` to every request, with the limits of an `Allowance` for an upload.
 
     Args:
         max_bytes, within_s: The limits for all other requests.
@@ -50,19 +60,42 @@ class _UploadBounds(ABC):
         self._app = app
         self._ordinary = BodyBounds(app, max_bytes, within_s)
         self._slots: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
+        self._video_tenants: list[str] = []  # The tenant of each video in flight.
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle one ASGI request."""
-        if scope["type"] != "http" or scope["method"] != "PUT" or not PHOTO_PATH.fullmatch(scope["path"]):
+        if scope["type"] != "http" or scope["method"] != "PUT" or not UPLOAD_PATH.fullmatch(scope["path"]):
             await self._ordinary(scope, receive, send)
         elif allowance := await self._admit(scope, receive, send):
-            await self._upload(allowance, scope, receive, send)
+            upload = self._upload_video if allowance.is_video else self._upload_photo
+            await upload(allowance, scope, receive, send)
 
     @abstractmethod
     async def _admit(self, scope: Scope, receive: Receive, send: Send) -> Allowance | None:
         """Return the caller's allowance without reading the body, or send a response and return None."""
 
-    async def _upload(self, allowance: Allowance, scope: Scope, receive: Receive, send: Send) -> None:
+    async def _upload_video(self, allowance: Allowance, scope: Scope, receive: Receive, send: Send) -> None:
+        # A video cannot wait for its turn, because Ray Serve would meanwhile move it into the API's memory.
+        if self._video_tenants.count(allowance.tenant) >= VIDEOS_PER_TENANT:
+            message = f"too many uploads are in flight: send at most {VIDEOS_PER_TENANT} videos at once"
+            await send_error(send, 429, "rate_limit_exceeded", message, retry_after_s=RETRY_S)
+            return
+        if len(self._video_tenants) >= MAX_VIDEOS:
+            message = "too many videos are being uploaded: retry later"
+            await send_error(send, 503, "unavailable", message, retry_after_s=RETRY_S)
+            return
+        bounds = StreamedBodyBounds(self._app, allowance.max_bytes, VIDEO_UPLOAD_S, allowance.size_advice)
+        self._video_tenants.append(allowance.tenant)
+        try:
+            await bounds(scope, self._paced(receive), send)
+        finally:
+            self._video_tenants.remove(allowance.tenant)
+
+    def _paced(self, receive: Receive) -> Receive:
+        """Return the `receive` callable from which a video is read."""
+        return receive
+
+    async def _upload_photo(self, allowance: Allowance, scope: Scope, receive: Receive, send: Send) -> None:
         slots = self._slots.setdefault(allowance.tenant, asyncio.Semaphore(UPLOADS_PER_TENANT))
         try:
             await asyncio.wait_for(slots.acquire(), WAIT_S)
@@ -71,7 +104,7 @@ class _UploadBounds(ABC):
             await send_error(send, 429, "rate_limit_exceeded", message, retry_after_s=RETRY_S)
             return
         try:
-            await BodyBounds(self._app, allowance.max_bytes, UPLOAD_S, "send a smaller photo")(scope, receive, send)
+            await BodyBounds(self._app, allowance.max_bytes, UPLOAD_S, allowance.size_advice)(scope, receive, send)
         finally:
             slots.release()
 
@@ -98,7 +131,7 @@ class ApiBodyBounds(_UploadBounds):
 
 
 class ProxyBodyBounds(_UploadBounds):
-    """The body limits of the Ray Serve proxy, which asks the API before it reads a photo."""
+    """The body limits of the Ray Serve proxy, which asks the API before it reads an upload."""
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle one ASGI request. A client cannot send a probe itself, because the probe's header is removed."""
@@ -124,3 +157,13 @@ class ProxyBodyBounds(_UploadBounds):
         for message in response:
             await send(message)
         return None
+
+    def _paced(self, receive: Receive) -> Receive:
+        """Slow a fast client down. Ray Serve has no backpressure, so its queues would hold what the API is behind."""
+
+        async def receive_slowly() -> Message:
+            message = await receive()
+            await asyncio.sleep(len(message.get("body", b"")) / _VIDEO_BYTES_PER_S)
+            return message
+
+        return receive_slowly

@@ -37,6 +37,27 @@ export async function call(path, { json, ...options } = {}) {
     options.body = JSON.stringify(json);
   }
   const response = await fetch(new URL(path, API_URL), { ...options, headers, cache: "no-store" });
+  return checked(response, number);
+}
+
+// Upload a file, and return the response's JSON. `onProgress` receives the sent fraction, which fetch cannot report.
+export async function putWithProgress(path, file, onProgress, signal) {
+  const { number } = session;
+  const request = new XMLHttpRequest();
+  request.open("PUT", new URL(path, API_URL));
+  request.setRequestHeader("Authorization", `Bearer ${session.key}`);
+  request.upload.onprogress = ({ loaded, total }) => onProgress(total ? loaded / total : 1);
+  signal.addEventListener("abort", () => request.abort());
+  await new Promise((resolve, reject) => {
+    request.onload = resolve;
+    request.onerror = request.onabort = reject;
+    request.send(file);
+  });
+  return (await checked(new Response(request.response, { status: request.status }), number)).json();
+}
+
+// Return a successful response, or throw its ApiError. `number` is that of the session that sent the request.
+async function checked(response, number) {
   if (response.ok) return response;
   // A gateway's error is not in the API's JSON format.
   const { error } = await response.json().catch(() => ({}));

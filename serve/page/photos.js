@@ -8,6 +8,7 @@ import { emit, on } from "./events.js";
 import { animateButton } from "./first-frame.js";
 import { isBusy, pathOf } from "./identity-text.js";
 import { withImage } from "./images.js";
+import { formatMegabytes, isSendingVideo, isVideo, sendVideo, showSelfieVideo } from "./selfie-video.js";
 import { takeDown } from "./takedown.js";
 
 const MAX_NAME_LENGTH = 90; // The API allows 100 characters, which leaves room for a number.
@@ -33,7 +34,7 @@ const photoPath = (identity, name) => `${pathOf(identity)}/photos/${encodeURICom
 const isLocked = (identity) => isBusy(identity) || isWithheld(identity);
 
 export const isUploading = (identity) =>
-  uploadsOf(identity).some(({ status }) => status === "waiting" || status === "checking");
+  isSendingVideo(identity) || uploadsOf(identity).some(({ status }) => status === "waiting" || status === "checking");
 
 export function showPhotos(identity, enrolmentLimits) {
   if (identity.identity !== shown?.identity) show($("photo-problem"));
@@ -47,10 +48,10 @@ export function showPhotos(identity, enrolmentLimits) {
     return { name, status: "accepted", code, message, caption, thumbnail, thumbnailPath };
   });
   const photos = [...stored, ...local.filter(({ status }) => status !== "stored")];
-  const megabytes = Number((limits.max_photo_bytes / 1e6).toPrecision(3));
+  showSelfieVideo(identity, limits, isLocked(identity));
   $("photo-count").textContent = `${stored.length} of at most ${limits.max_photos}`;
   $("photo-limits").textContent =
-    `At least ${limits.min_photos} photos of this person alone, each up to ${megabytes} MB`;
+    `At least ${limits.min_photos} photos of this person alone, each up to ${formatMegabytes(limits.max_photo_bytes)}`;
   $("drop").hidden = isLocked(identity);
   $("photos-locked").hidden = !isBusy(identity);
   const key = [
@@ -91,10 +92,25 @@ function add(files) {
   const identity = shown;
   for (const file of files) {
     const upload = { identity: identity.identity, name: unusedName(identity, file.name), file };
-    uploads.push(upload);
-    enqueue(identity, upload);
+    const message = isVideo(file) && videoProblem(identity, files);
+    if (message) {
+      uploads.push({ ...upload, status: "rejected", message });
+    } else if (isVideo(file)) {
+      sendVideo(file);
+    } else {
+      uploads.push(upload);
+      enqueue(identity, upload);
+    }
   }
   emit("identity-changed", { id: identity.identity });
+}
+
+// Return the reason why a video among these files is not uploaded, if there is one.
+function videoProblem(identity, files) {
+  if (!limits.video_enabled) return "Videos are not accepted here. Upload photos instead.";
+  // Phones export a Live Photo as a photo and a video.
+  if (!files.every(isVideo)) return "A video beside photos is left out. To use it, upload it by itself.";
+  return isSendingVideo(identity) ? "Upload one video at a time." : null;
 }
 
 function retry(identity, name) {

@@ -60,9 +60,10 @@ def browser() -> Iterator[Browser]:
 
 
 @contextmanager
-def open_page(browser: Browser, address: str, *, quick_timers: bool = False) -> Iterator[Page]:
+def open_page(browser: Browser, address: str, *, quick_timers: bool = False, is_phone: bool = False) -> Iterator[Page]:
     """Open the page, signed out. A script error, CSP violation or external request fails the test."""
-    context = browser.new_context(viewport={"width": 1280, "height": 900}, reduced_motion="reduce")
+    viewport = {"width": 390, "height": 800} if is_phone else {"width": 1280, "height": 900}
+    context = browser.new_context(viewport=viewport, is_mobile=is_phone, has_touch=is_phone, reduced_motion="reduce")
     context.set_default_timeout(TIMEOUT_MS)
     if quick_timers:
         context.add_init_script(QUICK_TIMERS)

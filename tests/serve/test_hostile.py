@@ -48,6 +48,7 @@ OPERATIONS = [
     ("PUT", "/v1/identities/{identity_id}/block"),
     ("DELETE", "/v1/identities/{identity_id}/block"),
     ("PUT", "/v1/identities/{identity_id}/verification"),
+    ("PUT", "/v1/identities/{identity_id}/video"),
     ("PUT", "/v1/identities/{identity_id}/photos/{name}"),
     ("DELETE", "/v1/identities/{identity_id}/photos/{name}"),
     ("DELETE", "/v1/identities/{identity_id}/photos/{name}/take-down"),

@@ -100,7 +100,7 @@ def test_no_route_reveals_another_tenants_identity(endpoint: Endpoint, clients: 
             assert missing[0] == 404, (method, path)
             assert foreign == [missing] * 3, (method, path)
             tried += 1
-    assert tried == 15
+    assert tried == 16
     assert clients["team-a"].get("/v1/identities").json()["data"] == []
     assert clients["team-b"].get("/v1/identities/their-customer").json() == enrolled
     models = clients["team-a"].get("/v1/models").text

@@ -15,8 +15,10 @@ from magicid import adapters, recipe, storage
 from magicid.people import consent
 from magicid.report import build_report
 from magicid.runs.lease import Lease
+from serve.enrolment import video_rules
 from serve.enrolment.photo_check import MESSAGES, InProcessPhotoChecks
 from serve.enrolment.progress import GPU, JOB, WAIT_REASONS
+from tests.selfie_videos import encode, selfie
 from tests.serve.browser import browser, open_page, screenshot, sign_in
 from tests.serve.endpoint import BASE, BASE_SHA256, Server, store_identity
 from tests.serve.enrolment_bench import Bench, ok
@@ -394,3 +396,41 @@ def test_the_page_judges_the_version_that_videos_use(bench, page):
     expect(page.locator("#verdict-state")).to_have_text("Ready")
     page.locator("#version").select_option(held, force=True)
     expect(page.locator("#verdict-state")).to_have_text("Not measured")
+
+
+def test_a_phone_enrols_a_person_with_a_video(browser: Browser, tmp_path: Path) -> None:
+    bench = Bench(tmp_path, InProcessPhotoChecks(recipe.load(BASE)), max_video_bytes=100_000)
+    bench.create(bench.a, photos=0)
+    with Server(bench.endpoint.app) as server, open_page(browser, server.address, is_phone=True) as page:
+        open_people(page, bench.endpoint.keys["team-a"])
+        page.locator("#identities .name", has_text="42").click()
+        drop(page, [("long.mov", "x" * 100_001)])
+        expect(page.locator("#selfie-problem")).to_contain_text("This video is too large")
+        drop(page, [("notes.mov", "x")])
+        expect(page.locator("#selfie-problem")).to_have_text(video_rules.MESSAGES["unsupported_format"])
+
+        page.route("**/video", lambda route: None, times=1)  # This upload hangs.
+        with page.expect_file_chooser() as camera:
+            button(page, "Record a video").click()
+        assert camera.value.element.get_attribute("capture") == "user"
+        camera.value.set_files({"name": "me.mp4", "mimeType": "video/mp4", "buffer": encode(selfie())})
+        expect(page.locator("#selfie-progress")).to_be_visible()
+        button(page, "Cancel the upload").click()
+        button(page, "Upload again").click()
+        expect(page.locator("#selfie-status")).to_contain_text("Your video gave")
+        expect(page.locator("#selfie-advice")).to_contain_text("turn your head")
+        expect(page.locator("#photos li")).to_have_count(len(bench.get()["photos"]))
+        expect(page.locator("#photos img").first).to_be_in_viewport()
+        expect(button(page, "Start training")).to_be_enabled()
+        assert page.evaluate("() => document.documentElement.scrollWidth") <= 390
+
+
+def test_the_page_offers_no_video_if_the_operator_switched_them_off(bench: Bench, page: Page) -> None:
+    context = bench.endpoint.app.state.context
+    context.settings = context.settings.model_copy(update={"video_enrolment": False})
+    bench.create(bench.a, photos=0)
+    open_people(page, bench.endpoint.keys["team-a"])
+    page.locator("#identities .name", has_text="42").click()
+    drop(page, [("me.mov", "x" * 1_000_001)])
+    expect(page.locator("#photos .feedback")).to_have_text("Videos are not accepted here. Upload photos instead.")
+    expect(page.locator("#selfie")).to_be_hidden()

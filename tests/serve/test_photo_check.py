@@ -83,7 +83,7 @@ def test_the_job_uses_exactly_the_photos_that_the_upload_check_accepts(checker: 
 
 
 @pytest.mark.parametrize(
-    ("start", "advice"), [(b"PK\x03\x04", "Unpack it"), (b"\0\0\0\x18ftypqt  ", "magicid identities frames")]
+    ("start", "advice"), [(b"PK\x03\x04", "Unpack it"), (b"\0\0\0\x18ftypqt  ", "a video. Upload a photo")]
 )
 def test_an_archive_or_a_video_is_rejected_with_its_own_advice(
     checker: PhotoChecker, start: bytes, advice: str

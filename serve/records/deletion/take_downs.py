@@ -21,6 +21,10 @@ from serve.tables import enrolment_photos, jobs, take_downs
 SELECT = sa.select(*(take_downs.c[field.name] for field in fields(TakeDown)))
 
 
+class TakenDown(Exception):
+    """A take-down denies the photo, and the request does not lift it."""
+
+
 class TakeDownStore:
     """Adds, finds and lifts take-downs, and copies them to the run."""
 
@@ -73,6 +77,12 @@ class TakeDownStore:
 def update_row(take_down: TakeDown) -> sa.Update:
     """Return an UPDATE of this take-down's row."""
     return sa.update(take_downs).filter_by(item=take_down.item, request_id=take_down.request_id)
+
+
+def check_not_taken_down(item: str, label: str, connection: sa.Connection) -> None:
+    """Raise TakenDown if a take-down is in force for a photo's `photo_key` or its `label_key`."""
+    if _exists(connection, (take_downs.c.item == item) | (take_downs.c.label == label), ~take_downs.c.lifted):
+        raise TakenDown
 
 
 def is_source_taken_down(connection: sa.Connection, job: Job, since: float) -> bool:

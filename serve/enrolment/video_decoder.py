@@ -1,0 +1,124 @@
+"""The program that `video_process` starts. It reads a `Task` from standard input, and prints an `Extraction`."""
+
+from __future__ import annotations
+
+import math
+import pickle
+import resource
+import signal
+import sys
+from typing import IO
+
+import av
+import numpy as np
+from numpy.typing import NDArray
+
+from magicid.errors import MagicIDError, PhotoError
+from magicid.people import video_files
+from magicid.people.photo_formats import VIDEO, format_of
+from magicid.recipe import Recipe
+from serve.enrolment.video_process import Extraction, Task
+from serve.enrolment.video_rules import MAX_FRAMES, MAX_SECONDS, MAX_SIDE_PX, MESSAGES
+
+_DECODERS = ("h264", "hevc", "vp8", "vp9", "libdav1d")
+_CONTAINER_OPTIONS = {
+    "format_whitelist": "mov,matroska",  # These two demuxers also read MP4 and WebM.
+    "codec_whitelist": ",".join(_DECODERS),  # Opening a file would otherwise run the decoders of all its streams.
+    "protocol_whitelist": "none",  # The video is already open, so FFmpeg needs no way to open a file or a URL.
+}
+_DECODER_OPTIONS = {"max_pixels": str(MAX_SIDE_PX**2), "threads": "1"}  # A stream can outgrow its declared size.
+_MAX_DECODED_PIXELS = 1200 * 1920 * 1080  # Beyond this, the samples are taken nearer to their keyframes.
+_SIGNATURE_BYTES = 256
+# A frame is dark if even its brightest parts are, whatever the person's skin colour. The level is an estimate.
+_BRIGHTEST_QUANTILE = 0.98
+_DARK_LEVEL = 80  # of 255
+
+
+def extract(file: IO[bytes], recipe: Recipe, face_models: str) -> Extraction:
+    """Choose a video's stills as `magicid identities frames` does. Raises RewardError if a face model fails."""
+    file.seek(0)
+    start = file.read(_SIGNATURE_BYTES)
+    if not start:
+        return Extraction(code="empty_file")
+    source = video_files._Source("the video", file, _CONTAINER_OPTIONS, _DECODER_OPTIONS, _MAX_DECODED_PIXELS)
+    try:
+        if code := _broken_rule(source):
+            return Extraction(code=code)
+        frames = video_files._sample(source, video_files._SAMPLED_FRAMES, warn=lambda _: None)
+    except (MagicIDError, av.FFmpegError, OSError) as error:
+        if isinstance(error.__cause__ or error, MemoryError):
+            return Extraction(code="video_too_complex")
+        is_allowed_container = format_of(start) is VIDEO and not start.startswith(b"RIFF")
+        return Extraction(code="corrupt_file" if is_allowed_container else "unsupported_format")
+    return _choose_stills(frames, recipe, face_models)
+
+
+def _broken_rule(source: video_files._Source) -> str:
+    """Return the code that rejects a video by its header and timestamps, or "" if it may be decoded."""
+    with source.open() as (container, stream):
+        if stream.codec_context.name not in _DECODERS:
+            return "unsupported_format"
+        if max(stream.width, stream.height) > MAX_SIDE_PX:
+            return "too_many_pixels"
+        # A browser's recording declares no duration, and another file may declare a wrong one.
+        first_s, last_s = math.inf, -math.inf
+        packets = (packet for packet in video_files._packets(container) if packet.stream is stream)
+        for count, packet in enumerate(packets, start=1):
+            if packet.pts is not None and not packet.is_discard:
+                seconds = float(packet.pts * packet.time_base)
+                first_s, last_s = min(first_s, seconds), max(last_s, seconds)
+            if last_s - first_s > MAX_SECONDS or count > MAX_FRAMES:
+                return "video_too_long"
+    return ""
+
+
+def _choose_stills(frames: dict[float, NDArray[np.uint8]], recipe: Recipe, face_models: str) -> Extraction:
+    # These imports take longer than the rejection of a file.
+    from magicid.people.video_photos import _MAX_STILLS, _select_frames
+    from serve.enrolment.photo_check import load_faces
+
+    limits = recipe.identities
+    is_dark = np.median([np.quantile(each[::8, ::8], _BRIGHTEST_QUANTILE) for each in frames.values()]) < _DARK_LEVEL
+    try:
+        selection = _select_frames(frames, min(_MAX_STILLS, limits.max_photos), recipe, load_faces(recipe, face_models))
+    except PhotoError as error:
+        code = error.code if error.code in MESSAGES else "video_too_complex"
+        return Extraction(code="too_dark" if is_dark else code)
+    if selection.has_two_people:  # The endpoint cannot know which of them has consented.
+        return Extraction(code="too_dark" if is_dark else "mixed_people")
+    advice = {
+        "too_dark": is_dark,
+        "too_few_stills": len(selection.photos) < limits.min_photos,
+        "stills_alike": selection.is_alike,
+    }
+    stills = {round(1000 * photo.seconds): photo.jpeg for photo in selection.photos}
+    return Extraction(stills=stills, code=next((code for code, applies in advice.items() if applies), ""))
+
+
+def _limit_resources(task: Task) -> None:
+    signal.alarm(task.time_limit_s)
+    limits = {
+        resource.RLIMIT_CPU: task.cpu_limit_s,
+        resource.RLIMIT_DATA: task.memory_limit_bytes,
+        resource.RLIMIT_CORE: 0,  # A core dump would keep parts of the video.
+    }
+    for kind, limit in limits.items():
+        _, inherited = resource.getrlimit(kind)
+        lowest = limit if inherited == resource.RLIM_INFINITY else min(limit, inherited)
+        resource.setrlimit(kind, (lowest, lowest))
+
+
+def main() -> None:
+    """Run one task within its limits."""
+    task: Task = pickle.load(sys.stdin.buffer)  # It comes from the API, and holds nothing from the client.
+    _limit_resources(task)
+    try:
+        with open(task.descriptor, "rb") as video:
+            result = extract(video, task.recipe, task.face_models)
+    except MemoryError:
+        result = Extraction(code="video_too_complex")
+    sys.stdout.write(f"\n{result.model_dump_json()}\n")
+
+
+if __name__ == "__main__":
+    main()

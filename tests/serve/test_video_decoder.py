@@ -1,0 +1,169 @@
+"""The decoder of uploaded videos: the files that it reads, its advice, and the limits of its process."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import tempfile
+
+import av
+import cv2
+import numpy as np
+import psutil
+import pytest
+from PIL import Image
+
+from magicid import recipe
+from magicid.models.locations import resolve
+from magicid.people import video_files
+from serve.enrolment import video_decoder, video_process
+from serve.enrolment.photo_check import PhotoCheckUnavailable
+from tests import real_faces
+from tests.selfie_videos import encode, selfie
+
+RECIPE = recipe.load("face-world")
+WALL = np.full((2, 32, 32, 3), 150, np.uint8)
+
+
+def extract(data):
+    return video_decoder.extract(io.BytesIO(data), RECIPE, str(resolve(RECIPE.rewards.identity)))
+
+
+async def extract_in_subprocess(data, settings=RECIPE):
+    with tempfile.TemporaryFile(buffering=0) as file:
+        file.write(data)
+        return await video_process.extract_stills(file, settings)
+
+
+def iphone_video():
+    """Return a sideways 10-bit HLG video in HEVC, with a variable frame rate and its index at the end."""
+
+    def prepare(stream):
+        stream.pix_fmt = "yuv420p10le"
+        stream.set_display_rotation(-90)
+
+    light = 0.265 * (selfie() / 255) ** (2.2 / 1.2)
+    signal = np.where(light < 1 / 12, np.sqrt(3 * light), 0.1788 * np.log((12 * light - 0.2847).clip(0.1)) + 0.5599)
+    frames = np.rot90((255 * signal).astype(np.uint8), 1, (1, 2))
+    data = encode(frames, "mov", "libx265", seconds=[0, 1.9, 2, 3.5, 4, 5.9], prepare=prepare, color_trc="arib-std-b67")
+    assert data.index(b"mdat") < data.index(b"moov")
+    return data
+
+
+def browser_video(codec="libvpx", **options):
+    data = encode(selfie(), "webm", codec, muxer={"live": "1"}, **options)
+    with av.open(io.BytesIO(data)) as container:
+        assert container.duration is None
+    return data
+
+
+PLAYABLE = {
+    "iphone": iphone_video,
+    "browser-vp8": browser_video,
+    "browser-vp9": lambda: browser_video("libvpx-vp9"),
+    "av1": lambda: encode(selfie(), "mp4", "libsvtav1", preset="12", crf="10"),
+    "fragmented": lambda: encode(selfie(), muxer={"movflags": "frag_keyframe+empty_moov"}),
+    "metadata-not-in-utf8": lambda: encode(selfie()).replace(b"VideoHandler", b"Vid\xe9oHandler"),
+    "black-bars": lambda: encode(np.pad(selfie(), ((0, 0), (0, 0), (32, 32), (0, 0)))),
+}
+
+
+@pytest.mark.parametrize("kind", PLAYABLE)
+def test_phone_files_give_upright_stills_in_their_true_colours(kind):
+    stills = extract(PLAYABLE[kind]()).stills
+    assert len(stills) >= 3
+    for time_ms, jpeg in stills.items():
+        assert np.abs(np.asarray(Image.open(io.BytesIO(jpeg)), float) - selfie()[time_ms // 1000]).mean() < 8
+
+
+@pytest.mark.parametrize(
+    ("code", "make"),
+    [
+        ("empty_file", bytes),
+        ("unsupported_format", lambda: (real_faces.PHOTOS / "a1.jpg").read_bytes()),
+        ("unsupported_format", lambda: encode(WALL, "mpegts")),
+        ("unsupported_format", lambda: encode(WALL, "mov", "mpeg4")),
+        ("corrupt_file", lambda: encode(selfie())[:5000]),
+        ("too_many_pixels", lambda: encode(np.zeros((1, 16, 4112, 3), np.uint8))),
+        pytest.param("too_many_pixels", lambda: encode(np.zeros((1, 4320, 7680, 3), np.uint8)), marks=pytest.mark.slow),
+        ("video_too_long", lambda: encode(WALL, seconds=[0, 121])),
+        ("video_too_long", lambda: browser_video(seconds=[0, 121])),
+    ],
+)
+def test_a_file_outside_the_limits_is_rejected_before_it_is_sampled(code, make, monkeypatch):
+    monkeypatch.delattr(video_files, "_sample")
+    assert extract(make()) == video_process.Extraction(code=code)
+
+
+def test_a_playlist_does_not_open_the_video_that_it_names(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "other.mp4").write_bytes(encode(selfie()))
+    assert extract(b"ffconcat version 1.0\nfile other.mp4\n").code == "unsupported_format"
+
+
+@pytest.mark.parametrize(
+    ("code", "has_stills", "film"),
+    [
+        ("no_face", False, lambda: WALL),
+        ("too_dark", False, lambda: WALL // 5),
+        ("several_faces", False, lambda: np.concatenate([selfie(0), selfie(1)], axis=2)[:2]),
+        ("mixed_people", False, lambda: [*selfie(0), *selfie(1)[:3]]),
+        ("too_few_stills", True, lambda: selfie()[[0, 0, 0]]),
+    ],
+)
+def test_the_advice_names_what_to_change(code, has_stills, film):
+    result = extract(encode(film()))
+    assert (result.code, bool(result.stills)) == (code, has_stills)
+
+
+def test_a_passer_by_gives_no_still():
+    stills = extract(encode([selfie(1)[0], *selfie(0)])).stills
+    assert min(stills) >= 1000
+
+
+@pytest.mark.slow
+def test_a_video_of_real_photos_gives_stills_with_the_real_detector(tmp_path):
+    settings = recipe.load("wan-480p", {"rewards.identity": str(real_faces.identity_folder(tmp_path))})
+    shots = [("a1", -8), ("a1", 8), ("a2", -8), ("a2", 8), ("b1", 0)]
+    frames = []
+    for name, degrees in shots:
+        photo = real_faces.photo(name)
+        centre = np.array(photo.shape[1::-1]) / 2
+        matrix = cv2.getRotationMatrix2D(centre, degrees, 640 / max(photo.shape))
+        matrix[:, 2] += 320 - centre
+        frames.append(cv2.warpAffine(photo, matrix, (640, 640), borderMode=cv2.BORDER_REPLICATE))
+    stills = asyncio.run(extract_in_subprocess(encode(frames), settings)).stills
+    assert len(stills) >= 2
+    assert max(stills) < 4000
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("limit", "value"), [("TIME_LIMIT_S", 0), ("CPU_LIMIT_S", 0), ("MEMORY_LIMIT_BYTES", 300 << 20)]
+)
+def test_a_limit_ends_the_decoder_and_rejects_the_video(limit, value, monkeypatch):
+    monkeypatch.setattr(video_process, limit, value)
+    frames = [np.zeros((1920, 1920, 3), np.uint8)] * 30 if "MEMORY" in limit else selfie()
+    assert asyncio.run(extract_in_subprocess(encode(frames))).code == "video_too_complex"
+
+
+def test_missing_face_models_are_not_the_videos_fault(tmp_path):
+    with pytest.raises(PhotoCheckUnavailable):
+        asyncio.run(extract_in_subprocess(b"", RECIPE.with_overrides({"rewards.identity": str(tmp_path / "none")})))
+
+
+def test_the_decoder_inherits_no_secret_and_ends_with_its_request(monkeypatch):
+    monkeypatch.setenv("MAGICID_WEBHOOK_SECRET", "made up")
+
+    async def start_and_cancel():
+        before = set(psutil.Process().children())
+        request = asyncio.create_task(extract_in_subprocess(encode(selfie())))
+        while not (started := [each for each in set(psutil.Process().children()) - before if each.environ()]):
+            assert not request.done()
+            await asyncio.sleep(0.005)
+        assert "MAGICID_WEBHOOK_SECRET" not in started[0].environ()
+        started[0].suspend()  # It cannot finish by itself now.
+        request.cancel()
+        return started[0]
+
+    assert not asyncio.run(start_and_cancel()).is_running()
