@@ -147,8 +147,9 @@ def _warn_of_shared_photos(photos: dict[str, list[str]]) -> None:
 def _read_and_validate(location: str, settings: Recipe) -> tuple[list[ManifestRow], list[Rejected]]:
     """Return a manifest's usable rows and its rejected rows, without opening any photo."""
     from magicid.errors import MagicIDError
+    from magicid.people._listed_videos import is_video
     from magicid.people.identities import check_consent, read_manifest
-    from magicid.people.photo_formats import PHOTO_ENDINGS, VIDEO, VIDEO_ENDINGS, has_ending
+    from magicid.people.photo_formats import PHOTO_ENDINGS, has_ending
     from magicid.schema import Rejected
 
     @functools.cache
@@ -163,15 +164,13 @@ def _read_and_validate(location: str, settings: Recipe) -> tuple[list[ManifestRo
         except MagicIDError as error:
             rejected.append(Rejected("identity", row.id, error.problem, error.action))
             continue
-        if len(row.photos) < settings.identities.min_photos:
+        if len(row.photos) < settings.identities.min_photos and not any(map(is_video, row.photos)):
             problem = (
                 f"too few photos: {len(row.photos)}, but the recipe needs at least {settings.identities.min_photos}"
             )
             action = "add photos, or lower identities.min_photos"
             folder = row.photos[0]
-            if any(has_ending(photo, VIDEO_ENDINGS) for photo in row.photos):
-                action = VIDEO.action
-            elif not ("://" in folder or has_ending(folder, PHOTO_ENDINGS) or os.path.exists(folder)):
+            if not ("://" in folder or has_ending(folder, PHOTO_ENDINGS) or os.path.exists(folder)):
                 problem, action = f"there is no folder {folder}", "check the spelling and case of its name"
             rejected.append(Rejected("identity", row.id, problem, action))
             continue

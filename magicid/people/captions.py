@@ -22,6 +22,7 @@ from magicid.clips.mp4 import inflate_photo
 from magicid.clips.prompts import PEOPLE, TOKEN, for_class
 from magicid.errors import MagicIDError, PhotoError
 from magicid.models.locations import resolve
+from magicid.people._listed_videos import is_video
 from magicid.people._subject import find_subject
 from magicid.people.lists.photo_files import file_size, read_bytes
 from magicid.people.lists.rows import ManifestRow, record
@@ -91,7 +92,7 @@ def caption_row(
     captions, rejected = [], []
     for index, location in enumerate(row.photos):
         caption = row.captions[index] if row.captions else ""
-        if not caption:
+        if not caption and not is_video(location):  # The job captions each of its stills.
             try:
                 caption = _caption(_read_original(location, recipe), row.class_word, model, recipe)
                 if not caption:

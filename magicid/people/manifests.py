@@ -47,7 +47,7 @@ def read_manifest(location: str) -> tuple[list[ManifestRow], list[Rejected]]:
     """Read an identity manifest, and return its valid rows in order and its rejected rows.
 
     The required columns are `id` and `photos` (a list, or one cell separated by ";", with paths relative to the
-    manifest). A folder or a zip archive in `photos` stands for the photos in it.
+    manifest). A folder or a zip archive in `photos` stands for the photos in it, and a video for its stills.
 
     The optional columns are `captions` (one per photo), `owner`, `class_word`, `consent_status`, `consent`,
     `priority` (higher runs earlier), `deadline` (ISO 8601), `training_revision` (raise it to train a further version)

@@ -12,6 +12,7 @@ from contextlib import suppress
 
 from magicid import storage, storage_errors
 from magicid.errors import ManifestError, StorageError
+from magicid.people._listed_videos import file_sha256
 from magicid.people.lists import photo_files
 from magicid.people.lists.mask_files import mask_location
 from magicid.people.lists.rows import ManifestRow
@@ -85,9 +86,7 @@ def is_same(row: ManifestRow, person: Identity, *, unchanged: bool) -> bool:
         return False
     # The photos are read first, so that masks that are gone together with their photos do not count as a change.
     same_photos = unchanged or all(
-        storage.sha256_bytes(photo_files.read_bytes(photo)) == digest
-        for photo, digest in zip(row.photos, person.originals)
-        if digest
+        file_sha256(photo) == digest for photo, digest in zip(row.photos, person.originals) if digest
     )
     return same_photos and row_sha256(row, person.originals, masked=bool(person.masks)) == person.row_sha256
 

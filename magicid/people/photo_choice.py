@@ -15,6 +15,8 @@ from numpy.typing import NDArray
 from magicid import recipe as recipes
 from magicid import storage_errors
 from magicid.errors import IdentityError, MagicIDError, PhotoError, StorageError, described
+from magicid.people._listed_videos import is_video
+from magicid.people._row_stills import FROM_VIDEO, replace_files, take_stills
 from magicid.people.faces import FaceReader, group_by_person, has_second_person, turned
 from magicid.people.lists.mask_files import RENAME_ACTION, is_other_tools_mask
 from magicid.people.lists.photo_files import file_size, read_bytes, reusing_archives
@@ -64,19 +66,36 @@ class Choice:
 
 def is_about_collection(warning: str) -> bool:
     """Return whether one of `Identity.warnings` concerns all of the person's photos instead of a single one."""
-    return warning.startswith((_SAMPLED, _TWO_PEOPLE, _MONOCHROME, _OTHER_MASKS))
+    return warning.startswith((_SAMPLED, _TWO_PEOPLE, _MONOCHROME, _OTHER_MASKS, FROM_VIDEO))
 
 
 @reusing_archives()
 def choose_photos(row: ManifestRow, recipe: Recipe, faces: FaceReader) -> Choice:
     """Check the photos of a row whose archives are expanded, and choose those of the person who appears most often.
 
+    A video stands for its stills.
+
     Raises:
         StorageError: A photo's storage is unavailable.
         IdentityError: A photo changed during the check.
     """
+    videos = {video: take_stills(video, row, recipe, faces) for video in filter(is_video, row.photos)}
+    expanded = replace_files(row, [list(videos[file].files) if file in videos else [file] for file in row.photos])
+    stills = {location: jpeg for each in videos.values() for location, jpeg in each.files.items()}
+    choice = _choose_among(expanded, stills, recipe, faces)
+    problems = {video: each.problem for video, each in videos.items() if each.problem}
+    remarks = [remark for each in videos.values() for remark in each.remarks]
+    # A video's own hash is stored, so that a resumed run can compare the row without decoding it.
+    photo_hashes = (digest for file, digest in zip(expanded.photos, choice.originals) if file not in stills)
+    originals = [videos[file].sha256 if file in videos else next(photo_hashes, "") for file in row.photos]
+    warnings = [*problems.values(), *choice.warnings, *remarks]
+    return Choice(choice.photos, [*problems, *choice.skipped], warnings, originals)
+
+
+def _choose_among(row: ManifestRow, stills: dict[str, bytes], recipe: Recipe, faces: FaceReader) -> Choice:
+    """Choose the photos of a row without videos. `stills` has the content of the locations that are no files."""
     limit = recipe.identities.max_photos
-    collection = _Collection(row, recipe, faces)
+    collection = _Collection(row, stills, recipe, faces)
     groups: list[list[int]] = []
     # Regular steps could miss a person in alternating files. RandomState gives the same order in every NumPy version.
     order = np.random.RandomState(0).permutation(len(row.photos))[:_MAX_CHECKED_PHOTOS].tolist()
@@ -118,13 +137,14 @@ def choose_photos(row: ManifestRow, recipe: Recipe, faces: FaceReader) -> Choice
 class _Collection:
     """The results of checking a row's photos so far, by each photo's index in the row."""
 
-    def __init__(self, row: ManifestRow, recipe: Recipe, faces: FaceReader) -> None:
+    def __init__(self, row: ManifestRow, stills: dict[str, bytes], recipe: Recipe, faces: FaceReader) -> None:
         self.names = ["/".join(public_name(location).rsplit("/", 2)[-2:]) for location in row.photos]
         self.originals = [""] * len(row.photos)
         self.problems: dict[int, str] = {}
         self.embeddings: dict[int, NDArray[np.float32]] = {}
         self.monochrome: set[int] = set()
         self._row = row
+        self._stills = stills
         self._recipe = recipe
         self._limits = recipe.identities
         self._faces = faces
@@ -135,7 +155,7 @@ class _Collection:
         """Record a photo's face embedding, or the reason why it is unusable."""
         name = self.names[index]
         try:
-            data = _read_photo_file(self._row.photos[index], name, self._limits)
+            data = self._read(index)
             self.originals[index] = sha256_bytes(data)
             photo = check_photo(data, name, self._recipe, self._faces, self._copies)
         except MagicIDError as error:
@@ -186,9 +206,13 @@ class _Collection:
             chosen.append(ChosenPhoto(photo.pixels, photo.face, photo.framed, name, captions.get(index, ""), location))
         return chosen
 
+    def _read(self, index: int) -> bytes:
+        location = self._row.photos[index]
+        return self._stills.get(location) or _read_photo_file(location, self.names[index], self._limits)
+
     def _decode_again(self, index: int) -> UsablePhoto:
         name = self.names[index]
-        data = _read_photo_file(self._row.photos[index], name, self._limits)
+        data = self._read(index)
         if sha256_bytes(data) != self.originals[index]:  # It could now show another person.
             raise IdentityError(
                 f"{self._row.id}: {name} changed while the photos were checked", "run the command again"

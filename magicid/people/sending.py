@@ -4,7 +4,7 @@
     sent/<id>/<hash>-<name>      photos, named by their content, so that none is sent twice, each beside its mask
 
 Photos of people who have not consented, have withdrawn or were deleted from the run are not sent.
-A zip archive is not sent either, only the photos in it.
+A zip archive is not sent either, only the photos in it. Of a video, only its stills are sent, named by its hash.
 """
 
 from __future__ import annotations
@@ -15,20 +15,23 @@ import os
 import re
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import zip_longest
 from typing import Any
 
 from magicid import storage
 from magicid.errors import ManifestError, RecipeError, StorageError
 from magicid.people import permission
+from magicid.people._listed_videos import is_video
+from magicid.people._row_stills import replace_files
+from magicid.people._sent_stills import ESTIMATED_BYTES, StillSender
 from magicid.people._unused_captions import unused_caption_warning
 from magicid.people.lists import photo_files
 from magicid.people.lists.consent import GRANTED
 from magicid.people.lists.mask_files import mask_location
 from magicid.people.lists.rows import ManifestRow, record
 from magicid.people.manifests import read_manifest
-from magicid.recipe import Identities
+from magicid.recipe import Identities, Recipe
 from magicid.runs.directory import SENT_LIST, SENT_PHOTOS, Run
 from magicid.runs.lock import rewriting
 from magicid.schema import Rejected
@@ -64,13 +67,14 @@ class Sent:
     absent: list[str] = field(default_factory=list)
 
 
-def send(people: str, run: str, limits: Identities) -> Sent:
+def send(people: str, run: str, limits: Identities, recipe: Recipe | None = None) -> Sent:
     """Copy a manifest and its local photos into a run. Photos that are given as URLs are not copied.
 
     Args:
         people: The location of the manifest file, or of a folder with one photo folder per person.
         run: The run directory, on storage that both this machine and the cluster can reach.
         limits: The identity settings, which say whether a row needs a consent reference.
+        recipe: Its face models choose the stills of videos, unless the run has a stored recipe.
 
     Raises:
         ManifestError: The manifest is unreadable or empty, or its local photos total more than `MOST_GB` gigabytes.
@@ -83,7 +87,9 @@ def send(people: str, run: str, limits: Identities) -> Sent:
         refusals = permission.read(run)
         rows = refusals.resolve_rows(rows, previous)
         granting = {row.id for row in rows if row.declared_status(required=limits.require_consent) == GRANTED}
-        recorded_limits = _limits_of_run(run, limits)
+        # A command with a stricter `require_consent` than the run's must not record empty cells as withdrawals.
+        stored_recipe = _stored_recipe(run)
+        recorded_limits = stored_recipe.identities if stored_recipe else limits
         # Withdrawals take effect at once, even if the rest of the manifest cannot be sent.
         if denying := [row for row in rows if row.id not in granting]:
             permission.note(run, denying, recorded_limits)
@@ -98,11 +104,12 @@ def send(people: str, run: str, limits: Identities) -> Sent:
             row.id for row in active_rows if row.id not in granting or refusals.denial_reason(row.id) is not None
         ]
         held_back = set(sent.held_back)
+        stills = StillSender(Run(run), stored_recipe or recipe, previous, uploaded_sizes)
         with ThreadPoolExecutor(_UPLOAD_THREADS) as pool:
-            names = list(
-                pool.map(lambda row: _upload_photos(row, run, uploaded_sizes, row.id in held_back), active_rows)
+            uploaded = pool.map(
+                lambda row: _upload_row(row, run, uploaded_sizes, stills, row.id in held_back), active_rows
             )
-        lines = {row.id: {**record(row), "photos": photos} for row, photos in zip(active_rows, names)}
+            lines = {row.id: record(row) for row in uploaded}
         for name in previous.keys() & lines.keys() - held_back:
             # If a local photo has gone missing, keep the row that was uploaded before.
             if not {*local_photos[name]}.isdisjoint(sent.missing):
@@ -132,16 +139,12 @@ def send(people: str, run: str, limits: Identities) -> Sent:
     return sent
 
 
-def _limits_of_run(run: str, requested: Identities) -> Identities:
-    """Return the identity settings of the run's stored recipe, or `requested` if it has no readable recipe.
-
-    The stored settings take precedence, because a command with a stricter `require_consent` would otherwise record
-    empty consent cells as withdrawals.
-    """
+def _stored_recipe(run: str) -> Recipe | None:
+    """Return the run's stored recipe, or None if it has no readable one."""
     if Run(run).has("recipe.toml"):
         with suppress(RecipeError):  # the job reports it
-            return Run(run).recipe().identities
-    return requested
+            return Run(run).recipe()
+    return None
 
 
 def _check_size(people: str, size: int) -> None:
@@ -156,7 +159,9 @@ def _path(photo: str) -> str:
 
 @photo_files.reusing_archives()
 def _local_sizes(photos: list[str]) -> dict[str, int | None]:
-    return {photo: _local_size(photo) for photo in photos}
+    """Return the bytes that each file adds to the upload, or None for one that cannot be read."""
+    sizes = {photo: _local_size(photo) for photo in photos}
+    return {photo: min(size, ESTIMATED_BYTES) if size and is_video(photo) else size for photo, size in sizes.items()}
 
 
 def _local_size(photo: str) -> int | None:
@@ -177,32 +182,41 @@ def _read_sent_manifest(location: str) -> dict[str, dict[str, Any]]:
 
 
 @photo_files.reusing_archives()
-def _upload_photos(row: ManifestRow, run: str, uploaded_sizes: dict[str, int], held_back: bool) -> list[str]:
-    """Upload a person's photos that the run does not have yet, and return their paths for the uploaded manifest.
+def _upload_row(
+    row: ManifestRow, run: str, uploaded_sizes: dict[str, int], stills: StillSender, held_back: bool
+) -> ManifestRow:
+    """Upload a person's photos that the run does not have yet, and return their row for the uploaded manifest.
 
     Args:
         uploaded_sizes: Maps `<id>/<file name>` of each photo that is already in the run to its size in bytes.
-        held_back: Whether the person has no consent. If so, nothing is uploaded and the original paths are returned.
+        held_back: Whether the person has no consent. If so, nothing is uploaded and the original paths are kept.
     """
     if not held_back:
         _warn_of_unused_captions(row)
-    names = []
-    for photo in map(_path, row.photos):
-        if held_back or _local_size(photo) is None:  # Keep the path, so that the job reports the problem.
-            names.append(photo)
-            continue
-        try:
-            data = photo_files.read_bytes(photo)
-        except StorageError as error:  # For example, its part of an archive is damaged.
-            _log.warning("a photo of %s is not sent: %s", row.id, error)
-            names.append(photo)
-            continue
-        name = f"{storage.sha256_bytes(data)[:12]}-{re.sub(r'[^A-Za-z0-9._-]+', '-', os.path.basename(photo))[-60:]}"
-        if uploaded_sizes.get(f"{row.id}/{name}") != len(data):
-            storage.write_bytes(storage.join(run, SENT_PHOTOS, row.id, name), data)
-        names.append(f"{SENT_PHOTOS}/{row.id}/{name}")
-        _upload_mask(mask_location(photo), run, mask_location(f"{row.id}/{name}"), uploaded_sizes)
-    return names
+    row = replace(row, photos=list(map(_path, row.photos)))
+    paths = []
+    for file in row.photos:
+        if held_back or _local_size(file) is None:  # Keep the path, so that the job reports the problem.
+            paths.append([file])
+        elif is_video(file):
+            paths.append(stills.send(file, row))
+        else:
+            paths.append([_upload_photo(file, row.id, run, uploaded_sizes)])
+    return replace_files(row, paths)
+
+
+def _upload_photo(photo: str, identity_id: str, run: str, uploaded_sizes: dict[str, int]) -> str:
+    """Upload a local photo and its mask, and return its path for the uploaded manifest."""
+    try:
+        data = photo_files.read_bytes(photo)
+    except StorageError as error:  # For example, its part of an archive is damaged.
+        _log.warning("a photo of %s is not sent: %s", identity_id, error)
+        return photo
+    name = f"{storage.sha256_bytes(data)[:12]}-{re.sub(r'[^A-Za-z0-9._-]+', '-', os.path.basename(photo))[-60:]}"
+    if uploaded_sizes.get(f"{identity_id}/{name}") != len(data):
+        storage.write_bytes(storage.join(run, SENT_PHOTOS, identity_id, name), data)
+    _upload_mask(mask_location(photo), run, mask_location(f"{identity_id}/{name}"), uploaded_sizes)
+    return f"{SENT_PHOTOS}/{identity_id}/{name}"
 
 
 def _warn_of_unused_captions(row: ManifestRow) -> None:

@@ -100,16 +100,11 @@ def test_an_unusable_file_is_explained(tmp_path):
     assert not (tmp_path / "ada").exists()
 
 
-def test_every_rejection_of_a_video_names_the_command(tmp_path, caplog):
+def test_the_warnings_about_an_unused_video_name_the_command(tmp_path, caplog):
     folder = tmp_path / "people"
     (folder / "ada").mkdir(parents=True)
     video = write_video(folder / "ada" / "me.mov", [np.zeros((32, 32, 3), np.uint8)])
-    (tmp_path / "people.csv").write_text(f"id,photos\nada,{video}\n")
-    for location in (folder, video, tmp_path / "people.csv"):
-        assert ADVICE in run(location).output
-    (folder / "bo").mkdir()
-    (folder / "bo" / "1.png").touch()
-    assert ADVICE in run(folder).output
+    assert "put each person's video into a folder" in run(video).output
     (folder / "ada" / "1.png").touch()
     run(folder)
     assert ADVICE in caplog.text

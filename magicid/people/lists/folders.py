@@ -75,10 +75,12 @@ def people(location: str, files: list[str]) -> Iterator[dict[str, Any] | Rejecte
             if folder:
                 folders.setdefault(folder, []).append(file)
     photos = {folder: select_photos(paths) for folder, paths in folders.items()}
+    with_photos = {folder.partition("/")[0] for folder, paths in photos.items() if paths}
+    photos |= {folder: _select_videos(folders[folder]) for folder in folders.keys() - with_photos if "/" not in folder}
     if not any(photos.values()) and not any(map(_describe_placeholders, folders.values())):
         action = "pass its parent folder" if loose_photos else "check the location"
         if not loose_photos and any(has_ending(file, VIDEO_ENDINGS) for file in [location, *files]):
-            action = VIDEO.action
+            action = "put each person's video into a folder with their id, and pass the parent of these folders"
         raise ManifestError(
             f"{display_name} is neither a manifest nor a folder with a folder of photos per person", action
         )
@@ -112,7 +114,7 @@ def photos_of(location: str) -> tuple[list[str], list[str]]:
     all_files = listing(location)
     files = [file for file, path in zip(all_files, relative(location, all_files)) if not is_system_file(path)]
     warn_of_unused_files(storage.public_name(location), files)
-    photos = select_photos(files)
+    photos = select_photos(files) or _select_videos(files)
     return photos, captions(photos, files)
 
 
@@ -140,16 +142,25 @@ def select_photos(files: list[str]) -> list[str]:
     return named or [file for file in files if not posixpath.splitext(file)[1] and not file.endswith("/")]
 
 
+def _select_videos(files: list[str]) -> list[str]:
+    """Return a folder's videos, unless it has any photo, even an unreadable one. Phones export Live Photos that way."""
+    if select_photos(files) or any(has_ending(file, (*RAW_ENDINGS, _ICLOUD_SUFFIX)) for file in files):
+        return []
+    return [file for file in files if has_ending(file, VIDEO_ENDINGS)]
+
+
 def warn_of_unused_files(folder: str, files: list[str]) -> None:
-    """Warn that the videos, iCloud placeholders and stray masks in a person's folder are not used for training."""
+    """Warn that videos beside photos, iCloud placeholders and stray masks in a person's folder are not used."""
     warn_of_unused_masks(files)
     if placeholders := _describe_placeholders(files):
         _log.warning("%s: %s and are not used; %s", folder, placeholders, _DOWNLOAD_ACTION)
-    if videos := [posixpath.basename(file) for file in files if has_ending(file, VIDEO_ENDINGS)]:
+    videos = [posixpath.basename(file) for file in files if has_ending(file, VIDEO_ENDINGS)]
+    if videos and not _select_videos(files):
         names = ", ".join(videos[:_MAX_NAMES_SHOWN]) + (
             f" and {len(videos) - _MAX_NAMES_SHOWN} more" if len(videos) > _MAX_NAMES_SHOWN else ""
         )
-        _log.warning("%s: videos are not used for training (%s); %s", folder, names, VIDEO.action)
+        action = f"name them in a manifest's column photos, or {VIDEO.action}"
+        _log.warning("%s: beside photos, videos are not used for training (%s); %s", folder, names, action)
 
 
 def _describe_placeholders(files: Iterable[str]) -> str:
@@ -170,8 +181,6 @@ def explain_no_photo(name: str, files: list[str]) -> tuple[str, str]:
     )
     raw = any(extension in RAW_ENDINGS for extension in extensions)
     action = RAW.action if raw else f"give the photos as {', '.join(PHOTO_ENDINGS[:4])} or another common format"
-    if not raw and any(extension in VIDEO_ENDINGS for extension in extensions):
-        action = VIDEO.action
     if ".zip" in extensions:
         action = "unpack the zip archives that it holds, or name them in a manifest's column photos"
     return f"{name} has no photo in a supported format; it holds {contents}", action

@@ -70,7 +70,7 @@ def _photos_in(archive: Archive) -> list[tuple[str, str]]:
     prefix = f"{archive.display_name}/"  # Warnings about captions then name the archive.
     paths = {prefix + path: path for path in sorted(archive.sizes) if not folders.is_system_file(path)}
     files = list(paths)
-    photos = folders.select_photos(files)
+    photos = folders.select_photos(files) or folders._select_videos(files)
     if not photos:
         name = f"the archive {archive.display_name}"
         if not files:
