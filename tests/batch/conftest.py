@@ -19,7 +19,9 @@ class Campaign:
     def __init__(self, folder):
         self.run, self.out, self.table = str(folder / "run"), folder / "out", folder / "videos.csv"
         Run(self.run).open(recipe.load(people.RECIPE), people.base_sha256())
-        self.versions = {name: people.publish(self.run, name, 1, "team").version for name in ("ada", "bruno")}
+        self.versions = {
+            name: people.publish(self.run, name, seed, "team").version for name, seed in (("ada", 1), ("bruno", 3))
+        }
         self.made, self.loaded, self.while_making = [], [], lambda request: None
 
     def generate(self, *rows, header="person,prompt,file,seed,note", **options):
