@@ -1,10 +1,14 @@
 """examples/vace.py, with a narrow VACE model of random weights."""
 
+import inspect
 import json
 import runpy
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import Mock
 
+import numpy as np
 import pytest
 from diffusers import WanPipeline, WanVACEPipeline, WanVACETransformer3DModel
 
@@ -12,8 +16,10 @@ from magicid import storage
 from magicid.deletion import sweep
 from magicid.errors import IdentityError
 from magicid.evaluation import results
+from magicid.people.masks import store_mask
+from magicid.people.photos import read_image
 from magicid.runs.directory import identity_uri
-from magicid.schema import Identity
+from magicid.schema import Identity, MetricRow
 from tests.report import fake_run
 from tests.tiny_models import tiny_wan_folder
 
@@ -46,6 +52,7 @@ def test_vace_and_the_adapter_are_scored_on_the_same_clips_against_new_photos(tm
         rows = results.read([str(folder / f"{method}-scores")])
         expected = {(fake_run.PROMPTS[k], 1000 + k, fake_run.FRAMES) for k in range(2)}
         assert {(row.prompt, row.seed, row.frames) for row in rows} == expected
+        assert method == "adapter" or {row.fps for row in rows} == {16}
     assert "cannot tell" in capsys.readouterr().out
     assert run.has("comparison.html")
 
@@ -56,3 +63,26 @@ def test_vace_and_the_adapter_are_scored_on_the_same_clips_against_new_photos(tm
     sweep.delete(run.location, "ada")
     assert not list(folder.rglob("*.mp4"))
     assert not run.has("comparison.html")
+
+
+def test_vace_gets_its_own_settings_and_one_photo_on_white(tmp_path):
+    example = runpy.run_path(EXAMPLES / "vace.py")
+    run = fake_run.fill(str(tmp_path / "run"), ("ada",), takes=1, pairs=False)
+    person = run.identity("ada")
+    photo = read_image(run.path(person.photos[0]))
+    mask = np.zeros(photo.shape[:2], np.uint8)
+    mask[10:] = 128
+    run.write(
+        identity_uri("ada"), [replace(person, masks=[store_mask(run.location, person.photos[0], mask)])], Identity
+    )
+    pipeline = Mock(return_value=SimpleNamespace(frames=np.zeros((1, 13, 48, 48, 3))))
+    steps = inspect.signature(example["main"]).parameters["steps"].default
+
+    example["generate"](pipeline, run, run.read_parts("evaluation/ada", MetricRow)[0], steps)
+
+    call = pipeline.call_args.kwargs
+    (reference,) = map(np.asarray, call["reference_images"])
+    assert (reference[:10] == 255).all()
+    assert (reference[10:] == photo[10:]).all()
+    assert call["num_inference_steps"] == 50
+    assert call["negative_prompt"] not in ("", run.recipe().sampling.negative_prompt)
