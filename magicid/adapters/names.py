@@ -67,7 +67,11 @@ _ALIASES = TypeAdapter(dict[str, Alias])
 
 
 def select_version(
-    releases: Mapping[str, str], table: Mapping[str, Alias] | None, reference: str | None = None, draw: float = 1.0
+    releases: Mapping[str, str],
+    table: Mapping[str, Alias] | None,
+    reference: str | None = None,
+    draw: float = 1.0,
+    variants: Mapping[str, str] | None = None,
 ) -> str | None:
     """Decide which version of an identity is used. The endpoint, the commands and the Python API all follow this rule.
 
@@ -76,6 +80,7 @@ def select_version(
         table: The identity's aliases, or None if they cannot be read.
         reference: A version, an alias or `latest`. None selects the alias `prod`, or `default_version` without it.
         draw: A number from 0 to 1. A value below the alias's canary share selects the canary, so 1 never does.
+        variants: The newest usable version of each pilot variant. Its name is a reference unless an alias has it.
 
     Returns:
         The version, or None if `reference` selects none of `releases`.
@@ -88,7 +93,7 @@ def select_version(
         return None
     alias = table.get(DEFAULT_ALIAS if reference is None else reference)
     if alias is None:
-        return default_version(releases) if reference is None else None
+        return default_version(releases) if reference is None else (variants or {}).get(reference)
     if alias.canary_version in releases and draw < alias.canary_share:
         return alias.canary_version
     return alias.version if alias.version in releases else None
@@ -118,7 +123,7 @@ def find(run: str, adapter: str) -> AdapterRef:
 
     Args:
         adapter: `IDENTITY` for the newest final version (see `default_version`), `IDENTITY@VERSION` (a unique prefix is
-            enough) or `IDENTITY@ALIAS`.
+            enough), `IDENTITY@ALIAS` or, for a pilot's variant, `IDENTITY@VARIANT`.
 
     Raises:
         AdapterError: The identity has no such adapter, or the prefix matches several versions.
@@ -134,6 +139,8 @@ def find(run: str, adapter: str) -> AdapterRef:
         alias = aliases(run, identity_id).get(version)
         prefix = alias.version if alias else version
     matches = [ref for ref in versions if prefix and ref.version.startswith(prefix)]
+    if not matches and version and prefix == version:
+        matches = [ref for ref, manifest in manifests if manifest.get("variant") == version][-1:]
     if not matches:
         available = ", ".join(ref.version for ref in versions) or "none"
         raise AdapterError(f"run {run} has no adapter {adapter}", f"versions of {identity_id}: {available}")

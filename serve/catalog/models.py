@@ -1,6 +1,6 @@
 """Resolve model names to adapters.
 
-A model name has the form `<base>`, `<base>:<identity>` or `<base>:<identity>@<version or alias>`.
+A model name has the form `<base>`, `<base>:<identity>` or `<base>:<identity>@<version, alias or variant>`.
 """
 
 from __future__ import annotations
@@ -172,6 +172,9 @@ class Catalog:
         version = person.choose(reference if at else None, draw)
         if version is None:
             suggestion = nearest(name, self._base, (entry.identity_id for entry in self.published.people(tenant)))
+            if suggestion and at:  # Without its reference, the name would select another adapter.
+                similar = self.published.person(suggestion.removeprefix(prefix), tenant)
+                suggestion = f"{suggestion}@{reference}" if similar.choose(reference, draw) else None
             raise UnknownModel(
                 f"the model {name[:200]!r} does not exist or this key may not use it",
                 (f"did you mean {suggestion}? " if suggestion not in (None, name) else "")

@@ -44,6 +44,7 @@ class Version:
     consent: str | None
     created: str  # ISO 8601
     release: str = adapters.FINAL  # or a preview, or held back
+    variant: str = ""  # the pilot's variant that trained it
 
 
 @dataclass(frozen=True)
@@ -60,7 +61,8 @@ class PublishedIdentity:
     def choose(self, reference: str | None, draw: float) -> Version | None:
         """Return the version that `adapters.select_version` selects with these arguments, or None if there is none."""
         releases = {version.version: version.release for version in self.versions}
-        selected = adapters.select_version(releases, self.aliases, reference, draw)
+        variants = {version.variant: version.version for version in self.versions if version.variant}
+        selected = adapters.select_version(releases, self.aliases, reference, draw, variants)
         return next((version for version in self.versions if version.version == selected), None)
 
 
@@ -266,8 +268,9 @@ class PublishedAdapters:
             if may_use(tenant, identity_id, owner):
                 consent, created = str(manifest.get("consent") or "") or None, str(manifest.get("created") or "")
                 location = self._location(identity_id, version)
+                variant = str(manifest.get("variant") or "")
                 versions[adapters.version_order(manifest, version)] = Version(
-                    version, location, owner, consent, created, adapters.release_of(manifest)
+                    version, location, owner, consent, created, adapters.release_of(manifest), variant
                 )
         oldest_first = tuple(versions[order] for order in sorted(versions))
         return PublishedIdentity(identity_id, oldest_first, content(ALIASES_NAME) if ALIASES_NAME in listed else {})

@@ -32,8 +32,10 @@ def test_forbidden_model_looks_like_a_missing_model(endpoint: Endpoint, client: 
 
     names = [f"{BASE}:bruno", f"{BASE}:nobody", "sora-2", "bruno", f"{BASE}:../bruno"]
     assert len({rejection_message(name) for name in names}) == 1
-    for name in ("ada", "Face-World/Ada", f"{BASE}:adda", f"{BASE}:ada@nope"):
+    for name in ("ada", "Face-World/Ada", f"{BASE}:adda"):
         assert f"did you mean {BASE}:ada? ".replace(name, "NAME") in rejection_message(name)
+    assert "did you mean" not in rejection_message(f"{BASE}:ada@nope")
+    assert f"did you mean {BASE}:ada@latest? " in rejection_message(f"{BASE}:adda@latest")
     assert f"did you mean {BASE}? " in rejection_message("faceworld")
     endpoint.tenants.grant("team-a", "bruno")
     assert post(client, model=f"{BASE}:bruno")["lora_version"] == endpoint.bruno.version
