@@ -16,7 +16,8 @@ from magicid.report.comparison import sign
 
 ABLATIONS = Path(__file__).parents[1] / "docs" / "results" / "dev-parts.parquet"
 METHODS = ("hpo", "no_face_loss", "no_colour_loss", "no_motion_guidance", "no_pairs")
-CLIPS, TRIALS, POWER = 12, 4000, 0.8
+CLIPS = 12
+TRIALS = 4000
 CLIP_SHARE = 0.25  # The share of a person's variance that comes from the noise of their clips.
 
 
@@ -39,10 +40,10 @@ def false_winners(trials: int = TRIALS, people: int = 5, variants: int = 4) -> f
 
 @cache
 def detectable(people: int, level: float) -> float:
-    """Return the difference that is found with the probability `POWER`, in standard deviations between people."""
+    """Return the difference that is found with the chance `statistics.POWER`, in people's standard deviations."""
     rng = np.random.default_rng(0)
     lows = np.array([statistics.interval(noise(rng, people).tolist(), level).low for _ in range(TRIALS)])
-    return -float(np.quantile(lows, 1 - POWER))  # A true difference shifts every interval by itself.
+    return -float(np.quantile(lows, 1 - statistics.POWER))  # A true difference shifts every interval by itself.
 
 
 def main() -> None:
@@ -50,8 +51,10 @@ def main() -> None:
     ablations = compared.compare(sides.read([f"{ABLATIONS}@{method}" for method in METHODS])).differences.values()
     designs = [(people, variants) for variants in (1, 4) for people in (5, 10)]
     lines = []
-    for measure in compared.METRICS:
+    for measure in statistics.ERROR_RATES:
         found = [ablation[measure] for ablation in ablations]
+        if not found[0].interval:  # These clips have no colours.
+            continue
         spread = np.sqrt(np.mean([np.var(list(each.by_person.values()), ddof=1) for each in found]))
         sizes = [spread * detectable(people, statistics.level(measure, variants)) for people, variants in designs]
         lines.append([measure, *(f"{value:.2f}" for value in (found[0].baseline, spread, *sizes))])

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 
+import numpy as np
+
+from magicid._comparison.measures import COLOUR_ERROR, value_of
 from magicid._comparison.sides import Side
+from magicid._comparison.statistics import ENOUGH_PEOPLE
 from magicid.evaluation import results
 from magicid.schema import MetricRow, face_definition
 
 _NAMED = 10  # A note names at most this many people. The JSON output has everyone.
-_ENOUGH_PEOPLE = 5
+_SAME_COLOUR = 0.5  # In CIELAB units. Two devices round the same photo differently.
 _NETWORK_KEYS = {
     "face_sim": "identity", "dynamic_magnitude": "motion", "warp_error": "motion", "prompt_score": "classifier",
     "clip_t": "clip", "siglip_t": "clip",
@@ -17,7 +21,10 @@ _NETWORK_KEYS = {
 
 
 def obstacle(baseline: Side, side: Side, metric: str) -> str | None:
-    """Return why a column of the rows cannot be compared between the sides, or None if it can."""
+    """Return why a metric cannot be compared between the sides, or None if it can."""
+    if metric == COLOUR_ERROR:
+        differs = any(_photo_colours_differ(*pair) for pair in pairs(baseline, side))
+        return "the sides have different measurements of the photos' colours" if differs else None
     key = _NETWORK_KEYS[metric]
     if baseline.setup and side.setup and side.setup.networks[key] != baseline.setup.networks[key]:
         return f"evaluation.{key} is {side.setup.networks[key]!r} instead of {baseline.setup.networks[key]!r}"
@@ -33,6 +40,15 @@ def pairs(baseline: Side, side: Side) -> list[list[MetricRow]]:
     """Return [the baseline's row, the side's row] for each person, prompt and seed that both have."""
     groups = results.grouped([*baseline.rows, *side.rows], ["identity_id", "prompt", "seed"])
     return [pair for pair in groups.values() if len(pair) == 2]
+
+
+def failed_people(baseline: Side, side: Side) -> set[str]:
+    """Return the people whose likeness the baseline measured, and whose training or clips all failed on the side."""
+    before, after = (
+        {row.identity_id for row in each.rows if value_of(row, "face_sim") is not None} for each in (baseline, side)
+    )
+    troubled = {*side.missing, *(row.identity_id for row in side.rows if row.error)}
+    return (before & side.tried & troubled) - after
 
 
 def notes_on(side: Side) -> Iterator[str]:
@@ -56,8 +72,8 @@ def notes_between(baseline: Side, side: Side) -> Iterator[str]:
     shared = {row.identity_id for row in baseline.rows} & {row.identity_id for row in side.rows}
     if unpaired := sum(row.identity_id in shared for row in (*baseline.rows, *side.rows)) - 2 * len(paired):
         yield f"clips left out, because only one side has their prompt and seed: {unpaired}"
-    if 0 < len({row.identity_id for row, _ in paired}) < _ENOUGH_PEOPLE:
-        yield f"with fewer than {_ENOUGH_PEOPLE} people, even a large difference may go undetected"
+    if 0 < len({row.identity_id for row, _ in paired}) < ENOUGH_PEOPLE:
+        yield f"with fewer than {ENOUGH_PEOPLE} people, even a large difference may go undetected"
     if same := [name for name, version in side.versions.items() if baseline.versions.get(name) == version]:
         yield f"both sides have the same version of {_listed(same)}"
     if _differ(baseline, side, "base_sha256"):
@@ -70,8 +86,28 @@ def notes_between(baseline: Side, side: Side) -> Iterator[str]:
             f"its likeness was scored against the photos of {own}, and the baseline's against those of {other}; "
             "a side that has seen its scoring photos has an advantage"
         )
-    elif changed := _differ(baseline, side, "photo_colours"):
-        yield f"{_listed(changed)} may have been scored against other photos, because the photos' colours differ"
+    elif changed := {pair[0].identity_id for pair in paired if _has_other_photos(baseline, side, *pair)}:
+        yield f"{_listed(changed)} may have been scored against other photos"
+
+
+def _has_other_photos(baseline: Side, side: Side, first: MetricRow, second: MetricRow) -> bool:
+    """Compare the photos behind two rows by their hashes or, if those are unknown, by their colours."""
+    before, after = (each.photos.get(first.identity_id) for each in (baseline, side))
+    if before and after:
+        return before != after
+    # The release that added `photo_light` also changed how colours are measured.
+    is_measured_alike = (first.photo_light is None) == (second.photo_light is None)
+    return is_measured_alike and _photo_colours_differ(first, second)
+
+
+def _photo_colours_differ(first: MetricRow, second: MetricRow) -> bool:
+    if first.photo_colours == second.photo_colours:
+        return False
+    for part in first.photo_colours.keys() & second.photo_colours.keys():
+        before, after = (np.sort(row.photo_colours[part], axis=0) for row in (first, second))
+        if before.shape != after.shape or not np.allclose(before, after, atol=_SAME_COLOUR):
+            return True
+    return False
 
 
 def _differ(baseline: Side, side: Side, *columns: str) -> set[str]:

@@ -6,57 +6,101 @@ import posixpath
 import textwrap
 from collections.abc import Collection
 from contextlib import suppress
+from dataclasses import asdict
 from typing import Any
 
 from magicid import storage
 from magicid._comparison import page
-from magicid._comparison.compared import EXPLANATION, HEADERS, Comparison, Difference, denied_people
+from magicid._comparison.compared import EXPLANATION, Advice, Comparison, denied_people
+from magicid._comparison.differences import HEADERS, Difference
+from magicid._comparison.sides import Side
 from magicid.errors import StorageError
 from magicid.runs.directory import Run
 from magicid.terminal import escape_controls
 
 PAGE, DATA = "comparison.html", "comparison.json"
 _COLUMNS = 80
-_ROW = "  {:<10}{:<14}{:>9}  {:<29}{:>12}"
 
 
 def text(comparison: Comparison) -> str:
-    """Return the table and its notes for a terminal of 80 columns."""
-    baseline, *others = comparison.sides
-    lines = [*_wrapped(f"Baseline {baseline.name}: {baseline.summary}"), "", _ROW.format("", *HEADERS)]
-    for side in others:
-        lines += _wrapped(f"{side.name}: {side.summary}")
-        lines += [_ROW.format(measure, *found.cells) for measure, found in comparison.differences[side.name].items()]
-    lines += ["", *textwrap.wrap(EXPLANATION, _COLUMNS)]
-    return "\n".join([*lines, *(line for note in comparison.notes for line in _wrapped(f"- {note}"))])
+    """Return the advice, the tables and the notes for a terminal of 80 columns. Only commands can be longer."""
+    blocks = [_advice_lines(part.advice) for part in comparison.parts if part.advice]
+    for part in comparison.parts:
+        baseline, *others = part.sides
+        blocks.append(wrapped(f"Baseline {baseline.name}: {baseline.summary}"))
+        for side in others:
+            title = wrapped(f"{side.name}: {side.summary}")
+            result = wrapped(f"  It {part.conclusion(side).reason}.")
+            blocks.append([*title, *result, *_table(part.differences[side.name])])
+    notes = [line for part in comparison.parts for note in part.notes for line in wrapped(f"- {note}")]
+    blocks.append([*wrapped(EXPLANATION, indent=""), *notes])
+    return "\n\n".join("\n".join(lines) for lines in blocks)
 
 
-def _wrapped(line: str) -> list[str]:
-    return textwrap.wrap(escape_controls(line), _COLUMNS, subsequent_indent="  ", break_on_hyphens=False)
+def wrapped(line: str, indent: str = "  ") -> list[str]:
+    """Split a line for the terminal, and put `indent` before its continuations."""
+    return textwrap.wrap(escape_controls(line), _COLUMNS, subsequent_indent=indent, break_on_hyphens=False)
+
+
+def _advice_lines(advice: Advice) -> list[str]:
+    lines = [advice.headline, *(line for sentence in advice.sentences for line in wrapped(f"  {sentence}"))]
+    for label, action in advice.actions.items():
+        lines += [f"  {label}:", f"    {escape_controls(action)}"]  # Users copy it, so it is not wrapped.
+    return lines
+
+
+def _table(differences: dict[str, Difference]) -> list[str]:
+    """Format a side's measures. With long numbers, the gaps shrink, and then the last column is omitted."""
+    rows = [("", *HEADERS), *((measure, *found.cells) for measure, found in differences.items())]
+    widths = [max(map(len, column)) for column in zip(*rows)]
+    aligned = [
+        [cell.ljust(widths[index]) if index < 2 else cell.rjust(widths[index]) for index, cell in enumerate(row)]
+        for row in rows
+    ]
+    for gap, end in (("  ", None), (" ", None), (" ", -1)):
+        lines = ["  " + gap.join(row[:end]) for row in aligned]
+        if len(lines[0]) <= _COLUMNS:
+            break
+    return lines
 
 
 def to_json(comparison: Comparison) -> dict[str, Any]:
     """Convert a comparison to JSON values. Existing keys are stable, and new ones may be added."""
-    sides = [
-        {
-            "name": side.name,
-            "people": sorted(side.people),
-            "versions": side.versions,
-            "missing": side.missing,
-            "ready": None if side.ready is None else sorted(side.ready),
-            "gpu_hours": side.hours if side.uses_gpus else 0.0,
-            "cpu_worker_hours": None if side.uses_gpus else side.hours,
-            "measures": {name: _to_json(found) for name, found in comparison.differences.get(side.name, {}).items()},
-        }
-        for side in comparison.sides
-    ]
-    return {"baseline": comparison.sides[0].name, "sides": sides, "notes": comparison.notes}
+    return {
+        "baseline": comparison.sides[0].name,
+        "sides": [_side_to_json(comparison, side) for side in comparison.sides],
+        "notes": comparison.notes,
+        "recommendation": comparison.advice.fields if comparison.advice else None,
+        "fast_mode": to_json(comparison.modes) if comparison.modes else None,
+    }
 
 
-def _to_json(found: Difference) -> dict[str, Any]:
+def _side_to_json(comparison: Comparison, side: Side) -> dict[str, Any]:
+    differences = comparison.differences.get(side.name, {})
+    conclusion = comparison.conclusion(side) if differences else None
+    return {
+        "name": side.name,
+        "people": sorted(side.people),
+        "versions": side.versions,
+        "missing": side.missing,
+        "ready": None if side.ready is None else sorted(side.ready),
+        "gpu_hours": side.hours if side.uses_gpus else 0.0,
+        "cpu_worker_hours": None if side.uses_gpus else side.hours,
+        "measures": {name: _difference_to_json(found) for name, found in differences.items()},
+        "changes": side.changes,
+        "cost_per_person": asdict(side.cost) if side.cost else None,
+        "result": conclusion.outcome if conclusion else None,
+        "more_people": conclusion.more_people if conclusion else None,
+    }
+
+
+def _difference_to_json(found: Difference) -> dict[str, Any]:
     interval = found.interval
     return {
-        "outcome": found.outcome,
+        "outcome": found.against_zero,  # This key is older than the margins.
+        "result": found.outcome,
+        "margin": found.margin_test.margin if found.margin_test else None,
+        "bound": found.margin_test.bound if found.margin_test else None,
         "metric": found.metric,
         "baseline": found.baseline,
         "difference": interval.mean if interval else None,

@@ -14,7 +14,9 @@ from dataclasses import dataclass, replace
 from PIL import Image
 
 from magicid import ids, storage
-from magicid._comparison.compared import EXPLANATION, HEADERS, Comparison
+from magicid._comparison.compared import EXPLANATION, Comparison
+from magicid._comparison.differences import HEADERS, Difference
+from magicid._comparison.measures import DISPLAY
 from magicid._comparison.sides import Side
 from magicid.errors import IdentityError, MagicIDError
 from magicid.people import permission
@@ -32,6 +34,7 @@ CLIPS_SHOWN = 60  # On the whole page, because downscaling a real clip takes sec
 _PROMPTS_PER_PERSON = 4
 _PHOTOS_PER_PERSON = 4
 _PEOPLE_SHOWN = 10
+_PLOT_MARGINS = 4  # A plot spans this many margins on each side of zero.
 
 Take = tuple[str, int, list[Shot]]
 """A prompt, a seed, and each side's clip."""
@@ -57,7 +60,8 @@ def render(comparison: Comparison, details: Collection[str] = ()) -> str:
     Raises:
         IdentityError: `details` has an id without paired clips.
     """
-    sides, ranked = comparison.sides, _by_change(comparison)
+    sides = _sides_with_clips(comparison)
+    ranked = _by_change(comparison)
     if unknown := sorted(set(details) - set(ranked)):
         raise IdentityError(f"the comparison has no clips of {', '.join(unknown)}", "give ids that two sides have")
     rows = max(1, CLIPS_SHOWN // len(sides))
@@ -70,7 +74,10 @@ def render(comparison: Comparison, details: Collection[str] = ()) -> str:
         people.append(_PersonView(name, photos.get(name, []), takes))
     return TEMPLATES.get_template("comparison.html.jinja").render(
         comparison=comparison,
+        columns=[side.name for side in sides],
         headers=HEADERS,
+        display=DISPLAY,
+        plot_positions=_plot_positions,
         explanation=EXPLANATION,
         people=people,
         compared=len(ranked),
@@ -78,6 +85,33 @@ def render(comparison: Comparison, details: Collection[str] = ()) -> str:
         everyone=[*sorted({name for side in sides for name in side.people} - set(ranked)), *ranked],
         clips_json=json.dumps(media.clips),
     )
+
+
+def _sides_with_clips(comparison: Comparison) -> list[Side]:
+    """Return the sides, followed by the mode whose clips are not the baseline's own."""
+    shown = {row.clip_id for row in comparison.sides[0].rows}
+    modes = comparison.modes.sides if comparison.modes else []
+    return [*comparison.sides, *(side for side in modes if shown.isdisjoint(row.clip_id for row in side.rows))]
+
+
+def _plot_positions(found: Difference) -> dict[str, float]:
+    """Return the marks of a measure's plot in percent of its width, or nothing if it has no bounds.
+
+    All plots have the margin at the same place, and losses on the left. Marks beyond the range are clipped.
+    """
+    if not (found.interval and (test := found.margin_test) and test.margin):
+        return {}
+    marks = {
+        "zero": 0.0,
+        "margin": test.margin,
+        "bound": test.bound,
+        "best_case": test.best_case,
+        "mean": found.interval.mean,
+        "low": found.interval.low,
+        "high": found.interval.high,
+    }
+    shares = {name: value / test.margin / _PLOT_MARGINS for name, value in marks.items() if value is not None}
+    return {name: round(50 - 50 * min(1, max(-1, share)), 1) for name, share in shares.items()}
 
 
 def _by_change(comparison: Comparison) -> list[str]:

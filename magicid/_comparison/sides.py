@@ -8,15 +8,28 @@ from dataclasses import dataclass, field, replace
 
 from magicid import adapters, storage
 from magicid._threads import in_parallel
+from magicid.adapters.versions import folder_of
 from magicid.errors import AdapterError, MagicIDError, StorageError
 from magicid.evaluation import _published, _setup, results, verified
 from magicid.evaluation._setup import Setup
+from magicid.operations import revisions
 from magicid.operations.verdict import Assessor, State
 from magicid.runs import ledger
 from magicid.runs.directory import Run
 from magicid.schema import MetricRow
 
 _SHORTEST_VERSION = 4  # Fewer digits are the number of a training.
+
+
+@dataclass(frozen=True)
+class PersonCost:
+    """The estimated cost of training and evaluating one person, in a unit such as "H100-hours"."""
+
+    amount: float
+    unit: str
+
+    def __str__(self) -> str:
+        return f"{self.amount:.3g} {self.unit}"
 
 
 @dataclass(frozen=True)
@@ -31,6 +44,9 @@ class Side:
         uses_gpus: Whether these are GPU-hours. Otherwise, they are the hours of CPU workers.
         setup: How the rows were measured, or None if that is unknown.
         notes: Sentences for the reader, which name no person.
+        untried: The people in `missing` who have not failed, for example because they are still waiting.
+        photos: The hashes of the photos against which each person was scored, where they are known.
+        changes, cost: A pilot variant's overrides as `key=value`, and its cost in a full run.
     """
 
     name: str
@@ -43,6 +59,10 @@ class Side:
     uses_gpus: bool = True
     setup: Setup | None = None
     notes: list[str] = field(default_factory=list)
+    untried: set[str] = field(default_factory=set)
+    photos: dict[str, set[str]] = field(default_factory=dict)
+    changes: list[str] = field(default_factory=list)
+    cost: PersonCost | None = None
 
     @property
     def people(self) -> set[str]:
@@ -50,10 +70,22 @@ class Side:
         return {*(row.identity_id for row in self.rows), *self.missing}
 
     @property
+    def tried(self) -> set[str]:
+        """The people who have rows or have failed."""
+        return self.people - self.untried
+
+    @property
+    def hours_unit(self) -> str:
+        """The unit of `hours`."""
+        return "GPU-hours" if self.uses_gpus else "CPU worker-hours"
+
+    @property
     def summary(self) -> str:
         """The ready people and the cost as text, such as "4 of 5 ready, 9.80 GPU-hours"."""
         ready = "no verdicts" if self.ready is None else f"{len(self.ready)} of {len(self.people)} ready"
-        unit = "GPU-hours" if self.uses_gpus else "CPU worker-hours"
+        if self.cost:
+            return f"{ready}, an estimated {self.cost} per person"
+        unit = self.hours_unit
         return f"{ready}, {unit} unknown" if self.hours is None else f"{ready}, {self.hours:,.2f} {unit}"
 
     def without(self, people: set[str]) -> Side:
@@ -64,6 +96,8 @@ class Side:
             versions={name: version for name, version in self.versions.items() if name not in people},
             missing={name: reason for name, reason in self.missing.items() if name not in people},
             ready=None if self.ready is None else self.ready - people,
+            untried=self.untried - people,
+            photos={name: hashes for name, hashes in self.photos.items() if name not in people},
         )
 
 
@@ -94,11 +128,21 @@ def of_versions(
         missing={person: "not measured" for person, (rows, _) in found.items() if not rows} | dict(failed or {}),
         ready={person for person, (_, state) in found.items() if state == State.READY},
         hours=gpu_hours,
+        photos=dict(zip(versions, in_parallel(lambda person: _photo_hashes(run, person, versions[person]), versions))),
     )
     with suppress(MagicIDError):  # For example, another release wrote the recipe.
         recipe = run.recipe()
         side = replace(side, uses_gpus=bool(recipe.resources.worker_gpus), setup=Setup.of(recipe.evaluation))
     return side
+
+
+def _photo_hashes(run: Run, person: str, version: str) -> set[str]:
+    """Return the hashes of a version's photos, or nothing if a later training may have replaced those photos."""
+    with suppress(MagicIDError):
+        manifest = adapters.read_manifest(storage.join(folder_of(run.location, person), version))
+        if manifest.get("training_revision", 1) == revisions.read(run, person).number:
+            return set(filter(None, run.identity(person).originals))
+    return set()
 
 
 def read(given: Sequence[str]) -> list[Side]:
@@ -134,7 +178,10 @@ def _of_run(run: Run, name: str, people: list[str], selector: str) -> Side:
         person: "no such version" if person in selected and reason == _published.NOT_MEASURED else reason
         for person, reason in _published.missing_people(run, versions).items()
     }
-    side, records = of_versions(run, name, versions, missing), ledger.read(run)
+    records = ledger.read(run)
+    side = of_versions(run, name, versions, missing)
+    failed = {person for person, record in records.items() if record.state == ledger.FAILED}
+    side = replace(side, untried=side.missing.keys() - failed)
     hours = sum(record.device_seconds for record in records.values()) / 3600
     is_last = all(records[person].adapter == versions[person] for person in versions if person in records)
     if records and is_last and all(record.revision == 1 for record in records.values()):

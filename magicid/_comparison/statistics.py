@@ -9,12 +9,18 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import numpy as np
-from scipy.special import stdtrit
+from scipy.special import nctdtr, nctdtrinc, stdtrit
 
 from magicid.evaluation.intervals import Interval
 
-ERROR_RATES = {"likeness": 0.05, "motion": 0.01, "jitter": 0.01, "prompt": 0.01}
+ERROR_RATES = {"likeness": 0.05, "motion": 0.01, "jitter": 0.01, "prompt": 0.01, "colours": 0.01}
 """Each measure's chance of a false winner among all variants. The sum stays below 0.1 to allow for non-normal data."""
+MARGIN_ERROR_RATE = 0.05
+"""The chance that a side which loses exactly a margin passes. It must pass every measure, so they share no budget."""
+POWER = 0.8
+ENOUGH_PEOPLE = 5
+MOST_ADDED_PEOPLE = 100
+_CERTAIN_SHIFT = 30.0  # In standard errors. Beyond it, SciPy's noncentral t distribution can return NaN.
 
 
 def level(measure: str, variants: int) -> float:
@@ -41,3 +47,20 @@ def interval(differences: Sequence[Sequence[float]], confidence: float) -> Inter
     t_quantile = stdtrit(people - 1, (1 + confidence) / 2)
     margin = float(t_quantile * standard_deviation(differences) / np.sqrt(people))
     return Interval(mean, mean - margin, mean + margin, clips, people, seeds=1)
+
+
+def power(distance: float, deviation: float, people: int) -> float:
+    """Return the chance that a one-sided bound excludes a margin that lies `distance` from the true mean."""
+    shift = min(distance / deviation * np.sqrt(people), _CERTAIN_SHIFT)
+    return float(1 - nctdtr(people - 1, shift, stdtrit(people - 1, 1 - MARGIN_ERROR_RATE)))
+
+
+def detectable(people: int, error_rate: float) -> float:
+    """Return the distance, in standard deviations, that a one-sided t test finds with the chance `POWER`."""
+    return float(nctdtrinc(people - 1, 1 - POWER, stdtrit(people - 1, 1 - error_rate)) / np.sqrt(people))
+
+
+def people_needed(distance: float, deviation: float, people: int) -> int:
+    """Return how many people must be added to reach `POWER`, or one more than `MOST_ADDED_PEOPLE`."""
+    enough = (more for more in range(1, MOST_ADDED_PEOPLE + 1) if power(distance, deviation, people + more) >= POWER)
+    return next(enough, MOST_ADDED_PEOPLE + 1)

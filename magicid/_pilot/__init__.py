@@ -1,1 +1,1 @@
-"""Plans a pilot: its variants, the work that they can reuse, their cost and their recipe files."""
+"""Plans a pilot (its variants, their shared work, their cost and their recipe files), and recommends a variant."""

@@ -6,8 +6,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from magicid import adapters, storage
-from magicid._pilot import reuse
+from magicid._pilot import fast_mode, reuse
 from magicid._pilot.variants import DEFAULT, Variant
+from magicid.adapters import _measurements
+from magicid.adapters.versions import VERSION_LENGTH
 from magicid.people.manifests import ManifestRow
 from magicid.planning import plan
 from magicid.recipe import Recipe
@@ -59,6 +61,23 @@ def estimate(run: Run, recipe: Recipe, rows: Sequence[ManifestRow], variants: Se
             sft_folders.add(folder)
             class_words.add(row.class_word)
     return costs
+
+
+def of_missing_mode(run: Run, recipe: Recipe, rows: Sequence[ManifestRow]) -> Cost:
+    """Return the cost of evaluating the default and the base model in a second mode. Raises StorageError."""
+    mode = fast_mode.missing_mode(recipe)
+    cost = Cost(Variant(f"{mode} mode"), reused=len(rows))
+
+    def is_measured(row: ManifestRow) -> bool:
+        manifest = reuse.existing_version(run, recipe, row)
+        return bool(manifest and _measurements.read_mode(run, row.id, manifest["sha256"][:VERSION_LENGTH], mode))
+
+    if planned := plan.of_run(fast_mode.in_mode(recipe, mode).with_overrides(_FINAL_ADAPTER_ONLY)):
+        unmeasured = [row for row in rows if not is_measured(row)]
+        repeats = {plan.EVALUATION: len(unmeasured), plan.CLASS_WORD: len({row.class_word for row in unmeasured})}
+        stages = [stage for stage in planned.stages if not (stage.before_publication or stage.max_people)]
+        cost.hours = sum(repeats[stage.per] * stage.hours(planned.speed) for stage in stages)
+    return cost
 
 
 def _is_needed(stage: plan.Stage, cost: Cost, *, has_sft: bool) -> bool:

@@ -60,6 +60,8 @@ def standard(recipe: Recipe) -> list[Variant]:
         variants.append(Variant("half-sft", {"sft.steps": str(sft.steps // 2)}))
     if not hpo.steps:
         return variants
+    if hpo.steps > 1:
+        variants.append(Variant("half-hpo", {"hpo.steps": str(hpo.steps // 2)}))
     if hpo.motion_guidance:
         variants.append(Variant("half-guidance", {"hpo.motion_guidance": str(hpo.motion_guidance / 2)}))
     name, weight = ("no-colour-loss", 0) if hpo.head_colour else ("colour-loss", _HEAD_COLOUR)

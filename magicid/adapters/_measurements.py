@@ -16,6 +16,7 @@ import pyarrow.parquet as pq
 
 from magicid import schema, storage
 from magicid.adapters.versions import VERSION_LENGTH, AdapterRef, list_manifests
+from magicid.recipe import FAST, STANDARD
 from magicid.runs import layout
 from magicid.runs.directory import CLIP_SUFFIXES, PERSONAL_CLIPS, Run, clip_uri
 from magicid.schema import MetricRow
@@ -29,6 +30,11 @@ def read(run: Run, identity_id: str, version: str) -> list[MetricRow]:
     # A later training can publish the same weights, and measure them again.
     is_measured_again = _count_measured(latest, version) >= max(1, _count_measured(kept, version))
     return [replace(row, video_features=None) for row in kept] if kept and not is_measured_again else latest
+
+
+def read_mode(run: Run, identity_id: str, version: str, mode: str) -> list[MetricRow]:
+    """Read the rows that a pilot has measured in another mode than the run's, such as "fast"."""
+    return _read_if_intact(run, _table_uri(identity_id, version, mode))
 
 
 def keep(run: Run, identity_id: str) -> None:
@@ -49,10 +55,11 @@ def keep(run: Run, identity_id: str) -> None:
             store(run, adapter, rows)
 
 
-def store(run: Run, adapter: AdapterRef, rows: Iterable[MetricRow]) -> None:
-    """Store a training's rows, and the clips of `adapter` among them, in that version's folder."""
+def store(run: Run, adapter: AdapterRef, rows: Iterable[MetricRow], mode: str = "") -> None:
+    """Store a training's rows, and the clips of `adapter` among them, in that version's folder. See `read_mode`."""
     needed = (row for row in rows if row.adapter_sha256 == adapter.sha256 or not row.method.startswith("hpo"))
-    run.write(_table_uri(adapter.identity_id, adapter.version), [_copy(run, row, adapter) for row in needed], MetricRow)
+    uri = _table_uri(adapter.identity_id, adapter.version, mode)
+    run.write(uri, [_copy(run, row, adapter) for row in needed], MetricRow)
 
 
 def trained_versions(run: Run, identity_id: str) -> list[tuple[AdapterRef, dict[str, Any]]]:
@@ -77,7 +84,8 @@ def remove(run: Run, identity_id: str, versions: Collection[str]) -> None:
                 storage.remove(run.path(clip_uri(row.clip_id, suffix)))  # Earlier releases stored it there.
 
     for version in versions:
-        remove_clips(_read_if_intact(run, _table_uri(identity_id, version)))
+        for mode in ("", STANDARD, FAST):
+            remove_clips(_read_if_intact(run, _table_uri(identity_id, version, mode)))
     for part in _latest_parts(run, identity_id):
         rows = _read_if_intact(run, part)
         if any(map(is_removed, rows)):
@@ -85,8 +93,9 @@ def remove(run: Run, identity_id: str, versions: Collection[str]) -> None:
             run.write(part, [row for row in rows if not is_removed(row)], MetricRow)
 
 
-def _table_uri(identity_id: str, version: str) -> str:
-    return f"adapters/{identity_id}/{version}/held-out.parquet"
+def _table_uri(identity_id: str, version: str, mode: str = "") -> str:
+    suffix = f"-{mode}" if mode else ""
+    return f"adapters/{identity_id}/{version}/held-out{suffix}.parquet"
 
 
 def _latest_parts(run: Run, identity_id: str) -> list[str]:

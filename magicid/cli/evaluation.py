@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+from typing import Annotated
 
 import typer
 
+from magicid._comparison.margins import MARGIN_HELP, parse_margins
 from magicid.evaluation.resumable import CLIPS, IDENTITIES, NAME, OUT, RECIPE, parts, prepare, save
 from magicid.terminal import OVERRIDES, escape_controls, exits_on_error
 
@@ -84,13 +86,15 @@ def show_comparison(
     out: str = typer.Option("", help="The folder for the page. The default is the first run, or else `comparison`."),
     as_json: bool = typer.Option(False, "--json", help="Print JSON instead of the table."),
     details: list[str] = DETAILS,
+    margin: Annotated[list[str] | None, typer.Option(help=MARGIN_HELP)] = None,
 ) -> None:
-    """Say whether runs, versions or other tools' clips are better or worse than a baseline."""
+    """Say whether runs, versions or other tools' clips are better than a baseline, no worse, or worse."""
     from magicid import storage
     from magicid._comparison import compared, output, sides
     from magicid.runs.directory import Run
 
-    comparison = compared.compare(sides.read(locations))
+    margins = parse_margins(margin or ())
+    comparison = compared.compare(sides.read(locations), margins)
     typer.echo(json.dumps(output.to_json(comparison), indent=2) if as_json else output.text(comparison))
     out = out or next((side.run.location for side in comparison.sides if side.run), "comparison")
     typer.echo(f"\npage  {storage.public_name(output.store(comparison, out, details))}", err=as_json)

@@ -47,7 +47,7 @@ class VariantJob(Job):
         identity = self.run.identity(row.id)
         row, recipe = replace(row, overrides=identity.overrides), self.recipe.for_identity(identity.overrides)
         revision = Revision(revisions.read(run, row.id).number, promoted=False)
-        if manifest := reuse.existing_version(run, self.recipe, row):
+        if manifest := self._existing_version(row):
             return self._reusing(WaveMember(row, identity, recipe, revision, variant=self._variant), manifest)
         revision = replace(
             revision, keeps_sft=sft_reuse.trains_same_sft(self.recipe.for_identity(as_checked.overrides), recipe)
@@ -55,6 +55,9 @@ class VariantJob(Job):
         revisions.write(self.run, row.id, revision)
         sft_reuse.remove_incomplete_scores(run, recipe, row.id)
         return WaveMember(row, identity, recipe, revision, variant=self._variant)
+
+    def _existing_version(self, row: ManifestRow) -> dict[str, Any] | None:
+        return reuse.existing_version(self._plain_run, self.recipe, row)
 
     def _reusing(self, person: WaveMember, manifest: Mapping[str, Any]) -> WaveMember:
         """Return the person as they were when this version was published, so that only the evaluation remains."""
@@ -82,12 +85,17 @@ class VariantJob(Job):
         """List the wanted clips of the base model and the adapter, and copy the measurements that exist already."""
         clips = [clip for clip in wanted(job, person) if clip.kind == EVALUATION_CLIP]
         table = f"evaluation/{person.id}"
-        missing = {clip.clip_id for clip in clips} - {row.clip_id for row in self.run.read_parts(table, MetricRow)}
+        present = {row.clip_id for row in self.run.read_parts(table, MetricRow)}
+        missing = {clip.clip_id: clip for clip in clips if clip.clip_id not in present}
         known = {
-            row.clip_id: row
-            for version in (self._baseline.get(person.id, ""), person.adapter.sha256[:VERSION_LENGTH])
-            for row in _measurements.read(self._plain_run, person.id, version)
+            # A fast clip has another method if a run evaluates both modes.
+            row.clip_id: replace(row, method=missing[row.clip_id].method)
+            for row in self._stored_rows(person)
             if row.clip_id in missing and not row.error
         }
         self.run.append(table, known.values(), MetricRow)
         return [clip for clip in clips if clip.adapter_sha256 in (None, person.adapter.sha256)]
+
+    def _stored_rows(self, person: WaveMember) -> list[MetricRow]:
+        versions = (self._baseline.get(person.id, ""), person.adapter.sha256[:VERSION_LENGTH])
+        return [row for version in versions for row in _measurements.read(self._plain_run, person.id, version)]

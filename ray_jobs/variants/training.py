@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
+from statistics import fmean
 
 from magicid import adapters, storage
 from magicid._pilot import reuse
 from magicid._pilot.variants import Variant
 from magicid.adapters import _measurements
 from magicid.errors import MagicIDError
+from magicid.operations import revisions
 from magicid.people import permission
 from magicid.people.manifests import ManifestRow
 from magicid.runs import ledger
@@ -18,7 +20,6 @@ from magicid.runs.directory import Run
 from magicid.schema import MetricRow
 from ray_jobs.customize import Driver, run_waves
 from ray_jobs.monitoring.summary import write_report
-from ray_jobs.scheduling.arrivals import Arrivals
 from ray_jobs.variants.job import VariantJob
 from ray_jobs.variants.people import ChosenArrivals, VariantLedger
 from ray_jobs.variants.view import VariantRun
@@ -26,15 +27,21 @@ from ray_jobs.variants.view import VariantRun
 
 @dataclass
 class Outcome:
-    """A variant's measured version or its failure by person, and its total device-seconds if they are known."""
+    """A variant's measured version and HPO rounds or its failure by person, and its device-seconds if known."""
 
     variant: Variant
     versions: dict[str, str] = field(default_factory=dict)
     failed: dict[str, str] = field(default_factory=dict)
     seconds: float | None = None
+    rounds: dict[str, int] = field(default_factory=dict)
+
+    @property
+    def mean_rounds(self) -> float:
+        """The mean number of HPO rounds. A shorter round saves nothing if people then need another one."""
+        return fmean(self.rounds.values()) if self.rounds else 1.0
 
 
-def train_all(driver: Driver, variants: Sequence[Variant]) -> tuple[list[Outcome], Arrivals]:
+def train_all(driver: Driver, variants: Sequence[Variant]) -> tuple[list[Outcome], ChosenArrivals]:
     """Train and measure the variants, of which the first is the default. People who fail in it get no others.
 
     Returns:
@@ -85,10 +92,27 @@ def _train_new_people(driver: Driver) -> ChosenArrivals:
 
 def _train_variant(
     driver: Driver, rows: Sequence[ManifestRow], outcome: Outcome, baseline: Mapping[str, str]
-) -> Arrivals:
-    """Run the job for one variant, and add each person's result to `outcome`."""
-    variant, workspaces = outcome.variant, {}
+) -> ChosenArrivals:
+    variant = outcome.variant
     driver.display.say(" ".join([f"variant {variant.name}", *variant.changes]), "bold")
+    with driver.display.for_variant(variant.name):
+        return run_variant(driver, rows, outcome, partial(VariantJob, variant.name, baseline), _move_measurements)
+
+
+def run_variant(
+    driver: Driver,
+    rows: Sequence[ManifestRow],
+    outcome: Outcome,
+    make_job: Callable[..., VariantJob],
+    keep_measurements: Callable[[VariantRun, str, str], None],
+) -> ChosenArrivals:
+    """Run a job in the people's workspaces, and add each person's result to `outcome`.
+
+    Args:
+        keep_measurements: Receives the job's view of the run, and the id and version of each finished person.
+    """
+    variant = outcome.variant
+    workspaces = {}
     for row in rows:
         try:
             permission.check(driver.run.location, row.id, row.consent or "")
@@ -102,16 +126,26 @@ def _train_variant(
         replace(driver, run=view),
         VariantLedger(view, driver.lease.fence, driver.lease.check),
         partial(ChosenArrivals, lambda name: name in workspaces),
-        partial(VariantJob, variant.name, baseline),
+        make_job,
     )
     outcome.seconds = sum(record.device_seconds for record in arrivals.ledger.records.values())
     for name, record in arrivals.ledger.records.items():
         if record.state == ledger.DONE and record.adapter:
-            _move_measurements(view, name, record.adapter)
+            keep_measurements(view, name, record.adapter)
+            outcome.rounds[name] = _count_rounds(view, name, record.adapter)
             outcome.versions[name] = record.adapter
         else:
             outcome.failed[name] = record.problem or "the manifest no longer names this person"
     return arrivals
+
+
+def _count_rounds(view: VariantRun, name: str, version: str) -> int:
+    """Count the HPO rounds that were trained for a version, including discarded ones. Return 1 if that is unknown."""
+    run = Run(view.location)
+    rounds = view.hpo_rounds(name)
+    if not rounds and revisions.read(run, name).published == version:
+        rounds = run.hpo_rounds(name)
+    return len(rounds) or 1
 
 
 def _move_measurements(view: VariantRun, name: str, version: str) -> None:

@@ -59,9 +59,8 @@ def test_two_runs_get_a_table_with_their_ready_people_and_costs(run, tmp_path):
     assert max(map(len, table.splitlines())) <= 80
     words = " ".join(table.split())
     assert "Baseline a: 2 of 3 ready, 1.50 GPU-hours" in words
-    assert (
-        "3 of 4 ready, 1.60 GPU-hours likeness better 0.667 +0.100 [+0.100, +0.100] 3 of 3 motion cannot tell" in words
-    )
+    assert "3 of 4 ready, 1.60 GPU-hours It is better in likeness, and otherwise no worse" in words
+    assert "likeness better 0.667 +0.100 [+0.100, +0.100] +0.100 -0.050 3 of 3 motion no worse" in words
     assert r"no result for dana (failed: <i>\x1b[2J.png has no face)" in words
     html = Path(run.path(output.PAGE)).read_text()
     assert (html.count("<video "), html.count("<img "), html.count("<i>")) == (24, 3, 0)
@@ -90,7 +89,7 @@ def test_other_photos_are_named_and_another_network_or_size_is_not_comparable(ru
         _setup.write(folder, _setup.Setup.of(settings.model_copy(update={"identity": recogniser}), "/other.csv"))
         comparison = compared.compare(sides.read([run.location, folder]))
         outcomes = [found.outcome for found in comparison.differences["tool"].values()]
-        assert outcomes == [likeness, "cannot tell", "not comparable", "cannot tell"]
+        assert outcomes == [likeness, "no worse", "not comparable", "no worse", "not measured"]
         assert "scored against the photos of /other.csv" in " ".join(comparison.notes)
         assert "17 frames of 48x48 at 16 fps instead of 13" in " ".join(comparison.notes)
 
@@ -107,6 +106,37 @@ def test_other_photos_are_named_and_another_network_or_size_is_not_comparable(ru
 )
 def test_outcomes(columns, measure, outcome):
     assert compared.compare([side("a", clip_t=25.0), side("b", **columns)]).outcome("b", measure) == outcome
+
+
+def test_margins_can_be_set_and_the_released_outcome_ignores_them(run, tmp_path):
+    other = trained(tmp_path / "b", -0.02)
+    for options, result in (([], "no worse"), (["--margin", "likeness=0.01"], "worse")):
+        _, found = json.loads(command(run.location, other.location, "--json", *options).stdout)["sides"]
+        likeness = found["measures"]["likeness"]
+        assert (likeness["outcome"], likeness["result"], found["result"]) == ("worse", result, result)
+    for margin in ("speed=1", "motion=0.2", "likeness=5", "likeness=0", "likeness=-1", "motion"):
+        assert "the margin" in command(run.location, other.location, "--margin", margin).stderr
+
+
+@pytest.mark.parametrize(
+    ("light", "hashes", "is_noted"),
+    [(None, "", False), ([60, 0, 0], "", True), ([60, 0, 0], "a", False), (None, "b", True)],
+)
+def test_another_releases_colours_do_not_suggest_other_photos(light, hashes, is_noted):
+    colours = {"skin": [50, 15, 18]}
+    new = side("new", colours=colours, photo_colours={"skin": [[50, 15, 18]]}, photo_light=[60, 0, 0])
+    old = side("old", colours=colours, photo_colours={"skin": [[45, 15, 18]]}, photo_light=light)
+    new.photos.update({name: {"a"} for name in LIKENESS})
+    old.photos.update({name: set(hashes) for name in LIKENESS})
+    comparison = compared.compare([new, old])
+    assert ("other photos" in " ".join(comparison.notes)) == is_noted
+    assert comparison.outcome("old", "colours") == "not comparable"
+
+
+def test_long_numbers_stay_within_80_columns():
+    table = output.text(compared.compare([side("a"), side("b", dynamic_magnitude=1234.0, definition="person")]))
+    assert "+1223.50 [" in table
+    assert max(map(len, table.splitlines())) <= 80
 
 
 def test_sides_without_shared_clips_are_rejected_unless_another_side_has_some():
@@ -130,7 +160,7 @@ def test_among_500_people_an_early_stop_makes_no_winner_and_the_page_stays_small
             each.rows.extend(replace(own, seed=seed, face_sim=value) for seed, value in enumerate(values.tolist()))
     assert compared.compare([full, replace(stopped, run=None)]).outcome("stopped", "likeness") == "better", "the bias"
     comparison = compared.compare([full, stopped])
-    assert comparison.outcome("stopped", "likeness") == "cannot tell"
+    assert comparison.outcome("stopped", "likeness") == "no worse"
     html = page.render(comparison)
     assert 0 < html.count("<figure>") <= page.CLIPS_SHOWN
     assert html.count('<th scope="row">p') == 500
@@ -161,4 +191,8 @@ def test_the_clips_play_and_fit_a_phone(run, browser):
     tab.locator("video").first.scroll_into_view_if_needed()
     tab.wait_for_function("[...document.querySelectorAll('video')].slice(0, 5).every(video => video.played.length)")
     assert tab.evaluate("document.documentElement.scrollWidth") == 390
+    for offset in (-700, -300, 0):  # The player must never cover a name, a photo or a clip.
+        tab.evaluate(f"scrollTo({{top: document.querySelector('.group').offsetTop + {offset}, behavior: 'instant'}})")
+        photos, player, clips = (tab.locator(name).first.bounding_box() for name in (".photos", ".controls", ".takes"))
+        assert photos["y"] + photos["height"] <= player["y"] <= clips["y"] - player["height"]
     assert errors == []

@@ -28,4 +28,5 @@ def test_at_most_one_comparison_in_ten_has_a_false_winner():
 def test_four_people_reveal_the_missing_face_loss_among_four_variants():
     comparison = compared.compare(sides.read([f"{ABLATIONS}@{method}={method}" for method in METHODS]))
     assert comparison.outcome("no_face_loss", "likeness") == "worse"
-    assert {found.outcome for found in comparison.differences["no_pairs"].values()} == {"cannot tell"}
+    assert {found.outcome for found in comparison.differences["no_pairs"].values()} == {"no worse", "not measured"}
+    assert comparison.outcome("no_motion_guidance", "motion") == "worse"

@@ -5,26 +5,35 @@ import shutil
 
 import pytest
 
-from magicid import adapters, storage
+from magicid import adapters, recipe, storage
 from magicid.runs import layout, ledger
 from magicid.runs.directory import Run
+from tests.distillation import write_stand_in
 from tests.head.conftest import RUN, SMALL
 from tests.head.shell import sh
 
 pytestmark = [pytest.mark.process_timing, pytest.mark.slow, pytest.mark.xdist_group("ray")]
 
 
-def test_a_pilot_reuses_the_served_version_and_compares_another_seed_with_it(head, home, finished, tmp_path):
+def test_a_pilot_reuses_the_served_version_and_compares_another_seed_and_fast_mode(head, home, finished, tmp_path):
     out = shutil.copytree(finished, tmp_path / "run")
     run, people = Run(str(out)), home / "people" / "pilot.jsonl"
     people.write_text((home / "people" / "demo.jsonl").read_text().splitlines()[0])
     served, records = adapters.served(run.location, "ada"), ledger.read(run)
+    write_stand_in(recipe.load("demo"), tmp_path / "lora")
 
     command = f"python -m ray_jobs.pilot --recipe demo --identities {people} --out {out} {SMALL}"
+    command += f" --fast-mode --fast.lora={tmp_path}/lora"
     output = sh(f"ray job submit -- {command} --variant seed:hpo.seed=1,hpo.validation_clips=0", home, head)
 
     assert output.index("Estimated cost") < output.index(f"reused ada: {served.version}") < output.index("cannot tell")
-    default, seed = json.loads((out / "comparison.json").read_text())["sides"]
+    assert output.index("One person gives no interval") < output.index("Recommendation: keep default")
+    assert "magicid submit --recipe" in output
+    result = json.loads((out / "comparison.json").read_text())
+    fast_motion = result["fast_mode"]["sides"][1]["measures"]["motion"]
+    assert fast_motion["clips"] == RUN["evaluation.clips"]
+    assert fast_motion["difference"] != 0
+    default, seed = result["sides"]
     assert default["versions"]["ada"] == served.version != seed["versions"]["ada"]
     assert seed["measures"]["motion"]["clips"] == RUN["evaluation.clips"]
     assert "<video" in (out / "comparison.html").read_text()

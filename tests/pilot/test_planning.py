@@ -12,6 +12,7 @@ from magicid.people.manifests import read_manifest
 from magicid.planning import plan
 from magicid.runs.directory import Run
 from ray_jobs import customize, pilot
+from tests.distillation import with_fast
 from tests.ray_jobs.instant import manifest, person
 
 
@@ -33,11 +34,12 @@ def test_a_value_may_contain_commas():
 def test_the_standard_variants():
     assert {variant.name: variant.changes for variant in variants.standard(recipe.load("demo"))} == {
         "half-sft": ["sft.steps=25"],
+        "half-hpo": ["hpo.steps=75"],
         "half-guidance": ["hpo.motion_guidance=1.5"],
         "no-colour-loss": ["hpo.head_colour=0"],
         "no-preference": ["hpo.beta=0.001", "hpo.pair_every=150"],
     }
-    assert variants.standard(recipe.load("wan-480p"))[2].changes == ["hpo.head_colour=80"]
+    assert variants.standard(recipe.load("wan-480p"))[3].changes == ["hpo.head_colour=80"]
 
 
 @pytest.mark.parametrize("name", recipe.shipped())
@@ -99,6 +101,8 @@ def test_a_dry_run_prints_the_cost_and_writes_nothing(run, people, tmp_path, mon
     assert result.exit_code == 0, result.output
     assert "half-sft: sft.steps=50" in result.output
     assert "H100-hours" in result.output
+    assert "Use at least 5 people" in " ".join(result.output.split())
+    assert "will not compare the two modes" in result.output
     assert not (tmp_path / "run").exists()
     assert CliRunner().invoke(pilot.app, [*arguments, "--variant", "a"]).exit_code == 2
 
@@ -112,3 +116,29 @@ def test_a_recipe_file_has_the_variants_settings_and_leaves_the_memory_settings_
     file = recipe_files.write(run, name, settings, explicit, variants.parse("a:hpo.seed=1,selection.reward_pairs=0"))
     assert recipe.load(file).sha256 == settings.with_overrides(changes).sha256
     assert recipe.explicit_keys(file) == {"extends", "name", *explicit, *changes}
+
+
+@pytest.mark.parametrize(("shipped", "name"), [("demo", "demo"), ("wan22-5b", "mine")])
+def test_without_a_recipe_an_existing_run_uses_its_own(run, people, capsys, shipped, name):
+    settings = recipe.load(shipped, {"name": name, "sft.steps": 14})
+    run.open(settings, "base")
+    pilot.pilot(people, run.location, None, {}, [], dry_run=True)
+    assert "half-sft: sft.steps=7" in capsys.readouterr().out
+    file = recipe_files.write(run, None, run.recipe(), (), variants.DEFAULT)
+    assert recipe.load(file).sha256 == settings.sha256
+    assert recipe.explicit_keys(file) == {"extends", "name", "sft.steps"}
+
+
+def test_only_the_standard_pilot_adds_fast_mode(run, people, tmp_path, capsys):
+    overrides = {"fast.lora": with_fast(recipe.load("demo"), tmp_path / "lora").fast.lora}
+    for named in ([], [variants.parse("a:hpo.seed=1")]):
+        pilot.pilot(people, run.location, "demo", overrides, named, dry_run=True)
+        assert ("fast mode" in capsys.readouterr().out) == (not named)
+    with pytest.raises(RecipeError, match="has no fast mode"):
+        pilot.pilot(people, run.location, "demo", {}, [], dry_run=True, fast_mode=True)
+
+
+def test_the_second_mode_costs_the_clips_of_each_person_and_the_base_model(run, people):
+    planned = plan.of_run(recipe.load("wan-480p", {"evaluation.quality": "fast"}))
+    estimate = cost.of_missing_mode(run, recipe.load("wan-480p"), read_manifest(people)[0])
+    assert estimate.hours == pytest.approx(3 * planned.stages[-1].hours(planned.speed))

@@ -16,11 +16,12 @@ from magicid.operations.verdict import Assessor
 from magicid.runs import commands, deletions, ledger
 from magicid.runs.directory import Run
 from magicid.schema import CANDIDATE_CLIP, EVALUATION_CLIP, MetricRow
-from ray_jobs import pilot
 from ray_jobs.monitoring.accounts import Accounts
 from ray_jobs.steps import short_tasks
-from ray_jobs.variants import training
+from ray_jobs.variants import comparing, training
+from serve.catalog.models import Catalog
 from tests.ray_jobs.instant import manifest, person, settings, start, stop
+from tests.serve.test_catalog import ADMIN
 
 pytestmark = pytest.mark.slow
 
@@ -54,7 +55,12 @@ def train(out, *rows, **options):
 def try_variants(out, *texts, rows=(), **options):
     """Run a pilot, and return its work and the sides of its comparison by name."""
     tried = [variants.DEFAULT, *map(variants.parse, texts)]
-    work = train(out, *rows, drive=lambda driver: pilot.train_and_compare(driver, tried), **options)
+    work = train(
+        out,
+        *rows,
+        drive=lambda driver: comparing.train_and_compare(driver, comparing.Design(SETTINGS, tried)),
+        **options,
+    )
     return work, {side["name"]: side for side in json.loads((out / "comparison.json").read_text())["sides"]}
 
 
@@ -133,9 +139,11 @@ def test_earlier_versions_with_the_same_photos_and_settings_are_reused(out):
     assert [side["cpu_worker_hours"] for side in sides.values()] == [None, None]
 
 
-def test_only_its_version_names_a_variant(out):
+def test_only_its_version_and_its_name_select_a_variant(out):
     first, variant = (side["versions"]["ada"] for side in try_variants(out, SEED)[1].values())
     assert adapters.resolve(str(out), "ada@latest").version == first
+    assert adapters.resolve(str(out), "ada@seed").version == variant
+    assert Catalog(str(out), "demo", "base").resolve("demo:ada@seed", ADMIN, draw=0.5).version == variant
     adapters.delete(str(out), "ada", first)
     assert adapters.resolve(str(out), f"ada@{variant}").version == variant
     for name in ("ada", "ada@latest"):
@@ -212,3 +220,14 @@ def test_a_retraining_that_repeats_a_variant_makes_it_final(out):
     final = adapters.AdapterManifest("base", "recipe", 1, 1)
     short_tasks.publish(run, "ada", revisions.published_file("ada", variant.sha256), final, range(0))
     assert (served(out), adapters.read_manifest(variant.location)["release"]) == (variant.version, "final")
+
+
+def test_a_variant_that_needs_another_round_is_not_cheaper(out):
+    def likeness(clip):
+        return 0.5 + clip.step / 10_000 if clip.kind != EVALUATION_CLIP else 0.9
+
+    texts = ("once:sft.seed=1,hpo.steps=80", "twice:sft.seed=1,hpo.steps=80,hpo.rounds=2")
+    work, sides = try_variants(out, *texts, likeness=likeness)
+    assert "ada/hpo-2" in work.trained
+    default, once, twice = (side["cost_per_person"]["amount"] for side in sides.values())
+    assert once < default < twice
