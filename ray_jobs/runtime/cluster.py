@@ -68,6 +68,7 @@ def set_environment(recipe: Recipe) -> None:
     os.environ.setdefault("MALLOC_MMAP_THRESHOLD_", str(MAPPED_BYTES))
     os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")
     os.environ.setdefault("RAY_CHDIR_TO_TRIAL_DIR", "0")  # recipes name models relative to where Ray was started
+    os.environ.setdefault("RAY_BACKEND_LOG_LEVEL", "fatal")  # Ray's logs would break up the progress bars
     os.environ.setdefault("LOG_NAME_UPDATE_INTERVAL_S", "10")  # worker logs are not streamed to the driver
     os.environ.setdefault("RAY_LOG_MONITOR_MANY_FILES_THRESHOLD", "0")  # below it, Ray ignores that interval
     os.environ.setdefault("REPORTER_UPDATE_INTERVAL_MS", "30000")  # collecting process statistics is costly

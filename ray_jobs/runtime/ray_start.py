@@ -22,11 +22,13 @@ import ray
 
 from magicid import machine
 from magicid.errors import MagicIDError
+from ray_jobs.runtime.native_output import without_lines
 
 TRIES = 4
 _STARTED_BY = "magicid-started-by"  # a node label that holds a process id
 _OBJECT_STORE_SHARE, _OBJECT_STORE_BYTES = 0.3, 4 << 30  # Ray's default share, and a cap: rows hold no pixels
 _WARM_UP_TIMEOUT_S = 300
+_LOG_LEVEL_NOTICE = b"Set ray log level from environment variable"  # Ray prints it before it applies that level
 _TOKEN_ERROR = re.compile(r"Failed to create /|authentication token|home directory")  # they have no own type
 _DEFAULT_PORT_WARNING = (
     "Ray {version} does not let magicid choose a port for its job agent; if trainings do not start, stop the other Ray "
@@ -85,7 +87,7 @@ def _start_local_instance(jobs_api: bool) -> None:
     for number in range(1, TRIES + 1):
         others = psutil.Process().children()
         try:
-            with _any_agent_port() if jobs_api else nullcontext():
+            with _any_agent_port() if jobs_api else nullcontext(), without_lines(_LOG_LEVEL_NOTICE):
                 ray.init(
                     address="local",
                     log_to_driver=False,
@@ -177,7 +179,8 @@ def _temp_folder() -> str:
 
 def _join(address: str) -> None:
     try:
-        ray.init(address=address, log_to_driver=False, logging_level=logging.ERROR)
+        with without_lines(_LOG_LEVEL_NOTICE):
+            ray.init(address=address, log_to_driver=False, logging_level=logging.ERROR)
     except (ConnectionError, RuntimeError) as error:
         raise RayStartError(
             f"cannot join the Ray that RAY_ADDRESS={address} names: {_first_sentence(error)}",

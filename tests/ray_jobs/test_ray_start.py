@@ -62,6 +62,18 @@ def test_a_slow_start_is_cleaned_up_and_retried(fake: Any, capfd: pytest.Capture
     assert lines == ["starting Ray ...", f"Ray was not up in time, trying again (2 of {TRIES}) ..."]
 
 
+@pytest.mark.parametrize("address", ["", "127.0.0.1:6379"])
+def test_only_rays_notice_about_its_log_level_is_hidden(address, fake, monkeypatch, capfd):
+    fake(0, Exception())
+    monkeypatch.setenv("RAY_ADDRESS", address)
+    monkeypatch.setattr("ray_jobs.runtime.native_output._DRAIN_S", 60)
+    output = b"logging.cc:305: Set ray log level from environment variable RAY_BACKEND_LOG_LEVEL to 3\na warning\n"
+    monkeypatch.setattr(ray_start.ray, "init", lambda **_: os.write(2, output))
+    start_ray()
+    os.write(2, b"a later line\n")
+    assert capfd.readouterr().err.removeprefix("starting Ray ...\n") == "a warning\na later line\n"
+
+
 @pytest.mark.parametrize(("chosen", "expected"), [({}, "0"), ({"RAY_worker_niceness": "7"}, "7")])
 def test_workers_get_normal_priority_unless_the_user_chose_another(chosen, expected, fake, monkeypatch):
     fake(0, Exception())
