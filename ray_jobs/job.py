@@ -34,7 +34,7 @@ from ray_jobs.scheduling.idle_gpus import IdleGpus
 from ray_jobs.scheduling.wave_member import WaveMember
 from ray_jobs.steps import short_tasks
 from ray_jobs.training.trainers import JobTrainers
-from ray_jobs.training.turns import Ended, Training, Turn
+from ray_jobs.training.turns import STOPPED, Ended, Training, Turn
 from ray_jobs.training.worker_loop import PROGRESS_INTERVAL_S
 
 T = TypeVar("T")
@@ -227,14 +227,14 @@ class Job:
             if reported_steps.get(name) != turn.step:  # this is called every second, and a step may take minutes
                 reported_steps[name] = turn.step
                 self.accounts.progress(name, stage, turn.step, turn.training.steps)
-            shown.advance(turn)
+            shown.advance(name, turn.step, turn.metrics)
             self.accounts.add_training_time(name, stage, turn.slots * PROGRESS_INTERVAL_S)
 
         ended: dict[str, Ended] = {}
 
         def on_end(name: str, outcome: Ended) -> None:
             ended[name] = outcome
-            shown.end(name, outcome)
+            shown.end(name, outcome.error, was_cancelled=outcome.error == STOPPED)
             self.accounts.add_training(name, stage, outcome.tries, outcome.seconds)
             if not outcome.error:  # show completion now, because the rest of the wave may take long
                 self.accounts.progress(name, stage, tasks[name].steps, tasks[name].steps)
@@ -258,7 +258,8 @@ class Job:
             self.accounts.progress(training.identity_id, stage, 0, training.steps)
         use_spare_gpus = partial(self._make_ahead, people, clips_ahead) if clips_ahead else None
         slot_gpus = self.recipe.resources.worker_gpus * self.recipe.resources.workers_per_slot
-        with self.accounts.rows.trainings(trainings, slot_gpus) as shown:
+        counts = [(training.identity_id, training.hpo_round, training.steps) for training in trainings]
+        with self.accounts.rows.trainings(stage, counts, slot_gpus) as shown:
             self.idle_gpus.train(stage, trainings, on_progress, on_end, use_spare_gpus)
             with self.idle_gpus.beside(stage, len(trainings) - len(ended), slot_gpus, use_spare_gpus, are_placed=False):
                 until_done(

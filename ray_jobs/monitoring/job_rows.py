@@ -14,7 +14,6 @@ from magicid.operations.status import _remaining_seconds
 from magicid.runs import ledger
 from ray_jobs.monitoring.progress import Display, Row, describe_metrics
 from ray_jobs.runtime.worker_activity import Activity
-from ray_jobs.training.turns import STOPPED, Ended, Training, Turn
 
 MAX_DETAILED_PEOPLE = 8  # runs with at most this many identities show their stages
 
@@ -32,25 +31,25 @@ class TrainingRows:
         for name, row in self._rows.items():
             row.wait("" if name in self._started else reason)
 
-    def advance(self, turn: Turn) -> None:
+    def advance(self, identity_id: str, step: int, metrics: Mapping[str, float]) -> None:
         """Show a running training's step and metrics."""
-        self._started.add(turn.training.identity_id)
-        row = self._rows[turn.training.identity_id]
+        self._started.add(identity_id)
+        row = self._rows[identity_id]
         row.waiting = ""
-        row.update(turn.step, describe_metrics(turn.metrics))
+        row.update(step, describe_metrics(metrics))
 
     def requeue(self, identity_id: str) -> None:
         """Show that a training waits for a new worker."""
         self._started.discard(identity_id)
 
-    def end(self, identity_id: str, outcome: Ended) -> None:
+    def end(self, identity_id: str, error: str, *, was_cancelled: bool = False) -> None:
         """End a training's row. The first failure is printed now, because the rest of the wave may take hours."""
         row = self._rows[identity_id]
-        if not outcome.error:
+        if not error:
             row.done = row.total
-        elif outcome.error != STOPPED and not self._has_failure:
+        elif not (was_cancelled or self._has_failure):
             self._has_failure = True
-            row.print_first_failure(outcome.error)
+            row.print_first_failure(error)
         row.end()
 
 
@@ -72,12 +71,17 @@ class JobRows:
         return self._display.stage(name, total, gpus=gpus, done=done, is_visible=self._is_detailed())
 
     @contextmanager
-    def trainings(self, trainings: Sequence[Training], gpus: float) -> Iterator[TrainingRows]:
-        """Yield the rows of the trainings that this thread runs within the block. Each needs `gpus` GPUs."""
-        rows = {}
-        for training in trainings:
-            name = _name(training.stage, [training.identity_id], training.hpo_round)
-            rows[training.identity_id] = self._display.begin(name, training.steps, is_visible=self._is_detailed())
+    def trainings(self, stage: str, trainings: Sequence[tuple[str, int, int]], gpus: float) -> Iterator[TrainingRows]:
+        """Yield the rows of the trainings that this thread runs within the block.
+
+        Args:
+            trainings: the identity id, the HPO round and the number of steps of each.
+            gpus: the GPUs that each training needs.
+        """
+        rows = {
+            name: self._display.begin(_name(stage, [name], hpo_round), steps, is_visible=self._is_detailed())
+            for name, hpo_round, steps in trainings
+        }
         shown = TrainingRows(rows)
         try:
             with Activity(self._display.channel, gpus, shown.wait).watching():

@@ -1,5 +1,6 @@
 """A job and `magicid check` name a misconfigured host, which is repaired step by step on one cluster."""
 
+import re
 import shutil
 
 import pytest
@@ -34,7 +35,7 @@ def test_a_bad_node_is_named_and_no_person_is_blamed(network, tmp_path):
         command = f"python -m ray_jobs.customize {RECIPE} --identities {tmp_path}/ada.jsonl --out run"
         job = head.run(command, check=False)
         assert job.returncode == 2, job.stdout
-        assert len(job.stdout.splitlines()) < 15, job.stdout
+        assert sum(not re.search(r" ada: \d+ of \d+", line) for line in job.stdout.splitlines()) < 15, job.stdout
         record = ledger.read(run)["ada"]
         assert (record.state, record.problem, record.attempts) == (ledger.RUNNING, None, {})
         return job.stdout

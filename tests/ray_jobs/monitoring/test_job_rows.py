@@ -8,7 +8,6 @@ from magicid.errors import MagicIDError
 from magicid.runs import ledger
 from ray_jobs import customize
 from ray_jobs.monitoring.job_rows import JobRows
-from ray_jobs.training.turns import Ended, Training, Turn
 from tests.ray_jobs import instant
 from tests.ray_jobs.monitoring.screen import Screen
 
@@ -43,11 +42,10 @@ def test_rejected_people_are_counted_apart(tmp_path):
 def test_a_trainings_row_names_its_round_its_wait_and_its_failure():
     screen = Screen()
     rows = JobRows(screen.display, SimpleNamespace(records={}), lambda: screen.now)
-    trainings = [Training(name, "hpo", 10, hpo_round=2) for name in ("ada", "bo")]
-    with rows.trainings(trainings, gpus=1) as shown:
-        shown.advance(Turn(trainings[0], 0, step=1, metrics={"loss": 0.5}))
+    with rows.trainings("hpo", [("ada", 2, 10), ("bo", 2, 10)], gpus=1) as shown:
+        shown.advance("ada", 1, {"loss": 0.5})
         shown.wait("waiting for a GPU")
-        shown.end("ada", Ended("the loss is not finite", 1, 1.0))
+        shown.end("ada", "the loss is not finite")
         assert screen.lines() == [
             "hpo ada, round 2: 1 of 10, running  loss 0.5",
             "hpo bo, round 2: 0 of 10, waiting for a GPU",
