@@ -88,7 +88,7 @@ class Display:
         """
         row = self.begin(name, total, done, is_visible=is_visible and done < total)
         try:
-            with Activity(self.channel, gpus, row.wait, row.time_item).watching():
+            with Activity(self.channel, gpus, row.wait, row.time_item, row.forget_workers).watching():
                 row.log()
                 yield row
         finally:
@@ -165,6 +165,7 @@ class Row:
         self._succeeded: set[Hashable] = set()
         self._failures: set[Hashable] = set()
         self._by_worker = TimeLeft()
+        self._finished_before_pool = done
         self._by_count = TimeLeft()  # for stages whose workers do not report single items
         self._logged: tuple[object, ...] = ()
         self._logged_at = -math.inf
@@ -208,6 +209,13 @@ class Row:
         with self._lock:
             self._by_worker.add(self._clock() - age_s, worker=worker)
 
+    def forget_workers(self) -> None:
+        """Start a new estimate for a new pool, which repeats the items that the previous one did not return."""
+        with self._lock:
+            self._by_worker = TimeLeft()
+            self._by_count = TimeLeft()
+            self._finished_before_pool = self.done + self.failed
+
     def end(self) -> None:
         """Print the row for the last time. Further calls do nothing."""
         with self._lock:
@@ -223,7 +231,7 @@ class Row:
             return self.estimate()
         with self._lock:
             # Workers are ahead of the count, which includes only whole blocks.
-            finished = max(self.done + self.failed, self._done_earlier + self._by_worker.items)
+            finished = max(self.done + self.failed, self._finished_before_pool + self._by_worker.items)
             return self._time_left().seconds(self.total - finished, self._clock())
 
     def bar(self) -> bars.Bar:

@@ -10,6 +10,7 @@ from itertools import pairwise
 _KEPT_REPORTS = 200  # per worker; a window of time would be empty for slow items
 _SILENT_GAPS = 3  # a worker counts as lost when it has been silent for this many times its longest pause
 _MIN_SILENCE_S = 30.0  # but never sooner, because saving a checkpoint takes longer than many fast steps
+_REUSE_FACTOR = 30  # items that were this many times faster than the next one came from storage
 
 
 class _Pace:
@@ -30,6 +31,13 @@ class _Pace:
             longest_gap = max(later - earlier for earlier, later in pairwise(self.times))
             self.lost_at = at + max(_MIN_SILENCE_S, _SILENT_GAPS * longest_gap)
 
+    def forget_reused_items(self, next_at: float) -> None:
+        """Keep only the last report if the earlier items needed no work, as the stored clips of a resumed stage."""
+        if self.seconds_per_item and next_at - self.times[-1] > _REUSE_FACTOR * self.seconds_per_item:
+            while len(self.times) > 1:
+                self.times.popleft()
+                self.counts.popleft()
+
 
 class TimeLeft:
     """Predicts when a stage ends if each worker takes the next item as soon as it is free. Times are in seconds.
@@ -43,8 +51,10 @@ class TimeLeft:
         self._paces: defaultdict[str, _Pace] = defaultdict(_Pace)
 
     def add(self, at: float, items: int = 1, worker: str = "") -> None:
-        """Record that a worker has finished one or more further items."""
+        """Record that a worker has finished one or more further items. Without `worker`, all workers count as one."""
         self.items += items
+        if worker:  # Otherwise, fast items may be the simultaneous ones of several workers.
+            self._paces[worker].forget_reused_items(at)
         self._paces[worker].add(at, items)
 
     def seconds(self, remaining: int, now: float) -> float | None:

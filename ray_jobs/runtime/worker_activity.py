@@ -91,6 +91,7 @@ class Activity:
         gpus: the GPUs that the stage needs before it can start.
         on_wait: receives what the stage is waiting for, or "" if it is working.
         on_item: receives a worker's id, and how many seconds ago that worker finished an item.
+        on_pool: called before a new pool starts.
     """
 
     def __init__(
@@ -99,6 +100,7 @@ class Activity:
         gpus: float,
         on_wait: Callable[[str], None],
         on_item: Callable[[str, float], None] = lambda worker, age_s: None,
+        on_pool: Callable[[], None] = lambda: None,
     ) -> None:
         self.gpus = gpus
         self.started_trainers = 0
@@ -106,11 +108,13 @@ class Activity:
         self._channel = channel
         self._on_wait = on_wait
         self._on_item = on_item
+        self._on_pool = on_pool
         self._stage_id = uuid.uuid4().hex
         self._events: WorkerEvents | None = None
         self._request: Any = None  # the unanswered call of `take`
         self._latest: dict[str, Event] = {}  # by worker
         self._gpu_free_at = -math.inf
+        self._polling = threading.Lock()
 
     @contextmanager
     def watching(self) -> Iterator[None]:
@@ -134,8 +138,10 @@ class Activity:
 
     def begin_pool(self) -> tuple[WorkerEvents, str]:
         """Forget the previous pool's workers, and return the actor and the id under which the next ones report."""
+        self.poll()  # The previous pool's last events must not count for the next.
         self._events = self._channel.actor()
         self._latest = {}
+        self._on_pool()
         self._gpu_free_at = time.monotonic() if self._is_gpu_free() else -math.inf
         return self._events, self._stage_id
 
@@ -143,7 +149,7 @@ class Activity:
         """Pass the workers' news to the callbacks."""
         if not ray.is_initialized():  # Any call of Ray would start it.
             return
-        with suppress(ray.exceptions.RayError):
+        with self._polling, suppress(ray.exceptions.RayError):
             for event, age_s in self._take_events():
                 if event.kind == "item":
                     self._on_item(event.worker, age_s)

@@ -83,3 +83,14 @@ def test_a_lost_worker_stops_counting_and_a_stall_is_reported():
     assert row.seconds_left() == pytest.approx(90 * 60)
     screen.now += 600
     assert row.bar().status == "no progress for 10 min"
+
+
+def test_a_new_pool_counts_stored_clips_once_and_does_not_take_their_pace():
+    screen = Screen()
+    row = screen.display.begin("clips", 20)
+    for screen.now in (300, 600, 900):
+        row.time_item("lost", 0)
+    row.forget_workers()
+    for screen.now in (1000, 1001, 1002, 1302):
+        row.time_item("new", 0)
+    assert row.seconds_left() == pytest.approx(16 * 300)
