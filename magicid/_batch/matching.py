@@ -29,6 +29,7 @@ def pair(rows: Sequence[Cells], earlier: Sequence[Cells]) -> dict[int, int]:
     A column identifies rows the better, the more distinct values it has kept. Rows are compared by all columns, then
     by fewer and fewer of the best ones, and then by each single column. The rest are paired in their order.
     """
+    earlier = _with_current_headers(earlier, rows)
     values, earlier_values = _values_by_column(rows), _values_by_column(earlier)
     kept = {name: len(values[name] & earlier_values[name]) for name in [*earlier_values, *values]}
     ranked = sorted(kept, key=lambda name: -kept[name])
@@ -46,6 +47,21 @@ def pair(rows: Sequence[Cells], earlier: Sequence[Cells]) -> dict[int, int]:
                 pairs[index] = equal.popleft()
                 del free[pairs[index]]
     return pairs
+
+
+def _with_current_headers(earlier: Sequence[Cells], rows: Sequence[Cells]) -> Sequence[Cells]:
+    """Follow renamed columns: a column that has vanished becomes the new one with most of its values."""
+    earlier_values = _values_by_column(earlier)
+    current = _values_by_column(rows)
+    vanished = [name for name in earlier_values if name not in current]
+    added = {name: values for name, values in current.items() if name not in earlier_values}
+    renamed = {}
+    for name in vanished:
+        shared = {header: len(values & earlier_values[name]) for header, values in added.items()}
+        if any(shared.values()):
+            renamed[name] = max(shared, key=shared.__getitem__)
+            del added[renamed[name]]
+    return [{renamed.get(name, name): value for name, value in cells.items()} for cells in earlier]
 
 
 def _values_by_column(rows: Sequence[Cells]) -> dict[str, set[str]]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import os
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -22,6 +22,11 @@ _REMARKS = 20  # the most warnings about shared photos that are printed
 _PEOPLE = typer.Argument(..., help="A manifest or a folder of people, as a path or an fsspec URL.")
 _PEOPLE_OR_RUN = typer.Argument(..., help="A manifest, folder of people or run, as a path or an fsspec URL.")
 _RUNS = typer.Option(..., "--run", help="A run directory, or a folder of runs. May be repeated.")
+_CONFIRM_GONE = typer.Option(
+    help="A batch's video or destination that was not found, and that you know to be deleted. A destination also "
+    "stands for its missing videos. The proof records your statement. May be repeated."
+)
+_MOVED_TO = typer.Option(help="The new location of a batch's destination that was moved. May be repeated.")
 
 
 def register(app: typer.Typer) -> None:
@@ -190,18 +195,22 @@ def delete_identity(
     runs: list[str] = _RUNS,
     yes: bool = typer.Option(False, "--yes", help="Do not ask for confirmation."),
     proof: str = typer.Option("", help="A JSON file to write, which lists the removed files and the scan's result."),
+    confirm_gone: Annotated[list[str] | None, _CONFIRM_GONE] = None,
+    moved_to: Annotated[list[str] | None, _MOVED_TO] = None,
 ) -> None:
     """Permanently delete a person's data from runs, then scan the remaining files for traces.
 
     While a job is running, the deletion stays pending until that job has completed it. Repeat the command to see its
     status. The exit code is 1 if a file still names the person, if another identity was trained on the same photos, or
-    if the destination of a batch could not be cleared.
+    if a batch or one of its videos could not be found or cleared.
 
     An endpoint stores its generated videos separately. To delete those too, call the endpoint's DELETE
     /v1/identities/ID before running this command.
     """
     from magicid import storage
-    from magicid._delivery.records import destinations_of, file_of
+    from magicid._delivery.records import destinations_of
+    from magicid._delivery.removal import remove_person
+    from magicid.cli import _batch_deletion
     from magicid.deletion import sweep
     from magicid.deletion.proof import scan
     from magicid.people import same_photos
@@ -214,16 +223,22 @@ def delete_identity(
         sweep.check_spelling(location, identity)
     if not yes:
         typer.confirm(f"Permanently delete all data of {identity} from {', '.join(locations)}?", abort=True)
+    for warning in _batch_deletion.follow_moves(locations, identity, moved_to or ()):
+        typer.echo(warning, err=True)
     reports: list[dict[str, Any]] = []
     for location in locations:
         traces = sweep.traces_of(Run(location), identity)
         shared_photos = same_photos.kept_with(Run(location), identity)
         copies = sweep.pushed_to(location, identity)
         removed = sweep.delete(location, identity)
+        in_batches = remove_person(location, identity, confirm_gone or ())  # It visits only the uncleared ones.
+        removed += in_batches.removed
         remaining = scan(location, identity, traces)
         mentions = [(name, _reason_for_keeping(name, shared_photos) or reason) for name, reason in remaining.found]
         for name in removed:
-            typer.echo(f"removed {name}")
+            typer.echo(escape_controls(f"removed {name}"))
+        for name in in_batches.confirmed_gone:
+            typer.echo(f"you have confirmed that {name} is gone")
         for name, reason in mentions:
             typer.echo(f"{name} still names {identity}: {reason}", err=True)
         for other, count in shared_photos.items():
@@ -232,14 +247,8 @@ def delete_identity(
         for copy in copies:
             typer.echo(f"an adapter of {identity} was pushed to {copy}: delete it there", err=True)
         destinations = destinations_of(location, identity)
-        for destination in destinations:
-            problem = (
-                f"{destination} may still hold videos of {identity}, because it is unreachable or a job writes there"
-            )
-            record = storage.public_name(file_of(location, identity, destination))
-            # Deleting only the videos would leave the person in the batch's results, gallery and receipts.
-            by_hand = f"delete the whole batch yourself and remove {record}"
-            typer.echo(f"{problem}: repeat this command once it is reachable and idle, or {by_hand}", err=True)
+        for problem in _batch_deletion.problems(location, identity, in_batches):
+            typer.echo(problem, err=True)
         file_counts = ", ".join(f"{count} {method}" for method, count in sorted(remaining.scanned.items()))
         nothing = "" if removed else f"found no data of {identity} to delete; "
         verdict = f"{len(mentions)} still name {identity}" if mentions else f"none names {identity}"
@@ -247,6 +256,9 @@ def delete_identity(
         driver_running = lease.alive(lease.newest(Run(location)))
         status = "pending" if deletions.is_pending(Run(location), identity) else "complete"
         explanation = ", because a job may still write; that job, the next one or the endpoint completes it"
+        if destinations and status == "complete":
+            status = "pending"
+            explanation = ", because a batch may still hold videos"
         typer.echo(f"the deletion is {status}{explanation if status == 'pending' else ''}")
         details = {
             "status": status,
@@ -255,6 +267,7 @@ def delete_identity(
             "photos_kept_with": shared_photos,
             "pushed_to": copies,
             "destinations_not_cleared": destinations,
+            **_batch_deletion.proof_fields(in_batches),
             "driver_at_work": driver_running,
         }
         reports.append({"run": location, "removed": removed, **details})
