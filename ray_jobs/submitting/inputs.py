@@ -168,7 +168,7 @@ def upload_people(people: str, run: str, settings: Recipe, report: Report) -> st
     Raises:
         MagicIDError: the manifest cannot be read or uploaded.
     """
-    sent = sending.send(people, run, settings.identities)
+    sent = sending.send(people, run, settings.identities, recipe=settings)
     for row in sent.rejected[:_LISTED_ROWS]:
         report(f"skipped {row.kind} {row.name}: {MagicIDError(row.problem, row.action)}")
     if more := len(sent.rejected[_LISTED_ROWS:]):
