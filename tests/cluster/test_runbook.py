@@ -53,7 +53,14 @@ def test_resource_names_match_the_manifests() -> None:
 def test_the_cluster_files_name_the_recipe_that_the_runbook_fetches() -> None:
     (fetched,) = re.findall(r"models fetch --recipe (\S+)", RUNBOOK)
     text = RUNBOOK + "".join(file.read_text() for file in (ROOT / "cluster").rglob("*.yaml"))
-    assert set(re.findall(r"(?:--recipe |recipe=|  recipe: )([\w-]+)", text)) == {fetched}
+    assert set(re.findall(r"(?:--recipe |recipe=|  recipe: )(?!s3:)([\w-]+)", text)) == {fetched}
+
+
+def test_the_batch_example_leaves_some_of_the_clusters_gpus_free() -> None:
+    gpus = sum(group["maxReplicas"] for group in ray_clusters()["cluster"]["workerGroupSpecs"])
+    (limit,) = re.findall(r"--resources.generator.max_size=(\d+)", RUNBOOK)
+    assert int(limit) < gpus
+    assert f"limits it to {limit} of the {gpus}" in RUNBOOK
 
 
 def test_the_device_plugin_tolerates_every_taint_of_the_gpu_nodes() -> None:
