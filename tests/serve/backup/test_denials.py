@@ -60,7 +60,8 @@ def test_a_restored_run_knows_where_a_persons_videos_were_delivered(site: Site) 
     site.back_up()
     site.lose("run", "data")
     site.restore()
-    assert ok(site.a.delete("/v1/identities/ada"))["videos_elsewhere"] is True
+    for _ in range(2):  # A repeated request must not report that the videos are gone.
+        assert ok(site.a.delete("/v1/identities/ada", headers={"Idempotency-Key": "1"}))["videos_elsewhere"] is True
     assert ok(site.root.delete("/v1/identities/bruno"))["videos_elsewhere"] is False
 
 
