@@ -24,7 +24,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 OVERRIDES = {"allow_extra_args": True, "ignore_unknown_options": True}  # recipe keys may follow: --section.key=value
 _PHOTO_OR_ROW = re.compile(r"[^\s'\"]+/[^\s'\"]+\.\w+|(?<=\brow )\d+")  # a photo's path or a row number in a reason
-_NUMBERS = re.compile(r"[-+–\d.,%()\[\]/ ]*(?:of [\d,]+\)?)?")  # such as "0.5 [0.4, 0.6]" or "75% (9 of 12)"
+_NUMBERS = re.compile(r"(?:[-+–\d.,%()\[\]/ ]|of|clips?)*")  # such as "0.5 [0.4, 0.6]" or "75% (9 of 12 clips)"
 STATES = {"error": "red", "warning": "yellow", "ok": "dim"}  # the colour of a row that has such a cell
 # Unicode's categories of control characters, format characters such as direction overrides, and line separators.
 _CONTROLLING = ("Cc", "Cf", "Zl", "Zp")

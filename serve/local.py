@@ -50,7 +50,7 @@ def main(
     settings: Annotated[
         list[str] | None,
         typer.Argument(
-            metavar="[RUN] [key=value]...",
+            metavar="RUN|key=value",
             help="The run directory to serve (default: runs/demo), and server settings such as max_batch=2.",
         ),
     ] = None,
