@@ -21,6 +21,7 @@ from magicid.errors import (
     GenerationError,
     IdentityError,
     MagicIDError,
+    RewardError,
     StorageError,
     TrainingError,
     described,
@@ -178,6 +179,7 @@ class Failure:
         is_personal = (
             isinstance(error, AdapterError | GenerationError | TrainingError)
             or (isinstance(error, StorageError) and storage.is_missing(error))
+            or all(isinstance(cause, RewardError) for cause in _causes(error))  # A reward cannot rate these pixels.
             or _has_note(error, _INPUT_NOTE)
         )
         return cls(described(error), frozenset(filter(None, people) if is_personal else ()))

@@ -2,7 +2,7 @@
 
 Start with `method.py`, which lists the stages. It calls `Job` in `job.py`, which hands each stage to Ray:
 
-    Ray Data:   Job.generate_and_score -> clips/passes.py (Dataset.map_batches)
+    Ray Data:   Job.generate_and_score -> clips/passes.py -> runtime/ray_data.py (Dataset.map_batches)
     Ray Train:  Job.train              -> training/trainers.py (TorchTrainer.fit)
     Ray tasks:  Job.call               -> steps/short_tasks.py, for example to select the preference pairs
 

@@ -16,30 +16,36 @@ from magicid import storage
 from magicid._batch.checking import Batch
 from magicid._batch.worker import Outcome, Task, Worker
 from magicid._delivery.destination import Destination
+from magicid._faults import (
+    KnownFailures,
+)
 from magicid._node_check import Requirements, SharedFolder
 from magicid._videos.safeguards import Safeguards
+from magicid._videos.time_limit import ClipLimit
 from magicid.errors import StorageError
 from magicid.planning.memory import Replica
 from magicid.recipe import Pool, Recipe
 from magicid.runs.attempts import Attempts
 from magicid.runs.lease import Lease
+from ray_jobs.clips.overlap import CLIPS_AT_ONCE, Overlap, overlaps
 from ray_jobs.clips.passes import CLIPS_PER_CPU_PROCESS
-from ray_jobs.monitoring import worker_activity
+from ray_jobs.monitoring.metrics import BatchMetrics
 from ray_jobs.monitoring.progress import Display
-from ray_jobs.runtime import job_models, process_limits, ray_data
+from ray_jobs.runtime import job_models, process_limits, ray_data, worker_activity
 from ray_jobs.runtime.cluster import connect, own_device, with_shared_gpus
 from ray_jobs.runtime.gpus import fit_generator
 from ray_jobs.runtime.imports import preload
 from ray_jobs.runtime.memory_fallback import MemoryFallback
 from ray_jobs.runtime.node_check import NodeCheck, checking_nodes
-from ray_jobs.runtime.ray_start import is_own_instance
 
 if TYPE_CHECKING:
     from magicid._videos.maker import VideoMaker
 
 MakerFactory = Callable[[str, Recipe, str, Safeguards], "VideoMaker"]
 # Small blocks keep all actors busy until the end, but each block costs the driver some milliseconds.
-_WANTED_BLOCKS, _MAX_BLOCK_SIZE = 500, 16
+_WANTED_BLOCKS, _MAX_BLOCK_SIZE = 1000, 8
+# With fewer blocks per actor, a second block at one actor would delay the end by more than the overlap saves.
+_MIN_BLOCKS_TO_OVERLAP = 4
 
 
 def load_maker(run: str, recipe: Recipe, device: str, safeguards: Safeguards) -> VideoMaker:
@@ -76,11 +82,12 @@ class VideoPool:
         recipe = recipe if is_fast else recipe.without_fast_mode()
         models = job_models.of_videos(recipe, steers=any(request.steering for request in requests))
         connect(recipe)
-        replica = Replica(cache_bytes=0, max_frames=max(request.frames for request in requests))
-        recipe = with_shared_gpus(fit_generator(recipe, replica, self.explicit, display.say))
-        folders = (SharedFolder.mark("--run", self.run), SharedFolder.mark("--out", state.location, role="driver"))
-        with checking_nodes(Requirements(recipe, models, folders)) as check:
-            self._until_done(batch, recipe, check, display, lease)
+        with BatchMetrics().exporting(batch, self.destination.location):
+            replica = Replica(cache_bytes=0, max_frames=max(request.frames for request in requests))
+            recipe = with_shared_gpus(fit_generator(recipe, replica, self.explicit, display.say))
+            folders = (SharedFolder.mark("--run", self.run), SharedFolder.mark("--out", state.location, role="driver"))
+            with checking_nodes(Requirements(recipe, models, folders)) as check:
+                self._until_done(batch, recipe, check, display, lease)
         with suppress(StorageError):
             storage.remove(state.path("attempts"))
 
@@ -93,6 +100,9 @@ class VideoPool:
             return batch.missing()
 
         def work(tasks: Sequence[Task]) -> None:
+            # Rows that failed before go last, so that they cannot keep the others from running.
+            failed = KnownFailures(self.destination.state.location).among(task.key for task in tasks)
+            tasks = sorted(tasks, key=lambda task: task.key in failed)
             current = fallback.apply(recipe)
             arguments = {"pool": self, "recipe": current, "attempts": attempts}
             for outcomes in _process(_blocks(tasks), arguments, current.resources.generator, check):
@@ -113,38 +123,49 @@ class GenerateVideos:
     """A Ray Data actor that turns a block of tasks into (index, outcome) pairs."""
 
     def __init__(self, pool: VideoPool, recipe: Recipe, attempts: Attempts) -> None:
-        maker = pool.maker(pool.run, recipe, own_device(), pool.safeguards)
-        self._worker = Worker(pool.run, pool.destination, attempts, maker.make)
-        self._clip_limit_s = recipe.fleet.clip_limit_s
+        device = own_device()
+        maker = pool.maker(pool.run, recipe, device, pool.safeguards)
+        limit = ClipLimit(recipe, device)
+        self._worker = Worker(
+            pool.run,
+            pool.destination,
+            attempts,
+            maker,
+            lambda request: process_limits.time_limit(limit.seconds(request) * request.candidates),
+        )
+        self._overlap: Overlap[Task, tuple[int, Outcome]] | None = None
+        if overlaps(recipe, recipe.resources.generator.gpus):
+            self._overlap = Overlap(self._deliver, lambda task: task.key, lambda task: attempts.count(task.key) > 0)
         process_limits.limit_memory(recipe.fleet.memory_limit_gib)
 
     def __call__(self, block: pa.Table) -> pa.Table:
-        outcomes = []
-        for task in ray_data.unpacked(block):
-            with process_limits.time_limit(self._clip_limit_s * task.video.request.candidates):
-                outcomes.append((task.index, self._worker.deliver(task)))
-            worker_activity.item_finished()
-        return ray_data.packed(outcomes)
+        tasks = ray_data.unpacked(block)
+        return ray_data.packed(self._overlap.map(tasks) if self._overlap else [self._deliver(task) for task in tasks])
+
+    def _deliver(self, task: Task, on_turn: Callable[[], None] = lambda: None) -> tuple[int, Outcome]:
+        outcome = self._worker.deliver(task, on_turn)
+        worker_activity.item_finished()
+        return task.index, outcome
 
 
 def _process(
     blocks: Sequence[Sequence[Task]], arguments: dict[str, Any], pool: Pool, check: NodeCheck
 ) -> Iterator[list[tuple[int, Outcome]]]:
-    actor = ray_data.checked_actor(GenerateVideos, arguments, check)
-    return ray_data.results(ray_data.dataset_of(blocks).map_batches(actor, **pool_options(pool, len(blocks))))
+    first, most = pool_sizes(pool, len(blocks))
+    is_long = len(blocks) >= _MIN_BLOCKS_TO_OVERLAP * first
+    calls = CLIPS_AT_ONCE if is_long and overlaps(arguments["recipe"], pool.gpus) else 1
+    actors = ray_data.ActorPool(GenerateVideos, arguments, check, first, most, pool.cpus, pool.gpus, calls)
+    return ray_data.process_blocks(blocks, [actors])
 
 
-def pool_options(pool: Pool, blocks: int) -> dict[str, Any]:
-    """Return the options of a pool that starts on all present GPUs or CPUs, and grows while blocks wait for a GPU."""
-    resources, most = ray.cluster_resources(), min(blocks, pool.max_size or blocks)
-    if not pool.gpus:
-        cpus = max(1, int(resources.get("CPU", 0) / max(1, pool.cpus)))
-        first = most = min(most, cpus, math.ceil(blocks / CLIPS_PER_CPU_PROCESS))
-    elif is_own_instance():
-        first = most = min(most, int(resources["GPU"]))
-    else:  # Ray Data adds one actor at a time, so an autoscaler sees a larger demand only through the first request.
-        first = min(most, max(int(resources.get("GPU", 0)), ray_data.DEFAULT_POOL_SIZE))
-    return ray_data.actor_pool(actors=first, max_actors=most, cpus=pool.cpus, gpus=pool.gpus)
+def pool_sizes(pool: Pool, blocks: int) -> tuple[int, int]:
+    """Return the first and the largest size of a pool that starts on all present GPUs or CPUs."""
+    wanted = min(blocks, pool.max_size or blocks)
+    if pool.gpus:
+        return ray_data.gpu_pool_sizes(wanted)
+    cpus = max(1, int(ray.cluster_resources().get("CPU", 0) / max(1, pool.cpus)))
+    size = min(wanted, cpus, math.ceil(blocks / CLIPS_PER_CPU_PROCESS))
+    return size, size
 
 
 def _blocks(tasks: Sequence[Task]) -> list[Sequence[Task]]:

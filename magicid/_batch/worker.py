@@ -1,22 +1,26 @@
-"""Generates a batch's videos one at a time, and writes each only while its people consent."""
+"""Generates a batch's videos, and writes each only while its people consent."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, NamedTuple
 
-from magicid import storage_errors
 from magicid._delivery.destination import Destination
 from magicid._delivery.results import Receipt, Status
-from magicid._videos.request import MODERATION_BLOCKED, NOT_VERIFIED, PinnedVideo, VideoRejected
-from magicid.errors import AdapterError, GpuMemoryError, IdentityError, MagicIDError, StorageError, described
-from magicid.moderation.interface import ModerationUnavailable
+from magicid._faults import (
+    FaultRule,
+    retry_outages,
+)
+from magicid._videos.request import MODERATION_BLOCKED, NOT_VERIFIED, PinnedVideo, VideoRejected, VideoRequest
+from magicid.clips.model_lock import ModelLock
+from magicid.errors import AdapterError, IdentityError, MagicIDError, described
 from magicid.runs.attempts import Attempts
 
 if TYPE_CHECKING:
-    from magicid._videos.maker import MadeVideo
+    from magicid._videos.maker import VideoMaker
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,47 +58,83 @@ class Outcome(NamedTuple):
         return cls("failed", receipt.rejection) if receipt.rejection else cls("completed", receipt=receipt)
 
 
-@dataclass(frozen=True)
 class Worker:
-    """Delivers the videos of `make`, which is `VideoMaker.make`. A task may be repeated after a worker's death."""
+    """Delivers a maker's videos. Two threads may call it, and a task may be repeated after a worker's death.
 
-    run: str
-    destination: Destination
-    attempts: Attempts
-    make: Callable[[PinnedVideo], MadeVideo]
+    Args:
+        time_limit: Returns the context in which a request's video is made.
+    """
 
-    def deliver(self, task: Task) -> Outcome:
+    def __init__(
+        self,
+        run: str,
+        destination: Destination,
+        attempts: Attempts,
+        maker: VideoMaker,
+        time_limit: Callable[[VideoRequest], AbstractContextManager[object]],
+    ) -> None:
+        self._run = run
+        self._destination = destination
+        self._attempts = attempts
+        self._maker = maker
+        self._time_limit = time_limit
+        self._model_lock = getattr(maker, "model_lock", ModelLock())  # Another maker needs only `make`.
+        self._rule = FaultRule(destination.state.location)
+
+    def deliver(self, task: Task, on_turn: Callable[[], None] = lambda: None) -> Outcome:
         """Generate and write a video unless it exists. A fault of the row becomes its outcome.
 
+        Args:
+            on_turn: Called once the video has the model to itself.
+
         Raises:
-            GpuMemoryError, ModerationUnavailable, StorageError: The next rows would fail too.
+            MagicIDError: The row is not at fault, and stays pending.
         """
         receipt = Receipt(task.key, task.file, task.people)
         try:
-            receipt = self.destination.delivered(receipt) or self._generate(task, receipt)
-            task.video.check_permission(self.run)  # A deletion during the write may have missed the file.
-        except (IdentityError, AdapterError) as error:
-            self.destination.discard(receipt)
-            return Outcome("denied" if isinstance(error, IdentityError) else "failed", str(error))
+            receipt = retry_outages(
+                lambda: self._destination.delivered(receipt) or self._generate(task, receipt, on_turn)
+            )
+            # A deletion during the write may have missed the file.
+            retry_outages(lambda: task.video.check_permission(self._run))
         except Exception as error:
-            is_outage = isinstance(error, StorageError) and storage_errors.outage(error)
-            if is_outage or isinstance(error, GpuMemoryError | ModerationUnavailable):
-                raise
+            if isinstance(error, IdentityError | AdapterError):
+                retry_outages(lambda: self._destination.discard(receipt))
+            self._rule.failed(error, task.key, task.people)
             advice = "" if isinstance(error, MagicIDError) else " — repeat the command to try again"
-            return Outcome("failed", described(error) + advice)
+            return Outcome("denied" if isinstance(error, IdentityError) else "failed", described(error) + advice)
+        finally:
+            self._model_lock.release()
         return Outcome.of(receipt)
 
-    def _generate(self, task: Task, receipt: Receipt) -> Receipt:
+    def _generate(self, task: Task, receipt: Receipt, on_turn: Callable[[], None]) -> Receipt:
+        self._model_lock.acquire()
+        self._rule.check()
+        on_turn()
+        with self._attempts.trying(task.key), self._time_limit(task.video.request):
+            receipt, mp4 = self._make(task, receipt)
+            self._model_lock.release()
+            receipt = self._store(task, receipt, mp4)
+        if not receipt.rejection:
+            self._rule.succeeded()
+        return receipt
+
+    def _make(self, task: Task, receipt: Receipt) -> tuple[Receipt, bytes]:
         began = time.perf_counter()
         try:
-            with self.attempts.trying(task.key):
-                made = self.make(task.video)
+            made = self._maker.make(task.video)
         except VideoRejected as error:
             if error.code not in (MODERATION_BLOCKED, NOT_VERIFIED):  # Only these would recur with the same seeds.
                 raise
-            return self.destination.deliver(replace(receipt, rejection=str(error)), b"")
-        result, seconds = made.result, round(time.perf_counter() - began, 2)
+            return replace(receipt, rejection=str(error)), b""
+        result = made.result
         receipt = replace(receipt, seed=result.seed, verified=result.verified, likeness=result.likeness)
-        receipt = replace(receipt, seconds=seconds, duplicate_face=result.duplicate_face)
-        task.video.check_permission(self.run)
-        return self.destination.deliver(receipt, made.mp4, task.replaces)
+        seconds = round(time.perf_counter() - began, 2)
+        return replace(receipt, seconds=seconds, duplicate_face=result.duplicate_face), made.mp4
+
+    def _store(self, task: Task, receipt: Receipt, mp4: bytes) -> Receipt:
+        def check_and_write() -> Receipt:
+            task.video.check_permission(self._run)
+            return self._destination.deliver(receipt, mp4, task.replaces)
+
+        return retry_outages(check_and_write)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import threading
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -10,26 +11,32 @@ from functools import cached_property
 import numpy as np
 import torch
 
+from magicid._faults import (
+    Fault,
+    fault_of,
+    reading_input,
+    retry_outages,
+)
 from magicid._videos.adapter_loading import load_adapter
 from magicid._videos.candidates import Candidates
 from magicid._videos.likeness import Judge, must_wait_for_rating
+from magicid._videos.moderating import require_allowed_clip, require_allowed_prompt
 from magicid._videos.policy_checks import PolicyChecks
 from magicid._videos.request import (
-    MODERATION_BLOCKED,
     GenerationResult,
     Likeness,
     PinnedAdapter,
     PinnedVideo,
-    VideoRejected,
 )
-from magicid._videos.safeguards import Safeguards, moderate_clip, new_claim, signed_mp4, with_earlier_parts
+from magicid._videos.safeguards import Safeguards, new_claim, signed_mp4, with_earlier_parts
 from magicid._videos.sampler import BatchSampler
 from magicid._videos.steering import SteeringTargets, steering_targets
 from magicid.backbones import load_backbone
 from magicid.backbones.mixed_lora import LoraWeights
 from magicid.clips import distillation
+from magicid.clips.model_lock import ModelLock
 from magicid.clips.steering import Steerer
-from magicid.errors import GpuMemoryError, MagicIDError, RewardError, StorageError
+from magicid.errors import MagicIDError, RewardError
 from magicid.out_of_memory import explained
 from magicid.recipe import Recipe
 
@@ -52,6 +59,9 @@ class VideoMaker:
         device: A torch device.
         step_cache: A value of `backbone.cache`. With a cache, the videos differ from the endpoint's.
 
+    Attributes:
+        model_lock: Threads that share the maker acquire it before `make`, which releases it once only CPU work remains.
+
     Raises:
         MagicIDError: The video model or fast mode's LoRA cannot be loaded.
     """
@@ -64,9 +74,11 @@ class VideoMaker:
         self._sampler = BatchSampler(self._backbone, max_batch=1, distillation=fast_lora)
         self._policy = PolicyChecks(safeguards.moderation, recipe.identities) if safeguards.moderation else None
         self._loras: dict[PinnedAdapter, LoraWeights] = {}
+        self.model_lock = ModelLock()
+        self._rating = threading.Lock()
 
     def make(self, video: PinnedVideo, first_frame: np.ndarray | None = None, earlier: bytes = b"") -> MadeVideo:
-        """Sample and rate the candidates, and moderate and sign the best one. The last step checks consent again.
+        """Sample and rate the candidates, and moderate and sign the best one. Consent is checked after each wait.
 
         Args:
             first_frame: The uint8 RGB frame (H, W, 3) of the request's `source`.
@@ -78,26 +90,32 @@ class VideoMaker:
             AdapterError: An adapter was deleted or is damaged.
             RewardError: A face model that the request needs is missing.
             GenerationError: No candidate could be sampled, or each shows too few people (`PeopleNotFound`).
-            StorageError, ModerationUnavailable, GpuMemoryError: A later attempt may succeed.
+            StorageError, ModerationUnavailable: An outage outlasted its retries, or access was denied.
+            GpuMemoryError: An attempt with memory-saving settings may succeed.
         """
         request, safeguards = video.request, self._safeguards
-        video.check_permission(self._run)
+        self._check_permission(video)
         if self._policy:
-            _reject_if_blocked("prompt", self._policy.check_text(request.prompt))
+            require_allowed_prompt(self._policy, request.prompt)
         if request.require_verified and self._judge is None:
             raise RewardError("require_verified needs the recogniser evaluation.identity", "run `magicid models fetch`")
         candidates = self._generate_candidates(video, first_frame)
+        self.model_lock.release()
         if rejection := candidates.rejection():
             raise rejection
         frames, result = candidates.chosen()
         if self._policy:
-            _reject_if_blocked("clip", moderate_clip(self._policy.check_frames, frames))
+            require_allowed_clip(self._policy, frames)
         versions = [adapter.version for adapter in video.adapters]
         claim = new_claim(self._recipe.name, self._backbone.base_sha256, versions, request.source)
         claim, has_label = with_earlier_parts(claim, earlier), safeguards.visible_label
         mp4 = signed_mp4(frames, request.fps, claim, safeguards.signer, visible_label=has_label, earlier=earlier)
-        video.check_permission(self._run)  # A throttled moderation service can take minutes.
+        if self._policy:  # A throttled moderation service can take minutes.
+            self._check_permission(video)
         return MadeVideo(mp4, replace(result, moderated=self._policy is not None, labelled=has_label))
+
+    def _check_permission(self, video: PinnedVideo) -> None:
+        retry_outages(lambda: video.check_permission(self._run))
 
     def _generate_candidates(self, video: PinnedVideo, first_frame: np.ndarray | None) -> Candidates:
         loras = self._load_adapters(video.adapters)
@@ -110,17 +128,20 @@ class VideoMaker:
             try:
                 latents = self._sampler.sample(request, loras, steering, first_frame, self._step_cache)
                 (frames,) = self._sampler.decode_all([(latents, request)])
-            except (StorageError, GpuMemoryError):  # The caller can retry, with memory-saving settings if necessary.
-                raise
             except MagicIDError as error:
+                if fault_of(error) is not Fault.ITEM:
+                    raise
                 may_continue = candidates.may_retry(error)
                 if not may_continue and candidates.best is None:
                     raise
             else:
+                if candidates.count == video.request.candidates:  # Otherwise the rating may call for another clip.
+                    self.model_lock.release()
                 candidates.keep_if_best(frames, self._rate(video, frames), *targets.outcome(steering))
-            video.check_permission(self._run)
+            self._check_permission(video)
         return candidates
 
+    @reading_input()
     def _load_adapters(self, adapters: Sequence[PinnedAdapter]) -> tuple[LoraWeights, ...]:
         self._loras = {adapter: lora for adapter, lora in self._loras.items() if adapter in adapters}
         base_sha256, transformer = self._backbone.base_sha256, self._backbone.transformer
@@ -132,7 +153,8 @@ class VideoMaker:
 
     def _rate(self, video: PinnedVideo, frames: np.ndarray) -> tuple[Likeness | None, ...]:
         try:
-            return self._judge.rate(video, frames) if self._judge else ()
+            with self._rating:
+                return retry_outages(lambda: self._judge.rate(video, frames) if self._judge else ())
         except Exception as error:  # A failed rating must not cost the finished clip.
             if must_wait_for_rating(video.request, error):
                 raise
@@ -147,9 +169,3 @@ class VideoMaker:
     def _steerer(self) -> Steerer:
         with explained("steering", self._recipe):
             return Steerer(self._backbone)
-
-
-def _reject_if_blocked(content: str, category: str | None) -> None:
-    if category:
-        problem = f"the {content} was rejected by the moderation policy, as {category}"
-        raise VideoRejected(problem, "change the prompt", MODERATION_BLOCKED)

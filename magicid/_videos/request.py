@@ -8,6 +8,9 @@ from dataclasses import dataclass, field, fields, replace
 from typing import Literal, Protocol, TypeVar
 
 from magicid import storage
+from magicid._faults import (
+    Rejection,
+)
 from magicid.adapters import refusals
 from magicid.errors import MagicIDError
 
@@ -280,7 +283,7 @@ class InvalidRequest(MagicIDError):
         self.args = (field, message)  # Unpickling passes these to the constructor.
 
 
-class VideoRejected(MagicIDError):
+class VideoRejected(Rejection):
     """A video is not delivered because of its content. `result` describes its best candidate, if there is one."""
 
     def __init__(self, problem: str, action: str, code: str = "", result: GenerationResult | None = None) -> None:

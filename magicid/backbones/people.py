@@ -27,6 +27,9 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from magicid._faults import (
+    Rejection,
+)
 from magicid.backbones.experts import Experts
 from magicid.backbones.mixed_lora import LoraWeights
 from magicid.backbones.regions import Grid, boxes_of, follow, regions
@@ -46,7 +49,7 @@ def averaged(people: Sequence[LoraWeights | None]) -> tuple[LoraWeights, ...]:
     return tuple((lora or _STRANGER).scaled(1 / len(people)) for lora in people)
 
 
-class PeopleNotFound(GenerationError):
+class PeopleNotFound(GenerationError, Rejection):
     """A clip shows fewer people than were requested."""
 
 

@@ -10,14 +10,22 @@ from __future__ import annotations
 import dataclasses
 import io
 import logging
+import traceback
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from PIL import Image
 
-from magicid import storage, storage_errors
+from magicid import storage
+from magicid._faults import (
+    Fault,
+    fault_of,
+    reading_input,
+    retry_outages,
+)
 from magicid.backbones import PARTS, load_backbone
 from magicid.backbones.base import TextEmbeddings
 from magicid.clips import distillation
@@ -27,7 +35,7 @@ from magicid.clips.mp4 import Frames, decode_mp4, encode_mp4, inflate_photo
 from magicid.clips.prompts import NEUTRAL_PROMPT
 from magicid.clips.shared_clips import SharedClips
 from magicid.clips.wanted import frames_of, quality_of, sampling_steps, text_settings_sha256
-from magicid.errors import GenerationError, GpuMemoryError, MagicIDError, StorageError
+from magicid.errors import GenerationError, described
 from magicid.out_of_memory import explained
 from magicid.recipe import Recipe
 from magicid.runs.attempts import Attempts
@@ -46,6 +54,7 @@ class Generator:
         parts: the parts of the video model to load. Encoding photos needs only "vae" and "text". Without "text", the
             run must already hold the embeddings of the clips' prompts.
         decode: replaces `decode_mp4` in the check of a stored clip, so that the caller can reuse the frames.
+        on_error: called with a clip and the error that ended its last attempt. It may raise an error to stop `make`.
 
     Attributes:
         model_lock: held while a thread uses the model, so that a second thread can store its clip meanwhile.
@@ -60,9 +69,11 @@ class Generator:
         device: str = "cpu",
         parts: tuple[str, ...] = PARTS,
         decode: Callable[[bytes], tuple[Frames, int]] = decode_mp4,
+        on_error: Callable[[Clip, Exception], None] = lambda clip, error: None,
     ) -> None:
         self.recipe, self.run = recipe, run
         self.model_lock, self._decode = ModelLock(), decode
+        self._on_error = on_error
         self.attempts = Attempts(run, job, recipe.repository.attempts)
         self.shared = SharedClips(recipe.fleet.shared_clips, run)
         self.backbone = load_backbone(recipe, parts=parts, device=device, only_clips=True)
@@ -80,17 +91,25 @@ class Generator:
         Raises:
             StorageError: the run's storage is full or unavailable, which does not count as a clip's failure.
             GpuMemoryError: the GPU ran out of memory, which does not use up the clip's attempts.
+            RuntimeError: the GPU no longer works in this process.
         """
         for clip in wanted:
             with self.model_lock:
-                row = self._finished(clip)
-                if row is None and self.shared.take(clip):
-                    self.model_lock.acquire()
-                    row = self._finished(clip)
-                if row is None:
-                    row = self._try(clip)
-                    self.shared.keep(row)
+                try:
+                    row = retry_outages(partial(self._reuse_or_generate, clip))
+                except Exception as error:
+                    self._on_error(clip, error)
+                    raise
             yield row
+
+    def _reuse_or_generate(self, clip: Clip) -> Clip:
+        row = self._finished(clip)
+        if row is None and self.shared.take(clip):
+            row = self._finished(clip)
+        if row is None:
+            row = self._try(clip)
+            self.shared.keep(row)
+        return row
 
     def _finished(self, clip: Clip) -> Clip | None:
         """Return the clip with its file locations and hashes if its files exist and are intact, or else None.
@@ -98,6 +117,7 @@ class Generator:
         The MP4 is always written last, so a clip without an MP4 is unfinished. A person's clip that an earlier version
         stored in `clips/` is reused where it is.
         """
+        self.model_lock.acquire()  # An earlier call may have released it.
         places = dict([files(clip), (clip_uri(clip.clip_id, ".mp4"), clip_uri(clip.clip_id, ".safetensors"))])
         try:
             video_uri = next((uri for uri in places if self.run.has(uri)), None)
@@ -120,31 +140,34 @@ class Generator:
                 text_uri=text,
             )
         except Exception as error:
-            if isinstance(error, GpuMemoryError) or (isinstance(error, StorageError) and storage_errors.outage(error)):
+            if fault_of(error) is not Fault.ITEM:
                 raise  # The clip may be intact.
             _log.warning("clip %s will be generated again: %s", clip.clip_id, error)
             return None
 
     def _try(self, clip: Clip) -> Clip:
-        limit, problem = self.recipe.repository.attempts, ""
-        for number in range(limit):
+        attempts = 0
+        failure: Exception | None = None
+        for _ in range(self.recipe.repository.attempts):
             try:
                 attempts = self.attempts.begin(clip.clip_id)
-            except MagicIDError as error:  # Earlier attempts crashed their process.
-                if isinstance(error, StorageError) and storage_errors.outage(error):
-                    raise
-                return dataclasses.replace(clip, attempts=number, error=problem or str(error))
+            except GenerationError as error:  # Earlier attempts crashed their process.
+                failure = failure or error
+                break
             try:
                 return dataclasses.replace(self._make(clip), attempts=attempts)
-            except GpuMemoryError:  # The clip is not at fault, and must not be left out of the pairs.
-                self.attempts.came_back(clip.clip_id)
-                raise
             except Exception as error:
-                if isinstance(error, StorageError) and storage_errors.outage(error):
+                fault = fault_of(error)
+                if fault in (Fault.OUTAGE, Fault.SETUP):  # The clip must not be left out of the pairs for this.
+                    self.attempts.came_back(clip.clip_id)
+                if fault is not Fault.ITEM:
                     raise
-                text = str(error) if isinstance(error, MagicIDError) else f"{type(error).__name__}: {error}"
-                problem = f"failed {attempts} times: {text}"
-        return dataclasses.replace(clip, attempts=limit, error=problem)
+                traceback.clear_frames(error.__traceback__)  # The next attempt needs the memory of their tensors.
+                failure = error
+        assert failure is not None, "a clip has at least one attempt"
+        self._on_error(clip, failure)
+        problem = f"failed {attempts} times: {described(failure)}" if attempts else str(failure)
+        return dataclasses.replace(clip, attempts=attempts, error=problem)
 
     def _make(self, clip: Clip) -> Clip:
         self.model_lock.acquire()  # An earlier attempt may have released it.
@@ -155,13 +178,14 @@ class Generator:
             frames = self.backbone.decode(latents)[0]
         latents = latents.cpu()
         still = self._still_latents(frames) if clip.still_uri else None
-        text = self._stored_text_uri(clip)
+        text = retry_outages(lambda: self._stored_text_uri(clip))
         self.model_lock.release()
         if still is not None:
             self._write_latents(str(clip.still_uri), still)
         video_uri, latents_uri = files(clip)
         latents_sha256 = self._write_latents(latents_uri, latents)
-        video_sha256 = storage.write_bytes(self.run.path(video_uri), encode_mp4(frames, self.recipe.sampling.fps))
+        video = encode_mp4(frames, self.recipe.sampling.fps)
+        video_sha256 = retry_outages(lambda: storage.write_bytes(self.run.path(video_uri), video))
         return dataclasses.replace(
             clip,
             video_uri=video_uri,
@@ -176,7 +200,8 @@ class Generator:
         return self._encode_video(np.repeat(frames[:1], len(frames), axis=0)).cpu()
 
     def _write_latents(self, uri: str, latents: torch.Tensor) -> str:
-        return storage.write_arrays(self.run.path(uri), {"latents": latents[0].to(torch.float32).numpy()})
+        arrays = {"latents": latents[0].to(torch.float32).numpy()}
+        return retry_outages(lambda: storage.write_arrays(self.run.path(uri), arrays))
 
     def _latents(self, clip: Clip) -> torch.Tensor:
         """Return a clip's latents (1, C, F, H, W), either sampled or encoded from a photo."""
@@ -207,11 +232,13 @@ class Generator:
     def _photo_latents(self, clip: Clip) -> torch.Tensor:
         sampling = self.recipe.sampling
         data = storage.read_bytes(self.run.path(str(clip.photo_uri)))
-        photo = np.asarray(Image.open(io.BytesIO(data)).convert("RGB"))
+        with reading_input():
+            photo = np.asarray(Image.open(io.BytesIO(data)).convert("RGB"))
         step = self.backbone.model.pixel_step
         size = clip_size(photo.shape[0], photo.shape[1], sampling.height, sampling.width, step)
         return self._encode_video(inflate_photo(photo, frames_of(self.recipe, clip.kind), *size))
 
+    @reading_input()
     def _use_adapter(self, clip: Clip) -> None:
         if clip.adapter_sha256 == self._adapter:
             return

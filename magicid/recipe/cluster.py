@@ -122,7 +122,8 @@ class Fleet(Section):
     clip_limit_s: float = Field(
         0,
         ge=0,
-        description="Seconds that one clip may take in one stage before its process is ended. 0 means no limit.",
+        description="Seconds that one clip may take in one stage before its process is ended. 0 means no limit. "
+        "A larger video gets proportionally more, and generation gets at least three times its estimate for the GPU.",
     )
     step_limit_s: float = Field(
         0, ge=0, description="Seconds that one training step may take before its process is ended. 0 means no limit."

@@ -11,6 +11,9 @@ from typing import TYPE_CHECKING
 import numpy as np
 from numpy.typing import NDArray
 
+from magicid._faults import (
+    Rejection,
+)
 from magicid.errors import RewardError
 from magicid.rewards.still_copies import still_frames
 from magicid.schema import FRAME_DEFINITION, NO_FACE, STATIC_CLIP, ScoredClip
@@ -19,6 +22,10 @@ if TYPE_CHECKING:
     from magicid.rewards.dynamics import MotionReward
     from magicid.rewards.identity import IdentityReward
     from magicid.rewards.semantics import SemanticsReward
+
+
+class _NoFace(RewardError, Rejection):
+    """No frame of a clip shows a face."""
 
 
 def with_embeddings(
@@ -36,7 +43,7 @@ def with_embeddings(
     limit = 1 if clip.definition == FRAME_DEFINITION else MAX_FACES
     found = model.detect_all(frames[:1] if clip.kind == STATIC_CLIP else frames, limit)  # A photo's frames are equal.
     if not any(found):
-        raise RewardError(NO_FACE, "nothing to do: the clip is not used")
+        raise _NoFace(NO_FACE, "nothing to do: the clip is not used")
     others = [faces[1:] for faces in found]
     has_others = any(others)
     return replace(

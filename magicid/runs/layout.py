@@ -197,6 +197,7 @@ RUN_FILES = (
     StoredFile("attempts/*/PhotoChecker-{person}-photos.json", Deletion.FILE),
     StoredFile("attempts/*/{stage}-_shared-*.json", Deletion.KEEP),
     StoredFile("attempts/*/{stage}-{person}-{clip}.json", Deletion.FILE),
+    StoredFile("failures/*.json", Deletion.KEEP),  # Empty marks of the items that have failed, named by a hash.
     StoredFile("charges/*.json", Deletion.KEEP),  # Named by a hash of the id. The endpoint removes it.
     # The destinations of batches, under a hash of the id. `magicid._delivery.removal` removes those that it cleared.
     StoredFile("destinations/*/*.json", Deletion.KEEP),

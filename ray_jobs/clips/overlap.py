@@ -16,15 +16,14 @@ import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager, nullcontext
+from typing import Generic, TypeVar
 
 from magicid.errors import GpuMemoryError
 from magicid.recipe import Recipe
-from magicid.runs.attempts import Attempts, clip_key
-from magicid.runs.directory import Run
-from magicid.schema import Clip, ScoredClip
 
 CLIPS_AT_ONCE = 2
-RunStages = Callable[[Clip, Callable[[], None]], list[ScoredClip]]
+Item = TypeVar("Item")
+Result = TypeVar("Result")
 _log = logging.getLogger(__name__)
 
 
@@ -50,53 +49,68 @@ def own_stream(device: str) -> Callable[[], AbstractContextManager[object]]:
     return functools.partial(torch.cuda.stream, stream)
 
 
-class Overlap:
+class Overlap(Generic[Item, Result]):
     """Starts clips in order on two threads. Concurrent calls of `map` continue the overlap from block to block.
 
     A clip that was running when a process died is retried alone, so that only the clip at fault uses up its attempts.
     If the GPU runs out of memory, that clip and all later ones run alone.
 
     Args:
-        run_stages: takes a clip through the stages, and returns its row, or no row if the clip is skipped. It calls its
-            second argument once the clip holds the first stage's model.
+        process: returns a clip's result. It calls its second argument once the clip holds the first model.
+        name: returns a clip's name. Clips of the same name never run at once.
+        has_crashed: returns whether a clip was running when a process died.
     """
 
-    def __init__(self, run_stages: RunStages, run: Run, job: str) -> None:
-        self._run_stages = run_stages
-        self._attempts = Attempts(run, job, sys.maxsize)  # The stages enforce the limit.
+    def __init__(
+        self,
+        process: Callable[[Item, Callable[[], None]], Result],
+        name: Callable[[Item], str],
+        has_crashed: Callable[[Item], bool],
+    ) -> None:
+        self._process = process
+        self._name = name
+        self._has_crashed = has_crashed
         self._threads = ThreadPoolExecutor(CLIPS_AT_ONCE, thread_name_prefix="clip")
         self._starting = threading.Lock()  # Blocks do not interleave, because each may need another adapter.
-        self._running: dict[str, Future[list[ScoredClip]]] = {}  # by clip id
+        self._running: dict[str, Future[Result]] = {}  # by name
         self._is_short_of_memory = False
+        self._error: Exception | None = None
 
-    def map(self, clips: Sequence[Clip]) -> list[ScoredClip]:
-        """Return the clips' rows in order. An error of `run_stages` is raised after the block's other clips end."""
+    def map(self, clips: Sequence[Item]) -> list[Result]:
+        """Return the clips' results in order. After an error, the running clips end, and then it is raised."""
         with self._starting:
             futures = [self._start(clip) for clip in clips]
         wait(futures)
-        return [row for clip, future in zip(clips, futures) for row in self._result(clip, future)]
+        return [self._result(clip, future) for clip, future in zip(clips, futures)]
 
-    def _start(self, clip: Clip) -> Future[list[ScoredClip]]:
-        key = clip_key("Overlap", clip)
-        is_alone = self._is_short_of_memory or self._attempts.count(key) > 0
-        self._running = {clip_id: future for clip_id, future in self._running.items() if not future.done()}
-        if is_alone or clip.clip_id in self._running:  # A base clip that several people need is generated once.
+    def _start(self, clip: Item) -> Future[Result]:
+        is_alone = self._is_short_of_memory or self._has_crashed(clip)
+        self._running = {name: future for name, future in self._running.items() if not future.done()}
+        if is_alone or self._name(clip) in self._running:  # A base clip that several people need is generated once.
             wait(self._running.values())
         may_start_next = threading.Event()
-
-        def run_stages() -> list[ScoredClip]:
-            with self._attempts.trying(key):
-                return self._run_stages(clip, (lambda: None) if is_alone else may_start_next.set)
-
-        future = self._running[clip.clip_id] = self._threads.submit(run_stages)
+        future = self._threads.submit(self._run, clip, (lambda: None) if is_alone else may_start_next.set)
+        self._running[self._name(clip)] = future
         future.add_done_callback(lambda _: may_start_next.set())
         may_start_next.wait()
         return future
 
-    def _result(self, clip: Clip, future: Future[list[ScoredClip]]) -> list[ScoredClip]:
+    def _run(self, clip: Item, on_turn: Callable[[], None]) -> Result:
+        if self._error:
+            raise self._error
+        try:
+            return self._process(clip, on_turn)
+        except Exception as error:
+            if not isinstance(error, GpuMemoryError):
+                self._error = error
+            raise
+
+    def _result(self, clip: Item, future: Future[Result]) -> Result:
         if isinstance(error := future.exception(), GpuMemoryError):
             _log.warning("this process continues with one clip at a time: %s", error.problem)
             self._is_short_of_memory = True
             with self._starting:
                 future = self._start(clip)
+        elif error:  # The process may exit now, but another block's finished clip can still be stored.
+            wait(list(self._running.values()))
         return future.result()

@@ -30,9 +30,10 @@ from ray_jobs.runtime.cluster import WAITING_TRAINERS
 from ray_jobs.runtime.memory_fallback import MemoryFallback
 from ray_jobs.runtime.node_check import check_for
 from ray_jobs.runtime.placement import wait_for_free_gpus
-from ray_jobs.runtime.ray_data import actor_pool, checked_actor, dataset_of, results, until_done
+from ray_jobs.runtime.ray_data import ActorPool, gpu_pool_sizes, process_blocks, until_done
 
 Key = tuple[str | None, str]
+EXPECTED_GPUS = 16  # the size to which an autoscaled cluster is assumed to grow, unless `fleet.window` implies more
 READERS = 16  # threads that read folders of rows
 CLIPS_PER_CPU_PROCESS = 12  # without a GPU, fewer clips do not repay loading the models in another process
 
@@ -140,29 +141,33 @@ def _pass(phase: layout.Phase, run: Run, job: str, clips: Sequence[Clip]) -> Ite
     # A GPU process takes two half blocks at once, so that it starts the next while it finishes the first. If there is a
     # GPU for every clip, the first process to load its model must not take a second clip.
     calls = CLIPS_AT_ONCE if overlaps(recipe, main.gpus) and len(clips) > phase.idle_gpus else 1
-    dataset = dataset_of(blocks(clips, max(1, size // calls)))
+    pools = []
     for process in phase.processes:
         with_work = [
             part for part in parts if any(stage.concerns(recipe, clip) for stage in process.stages for clip in part)
         ]
-        actors = phase.pool_size(process, len(with_work), size)
-        if process is main and not main.gpus:
-            cpus = max(1, int(ray.cluster_resources().get("CPU", 1.0)))
-            actors = min(actors, math.ceil(len(clips) / CLIPS_PER_CPU_PROCESS), cpus)
+        first, most = _pool_sizes(phase, process, phase.pool_size(process, len(with_work), size), len(clips))
         last = phase.last and process is phase.processes[-1]
         arguments = {"recipe": recipe, "run": run, "job": job, "of": process.stages, "last": last}
-        pool = actor_pool(
-            actors=actors,
-            cpus=process.cpus,
-            gpus=process.gpus,
-            calls=calls if process is main else 1,
-            on_demand=process is not main,  # idle scorers must not take the CPUs that the main pool waits for
-        )
         check = check_for(run, (key for stage in process.stages for key in stage.model_keys(recipe)))
-        dataset = dataset.map_batches(checked_actor(group, arguments, check), **pool)
-    yield from results(dataset)
+        pools.append(
+            ActorPool(group, arguments, check, first, most, process.cpus, process.gpus, calls if process is main else 1)
+        )
+    yield from process_blocks(blocks(clips, max(1, size // calls)), pools)
     if phase.idle_gpus:  # until the actors have exited, the next request would make an autoscaler add a node
         wait_for_free_gpus(phase.idle_gpus)
+
+
+def _pool_sizes(phase: layout.Phase, process: layout.Process, wanted: int, clips: int) -> tuple[int, int]:
+    """Return the first and the largest size of a pool that could keep `wanted` actors busy."""
+    if process is not phase.processes[0]:  # Idle scorers must not take the CPUs that the main pool waits for.
+        return 1, wanted
+    if process.gpus:
+        expected_gpus = max(EXPECTED_GPUS, phase.recipe.fleet.window // 2)
+        return gpu_pool_sizes(wanted, max(1, int(1 / process.gpus)), expected_gpus)
+    cpus = max(1, int(ray.cluster_resources().get("CPU", 1.0)))
+    size = min(wanted, math.ceil(clips / CLIPS_PER_CPU_PROCESS), cpus)
+    return size, size
 
 
 def key(clip: Clip | Made) -> Key:

@@ -11,10 +11,9 @@ for the clips that are used to choose preference pairs or an adapter, and metric
 passes on unchanged any clip that it need not score, so one pipeline handles both kinds and loads the video model only
 once. Rows contain no pixels, only each video's URI and SHA-256.
 
-If a clip fails, the reason is stored in its row and the job continues. A clip that hangs or exhausts host memory kills
-its process, and is abandoned after its last attempt. A storage outage or a GPU out-of-memory error is not the clip's
-fault, so it fails the whole pipeline, which is then restarted. Each stage imports its model's libraries in `setup`,
-because importing the libraries of all stages would cost every process several seconds.
+If a clip is at fault (`magicid._faults`), the reason is stored in its row and the job continues. A clip that hangs or
+exhausts host memory kills its process, and is abandoned after its last attempt. Each stage imports its model's
+libraries in `setup`, because importing the libraries of all stages would cost every process several seconds.
 """
 
 from __future__ import annotations
@@ -22,6 +21,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import logging
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -31,12 +31,18 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from magicid import out_of_memory, storage, storage_errors, video_models
+from magicid import out_of_memory, storage, video_models
+from magicid._faults import (
+    FaultRule,
+    Rejection,
+    reading_input,
+    retry_outages,
+)
 from magicid.backbones import PARTS
 from magicid.clips.model_lock import ModelLock
 from magicid.clips.mp4 import Frames, decode_mp4
 from magicid.clips.wanted import FAST_SUFFIX
-from magicid.errors import GpuMemoryError, MagicIDError, RewardError, StorageError, described
+from magicid.errors import MagicIDError, RewardError, described
 from magicid.recipe import Pool, Recipe
 from magicid.recipe.needed import rates_still_copies
 from magicid.rewards import registry
@@ -48,8 +54,7 @@ from magicid.runs.directory import Run, identity_uri
 from magicid.schema import EVALUATION_CLIP, REWARD_NAMES, STATIC_CLIP, Clip, ScoredClip
 from ray_jobs.clips.overlap import Overlap, overlaps, own_stream
 from ray_jobs.clips.rows import MeasuredClip, best, is_measured, keep, metric_row
-from ray_jobs.monitoring import worker_activity
-from ray_jobs.runtime import process_limits
+from ray_jobs.runtime import process_limits, worker_activity
 from ray_jobs.runtime.cluster import own_device
 from ray_jobs.runtime.imports import preload
 from ray_jobs.runtime.ray_data import packed, unpacked
@@ -85,6 +90,7 @@ class ClipStage:
         self.recipe, self.run, self.job, self.last = recipe, run, job, last
         self.device = own_device()
         self.model_lock = ModelLock()  # a `StageGroup` takes it for each clip
+        self.rule = FaultRule(run.location)
         if self.torch_modules:
             preload(*self.torch_modules)
             process_limits.limit_threads(recipe.resources.threads)
@@ -133,7 +139,7 @@ class ClipStage:
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         results = list(self.process(unpacked(batch)))
-        return packed(keep(self.run, results) if self.last and results else results)
+        return packed(retry_outages(lambda: keep(self.run, results)) if self.last and results else results)
 
 
 class Scorer(ClipStage):
@@ -155,14 +161,17 @@ class Scorer(ClipStage):
                 continue
             seconds, key = dict(clip.seconds), clip_key(self.name, clip)
             try:
-                with attempts.trying(key), self.timed(seconds), self.on_gpu(), self._stream():
-                    scored = self.score(clip, *self._frames(clip))
+                with attempts.trying(key):
+                    scored = retry_outages(functools.partial(self._read_and_score, clip, seconds))
+                self.rule.succeeded()
             except Exception as error:
-                outage = isinstance(error, StorageError) and storage_errors.outage(error)
-                if outage or isinstance(error, GpuMemoryError):
-                    raise  # the clip is not at fault, and must not be left out of the pairs
+                self.rule.failed(error, key, [clip.identity_id])
                 scored = self.failed(clip, described(error))
             yield dataclasses.replace(scored, seconds=seconds)
+
+    def _read_and_score(self, clip: ScoredClip, seconds: dict[str, float]) -> ScoredClip:
+        with self.timed(seconds), self.on_gpu(), self._stream():
+            return self.score(clip, *self._frames(clip))
 
     def score(self, clip: ScoredClip, frames: np.ndarray, fps: int) -> ScoredClip:
         """Return the clip with this stage's scores added. The caller handles any error that this raises.
@@ -179,7 +188,7 @@ class Scorer(ClipStage):
     def _frames(self, clip: Clip) -> tuple[np.ndarray, int]:
         """Read a clip, verify its SHA-256, and return its frames and frame rate."""
         if clip.error is not None or clip.video_uri is None:
-            raise RewardError(f"clip {clip.clip_id} was not made: {clip.error}", "see its row")
+            raise Rejection(f"clip {clip.clip_id} was not made: {clip.error}", "see its row")
         data = storage.read_bytes(self.run.path(clip.video_uri))
         if storage.sha256_bytes(data) != clip.video_sha256:
             raise RewardError(f"{clip.video_uri} differs from its hash", "remove the file and run again")
@@ -198,18 +207,28 @@ class GenerateClips(ClipStage):
         return ["backbone.path", "fast.lora"]
 
     def setup(self) -> None:
+        from magicid._videos.time_limit import ClipLimit
         from magicid.clips.generation import Generator
 
         self.generator = Generator(
-            self.recipe, self.run, job=self.job, device=self.device, parts=self.parts, decode=_decode_once
+            self.recipe,
+            self.run,
+            job=self.job,
+            device=self.device,
+            parts=self.parts,
+            decode=_decode_once,
+            on_error=lambda clip, error: self.rule.failed(error, clip.clip_id, [clip.identity_id]),
         )
         self.model_lock = self.generator.model_lock
+        self._limit_s = ClipLimit(self.recipe, self.device).seconds()
 
     def process(self, clips: list[Clip]) -> Iterator[ScoredClip]:
         for clip in clips:
             held_before = self.model_lock.held_seconds
-            with process_limits.time_limit(self.recipe.fleet.clip_limit_s):
+            with process_limits.time_limit(self._limit_s):
                 (made,) = self.generator.make([clip])
+            if made.attempts and not made.error:  # A reused clip does not show that the model works.
+                self.rule.succeeded()
             # While this clip is encoded and stored, the next clip pays for the GPU.
             seconds = {self.name: self.model_lock.held_seconds - held_before}
             worker_activity.item_finished()
@@ -230,8 +249,9 @@ class EncodePhotos(GenerateClips):
         for identity_id in {clip.identity_id for clip in clips if clip.identity_id and self.recipe.stills.times}:
             try:
                 for prompt in still_prompts(self.recipe.stills, self.run.identity(identity_id).class_word):
-                    self.generator.store_prompt(prompt)
+                    retry_outages(functools.partial(self.generator.store_prompt, prompt))
             except Exception as error:  # the person trains without stills
+                self.rule.raise_unless_items_fault(error)
                 _log.warning("%s: the stills' prompts could not be encoded: %s", identity_id, described(error))
         yield from super().process(clips)
 
@@ -329,7 +349,9 @@ class MeasureClips(Scorer):
         return is_measured(clip)
 
     def score(self, clip: ScoredClip, frames: np.ndarray, fps: int) -> MeasuredClip:
-        (values,) = self.metrics.measure_many([self.person(str(clip.identity_id))(frames, fps, clip.prompt)])
+        with reading_input():
+            new_sample = self.person(str(clip.identity_id))
+        (values,) = self.metrics.measure_many([new_sample(frames, fps, clip.prompt)])
         return self._with_metrics(clip, values)
 
     def failed(self, clip: ScoredClip, reason: str) -> MeasuredClip:
@@ -359,7 +381,16 @@ class StageGroup(ClipStage):
         unlimited = self.recipe.with_overrides({"fleet.memory_limit_gib": 0})  # until all models are loaded
         self._stages = [stage(unlimited, self.run, self.job) for stage in self._of]
         gpus = sum(stage.gpu_share(self.recipe) for stage in self._of)
-        self._overlap = Overlap(self._carry, self.run, self.job) if overlaps(self.recipe, gpus) else None
+        self._overlap = self._new_overlap() if overlaps(self.recipe, gpus) else None
+
+    def _new_overlap(self) -> Overlap[Clip, list[ScoredClip]]:
+        attempts = Attempts(self.run, self.job, sys.maxsize)  # The stages enforce the limit.
+
+        def carry(clip: Clip, on_turn: Callable[[], None]) -> list[ScoredClip]:
+            with attempts.trying(clip_key("Overlap", clip)):
+                return self._carry(clip, on_turn)
+
+        return Overlap(carry, lambda clip: clip.clip_id, lambda clip: attempts.count(clip_key("Overlap", clip)) > 0)
 
     def skips(self, clip: Clip) -> bool:
         """Return whether to leave out a clip that is about to be generated. A generated clip is always scored."""
@@ -367,7 +398,8 @@ class StageGroup(ClipStage):
 
     def process(self, clips: list[Any]) -> Iterator[ScoredClip]:
         if self._overlap:
-            yield from self._overlap.map(clips)
+            for rows in self._overlap.map(clips):
+                yield from rows
         else:
             for clip in clips:
                 yield from self._carry(clip)
@@ -377,6 +409,8 @@ class StageGroup(ClipStage):
         rows = [clip]
         for stage in self._stages:
             with stage.model_lock:
+                for each in self._stages:
+                    each.rule.check()
                 on_turn()
                 if stage.pool == "generator" and self.skips(clip):
                     return []

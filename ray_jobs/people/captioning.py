@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING
 
 import pyarrow as pa
 
-from magicid import out_of_memory, storage_errors
+from magicid import out_of_memory
+from magicid._faults import Fault, fault_of
 from magicid.errors import BackboneError, GpuMemoryError, MagicIDError, RewardError
 from magicid.people import captions
 from magicid.recipe import Recipe
@@ -15,8 +16,7 @@ from magicid.rewards.registry import rewarded
 from magicid.runs.attempts import Attempts
 from magicid.runs.directory import Run
 from magicid.schema import Identity
-from ray_jobs.monitoring import worker_activity
-from ray_jobs.runtime import job_models, process_limits
+from ray_jobs.runtime import job_models, process_limits, worker_activity
 from ray_jobs.runtime.cluster import WAITING_TRAINERS, own_device
 from ray_jobs.runtime.network import this_node
 from ray_jobs.runtime.node_check import check_for
@@ -100,6 +100,6 @@ class PhotoCaptioner:
             ):
                 return captions.caption_identity(person, self.run, self.model, self.recipe)
         except MagicIDError as error:
-            if isinstance(error, GpuMemoryError) or storage_errors.outage(error):
-                raise  # The person is not at fault, so the pipeline is restarted.
+            if fault_of(error) is not Fault.ITEM:
+                raise  # The person is not at fault.
             return error

@@ -7,25 +7,35 @@ import logging
 import pickle
 import sys
 import time
+import uuid
+import warnings
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
+from dataclasses import dataclass
 from typing import Any, TypeVar
 
 import pyarrow as pa
 import ray
-from ray.data import ActorPoolStrategy, DataContext, Dataset
+from ray.data import ActorPoolStrategy, DataContext
 
+from magicid._faults import (
+    EveryItemFails,
+)
 from magicid._node_check import NodeError
 from magicid.errors import GpuMemoryError, MagicIDError, cause
 from magicid.recipe import Pool
-from ray_jobs.monitoring import worker_activity
-from ray_jobs.runtime.node_check import NodeCheck, mentioning_node
+from ray_jobs.runtime.node_check import NodeCheck
+from ray_jobs.runtime.pool_actor import checked_actor
+from ray_jobs.runtime.ray_start import is_own_instance
 from ray_jobs.runtime.releases import original_error
+from ray_jobs.runtime.supervisor import log_faults, start_supervisor
 
 T = TypeVar("T")
+Row = dict[str, Any]  # `pool_actor.py` describes the columns.
 
 
 DEFAULT_POOL_SIZE = 8  # processes of a pool for which the recipe sets no limit
+GROWTH_STEP = 8  # the most actors that a pool adds once all of its actors are busy
+_MAX_FAILED_STARTS = 100  # in a row. The supervisor stops a job far earlier, unless Ray cannot even create the actors.
 PAUSE_S = 5  # after the first broken pass, and longer after each further one, so that an outage can end
 BROKEN_PASSES = 3  # consecutive passes that fail without a result before the run stops
 
@@ -53,6 +63,8 @@ def until_done(
             continue
         except NodeError:  # The next pass would use the same node.
             raise
+        except EveryItemFails as error:
+            raise _explained(problem, error) from None
         except Exception as error:
             failure, exhausted_stage = _explained(problem, error), _out_of_memory_stage(error)
         # Ray Data ends an actor when its last handle is gone, and the error's traceback holds handles in reference
@@ -79,12 +91,100 @@ def _explained(problem: str, error: Exception) -> MagicIDError:
     return MagicIDError(f"{problem}: {cause(raised)}", f"{action}; then run the same command again")
 
 
-def dataset_of(parts: Sequence[Sequence[Any]]) -> Dataset:
-    """Return a Ray dataset with one block for each list in `parts`, so that each list's items stay together."""
+@dataclass(frozen=True)
+class ActorPool:
+    """A pool whose actors each apply `stage(**arguments)` to one block per call.
+
+    Attributes:
+        actors: the actors that are requested at once, so that an autoscaler sees their demand.
+        max_actors: a larger size, up to which Ray Data grows the pool while all actors are busy.
+        cpus, gpus: the resources of each actor.
+        calls: the number of blocks that an actor processes at once, each in its own thread.
+    """
+
+    stage: type
+    arguments: dict[str, Any]
+    check: NodeCheck
+    actors: int
+    max_actors: int = 0
+    cpus: float = 0.0
+    gpus: float = 0.0
+    calls: int = 1
+
+
+def gpu_pool_sizes(wanted: int, per_gpu: int = 1, expected_gpus: int = 0) -> tuple[int, int]:
+    """Return the first and the largest size of a pool that could keep `wanted` actors busy.
+
+    The pool starts with the actors that fit on the present GPUs, or on those that an autoscaler is expected to add.
+    """
+    gpus = int(ray.cluster_resources().get("GPU", 0))
+    if is_own_instance():
+        size = min(wanted, max(1, gpus) * per_gpu)
+        return size, size
+    return min(wanted, max(gpus, expected_gpus or DEFAULT_POOL_SIZE) * per_gpu), wanted
+
+
+def process_blocks(blocks: Sequence[Sequence[Any]], pools: Sequence[ActorPool]) -> Iterator[Any]:
+    """Send each block through the pools, and yield its result once, as soon as it is finished.
+
+    Only the first pool may use GPUs. If one of its actors dies, another takes over the blocks. If none is left to do
+    so, they run in a further execution.
+
+    Raises:
+        Exception: the first error of a stage.
+    """
+    prefix = uuid.uuid4().hex
+    missing = {f"{prefix}-{number}": pickle.dumps(block) for number, block in enumerate(blocks)}
+    execute = _execute_on_gpus if pools[0].gpus else _execute
+    while missing:
+        for row in execute([{"name": name, "rows": rows, "error": b""} for name, rows in missing.items()], pools):
+            if row["error"]:
+                raise original_error(pickle.loads(row["error"]))
+            if missing.pop(row["name"], None):
+                yield pickle.loads(row["rows"])
+
+
+def _execute_on_gpus(rows: list[Row], pools: Sequence[ActorPool]) -> Iterator[Row]:
+    supervisor = start_supervisor()
+    execution = uuid.uuid4().hex
+    ray.get(supervisor.open_execution.remote(execution, len(rows)))
+    try:
+        for row in _execute(rows, pools, execution):
+            log_faults(supervisor)
+            yield row
+    finally:
+        unstarted = supervisor.close_execution.remote(execution)
+    log_faults(supervisor)
+    if ray.get(unstarted) == len(rows):  # No attempt was counted, so further executions might never end.
+        raise MagicIDError("no worker received its work", "see ray-data.log in Ray's log folder")
+
+
+def _execute(rows: list[Row], pools: Sequence[ActorPool], execution: str = "") -> Iterator[Row]:
     configure()
-    rows = [packed(part).to_pylist()[0] for part in parts]
-    dataset: Dataset = ray.data.from_items(rows, override_num_blocks=len(rows))
-    return dataset
+    dataset = ray.data.from_items(rows, override_num_blocks=len(rows))
+    if pools[0].gpus:  # The supervisor deals with dead actors.
+        dataset.context.max_errored_blocks = -1
+        dataset.context.max_consecutive_actor_init_deaths = _MAX_FAILED_STARTS
+    for pool in pools:
+        strategy = ActorPoolStrategy(
+            min_size=min(pool.actors, len(rows)),
+            max_size=min(max(pool.actors, pool.max_actors), len(rows)),
+            max_tasks_in_flight_per_actor=pool.calls,  # A queued block could wait while another actor is idle.
+            max_concurrent_calls_per_actor=pool.calls,
+            enable_true_multi_threading=pool.calls > 1,
+        )
+        dataset = dataset.map_batches(
+            checked_actor(pool.stage, pool.arguments, pool.check, execution),
+            compute=strategy,
+            num_cpus=pool.cpus,
+            num_gpus=pool.gpus,
+            batch_size=1,  # A pool with GPUs must name one, and with any other Ray Data would wait for more rows.
+            batch_format="pyarrow",
+            max_restarts=0 if pool.gpus else -1,  # A restarting actor would keep its blocks while it waits for a GPU.
+            max_task_retries=-1,  # An unreachable actor would otherwise fail block after block.
+        )
+    for batch in dataset.iter_batches(batch_size=None, batch_format="pyarrow", prefetch_batches=0):
+        yield from batch.to_pylist()
 
 
 def configure() -> None:
@@ -94,96 +194,24 @@ def configure() -> None:
     for handler in logger.handlers:
         if isinstance(handler, logging.StreamHandler):
             handler.addFilter(_is_unexplained)
+    # `map_batches` has no other way to take `max_restarts`. Ray plans to remove this one in version 2.64.
+    warnings.filterwarnings("ignore", "`ray_remote_args` is deprecated", module=__name__)
     context = DataContext.get_current()
     context.enable_progress_bars = False
     context.print_on_execution_start = False
     context.issue_detectors_config.detectors = []  # waiting for spot nodes is not a hang
     context.execution_no_progress_timeout_s = 10 * 365 * 86400
-    context.max_errored_blocks = 0  # stages turn failures into rows; anything else is a defect and must be seen
-    context.raise_original_map_exception = True  # otherwise the driver cannot read a worker's error
     # No task is queued at an actor, so the default threshold, which is above 1, would never be reached.
     context.autoscaling_config.actor_pool_util_upscaling_threshold = 1.0
+    context.autoscaling_config.actor_pool_max_upscaling_delta = GROWTH_STEP  # The default is one for each block.
     # Ray Data charges generators that still wait for a GPU to the pass's CPU budget, so scorers could not grow.
     context.op_resource_reservation_enabled = False
 
 
 def _is_unexplained(record: logging.LogRecord) -> bool:
-    """Return False for Ray Data's console messages about a MagicIDError, which the job reports in one line."""
+    """Return False for Ray Data's console messages about a dead actor, which the job reports in one line."""
     error = record.exc_info[1] if record.exc_info else sys.exception()
-    return not (error and isinstance(original_error(error), MagicIDError))
-
-
-def checked_actor(stage: type, arguments: dict[str, Any], check: NodeCheck) -> type:
-    """Return an actor class for `map_batches` that checks its node, and then acts as `stage(**arguments)`."""
-    create = check.before(worker_activity.reporting(partial(_create_stage, stage, arguments)))
-
-    class Actor:  # A worker with another release can load a local class.
-        def __init__(self) -> None:
-            self._error: Exception | None = None
-            try:
-                self._process = create()
-            except Exception as error:  # Ray reports a constructor's error only as the text of long tracebacks.
-                self._error = error
-
-        def __call__(self, batch: pa.Table) -> pa.Table:
-            if self._error:
-                raise self._error
-            return self._process(batch)
-
-    Actor.__name__ = stage.__name__
-    return Actor
-
-
-@mentioning_node()
-def _create_stage(stage: type, arguments: dict[str, Any]) -> Callable[[pa.Table], pa.Table]:
-    process: Callable[[pa.Table], pa.Table] = stage(**arguments).__call__
-    return mentioning_node()(process)
-
-
-def actor_pool(
-    *,
-    actors: int = 1,
-    max_actors: int = 0,
-    cpus: float = 0.0,
-    gpus: float = 0.0,
-    on_demand: bool = False,
-    calls: int = 1,
-) -> dict[str, Any]:
-    """Return the options of `Dataset.map_batches` with which a pool of actors processes one row per call.
-
-    No row is queued at an actor. With a queue, one actor could be idle while another has a row waiting, and losing that
-    actor's node would lose more rows.
-
-    Args:
-        actors: size of the pool. All actors are requested at once, so that an autoscaler sees the whole demand.
-        max_actors: a larger size, up to which Ray Data grows the pool while rows are waiting.
-        cpus, gpus: resources of each actor.
-        on_demand: start with one actor instead, and let Ray Data grow the pool up to `actors` while rows are waiting.
-        calls: the number of rows that an actor processes at once, each in its own thread.
-    """
-    pool = ActorPoolStrategy(
-        min_size=1 if on_demand else actors,
-        max_size=max(actors, max_actors),
-        max_tasks_in_flight_per_actor=calls,
-        max_concurrent_calls_per_actor=calls,
-        enable_true_multi_threading=calls > 1,
-    )
-    return {
-        "compute": pool,
-        "num_cpus": cpus,
-        "num_gpus": gpus,
-        "batch_size": 1,  # a pool with GPUs must name one, and with any other Ray Data would wait for more rows
-        "batch_format": "pyarrow",
-    }
-
-
-def results(dataset: Dataset) -> Iterator[Any]:
-    """Execute the dataset, and yield the values of each block as soon as it is finished. Raises an actor's error."""
-    try:
-        for batch in dataset.iter_batches(batch_size=None, batch_format="pyarrow", prefetch_batches=0):
-            yield unpacked(batch)
-    except ray.exceptions.RayTaskError as error:
-        raise original_error(error) from None
+    return not isinstance(error, ray.exceptions.RayActorError)
 
 
 def through(
@@ -196,9 +224,8 @@ def through(
         pool: the recipe's settings for the maximum number of actors and for each actor's CPUs.
         gpus: the GPUs that each actor requests.
     """
-    actors = min(len(parts), pool.max_size or DEFAULT_POOL_SIZE)
-    options = actor_pool(actors=actors, cpus=pool.cpus, gpus=gpus)
-    return results(dataset_of(parts).map_batches(checked_actor(stage, arguments, check), **options))
+    actors = pool.max_size or DEFAULT_POOL_SIZE
+    return process_blocks(parts, [ActorPool(stage, arguments, check, actors, cpus=pool.cpus, gpus=gpus)])
 
 
 def packed(rows: Sequence[Any]) -> pa.Table:

@@ -26,12 +26,13 @@ from magicid._node_check import NodeError
 from magicid.errors import MagicIDError, TrainingError, cause
 from magicid.recipe import Recipe
 from magicid.runs.directory import Run
-from ray_jobs.monitoring import worker_activity
+from ray_jobs.runtime import worker_activity
 from ray_jobs.runtime.cluster import WAITING_TRAINERS, set_environment
 from ray_jobs.runtime.job_models import TRAINING_MODELS
 from ray_jobs.runtime.node_check import check_for
 from ray_jobs.runtime.placement import existing_nodes
 from ray_jobs.runtime.releases import original_error
+from ray_jobs.runtime.supervisor import find_supervisor, log_faults, start_supervisor
 from ray_jobs.runtime.tasks import start_task
 from ray_jobs.training.backend import arrow_storage, torch_config
 from ray_jobs.training.slots import at_once, can_stay, has_trainer_per_slot, per_worker
@@ -96,6 +97,8 @@ def fit(recipe: Recipe, run: Run, turns: Turns, name: str, workers: int) -> None
 
 def remote_fit(recipe: Recipe, run: Run, turns: Turns, name: str, workers: int) -> Any:
     """Start `fit` as a task, which moves Ray Train's controller from the head to a node with CPUs and memory."""
+    if recipe.resources.worker_gpus:
+        start_supervisor()
     # The caller's signal handler keeps the controller alive, so `max_calls=1` ends the calling process after each call.
     options = {"num_cpus": 0.1, "memory": CONTROLLER_BYTES, "max_retries": -1, "max_calls": 1}
     return start_task(options, check_for(run), fit, recipe, run, turns, name, workers)
@@ -199,6 +202,7 @@ def train(
 
     Raises:
         TrainingError: the trainers failed before all identities were trained.
+        EveryItemFails: a worker failed several people in a row.
     """
     slots = at_once(recipe.resources, len(trainings), ray.cluster_resources().get("CPU", 1.0))
     if has_trainer_per_slot(recipe.resources):
@@ -314,12 +318,16 @@ def poller(
 ) -> Callable[[], View]:
     """Return a function that stops unwanted trainings, reports running and newly ended ones, and returns the state."""
     unfinished = {training.identity_id for training in trainings}
+    supervisor = find_supervisor()
 
     def poll() -> View:
         if unwanted := [name for name in unfinished if not is_wanted(name)]:
             ray.get(turns.stop.remote(unwanted))
         view: View = ray.get(turns.view.remote())
         worker_activity.count_trainers(view.started, len(view.held))
+        log_faults(supervisor)
+        if view.stop:
+            raise view.stop
         for name, outcome in view.ended.items():
             if name in unfinished:
                 unfinished.remove(name)

@@ -6,13 +6,19 @@ This module does not import torch, so the queue's Ray actor starts quickly.
 from __future__ import annotations
 
 import time
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from magicid._faults import (
+    EveryItemFails,
+    Failure,
+    FailureStreak,
+)
 from magicid.adapters import WEIGHTS_NAME
 from magicid.recipe import Resources
+from magicid.runs.attempts import _MAX_EXCUSED
 from magicid.runs.directory import hpo_folder, training_uri
 from ray_jobs.runtime.actors import actor_method
 
@@ -63,6 +69,8 @@ class Turn:
     problem: str = "the process died each time"  # the error of the last attempt
     must_stop: bool = False
     slots: int = 1  # how many slots' resources the training holds; more than one in a token group
+    is_on_trial: bool = False  # whether a crash of this attempt would be blamed on its GPU
+    excused: int = 0  # the attempts that did not count for that reason
 
 
 @dataclass(frozen=True)
@@ -89,6 +97,7 @@ class View:
         waiting: the number of trainings that have not started.
         problem: why a worker cannot train at all; empty if all can.
         started: the number of workers that have received their resources.
+        stop: the error with which the job must stop, if any.
     """
 
     held: dict[str, Turn]
@@ -96,6 +105,7 @@ class View:
     waiting: int
     problem: str
     started: int
+    stop: EveryItemFails | None = None
 
     @property
     def is_finished(self) -> bool:
@@ -117,6 +127,8 @@ class Turns:
         self._held: dict[str, Turn] = {}
         self._ended: dict[str, Ended] = {}
         self._starts: dict[str, int] = {}
+        self._streaks: defaultdict[str, FailureStreak] = defaultdict(FailureStreak)
+        self._stop: EveryItemFails | None = None
 
     @actor_method
     def add(self, trainings: Sequence[Training]) -> None:
@@ -163,7 +175,11 @@ class Turns:
         if turn is not None and turn.must_stop:
             self.end(worker, turn.training.identity_id, STOPPED)
         elif turn is not None and again:
-            turn.tries += turn.step <= turn.best
+            if turn.is_on_trial and turn.excused < _MAX_EXCUSED:
+                turn.excused += 1
+            elif turn.step <= turn.best:
+                turn.tries += 1
+            turn.is_on_trial = False
             turn.best = max(turn.best, turn.step)
             if turn.tries <= self._tries:
                 return turn.training
@@ -183,6 +199,26 @@ class Turns:
         turn.metrics = metrics
         return turn.must_stop
 
+    @actor_method
+    def set_on_trial(self, worker: str, is_on_trial: bool) -> None:
+        """Record whether the worker's current attempt is exempt from the limit, because a rank's GPU is suspect."""
+        if turn := self._held.get(worker):
+            turn.is_on_trial = is_on_trial
+
+    @actor_method
+    def count_failure(self, worker: str, failure: Failure) -> None:
+        """Add to the worker's failures in a row, which outlast its restarts, and stop the job if there are too many."""
+        if error := self._streaks[worker].add(failure):
+            self.stop_job(error)
+
+    @actor_method
+    def stop_job(self, error: EveryItemFails) -> None:
+        """Stop all trainings. The driver then raises the error instead of failing their people."""
+        self._stop = self._stop or error
+        self._waiting.clear()
+        self.stop([turn.training.identity_id for turn in self._held.values()])
+        self.close()
+
     # Every rank may call the next three methods. A late call about an earlier identity is ignored.
 
     @actor_method
@@ -200,6 +236,8 @@ class Turns:
         if (turn := self._held.get(worker)) and turn.training.identity_id == identity_id:
             self._ended[identity_id] = Ended(error, turn.tries, time.time() - turn.since)
             del self._held[worker]
+            if not error:
+                self._streaks[worker].reset()
 
     @actor_method
     def end_out_of_memory(self, worker: str, identity_id: str, error: str) -> None:
@@ -239,7 +277,7 @@ class Turns:
     def view(self) -> View:
         """Return a snapshot of the stage's state."""
         held = {turn.training.identity_id: turn for turn in self._held.values()}
-        return View(held, self._ended, len(self._waiting), self._problem, len(self._starts))
+        return View(held, self._ended, len(self._waiting), self._problem, len(self._starts), self._stop)
 
 
 def slots_with_room(resources: Resources, slots: int, gpus: float) -> int:

@@ -9,12 +9,24 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from magicid import storage_errors
+import ray
+
+from magicid._faults import (
+    BrokenProcess,
+    EveryItemFails,
+    Failure,
+    Fault,
+    KnownFailures,
+    fault_of,
+    retry_outages,
+)
 from magicid.errors import GpuMemoryError, MagicIDError, StorageError, described
 from ray_jobs.runtime.cluster import own_device
+from ray_jobs.runtime.gpu_process import GpuProcess
 from ray_jobs.runtime.imports import preload
 from ray_jobs.runtime.node_check import mentioning_node
 from ray_jobs.runtime.process_limits import time_limit
+from ray_jobs.runtime.supervisor import Work
 from ray_jobs.training.turns import STOPPED, Training, Turns
 
 PROGRESS_INTERVAL_S = 1.0
@@ -50,6 +62,13 @@ def take_turns(config: dict[str, Any]) -> None:
         except ray.exceptions.RayActorError:  # the queue actor died, and the driver restarts the stage
             return False
 
+    process = GpuProcess()
+    try:
+        process.ask_for_admission()
+    except EveryItemFails as error:
+        ray.get(turns.stop_job.remote(error))
+    if distributed:  # A start counts only if no rank's GPU was refused.
+        ray.train.collective.barrier()
     if not on_leader(begin):
         return
     try:
@@ -63,9 +82,10 @@ def take_turns(config: dict[str, Any]) -> None:
             with time_limit(CONNECT_S):  # NCCL waits half an hour if the GPUs cannot reach each other
                 torch.distributed.all_reduce(probe := torch.ones(1, device=device))
                 probe.item()
-        with mentioning_node():
+        with process.loading(is_shared=distributed), mentioning_node():
             worker = TrainingWorker(recipe, config["run"], device, token_group=config["token_group"])
     except Exception as error:
+        process.exit_if_broken(error)
         ray.get(turns.report_broken_worker.remote(described(error)))
         if distributed:  # the other ranks may be waiting for this one
             raise
@@ -88,22 +108,55 @@ def take_turns(config: dict[str, Any]) -> None:
         if worker.engine.from_first(must_stop):
             raise _StoppedError
 
+    @mentioning_node(StorageError)
+    def train(training: Training) -> None:
+        # A rank cannot repeat a call alone, so after an outage all ranks restart from the checkpoint.
+        retry_outages(lambda: worker.train(training, report_progress), lambda: not distributed)
+
+    # A token group's failed training continues on one GPU, so it is no reason to stop the job.
+    known_failures = None if config["token_group"] else KnownFailures(config["run"].location)
     while training := on_leader(next_training):
         again = False
-        try:
-            with mentioning_node(StorageError):
-                worker.train(training, report_progress)
-        except _StoppedError:
-            if is_leader:
-                ray.get(turns.end.remote(name, training.identity_id, STOPPED))
-        except Exception as error:
-            outage = isinstance(error, StorageError) and storage_errors.outage(error)
-            again = outage or not isinstance(error, MagicIDError)  # otherwise the training ends
-            end = turns.end_out_of_memory if isinstance(error, GpuMemoryError) else turns.end
-            report = turns.report_retryable_error if again else end
-            ray.get(report.remote(name, training.identity_id, described(error)))
-            if distributed:  # the other ranks may be in the middle of a step
-                raise
-        else:
-            if is_leader:
-                ray.get(turns.end.remote(name, training.identity_id))
+        if process.is_on_trial:
+            ray.get(turns.set_on_trial.remote(name, True))
+        with process.working_on(Work(training.identity_id, is_shared=distributed)):
+            try:
+                train(training)
+            except _StoppedError:
+                if is_leader:
+                    ray.get(turns.end.remote(name, training.identity_id, STOPPED))
+            except Exception as error:
+                again = _report_error(turns, name, training, error, known_failures)
+                if distributed:  # the other ranks may be in the middle of a step
+                    raise
+                ray.get(turns.set_on_trial.remote(name, False))  # The GPU did not crash, so the attempt counts.
+            else:
+                process.succeeded()
+                if is_leader:
+                    ray.get(turns.end.remote(name, training.identity_id))
+
+
+def _report_error(
+    turns: Turns, worker: str, training: Training, error: Exception, known_failures: KnownFailures | None
+) -> bool:
+    """Report a training's error to the queue, and return whether the training is retried. Raises BrokenProcess."""
+    person = training.identity_id
+    fault = fault_of(error)
+    if fault is Fault.PROCESS:
+        broken = BrokenProcess.after(error)
+        ray.get(turns.report_retryable_error.remote(worker, person, broken.problem))
+        raise broken
+    if isinstance(error, GpuMemoryError):
+        ray.get(turns.end_out_of_memory.remote(worker, person, described(error)))
+        return False
+    if (
+        known_failures
+        and Failure.of(error, [person])
+        and (fault is not Fault.ITEM or known_failures.add(training.uri()))
+    ):
+        # All ranks and attempts of one person count once.
+        ray.get(turns.count_failure.remote(worker, Failure(described(error), frozenset([person]))))
+    is_final = fault is Fault.ITEM and isinstance(error, MagicIDError)
+    report = turns.end if is_final else turns.report_retryable_error
+    ray.get(report.remote(worker, person, described(error)))
+    return not is_final

@@ -1,11 +1,13 @@
 """How the job applies the node check, without Ray. `test_bad_nodes.py` runs it on separate hosts."""
 
 import os
+import pickle
 import subprocess
 import sys
 from concurrent.futures import Future
 from types import SimpleNamespace
 
+import pyarrow as pa
 import pytest
 from ray import cloudpickle
 
@@ -18,7 +20,8 @@ from ray_jobs import check as cluster_check
 from ray_jobs.clips import stages
 from ray_jobs.runtime import job_models, network
 from ray_jobs.runtime.node_check import RELEASE_ONLY, NodeCheck
-from ray_jobs.runtime.ray_data import checked_actor, until_done
+from ray_jobs.runtime.pool_actor import checked_actor
+from ray_jobs.runtime.ray_data import until_done
 from ray_jobs.training import trainers
 from ray_jobs.training.backend import arrow_storage, torch_config
 from ray_jobs.training.turns import Training
@@ -78,7 +81,7 @@ def test_neither_a_pass_nor_the_other_trainers_continue_after_a_failed_check():
 def test_an_actors_error_names_its_node():
     actor = checked_actor(storage.read_bytes, {"location": "/missing"}, RELEASE_ONLY)()
     with pytest.raises(StorageError, match=f"/missing.*on node {network.this_node()}"):
-        actor(None)
+        raise pickle.loads(actor(pa.table({"name": ["a"], "error": [b""]}))["error"][0].as_py())
 
 
 @pytest.mark.parametrize(("is_everywhere", "expected"), [(True, StorageError), (False, NodeError)])

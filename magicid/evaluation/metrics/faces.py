@@ -8,9 +8,12 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
+from magicid._faults import (
+    Fault,
+    fault_of,
+)
 from magicid.evaluation import head_colours
 from magicid.evaluation.metrics.sample import Columns, Sample, map_samples
-from magicid.out_of_memory import is_out_of_memory
 from magicid.rewards.frames import evenly_spaced
 from magicid.rewards.identity import identity_reward
 from magicid.rewards.matching import MAX_FACES, FrameFaces, embeddings_of, landmarks_of, match_person
@@ -62,7 +65,7 @@ class FaceMetrics:
             colours = _colour_columns(sample, frames, landmarks_of(found, match.scored_faces if match else {}))
             return person_columns(found, sample.references, duration_s) | colours
         except Exception as error:
-            if is_out_of_memory(error):
+            if fault_of(error) is not Fault.ITEM:
                 raise  # the clip is not at fault
             return {"error": f"face_sim: {error}"}
 

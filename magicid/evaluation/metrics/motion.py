@@ -20,9 +20,12 @@ import cv2
 import numpy as np
 from numpy.typing import NDArray
 
+from magicid._faults import (
+    Fault,
+    fault_of,
+)
 from magicid.evaluation.metrics.flicker import warp_error
 from magicid.evaluation.metrics.sample import Columns, Sample, map_samples
-from magicid.out_of_memory import is_out_of_memory
 from magicid.rewards.frames import checked_frames
 
 MOTION_FPS = 8
@@ -65,7 +68,7 @@ class MotionMetrics:
                 "warp_error": warp_error(frames, flow),
             }
         except Exception as error:
-            if is_out_of_memory(error):
+            if fault_of(error) is not Fault.ITEM:
                 raise  # the clip is not at fault
             return {"error": f"dynamic_magnitude: {error}"}
 

@@ -10,7 +10,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from magicid import out_of_memory
-from magicid.errors import GpuMemoryError, RewardError
+from magicid._faults import (
+    Fault,
+    fault_of,
+)
+from magicid.errors import RewardError
 from magicid.evaluation import head_colours
 from magicid.evaluation.metrics.actions import ActionMetrics
 from magicid.evaluation.metrics.clip import ClassifierEmbedder, ClipEmbedder, EmbeddingMetrics
@@ -164,7 +168,7 @@ class Metrics:
         except Exception as error:
             if len(samples) > 1:
                 return [self._measure_isolating_failures(part, [sample])[0] for sample in samples]
-            if isinstance(error, GpuMemoryError):
+            if fault_of(error) is not Fault.ITEM:
                 raise
             return [{"error": f"{part.columns[0]}: {error}"}]
 

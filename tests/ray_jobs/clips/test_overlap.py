@@ -102,27 +102,34 @@ class Company:
         if clip.clip_id in self.out_of_memory:
             self.out_of_memory.remove(clip.clip_id)
             raise GpuMemoryError("the GPU ran out of memory", "use a larger one")
-        return [clip]
+        return clip
 
 
-def test_at_most_two_different_clips_run_at_once(tmp_path):
+def overlap_of(company):
+    return Overlap(company, lambda clip: clip.clip_id, lambda _: False)
+
+
+def test_at_most_two_different_clips_run_at_once():
     company, clips = Company(), [replace(PLAIN[0], identity_id="bo"), *PLAIN]
-    assert Overlap(company, Run(str(tmp_path)), "job").map(clips) == clips
+    assert overlap_of(company).map(clips) == clips
     assert all(len(set(names)) == len(names) <= 2 for names in company.met)
 
 
 def test_a_clip_that_was_running_when_a_process_died_runs_alone(tmp_path):
     run, company = Run(str(tmp_path)), Company()
+    process = stages.StageGroup(of=[], recipe=RECIPE, run=run, job="job")
     attempts, key = Attempts(run, "job", 3), clip_key("Overlap", PLAIN[1])
-    assert Overlap(lambda *_: [attempts.count(key)], run, "job").map(PLAIN[1:2]) == [1], "a crash would leave this"
+    process._carry = lambda *_: attempts.count(key)
+    assert process._new_overlap().map(PLAIN[1:2]) == [1], "a crash would leave this"
     assert attempts.begin(key) == 1
-    Overlap(company, run, "job").map(PLAIN)
+    process._carry = company
+    process._new_overlap().map(PLAIN)
     assert company.met[:3] == ["a", "b", "c"]
 
 
-def test_after_running_out_of_gpu_memory_clips_run_alone(tmp_path):
+def test_after_running_out_of_gpu_memory_clips_run_alone():
     company = Company(out_of_memory="a")
-    overlap = Overlap(company, Run(str(tmp_path)), "job")
+    overlap = overlap_of(company)
     assert overlap.map(PLAIN[:2]) + overlap.map(PLAIN[2:]) == PLAIN
     assert company.met[2:] == ["a", "c", "d"]
 

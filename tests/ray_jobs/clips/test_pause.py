@@ -18,13 +18,15 @@ def pools(monkeypatch):
     """Replace Ray Data and the models. Return the list to which the size of each started pool is appended."""
     sizes = []
 
-    class LazyDataset(map):
-        def map_batches(self, stage, compute, **_):
-            sizes.append(compute.max_size)
-            return LazyDataset(stage(), self)
+    def process_blocks(blocks, actor_pools):
+        batches = map(packed, blocks)
+        for pool in actor_pools:
+            sizes.append(pool.max_actors)
+            batches = map(pool.stage(**pool.arguments), batches)
+        return map(unpacked, batches)
 
-    monkeypatch.setattr(passes, "dataset_of", lambda parts: LazyDataset(packed, parts))
-    monkeypatch.setattr(passes, "results", lambda batches: map(unpacked, batches))
+    monkeypatch.setattr(passes, "process_blocks", process_blocks)
+    monkeypatch.setattr(passes, "gpu_pool_sizes", lambda wanted, *_: (wanted, wanted))
     monkeypatch.setattr(stages, "STAGES", probes.STAGES)
     monkeypatch.setattr(stages, "own_device", lambda: "cpu")
     monkeypatch.setattr(probes.Probe, "setup", lambda _: None)
