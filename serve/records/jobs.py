@@ -289,7 +289,13 @@ class JobStore:
             return connection.execute(COUNT_BEFORE, {"job_id": job.id}).scalar()
 
     def claim(
-        self, worker: str, *, resident: Collection[str] = (), can_rate: bool = True, can_steer: bool = True
+        self,
+        worker: str,
+        *,
+        resident: Collection[str] = (),
+        can_rate: bool = True,
+        can_steer: bool = True,
+        is_proven: bool = True,
     ) -> Job | None:
         """Assign the next queued job to this worker and return it. Return None if no suitable job is queued.
 
@@ -298,6 +304,8 @@ class JobStore:
                 preferred. It moves ahead in the fair queue by only its own cost, so no job starves.
             can_rate: If false, jobs whose result depends on a face similarity score are left for other workers.
             can_steer: If false, jobs with steering are left for other workers.
+            is_proven: If false, the worker's GPU may be the one that interrupted a job. A job's last attempt is then
+                left for other workers, as long as one of them is generating.
         """
         now = self._clock()
         ahead = jobs.c.start_tag - sa.case((jobs.c.location.in_(resident), COST), else_=0)
@@ -307,6 +315,10 @@ class JobStore:
             query = query.where(~NEEDS_RATING)
         if not can_steer:
             query = query.where(~NEEDS_STEERING)
+        if not is_proven:
+            other = jobs.alias()
+            others_work = sa.exists().where(other.c.status == IN_PROGRESS, other.c.worker != worker)
+            query = query.where((jobs.c.attempt < max(2, self._max_attempts)) | ~others_work)
         with self._database.session() as connection:
             rows = fetch_rows(connection, query.with_for_update(skip_locked=True))
             if not rows:

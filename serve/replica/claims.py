@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
+from collections.abc import Callable
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -17,11 +18,17 @@ from typing import TYPE_CHECKING
 import numpy as np
 from sqlalchemy.exc import SQLAlchemyError
 
+from magicid._faults import (
+    Failure,
+    FailureStreak,
+    Fault,
+    fault_of,
+)
 from magicid._videos.candidates import Candidates
 from magicid._videos.sampler import BatchSampler
 from magicid._videos.steering import SteeringTargets
 from magicid.backbones.mixed_lora import LoraWeights
-from magicid.errors import AdapterError, IdentityError, PhotoError, RewardError, StorageError
+from magicid.errors import AdapterError, IdentityError, MagicIDError, PhotoError, RewardError, StorageError
 from serve.logs import describe
 from serve.records.jobs import JobStore
 from serve.replica.gpu_time import GpuTime
@@ -29,6 +36,7 @@ from serve.replica.job_adapters import JobAdapters
 from serve.replica.sources import SourceUnavailable
 from serve.schema import (
     CANCELLED,
+    COMPLETED,
     LIKENESS_UNKNOWN,
     PHOTO_REJECTED,
     SOURCE_UNAVAILABLE,
@@ -118,6 +126,10 @@ class Claims:
 
     Args:
         worker: The worker's name in the database.
+        on_broken: Stops the worker with an error, and returns its jobs to the queue.
+
+    Attributes:
+        has_completed: Whether the worker has delivered a video, which shows that its GPU works.
     """
 
     def __init__(
@@ -128,7 +140,11 @@ class Claims:
         adapters: JobAdapters,
         gpu_time: GpuTime,
         metrics: EngineMetrics,
+        on_broken: Callable[[Exception], None],
     ) -> None:
+        self.has_completed = False
+        self._on_broken = on_broken
+        self._streak = FailureStreak()
         self._worker, self._jobs, self._sampler = worker, jobs, sampler
         self._adapters, self._gpu_time, self._metrics = adapters, gpu_time, metrics
         self._held: dict[str, Claim] = {}
@@ -205,14 +221,29 @@ class Claims:
             _log.warning("the failure of job %s could not be recorded", claim.job.id, extra=claim.log_context(outage))
         self.close(claim, code)
 
+    def stop_if_workers_fault(self, error: Exception) -> bool:
+        """Stop the worker and return True if an error broke its GPU, or if it fails every video.
+
+        Only unexpected errors count towards the latter, so that no tenant's bad requests can restart a replica.
+        """
+        fault = fault_of(error)
+        stop: Exception | None = None
+        if fault is Fault.PROCESS:
+            stop = error
+        elif fault is Fault.ITEM and not isinstance(error, (MagicIDError, *OUTAGE)):
+            stop = self._streak.add(Failure(type(error).__name__))  # The message may quote a prompt.
+        if stop:
+            self._on_broken(stop)
+        return stop is not None
+
     def end_after_error(self, claim: Claim, error: Exception, *, default_code: str) -> None:
         """End an attempt that raised `error`. After a storage or database outage, the job is retried later.
 
-        Any other error fails the job, with `default_code` unless its class has a code of its own.
+        An error of the video fails the job, with `default_code` unless its class has a code of its own.
         """
         if isinstance(error, OUTAGE):
             self.retry_after_lease(claim, error)
-        else:
+        elif not self.stop_if_workers_fault(error):
             codes = (code for kind, code in _ERROR_CODES.items() if isinstance(error, kind))
             self.fail(claim, next(codes, default_code), error)
 
@@ -251,6 +282,9 @@ class Claims:
                 return
             del self._held[claim.job.id]
             self._sampler.drop(claim.job.id)
+        if outcome == COMPLETED:
+            self.has_completed = True
+            self._streak.reset()
         self.release_adapters(claim)
         waited = max(0.0, (claim.job.started_at or claim.job.created_at) - claim.job.created_at)
         self._metrics.ended(outcome, waited, time.monotonic() - claim.started)

@@ -8,7 +8,6 @@ import time
 from typing import TYPE_CHECKING
 
 from magicid._videos.sampler import BatchSampler, FastUnavailable
-from magicid.errors import MagicIDError
 from magicid.out_of_memory import is_out_of_memory
 from serve.replica.claims import Claim, Claims
 from serve.replica.finisher import Denoised, Finisher
@@ -85,8 +84,6 @@ class DenoisingLoop:
             self._claims.fail(claim, FAST_UNAVAILABLE, error)
         except Exception as error:
             ran_out_of_memory = is_out_of_memory(error)
-            if not (ran_out_of_memory or isinstance(error, MagicIDError)):
-                raise
             if ran_out_of_memory and not is_retry:
                 self._waiting_for_memory = claim
             else:

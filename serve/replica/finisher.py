@@ -7,6 +7,7 @@ stored.
 from __future__ import annotations
 
 import gc
+import itertools
 import logging
 import threading
 import time
@@ -14,11 +15,14 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 import numpy as np
 from torch import Tensor
 
+from magicid._faults import (
+    retry_outages,
+)
 from magicid._videos.likeness import Judge, must_wait_for_rating
 from magicid._videos.sampler import BatchSampler
 from magicid.backbones.people import PeopleNotFound
@@ -47,6 +51,7 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger("magicid.serve")
 
+T = TypeVar("T")
 Denoised = tuple[Claim, Tensor]  # a claim and the latents (1, C, F, H, W) of its newest candidate
 
 
@@ -87,6 +92,7 @@ class Finisher:
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="decode")
         self._cpu_thread = ThreadPoolExecutor(1, thread_name_prefix="finish")
         self._moderation_thread = ThreadPoolExecutor(1, thread_name_prefix="moderate")
+        self._is_stopping = False
         self.gpu_turn = threading.Lock()
 
     def prepare(self, claim: Claim) -> None:
@@ -114,9 +120,16 @@ class Finisher:
 
     def stop(self) -> None:
         """Finish everything that was submitted, and end the threads. Clips that wait for a retry stay unchecked."""
+        self._is_stopping = True
         self._thread.shutdown()
         self._cpu_thread.shutdown()
         self._moderation_thread.shutdown()
+
+    def _retry_outages(self, claim: Claim, call: Callable[[], T]) -> T:
+        return retry_outages(call, lambda: self._claims.is_held(claim) and not self._is_stopping)
+
+    def _check_permission(self, claim: Claim) -> None:
+        self._retry_outages(claim, lambda: self._adapters.check_permission(claim.job))
 
     def _survives(self, claim: Claim, error: Exception) -> bool:
         """Return whether a job can continue after one of its candidate clips failed. If it cannot, end the attempt.
@@ -125,6 +138,8 @@ class Finisher:
         another. A storage error always ends the attempt, and the job is retried later.
         """
         if not self._claims.is_held(claim):  # For example, a failed rank has already returned the job to the queue.
+            return False
+        if self._claims.stop_if_workers_fault(error):
             return False
         candidates, lacks_people = claim.candidates, isinstance(error, PeopleNotFound)
         if isinstance(error, StorageError):
@@ -212,7 +227,7 @@ class Finisher:
         """
         try:
             judge = self._judge.get()
-            return judge.rate(claim.job, frames) if judge else ()
+            return self._retry_outages(claim, lambda: judge.rate(claim.job, frames)) if judge else ()
         except Exception as error:
             if must_wait_for_rating(claim.job.request, error):
                 raise
@@ -228,7 +243,7 @@ class Finisher:
         if is_last:
             claim.free_slot()
         try:
-            self._adapters.check_permission(claim.job)
+            self._check_permission(claim)
             if is_last:
                 self._deliver(claim)
             else:
@@ -256,13 +271,13 @@ class Finisher:
         if not self._moderation or not self._claims.is_held(claim):
             return
         try:
-            self._adapters.check_permission(claim.job)
+            self._check_permission(claim)
             if category := self._moderation.check(claim.job, frames):
                 rejection = MagicIDError(f"moderation blocked the clip as {category}", "see the audit log")
                 unscored = GenerationResult(made.seed, made.candidates, ())
                 self._claims.fail(claim, MODERATION_BLOCKED, rejection, unscored, blocked_category=category)
             else:
-                self._adapters.check_permission(claim.job)  # A throttled check can take minutes.
+                self._check_permission(claim)  # A throttled check can take minutes.
                 self._store(claim, frames, made)
         except ModerationUnavailable as error:
             if not is_retry:
@@ -294,14 +309,21 @@ class Finisher:
         If the job was deleted, cancelled or reassigned in the meantime, remove the file.
         """
         job, source = claim.job, claim.job.request.source
-        if source and source.kind == "photo":
-            read_source(self._run, source)  # Raises if the photo was deleted during generation.
+        attempts = itertools.count()
+
+        def write() -> tuple[str, str]:
+            if next(attempts):  # A person may have withdrawn during the outage.
+                self._adapters.check_permission(job)
+            if source and source.kind == "photo":
+                read_source(self._run, source)  # Raises if the photo was deleted during generation.
+            return self._clips.write(job, frames)
+
         made = replace(
             made,
             moderated=self._moderation is not None and (source is None or source.moderated),
             labelled=self._clips.visible_label and (source is None or source.labelled),
         )
-        uri, digest = self._clips.write(job, frames)
+        uri, digest = self._retry_outages(claim, write)
         self._gpu_time.save()  # a client that sees the completed video also sees its usage
         claim.is_ending = True
         is_wanted = self._jobs.complete(job.id, job.fence, video_uri=uri, video_sha256=digest, made=made)

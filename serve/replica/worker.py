@@ -16,6 +16,11 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from magicid._faults import (
+    Fault,
+    fault_of,
+    this_gpu,
+)
 from magicid._videos.sampler import BatchSampler
 from magicid._videos.steering import SteeringTargets
 from magicid.errors import MagicIDError, RewardError
@@ -87,7 +92,7 @@ class Worker:
         self._is_split, self._claiming, self._failing = gpus > 1, threading.Lock(), threading.Lock()
         self._gpu_time = GpuTime(jobs, gpus)
         self._adapters = JobAdapters(run, cache, metrics, wait_s=lease_s)
-        self._claims = Claims(name, jobs, sampler, self._adapters, self._gpu_time, metrics)
+        self._claims = Claims(name, jobs, sampler, self._adapters, self._gpu_time, metrics, self.fail)
         self._arrivals: queue.Queue[Claim | None] = queue.Queue()
         self._finisher = Finisher(
             run=run,
@@ -147,7 +152,7 @@ class Worker:
             if is_first:
                 if isinstance(error, RankFailure) and error.memory_error and (claim := self._alone_on_gpu()):
                     self._claims.fail(claim, GENERATION_FAILED, error.memory_error)
-                _log.error("the sampler failed; its jobs return to the queue", exc_info=error)
+                _log.error("the sampler failed on %s; its jobs return to the queue", this_gpu(), exc_info=error)
             self._claims.requeue_all(broken=True)
 
     def check_health(self) -> None:
@@ -204,7 +209,13 @@ class Worker:
             if self._is_full() or self._stopping.is_set():
                 return None
             can_rate, can_steer = not self._judge.is_retrying, not self._steerer.is_retrying
-            job = self._jobs.claim(self.name, resident=self.cache.resident(), can_rate=can_rate, can_steer=can_steer)
+            job = self._jobs.claim(
+                self.name,
+                resident=self.cache.resident(),
+                can_rate=can_rate,
+                can_steer=can_steer,
+                is_proven=self._claims.has_completed,
+            )
             if job is None:
                 return None
             claim = self._claims.add(job)
@@ -215,6 +226,8 @@ class Worker:
         except Exception as error:
             if isinstance(error, MagicIDError) and not is_out_of_memory(error):
                 self._claims.end_after_error(claim, error, default_code="adapter_unusable")
+            elif fault_of(error) is Fault.PROCESS:
+                self.fail(error)
             else:  # the job may succeed later or elsewhere, so it is retried up to `max_attempts`
                 _log.exception("job %s could not be prepared", job.id, extra=claim.log_context(error))
                 self._claims.requeue(claim, broken=True)
