@@ -1,0 +1,46 @@
+"""A whole face-world job on two logical GPUs, into which broken_gpu/ injects CUDA errors."""
+
+import os
+import socket
+from pathlib import Path
+
+import pytest
+import torch
+
+from magicid.runs.directory import Run
+from tests.ray_jobs import job
+
+pytestmark = [
+    pytest.mark.process_timing,
+    pytest.mark.distributed,
+    pytest.mark.xdist_group("ray-2"),
+    pytest.mark.timeout(1800),
+    pytest.mark.skipif(torch.cuda.device_count() == 1, reason="Ray cannot add a logical GPU to a real one"),
+]
+
+SETTINGS = {
+    "stills.times": 0,
+    "evaluation.clips": 0,
+    "hpo.validation_clips": 0,
+    "sft.steps": 2,
+    "hpo.steps": 2,
+    "fleet.spread": False,
+}
+
+
+def test_a_broken_gpu_does_not_change_the_published_adapter(tmp_path, monkeypatch):
+    people, log = job.write_people(tmp_path, "ada"), tmp_path / "log"
+    undisturbed, disturbed = tmp_path / "undisturbed", tmp_path / "disturbed"
+    with monkeypatch.context() as patch:
+        patch.setenv("RAY_OVERRIDE_RESOURCES", '{"CPU": 8, "GPU": 2}')
+        patch.setenv("PYTHONPATH", str(Path(__file__).with_name("broken_gpu")), prepend=os.pathsep)
+        patch.setenv("MAGICID_TEST_BROKEN", str(tmp_path / "broken"))
+        assert job.finish(job.command(disturbed, people, **SETTINGS), log) == 0, log.read_text()
+    for gpu in (0, 1):  # The trainer starts after GPU 0 has been quarantined.
+        assert f"GPU {gpu} of node {socket.gethostname()} failed" in log.read_text()
+    assert "gets no work for 10 minutes" in log.read_text()
+
+    assert job.finish(job.command(undisturbed, people, **SETTINGS), log) == 0, log.read_text()
+    assert job.latents(Run(str(disturbed))) == job.latents(Run(str(undisturbed)))
+    published = job.adapter_sha256(disturbed, "ada")
+    assert published == job.adapter_sha256(undisturbed, "ada") != job.sft_sha256(Run(str(undisturbed)), "ada")
