@@ -95,7 +95,7 @@ def recommended_share(source: str, losing: str = "", people: int = 5, trials: in
 
 
 def main() -> None:
-    """Print the table of docs/pilot.md."""
+    """Print the last table of docs/reference/comparison.md."""
     lines = []
     for source in SOURCES:
         likeness = spread(source, "likeness")

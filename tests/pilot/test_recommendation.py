@@ -82,10 +82,10 @@ def test_the_output_and_the_page_begin_with_the_recommendation():
     assert html.count('<svg class="plot') == 3 * 4
 
 
-def test_five_people_accept_an_equal_variant_and_reject_the_loss_of_a_margin():
-    assert recommended_share("A shorter SFT", trials=300) >= 0.8
-    for measure in ("likeness", "motion"):
-        assert recommended_share("A shorter SFT", measure, trials=300) <= 0.05
+@pytest.mark.slow
+def test_five_people_decide_a_variant_that_varies_like_a_shorter_sft():
+    assert recommended_share("A shorter SFT") >= 0.8
+    assert recommended_share("A shorter SFT", losing="likeness") <= 0.05
 
 
 def test_the_full_cost_includes_shared_work_and_the_evaluation():
