@@ -13,7 +13,8 @@ from dataclasses import replace
 from functools import lru_cache, partial
 
 from magicid import ids, storage
-from magicid.runs.directory import Run, identity_uri
+from magicid.errors import StorageError
+from magicid.runs.directory import Run
 from magicid.schema import Identity
 from magicid.storage.connection import call_with_retries
 
@@ -47,10 +48,12 @@ def load_identity(run: str, identity_id: str) -> Identity | None:
 
     Returns None for an imported adapter and for a deleted person.
     """
-    directory = Run(run)
-    if not directory.has(identity_uri(identity_id)):
-        return None
-    person = directory.identity(identity_id)
+    try:
+        person = Run(run).identity(identity_id)
+    except StorageError as error:
+        if storage.is_missing(error):
+            return None
+        raise
     kept = allowed_copies(run, person)
     if kept == person.photos:
         return person

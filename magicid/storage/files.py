@@ -6,6 +6,7 @@ import errno
 import fnmatch
 import glob
 import hashlib
+import inspect
 import mimetypes
 import os
 import posixpath
@@ -19,7 +20,7 @@ from fsspec.implementations.local import LocalFileSystem
 
 from magicid import storage_errors
 from magicid.errors import StorageError
-from magicid.storage.connection import call_with_retries, open_fs, protocols_of
+from magicid.storage.connection import S3, call_with_retries, open_fs, protocols_of
 from magicid.storage.guard import check_write
 from magicid.storage.hashes import sha256_bytes
 from magicid.storage.listing import is_present, list_folder
@@ -37,6 +38,7 @@ _VERSION_FIELDS = ("ETag", "etag", "mtime", "blob_id", "modify", "modificationTi
 _WRITER = "magicid-writer"  # the metadata key that identifies the `create_bytes` call that wrote an object
 # Each store's keyword for a new object's metadata. Only these stores are known to support exclusive creation.
 _METADATA = {"s3": "Metadata", "s3a": "Metadata", "gs": "metadata", "gcs": "metadata", "memory": ""}
+_SMALL_FILES = (".json", ".parquet", ".mp4")  # Unlike weights, these seldom reach the 50 MB of a parallel download.
 _CONTENT_TYPE = {"s3": "ContentType", "s3a": "ContentType", "gs": "content_type", "gcs": "content_type"}
 
 
@@ -66,7 +68,8 @@ def file_version(location: str | Path) -> str:
 def read_bytes(location: str | Path, first: int | None = None) -> bytes:
     """Return a file's content, or only its `first` bytes. Raises StorageError if it is missing or unreadable."""
     fs, path = open_fs(location)
-    return call_with_retries("read", location, _READ_ACTION, lambda: bytes(fs.cat_file(path, end=first)))
+    options = _single_request(fs) if path.endswith(_SMALL_FILES) else {}
+    return call_with_retries("read", location, _READ_ACTION, lambda: bytes(fs.cat_file(path, end=first, **options)))
 
 
 def read_range(location: str | Path, start: int, end: int) -> bytes:
@@ -230,6 +233,13 @@ def check_creates_once(location: str | Path) -> None:
             f"{public_name(location)} writes over a file that must only be created: two drivers could take one run",
             "use a storage with conditional writes (Amazon S3, GCS, a recent MinIO or Ceph), or a shared disk",
         )
+
+
+def _single_request(fs: fsspec.AbstractFileSystem) -> dict[str, int]:
+    """Return the argument that keeps a recent s3fs from asking for a file's size before it reads the file."""
+    if S3.isdisjoint(protocols_of(fs)) or "max_concurrency" not in inspect.signature(fs.cat_file).parameters:
+        return {}
+    return {"max_concurrency": 1}
 
 
 def _content_type(fs: fsspec.AbstractFileSystem, path: str) -> dict[str, str]:
