@@ -37,6 +37,7 @@ class SleepingModel:
     """Stands in for the video model, and appends the time at which each clip starts to `log`."""
 
     base_sha256 = ""
+    parts = stages.GenerateClips.parts
 
     def __init__(self, settings: recipe.Recipe, log: str) -> None:
         self.frames, self.log = footage(settings.sampling.height, settings.sampling.width), log

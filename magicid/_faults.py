@@ -8,6 +8,7 @@ import os
 import socket
 import sys
 import threading
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -165,9 +166,11 @@ class Failure:
     """An item's failure that may have a common cause.
 
     Attributes:
+        kind: The class of its original error. Failures of different kinds have no common cause.
         people: The people whose adapters or photos could explain it. It is empty if they cannot.
     """
 
+    kind: str
     problem: str
     people: frozenset[str] = frozenset()
 
@@ -182,22 +185,24 @@ class Failure:
             or all(isinstance(cause, RewardError) for cause in _causes(error))  # A reward cannot rate these pixels.
             or _has_note(error, _INPUT_NOTE)
         )
-        return cls(described(error), frozenset(filter(None, people) if is_personal else ()))
+        *_, original = _causes(error)
+        return cls(type(original).__name__, described(error), frozenset(filter(None, people) if is_personal else ()))
 
 
 class FailureStreak:
     """One worker's failures since its last success. Those that one person could explain count once."""
 
     def __init__(self) -> None:
-        self._failures: list[Failure] = []
+        self._failures: defaultdict[str, list[Failure]] = defaultdict(list)  # by kind
         self._lock = threading.Lock()
 
     def add(self, failure: Failure) -> EveryItemFails | None:
         """Count a failure, and return the error that stops the work if there are too many."""
         with self._lock:
-            if not any(failure.people & earlier.people for earlier in self._failures):
-                self._failures.append(failure)
-            if len(self._failures) < FAILURES_IN_A_ROW:
+            similar = self._failures[failure.kind]
+            if not any(failure.people & earlier.people for earlier in similar):
+                similar.append(failure)
+            if len(similar) < FAILURES_IN_A_ROW:
                 return None
         problem = f"a worker failed {FAILURES_IN_A_ROW} items in a row, the last with {failure.problem}"
         return EveryItemFails(problem, "remove the cause")
@@ -241,6 +246,7 @@ class FaultRule:
     def __init__(self, folder: str) -> None:
         self._known = KnownFailures(folder)
         self._streak = FailureStreak()
+        self._has_succeeded = False
         self._stop: MagicIDError | None = None
 
     def check(self) -> None:
@@ -260,10 +266,13 @@ class FaultRule:
     def failed(self, error: Exception, key: str, people: Iterable[str | None]) -> None:
         """Return if only this item fails. Otherwise raise EveryItemFails, or as `raise_unless_items_fault` does."""
         self.raise_unless_items_fault(error)
-        if (failure := Failure.of(error, people)) and self._known.add(key):
+        failure = Failure.of(error, people)
+        is_unratable = self._has_succeeded and isinstance(error, RewardError)  # A working reward may fail many clips.
+        if failure and self._known.add(key) and not is_unratable:
             self._stop = self._stop or self._streak.add(failure)
             self.check()
 
     def succeeded(self) -> None:
         """Record that an item was computed."""
+        self._has_succeeded = True
         self._streak.reset()

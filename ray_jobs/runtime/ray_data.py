@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 
 import pyarrow as pa
 import ray
-from ray.data import ActorPoolStrategy, DataContext
+from ray.data import ActorPoolStrategy, DataContext, Dataset
 
 from magicid._faults import (
     EveryItemFails,
@@ -161,7 +161,7 @@ def _execute_on_gpus(rows: list[Row], pools: Sequence[ActorPool]) -> Iterator[Ro
 
 def _execute(rows: list[Row], pools: Sequence[ActorPool], execution: str = "") -> Iterator[Row]:
     configure()
-    dataset = ray.data.from_items(rows, override_num_blocks=len(rows))
+    dataset: Dataset = ray.data.from_items(rows, override_num_blocks=len(rows))
     if pools[0].gpus:  # The supervisor deals with dead actors.
         dataset.context.max_errored_blocks = -1
         dataset.context.max_consecutive_actor_init_deaths = _MAX_FAILED_STARTS
@@ -183,6 +183,7 @@ def _execute(rows: list[Row], pools: Sequence[ActorPool], execution: str = "") -
             max_restarts=0 if pool.gpus else -1,  # A restarting actor would keep its blocks while it waits for a GPU.
             max_task_retries=-1,  # An unreachable actor would otherwise fail block after block.
         )
+    batch: pa.Table
     for batch in dataset.iter_batches(batch_size=None, batch_format="pyarrow", prefetch_batches=0):
         yield from batch.to_pylist()
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 import ray
@@ -149,13 +150,10 @@ def _report_error(
     if isinstance(error, GpuMemoryError):
         ray.get(turns.end_out_of_memory.remote(worker, person, described(error)))
         return False
-    if (
-        known_failures
-        and Failure.of(error, [person])
-        and (fault is not Fault.ITEM or known_failures.add(training.uri()))
-    ):
+    failure = Failure.of(error, [person])
+    if failure and known_failures and (fault is not Fault.ITEM or known_failures.add(training.uri())):
         # All ranks and attempts of one person count once.
-        ray.get(turns.count_failure.remote(worker, Failure(described(error), frozenset([person]))))
+        ray.get(turns.count_failure.remote(worker, replace(failure, people=frozenset([person]))))
     is_final = fault is Fault.ITEM and isinstance(error, MagicIDError)
     report = turns.end if is_final else turns.report_retryable_error
     ray.get(report.remote(worker, person, described(error)))

@@ -231,7 +231,8 @@ class Claims:
         if fault is Fault.PROCESS:
             stop = error
         elif fault is Fault.ITEM and not isinstance(error, (MagicIDError, *OUTAGE)):
-            stop = self._streak.add(Failure(type(error).__name__))  # The message may quote a prompt.
+            kind = type(error).__name__
+            stop = self._streak.add(Failure(kind, problem=kind))  # The message may quote a prompt.
         if stop:
             self._on_broken(stop)
         return stop is not None

@@ -12,7 +12,7 @@ from magicid._faults import BrokenProcess, EveryItemFails, Fault, fault_of, retr
 from magicid._videos.request import NOT_VERIFIED, VideoRejected
 from magicid.errors import AdapterError, RewardError, StorageError
 from magicid.moderation.interface import ModerationUnavailable
-from tests.faults.workers import WORKERS, Trial, replica
+from tests.faults.workers import WORKERS, Trial, replica, scorer
 
 PEOPLE = ["ada", "bruno", "chidi", "dana", "emil"]
 CUDA_ERROR = getattr(torch, "AcceleratorError", RuntimeError)
@@ -133,6 +133,12 @@ def test_an_errors_causes_decide(error, fault):
 def test_the_device_must_compute_correctly_but_may_be_full(result, works):
     with mock.patch("torch.cuda.is_initialized", return_value=True), mock.patch("torch.ones", side_effect=[result]):
         assert _faults.device_works() is works
+
+
+def test_a_reward_that_works_may_fail_many_clips(tmp_path):
+    trial = Trial(tmp_path)
+    trial.errors = dict.fromkeys(range(1, 5), caused(RewardError("the reward failed", ""), ValueError("no hat")))
+    assert [bool(problem) for problem in scorer(trial, PEOPLE)] == [False] + [True] * 4
 
 
 def test_nested_retries_share_one_time_limit(monkeypatch):
