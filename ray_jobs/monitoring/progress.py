@@ -230,8 +230,10 @@ class Row:
         if self.estimate:
             return self.estimate()
         with self._lock:
-            # Workers are ahead of the count, which includes only whole blocks.
-            finished = max(self.done + self.failed, self._finished_before_pool + self._by_worker.items)
+            # The workers' reports are ahead of the count, which includes only whole blocks. But a result can overtake
+            # its worker's last report, so the count takes over only if further reports are missing.
+            reported = self._finished_before_pool + self._by_worker.items
+            finished = max(reported, self.done + self.failed - self._by_worker.workers)
             return self._time_left().seconds(self.total - finished, self._clock())
 
     def bar(self) -> bars.Bar:

@@ -50,6 +50,11 @@ class TimeLeft:
         self.items = 0
         self._paces: defaultdict[str, _Pace] = defaultdict(_Pace)
 
+    @property
+    def workers(self) -> int:
+        """The number of workers that have reported."""
+        return len(self._paces)
+
     def add(self, at: float, items: int = 1, worker: str = "") -> None:
         """Record that a worker has finished one or more further items. Without `worker`, all workers count as one."""
         self.items += items

@@ -94,3 +94,13 @@ def test_a_new_pool_counts_stored_clips_once_and_does_not_take_their_pace():
     for screen.now in (1000, 1001, 1002, 1302):
         row.time_item("new", 0)
     assert row.seconds_left() == pytest.approx(16 * 300)
+
+
+def test_a_result_that_overtakes_its_workers_report_does_not_shorten_the_estimate():
+    screen = Screen()
+    row = screen.display.begin("videos", 5)
+    for screen.now in (300, 600):
+        row.time_item("worker", 0)
+    screen.now = 900
+    row.update(3)
+    assert row.seconds_left() == pytest.approx(600)
