@@ -64,16 +64,16 @@ def remove_person(run: str, identity_id: str, gone: Collection[str] = ()) -> Fin
 
 
 def follow_move(run: str, identity_id: str, location: str) -> bool:
-    """Point a person's record of a missing batch to its new location. Return False if it holds no batch of theirs.
+    """Point a person's record of a missing batch to its new location. Return False if it holds no batch of the run.
 
     Raises:
         StorageError: The run or one of the locations cannot be read, or the run cannot be written.
     """
     destination = Destination(records.absolute(location))
     batch = destination.batch_id()
-    recorded = [record for record in records.read(run, identity_id) if record.batch == batch]
-    if batch is None or not recorded or destination.run_location() != records.absolute(run):
+    if batch is None or destination.run_location() != records.absolute(run):
         return False
+    recorded = [record for record in records.read(run, identity_id) if record.batch == batch]
     missing = [record for record in recorded if Destination(record.location).batch_id() != batch]
     records.add(run, identity_id, destination.location, batch)
     # The batches of 0.6.0 have no id, so nothing shows which of them this one is. Their records need a confirmation.

@@ -17,7 +17,7 @@ def follow_moves(runs: Sequence[str], identity_id: str, locations: Sequence[str]
     """Record the new locations of moved batches, and yield a warning for each that fits no run. Raises StorageError."""
     for location in locations:
         if not any(removal.follow_move(run, identity_id, location) for run in runs):
-            yield f"--moved-to is ignored: {storage.public_name(location)} is no uncleared batch of {identity_id}"
+            yield f"--moved-to is ignored: {storage.public_name(location)} holds no batch of these runs"
 
 
 def problems(run: str, identity_id: str, findings: Findings) -> Iterator[str]:

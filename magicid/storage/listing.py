@@ -180,6 +180,8 @@ def _local_file_details(top: str) -> dict[str, dict[str, Any]]:
                 if not entry.is_dir():
                     with suppress(*_MISSING):  # removed in the meantime, or a broken link
                         files[prefix + entry.name] = details(entry.stat())
+                elif entry.name == "lost+found" and not os.access(entry, os.R_OK):
+                    continue  # A mounted volume has this folder, which only root can read or write.
                 elif not (entry.is_symlink() and any(os.path.samefile(entry, folder) for folder in parents)):
                     folders.append((entry.path, f"{prefix}{entry.name}/", parents))
     return files

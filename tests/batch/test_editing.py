@@ -158,6 +158,18 @@ def test_videos_are_stored_on_another_disk(campaign, monkeypatch):
     assert campaign.files() == ["a.mp4"]
 
 
+def test_the_destination_may_be_a_volume_with_a_folder_that_only_root_can_read(campaign, monkeypatch):
+    def scandir(path, scandir=os.scandir):
+        if str(path).endswith("lost+found"):
+            raise PermissionError(path)
+        return scandir(path)
+
+    (campaign.out / "lost+found").mkdir(parents=True)
+    monkeypatch.setattr(os, "scandir", scandir)
+    monkeypatch.setattr(os, "access", lambda path, mode: Path(path).name != "lost+found")
+    assert campaign.generate("ada,nods")[0].status == "completed"
+
+
 def test_the_results_describe_each_row_but_are_no_input(campaign, tmp_path):
     doubled = GenerationResult(1, 1, (Likeness(0.8, True, duplicate_face=True),))
     campaign.make = lambda video: SimpleNamespace(mp4=b"video", result=doubled)
