@@ -73,7 +73,7 @@ def advise(modes: Comparison, recipe: Recipe, recommended: str) -> Advice:
         sentences.append(f"With a fast evaluation, a person costs an estimated {fast.cost} instead of {standard.cost}.")
     sentences.append(_describe_video_saving(recipe))
     if recommended != DEFAULT.name and recipe.evaluation.quality != FAST:
-        sentences.append(f"It was not tried with {recommended}. To check that, run it with --evaluation.quality=both.")
+        sentences.append(f"{recommended} was not tried in fast mode. To do so, add --evaluation.quality=both.")
     settings = {purpose: setting for purpose, (_, setting) in _SETTINGS.items()}
     return Advice("Fast mode is no worse", sentences, dict(_SETTINGS.values()), {"use": True, "settings": settings})
 

@@ -63,7 +63,7 @@ def test_fast_clips_are_kept_until_their_version_is_deleted(run_pilot, tmp_path)
     work, again = run_pilot()
     assert (work.events, again) == ([], first)
     assert first["recommendation"]["variant"] == "short"
-    assert "It was not tried with short" in (tmp_path / "run" / "comparison.html").read_text()
+    assert "short was not tried in fast mode" in (tmp_path / "run" / "comparison.html").read_text()
 
     run = Run(str(tmp_path / "run"))
     version = first["sides"][0]["versions"]["ada"]
