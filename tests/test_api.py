@@ -56,6 +56,7 @@ def frames(path):
     return decode_mp4(Path(path).read_bytes())[0]
 
 
+@pytest.mark.slow
 def test_the_generate_example_writes_the_adapter_s_video(run):
     exec(example("generate"))
     assert frames("two.mp4").shape == (13, 48, 96, 3)
@@ -65,6 +66,7 @@ def test_the_generate_example_writes_the_adapter_s_video(run):
     assert (marked.state, marked.ai_generated, marked.claim.adapter_version) == ("valid", True, adapter.version)
 
 
+@pytest.mark.slow
 def test_the_generate_command_takes_overrides_and_steers_toward_the_photos(run, monkeypatch):
     monkeypatch.setattr("magicid.clips.steering.LEVELS", (0.6,))  # Each level costs a backward pass through the VAE.
     run.write(identity_uri("ada"), [Identity("ada", "team", [], references=[[1.0] * 128])], Identity)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 
+import pytest
+
 from tests.test_timing import run_pytest
 
 MARKERS = {
@@ -17,6 +19,7 @@ MARKERS = {
 EACH_PHASE_TAKES_A_SECOND = "def pytest_runtest_makereport(call): call.duration = 1.0"
 
 
+@pytest.mark.slow
 def test_long_files_start_first_stay_on_one_worker_and_are_timed(tmp_path):
     for name, markers in MARKERS.items():
         tests = [f"@pytest.mark.{marker}\ndef test_{number}(): pass" for number, marker in enumerate(markers)]

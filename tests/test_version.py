@@ -60,6 +60,7 @@ def test_a_copy_ignores_an_enclosing_repository_and_reads_the_variable(checkout,
     assert reported_commit(checkout / "copy") == "0123abc"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["sdist", "git"])
 def test_a_build_records_its_commit(checkout, tmp_path, kind):
     """Both installations build a wheel: one from a checkout, and one without a repository."""

@@ -23,6 +23,7 @@ from tests.tiny_models import DEVICE, ROUNDING, tiny_recipe
 PROMPT = ["a man jumps"]
 
 
+@pytest.mark.slow
 @pytest.mark.gpu
 @pytest.mark.parametrize(("name", "threshold"), [("hunyuan-480p", 0.2), ("wan22-480p", faster.CACHE_THRESHOLD)])
 def test_a_cached_clip_takes_fewer_blocks_and_differs_little(

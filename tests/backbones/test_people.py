@@ -140,6 +140,7 @@ def test_text_sees_each_part_of_a_wide_clip_as_the_first_one() -> None:
     torch.testing.assert_close(seen, torch.cat([first, first], 3))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", RECIPES)
 def test_clips_of_two_people_are_sampled(name: str, folders: dict[str, Path], detector: Detector) -> None:
     recipe = tiny_recipe(name, folders[name], **SMALL, sampling__steps=6, sampling__shift=3.0)

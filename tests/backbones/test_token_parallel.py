@@ -163,6 +163,7 @@ def ranks(tmp_path_factory):
     return on_ranks(run_cases, tmp_path_factory.mktemp("ranks"))
 
 
+@pytest.mark.slow
 @pytest.mark.two_gpus
 @pytest.mark.parametrize("case", CASES)
 def test_two_ranks_compute_the_result_of_one_process(ranks, case):
@@ -181,15 +182,18 @@ def test_four_ranks_with_two_heads_each_compute_the_result_of_one_process(tmp_pa
         assert (actual - expected).abs().max() < ROUNDING * expected.abs().max(), case
 
 
+@pytest.mark.slow
 def test_each_rank_computes_only_its_tokens_with_the_chosen_attention_backend(ranks):
     assert [(each["tokens"], each["backend"]) for each in ranks] == [(14, "_native_math"), (13, "_native_math")]
 
 
+@pytest.mark.slow
 @pytest.mark.two_gpus
 def test_every_weight_is_read_by_one_rank_and_keeps_its_dtype(ranks):
     assert [each["readers"] for each in ranks] == [list(zip(DTYPES, [1, 1, 1, 2, 2]))] * 2
 
 
+@pytest.mark.slow
 def test_every_rank_rejects_the_step_cache_and_indivisible_heads(ranks):
     for results in ranks:
         assert "leave backbone.cache empty" in results["cache"]

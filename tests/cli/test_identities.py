@@ -31,6 +31,7 @@ def test_a_long_manifest_is_summarised_and_paginated(tmp_path: Path) -> None:
     assert re.findall(r"^p\d+", last, re.MULTILINE) == [f"p{number}" for number in range(100, 120)]
 
 
+@pytest.mark.slow
 def test_an_ascii_terminal_shows_escaped_names(tmp_path: Path) -> None:
     (tmp_path / "people.csv").write_text("id,owner,photos\nada,Müller,1.png;2.png;3.png\n", encoding="utf-8")
     command = [sys.executable, "-m", "magicid.cli", "identities", str(tmp_path / "people.csv")]

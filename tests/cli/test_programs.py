@@ -40,6 +40,7 @@ def test_a_file_that_shadows_a_package_is_reported(tmp_path: Path, name: str) ->
         check_packages(str(tmp_path))
 
 
+@pytest.mark.slow
 def test_admin_commands_import_no_model_libraries() -> None:
     script = (
         "import sys, serve.admin;"

@@ -25,6 +25,7 @@ def checked_level(video, fps):
         return codec.level
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("grain", "min_psnr"), [(0, 40), (4, 34)])
 def test_a_704p_video_takes_a_fifth_of_the_bytes_of_a_jobs_clip(grain, min_psnr):
     frames = with_grain(pan_photo(photo("c"), 61, 704, 1280, seed=0)[:25], grain)
@@ -55,6 +56,7 @@ def test_a_video_of_an_earlier_version_is_continued_at_the_smaller_size():
     assert cv2.PSNR(frames, decode_mp4(joined)[0]) > 38
 
 
+@pytest.mark.slow
 def test_a_chain_loses_less_than_with_the_nearly_lossless_encoder():
     frame = cv2.resize(photo("c"), (448, 448))
     assert chain_psnr(frame, 24, encode_for_delivery) > max(35, chain_psnr(frame, 24, encode_mp4))

@@ -65,6 +65,7 @@ def round_trip_hashes() -> list[str]:
     return [sha256_bytes(content) for data in encoded for content in (data, decode_mp4(data)[0].tobytes())]
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc can fill fresh memory with a pattern")
 def test_encoding_and_decoding_are_deterministic_across_processes() -> None:
     """glibc's option M_PERTURB (-6) varies fresh memory, which exposes an encoder's reads of uninitialized memory."""

@@ -106,6 +106,7 @@ def written(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, list[str]]:
     return folder, document.write(rows, str(folder), [r for r in rows if r.method == "base"])
 
 
+@pytest.mark.slow
 def test_only_figures_with_data_are_drawn(written) -> None:
     folder, _ = written
     plotted = figures.draw_all(curve_rows())

@@ -177,6 +177,7 @@ def folder_row(name: str, photo: str):
     return ManifestRow(name, [photo])
 
 
+@pytest.mark.slow
 def test_a_reference_folder_needs_no_people_and_gives_the_frechet_distance(workspace, tmp_path) -> None:
     people = sample_people(6, seed=970_002)
     clips = render_clips(people, [0, 1, 2, 3, 4, 5], [2, 3, 4, 5, 6, 7], range(6)).frames

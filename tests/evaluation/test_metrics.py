@@ -343,6 +343,7 @@ def test_a_gpu_out_of_memory_is_an_error_and_not_a_property_of_the_clip(tmp_path
         metrics.measure(moving_texture(3, 1.0), 8, "")
 
 
+@pytest.mark.slow
 def test_from_recipe_loads_the_configured_networks(tmp_path) -> None:
     folder = identity_folder(tmp_path / "metric")
     (tmp_path / "classifier").mkdir()

@@ -70,6 +70,7 @@ def test_the_command_starts_from_a_photo(run):
     assert difference(frames[0], still(ADA[1])[0]) < 10 < difference(frames[0], still(ADA[0])[0])
 
 
+@pytest.mark.slow
 def test_a_video_with_a_stranger_is_continued(run):
     source = write_video(run, "a.mp4", np.concatenate([still(BRUNO[0]), still(ADA[0])], axis=2))
     frames, _ = read_clip(

@@ -51,6 +51,7 @@ def test_sampling_continues_until_a_rare_person_stands_out_from_class_images(tmp
     assert not any(map(is_about_collection, person.warnings))
 
 
+@pytest.mark.slow
 def test_a_camera_roll_takes_bounded_time_and_memory(tmp_path):
     row = folder_row(tmp_path, pictures([PARTNER] * 400 + [PERSON] * 800))
     seen, held = [], []

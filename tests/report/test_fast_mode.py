@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from dataclasses import replace
 
+import pytest
+
 from magicid import recipe, storage
 from magicid.report import build_report
 from magicid.runs.directory import Run
@@ -25,6 +27,7 @@ def evaluate_fast_mode(run: Run, quality: str = "both") -> None:
         run.append(f"evaluation/{name}", twins, MetricRow)
 
 
+@pytest.mark.slow
 def test_both_modes_stand_side_by_side_and_the_headline_stays(tmp_path):
     run = fill(str(tmp_path), takes=4, pairs=False)
     before = build_report(run)

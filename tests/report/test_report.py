@@ -134,6 +134,7 @@ def test_arrows_lead_from_sft_to_hpo_of_one_prompt_and_seed() -> None:
     assert pareto.outcome(rows[:3]) is None
 
 
+@pytest.mark.slow
 @pytest.mark.process_timing
 def test_a_browser_plays_the_pairs_and_highlights_the_hovered_pair(page: str, tmp_path: Path) -> None:
     (tmp_path / "report.html").write_text(page)

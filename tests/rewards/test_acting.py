@@ -39,6 +39,7 @@ def wobbled(frames) -> np.ndarray:
     return np.stack([cv2.remap(*pair, None, cv2.INTER_LINEAR, None, cv2.BORDER_REFLECT) for pair in zip(frames, maps)])
 
 
+@pytest.mark.slow
 def test_glitches_earn_less_than_the_movement_that_they_spoil() -> None:
     drift = head_at(range(60, 73))
     glitches = {
@@ -94,6 +95,7 @@ def test_a_real_smile_beats_its_still_copy_among_lively_clips() -> None:
     assert {pair.winner_id for pair in pairs} == rewards.keys() - {"frozen"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("action", ["talks", "jumps"])
 def test_the_face_worlds_fastest_actions_are_no_glitches(action) -> None:
     (frames,) = render_clips(sample_people(1, seed=1), [ACTIONS.index(action)], [1], [5]).frames

@@ -249,6 +249,7 @@ def test_the_report_shows_the_reward_without_importing_it(report_without_import)
         assert text in report_without_import
 
 
+@pytest.mark.slow
 @pytest.mark.process_timing
 def test_each_reward_of_a_pair_has_its_own_row_in_a_browser(report_without_import):
     with launch_browser() as chromium:

@@ -38,6 +38,7 @@ def winners(first, second) -> list[str]:
 
 
 # The backgrounds are plain (a2), mostly hidden by hair (b2), a bright sky (c) and a gradient (d).
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["c", *(pytest.param(name, marks=pytest.mark.slow) for name in ("a2", "b2", "d"))])
 def test_acting_wins_against_a_frozen_person_in_a_changing_picture(name) -> None:
     acting = [scored(*item) for item in acted(name).items()]
@@ -53,6 +54,7 @@ def test_acting_wins_against_a_frozen_person_in_a_changing_picture(name) -> None
     assert rewards["nod with flicker"] == pytest.approx(rewards["nod"], rel=0.2)
 
 
+@pytest.mark.slow
 def test_a_frozen_person_does_not_beat_their_still_copy_in_large_frames() -> None:
     settings = recipe.load("wan-480p")
     model = MotionReward(DisFlow(), window=settings.rewards.motion_window, definition=settings.rewards.definition)
@@ -92,6 +94,7 @@ def test_blank_frames_have_no_motion(level) -> None:
     assert PERSON.score(np.full((3, 40, 72, 3), level, np.uint8)) == 0
 
 
+@pytest.mark.slow
 def test_the_face_worlds_scorer_counts_acting_but_no_pan_or_cut() -> None:
     network = OpticalFlow(recipe.load("face-world")).network
     actions = [ACTIONS.index("talks"), ACTIONS.index("jumps")]

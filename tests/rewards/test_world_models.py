@@ -109,6 +109,7 @@ def test_the_rating_does_not_depend_on_where_transformers_starts_the_text(monkey
     assert reward.score(noise, "a man jumps", 8) == pytest.approx(1.978, abs=0.01)
 
 
+@pytest.mark.slow
 @shipped("classifier")
 def test_the_classifier_recognises_the_action_and_the_place(clips) -> None:
     metrics = Metrics.from_recipe(recipe.load("face-world", {"evaluation.identity": ""}))

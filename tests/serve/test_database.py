@@ -50,6 +50,7 @@ def _migrate(start: Any, index: int, url: str) -> None:
     opened.migrate()
 
 
+@pytest.mark.slow
 @pytest.mark.process_timing
 def test_several_processes_migrate_at_once(database_url: str) -> None:
     in_processes(4, _migrate, database_url)

@@ -1,9 +1,12 @@
 """The cost of deleting an enrolled person does not grow with the people who enrolled earlier."""
 
+import pytest
+
 from benchmarks.bench_growth import COUNTS, count_work, fill
 from tests.serve.enrolment_bench import Bench
 
 
+@pytest.mark.slow
 def test_a_deletion_over_http_lists_and_reads_nothing_of_other_people(tmp_path):
     counts = {}
     for people in (2, 52):

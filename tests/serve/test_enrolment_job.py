@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from magicid import adapters
 from magicid.people import consent, permission
 from magicid.recipe import Identities
@@ -15,6 +17,7 @@ from tests.serve.enrolment_bench import Bench, ok
 PERSON = "/v1/identities/42"
 
 
+@pytest.mark.slow
 def test_a_cancelled_training_resumes_and_further_ones_continue_or_start_again(tmp_path):
     bench = Bench(tmp_path)
     identity = bench.create(bench.a)

@@ -118,6 +118,7 @@ def _create_and_die(start: Any, index: int, url: str, folder: Path) -> None:
     os._exit(0)  # Exit without cleanup: every acknowledged job must already be in the database.
 
 
+@pytest.mark.slow
 @pytest.mark.process_timing
 def test_four_processes_create_each_video_once_and_respect_the_limit(
     database: Database, database_url: str, tmp_path: Path
@@ -169,6 +170,7 @@ def _claim_all(start: Any, index: int, url: str, folder: Path) -> None:
     (folder / str(index)).write_text(json.dumps(claimed))
 
 
+@pytest.mark.slow
 @pytest.mark.process_timing
 def test_four_processes_never_get_the_same_video(database: Database, database_url: str, tmp_path: Path) -> None:
     store = open_store(database)

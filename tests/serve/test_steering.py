@@ -128,6 +128,7 @@ def test_a_video_records_the_steering_of_the_clip_that_was_delivered(bench, monk
     assert steering_of(2, steering=0.1, candidates=2) == ("no_face", ()), "the first candidate was the better one"
 
 
+@pytest.mark.slow
 def test_a_real_replica_reports_steering_only_if_the_clip_was_moved(tmp_path, monkeypatch):
     run, face_world = str(tmp_path / "run"), recipe.load(people.RECIPE)
     ref = people.publish(run, "ada", 7, "t")

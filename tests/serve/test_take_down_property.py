@@ -248,6 +248,7 @@ class History:
                 assert ok(client.get(f"/v1/models/{BASE}:{item.name}"))["available"], item
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(int(os.environ.get("TAKE_DOWN_SEEDS", "2"))))
 def test_take_downs_stay_in_force_and_nothing_else_is_lost(tmp_path, seed):
     with pytest.MonkeyPatch.context() as patch:

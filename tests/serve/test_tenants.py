@@ -258,6 +258,7 @@ def _take(start: Any, index: int, url: str, key: str, folder: Path) -> None:
         )
 
 
+@pytest.mark.slow
 @pytest.mark.process_timing
 def test_the_rate_holds_over_threads_and_processes(store: TenantStore, database_url: str, tmp_path: Path) -> None:
     key = store.add("ada", requests_per_minute=50)

@@ -288,6 +288,7 @@ def test_a_prompt_that_runs_out_of_memory_is_retried_on_an_idle_gpu_and_fails_on
     assert (replica.worker.failure, len(gpu.failed)) == (None, 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error_type", [torch.OutOfMemoryError, GpuMemoryError])
 def test_a_decode_is_retried_only_after_the_failed_attempt_is_freed(replica, error_type):
     gpu, attempts = Gpu(error_type), []

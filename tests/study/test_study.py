@@ -55,6 +55,7 @@ def page_data(folder: Path) -> dict:
 # ---- building -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_only_the_key_reveals_the_methods(run: Run, study_dir: Path) -> None:
     key, data = storage.read_json(str(study_dir / "key.json")), page_data(study_dir)
     clips = [clip for page_set in data["sets"] for clip in page_set["clips"]]
@@ -106,6 +107,7 @@ def test_bradley_terry_finds_the_strengths() -> None:
     assert bradley_terry(np.array([[0, 9], [0, 0]])) == pytest.approx([9.5 / 10, 0.5 / 10])  # half a win on each side
 
 
+@pytest.mark.slow
 def test_rates_and_intervals_match_known_values() -> None:
     shown = ("a", "b")
     answers = [Answer(f"p{i}", "overall", "a" if i < 6 else "b", shown) for i in range(8)]

@@ -59,6 +59,7 @@ class Pairs(dict[str, PairTensors]):
     kinds, sha256 = {"pair": "P_dy"}, ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["hunyuan-480p", "wan-480p", "wan22-480p", "wan22-5b"])
 def test_each_step_updates_the_adapter_and_the_next_identity_needs_no_more_memory(tmp_path: Path, name: str) -> None:
     one_step = {"sft__steps": 1, "hpo__steps": 1, "hpo__likeness": 1.0, "trainer__log_every": 1}
@@ -91,6 +92,7 @@ def test_each_step_updates_the_adapter_and_the_next_identity_needs_no_more_memor
     assert allocated[0] == allocated[1]
 
 
+@pytest.mark.slow
 def test_a_process_group_can_be_destroyed_and_created_again() -> None:
     """Run in a separate process, like a training worker."""
     backend = "nccl" if DEVICE.type == "cuda" else "gloo"

@@ -24,6 +24,7 @@ def train(changes, trainer=None, **inputs):
     ), backbone
 
 
+@pytest.mark.slow
 def test_a_changed_loss_is_trained_with_and_without_gradient_checkpointing(monkeypatch):
     def with_term(winner, loser, *reference, **options):
         result = loss.hpo_loss_from_errors(winner, loser, *reference, **options)
@@ -61,6 +62,7 @@ def test_the_base_model_runs_without_either_adapter():
     assert not torch.allclose(policy, base)
 
 
+@pytest.mark.slow
 def test_a_weight_of_zero_changes_nothing_and_any_other_costs_one_pass_per_step():
     (plain, counted), (zero, counted_zero), (guided, counted_guided) = (
         train({"steps": 2, "likeness": 1}, followed=followed(), hold=inputs) for inputs in (None, hold(0), hold(2))
@@ -70,6 +72,7 @@ def test_a_weight_of_zero_changes_nothing_and_any_other_costs_one_pass_per_step(
     assert counted.calls == counted_zero.calls == counted_guided.calls - 2
 
 
+@pytest.mark.slow
 def test_a_high_noise_expert_learns_the_guided_target_without_the_face_loss():
     def last_row(rate):
         changes = {"steps": 16, "likeness": 1, "hold": 1e4, "pair_every": 16, "beta": 1e-6, "learning_rate": rate}
@@ -82,6 +85,7 @@ def test_a_high_noise_expert_learns_the_guided_target_without_the_face_loss():
     assert trained["held"] < 0.9 * untrained["held"]
 
 
+@pytest.mark.slow
 def test_sparse_pair_steps_skip_no_pair_and_apply_only_beside_another_loss():
     sparse, _ = train({"steps": 5, "pair_every": 2}, hold=hold())
     pairs_only, _ = train({"steps": 3, "pair_every": 2, "hold": 0}, hold=hold())
@@ -90,6 +94,7 @@ def test_sparse_pair_steps_skip_no_pair_and_apply_only_beside_another_loss():
     assert [row["reference_winner"] for row in sparse.history[::2]] == errors
 
 
+@pytest.mark.slow
 def test_guided_training_resumes_bit_for_bit_and_only_with_its_weight(tmp_path):
     arguments = {"steps": 4, "pair_every": 3, "likeness": 1}, {"log_every": 3}
     inputs = {"followed": followed(), "checkpoints": CheckpointStore(str(tmp_path), "hpo")}

@@ -38,6 +38,7 @@ def test_the_logged_speed_is_the_number_of_steps_over_their_time(monkeypatch):
     assert [row["steps_per_second"] for row in sft_history(log_every=3)] == pytest.approx([3, 3])
 
 
+@pytest.mark.slow
 def test_an_interval_that_spans_a_restart_keeps_its_earlier_steps(tmp_path):
     store = CheckpointStore(str(tmp_path), "sft")
     with pytest.raises(Killed):
@@ -54,6 +55,7 @@ def test_hpo_logs_the_gradient_norm_of_each_loss():
     assert both["face_gradient_norm"] == pytest.approx(face_alone["gradient_norm"], rel=1e-3)
 
 
+@pytest.mark.slow
 def test_hpo_logs_the_share_of_saturated_steps():
     changes = {"steps": 16, "beta": 1e6, "batch_size": 1, "noise_draws": 1}
     share = fmean(row["gradient_factor"] < 0.001 for row in hpo_history(None, **changes))

@@ -36,6 +36,7 @@ from magicid.training.pairs import Visit, draw
 from magicid.training.sft import shown_in_step, train_sft
 
 
+@pytest.mark.slow
 def test_hpo_resumes_bit_for_bit(tmp_path: Path) -> None:
     engine, backbone, trainer = make_engine()
     settings, reference = hpo_settings(steps=7), reference_of(engine)
@@ -51,6 +52,7 @@ def test_hpo_resumes_bit_for_bit(tmp_path: Path) -> None:
     assert [row["loss"] for row in resumed.history] == [row["loss"] for row in uninterrupted.history]
 
 
+@pytest.mark.slow
 def test_sft_resumes_bit_for_bit_and_learns(tmp_path: Path) -> None:
     engine, backbone, trainer = make_engine()
     uninterrupted = train_sft(engine, backbone, CLIPS, TEXTS, SFT, trainer)
@@ -95,6 +97,7 @@ def test_a_fraction_of_the_steps_trains_on_single_frames() -> None:
     assert len(train_sft(engine, backbone, CLIPS, TEXTS, settings, trainer).history) == 2
 
 
+@pytest.mark.slow
 def test_hpo_learns_to_prefer_winners_and_logs_all_metrics() -> None:
     engine, backbone, trainer = make_engine()
     rows: list[dict[str, float]] = []
@@ -113,6 +116,7 @@ def test_hpo_learns_to_prefer_winners_and_logs_all_metrics() -> None:
     assert margin > 0
 
 
+@pytest.mark.slow
 def test_face_identity_loss_raises_likeness_and_resumes_exactly(tmp_path: Path) -> None:
     engine, backbone, trainer = make_engine()
     reference = reference_of(engine)
@@ -165,6 +169,7 @@ def test_settings_hash_matches_checkpoints_from_before_newer_settings(tmp_path: 
     assert store.load().settings_sha256 == pinned
 
 
+@pytest.mark.slow
 def test_the_reference_is_computed_once_per_draw_and_stays_frozen() -> None:
     engine, backbone, trainer = make_engine()
     reference = reference_of(engine)
@@ -245,6 +250,7 @@ def test_validation_runs_at_its_interval_without_gradients() -> None:
     assert seen == [2, 4]
 
 
+@pytest.mark.slow
 def test_validation_survives_a_kill_and_does_not_affect_training(tmp_path: Path) -> None:
     engine, backbone, trainer = make_engine()  # checkpoints every 2 steps
     settings, reference = hpo_settings(steps=5, validate_every=2), reference_of(engine)
@@ -316,6 +322,7 @@ def test_an_error_of_one_worker_is_raised_on_all(error: Exception) -> None:
     assert kinds == [StorageError if isinstance(error, StorageError) else TrainingError] * 2
 
 
+@pytest.mark.slow
 def test_bfloat16_losses_match_float32_and_adapters_stay_float32() -> None:
     results = []
     for precision in ("float32", "bfloat16"):

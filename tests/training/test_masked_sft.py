@@ -33,6 +33,7 @@ def test_the_target_is_the_photo_inside_the_mask_and_the_base_model_outside():
     assert (loss - inside).item() == pytest.approx(0.5 * outside.item(), rel=0.05)
 
 
+@pytest.mark.slow
 def test_a_mask_fits_any_compression_and_a_photo_without_one_is_learned_whole():
     by_8, by_16 = (train({"photo0": LEFT_HALF.kron(torch.ones(side, side))}) for side in (8, 16))
     assert equal(by_8, by_16)
@@ -52,6 +53,7 @@ def test_all_steps_show_single_frames_and_keep_their_noise_levels(monkeypatch):
     assert seen == [(1, 3.0), (1, 1.0), (1, 1.0), (1, 1.0)]
 
 
+@pytest.mark.slow
 def test_a_training_resumes_bit_for_bit_and_only_with_its_masks(tmp_path):
     masks, checkpoints = {"photo0": LEFT_HALF}, CheckpointStore(str(tmp_path), "sft")
     with pytest.raises(Killed):

@@ -23,6 +23,7 @@ def prepared(noise_range=(0.0, 1.0), **changes):
     return context, build_objective(context, data), reference_of(engine)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("changes", [GUIDED, {"likeness": 1}, {"motion_guidance": 2}, {}])
 def test_a_checkpoint_of_the_released_function_resumes_bit_for_bit(tmp_path, changes):
     context, objective, reference = prepared(steps=3, pair_every=2, **changes)
@@ -45,6 +46,7 @@ class BaseDistance(ClipLoss):
         return distance, {"base_distance": distance}
 
 
+@pytest.mark.slow
 def test_a_further_loss_is_trained_and_logged_without_a_further_pass():
     context, objective, reference = prepared(steps=1, **GUIDED)
     plain, passes = optimize(context, objective, reference), context.backbone.calls

@@ -55,6 +55,7 @@ def train(motion_weight, **changes):
     return optimize(context, build_objective(context, data), reference_of(engine)).lora_state, backbone.calls
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("motion_weight", "further_passes"), [(2, 2), (0, 0)])
 def test_the_contrast_costs_one_pass_per_step_and_only_for_a_guided_person(motion_weight, further_passes):
     (plain, passes), (contrasted, more_passes) = train(motion_weight), train(motion_weight, prompt_contrast=0.4)

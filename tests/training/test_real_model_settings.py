@@ -43,6 +43,7 @@ def flat(state):
     return torch.cat([tensor.flatten() for tensor in state.values()])
 
 
+@pytest.mark.slow
 def test_pictures_train_at_lower_noise_levels_than_clips():
     engine, backbone, trainer = make_engine(shift=5.0)
     passes = recorded_passes(backbone)
@@ -54,6 +55,7 @@ def test_pictures_train_at_lower_noise_levels_than_clips():
     assert (clips < 0.5).mean() == pytest.approx(0.054, abs=0.05)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scale", [0.1, 10.0])
 def test_hpo_does_not_depend_on_the_scale_of_the_models_errors(scale, monkeypatch):
     fixed = flat(hpo_change(followed()))
@@ -65,6 +67,7 @@ def test_hpo_does_not_depend_on_the_scale_of_the_models_errors(scale, monkeypatc
     assert torch.dist(flat(hpo_change(followed())), fixed) > 0.1 * fixed.norm()
 
 
+@pytest.mark.slow
 def test_a_training_with_a_measured_error_level_resumes_bit_for_bit(tmp_path):
     store = CheckpointStore(str(tmp_path), "hpo")
     with pytest.raises(Killed):
@@ -83,6 +86,7 @@ def test_the_preference_loss_alone_trains_at_a_tenth_of_the_rate(faces, noise_ra
     assert float(flat(change).abs().max()) == pytest.approx(0.01 * share, rel=0.01)  # AdamW's first step is its rate.
 
 
+@pytest.mark.slow
 def test_the_face_identity_loss_processes_only_the_frames_that_it_needs():
     engine, backbone, trainer = make_engine()
     passes = recorded_passes(backbone)

@@ -17,6 +17,7 @@ class WithRewardPair(MemoryPairs):
         return super().kinds | {"own": "P_reward:hands"}
 
 
+@pytest.mark.slow
 def test_reward_pairs_are_learned_in_their_own_batches_and_resume_exactly(tmp_path):
     context, plain, reference = prepared(steps=7, pair_every=5, **GUIDED)
     objective, checkpoints = replace(plain, pairs=WithRewardPair()), CheckpointStore(str(tmp_path), "hpo")

@@ -19,6 +19,7 @@ def test_a_single_gpu_worker_gets_the_plain_engine():
     assert type(engine) is Engine
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["wan-480p", "hunyuan-480p"])
 def test_single_frames_without_checkpointing_give_the_same_adapter(tmp_path, name):
     steps = {"sft__steps": 4, "sft__pictures": 0.5, "sft__masked": False, "sft__batch_size": 2}

@@ -33,6 +33,7 @@ def test_model_is_small_and_has_embedded_guidance(pipeline: HunyuanVideoPipeline
     assert sum(f.stat().st_size for f in FOLDER.rglob("*") if f.is_file()) < 17e6
 
 
+@pytest.mark.slow
 def test_latents_of_unseen_clips_are_normal_and_decode_to_the_clip(pipeline: HunyuanVideoPipeline) -> None:
     frames = clip_pool(6, seed=971_000).frames
     with torch.no_grad():

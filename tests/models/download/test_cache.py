@@ -109,6 +109,7 @@ def test_an_interrupted_fetch_resumes_and_the_folder_appears_only_when_complete(
     assert sorted(file.name for file in folder.iterdir()) == ["first", "second"]
 
 
+@pytest.mark.slow
 @pytest.mark.process_timing
 def test_processes_of_a_node_share_one_download_from_the_hub(tmp_path: Path, cache: Path) -> None:
     motion_folder(tmp_path / "hub" / "studio" / "flow")

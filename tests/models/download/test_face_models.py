@@ -30,6 +30,7 @@ def source(name: str) -> sources.Source:
     return known_source
 
 
+@pytest.mark.slow
 def test_fetched_models_distinguish_people(hub: HubServer, tmp_path: Path) -> None:
     recogniser(tmp_path / "recogniser.onnx")
     publish_faces(hub.root, tmp_path / "recogniser.onnx")

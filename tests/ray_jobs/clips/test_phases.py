@@ -45,6 +45,7 @@ def started(monkeypatch):
     return names
 
 
+@pytest.mark.slow
 def test_a_scorer_out_of_memory_stops_the_job_and_the_next_start_generates_nothing_again(
     started, tmp_path, monkeypatch
 ):

@@ -85,6 +85,7 @@ def test_the_last_step_is_always_due() -> None:
     assert Stills(times=0, baseline=True).due_steps(100) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["hunyuan-480p", "wan22-480p"])
 def test_the_stills_at_step_0_show_the_base_model_and_survive_a_restart(tmp_path, monkeypatch, name) -> None:
     bench = Bench(tmp_path, name, baseline=True)
@@ -104,6 +105,7 @@ def test_the_stills_at_step_0_show_the_base_model_and_survive_a_restart(tmp_path
     assert bench.outcomes() == [(0, "0.60"), (1, "0.60"), (2, "0.60")]
 
 
+@pytest.mark.slow
 def test_stills_score_the_matching_face_and_leave_the_adapter_unchanged(bench) -> None:
     assert bench.train() == bench.without_stills
     assert bench.outcomes() == [(1, "0.60"), (2, "0.60")]
@@ -112,6 +114,7 @@ def test_stills_score_the_matching_face_and_leave_the_adapter_unchanged(bench) -
     assert all("woman" in still.prompt and layout.match(still.uri).person == "ada" for still in images)
 
 
+@pytest.mark.slow
 def test_a_still_without_a_face_has_no_score(bench, monkeypatch) -> None:
     monkeypatch.setattr(bench.worker._faces, "detect", lambda pixels: [])
     bench.train()
@@ -127,6 +130,7 @@ def test_failing_stills_do_not_fail_the_training(bench, monkeypatch, part) -> No
     ]
 
 
+@pytest.mark.slow
 def test_a_resumed_training_keeps_earlier_stills_and_makes_the_last_ones(bench, monkeypatch) -> None:
     with monkeypatch.context() as patch:
         patch.setattr(still_making.StillMaker, "after_expert", raising(Killed()))

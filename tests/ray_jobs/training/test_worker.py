@@ -63,6 +63,7 @@ def worker(tmp_path: Path) -> TrainingWorker:
     return training_worker
 
 
+@pytest.mark.slow
 def test_steps_and_checkpoints_have_separate_time_limits(
     worker: TrainingWorker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -85,6 +86,7 @@ def test_steps_and_checkpoints_have_separate_time_limits(
     assert limit[-1] == 0, "an idle worker may wait"
 
 
+@pytest.mark.slow
 def test_intermediate_adapters_are_saved(worker: TrainingWorker) -> None:
     worker.train(HPO, ignore_progress)
     kept = kept_adapters(worker.run, "ada", "hpo", 1)
@@ -93,6 +95,7 @@ def test_intermediate_adapters_are_saved(worker: TrainingWorker) -> None:
     assert list(kept_adapters(worker.run, "ada", "hpo", 2)) == [2]
 
 
+@pytest.mark.slow
 def test_a_further_round_starts_from_the_given_adapter_which_is_also_its_reference(worker: TrainingWorker) -> None:
     worker.train(HPO, ignore_progress)
     run, second = worker.run, replace(HPO, hpo_round=2, reference_uri=HPO.uri())
@@ -109,6 +112,7 @@ def test_a_further_round_starts_from_the_given_adapter_which_is_also_its_referen
     assert first_loss == pytest.approx(math.log(2), abs=1e-4), "policy and reference agree at the first step"
 
 
+@pytest.mark.slow
 def test_a_stopped_training_ends_after_its_step_and_resumes_to_the_same_adapter(worker, monkeypatch) -> None:
     turns, steps = Turns([HPO], 1), list[int]()
     report = turns.report_progress

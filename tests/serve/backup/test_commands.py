@@ -61,6 +61,7 @@ def test_an_interrupted_backup_is_not_restored(site: Site) -> None:
     assert "is incomplete" in site.restore(max(complete.parent.iterdir()), code=2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", [7, pytest.param(1, marks=pytest.mark.soak)])
 def test_an_interrupted_restore_serves_no_denied_person_and_can_be_repeated(site: Site, step: int) -> None:
     run = site.run.location
