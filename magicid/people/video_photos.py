@@ -12,7 +12,7 @@ import cv2
 import numpy as np
 from numpy.typing import NDArray
 from PIL import Image
-from scipy.cluster.hierarchy import cut_tree, linkage
+from scipy.cluster.hierarchy import cut_tree, fcluster, linkage
 from scipy.spatial.distance import pdist
 from scipy.stats import median_abs_deviation
 
@@ -36,6 +36,8 @@ _MAX_SCORE_DROP = 0.03  # below the person's median. It must allow turned heads,
 # With SFace, the mean cosine was 0.80 to 0.90 between frames of steady clips, and 0.62 to 0.76 between photos from
 # different days. For other recognisers, this limit is an estimate.
 _ALIKE_SIMILARITY = 0.8
+_LINK_SIMILARITY = 0.55  # This is below those photos from different days, so that a cut does not divide one person.
+_LINK_MARGIN = 0.3  # below a video's median link, which lowers the limit for poor footage
 
 
 @dataclass(frozen=True)
@@ -119,7 +121,7 @@ def _select_frames(
     """Choose the frames for `choose_frames`. If none is usable, raise a PhotoError with their most frequent code."""
     limits = recipe.identities
     usable = _usable_frames(without_black_bars(frames), recipe, faces)
-    groups = group_by_person(np.stack([photo.face.embedding for photo in usable]), limits.outlier_similarity)
+    groups = _group_frames(np.stack([photo.face.embedding for photo in usable]), limits.outlier_similarity)
     copies = Copies()
     distinct = [
         photo
@@ -129,6 +131,20 @@ def _select_frames(
     chosen = _best_of_each_pose(distinct, count)
     similarities = 1 - pdist([photo.face.embedding for photo in chosen], "cosine")
     return _Selection(chosen, groups, len(distinct), float(similarities.mean()) if len(similarities) else 0.0)
+
+
+def _group_frames(embeddings: NDArray[np.float32], threshold: float) -> list[list[int]]:
+    """Do what `group_by_person` does, and also separate lookalikes, whom its threshold for photos lets pass.
+
+    A chain of very similar frames links all views of a turning head, whereas a change of person leaves a gap.
+    """
+    largest, *others = group_by_person(embeddings, threshold)
+    if len(largest) < 2:
+        return [largest, *others]
+    links = linkage(embeddings[largest].astype(np.float64), "single", metric="cosine")
+    labels = fcluster(links, max(1 - _LINK_SIMILARITY, np.median(links[:, 2]) + _LINK_MARGIN), "distance")
+    chains = [np.compress(labels == label, largest).tolist() for label in dict.fromkeys(labels)]
+    return sorted([*chains, *others], key=len, reverse=True)
 
 
 def _usable_frames(frames: Mapping[float, NDArray[np.uint8]], recipe: Recipe, faces: FaceReader) -> list[VideoPhoto]:

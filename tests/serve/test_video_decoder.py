@@ -16,10 +16,11 @@ from PIL import Image
 from magicid import recipe
 from magicid.models.locations import resolve
 from magicid.people import video_files
+from magicid.world.renderer import sample_people
 from serve.enrolment import video_decoder, video_process
-from serve.enrolment.photo_check import PhotoCheckUnavailable
+from serve.enrolment.photo_check import PhotoCheckUnavailable, load_faces
 from tests import real_faces
-from tests.selfie_videos import encode, selfie
+from tests.selfie_videos import encode, render_selfie, selfie
 
 RECIPE = recipe.load("face-world")
 WALL = np.full((2, 32, 32, 3), 150, np.uint8)
@@ -114,6 +115,15 @@ def test_a_playlist_does_not_open_the_video_that_it_names(tmp_path, monkeypatch)
 def test_the_advice_names_what_to_change(code, has_stills, film):
     result = extract(encode(film()))
     assert (result.code, bool(result.stills)) == (code, has_stills)
+
+
+def test_lookalikes_who_would_pass_as_photos_are_not_mixed():
+    people = sample_people(30, seed=3)
+    first, second = (render_selfie(people[number], 4) for number in (25, 26))
+    faces = load_faces(RECIPE, str(resolve(RECIPE.rewards.identity)))
+    similarity = faces.detect(first[0])[0].embedding @ faces.detect(second[0])[0].embedding
+    assert similarity > RECIPE.identities.outlier_similarity
+    assert extract(encode([*first, *second])).code == "mixed_people"
 
 
 def test_a_passer_by_gives_no_still():
