@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import re
 import statistics
+from functools import partial
 from typing import IO, Annotated
 
 from fastapi import APIRouter, Query, Request
@@ -19,7 +20,7 @@ from serve.api.enrolment_models import IdentityPhoto, UploadedVideo
 from serve.api.errors import ApiError
 from serve.api.texts import PlainText
 from serve.api.video_body import receive_video
-from serve.enrolment.photo_check import Verdict
+from serve.enrolment.photo_check import PhotoCheckUnavailable, Verdict
 from serve.enrolment.video_process import extract_stills
 from serve.enrolment.video_rules import MESSAGES
 from serve.records.enrolment_rows import Enrolment, TooManyPhotos
@@ -50,6 +51,7 @@ async def upload_video(
         caption = photos.choose_caption(texts, caption)
         enrolment = await run_in_threadpool(prepare_video, call, identity_id)
         async with context.queues.video_decoders.turn(call.tenant.name, _WAIT_S):
+            context.parts.photo_checks.warm_up()  # Its replica starts while the video is decoded.
             digest = await run_in_threadpool(_sha256, video)
             extraction = await extract_stills(video, context.parts.recipe)
     stills = {f"video-{digest[:8]}-{time_ms:06d}ms.jpg": jpeg for time_ms, jpeg in extraction.stills.items()}
@@ -94,7 +96,11 @@ async def _add_stills(call: Call, enrolment: Enrolment, stills: dict[str, bytes]
         if name in hashes and not (caption and hashes[name] == storage.sha256_bytes(jpeg)):
             verdicts[name] = Verdict(True)
             continue
-        verdicts[name] = await _add_still(call, enrolment.identity_id, name, jpeg, caption)
+        add = partial(_add_still, call, enrolment.identity_id, name, jpeg, caption)
+        try:
+            verdicts[name] = await add()
+        except PhotoCheckUnavailable:  # Its replica may still be starting, and a client's retry costs a whole video.
+            verdicts[name] = await add()
         if verdicts[name].stage == "caption":  # All stills have this caption, and it is only one violation.
             return dict.fromkeys(stills, verdicts[name])
     return verdicts

@@ -17,7 +17,7 @@ import pytest
 
 from magicid._videos.policy_checks import PhotoFinding
 from serve.api import selfie_video
-from serve.enrolment.photo_check import InProcessPhotoChecks
+from serve.enrolment.photo_check import InProcessPhotoChecks, PhotoCheckUnavailable
 from serve.enrolment.video_process import Extraction
 from serve.enrolment.video_rules import MESSAGES
 from serve.middleware import body_bounds, uploads
@@ -153,6 +153,18 @@ def test_a_withdrawal_during_the_decoding_stores_no_still(bench):
     bench.while_decoding = lambda: ok(bench.a.put(f"{PERSON}/consent", json={"consent_status": "withdrawn"}))
     assert bench.a.put(ROUTE, content=video()).status_code == 403
     assert bench.get()["photos"] == []
+
+
+def test_a_photo_check_that_starts_slowly_costs_no_second_upload(bench, monkeypatch):
+    check = CHECKS.check
+
+    async def fail_once(*_):
+        monkeypatch.setattr(CHECKS, "check", check)
+        raise PhotoCheckUnavailable("it is starting", "retry")
+
+    monkeypatch.setattr(CHECKS, "check", fail_once)
+    upload(bench)
+    assert len(bench.get()["photos"]) == len(stills())
 
 
 def test_errors_release_the_video(bench, monkeypatch):
