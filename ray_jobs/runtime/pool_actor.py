@@ -74,7 +74,7 @@ class _SupervisedStage:
         with self._loading:
             if self._stage is None:
                 self._process.ask_for_admission()
-                with self._process.loading(), mentioning_node():
+                with mentioning_node(), self._process.loading():
                     self._stage = self._load()
             return self._stage
 
@@ -82,7 +82,7 @@ class _SupervisedStage:
         stage = self._loaded_stage()
         (row,) = block.to_pylist()
         results = []
-        with self._process.working_on(Work(row["name"], self._execution, row["rows"])) as held, mentioning_node():
+        with mentioning_node(), self._process.working_on(Work(row["name"], self._execution, row["rows"])) as held:
             for work in held:
                 rows = stage(pa.table({"rows": [work.items]}))["rows"][0].as_py()
                 results.append({"name": work.name, "rows": rows, "error": b""})

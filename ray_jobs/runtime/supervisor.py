@@ -76,13 +76,15 @@ class Supervisor:
     @actor_method
     def admit(self, process_id: str, actor: Any, gpu: GpuId) -> Admission:
         """Decide about a new process, and watch it unless it is refused. Raises EveryItemFails."""
+        if gpu in self._quarantines:  # The process took the GPU before it could be reserved.
+            return Admission.REFUSED
         others = {process.gpu for process in self._processes.values()} - {gpu}
         has_alternative = not all(map(self._health.is_suspect, others)) or ray.available_resources().get("GPU", 0) >= 1
         admission = self._health.admit(gpu, has_alternative=has_alternative)
         if admission is not Admission.REFUSED:
             self._processes[process_id] = _Process(gpu)
             self._watchers[process_id] = asyncio.create_task(self._watch(process_id, actor))
-        elif gpu not in self._quarantines:
+        else:
             self._quarantines[gpu] = asyncio.create_task(self._quarantine(gpu))
         return admission
 

@@ -35,9 +35,11 @@ def test_a_broken_gpu_does_not_change_the_published_adapter(tmp_path, monkeypatc
         patch.setenv("RAY_OVERRIDE_RESOURCES", '{"CPU": 8, "GPU": 2}')
         patch.setenv("PYTHONPATH", str(Path(__file__).with_name("broken_gpu")), prepend=os.pathsep)
         patch.setenv("MAGICID_TEST_BROKEN", str(tmp_path / "broken"))
-        assert job.finish(job.command(disturbed, people, **SETTINGS), log) == 0, log.read_text()
-    for gpu in (0, 1):  # The trainer starts after GPU 0 has been quarantined.
-        assert f"GPU {gpu} of node {socket.gethostname()} failed" in log.read_text()
+        assert job.finish(job.command(disturbed, people, **SETTINGS), log, 1500) == 0, log.read_text()
+    crashes = [log.read_text().count(f"GPU {gpu} of node {socket.gethostname()} failed") for gpu in (0, 1)]
+    quarantines = log.read_text().count("keeps crashing")  # On a slow machine, the first one expires.
+    assert 2 <= crashes[0] <= 2 + quarantines
+    assert crashes[1] == 1, "the trainer starts while GPU 0 is quarantined"
     assert "gets no work for 10 minutes" in log.read_text()
 
     assert job.finish(job.command(undisturbed, people, **SETTINGS), log) == 0, log.read_text()
