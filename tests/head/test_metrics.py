@@ -6,6 +6,7 @@ import json
 import re
 import subprocess
 import sys
+import urllib.request
 from pathlib import Path
 
 import pytest
@@ -15,9 +16,10 @@ from tests.cluster import scrape
 
 SCRIPT = """
 import json, sys, time, urllib.error, urllib.request
+from types import SimpleNamespace
 import ray
 from magicid.runs.ledger import Record
-from ray_jobs.monitoring.metrics import FleetMetrics
+from ray_jobs.monitoring.metrics import BatchMetrics, FleetMetrics
 
 port, out, headers = int(sys.argv[1]), sys.argv[2], json.loads(sys.argv[3])
 ray.init(address="auto", log_to_driver=False, logging_level="ERROR")
@@ -47,6 +49,9 @@ except urllib.error.HTTPError as error:
 else:
     raise AssertionError("answered without a token")
 open(out, "w").write(text)
+batch = SimpleNamespace(rows=range(1), outcomes={})
+with BatchMetrics().exporting(batch, "s3://bucket/ended"):
+    batch.outcomes[0] = SimpleNamespace(status="completed")
 """
 
 
@@ -81,6 +86,14 @@ def test_prometheus_reads_every_figure(head: dict[str, str], metrics_port: int, 
     assert value("device_seconds_total", stage="GenerateClips", identity="shared") == 5
     exported = {name.removeprefix("magicid_fleet_").removesuffix("_total") for name, _ in values}
     assert exported == documented()
+
+    # The alert can tell a finished batch from an aborted one only if the final counts outlive the driver.
+    request = urllib.request.Request(f"http://127.0.0.1:{metrics_port}/metrics", headers=json.loads(headers))
+    with urllib.request.urlopen(request, timeout=30) as response:
+        text = response.read().decode()
+    rows = re.findall(r'^(\w+)\{.*batch="s3://bucket/ended".*status="(pending|completed)".*\} (\S+)', text, re.M)
+    assert {scrape.kept(name) for name, _, _ in rows} == {"ray_magicid_batch_rows"}
+    assert {status: float(count) for _, status, count in rows} == {"pending": 0, "completed": 1}
 
 
 def documented() -> set[str]:
