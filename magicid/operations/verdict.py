@@ -65,15 +65,15 @@ class Verdict:
         return state_of(self.problems)
 
     @property
-    def rank(self) -> tuple[State, float, bool, str]:
+    def rank(self) -> tuple[State, float, str]:
         """The key that sorts the worst person first.
 
-        It compares the state, then the lower of the verified share and `traits`, and then whether there is a hint.
+        It compares the state, and then the lower of the verified share and `traits`.
         """
         share = self.verified.share if self.verified else -1.0
         if self.traits is not None:
             share = min(share, self.traits)
-        return self.state, share, not self.hints, self.identity_id
+        return self.state, share, self.identity_id
 
 
 class Assessor:

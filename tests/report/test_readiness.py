@@ -204,12 +204,6 @@ def test_a_ready_person_with_wrong_traits_is_explained_and_comes_first(run):
         assert explanation not in ada
 
 
-def test_a_hint_breaks_a_tie_in_the_order(run):
-    hair = {"colours": {"hair": [6, 0, 0]}, "photo_colours": {"hair": [[36, 0, 0]]}}
-    change_metrics(run, lambda row: replace(row, face_sim=0.9, **hair), "bruno")
-    assert [name for name, row in rows_of(run).items() if row.state == State.READY] == ["bruno", "ada"]
-
-
 @pytest.mark.parametrize(
     ("missing", "cause"), [("", "low_likeness"), ("warnings", "low_likeness"), ("warning_codes", "")]
 )
