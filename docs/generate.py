@@ -378,7 +378,7 @@ def metrics_page() -> str:
         "## The endpoint, through Ray's exporter",
         "Ray adds the prefix `ray_`, and the suffix `_total` to counters.",
         table(heads, _ray_metrics("ray.serve.metrics", "serve.metrics", "serve.replica.metrics")),
-        "## A run, through Ray's exporter",
+        "## Runs and batches, through Ray's exporter",
         table(heads, _ray_metrics("ray.util.metrics", "ray_jobs.monitoring.metrics")),
     )
 

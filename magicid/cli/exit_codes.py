@@ -2,7 +2,7 @@
 
 EXIT_CODES = {
     0: "The command succeeded. For `run` and `submit`, at least one identity has an adapter; "
-    "for `batch`, at least one row has a video; "
+    "for `batch` and `submit batch`, at least one row has a video; "
     "`submit --no-wait` only confirms that the job was submitted.",
     1: "The command ran, but its result is negative: no adapter was published, the submitted job failed or was "
     "stopped, a check, verification or deletion proof found a problem, some items could not be processed, or a "
