@@ -36,6 +36,7 @@ def likeness(clip):
     return 0.1 if clip.identity_id == "finn" else 0.9
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("interrupted", [False, True])
 def test_only_unclear_verdicts_get_further_clips_in_shared_passes(tmp_path, interrupted):
     people = instant.manifest(tmp_path, list(map(instant.person, PEOPLE)))

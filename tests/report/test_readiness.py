@@ -241,6 +241,7 @@ def test_the_worst_and_the_requested_people_are_shown_in_full_without_biasing_th
     assert "no usable identity zoe" in CliRunner().invoke(app, ["report", run.location, "--details", "zoe"]).output
 
 
+@pytest.mark.slow
 @pytest.mark.process_timing
 def test_the_page_opens_short_fits_a_phone_and_finds_a_person_among_many(tmp_path):
     run = fill(str(tmp_path), takes=2, pairs=False)
