@@ -30,7 +30,7 @@ import psutil
 
 from magicid import recipe
 from magicid.world.renderer import sample_people
-from serve.enrolment.video_process import extract_stills
+from serve.enrolment import video_process
 from serve.parts import open_tenants
 from serve.settings import load
 from tests import real_faces
@@ -92,7 +92,7 @@ async def decode(name: str, video: Path, settings: recipe.Recipe) -> None:
     before = os.times()
     peak = 0.0
     with video.open("rb") as file:
-        task = asyncio.create_task(extract_stills(file, settings))
+        task = asyncio.create_task(video_process.extract_stills(file, settings))
         while not task.done():
             await asyncio.sleep(0.25)
             with suppress(OSError):  # The process has just ended.
@@ -105,6 +105,7 @@ async def decode(name: str, video: Path, settings: recipe.Recipe) -> None:
 
 
 def measure_decoder(folder: Path) -> None:
+    video_process.TIME_LIMIT_S = 3600  # CPU time can also be measured on a busy machine.
     settings = recipe.load("wan-480p", {"rewards.identity": str(real_faces.identity_folder(folder / "faces"))})
     for kind, lengths_s in {"1080p": (10, 100, 130), "4K HDR": (30,)}.items():
         second = film_one_second([real_faces.photo("a1")] * FPS, is_4k_hdr=kind == "4K HDR")

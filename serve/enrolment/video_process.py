@@ -22,8 +22,8 @@ from magicid.models.locations import resolve
 from magicid.recipe import Recipe
 from serve.enrolment.photo_check import PhotoCheckUnavailable
 
-CPU_LIMIT_S = 120
-TIME_LIMIT_S = 240
+CPU_LIMIT_S = 240
+TIME_LIMIT_S = 360
 MEMORY_LIMIT_BYTES = 3 << 30
 _INHERITED_VARIABLES = ("PATH", "HOME", "LANG", "LD_LIBRARY_PATH", "TMPDIR")
 _THREAD_VARIABLES = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "OPENCV_FOR_THREADS_NUM")
@@ -64,7 +64,7 @@ async def extract_stills(video: IO[bytes], recipe: Recipe) -> Extraction:
         video: An open file, which needs no name.
 
     Raises:
-        PhotoCheckUnavailable: The process could not start or load the face models.
+        PhotoCheckUnavailable: The process could not start or load the face models, or the node is too busy.
     """
     try:
         folder = await asyncio.to_thread(resolve, recipe.rewards.identity)
@@ -79,7 +79,7 @@ async def extract_stills(video: IO[bytes], recipe: Recipe) -> Extraction:
     if process.returncode == 0:
         return Extraction.model_validate_json(output.splitlines()[-1])  # A library may have printed before.
     cause = f"exit status {process.returncode}, {errors[-_LOGGED_BYTES:].decode(errors='replace')!r}"
-    if process.returncode > 0:  # A crash or a limit ends the process with a signal instead.
+    if process.returncode > 0:  # A crash or the CPU limit ends the process with a signal instead.
         raise _unavailable(cause)
     _log.warning("the video decoder crashed or reached a limit: %s", cause)
     return Extraction(code="video_too_complex")
@@ -107,7 +107,8 @@ def _run(process: subprocess.Popen[bytes], task: Task) -> tuple[bytes, bytes]:
             return process.communicate(pickle.dumps(task), timeout=task.time_limit_s)
         except subprocess.TimeoutExpired:
             process.kill()
-            return b"", b"the time limit was reached"
+            # A demanding video reaches the CPU limit first, so this one may succeed later.
+            raise _unavailable(f"it got too little CPU time to finish within {task.time_limit_s} s") from None
 
 
 def _unavailable(cause: str) -> PhotoCheckUnavailable:

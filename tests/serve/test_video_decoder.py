@@ -148,13 +148,17 @@ def test_a_video_of_real_photos_gives_stills_with_the_real_detector(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("limit", "value"), [("TIME_LIMIT_S", 0), ("CPU_LIMIT_S", 0), ("MEMORY_LIMIT_BYTES", 300 << 20)]
-)
+@pytest.mark.parametrize(("limit", "value"), [("CPU_LIMIT_S", 0), ("MEMORY_LIMIT_BYTES", 300 << 20)])
 def test_a_limit_ends_the_decoder_and_rejects_the_video(limit, value, monkeypatch):
     monkeypatch.setattr(video_process, limit, value)
     frames = [np.zeros((1920, 1920, 3), np.uint8)] * 30 if "MEMORY" in limit else selfie()
     assert asyncio.run(extract_in_subprocess(encode(frames))).code == "video_too_complex"
+
+
+def test_a_decoder_that_runs_out_of_time_is_ended_without_blaming_the_video(monkeypatch):
+    monkeypatch.setattr(video_process, "TIME_LIMIT_S", 0)
+    with pytest.raises(PhotoCheckUnavailable):
+        asyncio.run(extract_in_subprocess(encode(selfie())))
 
 
 def test_missing_face_models_are_not_the_videos_fault(tmp_path):
