@@ -56,7 +56,10 @@ def read_side(run: Run, recipe: Recipe, default: Side, mode: Quality, failed: Ma
         rows += [replace(row, video_uri=row.video_uri and run.path(row.video_uri)) for row in own]
         if not _criteria.measure(recipe.evaluation, own, [row for row in stored if row.method == "base"]).problems:
             ready.add(person)
-    return Side(f"{mode} mode", rows, run, missing=missing, ready=ready, setup=default.setup, photos=default.photos)
+    notes = ['"ready" judges only the clips here, and ignores the training\'s warnings']
+    return Side(
+        f"{mode} mode", rows, run, missing=missing, ready=ready, setup=default.setup, notes=notes, photos=default.photos
+    )
 
 
 def advise(modes: Comparison, recipe: Recipe, recommended: str) -> Advice:
