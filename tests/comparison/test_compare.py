@@ -149,6 +149,7 @@ def test_sides_without_shared_clips_are_rejected_unless_another_side_has_some():
     assert "only one side has them: bruno, chidi" in page.render(comparison)
 
 
+@pytest.mark.slow
 def test_among_500_people_an_early_stop_makes_no_winner_and_the_page_stays_small(tmp_path):
     rng, (template,) = np.random.default_rng(0), clips_of("ada", "hpo", 200, 0.5, clips=1)
     full, stopped = (Side(name, [], Run(str(tmp_path))) for name in ("full", "stopped"))

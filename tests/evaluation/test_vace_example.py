@@ -37,6 +37,7 @@ def narrow_vace(folder):
     return str(folder / "vace")
 
 
+@pytest.mark.slow
 def test_vace_and_the_adapter_are_scored_on_the_same_clips_against_new_photos(tmp_path, capsys):
     main, model = runpy.run_path(EXAMPLES / "vace.py")["main"], narrow_vace(tmp_path)
     run = fake_run.fill(str(tmp_path / "run"), ("ada",), takes=2, pairs=False)
