@@ -38,9 +38,9 @@ class Batch:
 
     def resume(self, inventory: Inventory) -> None:
         """Finish the rows whose video or rejection the destination holds, and note which videos the others replace."""
-        verdicts = inventory.compare({task.key: task.file for task in self.tasks.values()})
+        row_files = inventory.compare({task.key: task.file for task in self.tasks.values()})
         for index, task in self.tasks.items():
-            kept, replaces, is_occupied = verdicts[task.key]
+            kept, replaces, is_occupied = row_files[task.key]
             if kept:
                 self.outcomes[index] = Outcome.of(kept.receipt)
             elif is_occupied:

@@ -63,7 +63,7 @@ class Placeholders:
             if not value:
                 problem = f"{placeholder} has no value, because the cell in the column {header} is empty or unusable"
                 raise ManifestError(problem, "fill in that cell")
-            is_price = placeholder.startswith("$") and value[0].isdigit()
+            is_price = placeholder.startswith("$") and value[0].isdigit() and not is_file
             return f"${value}" if is_price else value
 
         return _PLACEHOLDER.sub(value_of, text)

@@ -45,7 +45,7 @@ class Video:
         return self.receipt.is_stored and not self.receipt.rejection and self.path is None
 
 
-class Verdict(NamedTuple):
+class RowFiles(NamedTuple):
     """What the destination holds for a row. If no field is set, the row's video is new.
 
     Attributes:
@@ -93,24 +93,24 @@ class Inventory:
         """Return the receipt of the video that now has a name in `videos/`."""
         return self._receipts_by_name.get(file_key(f"{VIDEOS}/{file}"))
 
-    def compare(self, files: Mapping[str, str]) -> dict[str, Verdict]:
-        """Return the verdict on each wanted video. `files` maps their keys to their names."""
+    def compare(self, files: Mapping[str, str]) -> dict[str, RowFiles]:
+        """Return what the destination holds for each wanted video. `files` maps their keys to their names."""
         paths = {file_key(path): path for path in self.sizes}
         taken = {key: paths.get(file_key(f"{VIDEOS}/{file}")) for key, file in files.items() if not self.has(key)}
         self._read_hashes(filter(None, taken.values()))
 
-        def verdict(key: str) -> Verdict:
+        def files_of(key: str) -> RowFiles:
             if self.has(key):
-                return Verdict(kept=self.videos[key])
+                return RowFiles(kept=self.videos[key])
             if (path := taken[key]) is None:
-                return Verdict()
+                return RowFiles()
             earlier = self.receipt_at(files[key])
             if earlier is None or earlier.is_superseded or earlier.key in files:
-                return Verdict(is_occupied=True)
+                return RowFiles(is_occupied=True)
             is_untouched = earlier.path == path and earlier.sha256 == self._hashes[path]
-            return Verdict(replaces=earlier) if is_untouched else Verdict(is_occupied=True)
+            return RowFiles(replaces=earlier) if is_untouched else RowFiles(is_occupied=True)
 
-        return {key: verdict(key) for key in files}
+        return {key: files_of(key) for key in files}
 
     @cached_property
     def _receipts_by_name(self) -> dict[str, Receipt]:

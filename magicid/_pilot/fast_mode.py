@@ -70,7 +70,7 @@ def advise(modes: Comparison, recipe: Recipe, recommended: str) -> Advice:
     if not conclusion.is_acceptable:
         if recipe.evaluation.quality == FAST:
             sentences.append("The variants were compared in fast mode, and their recipe files keep that evaluation.")
-        headline = "Fast mode is worse" if conclusion.outcome == WORSE else "Fast mode is still open"
+        headline = "Fast mode is worse" if conclusion.outcome == WORSE else "Fast mode is inconclusive"
         return Advice(headline, sentences, {}, {"use": False, "settings": {}})
     if fast.cost and standard.cost:
         sentences.append(f"With a fast evaluation, a person costs an estimated {fast.cost} instead of {standard.cost}.")

@@ -36,7 +36,7 @@ def outlook(people: int, variants: int, margins: Margins) -> str:
         f"change varies between people by at most {motion_deviation:.0f}%.",
     ]
     if people < statistics.ENOUGH_PEOPLE:
-        sentences.append(f"Use at least {statistics.ENOUGH_PEOPLE} people, or expect an open result.")
+        sentences.append(f"Use at least {statistics.ENOUGH_PEOPLE} people, or expect an inconclusive result.")
     return " ".join(sentences)
 
 
@@ -73,7 +73,7 @@ def advise(comparison: Comparison, chosen: Side, recipe_file: str, command: str)
     for side in others:
         conclusion = comparison.conclusion(side)
         if conclusion.outcome == CANNOT_TELL:
-            sentences.append(f"Still open: {side.name} {conclusion.reason}.")
+            sentences.append(f"Inconclusive: {side.name} {conclusion.reason}.")
         elif conclusion.is_acceptable and chosen is not baseline and side is not chosen:
             sentences.append(f"{side.name} is also no worse. Before you combine the two, try them as one --variant.")
     fields = {"variant": chosen.name, "changes": chosen.changes, "recipe": recipe_file, "command": command}

@@ -27,7 +27,8 @@ def problems(run: str, identity_id: str, findings: Findings) -> Iterator[str]:
         yield f"{problem}: move it back, or delete it yourself and add --confirm-gone {shlex.quote(video)}"
     for video in sorted({*findings.videos_changed}):
         problem = f"{video} was changed after its delivery and may still show {identity_id}, but it was not removed"
-        yield f"{problem}: delete it, or rename it if it does not, and add --confirm-gone {shlex.quote(video)}"
+        action = "delete it if it shows this person, or else rename it"
+        yield f"{problem}: {action}; then add --confirm-gone {shlex.quote(video)}"
     for batch in findings.batches_not_found:
         problem = f"a batch that may hold videos of {identity_id} was delivered to {batch}, but is no longer there"
         by_hand = f"delete the whole batch yourself and add --confirm-gone {shlex.quote(batch)}"

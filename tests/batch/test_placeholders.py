@@ -26,6 +26,7 @@ def test_the_spellings_of_mail_merges_are_accepted(spelling):
 
 def test_a_price_keeps_its_dollar_sign():
     assert filled("holds ${first_name}", "20").prompt == "holds $20"
+    assert filled("nods", "1042", "${first_name}").file == "1042"
 
 
 @pytest.mark.parametrize("value", [None, "#N/A", "NaN", "Z\u0336o\u0336", ".."])

@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 from magicid import storage
 from magicid._delivery import gallery, opening, records
 from magicid._delivery.destination import Destination
-from magicid._delivery.inventory import Inventory, Verdict
+from magicid._delivery.inventory import Inventory, RowFiles
 from magicid._delivery.names import checked_file_name, file_key
 from magicid._delivery.results import Receipt, Result, to_rows
 from magicid.cli import app
@@ -91,7 +91,7 @@ def test_a_missing_video_and_an_edited_row_are_generated_again(run, out):
 
     found = Inventory(out, out.receipts()).compare({"a1": "one.mp4", "d4": "two.mp4", "e5": "Theirs.mp4"})
 
-    assert (found["a1"], found["d4"].replaces.key, found["e5"]) == (Verdict(), "b2", Verdict(is_occupied=True))
+    assert (found["a1"], found["d4"].replaces.key, found["e5"]) == (RowFiles(), "b2", RowFiles(is_occupied=True))
 
 
 def test_text_stays_text_in_the_tables_and_the_gallery(run, out):
