@@ -255,7 +255,7 @@ class FaultRule:
             raise self._stop
 
     def raise_unless_items_fault(self, error: Exception) -> None:
-        """Return if the item is at fault. Otherwise raise BrokenProcess, or the error itself."""
+        """Raise BrokenProcess for a broken GPU, and re-raise any other error that is not the item's fault."""
         fault = fault_of(error)
         if fault is Fault.PROCESS:
             self._stop = BrokenProcess.after(error)
@@ -264,7 +264,7 @@ class FaultRule:
             raise error
 
     def failed(self, error: Exception, key: str, people: Iterable[str | None]) -> None:
-        """Return if only this item fails. Otherwise raise EveryItemFails, or as `raise_unless_items_fault` does."""
+        """Count an item's failure. Raises EveryItemFails, or the errors of `raise_unless_items_fault`."""
         self.raise_unless_items_fault(error)
         failure = Failure.of(error, people)
         is_unratable = self._has_succeeded and isinstance(error, RewardError)  # A working reward may fail many clips.

@@ -16,9 +16,7 @@ from magicid import storage
 from magicid._batch.checking import Batch
 from magicid._batch.worker import Outcome, Task, Worker
 from magicid._delivery.destination import Destination
-from magicid._faults import (
-    KnownFailures,
-)
+from magicid._faults import KnownFailures
 from magicid._node_check import Requirements, SharedFolder
 from magicid._videos.safeguards import Safeguards
 from magicid._videos.time_limit import ClipLimit

@@ -10,10 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from magicid._delivery.destination import Destination
 from magicid._delivery.results import Receipt, Status
-from magicid._faults import (
-    FaultRule,
-    retry_outages,
-)
+from magicid._faults import FaultRule, retry_outages
 from magicid._videos.request import MODERATION_BLOCKED, NOT_VERIFIED, PinnedVideo, VideoRejected, VideoRequest
 from magicid.clips.model_lock import ModelLock
 from magicid.errors import AdapterError, IdentityError, MagicIDError, described

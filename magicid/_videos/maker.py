@@ -11,12 +11,7 @@ from functools import cached_property
 import numpy as np
 import torch
 
-from magicid._faults import (
-    Fault,
-    fault_of,
-    reading_input,
-    retry_outages,
-)
+from magicid._faults import Fault, fault_of, reading_input, retry_outages
 from magicid._videos.adapter_loading import load_adapter
 from magicid._videos.candidates import Candidates
 from magicid._videos.likeness import Judge, must_wait_for_rating

@@ -8,9 +8,7 @@ from dataclasses import dataclass, field, fields, replace
 from typing import Literal, Protocol, TypeVar
 
 from magicid import storage
-from magicid._faults import (
-    Rejection,
-)
+from magicid._faults import Rejection
 from magicid.adapters import refusals
 from magicid.errors import MagicIDError
 

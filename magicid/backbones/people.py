@@ -27,9 +27,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from magicid._faults import (
-    Rejection,
-)
+from magicid._faults import Rejection
 from magicid.backbones.experts import Experts
 from magicid.backbones.mixed_lora import LoraWeights
 from magicid.backbones.regions import Grid, boxes_of, follow, regions

@@ -20,12 +20,7 @@ from numpy.typing import NDArray
 from PIL import Image
 
 from magicid import storage
-from magicid._faults import (
-    Fault,
-    fault_of,
-    reading_input,
-    retry_outages,
-)
+from magicid._faults import Fault, fault_of, reading_input, retry_outages
 from magicid.backbones import PARTS, load_backbone
 from magicid.backbones.base import TextEmbeddings
 from magicid.clips import distillation

@@ -11,9 +11,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 from numpy.typing import NDArray
 
-from magicid._faults import (
-    Rejection,
-)
+from magicid._faults import Rejection
 from magicid.errors import RewardError
 from magicid.rewards.still_copies import still_frames
 from magicid.schema import FRAME_DEFINITION, NO_FACE, STATIC_CLIP, ScoredClip

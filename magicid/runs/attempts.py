@@ -13,11 +13,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from magicid import storage
-from magicid._faults import (
-    Fault,
-    fault_of,
-    retry_outages,
-)
+from magicid._faults import Fault, fault_of, retry_outages
 from magicid.errors import GenerationError
 from magicid.runs.directory import Run
 from magicid.schema import Clip

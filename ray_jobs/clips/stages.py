@@ -32,12 +32,7 @@ import numpy as np
 import pyarrow as pa
 
 from magicid import out_of_memory, storage, video_models
-from magicid._faults import (
-    FaultRule,
-    Rejection,
-    reading_input,
-    retry_outages,
-)
+from magicid._faults import FaultRule, Rejection, reading_input, retry_outages
 from magicid.backbones import PARTS
 from magicid.clips.model_lock import ModelLock
 from magicid.clips.mp4 import Frames, decode_mp4

@@ -17,9 +17,7 @@ import pyarrow as pa
 import ray
 from ray.data import ActorPoolStrategy, DataContext, Dataset
 
-from magicid._faults import (
-    EveryItemFails,
-)
+from magicid._faults import EveryItemFails
 from magicid._node_check import NodeError
 from magicid.errors import GpuMemoryError, MagicIDError, cause
 from magicid.recipe import Pool

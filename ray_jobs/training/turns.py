@@ -11,11 +11,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from magicid._faults import (
-    EveryItemFails,
-    Failure,
-    FailureStreak,
-)
+from magicid._faults import EveryItemFails, Failure, FailureStreak
 from magicid.adapters import WEIGHTS_NAME
 from magicid.recipe import Resources
 from magicid.runs.attempts import _MAX_EXCUSED

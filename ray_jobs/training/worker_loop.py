@@ -12,15 +12,7 @@ from typing import Any
 
 import ray
 
-from magicid._faults import (
-    BrokenProcess,
-    EveryItemFails,
-    Failure,
-    Fault,
-    KnownFailures,
-    fault_of,
-    retry_outages,
-)
+from magicid._faults import BrokenProcess, EveryItemFails, Failure, Fault, KnownFailures, fault_of, retry_outages
 from magicid.errors import GpuMemoryError, MagicIDError, StorageError, described
 from ray_jobs.runtime.cluster import own_device
 from ray_jobs.runtime.gpu_process import GpuProcess

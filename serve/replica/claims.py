@@ -18,12 +18,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 from sqlalchemy.exc import SQLAlchemyError
 
-from magicid._faults import (
-    Failure,
-    FailureStreak,
-    Fault,
-    fault_of,
-)
+from magicid._faults import Failure, FailureStreak, Fault, fault_of
 from magicid._videos.candidates import Candidates
 from magicid._videos.sampler import BatchSampler
 from magicid._videos.steering import SteeringTargets

@@ -20,9 +20,7 @@ from typing import TYPE_CHECKING, TypeVar
 import numpy as np
 from torch import Tensor
 
-from magicid._faults import (
-    retry_outages,
-)
+from magicid._faults import retry_outages
 from magicid._videos.likeness import Judge, must_wait_for_rating
 from magicid._videos.sampler import BatchSampler
 from magicid.backbones.people import PeopleNotFound

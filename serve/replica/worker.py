@@ -16,11 +16,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from magicid._faults import (
-    Fault,
-    fault_of,
-    this_gpu,
-)
+from magicid._faults import Fault, fault_of, this_gpu
 from magicid._videos.sampler import BatchSampler
 from magicid._videos.steering import SteeringTargets
 from magicid.errors import MagicIDError, RewardError

@@ -8,10 +8,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from magicid._faults import (
-    Fault,
-    fault_of,
-)
+from magicid._faults import Fault, fault_of
 from magicid.evaluation import head_colours
 from magicid.evaluation.metrics.sample import Columns, Sample, map_samples
 from magicid.rewards.frames import evenly_spaced

@@ -20,10 +20,7 @@ import cv2
 import numpy as np
 from numpy.typing import NDArray
 
-from magicid._faults import (
-    Fault,
-    fault_of,
-)
+from magicid._faults import Fault, fault_of
 from magicid.evaluation.metrics.flicker import warp_error
 from magicid.evaluation.metrics.sample import Columns, Sample, map_samples
 from magicid.rewards.frames import checked_frames

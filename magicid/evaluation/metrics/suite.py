@@ -10,10 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from magicid import out_of_memory
-from magicid._faults import (
-    Fault,
-    fault_of,
-)
+from magicid._faults import Fault, fault_of
 from magicid.errors import RewardError
 from magicid.evaluation import head_colours
 from magicid.evaluation.metrics.actions import ActionMetrics
