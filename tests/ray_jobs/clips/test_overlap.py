@@ -52,6 +52,7 @@ def expected(tmp_path_factory, wanted):
     return made
 
 
+@pytest.mark.slow
 def test_the_next_block_is_denoised_during_encoding_and_gives_the_same_rows(tmp_path, monkeypatch, wanted, expected):
     both_denoised, encode = threading.Barrier(2, timeout=60), generation.encode_mp4
 
@@ -65,6 +66,7 @@ def test_the_next_block_is_denoised_during_encoding_and_gives_the_same_rows(tmp_
         assert list(calls.map(lambda clip: rows(process, [clip])[0], wanted[:2])) == expected[:2]
 
 
+@pytest.mark.slow
 def test_new_and_stored_clips_are_decoded_once(tmp_path, wanted):
     for _ in ("new", "stored"):
         with mock.patch.object(stages, "decode_mp4", wraps=stages.decode_mp4) as decode:
@@ -72,6 +74,7 @@ def test_new_and_stored_clips_are_decoded_once(tmp_path, wanted):
         assert decode.call_count == 2
 
 
+@pytest.mark.slow
 def test_a_clip_that_cannot_be_encoded_is_retried_and_fails_alone(tmp_path, monkeypatch, wanted, expected):
     encode = generation.encode_mp4
 
