@@ -21,7 +21,7 @@ class ClipLimit:
     def __init__(self, recipe: Recipe, device: str) -> None:
         self._recipe = recipe
         slowest = min(cards.CARDS.values(), key=lambda card: card.tflops)
-        gpus = local_gpus() if recipe.fleet.clip_limit_s and device.startswith("cuda") else []
+        gpus = local_gpus() if recipe.fleet.clip_limit_s and str(device).startswith("cuda") else []
         self._speed = SHARE * 1e12 * min(((cards.called(gpu.name) or slowest).tflops for gpu in gpus), default=0.0)
 
     def seconds(self, request: VideoRequest | None = None) -> float:
