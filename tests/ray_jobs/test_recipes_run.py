@@ -187,7 +187,8 @@ def test_a_clip_that_fails_each_time_is_a_row_with_its_reason(tmp_path: Path, mo
     assert (failed.video_uri, failed.attempts, failed.error) == (None, 3, "failed 3 times: RuntimeError: out of luck")
     assert (made.error, made.attempts) == (None, 1)
     again = next(Generator(recipe, run, job="one").make([bad]))
-    assert again.error == "given up after 3 tries: the process died each time — see its worker's log"
+    action = "see its worker's log, and raise fleet.clip_limit_s if that shows a timeout"
+    assert again.error == f"given up after 3 tries: the process died each time — {action}"
     mended = next(Generator(recipe, run, job="two").make([bad]))
     assert mended.error is None
 
