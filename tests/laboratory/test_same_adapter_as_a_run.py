@@ -57,7 +57,7 @@ class JobWithoutRay(Job):
     def __init__(self, settings, run):
         arrivals = mock.Mock(still_wanted=set, rows={})
         prompts = load_prompts(settings.prompts)
-        super().__init__(settings, run, base_sha256(settings), prompts, mock.Mock(), mock.Mock(), arrivals, "test")
+        super().__init__(settings, run, base_sha256(settings), prompts, mock.Mock(), mock.MagicMock(), arrivals, "test")
         self.accounts.ledger.records = {}
         run.open(settings, self.base_sha256)
         self.trainers = mock.Mock(train=self.train_here)
