@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import io
 import tempfile
+from concurrent.futures import ThreadPoolExecutor
 
 import av
 import cv2
@@ -58,11 +59,17 @@ def browser_video(codec="libvpx", **options):
     return data
 
 
+def encode_av1():
+    """Encode in another thread. As root, SVT-AV1 gives its caller real-time priority, which starves other tests."""
+    with ThreadPoolExecutor(1) as thread:
+        return thread.submit(encode, selfie(), "mp4", "libsvtav1", preset="12", crf="10").result()
+
+
 PLAYABLE = {
     "iphone": iphone_video,
     "browser-vp8": browser_video,
     "browser-vp9": lambda: browser_video("libvpx-vp9"),
-    "av1": lambda: encode(selfie(), "mp4", "libsvtav1", preset="12", crf="10"),
+    "av1": encode_av1,
     "fragmented": lambda: encode(selfie(), muxer={"movflags": "frag_keyframe+empty_moov"}),
     "metadata-not-in-utf8": lambda: encode(selfie()).replace(b"VideoHandler", b"Vid\xe9oHandler"),
     "black-bars": lambda: encode(np.pad(selfie(), ((0, 0), (0, 0), (32, 32), (0, 0)))),
