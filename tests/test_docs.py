@@ -17,6 +17,7 @@ import ray_jobs.generate
 import ray_jobs.pilot
 import ray_jobs.submit
 import serve.admin
+import serve.local
 from docs import generate
 from magicid import recipe
 from magicid.runs.layout import RUN_FILES
@@ -32,6 +33,7 @@ PROGRAMS = {  # Longer names come first: `magicid` passes the arguments of these
     "magicid submit pilot": typer.main.get_command(ray_jobs.pilot.app),
     "magicid submit batch": typer.main.get_command(ray_jobs.generate.app),
     "magicid submit": typer.main.get_command(ray_jobs.submit.app),
+    "magicid serve": typer.main.get_command(serve.local.app),
     "magicid admin": typer.main.get_command(serve.admin.app),
     "magicid": typer.main.get_command(magicid.cli.app),
     "python -m ray_jobs.customize": typer.main.get_command(ray_jobs.customize.app),
@@ -112,8 +114,6 @@ def test_every_command_exists(line: str) -> None:
         command = command.commands[name]
     if hasattr(command, "commands") and "list" in command.commands:
         command = command.commands["list"]
-    if command.ignore_unknown_options and not command.params:  # `magicid serve` has a parser of its own
-        return
     known = {
         "--help",
         *(option for parameter in command.params for option in parameter.opts + parameter.secondary_opts),
