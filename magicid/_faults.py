@@ -17,18 +17,19 @@ from typing import TypeVar
 import tenacity
 
 from magicid import storage, storage_errors
+from magicid._memory_errors import find_out_of_memory_cause
 from magicid.errors import (
+    _MODERATION_MISCONFIGURED,
     AdapterError,
     GenerationError,
     IdentityError,
     MagicIDError,
+    ModerationUnavailable,
     RewardError,
     StorageError,
     TrainingError,
     described,
 )
-from magicid.moderation.interface import _MISCONFIGURED, ModerationUnavailable
-from magicid.out_of_memory import is_out_of_memory
 
 T = TypeVar("T")
 
@@ -74,11 +75,11 @@ class Rejection(MagicIDError):
 def fault_of(error: BaseException) -> Fault:
     """Return whose fault an error is. Call this in the process that raised it, whose GPU it may test."""
     if isinstance(error, ModerationUnavailable):
-        is_lasting = any(getattr(cause, "code", "") == _MISCONFIGURED for cause in _causes(error))
+        is_lasting = any(getattr(cause, "code", "") == _MODERATION_MISCONFIGURED for cause in _causes(error))
         return Fault.SETUP if is_lasting else Fault.OUTAGE
     if isinstance(error, StorageError) and storage_errors.outage(error):
         return Fault.OUTAGE if storage_errors.transient(error) else Fault.SETUP
-    if isinstance(error, EveryItemFails) or is_out_of_memory(error):
+    if isinstance(error, EveryItemFails) or find_out_of_memory_cause(error) is not None:
         return Fault.SETUP
     if any(map(_is_device_error, _causes(error))) or not device_works():
         return Fault.PROCESS
@@ -102,7 +103,7 @@ def device_works() -> bool:
         ones = torch.ones(2, 2, device="cuda")
         return bool((ones @ ones).sum().item() == 8)
     except RuntimeError as error:
-        return is_out_of_memory(error)
+        return find_out_of_memory_cause(error) is not None
 
 
 def _is_device_error(error: BaseException) -> bool:

@@ -96,6 +96,13 @@ class RewardError(MagicIDError):
     """A reward model that cannot be loaded, or failed on a clip."""
 
 
+class ModerationUnavailable(MagicIDError):
+    """Moderation could not check the content, so it must not be used. A later attempt may succeed."""
+
+
+_MODERATION_MISCONFIGURED = "moderation_misconfigured"  # The code of a `ModerationUnavailable` that waiting cannot end.
+
+
 class SelectionError(MagicIDError):
     """The generated clips yield no preference pairs."""
 

@@ -148,6 +148,7 @@ ALIASES = {
     "magicid.laboratory.people": {"Person": "StudySubject"},
     "magicid.laboratory.repositories": {"Start": "magicid.laboratory.training:Start"},
     "magicid.models.inspection.files": {"Files.told": "Files.display_name"},
+    "magicid.moderation.interface": {"ModerationUnavailable": "magicid.errors:ModerationUnavailable"},
     "magicid.models.locations": {
         name: f"magicid.planning.needed_models:{name}"
         for name in ("NO_FOLDER", "model_folders", "model_locations", "optional_locations")

@@ -19,8 +19,7 @@ from typing import Generic, TypeVar
 
 from fsspec.implementations.local import LocalFileSystem
 
-from magicid.errors import StorageError
-from magicid.moderation.interface import ModerationUnavailable
+from magicid.errors import ModerationUnavailable, StorageError
 from magicid.storage import check_writable, open_fs
 from serve.database import UNAVAILABLE_ERRORS, Database, outage_reason
 from serve.records.queue_statistics import open_work

@@ -17,7 +17,7 @@ ORDER = {
     "magicid": """
         _strangers _help
         version _build _threads moved extras ids outcomes storage_errors errors storage schema markdown terminal machine
-        devices external video_models recipe recipes out_of_memory models moderation _faults runs backbones lora_formats
+        _memory_errors devices external video_models recipe recipes out_of_memory models moderation _faults runs backbones lora_formats
         rewards method clips training world people _node_check adapters _spreadsheets _delivery deletion evaluation
         planning operations _videos _batch operations.video
         study

@@ -16,9 +16,9 @@ import numpy as np
 from numpy.typing import NDArray
 from PIL import Image
 
-from magicid.errors import MagicIDError, PhotoError
+from magicid.errors import MagicIDError, ModerationUnavailable, PhotoError
 from magicid.moderation import policy
-from magicid.moderation.interface import ModerationUnavailable, Moderator
+from magicid.moderation.interface import Moderator
 from magicid.moderation.turns import Turns
 from magicid.recipe import Identities
 

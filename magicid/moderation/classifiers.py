@@ -13,8 +13,8 @@ import torch
 import transformers
 from PIL import Image
 
+from magicid.errors import ModerationUnavailable
 from magicid.models.download.classifiers import IMAGE, TEXT
-from magicid.moderation.interface import ModerationUnavailable
 from magicid.moderation.labels import folder_of, label_indices, rules_by_key
 from magicid.moderation.policy import Policy, Rule
 from magicid.moderation.turns import Turns

@@ -7,14 +7,6 @@ from typing import Protocol
 
 from PIL import Image
 
-from magicid.errors import MagicIDError
-
-_MISCONFIGURED = "moderation_misconfigured"  # The code of a `ModerationUnavailable` that waiting cannot end.
-
-
-class ModerationUnavailable(MagicIDError):
-    """The content was not checked, so it must not be used. A later attempt may succeed."""
-
 
 class Moderator(Protocol):
     """Checks content. The methods are thread-safe, and they raise ModerationUnavailable if they cannot decide."""

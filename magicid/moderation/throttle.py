@@ -10,7 +10,7 @@ from email.utils import mktime_tz, parsedate_tz
 
 import httpx
 
-from magicid.moderation.interface import ModerationUnavailable
+from magicid.errors import ModerationUnavailable
 from magicid.moderation.turns import current_caller
 
 _MIN_PAUSE_S = 1.0

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 
-from magicid.moderation.interface import ModerationUnavailable
+from magicid.errors import ModerationUnavailable
 
 
 @dataclass(frozen=True)

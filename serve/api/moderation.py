@@ -15,7 +15,7 @@ from typing import Literal, TypeVar
 from fastapi.concurrency import run_in_threadpool
 
 from magicid._videos.policy_checks import PhotoFinding
-from magicid.moderation.interface import ModerationUnavailable
+from magicid.errors import ModerationUnavailable
 from magicid.moderation.turns import on_behalf_of
 from serve.api.call import Call
 from serve.api.errors import ApiError

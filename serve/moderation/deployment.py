@@ -21,7 +21,7 @@ from ray.serve.handle import DeploymentHandle
 
 from magicid import recipe
 from magicid._videos.policy_checks import PhotoFinding, PolicyChecks
-from magicid.moderation.interface import ModerationUnavailable
+from magicid.errors import ModerationUnavailable
 from magicid.moderation.turns import current_caller, on_behalf_of
 from serve import logs
 from serve.moderation.checks import probe

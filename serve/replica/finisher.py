@@ -24,8 +24,7 @@ from magicid._faults import retry_outages
 from magicid._videos.likeness import Judge, must_wait_for_rating
 from magicid._videos.sampler import BatchSampler
 from magicid.backbones.people import PeopleNotFound
-from magicid.errors import MagicIDError, StorageError
-from magicid.moderation.interface import ModerationUnavailable
+from magicid.errors import MagicIDError, ModerationUnavailable, StorageError
 from magicid.out_of_memory import is_out_of_memory
 from serve.records.jobs import JobStore
 from serve.replica.claims import LOST, OUTAGE, Claim, Claims

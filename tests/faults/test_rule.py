@@ -10,8 +10,7 @@ import torch
 from magicid import _faults
 from magicid._faults import BrokenProcess, EveryItemFails, Fault, fault_of, retry_outages
 from magicid._videos.request import NOT_VERIFIED, VideoRejected
-from magicid.errors import AdapterError, RewardError, StorageError
-from magicid.moderation.interface import ModerationUnavailable
+from magicid.errors import AdapterError, ModerationUnavailable, RewardError, StorageError
 from tests.faults.workers import WORKERS, Trial, replica, scorer
 
 PEOPLE = ["ada", "bruno", "chidi", "dana", "emil"]

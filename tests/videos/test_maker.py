@@ -12,8 +12,7 @@ from magicid.adapters import provenance
 from magicid.backbones.people import PeopleNotFound
 from magicid.clips.label import with_label
 from magicid.clips.mp4 import decode_mp4
-from magicid.errors import GenerationError, IdentityError, MagicIDError
-from magicid.moderation.interface import ModerationUnavailable
+from magicid.errors import GenerationError, IdentityError, MagicIDError, ModerationUnavailable
 from magicid.people import consent
 from tests.serve import people
 from tests.serve.test_likeness import FakeJudge

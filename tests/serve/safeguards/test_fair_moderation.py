@@ -14,7 +14,7 @@ import pytest
 import torch
 import transformers
 
-from magicid.moderation.interface import ModerationUnavailable
+from magicid.errors import ModerationUnavailable
 from magicid.moderation.turns import current_caller, on_behalf_of
 from serve.api import moderation as api_moderation
 from serve.moderation.checks import Moderation

@@ -24,11 +24,10 @@ from typer.testing import CliRunner
 from magicid import recipe
 from magicid._videos.policy_checks import PolicyChecks
 from magicid.cli import app as cli
-from magicid.errors import BackboneError, RecipeError
+from magicid.errors import BackboneError, ModerationUnavailable, RecipeError
 from magicid.models.download import fetch, hub
 from magicid.moderation import policy
 from magicid.moderation.classifiers import ClassifierModerator
-from magicid.moderation.interface import ModerationUnavailable
 from magicid.moderation.service import ServiceModerator
 from serve import parts, settings
 from serve.app import app

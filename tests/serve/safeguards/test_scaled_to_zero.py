@@ -9,7 +9,7 @@ import pytest
 from ray.exceptions import ActorDiedError
 from ray.serve.schema import ServeStatus
 
-from magicid.moderation.interface import ModerationUnavailable
+from magicid.errors import ModerationUnavailable
 from serve import settings
 from serve.moderation.deployment import EngineChecks
 from tests.serve.safeguards.moderation_server import CAT

@@ -13,8 +13,8 @@ from PIL import Image
 
 from magicid import recipe
 from magicid._videos.policy_checks import PolicyChecks
+from magicid.errors import ModerationUnavailable
 from magicid.moderation import policy, throttle
-from magicid.moderation.interface import ModerationUnavailable
 from magicid.moderation.service import ServiceModerator
 from serve.moderation.checks import probe
 from tests.serve.safeguards.policies import service_policy
