@@ -20,7 +20,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 from magicid import adapters
-from magicid._videos.request import GenerationResult, Likeness, PinnedVideo
+from magicid.videos._generation.request import GenerationResult, Likeness, PinnedVideo
 from ray_jobs.generate import generate
 
 

@@ -26,10 +26,10 @@ import fsspec
 
 from magicid import adapters, recipe, storage
 from magicid.clips.prompts import load_prompts
-from magicid.deletion import sweep
-from magicid.deletion.proof import scan
-from magicid.people import consent, permission, same_photos
+from magicid.operations.deletion import sweep
+from magicid.operations.deletion.proof import scan
 from magicid.people.manifests import ManifestRow
+from magicid.people.privacy import consent, permission, same_photos
 from magicid.runs import ledger, tombstones
 from magicid.runs.directory import SENT_LIST, Run, clip_uri, identity_uri
 from magicid.schema import TRAINED_CLIP, Identity, Prompt, ScoredClip

@@ -11,9 +11,9 @@ import cv2
 import numpy as np
 
 from benchmarks.bench_mp4 import footage, timed
-from magicid.clips.delivery import encode_for_delivery
-from magicid.clips.joining import Encoder, read_tail
 from magicid.clips.mp4 import Frames, decode_mp4, encode_mp4
+from magicid.videos.encoding import encode_for_delivery
+from magicid.videos.joining import Encoder, read_tail
 
 ENCODERS: dict[str, Encoder] = {"job": encode_mp4, "delivery": encode_for_delivery}
 REPEATS = 5

@@ -21,8 +21,9 @@ import psutil
 from bench_api import KEY, PORT, served
 from starlette.testclient import TestClient
 
-from magicid import adapters, backbones, recipe
+from magicid import adapters, recipe
 from magicid.adapters import AdapterManifest
+from magicid.models import backbones
 from serve.api import create_api
 from serve.parts import open_parts, open_tenants
 from serve.settings import load

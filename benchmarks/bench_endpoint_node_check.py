@@ -13,7 +13,8 @@ import tempfile
 import time
 from unittest.mock import Mock
 
-from magicid import backbones, recipe
+from magicid import recipe
+from magicid.models import backbones
 from magicid.runs.directory import Run
 from magicid.version import VERSION
 from serve.api import create_api

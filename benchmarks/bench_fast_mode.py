@@ -26,11 +26,11 @@ import torch
 from torch import Tensor
 
 from magicid import recipe as recipes
-from magicid._videos.sampler import BatchSampler
-from magicid.backbones import load_backbone
-from magicid.backbones.mixed_lora import LoraWeights
 from magicid.clips import distillation
+from magicid.models.backbones import load_backbone
+from magicid.models.backbones.mixed_lora import LoraWeights
 from magicid.recipe import Quality, Recipe
+from magicid.videos._generation.sampler import BatchSampler
 from serve.api.limits import Limits
 from serve.api.models import CreateVideo
 from serve.settings import ServeSettings

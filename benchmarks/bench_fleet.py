@@ -21,7 +21,7 @@ from pathlib import Path
 from benchmarks.simulated_run import simulate, simulate_arrivals
 from benchmarks.simulated_times import transformer_plan
 from magicid import recipe
-from magicid.planning import plan
+from magicid.operations.planning import plan
 from magicid.recipe import Recipe
 
 BATCHES = [(800, 64, 0.0), (200, 64, 0.0), (200, 64, 12.0), *((20, gpus, 0.0) for gpus in (8, 4, 3, 2, 1))]

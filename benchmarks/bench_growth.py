@@ -28,7 +28,7 @@ import fsspec
 import sqlalchemy as sa
 
 from magicid import storage
-from magicid.deletion.traces import migrate_tables
+from magicid.operations.deletion.traces import migrate_tables
 from magicid.runs import layout, ledger
 from magicid.runs.directory import identity_uri, pairs_uri, rewards_uri
 from magicid.runs.tombstones import id_hash

@@ -27,7 +27,7 @@ import torch
 from diffusers import WanTransformer3DModel
 
 from magicid import storage
-from magicid.backbones import base_sha256, load_backbone
+from magicid.models.backbones import base_sha256, load_backbone
 from magicid.models.download import cache
 from magicid.models.download.fetch import upload
 from magicid.models.download.preparing import missing_copies, record_hashes

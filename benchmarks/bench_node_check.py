@@ -60,7 +60,7 @@ def start_process(kind: str, location: str) -> tuple[float, float, int]:
 
 def measure(recipe_name: str, location: str, repeats: int) -> None:
     """Warm this node, and print the medians for each kind of process."""
-    from magicid._node_check import Requirements, SharedFolder
+    from magicid.operations._node_check import Requirements, SharedFolder
     from ray_jobs.runtime import job_models
     from ray_jobs.runtime.node_check import NodeCheck
 

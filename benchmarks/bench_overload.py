@@ -20,7 +20,7 @@ from unittest import mock
 
 import httpx
 
-from magicid.moderation.turns import Turns
+from magicid.videos.moderation.turns import Turns
 from serve import previews
 from serve.database import Database
 from serve.dispatcher import MAINTENANCE_S, POLL_S, Dispatcher

@@ -3,7 +3,7 @@
     python -m benchmarks.bench_rating
 
 The video shows one face. The time outside onnxruntime counts as serial, because that code may hold Python's global
-lock. `magicid/planning/video_time.py` uses the first row. Wall times are meaningful only on an idle machine.
+lock. `magicid/operations/planning/video_time.py` uses the first row. Wall times are meaningful only on an idle machine.
 """
 
 from __future__ import annotations

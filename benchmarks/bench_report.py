@@ -19,7 +19,7 @@ from typing import Annotated
 import typer
 from playwright.sync_api import Browser
 
-from magicid.report import build_report
+from magicid.evaluation.report import build_report
 from magicid.runs import ledger
 from magicid.runs.directory import Run, identity_uri
 from magicid.schema import Identity, MetricRow

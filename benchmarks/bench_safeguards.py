@@ -27,9 +27,9 @@ from bench_enrolment import write_phone_photos
 from PIL import Image
 from starlette.testclient import TestClient
 
-from magicid import markdown
 from magicid.clips.label import with_label
 from magicid.rewards.frames import evenly_spaced
+from magicid.utils import markdown
 from serve.api import create_api
 from serve.moderation.checks import probe
 from serve.parts import open_parts

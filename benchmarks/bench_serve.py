@@ -29,13 +29,13 @@ import torch
 from diffusers import HunyuanVideoPipeline
 
 from magicid import adapters, recipe
-from magicid._videos.adapter_loading import load_adapter
-from magicid._videos.sampler import BatchSampler
-from magicid.backbones import load_backbone
-from magicid.backbones.mixed_lora import LoraWeights
+from magicid.models.backbones import load_backbone
+from magicid.models.backbones.mixed_lora import LoraWeights
 from magicid.models.locations import resolve
 from magicid.recipe import Recipe
 from magicid.training import lora
+from magicid.videos._generation.adapter_loading import load_adapter
+from magicid.videos._generation.sampler import BatchSampler
 from serve.replica.adapter_cache import AdapterCache
 from serve.schema import VideoRequest
 

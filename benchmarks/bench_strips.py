@@ -14,8 +14,8 @@ from pathlib import Path
 import torch
 from diffusers import AutoencoderKLWan
 
-from magicid.backbones import load_backbone, strips
-from magicid.backbones.token_parallel import TokenGroup
+from magicid.models.backbones import load_backbone, strips
+from magicid.models.backbones.token_parallel import TokenGroup
 from tests.ranks import on_ranks
 from tests.tiny_models import tiny_folder, tiny_recipe
 

@@ -17,9 +17,9 @@ from pathlib import Path
 
 os.environ |= {"HF_HUB_OFFLINE": "0", "OMP_NUM_THREADS": "1"}  # The libraries read these when they are imported.
 
-from magicid import markdown
-from magicid.moderation import policy
-from magicid.moderation.classifiers import ClassifierModerator
+from magicid.utils import markdown
+from magicid.videos.moderation import policy
+from magicid.videos.moderation.classifiers import ClassifierModerator
 
 
 def main() -> None:

@@ -25,9 +25,9 @@ from bench_training_step import random_pair
 from trainers.ours import Magicid
 
 from magicid import recipe
-from magicid.backbones.token_parallel import split_tokens
-from magicid.planning.random_weights import RandomBackbone
-from magicid.planning.sizes import published_sizes
+from magicid.models.backbones.token_parallel import split_tokens
+from magicid.operations.planning.random_weights import RandomBackbone
+from magicid.operations.planning.sizes import published_sizes
 
 RANKS = 2
 NARROW = {"num_attention_heads": 4, "attention_head_dim": 64, "ffn_dim": 704, "num_layers": 2, "text_dim": 256}

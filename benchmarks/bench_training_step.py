@@ -29,8 +29,8 @@ from trainers.plain import Plain
 from trainers.trainer import Stage, Start, Trainer
 
 from magicid import recipe
-from magicid.planning import costs
-from magicid.planning.random_weights import RandomBackbone
+from magicid.operations.planning import costs
+from magicid.operations.planning.random_weights import RandomBackbone
 from magicid.training.lora import LoraState
 from magicid.training.losses.preference import PairBatch
 from magicid.training.pairs import draw, generator

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import numpy as np
 
-from magicid._comparison import compared, sides, statistics
-from magicid.markdown import table
-from magicid.report.comparison import sign
+from magicid.evaluation._comparison import compared, sides, statistics
+from magicid.evaluation.report.comparison import sign
+from magicid.utils.markdown import table
 
 ABLATIONS = Path(__file__).parents[1] / "docs" / "results" / "dev-parts.parquet"
 METHODS = ("hpo", "no_face_loss", "no_colour_loss", "no_motion_guidance", "no_pairs")

@@ -11,15 +11,15 @@ from pathlib import Path
 
 import numpy as np
 
-from magicid._comparison import comparability, differences
-from magicid._comparison.compared import Comparison
-from magicid._comparison.margins import DEFAULT_MARGINS
-from magicid._comparison.measures import METRICS, direction
-from magicid._comparison.sides import PersonCost, Side
-from magicid._pilot import recommendation
 from magicid.evaluation import results
-from magicid.markdown import table
+from magicid.evaluation._comparison import comparability, differences
+from magicid.evaluation._comparison.compared import Comparison
+from magicid.evaluation._comparison.margins import DEFAULT_MARGINS
+from magicid.evaluation._comparison.measures import METRICS, direction
+from magicid.evaluation._comparison.sides import PersonCost, Side
+from magicid.operations._pilot import recommendation
 from magicid.schema import MetricRow
+from magicid.utils.markdown import table
 
 RESULTS = Path(__file__).parents[1] / "docs" / "results"
 CLIPS = 12

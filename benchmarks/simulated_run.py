@@ -19,9 +19,9 @@ from typing import Any
 
 from benchmarks.simulated_cluster import Clock, Gpus, Pool
 from benchmarks.simulated_times import CAPTION_S, SPREAD, STAGE_S, STORED_S, Nodes, Times
+from magicid.operations.planning import plan
+from magicid.operations.planning.scaling import group_sizes
 from magicid.people.manifests import ManifestRow
-from magicid.planning import plan
-from magicid.planning.scaling import group_sizes
 from magicid.recipe import Recipe
 from magicid.recipe.needed import needs_base_clips
 from magicid.runs import ledger

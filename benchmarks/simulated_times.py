@@ -10,11 +10,11 @@ import math
 from collections.abc import Collection
 from dataclasses import dataclass, replace
 
-from magicid.planning import plan
-from magicid.planning.cards import CARDS
-from magicid.planning.costs import Costs
-from magicid.planning.scaling import speedup
-from magicid.planning.sizes import published_sizes
+from magicid.operations.planning import plan
+from magicid.operations.planning.cards import CARDS
+from magicid.operations.planning.costs import Costs
+from magicid.operations.planning.scaling import speedup
+from magicid.operations.planning.sizes import published_sizes
 from magicid.recipe import Recipe
 from magicid.schema import STATIC_CLIP, Clip
 from ray_jobs.clips import layout
@@ -40,7 +40,7 @@ class Nodes:
     """The simulated nodes, which are running and have the models on their disks.
 
     Attributes:
-        gpu: a key of `magicid.planning.cards.CARDS`.
+        gpu: a key of `magicid.operations.planning.cards.CARDS`.
         gpus: the number of GPUs on each node.
         has_copy: whether `magicid models fetch` has prepared the 16-bit copy.
         has_hashes: whether the hashes that it recorded apply to the nodes' files, as they do with the volume and the

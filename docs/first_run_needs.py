@@ -6,13 +6,13 @@ import math
 import re
 from pathlib import Path
 
-from magicid import markdown
-from magicid.machine import minimum_driver
-from magicid.planning import cards, requirements
-from magicid.planning.disk_space import RESERVE
-from magicid.planning.needed_models import model_locations, optional_locations
-from magicid.planning.sizes import published_sizes
+from magicid.operations.planning import cards, requirements
+from magicid.operations.planning.disk_space import RESERVE
+from magicid.operations.planning.needed_models import model_locations, optional_locations
+from magicid.operations.planning.sizes import published_sizes
 from magicid.recipe import Recipe
+from magicid.utils import markdown
+from magicid.utils.machine import minimum_driver
 
 SMALL_MODELS = 0.5e9  # the approximate bytes of the face recognisers, RAFT and SAM 2
 PACKAGES_DOWNLOAD, PACKAGES_DISK = 3e9, 6e9  # the approximate bytes of the Python environment

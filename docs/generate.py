@@ -18,13 +18,13 @@ from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 
 from docs import first_run_needs, result_tables, simulated_figures
-from magicid import markdown
 from magicid import recipe as recipes
 from magicid.cli.recipes import keys
-from magicid.planning import cards, fitting, plan
-from magicid.planning.memory import Replica
-from magicid.planning.sizes import published_sizes
+from magicid.operations.planning import cards, fitting, plan
+from magicid.operations.planning.memory import Replica
+from magicid.operations.planning.sizes import published_sizes
 from magicid.recipe import recognisers
+from magicid.utils import markdown
 
 ROOT = Path(__file__).parent.parent
 NOTICE = "<!-- Generated from the code by `make docs`. Do not edit. -->"

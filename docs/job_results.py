@@ -10,8 +10,8 @@ import typer
 from PIL import Image
 
 from magicid.evaluation import results, verified
+from magicid.evaluation.verdict import Assessor, State
 from magicid.laboratory.people import CLASS_WORD, people
-from magicid.operations.verdict import Assessor, State
 from magicid.runs import ledger
 from magicid.runs.directory import Run
 

@@ -8,11 +8,11 @@ from functools import cache
 from typing import Any, NamedTuple
 
 from docs.job_results import DATA
-from magicid import markdown
 from magicid.evaluation import results
 from magicid.evaluation.intervals import Interval, ratio
 from magicid.recipe.recognisers import SAME_PERSON
 from magicid.schema import MetricRow
+from magicid.utils import markdown
 
 
 class Source(NamedTuple):

@@ -9,8 +9,8 @@ from pathlib import Path
 from benchmarks.bench_fleet import ARRIVAL_CASES, BATCHES, saved_waits
 from benchmarks.simulated_run import simulate, simulate_arrivals
 from benchmarks.simulated_times import Nodes
-from magicid import markdown
 from magicid.recipe import Recipe
+from magicid.utils import markdown
 
 
 def blocks(recipes: Mapping[str, Recipe]) -> dict[str, str]:

@@ -23,15 +23,15 @@ from magicid.clips.mp4 import encode_mp4
 from magicid.errors import IdentityError
 from magicid.evaluation._row_selection import seeds_after_a_stop
 from magicid.evaluation.verified import of_version, read_held_out
-from magicid.people import permission
+from magicid.people.images.photos import read_image
 from magicid.people.lists.photo_files import read_bytes
 from magicid.people.manifests import ManifestRow, read_manifest
-from magicid.people.masks import read_mask
-from magicid.people.photos import read_image
-from magicid.people.taken_down import allowed_copies
+from magicid.people.privacy import permission
+from magicid.people.privacy.taken_down import allowed_copies
+from magicid.people.segmentation.masks import read_mask
 from magicid.runs.directory import Run
 from magicid.schema import MetricRow
-from magicid.terminal import exits_on_error
+from magicid.utils.terminal import exits_on_error
 
 WAN = video_models.get("wan").sampling  # VACE has the steps, negative prompt and frame rate of Wan 2.1.
 SHIFT = 16.0  # The default of ali-vilab/VACE.

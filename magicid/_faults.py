@@ -16,8 +16,7 @@ from typing import TypeVar
 
 import tenacity
 
-from magicid import storage, storage_errors
-from magicid._memory_errors import find_out_of_memory_cause
+from magicid import storage
 from magicid.errors import (
     _MODERATION_MISCONFIGURED,
     AdapterError,
@@ -30,6 +29,8 @@ from magicid.errors import (
     TrainingError,
     described,
 )
+from magicid.storage import errors as storage_errors
+from magicid.utils._memory_errors import find_out_of_memory_cause
 
 T = TypeVar("T")
 

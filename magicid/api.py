@@ -10,7 +10,7 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal
 
-from magicid.outcomes import BatchResult, BatchVideo, Submission, TrainResult
+from magicid.utils.outcomes import BatchResult, BatchVideo, Submission, TrainResult
 
 if TYPE_CHECKING:
     from magicid.operations.status import Status

@@ -11,11 +11,11 @@ from typing import Any
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from magicid._node_check import Requirements, SharedFolder, node_name
 from magicid.errors import MagicIDError, StorageError, cause
 from magicid.operations import check as local
-from magicid.planning.findings import Finding
-from magicid.planning.requirements import compare_cpus, requests_gpus
+from magicid.operations._node_check import Requirements, SharedFolder, node_name
+from magicid.operations.planning.findings import Finding
+from magicid.operations.planning.requirements import compare_cpus, requests_gpus
 from magicid.recipe import Recipe
 from magicid.rewards import registry
 from ray_jobs.runtime import job_models

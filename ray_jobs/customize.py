@@ -28,19 +28,18 @@ import typer
 from rich.console import Console
 from rich.text import Text
 
-from magicid import _help, adapters, external, recipe, storage, video_models
-from magicid._node_check import Requirements, SharedFolder, last_failure
-from magicid.backbones import base_sha256
-from magicid.backbones.prompt_length import prompt_length
+from magicid import adapters, recipe, storage, video_models
 from magicid.clips import distillation, prompts
 from magicid.errors import AdapterError, MagicIDError, StorageError, cause
+from magicid.models.backbones import base_sha256
+from magicid.models.backbones.prompt_length import prompt_length
 from magicid.models.inspection.loaders import check_model
 from magicid.models.locations import is_remote, require, resolve
 from magicid.operations import run_prompts
-from magicid.outcomes import TrainResult
+from magicid.operations._node_check import Requirements, SharedFolder, last_failure
+from magicid.operations.planning import plan
+from magicid.operations.planning.needed_models import model_locations
 from magicid.people import enrolment_queue
-from magicid.planning import plan
-from magicid.planning.needed_models import model_locations
 from magicid.recipe import Recipe
 from magicid.rewards import registry
 from magicid.runs import handover, ledger
@@ -51,6 +50,8 @@ from magicid.runs.ledger import Ledger
 from magicid.runs.lock import rewriting
 from magicid.schema import Prompt
 from magicid.training import loggers
+from magicid.utils import _help, external
+from magicid.utils.outcomes import TrainResult
 from ray_jobs.job import Job
 from ray_jobs.monitoring.accounts import Accounts
 from ray_jobs.monitoring.metrics import FleetMetrics

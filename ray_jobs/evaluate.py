@@ -14,12 +14,13 @@ import pyarrow as pa
 import ray
 import typer
 
-from magicid import _help, recipe
-from magicid._node_check import Requirements
+from magicid import recipe
 from magicid.evaluation import folder, resumable
 from magicid.evaluation.metrics import Metrics
+from magicid.operations._node_check import Requirements
 from magicid.recipe import Recipe
-from magicid.terminal import OVERRIDES, exits_on_error
+from magicid.utils import _help
+from magicid.utils.terminal import OVERRIDES, exits_on_error
 from ray_jobs.clips.stages import MeasureClips
 from ray_jobs.runtime import job_models
 from ray_jobs.runtime.cluster import connect, own_device

@@ -16,28 +16,30 @@ from typing import Any
 import ray
 import typer
 
-from magicid import _help, storage
-from magicid._batch import summary, table
-from magicid._batch.checking import Batch, check_rows, fill_rows
-from magicid._batch.keys import Keys
-from magicid._batch.placeholders import Placeholders
-from magicid._batch.reporting import Reporter
-from magicid._batch.settings import FixedSettings
-from magicid._batch.versions import Pins, readiness
-from magicid._delivery import opening
-from magicid._delivery.destination import CSV, GALLERY, Destination
-from magicid._delivery.inventory import Inventory
-from magicid._delivery.results import Result
-from magicid._threads import in_parallel
-from magicid._videos.checker import RequestChecker
-from magicid._videos.safeguards import Safeguards, signer_from
+from magicid import storage
 from magicid.errors import MagicIDError, ManifestError, cause
-from magicid.outcomes import BatchResult
+from magicid.operations import _batch_summary as summary
 from magicid.recipe import Recipe, parse_overrides
 from magicid.runs import _sent_tables
 from magicid.runs.directory import Run
 from magicid.runs.lease import Lease
-from magicid.terminal import OVERRIDES, escape_controls
+from magicid.utils import _help
+from magicid.utils._threads import in_parallel
+from magicid.utils.outcomes import BatchResult
+from magicid.utils.terminal import OVERRIDES, escape_controls
+from magicid.videos._batch import table
+from magicid.videos._batch.checking import Batch, check_rows, fill_rows
+from magicid.videos._batch.keys import Keys
+from magicid.videos._batch.placeholders import Placeholders
+from magicid.videos._batch.reporting import Reporter
+from magicid.videos._batch.settings import FixedSettings
+from magicid.videos._batch.versions import Pins, readiness
+from magicid.videos._delivery import opening
+from magicid.videos._delivery.destination import CSV, GALLERY, Destination
+from magicid.videos._delivery.inventory import Inventory
+from magicid.videos._delivery.results import Result
+from magicid.videos._generation.checker import RequestChecker
+from magicid.videos._generation.safeguards import Safeguards, signer_from
 from ray_jobs.customize import exiting_on_error
 from ray_jobs.monitoring.progress import Display
 from ray_jobs.runtime.cluster import run_location, submission

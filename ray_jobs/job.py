@@ -11,10 +11,10 @@ from queue import SimpleQueue
 from threading import Lock
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
-from magicid._node_check import NodeError
 from magicid.adapters import WEIGHTS_NAME
 from magicid.errors import LeaseError, MagicIDError, TrainingError, cause
-from magicid.out_of_memory import training_stage
+from magicid.models.out_of_memory import training_stage
+from magicid.operations._node_check import NodeError
 from magicid.people.manifests import ManifestRow
 from magicid.recipe import Recipe
 from magicid.runs import ledger

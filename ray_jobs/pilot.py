@@ -2,7 +2,7 @@
 
     python -m ray_jobs.pilot --recipe demo --identities examples/demo.jsonl --out runs/pilot
 
-`magicid._pilot` plans it, and `variants/` runs the training job once for each variant.
+`magicid.operations._pilot` plans it, and `variants/` runs the training job once for each variant.
 """
 
 from __future__ import annotations
@@ -13,16 +13,17 @@ from typing import Annotated, Any
 
 import typer
 
-from magicid import _help, recipe, storage, terminal
-from magicid._comparison import output
-from magicid._comparison.margins import DEFAULT_MARGINS, MARGIN_HELP, Margins, parse_margins
-from magicid._pilot import cost, recipe_files, recommendation, variants
-from magicid._pilot.variants import Variant
+from magicid import recipe, storage
 from magicid.clips import distillation
 from magicid.errors import BackboneError, ManifestError
+from magicid.evaluation._comparison import output
+from magicid.evaluation._comparison.margins import DEFAULT_MARGINS, MARGIN_HELP, Margins, parse_margins
+from magicid.operations._pilot import cost, recipe_files, recommendation, variants
+from magicid.operations._pilot.variants import Variant
 from magicid.people import manifests
 from magicid.recipe import Recipe
 from magicid.runs.directory import Run
+from magicid.utils import _help, terminal
 from ray_jobs.customize import exiting_on_error, explaining_ray_errors, open_run
 from ray_jobs.runtime.cluster import check_manifest_location, connect, run_location
 from ray_jobs.variants.comparing import Design, train_and_compare

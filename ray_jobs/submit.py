@@ -24,12 +24,13 @@ from ray.job_submission import JobSubmissionClient
 from rich.console import Console
 from rich.text import Text
 
-from magicid import _help, recipe, storage
+from magicid import recipe, storage
 from magicid.errors import MagicIDError
-from magicid.outcomes import Submission
 from magicid.runs import _sent_tables
 from magicid.runs.directory import Run
-from magicid.terminal import OVERRIDES
+from magicid.utils import _help
+from magicid.utils.outcomes import Submission
+from magicid.utils.terminal import OVERRIDES
 from ray_jobs.submitting import inputs, job_server
 from ray_jobs.submitting.job_server import SOME_FAILED, connect, submission_id
 
@@ -124,7 +125,7 @@ def _prepare_training(
 
 def _upload_table(submitter: _Submitter, file: str, run: str, first_id: str, *, names_people: bool) -> str:
     """Check and upload a batch's local table, and return its location in the run. Raises MagicIDError."""
-    from magicid._batch import table  # Other submissions do without its slow imports.
+    from magicid.videos._batch import table  # Other submissions do without its slow imports.
 
     if job_server.is_running(submitter.client, first_id):
         submitter.report(f"the running job keeps its table; if {file} has changed, submit it again afterwards")

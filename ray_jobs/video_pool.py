@@ -13,18 +13,18 @@ import pyarrow as pa
 import ray
 
 from magicid import storage
-from magicid._batch.checking import Batch
-from magicid._batch.worker import Outcome, Task, Worker
-from magicid._delivery.destination import Destination
 from magicid._faults import KnownFailures
-from magicid._node_check import Requirements, SharedFolder
-from magicid._videos.safeguards import Safeguards
-from magicid._videos.time_limit import ClipLimit
 from magicid.errors import StorageError
-from magicid.planning.memory import Replica
+from magicid.operations._node_check import Requirements, SharedFolder
+from magicid.operations.planning._clip_limit import ClipLimit
+from magicid.operations.planning.memory import Replica
 from magicid.recipe import Pool, Recipe
 from magicid.runs.attempts import Attempts
 from magicid.runs.lease import Lease
+from magicid.videos._batch.checking import Batch
+from magicid.videos._batch.worker import Outcome, Task, Worker
+from magicid.videos._delivery.destination import Destination
+from magicid.videos._generation.safeguards import Safeguards
 from ray_jobs.clips.overlap import CLIPS_AT_ONCE, Overlap, overlaps
 from ray_jobs.clips.passes import CLIPS_PER_CPU_PROCESS
 from ray_jobs.monitoring.metrics import BatchMetrics
@@ -37,7 +37,7 @@ from ray_jobs.runtime.memory_fallback import MemoryFallback
 from ray_jobs.runtime.node_check import NodeCheck, checking_nodes
 
 if TYPE_CHECKING:
-    from magicid._videos.maker import VideoMaker
+    from magicid.videos._generation.maker import VideoMaker
 
 MakerFactory = Callable[[str, Recipe, str, Safeguards], "VideoMaker"]
 # Small blocks keep all actors busy until the end, but each block costs the driver some milliseconds.
@@ -48,8 +48,8 @@ _MIN_BLOCKS_TO_OVERLAP = 4
 
 def load_maker(run: str, recipe: Recipe, device: str, safeguards: Safeguards) -> VideoMaker:
     """Load the models in an actor. The driver never imports their libraries."""
-    preload("magicid.backbones.pipeline", "magicid._videos.maker")
-    from magicid._videos.maker import VideoMaker
+    preload("magicid.models.backbones.pipeline", "magicid.videos._generation.maker")
+    from magicid.videos._generation.maker import VideoMaker
 
     process_limits.limit_threads(recipe.resources.threads)
     return VideoMaker(run, recipe, device, safeguards)

@@ -22,9 +22,10 @@ from typing import Annotated, NamedTuple
 
 import typer
 
-from magicid import _help, storage
+from magicid import storage
 from magicid.errors import StorageError
-from magicid.terminal import escape_controls, exits_on_error, show
+from magicid.utils import _help
+from magicid.utils.terminal import escape_controls, exits_on_error, show
 from serve.database import Database
 from serve.records.audit import AuditLog
 from serve.records.enrolments import EnrolmentLimits, EnrolmentStore

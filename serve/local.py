@@ -23,10 +23,11 @@ from typing import Annotated
 import httpx
 import typer
 
-from magicid import _help, adapters, storage
+from magicid import adapters, storage
 from magicid.errors import MagicIDError, StorageError
-from magicid.planning.detection import local_gpus
+from magicid.operations.planning.detection import local_gpus
 from magicid.recipe import load as load_recipe
+from magicid.utils import _help
 from ray_jobs.runtime import ray_start
 from serve.enrolment.training_job import import_error, lacks_gpus
 from serve.local_access import set_up_access

@@ -8,8 +8,9 @@ from __future__ import annotations
 import os
 import shlex
 
-from magicid import adapters, ids
+from magicid import adapters
 from magicid.people import enrolment_queue
+from magicid.utils import ids
 from serve.parts import open_tenants
 from serve.records.tenants import ALL_TENANTS
 from serve.settings import ServeSettings

@@ -6,14 +6,14 @@ import functools
 from collections.abc import Callable
 from pathlib import Path
 
-from magicid import backbones, recipe
-from magicid._videos.policy_checks import PolicyChecks
+from magicid import recipe
 from magicid.adapters.provenance import Signer
 from magicid.errors import RecipeError
-from magicid.models import locations
-from magicid.moderation import labels, policy
+from magicid.models import backbones, locations
 from magicid.recipe import Recipe
 from magicid.storage import check_writable
+from magicid.videos._generation.policy_checks import PolicyChecks
+from magicid.videos.moderation import labels, policy
 from serve import webhooks
 from serve.api.call import Parts
 from serve.api.limits import Limits

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from magicid import adapters, ids
-from magicid.people import permission
-from magicid.people.taken_down import allowed_copies, copy_hashes, person_key
+from magicid import adapters
+from magicid.people.privacy import permission
+from magicid.people.privacy.taken_down import allowed_copies, copy_hashes, person_key
 from magicid.runs.directory import Run, identity_uri
+from magicid.utils import ids
 from serve.records.deletion.sender import Sender
 from serve.records.jobs import JobStore
 

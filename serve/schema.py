@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from magicid._videos.request import (  # noqa: F401 (the server takes all of its data types from this module)
+from magicid.videos._generation.request import (  # noqa: F401 (the server takes all of its data types from this module)
     LIKENESS_UNKNOWN,
     MAX_CANDIDATES,
     MAX_PEOPLE,

@@ -13,8 +13,8 @@ from typing import Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, ValidationInfo, field_validator, model_validator
 
-from magicid._videos.defaults import MAX_STEPS, MODERATION_FRAMES
 from magicid.errors import RecipeError
+from magicid.videos._generation.defaults import MAX_STEPS, MODERATION_FRAMES
 from serve.middleware.cross_origin import check_origin
 from serve.middleware.proxy import MAX_BODY_BYTES
 

@@ -20,7 +20,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from magicid import machine
+from magicid.utils import machine
 
 MAX_PER_TENANT = 100
 IMAGE_DEADLINE_S = 50.0  # An <img> does not retry, so it may wait almost as long as gateways often allow.

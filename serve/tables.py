@@ -269,8 +269,8 @@ attestations = sa.Table(
     sa.Column("created_at", sa.Double, nullable=False),
 )
 
-# Hashes by which a recreated identity is recognised (see `magicid.people.blocks`), and the hash of the identity that
-# each came from. They outlive the identity, so that a deletion does not evade a block.
+# Hashes by which a recreated identity is recognised (see `magicid.people.privacy.blocks`), and the hash of the
+# identity that each came from. They outlive the identity, so that a deletion does not evade a block.
 enrolment_hashes = sa.Table(
     "enrolment_hashes",
     metadata,

@@ -48,7 +48,7 @@ def gpu_test_files(marker: str = "gpu") -> list[str]:
 
 def arguments() -> list[str]:
     """Return pytest's arguments. They leave out the conftest.py files, which need Ray and the endpoint's packages."""
-    plugins = ["-p", "tests.backbones.conftest", "-p", "tests.timing"]
+    plugins = ["-p", "tests.models.backbones.conftest", "-p", "tests.timing"]
     return ["--noconftest", *plugins, "-m", "gpu", "-rs", *gpu_test_files()]
 
 

@@ -16,7 +16,7 @@ from magicid.adapters import provenance
 from magicid.cli import app
 from magicid.clips.mp4 import decode_mp4
 from magicid.errors import AdapterError, IdentityError, MagicIDError, StorageError
-from magicid.people import consent
+from magicid.people.privacy import consent
 from magicid.runs import ledger
 from magicid.runs.directory import Run, identity_uri
 from magicid.schema import Identity
@@ -79,7 +79,7 @@ def test_the_generate_command_takes_overrides_and_steers_toward_the_photos(run, 
 
 
 def test_generate_rejects_bad_input_before_it_loads_the_model(run, monkeypatch):
-    monkeypatch.setattr("magicid._videos.maker.load_backbone", None)
+    monkeypatch.setattr("magicid.videos._generation.maker.load_backbone", None)
     Path("file").touch()
     for error, message, arguments in (
         (AdapterError, "zoe", ("zoe", PROMPT, "a.mp4")),
@@ -108,7 +108,7 @@ def test_generate_rejects_bad_input_before_it_loads_the_model(run, monkeypatch):
 
 
 def test_generate_warns_about_unknown_words_before_it_loads_the_model(run, monkeypatch, caplog):
-    monkeypatch.setattr("magicid._videos.maker.load_backbone", lambda *_, **__: sys.exit())
+    monkeypatch.setattr("magicid.videos._generation.maker.load_backbone", lambda *_, **__: sys.exit())
     with pytest.raises(SystemExit):
         api.generate(run.location, "ada", "a person smiles on the beach", "a.mp4")
     assert 'does not know "smiles"' in caplog.text

@@ -15,13 +15,8 @@ ROOT = Path(__file__).parent.parent
 
 ORDER = {
     "magicid": """
-        _strangers _help
-        version _build _threads moved extras ids outcomes storage_errors errors storage schema markdown terminal machine
-        _memory_errors devices external video_models recipe recipes out_of_memory models moderation _faults runs backbones lora_formats
-        rewards method clips training world people _node_check adapters _spreadsheets _delivery deletion evaluation
-        planning operations _videos _batch operations.video
-        study
-        report _comparison _pilot compat laboratory
+        version moved errors schema utils storage _faults video_models recipe recipes models runs rewards method clips
+        world training people adapters evaluation videos compat operations laboratory
     """,
     "ray_jobs": """
         runtime people clips steps.short_tasks monitoring training scheduling job steps method scheduling.wave_loop
@@ -103,6 +98,16 @@ def test_each_component_imports_only_earlier_ones(package: str) -> None:
     assert wrong == []
 
 
+def test_the_library_has_few_top_level_parts() -> None:
+    packages = [file.parent.name for file in ROOT.glob("magicid/*/__init__.py")]
+    modules = [file.stem for file in ROOT.glob("magicid/*.py") if file.stem != "__init__"]
+    assert len(packages) <= 20
+    assert len(modules) <= 6
+    assert [name for name in packages if name.startswith("_")] == []
+    assert [name for name in packages if not any((ROOT / "tests" / name).rglob("test_*.py"))] == []
+    assert "." not in ORDER["magicid"]  # Only whole packages are ordered.
+
+
 def test_there_are_no_import_cycles() -> None:
     needs = {
         module: {name if name in MODULES else name.rpartition(".")[0] for name in imported(file)}
@@ -128,11 +133,15 @@ def test_imports_by_name_are_seen(source: str, is_import: bool, tmp_path: Path) 
 
 def test_only_the_permission_module_decides_whether_a_person_may_be_used() -> None:
     """Other code neither reads tombstones nor consent files. Deletion keeps its own notes in tombstones."""
-    permission = ("magicid/people/permission.py", "magicid/people/consent.py", "magicid/people/consent_log.py")
-    permission += ("magicid/people/blocks.py",)
-    deletion = ("magicid/runs/", "magicid/deletion/", "magicid/people/same_photos.py")
+    permission = (
+        "magicid/people/privacy/permission.py",
+        "magicid/people/privacy/consent.py",
+        "magicid/people/privacy/consent_log.py",
+    )
+    permission += ("magicid/people/privacy/blocks.py",)
+    deletion = ("magicid/runs/", "magicid/operations/deletion/", "magicid/people/privacy/same_photos.py")
     deletion += ("serve/backup/denials.py", "serve/backup/deleted_people_archive.py")  # They copy the tombstones.
-    allowed = {"magicid.runs.tombstones": (*permission, *deletion), "magicid.people.consent_log": permission}
+    allowed = {"magicid.runs.tombstones": (*permission, *deletion), "magicid.people.privacy.consent_log": permission}
     wrong = []
     for file in MODULES.values():
         name = file.relative_to(ROOT).as_posix()
@@ -150,7 +159,7 @@ def test_only_the_permission_module_decides_whether_a_person_may_be_used() -> No
 def deletion_internals_in(file: Path) -> set[str]:
     """Return the deletion stores and steps that a file imports, or reaches through another object."""
     tables = ("take_downs", "deferred_take_downs", "deletion_requests", "removals")
-    modules = ["serve.records.deletion", "magicid.deletion", "magicid.runs.deletions"]
+    modules = ["serve.records.deletion", "magicid.operations.deletion", "magicid.runs.deletions"]
     modules += [f"serve.tables.{table}" for table in tables]
     modules += [module for module in MODULES if module.startswith("serve.deletion.")]
     found = {name for name in imported(file) for module in modules if f"{name}.".startswith(f"{module}.")}
@@ -167,7 +176,7 @@ def test_routes_and_the_dispatcher_delete_only_through_the_service() -> None:
 
 def test_a_restore_uses_no_single_step_of_a_deletion() -> None:
     """It may use the stores, because it copies their rows."""
-    steps = ("serve.deletion.", "magicid.deletion.", "serve.records.deletion.cascade")
+    steps = ("serve.deletion.", "magicid.operations.deletion.", "serve.records.deletion.cascade")
     used = {name for file in (ROOT / "serve/backup").rglob("*.py") for name in deletion_internals_in(file)}
     assert {name for name in used if name.startswith(steps) and not name.startswith("serve.deletion.restore")} == set()
 

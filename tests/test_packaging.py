@@ -53,7 +53,7 @@ def source_of(folders: Iterable[str]) -> str:
 
 def test_the_product_imports_only_its_dependencies_and_extras() -> None:
     optional = [text for extra, texts in EXTRAS.items() if extra != "dev" for text in texts]
-    optional.append("setuptools")  # Only the build imports magicid/_build.py.
+    optional.append("setuptools")  # Only the build imports magicid/utils/_build.py.
     assert undeclared(source_of(PRODUCT), [*PROJECT["dependencies"], *optional], {*PRODUCT, *INSTALLED_BY_HAND}) == []
 
 

@@ -31,9 +31,9 @@ def checkout(tmp_path, monkeypatch):
     monkeypatch.delenv(version.COMMIT_VARIABLE, raising=False)
     monkeypatch.setenv("GIT_CONFIG_GLOBAL", "/dev/null")
     folder = tmp_path / "checkout"
-    (folder / "magicid").mkdir(parents=True)
+    (folder / "magicid/utils").mkdir(parents=True)
     (folder / "magicid/__init__.py").touch()
-    for name in ("pyproject.toml", "magicid/_build.py", "README.md", "LICENSE", "magicid/version.py"):
+    for name in ("pyproject.toml", "magicid/utils/_build.py", "README.md", "LICENSE", "magicid/version.py"):
         shutil.copy(ROOT / name, folder / name)
     for arguments in ("init -q", "add .", "-c user.name=test -c user.email=test@example.com commit -m test"):
         output(folder, "git", *arguments.split())

@@ -31,7 +31,7 @@ from transformers import (
 )
 
 from magicid import recipe
-from magicid.devices import device_name
+from magicid.utils.devices import device_name
 from magicid.world.text_encoders import clip_tokenizer, llama_tokenizer
 
 DEVICE = torch.device(device_name())  # Tests marked `gpu` run their models here: on the GPU, or else on the CPU.

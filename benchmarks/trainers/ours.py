@@ -5,8 +5,8 @@ from __future__ import annotations
 import torch
 from trainers.trainer import BETA, LEARNING_RATE, MAX_GRAD_NORM, WEIGHT_DECAY, Stage
 
-from magicid.backbones.base import add_noise, velocity_target
-from magicid.planning.random_weights import RandomBackbone
+from magicid.models.backbones.base import add_noise, velocity_target
+from magicid.operations.planning.random_weights import RandomBackbone
 from magicid.training.checkpoint import ReferenceErrors
 from magicid.training.engines import create_engine
 from magicid.training.lora import LoraState, initial_state

@@ -19,7 +19,7 @@ from torch import Tensor
 from magicid import video_models
 from magicid.adapters.versions import FINAL
 from magicid.errors import AdapterError
-from magicid.lora_formats import fitting, layer_names, parsing
+from magicid.models.lora_formats import fitting, layer_names, parsing
 from magicid.video_models.base import VideoModel
 
 _MLP_RATIO = 4  # In HunyuanVideo, `proj_mlp` has this many times the rows of `to_q`.

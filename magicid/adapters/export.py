@@ -10,8 +10,8 @@ from torch import Tensor
 from magicid import adapters, storage
 from magicid.adapters import AdapterRef, comfyui
 from magicid.errors import AdapterError, StorageError
-from magicid.lora_formats import peft_folder
-from magicid.people import permission
+from magicid.models.lora_formats import peft_folder
+from magicid.people.privacy import permission
 
 FORMATS = ("comfyui", "peft", "vllm-omni")
 

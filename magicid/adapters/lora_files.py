@@ -5,9 +5,10 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 
-from magicid import adapters, lora_formats
+from magicid import adapters
 from magicid.adapters import AdapterManifest, AdapterRef
-from magicid.backbones import base_sha256
+from magicid.models import lora_formats
+from magicid.models.backbones import base_sha256
 from magicid.recipe import Recipe
 
 _log = logging.getLogger(__name__)

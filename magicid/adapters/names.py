@@ -35,7 +35,7 @@ from magicid.adapters.versions import (
     whole_versions,
 )
 from magicid.errors import AdapterError
-from magicid.people import permission
+from magicid.people.privacy import permission
 from magicid.runs.directory import Run
 from magicid.storage import join, public_name, read_bytes, write_json
 

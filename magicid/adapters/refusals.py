@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from magicid import adapters, storage
 from magicid.errors import AdapterError, IdentityError
-from magicid.people import permission
+from magicid.people.privacy import permission
 
 _THREADS = 32  # An object store needs tens of milliseconds per manifest.
 

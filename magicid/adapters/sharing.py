@@ -10,12 +10,13 @@ from collections.abc import Mapping
 from dataclasses import fields
 from typing import Any
 
-from magicid import adapters, markdown, storage, video_models
+from magicid import adapters, storage, video_models
 from magicid.adapters import MANIFEST_NAME, PUSHED_NAME, WEIGHTS_NAME, AdapterManifest, AdapterRef
 from magicid.errors import AdapterError
 from magicid.models.download import hub, sources
-from magicid.people import permission
+from magicid.people.privacy import permission
 from magicid.runs.directory import Run, identity_uri
+from magicid.utils import markdown
 
 CARD_NAME = "README.md"
 HUB = "hf://"

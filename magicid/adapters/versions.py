@@ -14,10 +14,11 @@ from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
-from magicid import __version__, ids, storage
+from magicid import __version__, storage
 from magicid.errors import AdapterError, StorageError
 from magicid.models.fingerprint import is_same_model
 from magicid.storage import join, public_name, read_bytes, sha256_bytes, write_bytes, write_json
+from magicid.utils import ids
 from magicid.version import commit
 
 if TYPE_CHECKING:

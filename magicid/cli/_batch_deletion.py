@@ -7,8 +7,8 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from magicid import storage
-from magicid._delivery import records, removal
-from magicid._delivery.removal import Findings
+from magicid.videos._delivery import records, removal
+from magicid.videos._delivery.removal import Findings
 
 _STATEMENT = "The operator stated that this is gone. magicid did not find it, and did not remove it."
 

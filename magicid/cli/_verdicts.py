@@ -7,7 +7,7 @@ import json
 import typer
 
 from magicid.cli.options import RUN
-from magicid.terminal import exits_on_error
+from magicid.utils.terminal import exits_on_error
 
 
 @exits_on_error
@@ -22,7 +22,7 @@ def verdicts(
     """
     from magicid import storage
     from magicid.errors import StorageError
-    from magicid.operations import _all_verdicts
+    from magicid.evaluation import _all_verdicts
     from magicid.runs.directory import Run
 
     directory = Run(run)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from magicid.cli.options import RUN
-from magicid.terminal import STATES, escape_controls, exits_on_error, show
+from magicid.utils.terminal import STATES, escape_controls, exits_on_error, show
 
 if TYPE_CHECKING:
     from magicid.adapters import AdapterRef, Alias
@@ -96,9 +96,9 @@ def show_adapter(run: str = RUN, adapter: str = _ADAPTER) -> None:
 
     The key `served_by_default` holds the version that the endpoint serves to requests that name no version.
     """
-    from magicid import ids
     from magicid.adapters import release_of
     from magicid.errors import AdapterError
+    from magicid.utils import ids
 
     identity_id, _, version = adapter.partition("@")
     versions = published(run)
@@ -215,9 +215,9 @@ def export_adapter(
 
 def _print_usage(run: str, ref: AdapterRef) -> None:
     """Print an adapter's class word and the run's sampling settings, which other programs' defaults may not match."""
-    from magicid._videos.class_words import ClassWords
     from magicid.errors import MagicIDError
     from magicid.runs.directory import Run
+    from magicid.videos._generation.class_words import ClassWords
 
     with suppress(MagicIDError):  # A run of imported adapters has no recipe.
         word = ClassWords(run).of(ref.identity_id, ref.version)

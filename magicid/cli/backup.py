@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from magicid.errors import MagicIDError
-from magicid.terminal import escape_controls, exits_on_error
+from magicid.utils.terminal import escape_controls, exits_on_error
 
 if TYPE_CHECKING:
     from serve.settings import ServeSettings

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import typer
 
 from magicid.cli.options import RECIPE, load_recipe
-from magicid.terminal import OVERRIDES, exits_on_error, show_rejected
+from magicid.utils.terminal import OVERRIDES, exits_on_error, show_rejected
 
 if TYPE_CHECKING:
     from magicid.people.manifests import ManifestRow
@@ -37,13 +37,13 @@ def caption(
     from rich.console import Console
     from rich.progress import Progress
 
-    from magicid.devices import device_name
     from magicid.errors import IdentityError, ManifestError
-    from magicid.people.captions import caption_row, load_model
+    from magicid.people.captioning.captions import caption_row, load_model
     from magicid.people.manifests import read_manifest
-    from magicid.people.permission import check_consent
+    from magicid.people.privacy.permission import check_consent
     from magicid.schema import Rejected
     from magicid.storage import write_bytes
+    from magicid.utils.devices import device_name
 
     if not out.endswith((".jsonl", ".ndjson", ".json")):
         raise ManifestError(f"{out} would not be read as JSON lines", "let its name end with .jsonl")
@@ -78,7 +78,7 @@ def _line(row: ManifestRow, out: str) -> str:
 
     Relative photo paths are rewritten so that they still point to the same files from that manifest's location.
     """
-    from magicid.people.captions import record
+    from magicid.people.captioning.captions import record
 
     def rebased(photo: str) -> str:
         if "://" in photo or os.path.isabs(photo):

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import typer
 
-from magicid.terminal import escape_controls, exits_on_error, show
+from magicid.utils.terminal import escape_controls, exits_on_error, show
 
 _IDENTITIES = typer.Argument(..., metavar="ID...", help="The ids of one or more people.")
 _RUNS = typer.Option(..., "--run", help="A run directory, or a folder of runs. May be repeated.")
@@ -36,7 +36,7 @@ def withdraw(
     The exit code is 1 if a withdrawal could not be recorded, or if an id appears in none of the runs. The withdrawal of
     such an unknown id is still recorded.
     """
-    from magicid.people import consent
+    from magicid.people.privacy import consent
 
     def withdraw_one(run: str, name: str) -> str:
         event = consent.withdraw(run, name, reference)
@@ -60,7 +60,7 @@ def block(
     The exit code is 1 if a block could not be recorded, or if an id appears in none of the runs. The block of such an
     unknown id is still recorded.
     """
-    from magicid.people import blocks, same_photos
+    from magicid.people.privacy import blocks, same_photos
     from magicid.runs.directory import Run
 
     def block_one(run: str, name: str) -> str:
@@ -82,7 +82,7 @@ def unblock(
 
     The exit code is 1 if the change could not be recorded.
     """
-    from magicid.people import blocks
+    from magicid.people.privacy import blocks
 
     def unblock_one(run: str, name: str, _is_known: bool) -> str:
         return f"{name} is no longer blocked" if blocks.unblock(run, name, reference) else f"{name} was not blocked"
@@ -102,7 +102,7 @@ def grant(
     Correct the manifest first. If one of its rows still denies consent, consent is withdrawn again the next time the
     manifest is read. The exit code is 1 if a grant could not be recorded.
     """
-    from magicid.people import consent
+    from magicid.people.privacy import consent
 
     def grant_one(run: str, name: str, is_known: bool) -> str:
         consent.grant(run, name, reference)
@@ -124,7 +124,7 @@ def history(
     Block and unblock events are listed after the consent events.
     """
     from magicid import storage
-    from magicid.people import blocks, consent, permission
+    from magicid.people.privacy import blocks, consent, permission
 
     columns = ("identity_id", "sequence", "status", "source", "actor", "recorded_at", "reference")
     for run in _find_runs(runs):
@@ -144,15 +144,15 @@ def history(
 
 
 def _find_runs(locations: list[str]) -> list[str]:
-    from magicid.deletion import sweep
+    from magicid.operations.deletion import sweep
 
     return list(dict.fromkeys(run for location in locations for run in sweep.find_runs(location)))
 
 
 def _deny_each(locations: list[str], identities: list[str], deny: Callable[[str, str], str]) -> None:
     """Call `deny` as `_for_each` does, and exit with code 1 if a call failed or if no run knows one of the ids."""
-    from magicid import ids
-    from magicid.people import permission
+    from magicid.people.privacy import permission
+    from magicid.utils import ids
 
     known_keys: set[str] = set()
 
@@ -180,9 +180,10 @@ def _for_each(locations: list[str], identities: list[str], change: Callable[[str
         change: Function that makes one change and returns the line to print. It receives the run, the person's id, and
             whether the run has a record of that id.
     """
-    from magicid import ids, storage
+    from magicid import storage
     from magicid.errors import MagicIDError
-    from magicid.people import consent
+    from magicid.people.privacy import consent
+    from magicid.utils import ids
 
     errors: list[MagicIDError] = []
 

@@ -7,9 +7,9 @@ from typing import Annotated
 
 import typer
 
-from magicid._comparison.margins import MARGIN_HELP, parse_margins
+from magicid.evaluation._comparison.margins import MARGIN_HELP, parse_margins
 from magicid.evaluation.resumable import CLIPS, IDENTITIES, NAME, OUT, RECIPE, parts, prepare, save
-from magicid.terminal import OVERRIDES, escape_controls, exits_on_error
+from magicid.utils.terminal import OVERRIDES, escape_controls, exits_on_error
 
 LOCATIONS = typer.Argument(
     ..., help="Run directories, or folders or files of evaluation rows. LOCATION=NAME labels that location's methods."
@@ -45,9 +45,9 @@ def evaluate(
     Override any recipe key with --section.key=value.
     """
     from magicid import recipe
-    from magicid.devices import device_name
     from magicid.evaluation import folder
     from magicid.evaluation.metrics import Metrics
+    from magicid.utils.devices import device_name
 
     settings = recipe.load(recipe_name, recipe.parse_overrides(context.args))
     metrics = Metrics.from_recipe(settings, device_name(device), threads)
@@ -90,7 +90,7 @@ def show_comparison(
 ) -> None:
     """Say whether runs, versions or other tools' clips are better than a baseline, no worse, or worse."""
     from magicid import storage
-    from magicid._comparison import compared, output, sides
+    from magicid.evaluation._comparison import compared, output, sides
     from magicid.runs.directory import Run
 
     margins = parse_margins(margin or ())

@@ -8,7 +8,7 @@ import typer
 
 from magicid.cli.options import RECIPE, _local_path, load_recipe
 from magicid.errors import StorageError
-from magicid.terminal import OVERRIDES, exits_on_error
+from magicid.utils.terminal import OVERRIDES, exits_on_error
 
 
 def register(app: typer.Typer) -> None:
@@ -31,8 +31,8 @@ def frames(
     """
     from magicid import storage
     from magicid.people.contact_sheet import load_face_reader
-    from magicid.people.video_files import sample_frames
-    from magicid.people.video_photos import SAMPLED_FRAMES, choose_frames
+    from magicid.people.video_stills.video_files import sample_frames
+    from magicid.people.video_stills.video_photos import SAMPLED_FRAMES, choose_frames
 
     recipe = load_recipe(recipe_name, context)
     sampled = sample_frames(_local_path(video), SAMPLED_FRAMES, _warn)

@@ -8,7 +8,7 @@ import typer
 
 from magicid import api
 from magicid.cli.options import RUN
-from magicid.terminal import OVERRIDES, exits_on_error
+from magicid.utils.terminal import OVERRIDES, exits_on_error
 
 
 def register(app: typer.Typer) -> None:

@@ -6,7 +6,7 @@ from typing import Any
 
 import typer.core
 
-from magicid import _help
+from magicid.utils import _help
 
 PANELS = {
     "Prepare": ("examples", "recipes", "models", "identities", "check", "plan", "rehearse"),

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from magicid.cli.options import RECIPE, load_recipe
-from magicid.terminal import OVERRIDES, by_reason, escape_controls, exits_on_error, show, show_rejected
+from magicid.utils.terminal import OVERRIDES, by_reason, escape_controls, exits_on_error, show, show_rejected
 
 if TYPE_CHECKING:
     from magicid.people.manifests import ManifestRow
@@ -142,7 +142,7 @@ def _show_rejections(rejected: list[Rejected], page: slice) -> None:
 
 def _warn_of_shared_photos(photos: dict[str, list[str]]) -> None:
     """Print the groups of identities that share photos. `photos` maps each identity to its photos."""
-    from magicid.people import same_photos
+    from magicid.people.privacy import same_photos
 
     remarks = same_photos.remarks(photos)
     for remark in [*remarks[:_REMARKS], f"and {len(remarks) - _REMARKS} more groups"][: len(remarks)]:
@@ -152,9 +152,9 @@ def _warn_of_shared_photos(photos: dict[str, list[str]]) -> None:
 def _read_and_validate(location: str, settings: Recipe) -> tuple[list[ManifestRow], list[Rejected]]:
     """Return a manifest's usable rows and its rejected rows, without opening any photo."""
     from magicid.errors import MagicIDError
-    from magicid.people._listed_videos import is_video
     from magicid.people.identities import check_consent, read_manifest
-    from magicid.people.photo_formats import PHOTO_ENDINGS, has_ending
+    from magicid.people.images.photo_formats import PHOTO_ENDINGS, has_ending
+    from magicid.people.video_stills._listed_videos import is_video
     from magicid.schema import Rejected
 
     @functools.cache
@@ -208,15 +208,15 @@ def delete_identity(
     /v1/identities/ID before running this command.
     """
     from magicid import storage
-    from magicid._delivery.records import destinations_of
-    from magicid._delivery.removal import remove_person
     from magicid.cli import _batch_deletion
-    from magicid.deletion import sweep
-    from magicid.deletion.proof import scan
-    from magicid.people import same_photos
-    from magicid.people.blocks import id_hash
+    from magicid.operations.deletion import sweep
+    from magicid.operations.deletion.proof import scan
+    from magicid.people.privacy import same_photos
+    from magicid.people.privacy.blocks import id_hash
     from magicid.runs import deletions, lease
     from magicid.runs.directory import Run
+    from magicid.videos._delivery.records import destinations_of
+    from magicid.videos._delivery.removal import remove_person
 
     locations = list(dict.fromkeys(location for run in runs for location in sweep.find_runs(run)))
     for location in locations:

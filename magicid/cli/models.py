@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING
 import typer
 
 from magicid.cli.options import RECIPE, explicit_keys, load_recipe
-from magicid.terminal import OVERRIDES, exits_on_error, show
+from magicid.utils.terminal import OVERRIDES, exits_on_error, show
 
 if TYPE_CHECKING:
     from magicid.models.download.fetch import Need
-    from magicid.planning.downloads import Wanted
+    from magicid.operations.planning.downloads import Wanted
     from magicid.recipe import Recipe
 
 
@@ -33,7 +33,7 @@ def models(context: typer.Context, recipe_name: str = RECIPE) -> None:
     settings = load_recipe(recipe_name, context)
     from magicid.errors import BackboneError
     from magicid.models.locations import is_remote, resolve
-    from magicid.planning.needed_models import OPTIONAL_FEATURES, model_folders, optional_locations
+    from magicid.operations.planning.needed_models import OPTIONAL_FEATURES, model_folders, optional_locations
     from magicid.storage import public_name
 
     rows, missing, required = [], 0, model_folders(settings)
@@ -86,8 +86,8 @@ def fetch(
 
     settings = load_recipe(recipe_name, context)
     from magicid.errors import MagicIDError
-    from magicid.planning import downloads, requirements
-    from magicid.planning.needed_models import OPTIONAL_FEATURES, model_folders
+    from magicid.operations.planning import downloads, requirements
+    from magicid.operations.planning.needed_models import OPTIONAL_FEATURES, model_folders
 
     recipe_models = downloads.wanted(settings, to)
     classifiers = _classifiers(moderation, to) if moderation else []
@@ -161,7 +161,7 @@ def _state_space(settings: Recipe, needs: dict[Wanted, Need], to_copy: Wanted | 
     """
     from rich.filesize import decimal
 
-    from magicid.planning import disk_space
+    from magicid.operations.planning import disk_space
 
     copy = disk_space.copy_size(settings, to_copy) if to_copy else 0
     budget = disk_space.budget({model: need.disk for model, need in needs.items()}, to_copy, copy)
@@ -194,7 +194,7 @@ def _prepare(settings: Recipe, model: Wanted, *, with_copy: bool) -> None:
 
     from magicid.errors import MagicIDError
     from magicid.models.download.preparing import missing_copies, record_hashes
-    from magicid.planning import disk_space
+    from magicid.operations.planning import disk_space
 
     try:
         record_hashes(settings, model.destination)
@@ -211,8 +211,8 @@ def _prepare(settings: Recipe, model: Wanted, *, with_copy: bool) -> None:
 
 def _classifiers(policy_location: str, to: str) -> list[Wanted]:
     """Return each classifier of a moderation policy once. Any one of the rules that share it may give its source."""
-    from magicid.moderation import labels, policy
-    from magicid.planning import downloads
+    from magicid.operations.planning import downloads
+    from magicid.videos.moderation import labels, policy
 
     rules = sorted(labels.rules_by_key(policy.load(policy_location)), key=lambda entry: bool(entry[1].source))
     return list(

@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING
 import typer
 
 from magicid.cli.options import _local_path, explicit_keys, load_recipe
-from magicid.planning.cards import CARDS
-from magicid.terminal import OVERRIDES, exits_on_error, show
+from magicid.operations.planning.cards import CARDS
+from magicid.utils.terminal import OVERRIDES, exits_on_error, show
 
 if TYPE_CHECKING:
-    from magicid.planning.fitting import Fit
-    from magicid.planning.plan import Plan
-    from magicid.planning.rehearsal import Row
-    from magicid.planning.video_time import VideoTime
+    from magicid.operations.planning.fitting import Fit
+    from magicid.operations.planning.plan import Plan
+    from magicid.operations.planning.rehearsal import Row
+    from magicid.operations.planning.video_time import VideoTime
 
 _RECIPE = typer.Option("hunyuan-480p", "--recipe", help="The name of a shipped recipe, or a .toml file.")
 _REHEARSAL_FILE = "rehearsal.jsonl"
@@ -47,7 +47,7 @@ def plan(
         "rehearsal's measurements. The default is 0.4.",
     ),
     as_json: bool = typer.Option(
-        False, "--json", help="Print JSON. `magicid.planning.plan.to_json` documents the keys."
+        False, "--json", help="Print JSON. `magicid.operations.planning.plan.to_json` documents the keys."
     ),
     rehearsal_file: str = typer.Option(
         "", "--rehearsal", help=f"The results of `magicid rehearse`. The default is {_REHEARSAL_FILE}, if it exists."
@@ -60,11 +60,11 @@ def plan(
     `magicid rehearse` has measured for the same settings and GPU model replace the assumed ones. Override any
     recipe key with --section.key=value.
     """
-    from magicid import machine
-    from magicid.planning import cards, rehearsal
-    from magicid.planning import plan as planning
-    from magicid.planning.detection import planned_gib
-    from magicid.planning.scaling import speedup
+    from magicid.operations.planning import cards, rehearsal
+    from magicid.operations.planning import plan as planning
+    from magicid.operations.planning.detection import planned_gib
+    from magicid.operations.planning.scaling import speedup
+    from magicid.utils import machine
 
     settings = load_recipe(recipe_name, context)
     explicit, local_gpus = explicit_keys(recipe_name, context), machine.local_gpus()
@@ -125,7 +125,7 @@ def plan(
 
 
 def _show_early_stop(planned: Plan, people: int) -> None:
-    from magicid.planning.plan import format_hours
+    from magicid.operations.planning.plan import format_hours
 
     def describe(hours: dict[str, float]) -> str:
         least, typical, most = (format_hours(hours[key]) for key in ("least", "typical", "most"))
@@ -141,7 +141,7 @@ def _show_early_stop(planned: Plan, people: int) -> None:
 
 
 def _format_speed(planned: Plan) -> str:
-    from magicid.planning.plan import SINGLE_FRAME_SPEED
+    from magicid.operations.planning.plan import SINGLE_FRAME_SPEED
 
     if planned.measured:
         return f"at {planned.speed / 1e12:.0f} TFLOP/s on clips, with measurements of: {', '.join(planned.measured)}"
@@ -150,7 +150,7 @@ def _format_speed(planned: Plan) -> str:
 
 
 def _show_machine(planned: Plan, explicit: set[str]) -> None:
-    from magicid.planning import requirements
+    from magicid.operations.planning import requirements
 
     for finding in requirements.findings(planned.recipe, explicit):
         if finding.level != "ok" or finding.subject == requirements.JOB or not finding.subject.startswith("memory"):
@@ -158,8 +158,8 @@ def _show_machine(planned: Plan, explicit: set[str]) -> None:
 
 
 def _show_memory(planned: Plan, explicit: set[str]) -> None:
-    from magicid.planning import fitting, memory
-    from magicid.planning.sizes import sizes
+    from magicid.operations.planning import fitting, memory
+    from magicid.operations.planning.sizes import sizes
 
     rows = [
         [name, f"{need.total:.1f}", str(math.ceil(need.host)), planned.fits(need)]
@@ -179,8 +179,8 @@ def _show_memory(planned: Plan, explicit: set[str]) -> None:
 def _show_full_length(endpoint: Fit, explicit: set[str]) -> None:
     """Say whether the endpoint can serve videos of the model's full length, if the recipe's clips are shorter."""
     from magicid.errors import GpuMemoryError
-    from magicid.planning import fitting, memory
-    from magicid.planning.sizes import sizes
+    from magicid.operations.planning import fitting, memory
+    from magicid.operations.planning.sizes import sizes
 
     recipe = endpoint.recipe
     model_sizes = sizes(recipe)
@@ -218,8 +218,8 @@ def rehearse(
     The exit code is 1 if a part ran out of memory. Override any recipe key with --section.key=value.
     """
     from magicid.errors import MagicIDError
-    from magicid.planning import plan as planning
-    from magicid.planning import rehearsal
+    from magicid.operations.planning import plan as planning
+    from magicid.operations.planning import rehearsal
 
     settings, file = load_recipe(recipe_name, context), _local_path(out)
     if unknown := sorted(set(parts) - set(rehearsal.PARTS)):
@@ -268,8 +268,8 @@ def _stage_rows(planned: Plan, people: int) -> list[list[str]]:
 
     Each row gives the GPU-hours twice: without and with the first-block cache, which speeds up sampling.
     """
-    from magicid.planning import plan as planning
-    from magicid.planning.plan import CLASS_WORD, EVALUATION, PERSON
+    from magicid.operations.planning import plan as planning
+    from magicid.operations.planning.plan import CLASS_WORD, EVALUATION, PERSON
 
     plans = (planned, planned.with_cache())
     rows = [

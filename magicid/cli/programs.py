@@ -15,7 +15,7 @@ from collections.abc import Callable
 import typer
 
 from magicid.errors import MagicIDError
-from magicid.terminal import exits_on_error
+from magicid.utils.terminal import exits_on_error
 
 PROGRAMS = {
     "run": ("ray_jobs.customize", "Train one LoRA adapter per identity, locally or inside a Ray cluster."),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import typer
 
-from magicid.terminal import escape_controls, exits_on_error, show
+from magicid.utils.terminal import escape_controls, exits_on_error, show
 
 NOT_VALID, NO_PROVENANCE = 1, 3  # exit codes; 2 means that the command itself failed
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import typer
 
 from magicid.cli.options import RECIPE, _local_path, explicit_keys, load_recipe
-from magicid.terminal import OVERRIDES, STATES, exits_on_error, show
+from magicid.utils.terminal import OVERRIDES, STATES, exits_on_error, show
 
 if TYPE_CHECKING:
     from magicid.operations.check import Finding

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import typer
 
 from magicid.cli.options import RUN
-from magicid.terminal import exits_on_error
+from magicid.utils.terminal import exits_on_error
 
 if TYPE_CHECKING:
     from magicid.operations.status import Status
@@ -157,9 +157,9 @@ def report(
     """Rebuild a run's report.html."""
     from magicid import storage
     from magicid.errors import MagicIDError, StorageError
-    from magicid.people import permission
+    from magicid.evaluation.report import build_report
+    from magicid.people.privacy import permission
     from magicid.recipe.cluster import Fleet
-    from magicid.report import build_report
     from magicid.runs.directory import Run
 
     directory = Run(run)

@@ -6,7 +6,7 @@ from dataclasses import asdict
 
 import typer
 
-from magicid.terminal import escape_controls, exits_on_error
+from magicid.utils.terminal import escape_controls, exits_on_error
 
 
 def register(app: typer.Typer) -> None:
@@ -35,7 +35,7 @@ def build(
     Participants answer four questions about each set, and the page saves each participant's responses as one file.
     """
     from magicid import storage
-    from magicid.study import build as study
+    from magicid.evaluation.user_study import build as study
 
     names = [name.strip() for name in methods.split(",") if name.strip()]
     count = study.build(run, names, out, sets=sets, seed=seed, others=others)
@@ -53,7 +53,7 @@ def score(
 ) -> None:
     """Score a study's responses as preference rates and Bradley-Terry strengths, with confidence intervals."""
     from magicid import storage
-    from magicid.study import score as study
+    from magicid.evaluation.user_study import score as study
 
     scores = study.score(study.read(key, answers))
     typer.echo(study.markdown(scores), nl=False)

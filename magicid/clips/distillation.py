@@ -19,7 +19,7 @@ from magicid.storage import public_name, sha256_json
 if TYPE_CHECKING:
     from torch import nn
 
-    from magicid.backbones.mixed_lora import LoraWeights
+    from magicid.models.backbones.mixed_lora import LoraWeights
 
 _log = logging.getLogger(__name__)
 
@@ -70,8 +70,8 @@ def load(recipe: Recipe, transformer: nn.Module) -> LoraWeights:
         AdapterError: the files are not a LoRA of this video model.
         StorageError: the object store is unavailable.
     """
-    from magicid import lora_formats
-    from magicid.backbones.mixed_lora import LoraWeights
+    from magicid.models import lora_formats
+    from magicid.models.backbones.mixed_lora import LoraWeights
 
     names = _file_names(recipe)
     folder = resolve(recipe.fast.lora)

@@ -21,8 +21,6 @@ from PIL import Image
 
 from magicid import storage
 from magicid._faults import Fault, fault_of, reading_input, retry_outages
-from magicid.backbones import PARTS, load_backbone
-from magicid.backbones.base import TextEmbeddings
 from magicid.clips import distillation
 from magicid.clips.framing import clip_size
 from magicid.clips.model_lock import ModelLock
@@ -31,7 +29,9 @@ from magicid.clips.prompts import NEUTRAL_PROMPT
 from magicid.clips.shared_clips import SharedClips
 from magicid.clips.wanted import frames_of, quality_of, sampling_steps, text_settings_sha256
 from magicid.errors import GenerationError, described
-from magicid.out_of_memory import explained
+from magicid.models.backbones import PARTS, load_backbone
+from magicid.models.backbones.base import TextEmbeddings
+from magicid.models.out_of_memory import explained
 from magicid.recipe import Recipe
 from magicid.runs.attempts import Attempts
 from magicid.runs.directory import CAPTION_SUFFIX, Run, clip_file, clip_uri, text_uri

@@ -7,10 +7,10 @@ from collections.abc import Callable
 from typing import Any
 
 from magicid import recipe
-from magicid.devices import device_name
 from magicid.errors import BackboneError, RecipeError
 from magicid.models.locations import resolve
 from magicid.models.tokenizers import as_written
+from magicid.utils.devices import device_name
 
 Ask = Callable[[str, int], str]  # (request, seed) -> the language model's answer
 

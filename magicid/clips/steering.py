@@ -21,8 +21,8 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from magicid.backbones.pipeline import PipelineBackbone
-from magicid.backbones.regions import follow
+from magicid.models.backbones.pipeline import PipelineBackbone
+from magicid.models.backbones.regions import follow
 from magicid.models.face_detector import FaceDetector
 from magicid.models.locations import resolve
 from magicid.rewards.likeness import Likeness, person_of

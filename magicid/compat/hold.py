@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from magicid import recipe
-from magicid.backbones.base import TextEmbeddings, VideoBackbone
+from magicid.models.backbones.base import TextEmbeddings, VideoBackbone
 from magicid.training.engine import Engine
 from magicid.training.losses.base import TrainingContext
 from magicid.training.losses.clip_loss import ClipLosses

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from magicid import recipe
-from magicid.backbones.base import VideoBackbone
 from magicid.compat.hold import Hold
 from magicid.compat.likeness import Followed
+from magicid.models.backbones.base import VideoBackbone
 from magicid.training.checkpoint import CheckpointStore
 from magicid.training.engine import Engine
 from magicid.training.hpo import optimize

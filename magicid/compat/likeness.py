@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from magicid import recipe
-from magicid.backbones.base import VideoBackbone
+from magicid.models.backbones.base import VideoBackbone
 from magicid.recipe.training import FACE_MAX_NOISE
 from magicid.rewards.likeness import Likeness
 from magicid.training.engine import Engine

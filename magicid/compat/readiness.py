@@ -1,4 +1,4 @@
-"""The released form of the report's rows. `magicid.operations.verdict` decides them."""
+"""The released form of the report's rows. `magicid.evaluation.verdict` decides them."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from functools import cached_property
 
 from magicid import adapters
 from magicid.errors import MagicIDError
+from magicid.evaluation import verdict
+from magicid.evaluation.verdict import State
 from magicid.evaluation.verified import VerifiedShare
-from magicid.operations import verdict
-from magicid.operations.verdict import State
-from magicid.people.permission import Refusals
-from magicid.people.taken_down import allowed_copies
+from magicid.people.privacy.permission import Refusals
+from magicid.people.privacy.taken_down import allowed_copies
 from magicid.runs.directory import Run
 from magicid.runs.ledger import DONE, Record
 from magicid.schema import Rejected

@@ -7,15 +7,15 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from magicid import adapters, storage
-from magicid._threads import in_parallel
 from magicid.adapters.versions import FINAL, HELD
 from magicid.errors import StorageError
 from magicid.evaluation import results, verified
 from magicid.evaluation._row_selection import seeds_after_a_stop
-from magicid.people import permission
+from magicid.people.privacy import permission
 from magicid.runs import ledger
 from magicid.runs.directory import Run
 from magicid.schema import MetricRow, Rejected
+from magicid.utils._threads import in_parallel
 
 NOT_MEASURED = "not measured"
 STOP_NOTE = "Some evaluations stopped early or are unfinished. To avoid a bias, only everyone's first clips count."

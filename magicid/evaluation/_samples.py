@@ -9,8 +9,8 @@ import numpy as np
 
 from magicid.clips.mp4 import Frames
 from magicid.evaluation.metrics import Metrics, Sample
-from magicid.people.masks import read_mask
-from magicid.people.photos import read_image
+from magicid.people.images.photos import read_image
+from magicid.people.segmentation.masks import read_mask
 from magicid.runs.directory import Run
 
 SampleFactory = Callable[[Frames, int, str], Sample]

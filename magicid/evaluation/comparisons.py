@@ -13,8 +13,8 @@ from magicid.evaluation._row_selection import steps_text
 from magicid.evaluation.cells import cell, measured, named, number
 from magicid.evaluation.intervals import difference, ratio
 from magicid.evaluation.names import MEASURES, MOTIONS, display_names, method_name
-from magicid.markdown import table
 from magicid.schema import MetricRow
+from magicid.utils.markdown import table
 
 _COMPARISON_FIELDS = ("method", "setting", "step", "curve")
 DIFFERENCES = ("face_sim", "traits", "dynamic_magnitude", "head_motion", "warp_error", "action", "prompt_score")

@@ -14,9 +14,9 @@ from magicid.evaluation.cells import cell, measured, named, number
 from magicid.evaluation.intervals import LEVEL
 from magicid.evaluation.metrics.video import LEAST_CLIPS
 from magicid.evaluation.names import MEASURES, display_names
-from magicid.markdown import table
 from magicid.schema import MetricRow
-from magicid.terminal import escape_controls
+from magicid.utils.markdown import table
+from magicid.utils.terminal import escape_controls
 
 _MARKUP = re.compile(r"[\\<>\[\]*_&]")
 

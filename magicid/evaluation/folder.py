@@ -24,12 +24,13 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from magicid import ids, schema, storage
+from magicid import schema, storage
 from magicid.clips.mp4 import read_clip
 from magicid.errors import GpuMemoryError, MagicIDError, StorageError, described
 from magicid.evaluation.metrics import COLUMNS, Metrics, Sample
 from magicid.rewards.identity import references_of
 from magicid.schema import MetricRow
+from magicid.utils import ids
 
 if TYPE_CHECKING:
     from magicid.people.manifests import ManifestRow

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from magicid.evaluation.names import MEASURES
-from magicid.markdown import table as markdown_table
+from magicid.utils.markdown import table as markdown_table
 
 if TYPE_CHECKING:
     from magicid.recipe import Evaluation

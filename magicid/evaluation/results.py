@@ -18,12 +18,12 @@ from typing import Any, TypeVar
 import numpy as np
 
 from magicid import schema, storage
-from magicid._threads import in_parallel
 from magicid.errors import StorageError
 from magicid.evaluation import names
 from magicid.evaluation.intervals import Interval, Statistic, difference, hierarchical
 from magicid.evaluation.names import order
 from magicid.schema import MetricRow, face_definition
+from magicid.utils._threads import in_parallel
 
 MEASURES = tuple(names.MEASURES)
 """The metrics that can be averaged over clips. The Fréchet distance is excluded, because it compares sets of clips."""

@@ -41,14 +41,15 @@ def prepare(
     Raises:
         StorageError: The faces in `out` were measured with another `rewards.definition`, so the rows would not combine.
     """
-    from magicid import ids, storage
+    from magicid import storage
     from magicid.errors import IdentityError, StorageError
     from magicid.evaluation import _setup, folder, results
-    from magicid.people import permission
+    from magicid.people.images.photos import decode_photo
     from magicid.people.lists.photo_files import read_bytes
     from magicid.people.manifests import read_manifest
-    from magicid.people.photos import decode_photo
+    from magicid.people.privacy import permission
     from magicid.schema import face_definition
+    from magicid.utils import ids
 
     all_clips = folder.list_clips(clips, of_people=bool(identities))
     measured = results.read([out]) if storage.list_files(out, ".parquet") else []

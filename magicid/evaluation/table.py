@@ -16,7 +16,7 @@ from magicid.evaluation.intervals import LEVEL
 from magicid.evaluation.names import MEASURES, method_name, order
 from magicid.evaluation.verified import VerifiedShare
 from magicid.schema import MetricRow
-from magicid.terminal import _build_table
+from magicid.utils.terminal import _build_table
 
 SHOWN = ("face_sim", "dynamic_magnitude", "prompt_score")  # The terminal shows one metric per reward.
 

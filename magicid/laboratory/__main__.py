@@ -7,13 +7,13 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from magicid import recipe
-from magicid.devices import device_name
 from magicid.errors import RecipeError
 from magicid.laboratory._overrides import check_overrides
 from magicid.laboratory._verdicts import summary
 from magicid.laboratory.measuring import measuring
 from magicid.laboratory.methods import PLANS, only
 from magicid.laboratory.study import SEEDED, Study, clock
+from magicid.utils.devices import device_name
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

@@ -16,10 +16,10 @@ from magicid.clips.prompts import for_class
 from magicid.evaluation._samples import SampleFactory, sample_factory
 from magicid.evaluation.metrics import Metrics, Sample
 from magicid.laboratory.people import CLASS_WORD, StudySubject
-from magicid.people import captions
-from magicid.people._auto_caption import needs_captions
+from magicid.people.captioning import captions
+from magicid.people.captioning._auto_caption import needs_captions
 from magicid.people.identities import ManifestRow, check_identity
-from magicid.people.photos import read_image
+from magicid.people.images.photos import read_image
 from magicid.recipe import Recipe
 from magicid.rewards.built_in import FaceSimilarity
 from magicid.rewards.identity import IdentityReward

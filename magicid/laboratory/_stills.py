@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import cast
 
 from magicid import storage
-from magicid.backbones.pipeline import PipelineBackbone
 from magicid.laboratory.rounds import Rounds
 from magicid.method._learned_face import check_stills
+from magicid.models.backbones.pipeline import PipelineBackbone
 from magicid.runs import stills
 from magicid.training._still_maker import StillMaker
 from magicid.training.loggers import Curves

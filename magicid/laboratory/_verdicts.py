@@ -14,10 +14,10 @@ from magicid import storage
 from magicid.evaluation import results
 from magicid.evaluation._problems import Problem, State, state_of
 from magicid.laboratory.rounds import Round
-from magicid.markdown import table
 from magicid.method._warnings import adapter_warnings, describe_loss_to_sft
 from magicid.method.rounds import Choice
 from magicid.recipe import Recipe
+from magicid.utils.markdown import table
 
 SUFFIX = ".verdicts.json"
 _STATES = (State.FLAGGED, State.NOT_MEASURED, State.FAILED)

@@ -16,14 +16,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from magicid import recipe as recipes
-from magicid.backbones import load_backbone
 from magicid.clips.mp4 import inflate_photo
 from magicid.evaluation.intervals import hierarchical
 from magicid.evaluation.metrics import Metrics
 from magicid.laboratory.people import acting, heldout_prompts, people
-from magicid.markdown import table
+from magicid.models.backbones import load_backbone
 from magicid.recipe import Recipe
 from magicid.rewards.identity import IdentityReward
+from magicid.utils.markdown import table
 from magicid.world import SAME_PERSON
 
 THRESHOLD = SAME_PERSON

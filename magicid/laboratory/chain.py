@@ -20,17 +20,17 @@ from PIL import Image
 
 from magicid import adapters
 from magicid.adapters import refusals
-from magicid.backbones import load_backbone
-from magicid.backbones.pipeline import PipelineBackbone
-from magicid.clips import joining
 from magicid.clips.mp4 import Frames, decode_mp4, encode_mp4
 from magicid.clips.prompts import for_class
 from magicid.clips.steering import Steerer, Steering
-from magicid.devices import device_name
 from magicid.errors import MagicIDError, PhotoError
-from magicid.markdown import table
+from magicid.models.backbones import load_backbone
+from magicid.models.backbones.pipeline import PipelineBackbone
 from magicid.operations.video_start import FirstFrameLoader
 from magicid.runs.directory import Run
+from magicid.utils.devices import device_name
+from magicid.utils.markdown import table
+from magicid.videos import joining
 from magicid.world.language import ACTIONS
 
 CLIPS = 4

@@ -9,10 +9,10 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from magicid.backbones.base import Steers, TextEmbeddings
-from magicid.backbones.pipeline import PipelineBackbone
 from magicid.clips.mp4 import inflate_photo, pan_photo
 from magicid.laboratory.tokens import TOKENS, with_tokens
+from magicid.models.backbones.base import Steers, TextEmbeddings
+from magicid.models.backbones.pipeline import PipelineBackbone
 from magicid.training.lora import LoraState
 
 

@@ -18,12 +18,12 @@ from magicid.errors import MagicIDError
 from magicid.evaluation import colour_check, head_colours
 from magicid.evaluation.head_colours import HAIR, SKIN, Floats, Pixels
 from magicid.laboratory.people import StudySubject, acting, heldout_prompts, people
-from magicid.markdown import table
 from magicid.models.locations import resolve
-from magicid.people.masks import head_ellipse
+from magicid.people.segmentation.masks import head_ellipse
 from magicid.recipe import Recipe
 from magicid.rewards.verification import evaluation_recogniser
 from magicid.schema import MetricRow
+from magicid.utils.markdown import table
 from magicid.world.traits import TraitReader, true_traits, wrong_traits
 
 _TRAITS = {SKIN: "skin", HAIR: "hair colour"}
@@ -48,9 +48,9 @@ def clip_sets(recipe: Recipe, subjects: Sequence[StudySubject], adapters: dict[s
     prompts = heldout_prompts(recipe, "dev")[: recipe.evaluation.clips]
     seeds = range(recipe.evaluation.seed, recipe.evaluation.seed + len(prompts))
     if adapters:  # Rendered clips alone need no video model.
-        from magicid.backbones import load_backbone
         from magicid.laboratory.clips import Sampler
         from magicid.laboratory.together import read_adapters
+        from magicid.models.backbones import load_backbone
 
         stacks = {source: read_adapters(pattern, subjects) for source, pattern in adapters.items()}
         sampler = Sampler(load_backbone(recipe))

@@ -30,9 +30,9 @@ from magicid.errors import BackboneError, MagicIDError, PhotoError
 from magicid.evaluation.folder import INDEX
 from magicid.models.tokenizers import as_written
 from magicid.people.identities import check_consent
+from magicid.people.images.photos import decode_photo
 from magicid.people.lists.photo_files import read_bytes
 from magicid.people.manifests import ManifestRow, read_manifest
-from magicid.people.photos import decode_photo
 from magicid.recipe import Recipe
 
 FPS = 8

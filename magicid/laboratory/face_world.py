@@ -22,11 +22,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from magicid import recipe as recipes
-from magicid.backbones import load_backbone
 from magicid.evaluation.intervals import hierarchical, ratio
 from magicid.evaluation.metrics import Metrics, Sample
-from magicid.markdown import table
+from magicid.models.backbones import load_backbone
 from magicid.recipe import Recipe
+from magicid.utils.markdown import table
 from magicid.world import language
 from magicid.world.build import WEIGHTS
 from magicid.world.contact_sheet import contact_sheet

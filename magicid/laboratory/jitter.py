@@ -24,15 +24,15 @@ from numpy.typing import NDArray
 from scipy import ndimage, stats
 
 from magicid import recipe as recipes
-from magicid.backbones import load_backbone
 from magicid.clips.mp4 import inflate_photo, pan_photo
 from magicid.evaluation.intervals import hierarchical
 from magicid.evaluation.metrics import Metrics, Sample
 from magicid.laboratory.people import acting, heldout_prompts, people
-from magicid.markdown import table
 from magicid.models import locations
+from magicid.models.backbones import load_backbone
 from magicid.recipe import Recipe
 from magicid.rewards.dynamics import MotionReward, mean_length
+from magicid.utils.markdown import table
 
 WINDOWS = (1, 2, 3, 4)
 SHAKEN = 1.0

@@ -13,7 +13,6 @@ from typing import NamedTuple
 from torch import Tensor
 
 from magicid import adapters, storage
-from magicid.backbones.pipeline import PipelineBackbone
 from magicid.clips import wanted
 from magicid.clips.generation import Generator
 from magicid.clips.mp4 import read_clip
@@ -23,6 +22,7 @@ from magicid.laboratory._preparation import Preparation
 from magicid.laboratory.measuring import Measuring
 from magicid.laboratory.people import CLASS_WORD, StudySubject
 from magicid.laboratory.training import Say
+from magicid.models.backbones.pipeline import PipelineBackbone
 from magicid.recipe import STANDARD, Recipe
 from magicid.recipe.needed import rates_still_copies
 from magicid.rewards.built_in import OpticalFlow

@@ -19,8 +19,6 @@ from numpy.typing import NDArray
 from PIL import Image
 
 from magicid import recipe, storage
-from magicid.backbones import load_backbone
-from magicid.devices import device_name
 from magicid.errors import MagicIDError, RecipeError, RewardError, SelectionError
 from magicid.evaluation._samples import SampleFactory
 from magicid.evaluation.intervals import hierarchical
@@ -33,9 +31,9 @@ from magicid.laboratory.rounds import Rounds, train_on_photos
 from magicid.laboratory.sheet import labelled_rows
 from magicid.laboratory.study import clock
 from magicid.laboratory.training import Trainer
-from magicid.markdown import table
 from magicid.method.pair_kinds import REWARD_PAIR, count_pairs, describe_pairs
 from magicid.method.rounds import training_data
+from magicid.models.backbones import load_backbone
 from magicid.recipe.recognisers import SAME_PERSON
 from magicid.recipe.whole import parse_value
 from magicid.rewards import registry
@@ -44,6 +42,8 @@ from magicid.runs import reward_models
 from magicid.runs.directory import Run
 from magicid.schema import EVALUATION_CLIP, Identity, ScoredClip
 from magicid.training.lora import LoraState
+from magicid.utils.devices import device_name
+from magicid.utils.markdown import table
 
 PEOPLE = 4
 SIGNS = {"with": 1, "without": 0, "reversed": -1}

@@ -14,7 +14,7 @@ from magicid.method.retention import describe
 from magicid.method.rounds import TrainingData, accept, checkpoint_steps, choose, judge, may_fall_back, training_data
 from magicid.method.selection import with_identity_reward
 from magicid.models import locations
-from magicid.people.heads import read_heads
+from magicid.people.images.heads import read_heads
 from magicid.recipe import Recipe
 from magicid.rewards import registry
 from magicid.rewards.likeness import Likeness

@@ -19,8 +19,6 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from magicid import storage
-from magicid.backbones import load_backbone
-from magicid.backbones.base import TextEmbeddings
 from magicid.clips.prompts import for_class, load_prompts
 from magicid.clips.steering import Steerer
 from magicid.errors import IdentityError, MagicIDError, RecipeError, SelectionError, TrainingError
@@ -39,6 +37,8 @@ from magicid.laboratory.rounds import Round, Rounds
 from magicid.laboratory.rows import Asked, Rows
 from magicid.laboratory.tokens import LearningTokens, first_tokens
 from magicid.laboratory.training import Examples, Say, Start, Trainer, stacked
+from magicid.models.backbones import load_backbone
+from magicid.models.backbones.base import TextEmbeddings
 from magicid.recipe import Recipe, Sft
 from magicid.recipe.hashing import Hash
 from magicid.runs.directory import Run

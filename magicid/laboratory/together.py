@@ -32,9 +32,6 @@ from PIL import Image
 
 from magicid import recipe as recipes
 from magicid import storage
-from magicid.backbones import load_backbone
-from magicid.backbones import people as multi_person
-from magicid.backbones.people import PeopleNotFound
 from magicid.clips.steering import Steerer
 from magicid.errors import MagicIDError, SelectionError
 from magicid.evaluation.intervals import hierarchical
@@ -48,8 +45,10 @@ from magicid.laboratory.repositories import Repositories
 from magicid.laboratory.rounds import Rounds, train_on_photos
 from magicid.laboratory.study import clock
 from magicid.laboratory.training import Stack, Trainer, stacked
-from magicid.markdown import table
 from magicid.models import locations
+from magicid.models.backbones import load_backbone
+from magicid.models.backbones import people as multi_person
+from magicid.models.backbones.people import PeopleNotFound
 from magicid.recipe import Recipe
 from magicid.rewards.duplicates import duplicate_faces
 from magicid.rewards.identity import Face, IdentityReward
@@ -57,6 +56,7 @@ from magicid.rewards.several import likenesses
 from magicid.rewards.verification import rate_faces
 from magicid.runs.directory import Run
 from magicid.schema import FRAME_DEFINITION
+from magicid.utils.markdown import table
 from magicid.world import SAME_PERSON
 
 WAYS = {

@@ -14,8 +14,8 @@ from __future__ import annotations
 import torch
 from torch import Tensor, nn
 
-from magicid.backbones.base import TextEmbeddings, VideoBackbone
 from magicid.errors import TrainingError
+from magicid.models.backbones.base import TextEmbeddings, VideoBackbone
 from magicid.training.lora import POLICY, LoraState
 
 TOKENS = "extended_tokens"  # The key of a token adapter's only tensor, which has shape (K, D).

@@ -12,11 +12,11 @@ import torch
 from torch import Tensor
 
 from magicid import recipe
-from magicid.backbones import load_backbone
-from magicid.backbones.base import TextEmbeddings, VideoBackbone
 from magicid.compat.hold import Hold
 from magicid.compat.hpo import train_hpo
 from magicid.compat.likeness import Followed, likeness_gradients
+from magicid.models.backbones import load_backbone
+from magicid.models.backbones.base import TextEmbeddings, VideoBackbone
 from magicid.storage import sha256_json
 from magicid.training.engine import Engine
 from magicid.training.engines import create_engine

@@ -17,8 +17,6 @@ import numpy as np
 import torch
 
 from magicid import recipe
-from magicid.backbones import load_backbone
-from magicid.devices import device_name
 from magicid.errors import FaceNotLearned, MagicIDError, RecipeError, SelectionError
 from magicid.laboratory._stills import check_learned_face
 from magicid.laboratory.clips import Sampler
@@ -29,11 +27,13 @@ from magicid.laboratory.rounds import Rounds, train_on_photos
 from magicid.laboratory.sheet import labelled_rows
 from magicid.laboratory.study import clock
 from magicid.laboratory.training import Trainer
-from magicid.markdown import table
+from magicid.models.backbones import load_backbone
 from magicid.recipe.whole import parse_value
 from magicid.runs.directory import Run
 from magicid.training.loop import LogRow
 from magicid.training.losses.registry import CLIP_LOSSES
+from magicid.utils.devices import device_name
+from magicid.utils.markdown import table
 
 SHORTENED = {
     "prompts.training": 4,

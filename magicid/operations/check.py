@@ -15,7 +15,6 @@ from pathlib import Path
 
 from huggingface_hub import constants
 
-from magicid import extras, machine
 from magicid.clips.prompts import load_prompts
 from magicid.errors import BackboneError, RecipeError, RewardError, StorageError
 from magicid.evaluation.paper import empty_columns
@@ -23,15 +22,16 @@ from magicid.models.download import cache, sources
 from magicid.models.inspection.loaders import check_model, check_raft_file
 from magicid.models.locations import is_only_remote, is_remote, require, resolve
 from magicid.operations import run_prompts
-from magicid.planning import memory, requirements
-from magicid.planning.findings import Finding, Level
-from magicid.planning.needed_models import OPTIONAL_FEATURES, model_locations, optional_locations
-from magicid.planning.sizes import published_sizes
+from magicid.operations.planning import memory, requirements
+from magicid.operations.planning.findings import Finding, Level
+from magicid.operations.planning.needed_models import OPTIONAL_FEATURES, model_locations, optional_locations
+from magicid.operations.planning.sizes import published_sizes
 from magicid.recipe import Recipe, shipped
 from magicid.rewards import largest_face_px, registry
 from magicid.runs.directory import Run
 from magicid.storage import check_creates_once, check_deletable, public_name
 from magicid.training.losses.registry import decodes_faces
+from magicid.utils import extras, machine
 
 __all__ = ["Finding", "Level", "check", "licences", "machine_gib", "smallest_gpu_gib"]
 

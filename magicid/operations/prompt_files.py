@@ -8,14 +8,14 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from magicid import storage
-from magicid.backbones.prompt_length import prompt_length
 from magicid.clips.prompts import TOKEN, for_class, with_splits
 from magicid.errors import BackboneError, ManifestError, RecipeError, StorageError
+from magicid.models.backbones.prompt_length import prompt_length
+from magicid.people.captioning.person_words import PERSON
+from magicid.people.captioning.text_check import TextFinding, check_text, merged_warnings
 from magicid.people.lists._prompt_lines import normalized, prompt_lines
 from magicid.people.lists.columns import UNSEEN, Columns, plain_name
 from magicid.people.lists.tables import parse_table
-from magicid.people.person_words import PERSON
-from magicid.people.text_check import TextFinding, check_text, merged_warnings
 from magicid.recipe import Prompts, Recipe
 from magicid.schema import Prompt
 

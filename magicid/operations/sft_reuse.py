@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from magicid import storage
 from magicid.adapters import _measurements
-from magicid.deletion import sweep
-from magicid.deletion.paths import own_entries
-from magicid.deletion.traces import files_named_by, traces_of
+from magicid.operations.deletion import sweep
+from magicid.operations.deletion.paths import own_entries
+from magicid.operations.deletion.traces import files_named_by, traces_of
 from magicid.recipe import Recipe
 from magicid.recipe.hashing import Hash
 from magicid.recipe.needed import needs_still, rates_still_copies

@@ -21,9 +21,9 @@ from typing import Any
 from magicid import storage
 from magicid.adapters import refusals
 from magicid.errors import FaceNotLearned, MagicIDError, StorageError
+from magicid.evaluation.verdict import GO_ON, Assessor, Verdict
 from magicid.evaluation.verified import VerifiedShare
-from magicid.operations.verdict import GO_ON, Assessor, Verdict
-from magicid.planning.plan import Plan, of_run
+from magicid.operations.planning.plan import Plan, of_run
 from magicid.runs import lease, ledger, stills
 from magicid.runs.directory import Run
 from magicid.runs.ledger import Record

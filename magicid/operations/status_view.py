@@ -14,13 +14,13 @@ from rich.table import Table
 from rich.text import Text
 
 from magicid.adapters import refusals
+from magicid.evaluation.verdict import State, Verdict
+from magicid.operations.planning.plan import Plan
 from magicid.operations.status import DRIVING, ENDED, INTERRUPTED, STATES, STOPPED, NoRun, Status, Tenant, duration
-from magicid.operations.verdict import State, Verdict
-from magicid.planning.plan import Plan
 from magicid.runs import ledger, stills
 from magicid.runs.ledger import Record
 from magicid.storage import public_name
-from magicid.terminal import _build_table, by_reason, escape_controls
+from magicid.utils.terminal import _build_table, by_reason, escape_controls
 
 EVERY_S = 2.0
 SHOWN_UNDER_WAY, SHOWN_FAILED, SHOWN_TENANTS, SHOWN_REASONS = 16, 8, 20, 10

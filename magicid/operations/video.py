@@ -9,23 +9,23 @@ from dataclasses import replace
 from typing import Any
 
 from magicid import adapters, storage
-from magicid._videos.class_words import ClassWords, fill_in
-from magicid._videos.request import GenerationResult, PinnedAdapter, PinnedVideo, Source, VideoRequest
-from magicid._videos.safeguards import Safeguards
 from magicid.adapters import AdapterRef, refusals
-from magicid.backbones import base_sha256
 from magicid.clips import distillation
-from magicid.devices import device_name
 from magicid.errors import MagicIDError
-from magicid.machine import local_gpus
-from magicid.operations.prompt_hints import unknown_words, vocabulary_warning
+from magicid.models.backbones import base_sha256
+from magicid.operations.planning import fitting
+from magicid.operations.planning.detection import other_programs, usable_gib
+from magicid.operations.planning.memory import Replica
+from magicid.operations.planning.sizes import sizes
 from magicid.operations.video_start import FirstFrameLoader, VideoStart
-from magicid.planning import fitting
-from magicid.planning.detection import other_programs, usable_gib
-from magicid.planning.memory import Replica
-from magicid.planning.sizes import sizes
 from magicid.recipe import FAST, STANDARD, Quality, Recipe
 from magicid.runs.directory import Run
+from magicid.utils.devices import device_name
+from magicid.utils.machine import local_gpus
+from magicid.videos._generation.class_words import ClassWords, fill_in
+from magicid.videos._generation.request import GenerationResult, PinnedAdapter, PinnedVideo, Source, VideoRequest
+from magicid.videos._generation.safeguards import Safeguards
+from magicid.videos.prompt_hints import unknown_words, vocabulary_warning
 
 _log = logging.getLogger(__name__)
 
@@ -74,7 +74,7 @@ def generate_video(
     if device.startswith("cuda"):
         recipe = _fit_to_gpu(recipe, int(device.partition(":")[2] or 0), overrides)
 
-    from magicid._videos.maker import VideoMaker  # Importing the model's libraries takes seconds.
+    from magicid.videos._generation.maker import VideoMaker  # Importing the model's libraries takes seconds.
 
     video = _pinned_video(run, recipe, places, prompt, seed, quality, start)
     maker = VideoMaker(run, recipe, device, Safeguards(), step_cache=recipe.backbone.cache)

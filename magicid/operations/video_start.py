@@ -12,19 +12,19 @@ from numpy.typing import NDArray
 
 from magicid import adapters, storage, video_models
 from magicid.adapters import provenance
-from magicid.clips import joining
 from magicid.clips.framing import clip_size
 from magicid.clips.label import without_label
 from magicid.clips.mp4 import Frames, open_mp4, rgb_frames
 from magicid.errors import BackboneError, IdentityError, MagicIDError
-from magicid.people.first_frames import first_frame
-from magicid.people.photos import read_image
-from magicid.people.taken_down import allowed_copies, load_identity
+from magicid.people.images.first_frames import first_frame
+from magicid.people.images.photos import read_image
+from magicid.people.privacy.taken_down import allowed_copies, load_identity
 from magicid.recipe import Recipe
 from magicid.rewards.frames import evenly_spaced
 from magicid.rewards.identity import references_of
 from magicid.rewards.verification import RATED_FRAMES, evaluation_recogniser, rate_each
 from magicid.runs.directory import Run
+from magicid.videos import joining
 
 
 @dataclass(frozen=True)

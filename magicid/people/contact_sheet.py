@@ -20,20 +20,20 @@ from pathlib import Path
 import jinja2
 from PIL import Image
 
-from magicid import machine
 from magicid.clips.prompts import for_class
 from magicid.errors import IdentityError, MagicIDError
 from magicid.models.locations import resolve
 from magicid.people.identities import check_identity, is_about_captions
+from magicid.people.images.photo_choice import is_about_collection
+from magicid.people.images.photos import read_image
 from magicid.people.manifests import ManifestRow
-from magicid.people.masking import is_about_masks
-from magicid.people.masks import read_mask
-from magicid.people.photo_choice import is_about_collection
-from magicid.people.photos import read_image
+from magicid.people.segmentation.masking import is_about_masks
+from magicid.people.segmentation.masks import read_mask
 from magicid.recipe import Recipe
 from magicid.rewards.identity import IdentityReward
 from magicid.schema import Rejected
 from magicid.storage import join, public_text
+from magicid.utils import machine
 
 SHOWN = 1000  # The maximum number of people on the page; browsers cannot handle more.
 _THUMBNAIL_HEIGHT = 144  # pixels

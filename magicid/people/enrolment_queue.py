@@ -18,12 +18,13 @@ import secrets
 from collections.abc import Mapping
 from typing import Any
 
-from magicid import ids, storage
+from magicid import storage
 from magicid.errors import ManifestError, StorageError
 from magicid.people.lists.rows import ManifestRow, read_row
 from magicid.runs import commands
 from magicid.runs.directory import Run
 from magicid.schema import Rejected
+from magicid.utils import ids
 
 QUEUE, UPLOADS = "queue", "uploads"
 

@@ -15,7 +15,6 @@ import numpy as np
 from numpy.typing import NDArray
 from PIL import Image
 
-from magicid.backbones.prompt_length import prompt_length
 from magicid.clips.prompts import for_class
 from magicid.errors import (
     BackboneError,
@@ -25,15 +24,16 @@ from magicid.errors import (
     TooFewUsablePhotos,
     described,
 )
-from magicid.people._unused_captions import unused_caption_warning
-from magicid.people.faces import Face, FaceReader
+from magicid.models.backbones.prompt_length import prompt_length
+from magicid.people.captioning._unused_captions import unused_caption_warning
+from magicid.people.captioning.text_check import check_text, merged_warnings
+from magicid.people.images.faces import Face, FaceReader
+from magicid.people.images.photo_choice import ChosenPhoto, choose_photos
 from magicid.people.lists.zipped_photos import expand_archives
 from magicid.people.manifests import ManifestRow, read_manifest
-from magicid.people.masking import store_masks
 from magicid.people.originals import row_sha256
-from magicid.people.permission import check_consent
-from magicid.people.photo_choice import ChosenPhoto, choose_photos
-from magicid.people.text_check import check_text, merged_warnings
+from magicid.people.privacy.permission import check_consent
+from magicid.people.segmentation.masking import store_masks
 from magicid.recipe import Recipe
 from magicid.rewards.registry import rewarded
 from magicid.runs.directory import photo_uri

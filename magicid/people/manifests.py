@@ -15,8 +15,8 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any
 
-from magicid import ids
 from magicid.errors import ManifestError, StorageError
+from magicid.people.images.photo_formats import PHOTO_ENDINGS, has_ending
 from magicid.people.lists import folders
 from magicid.people.lists.columns import COLUMNS, CONSENT_COLUMNS, HELP, OVERRIDE_PREFIX, STROKE, STRUCK_ROW, UNSEEN
 from magicid.people.lists.consent import WITHDRAWN
@@ -26,9 +26,9 @@ from magicid.people.lists.rows import ManifestRow, read_refusal, read_row
 from magicid.people.lists.sidecars import is_metadata
 from magicid.people.lists.tables import PARQUET, has_people, is_table, may_be_list, read_table
 from magicid.people.lists.zipped_photos import expand_archives, names_archive
-from magicid.people.photo_formats import PHOTO_ENDINGS, has_ending
 from magicid.schema import Rejected
 from magicid.storage import file_version, public_name, public_text, sha256_json
+from magicid.utils import ids
 
 __all__ = ["COLUMNS", "OVERRIDE_PREFIX", "ManifestRow", "fingerprint", "read_manifest"]
 

@@ -10,16 +10,17 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
-from magicid import storage, storage_errors
+from magicid import storage
 from magicid.errors import ManifestError, StorageError
-from magicid.people._listed_videos import file_sha256
 from magicid.people.lists import photo_files
 from magicid.people.lists.mask_files import mask_location
 from magicid.people.lists.rows import ManifestRow
 from magicid.people.lists.zipped_photos import expand_archives, names_archive
+from magicid.people.video_stills._listed_videos import file_sha256
 from magicid.recipe import Recipe
 from magicid.recipe.hashing import Hash
 from magicid.schema import Identity
+from magicid.storage import errors as storage_errors
 
 _THREADS = 8  # Object stores have a high latency per request.
 _MAX_MASK_BYTES = 200e6  # The driver reads mask files, so their size is bounded.

@@ -21,16 +21,16 @@ from typing import Any
 
 from magicid import storage
 from magicid.errors import ManifestError, RecipeError, StorageError
-from magicid.people import permission
-from magicid.people._listed_videos import is_video
-from magicid.people._row_stills import replace_files
-from magicid.people._sent_stills import ESTIMATED_BYTES, StillSender
-from magicid.people._unused_captions import unused_caption_warning
+from magicid.people.captioning._unused_captions import unused_caption_warning
 from magicid.people.lists import photo_files
 from magicid.people.lists.consent import GRANTED
 from magicid.people.lists.mask_files import mask_location
 from magicid.people.lists.rows import ManifestRow, record
 from magicid.people.manifests import read_manifest
+from magicid.people.privacy import permission
+from magicid.people.video_stills._listed_videos import is_video
+from magicid.people.video_stills._row_stills import replace_files
+from magicid.people.video_stills._sent_stills import ESTIMATED_BYTES, StillSender
 from magicid.recipe import Identities, Recipe
 from magicid.runs.directory import SENT_LIST, SENT_PHOTOS, Run
 from magicid.runs.lock import rewriting

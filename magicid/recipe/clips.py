@@ -7,11 +7,11 @@ from typing import Annotated, Any, Literal
 import pydantic
 from pydantic import Field
 
-from magicid import external
 from magicid.recipe.fast import Quality
 from magicid.recipe.hashing import AddedLater, Hash, NotHashed, StoredIfUsed
 from magicid.recipe.section import ImportingSection, Section
 from magicid.schema import REWARD_NAMES
+from magicid.utils import external
 
 EXTRA_MODELS = "rewards.extra_models."  # The prefix of the keys that name the models of extra rewards.
 USED = {"id": REWARD_NAMES[:1], "id+dy": REWARD_NAMES[:2], "all": REWARD_NAMES}

@@ -11,7 +11,7 @@ from magicid.recipe.section import Section
 
 
 class Memory(Section):
-    """GPU memory. `magicid.planning.fitting` chooses every setting that is not given."""
+    """GPU memory. `magicid.operations.planning.fitting` chooses every setting that is not given."""
 
     gpu_gib: float = Field(0, ge=0, description="Usable memory of one GPU in GiB. 0 detects it.")
     offload_text_encoder: bool | None = Field(

@@ -10,10 +10,11 @@ from importlib import resources
 from pathlib import Path
 from typing import Any
 
-from magicid import external, storage, video_models
+from magicid import storage, video_models
 from magicid.errors import RecipeError
 from magicid.recipe._files import is_recipe_file, is_trusted, read_recipe_file
 from magicid.recipe.whole import Recipe, parse_value, set_dotted, validate
+from magicid.utils import external
 
 _SHARED_SETTINGS = {"_measured", "_motion"}  # Shipped files that recipes extend, but that are not complete recipes.
 
@@ -57,9 +58,9 @@ def _toml(value: Any) -> str:
 def load(name_or_path: str | Path, overrides: dict[str, Any] | None = None) -> Recipe:
     """Read the operator's recipe: a shipped recipe by name, or a TOML file at a path or an fsspec URL.
 
-    This allows the import paths in `backbone.kind` and `rewards.extra` (see `magicid.external`), and imports the video
-    model. A URL allows nothing. Neither does a file named `recipe.toml`, which counts as a run's stored recipe, or a
-    symbolic link to it. A local copy under another name is trusted, so check those keys first.
+    This allows the import paths in `backbone.kind` and `rewards.extra` (see `magicid.utils.external`), and imports the
+    video model. A URL allows nothing. Neither does a file named `recipe.toml`, which counts as a run's stored recipe,
+    or a symbolic link to it. A local copy under another name is trusted, so check those keys first.
 
     Raises:
         RecipeError: the recipe does not exist, is not TOML, or has an unknown key or an invalid value.

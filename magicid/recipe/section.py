@@ -8,8 +8,8 @@ from typing import Any, TypeVar
 import pydantic
 from pydantic import BaseModel, ConfigDict
 
-from magicid import external
 from magicid.recipe.hashing import AddedLater, Hash, NoEffect, NotHashed, StoredIfUsed
+from magicid.utils import external
 
 _Mark = TypeVar("_Mark")
 

@@ -20,13 +20,13 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.nn import functional as F
 
-from magicid.backbones.base import generator
-from magicid.backbones.offload import saved_activations
+from magicid.models.backbones.base import generator
+from magicid.models.backbones.offload import saved_activations
 from magicid.rewards import FACE_MARGIN, FACE_PIXELS
 from magicid.rewards.head_colours import head_box
 
 if TYPE_CHECKING:
-    from magicid.backbones.pipeline import PipelineBackbone
+    from magicid.models.backbones.pipeline import PipelineBackbone
 
 MARGIN = FACE_MARGIN
 

@@ -9,14 +9,14 @@ from __future__ import annotations
 import inspect
 import re
 
-from magicid import external
-from magicid.devices import device_name
 from magicid.errors import MagicIDError, RewardError
 from magicid.recipe import Recipe
 from magicid.rewards.base import Reward
 from magicid.rewards.built_in import BUILT_IN
 from magicid.rewards.person import PersonReward
 from magicid.schema import BASE_CLIP, STATIC_CLIP, TRAINED_CLIP
+from magicid.utils import external
+from magicid.utils.devices import device_name
 
 
 def declared(recipe: Recipe) -> dict[str, type[Reward]]:

@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.optimize import linear_sum_assignment
 
-from magicid.backbones.regions import follow
+from magicid.models.backbones.regions import follow
 from magicid.rewards.identity import Face
 from magicid.rewards.matching import FrameFaces, discounted, excused_frames, without_bystanders
 from magicid.schema import FRAME_DEFINITION, PERSON_DEFINITION

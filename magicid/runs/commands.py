@@ -11,11 +11,12 @@ import uuid
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from magicid import ids, storage
+from magicid import storage
 from magicid.errors import IdentityError, StorageError
 from magicid.runs import ledger, lifecycle
 from magicid.runs.directory import Run
 from magicid.runs.ledger import Record
+from magicid.utils import ids
 
 CANCEL, RETRY, RETRAIN = "cancel", "retry", "retrain"
 # The states in which an identity accepts each command.

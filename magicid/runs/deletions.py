@@ -2,8 +2,8 @@
 
     deleting/<sha256 of the id>.json    {"identity_id": ...}
 
-`magicid.deletion.sweep` removes the data, and completes the request when nothing is left and no job can still write
-for the person. The tombstone outlives the request, but it does not hold the id that a sweep needs.
+`magicid.operations.deletion.sweep` removes the data, and completes the request when nothing is left and no job can
+still write for the person. The tombstone outlives the request, but it does not hold the id that a sweep needs.
 """
 
 from __future__ import annotations

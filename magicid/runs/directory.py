@@ -269,7 +269,7 @@ def caption_uri(clip_id: str) -> str:
 
 
 def revision_uri(identity_id: str) -> str:
-    """Return the run-relative path of the plan of an identity's current training (`magicid.operations.revisions`)."""
+    """Return the run-relative path of the plan of an identity's current training (`magicid.adapters.revisions`)."""
     return f"training/{identity_id}/revision.json"
 
 

@@ -1,8 +1,8 @@
 """Declare every kind of file in a run directory, and how to tell which people's data each file holds.
 
-Deleting a person (`magicid.deletion.sweep`) relies only on these declarations, which cover runs written by every
-released version of magicid. To store a new kind of file, add it to `RUN_FILES`: the tests fail if a job writes a file
-that matches no declaration.
+Deleting a person (`magicid.operations.deletion.sweep`) relies only on these declarations, which cover runs written by
+every released version of magicid. To store a new kind of file, add it to `RUN_FILES`: the tests fail if a job writes a
+file that matches no declaration.
 
 Patterns are relative to the run and use these placeholders:
 
@@ -24,7 +24,7 @@ from enum import Enum
 from functools import cached_property
 from typing import Any
 
-from magicid import ids
+from magicid.utils import ids
 
 PEOPLE_SEPARATOR = "+"  # A clip of several people has the id `ada+bruno`.
 ID_PATTERN = "[A-Za-z0-9][A-Za-z0-9_-]*"
@@ -164,7 +164,8 @@ RUN_FILES = (
     # A person's clips, with their latents and the text embeddings of their captions.
     StoredFile("personal/{person}/{clip}*", Deletion.FILE),
     # The base model's clips and the embeddings of the run's prompts, which belong to no person. Only these are copied
-    # to `fleet.shared_clips`. Earlier versions stored people's clips and captions here too (`magicid.deletion.traces`).
+    # to `fleet.shared_clips`. Earlier versions stored people's clips and captions here too
+    # (`magicid.operations.deletion.traces`).
     StoredFile("clips/*/{clip}.mp4", Deletion.FILE),
     StoredFile("clips/*/{clip}.safetensors", Deletion.FILE),
     StoredFile("clips/*/{clip}-still.safetensors", Deletion.FILE),
@@ -199,7 +200,8 @@ RUN_FILES = (
     StoredFile("attempts/*/{stage}-{person}-{clip}.json", Deletion.FILE),
     StoredFile("failures/*.json", Deletion.KEEP),  # Empty marks of the items that have failed, named by a hash.
     StoredFile("charges/*.json", Deletion.KEEP),  # Named by a hash of the id. The endpoint removes it.
-    # The destinations of batches, under a hash of the id. `magicid._delivery.removal` removes those that it cleared.
+    # The destinations of batches, under a hash of the id. `magicid.videos._delivery.removal` removes those that it
+    # cleared.
     StoredFile("destinations/*/*.json", Deletion.KEEP),
     # Summaries.
     REJECTED,

@@ -1,7 +1,7 @@
 """Tombstones are files that mark people as deleted from a run.
 
 Each is stored as `erased/<sha256 of the id>.json` and holds hashes of the person's data, but not their id. The deletion
-code writes tombstones. Other code should ask `magicid.people.permission` instead of reading them.
+code writes tombstones. Other code should ask `magicid.people.privacy.permission` instead of reading them.
 """
 
 from __future__ import annotations
@@ -11,9 +11,10 @@ from collections.abc import Iterable
 from datetime import UTC, datetime
 from typing import Any
 
-from magicid import ids, storage
+from magicid import storage
 from magicid.errors import StorageError
 from magicid.storage._single_files import read_if_present
+from magicid.utils import ids
 
 TOMBSTONES = "erased"
 

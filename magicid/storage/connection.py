@@ -11,12 +11,13 @@ from typing import Any, TypeVar
 import fsspec
 import tenacity
 
-from magicid import extras, storage_errors
 from magicid.errors import StorageError
 from magicid.storage import _missed_role
+from magicid.storage import errors as storage_errors
 from magicid.storage._silence import SilentStoreError
 from magicid.storage.credentials import forget_client_if_credentials_changed
 from magicid.storage.locations import public_name, public_text
+from magicid.utils import extras
 
 S3 = frozenset({"s3", "s3a"})
 _EXTRAS = {"s3": "s3", "s3a": "s3", "gs": "gcs", "gcs": "gcs"}  # protocol -> the extra that installs it

@@ -18,8 +18,8 @@ from pathlib import Path
 import fsspec
 from fsspec.implementations.local import LocalFileSystem
 
-from magicid import storage_errors
 from magicid.errors import StorageError
+from magicid.storage import errors as storage_errors
 from magicid.storage.connection import S3, call_with_retries, open_fs, protocols_of
 from magicid.storage.guard import check_write
 from magicid.storage.hashes import sha256_bytes

@@ -14,7 +14,7 @@ from typing import Any
 import fsspec
 from fsspec.implementations.local import LocalFileSystem
 
-from magicid import storage_errors
+from magicid.storage import errors as storage_errors
 from magicid.storage.connection import S3, call_with_retries, open_fs, protocols_of, wrap_storage_errors
 from magicid.storage.locations import join
 

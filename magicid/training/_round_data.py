@@ -19,7 +19,7 @@ from magicid.training.own_clips import OwnClips, read_neutral_text
 from magicid.training.pairs import PairStore
 
 if TYPE_CHECKING:
-    from magicid.backbones.pipeline import PipelineBackbone
+    from magicid.models.backbones.pipeline import PipelineBackbone
 
 Head = tuple[NDArray[np.uint8], NDArray[np.uint8], NDArray[np.float32]]
 
@@ -41,7 +41,7 @@ def round_data(
     Args:
         recipe: The recipe with the person's overrides.
         pairs, faces, retention: The decisions of `magicid.method.rounds.training_data`.
-        load_heads: Returns the result of `magicid.people.heads.read_heads`.
+        load_heads: Returns the result of `magicid.people.images.heads.read_heads`.
 
     Raises:
         StorageError: The embeddings for `hpo.prompt_contrast` cannot be read.

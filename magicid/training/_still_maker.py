@@ -23,9 +23,9 @@ from PIL import Image
 from torch import Tensor
 
 from magicid import storage
-from magicid.backbones.base import TextEmbeddings, stack_text
 from magicid.clips.wanted import text_settings_sha256
 from magicid.errors import GenerationError, cause
+from magicid.models.backbones.base import TextEmbeddings, stack_text
 from magicid.rewards.identity import IdentityReward, identity_reward
 from magicid.runs import stills
 from magicid.runs.directory import Run, text_uri
@@ -34,7 +34,7 @@ from magicid.training.pairs import read_text
 from magicid.training.stills import denoise, still_prompts
 
 if TYPE_CHECKING:
-    from magicid.backbones.pipeline import PipelineBackbone
+    from magicid.models.backbones.pipeline import PipelineBackbone
     from magicid.training.engine import Engine
     from magicid.training.loggers import Curves
 

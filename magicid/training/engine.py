@@ -23,8 +23,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from magicid.backbones.token_parallel import group_of
 from magicid.errors import TrainingError
+from magicid.models.backbones.token_parallel import group_of
 from magicid.training import lora
 from magicid.training.lora import POLICY, REFERENCE, LoraState
 

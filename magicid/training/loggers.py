@@ -35,8 +35,9 @@ import numpy as np
 import psutil
 from PIL import Image
 
-from magicid import extras, storage
+from magicid import storage
 from magicid.errors import MagicIDError
+from magicid.utils import extras
 
 # The package that each logger imports.
 PACKAGES = {"tensorboard": "tensorboardX", "mlflow": "mlflow", "wandb": "wandb"}

@@ -13,8 +13,8 @@ import torch
 from torch import Tensor
 
 from magicid import recipe
-from magicid.backbones.base import TextEmbeddings, VideoBackbone, add_noise, velocity_target
 from magicid.errors import NonFiniteLossError, TrainingError, described
+from magicid.models.backbones.base import TextEmbeddings, VideoBackbone, add_noise, velocity_target
 from magicid.recipe.hashing import Hash
 from magicid.training.checkpoint import Checkpoint, CheckpointStore, ReferenceErrors
 from magicid.training.engine import Engine

@@ -10,9 +10,9 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from magicid.backbones.base import TextEmbeddings
 from magicid.clips.prompts import NEUTRAL_PROMPT
 from magicid.clips.wanted import text_settings_sha256
+from magicid.models.backbones.base import TextEmbeddings
 from magicid.recipe import Recipe
 from magicid.runs.directory import Run, text_uri
 from magicid.schema import FaceClip

@@ -15,9 +15,9 @@ from functools import lru_cache, partial
 import torch
 from torch import Tensor
 
-from magicid.backbones.base import TextEmbeddings, generator, shifted_sigma
 from magicid.errors import TrainingError
 from magicid.method.selection import STATIC_PAIR
+from magicid.models.backbones.base import TextEmbeddings, generator, shifted_sigma
 from magicid.schema import Pair
 from magicid.storage import join, read_arrays, sha256_json
 from magicid.video_models.base import VideoModel

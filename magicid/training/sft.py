@@ -19,9 +19,9 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from magicid import recipe
-from magicid.backbones.base import TextEmbeddings, VideoBackbone, stack_text
-from magicid.backbones.token_parallel import unsplit
 from magicid.errors import TrainingError
+from magicid.models.backbones.base import TextEmbeddings, VideoBackbone, stack_text
+from magicid.models.backbones.token_parallel import unsplit
 from magicid.recipe.hashing import Hash
 from magicid.storage import join, read_bytes, sha256_bytes, sha256_json
 from magicid.training.checkpoint import CheckpointStore

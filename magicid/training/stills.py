@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor
 
-from magicid.backbones import denoising
-from magicid.backbones.base import TextEmbeddings
-from magicid.backbones.token_parallel import unsplit
 from magicid.clips.prompts import for_class
+from magicid.models.backbones import denoising
+from magicid.models.backbones.base import TextEmbeddings
+from magicid.models.backbones.token_parallel import unsplit
 from magicid.recipe import Stills
 
 if TYPE_CHECKING:
-    from magicid.backbones.pipeline import PipelineBackbone
+    from magicid.models.backbones.pipeline import PipelineBackbone
     from magicid.training.engine import Engine
 
 

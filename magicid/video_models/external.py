@@ -1,11 +1,11 @@
-"""Imports video models from other packages, under the trust rule of `magicid.external`."""
+"""Imports video models from other packages, under the trust rule of `magicid.utils.external`."""
 
 from __future__ import annotations
 
 import copy
 
 from magicid.errors import BackboneError
-from magicid.external import VIDEO_MODELS, allow, is_import_path
+from magicid.utils.external import VIDEO_MODELS, allow, is_import_path
 from magicid.video_models.base import VideoModel
 
 __all__ = ["allow", "is_allowed", "is_import_path", "load"]

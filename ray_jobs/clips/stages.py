@@ -31,13 +31,14 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from magicid import out_of_memory, storage, video_models
+from magicid import storage, video_models
 from magicid._faults import FaultRule, Rejection, reading_input, retry_outages
-from magicid.backbones import PARTS
 from magicid.clips.model_lock import ModelLock
 from magicid.clips.mp4 import Frames, decode_mp4
 from magicid.clips.wanted import FAST_SUFFIX
 from magicid.errors import MagicIDError, RewardError, described
+from magicid.models import out_of_memory
+from magicid.models.backbones import PARTS
 from magicid.recipe import Pool, Recipe
 from magicid.recipe.needed import rates_still_copies
 from magicid.rewards import registry
@@ -194,7 +195,7 @@ class GenerateClips(ClipStage):
     """Generates clips with the video model, and reuses those that are already in storage."""
 
     name, pool, gpu_stage = "GenerateClips", "generator", "generation"
-    torch_modules = ("magicid.backbones.pipeline",)
+    torch_modules = ("magicid.models.backbones.pipeline",)
     parts: tuple[str, ...] = PARTS
 
     @classmethod
@@ -202,8 +203,8 @@ class GenerateClips(ClipStage):
         return ["backbone.path", "fast.lora"]
 
     def setup(self) -> None:
-        from magicid._videos.time_limit import ClipLimit
         from magicid.clips.generation import Generator
+        from magicid.operations.planning._clip_limit import ClipLimit
 
         self.generator = Generator(
             self.recipe,

@@ -8,15 +8,15 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
-from magicid import ids
 from magicid.errors import MagicIDError
+from magicid.people.images.photo_choice import is_about_collection
 from magicid.people.manifests import ManifestRow
-from magicid.people.photo_choice import is_about_collection
 from magicid.recipe import Recipe
 from magicid.runs import charges, layout, ledger, lifecycle
 from magicid.runs.directory import Run
 from magicid.runs.ledger import Ledger
 from magicid.schema import Identity, Made, Rejected, to_row
+from magicid.utils import ids
 from ray_jobs.monitoring.job_rows import JobRows
 from ray_jobs.monitoring.metrics import devices
 from ray_jobs.monitoring.progress import Display

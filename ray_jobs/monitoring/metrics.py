@@ -26,14 +26,14 @@ from typing import TYPE_CHECKING, get_args
 from ray.util import metrics as ray_metrics
 
 from magicid import storage
-from magicid._delivery.results import Status
 from magicid.recipe import Recipe
 from magicid.runs import ledger
 from magicid.runs.ledger import Record
+from magicid.videos._delivery.results import Status
 from ray_jobs.clips.stages import stages_of
 
 if TYPE_CHECKING:
-    from magicid._batch.checking import Batch
+    from magicid.videos._batch.checking import Batch
 
 IDENTITIES, OTHERS, SHARED = 100, "others", "shared"
 _REFRESH_S = 5.0  # Ray exports gauges every 10 s, and drops a series that it has not received for 20 s.

@@ -13,7 +13,7 @@ from rich.live import Live
 from rich.text import Text
 
 from magicid.operations.status import duration
-from magicid.terminal import escape_controls
+from magicid.utils.terminal import escape_controls
 from ray_jobs.monitoring import bars
 from ray_jobs.monitoring.time_left import TimeLeft
 from ray_jobs.runtime.worker_activity import Activity, EventChannel

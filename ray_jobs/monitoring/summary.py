@@ -6,11 +6,11 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from magicid import storage
+from magicid.adapters import revisions
 from magicid.errors import MagicIDError, cause
 from magicid.evaluation import retention, table, verified
-from magicid.operations import revisions
+from magicid.evaluation.verdict import Assessor
 from magicid.operations.status_view import render_verdicts
-from magicid.operations.verdict import Assessor
 from magicid.runs import ledger
 from magicid.runs.directory import Run
 from magicid.runs.lock import rewriting
@@ -35,7 +35,7 @@ def write_report(accounts: Accounts, *, with_page: bool = True) -> str:
         with_page: whether to build the HTML report, which reads the whole run. The endpoint's job ends after every
             enrolment, so it builds none.
     """
-    from magicid.report import build_report
+    from magicid.evaluation.report import build_report
 
     try:
         with rewriting(accounts.run):

@@ -19,8 +19,9 @@ from opentelemetry.sdk.trace.export import BatchSpanProcessor
 from opentelemetry.sdk.trace.sampling import ALWAYS_OFF
 from opentelemetry.trace import Span, Status, StatusCode, set_span_in_context
 
-from magicid import extras, storage
+from magicid import storage
 from magicid.errors import MagicIDError
+from magicid.utils import extras
 
 _SWITCHES = ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT")
 

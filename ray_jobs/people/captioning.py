@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING
 
 import pyarrow as pa
 
-from magicid import out_of_memory
 from magicid._faults import Fault, fault_of
 from magicid.errors import BackboneError, GpuMemoryError, MagicIDError, RewardError
-from magicid.people import captions
+from magicid.models import out_of_memory
+from magicid.people.captioning import captions
 from magicid.recipe import Recipe
 from magicid.rewards.registry import rewarded
 from magicid.runs.attempts import Attempts

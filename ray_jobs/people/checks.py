@@ -8,13 +8,14 @@ from contextlib import suppress
 import pyarrow as pa
 
 from magicid import storage
-from magicid._node_check import NodeError
 from magicid.errors import IdentityError, MagicIDError, RecipeError, StorageError, described
 from magicid.models.locations import resolve
-from magicid.people import identities, permission
-from magicid.people._auto_caption import needs_captions
+from magicid.operations._node_check import NodeError
+from magicid.people import identities
+from magicid.people.captioning._auto_caption import needs_captions
 from magicid.people.manifests import ManifestRow
-from magicid.people.segmenter import load_segmenter
+from magicid.people.privacy import permission
+from magicid.people.segmentation.segmenter import load_segmenter
 from magicid.recipe import Recipe
 from magicid.rewards.identity import IdentityReward
 from magicid.runs.attempts import Attempts

@@ -9,11 +9,11 @@ from dataclasses import replace
 from magicid import storage
 from magicid.errors import IdentityError, PhotoError, StorageError
 from magicid.people import originals
+from magicid.people.images.photo_choice import SAMPLE_PHOTOS
+from magicid.people.images.photos import check_size
 from magicid.people.lists import photo_files
 from magicid.people.lists.zipped_photos import expand_archives
 from magicid.people.manifests import ManifestRow
-from magicid.people.photo_choice import SAMPLE_PHOTOS
-from magicid.people.photos import check_size
 from magicid.runs import lifecycle
 from magicid.runs.directory import MASK_SUFFIX, Run
 from magicid.runs.ledger import Ledger

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from magicid.deletion import sweep
+from magicid.adapters import _earlier_warnings, revisions
+from magicid.adapters.revisions import Revision
 from magicid.errors import MagicIDError
-from magicid.operations import _earlier_warnings, revisions, sft_reuse
-from magicid.operations.revisions import Revision
+from magicid.operations import sft_reuse
+from magicid.operations.deletion import sweep
 from magicid.people import originals
 from magicid.people.lists.zipped_photos import expand_archives
 from magicid.people.manifests import ManifestRow

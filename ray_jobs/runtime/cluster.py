@@ -12,9 +12,9 @@ from typing import Any
 
 import ray
 
-from magicid.devices import cuda_error, device_name
 from magicid.errors import MagicIDError, ManifestError, StorageError
 from magicid.recipe import Recipe
+from magicid.utils.devices import cuda_error, device_name
 from ray_jobs.runtime.ray_start import start_ray
 
 KEPT_BYTES, MAPPED_BYTES = 1 << 28, 1 << 25  # glibc's malloc trim and mmap thresholds

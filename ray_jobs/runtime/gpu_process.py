@@ -11,8 +11,8 @@ from contextlib import AbstractContextManager, contextmanager
 import ray
 
 from magicid._faults import BrokenProcess, Fault, fault_of
-from magicid.devices import cuda_error
 from magicid.runs.attempts import _ON_TRIAL
+from magicid.utils.devices import cuda_error
 from ray_jobs.runtime.gpu_health import Admission, GpuId
 from ray_jobs.runtime.network import this_node
 from ray_jobs.runtime.supervisor import Work, find_supervisor

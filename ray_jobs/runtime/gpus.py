@@ -10,15 +10,15 @@ from typing import Any
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from magicid.devices import CPU_ADVICE, cuda_error
 from magicid.errors import MagicIDError
-from magicid.machine import Gpu, local_gpus
-from magicid.planning import fitting, requirements
-from magicid.planning.detection import other_programs, usable_gib
-from magicid.planning.memory import Replica
-from magicid.planning.sizes import sizes
+from magicid.operations.planning import fitting, requirements
+from magicid.operations.planning.detection import other_programs, usable_gib
+from magicid.operations.planning.memory import Replica
+from magicid.operations.planning.sizes import sizes
 from magicid.recipe import Memory, Recipe
 from magicid.runs.directory import Run
+from magicid.utils.devices import CPU_ADVICE, cuda_error
+from magicid.utils.machine import Gpu, local_gpus
 from ray_jobs.runtime.node_check import RELEASE_ONLY
 from ray_jobs.runtime.ray_start import is_own_instance
 from ray_jobs.runtime.tasks import result_of, start_task

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 
-from magicid._node_check import Model, describe_models
 from magicid.errors import BackboneError, StorageError
 from magicid.models.download.sources import hub_id
 from magicid.models.locations import is_only_remote
-from magicid.planning.needed_models import model_locations, optional_locations
+from magicid.operations._node_check import Model, describe_models
+from magicid.operations.planning.needed_models import model_locations, optional_locations
 from magicid.recipe import Recipe
 from magicid.rewards import registry
 

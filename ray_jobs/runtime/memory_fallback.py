@@ -6,9 +6,10 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from threading import Lock
 
-from magicid import out_of_memory, storage
+from magicid import storage
 from magicid.errors import StorageError
-from magicid.planning.fitting import LOSSLESS
+from magicid.models import out_of_memory
+from magicid.operations.planning.fitting import LOSSLESS
 from magicid.recipe import Recipe
 from magicid.recipe.cluster import gpus_key
 from magicid.rewards import registry

@@ -7,7 +7,7 @@ import os
 import psutil
 import ray
 
-from magicid._node_check import node_name
+from magicid.operations._node_check import node_name
 
 
 def this_node() -> str:

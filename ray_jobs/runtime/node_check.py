@@ -1,6 +1,7 @@
-"""Makes each worker check its node against the driver's before it works. `magicid._node_check` has the rules.
+"""Makes each worker check its node against the driver's before it works.
 
 The check travels with every task, actor and trainer, so it also covers nodes that join later.
+`magicid.operations._node_check` has the rules.
 """
 
 from __future__ import annotations
@@ -15,11 +16,12 @@ from typing import Any, ParamSpec, TypeVar
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from magicid import storage, storage_errors
-from magicid._node_check import NodeError, Requirements
-from magicid._node_check.files import check_files, readable_sizes
+from magicid import storage
 from magicid.errors import MagicIDError, StorageError
+from magicid.operations._node_check import NodeError, Requirements
+from magicid.operations._node_check.files import check_files, readable_sizes
 from magicid.runs.directory import Run
+from magicid.storage import errors as storage_errors
 from ray_jobs.runtime.network import this_node
 from ray_jobs.runtime.ray_start import is_own_instance
 from ray_jobs.runtime.releases import original_error, seal

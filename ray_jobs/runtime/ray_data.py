@@ -18,8 +18,8 @@ import ray
 from ray.data import ActorPoolStrategy, DataContext, Dataset
 
 from magicid._faults import EveryItemFails
-from magicid._node_check import NodeError
 from magicid.errors import GpuMemoryError, MagicIDError, cause
+from magicid.operations._node_check import NodeError
 from magicid.recipe import Pool
 from ray_jobs.runtime.node_check import NodeCheck
 from ray_jobs.runtime.pool_actor import checked_actor

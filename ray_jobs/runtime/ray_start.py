@@ -20,8 +20,8 @@ from typing import Any
 import psutil
 import ray
 
-from magicid import machine
 from magicid.errors import MagicIDError
+from magicid.utils import machine
 from ray_jobs.runtime.native_output import without_lines
 
 TRIES = 4

@@ -17,7 +17,7 @@ import ray
 from ray import cloudpickle
 from ray.actor import ActorHandle
 
-from magicid._node_check import node_name, release_error
+from magicid.operations._node_check import node_name, release_error
 from magicid.version import VERSION
 
 T = TypeVar("T")

@@ -13,15 +13,17 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 
-from magicid import adapters, ids, storage
+from magicid import adapters, storage
 from magicid.adapters.refusals import errors
-from magicid.deletion import sweep
-from magicid.deletion.traces import migrate_tables
 from magicid.errors import MagicIDError, ManifestError, StorageError
-from magicid.people import enrolment_queue, manifests, permission, same_photos
+from magicid.operations.deletion import sweep
+from magicid.operations.deletion.traces import migrate_tables
+from magicid.people import enrolment_queue, manifests
 from magicid.people.manifests import ManifestRow
+from magicid.people.privacy import permission, same_photos
 from magicid.runs import commands, deletions, ledger, lifecycle
 from magicid.schema import Rejected, ScoredClip
+from magicid.utils import ids
 from ray_jobs.clips.rows import failure
 from ray_jobs.monitoring.accounts import Accounts
 from ray_jobs.monitoring.summary import is_published

@@ -16,7 +16,7 @@ from dataclasses import replace
 import ray
 
 from magicid.errors import cause
-from magicid.planning.scaling import group_sizes
+from magicid.operations.planning.scaling import group_sizes
 from magicid.recipe import Recipe
 from magicid.runs.directory import Run
 from magicid.schema import Clip

@@ -20,10 +20,10 @@ from typing import Any
 
 import ray
 
-from magicid import ids
 from magicid.errors import StorageError
 from magicid.people.manifests import ManifestRow
 from magicid.runs import handover, ledger
+from magicid.utils import ids
 from ray_jobs import method
 from ray_jobs.clips.pause import Pause, PausedError, StoppedPeople
 from ray_jobs.job import Job

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from magicid.adapters.revisions import Revision
 from magicid.clips.wanted import AdapterFile
-from magicid.operations.revisions import Revision
 from magicid.people.manifests import ManifestRow
 from magicid.recipe import Recipe
 from magicid.schema import Candidate, Clip, Identity, Made

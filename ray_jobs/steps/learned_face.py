@@ -5,9 +5,9 @@ The clips, HPO and the evaluation cost several times as much as SFT, and they re
 
 from __future__ import annotations
 
+from magicid.adapters import revisions
 from magicid.errors import StorageError
 from magicid.method._learned_face import check_stills
-from magicid.operations import revisions
 from magicid.runs import stills
 from ray_jobs.job import Job
 from ray_jobs.scheduling.wave_member import WaveMember

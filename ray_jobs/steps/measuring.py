@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import ray
 
+from magicid.adapters import revisions
 from magicid.adapters.versions import VERSION_LENGTH
 from magicid.clips import wanted
 from magicid.clips.wanted import AdapterFile
 from magicid.evaluation import _early_stop, verified
-from magicid.operations import revisions
 from magicid.runs import ledger
 from magicid.schema import CURVE_CLIP, EVALUATION_CLIP, Clip, Identity
 from ray_jobs.job import Job

@@ -12,12 +12,12 @@ from __future__ import annotations
 from dataclasses import replace
 
 from magicid import adapters
+from magicid.adapters import revisions
 from magicid.adapters.versions import VERSION_LENGTH
 from magicid.clips import wanted
 from magicid.errors import MagicIDError
 from magicid.method import retention
 from magicid.method._warnings import adapter_warnings
-from magicid.operations import revisions
 from magicid.schema import Clip, Retention
 from ray_jobs.job import Job
 from ray_jobs.scheduling.wave_member import WaveMember

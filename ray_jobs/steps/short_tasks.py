@@ -12,7 +12,8 @@ from dataclasses import replace
 from functools import partial
 
 from magicid import adapters, storage
-from magicid.adapters import AdapterManifest
+from magicid.adapters import AdapterManifest, revisions
+from magicid.adapters.revisions import Revision
 from magicid.adapters.versions import VERSION_LENGTH, folder_of
 from magicid.clips.wanted import AdapterFile
 from magicid.errors import AdapterError, SelectionError
@@ -22,8 +23,6 @@ from magicid.method.pair_kinds import count_pairs
 from magicid.method.rounds import Choice, choose, judge, training_data
 from magicid.method.scale import reward_rows
 from magicid.method.selection import with_identity_reward
-from magicid.operations import revisions
-from magicid.operations.revisions import Revision
 from magicid.recipe import Recipe
 from magicid.rewards import registry
 from magicid.rewards.person import with_person_rewards

@@ -6,15 +6,16 @@ import os
 from dataclasses import dataclass
 from typing import Any
 
-from magicid import external, recipe, storage
+from magicid import recipe, storage
 from magicid.errors import BackboneError, MagicIDError, RecipeError, StorageError
 from magicid.models.locations import is_remote
 from magicid.operations import run_prompts
+from magicid.operations.planning.needed_models import model_folders
 from magicid.people import sending
-from magicid.planning.needed_models import model_folders
 from magicid.recipe import Recipe
 from magicid.recipe._files import STORED_NAME, is_recipe_file, is_trusted, read_recipe_file
 from magicid.runs.directory import Run
+from magicid.utils import external
 from ray_jobs.submitting.job_server import Report
 
 _LISTED_ROWS = 20  # the most rejected rows that are printed for an upload

@@ -29,7 +29,7 @@ from ray.job_submission import JobDetails, JobSubmissionClient
 from magicid import storage
 from magicid.errors import MagicIDError, cause
 from magicid.operations.status import GO_ON
-from magicid.outcomes import Submission
+from magicid.utils.outcomes import Submission
 from magicid.version import COMMIT_VARIABLE, checkout_commit
 
 _ADDRESS_VARIABLE = "RAY_API_SERVER_ADDRESS"

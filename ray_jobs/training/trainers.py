@@ -22,8 +22,8 @@ import ray
 from ray.util.placement_group import PlacementGroup, placement_group, remove_placement_group
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from magicid._node_check import NodeError
 from magicid.errors import MagicIDError, TrainingError, cause
+from magicid.operations._node_check import NodeError
 from magicid.recipe import Recipe
 from magicid.runs.directory import Run
 from ray_jobs.runtime import worker_activity

@@ -14,14 +14,14 @@ import pyarrow as pa
 import torch
 
 from magicid import adapters, storage
-from magicid.backbones import load_backbone
-from magicid.backbones.pipeline import PipelineBackbone
-from magicid.backbones.shared_reading import move_together
-from magicid.backbones.token_parallel import split_tokens
 from magicid.method.rounds import checkpoint_steps
+from magicid.models.backbones import load_backbone
+from magicid.models.backbones.pipeline import PipelineBackbone
+from magicid.models.backbones.shared_reading import move_together
+from magicid.models.backbones.token_parallel import split_tokens
 from magicid.models.locations import resolve
-from magicid.out_of_memory import explained, training_stage
-from magicid.people.heads import read_heads
+from magicid.models.out_of_memory import explained, training_stage
+from magicid.people.images.heads import read_heads
 from magicid.recipe import Fleet, Recipe
 from magicid.rewards.identity import IdentityReward
 from magicid.rewards.likeness import Likeness

@@ -65,7 +65,7 @@ def take_turns(config: dict[str, Any]) -> None:
     if not on_leader(begin):
         return
     try:
-        preload("ray_jobs.training.worker", "magicid.backbones.pipeline")
+        preload("ray_jobs.training.worker", "magicid.models.backbones.pipeline")
         from ray_jobs.training.worker import TrainingWorker
 
         # Ray Train alone would hand the node's first GPU to a worker that requested none.

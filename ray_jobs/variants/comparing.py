@@ -7,13 +7,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from magicid import storage
-from magicid._comparison import compared, output, sides
-from magicid._comparison.compared import Comparison
-from magicid._comparison.margins import DEFAULT_MARGINS, Margins
-from magicid._pilot import fast_mode, recipe_files, recommendation
-from magicid._pilot.full_cost import Estimator
-from magicid._pilot.variants import Variant
 from magicid.errors import LeaseError, MagicIDError
+from magicid.evaluation._comparison import compared, output, sides
+from magicid.evaluation._comparison.compared import Comparison
+from magicid.evaluation._comparison.margins import DEFAULT_MARGINS, Margins
+from magicid.operations._pilot import fast_mode, recipe_files, recommendation
+from magicid.operations._pilot.full_cost import Estimator
+from magicid.operations._pilot.variants import Variant
 from magicid.recipe import FAST, STANDARD, Recipe
 from magicid.runs import ledger
 from magicid.runs.directory import Run

@@ -7,11 +7,11 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from magicid._pilot import reuse
-from magicid.adapters import _measurements
+from magicid.adapters import _measurements, revisions
+from magicid.adapters.revisions import Revision
 from magicid.adapters.versions import VERSION_LENGTH
-from magicid.operations import revisions, sft_reuse
-from magicid.operations.revisions import Revision
+from magicid.operations import sft_reuse
+from magicid.operations._pilot import reuse
 from magicid.people.manifests import ManifestRow
 from magicid.runs import lifecycle
 from magicid.runs.directory import Run

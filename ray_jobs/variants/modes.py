@@ -8,12 +8,12 @@ from functools import partial
 from typing import Any
 
 from magicid import adapters, storage
-from magicid._pilot import fast_mode
-from magicid._pilot.variants import DEFAULT
 from magicid.adapters import _measurements
 from magicid.clips import distillation
+from magicid.operations._pilot import fast_mode
+from magicid.operations._pilot.variants import DEFAULT
+from magicid.operations.planning.requirements import requests_gpus
 from magicid.people.manifests import ManifestRow
-from magicid.planning.requirements import requests_gpus
 from magicid.recipe import Recipe
 from magicid.runs.directory import Run
 from magicid.schema import MetricRow

@@ -8,13 +8,12 @@ from functools import partial
 from statistics import fmean
 
 from magicid import adapters, storage
-from magicid._pilot import reuse
-from magicid._pilot.variants import Variant
-from magicid.adapters import _measurements
+from magicid.adapters import _measurements, revisions
 from magicid.errors import MagicIDError
-from magicid.operations import revisions
-from magicid.people import permission
+from magicid.operations._pilot import reuse
+from magicid.operations._pilot.variants import Variant
 from magicid.people.manifests import ManifestRow
+from magicid.people.privacy import permission
 from magicid.runs import ledger
 from magicid.runs.directory import Run
 from magicid.schema import MetricRow

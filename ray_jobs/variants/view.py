@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import replace
 
-from magicid._pilot.reuse import Workspace
+from magicid.operations._pilot.reuse import Workspace
 from magicid.runs import layout
 from magicid.runs.directory import Run
 from magicid.schema import Identity

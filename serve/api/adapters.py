@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from magicid._videos.class_words import CLASS_WORD
+from magicid.videos._generation.class_words import CLASS_WORD
 from serve.api import own_ids
 from serve.api.call import Call
 from serve.api.errors import ApiError

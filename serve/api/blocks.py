@@ -7,9 +7,10 @@ from typing import Annotated, Literal
 from fastapi import APIRouter, Path
 from pydantic import BaseModel, ConfigDict, Field
 
-from magicid import adapters, ids
-from magicid.people import blocks, consent, permission, same_photos
+from magicid import adapters
+from magicid.people.privacy import blocks, consent, permission, same_photos
 from magicid.runs.directory import Run
+from magicid.utils import ids
 from serve.api import enrolled
 from serve.api.call import Authorized, Call
 from serve.api.enrolment_models import Reference

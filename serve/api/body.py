@@ -10,8 +10,8 @@ from fastapi import Request
 from pydantic import ValidationError
 from starlette.datastructures import UploadFile
 
-from magicid._strangers import STRANGER
 from magicid.clips.prompts import TOKEN
+from magicid.utils._strangers import STRANGER
 from serve.api.errors import ApiError, field_error
 from serve.api.models import CreateVideo, ExtendVideo
 from serve.api.request_warnings import warn

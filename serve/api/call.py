@@ -14,9 +14,9 @@ from fastapi.security import HTTPAuthorizationCredentials, HTTPBearer
 
 from magicid.adapters.provenance import Signer
 from magicid.errors import MagicIDError
-from magicid.operations.prompt_hints import unknown_words
-from magicid.people.consent import actor_of_key
+from magicid.people.privacy.consent import actor_of_key
 from magicid.recipe import Recipe
+from magicid.videos.prompt_hints import unknown_words
 from serve.api.errors import ApiError
 from serve.api.limits import Limits
 from serve.api.links import Links

@@ -9,9 +9,9 @@ from urllib.parse import quote
 
 from fastapi import Path
 
-from magicid.people import permission
+from magicid.people.captioning.text_check import check_text
 from magicid.people.lists.consent import GRANTED
-from magicid.people.text_check import check_text
+from magicid.people.privacy import permission
 from serve.api.call import Call
 from serve.api.enrolment_models import (
     ConsentStatus,

@@ -9,11 +9,13 @@ import sqlalchemy as sa
 from fastapi import APIRouter, Query
 from fastapi.concurrency import run_in_threadpool
 
-from magicid import adapters, ids
+from magicid import adapters
 from magicid.errors import AdapterError, IdentityError, ManifestError
-from magicid.people import consent, enrolment_queue
+from magicid.people import enrolment_queue
 from magicid.people.lists.consent import GRANTED, declared_status
 from magicid.people.lists.rows import read_row
+from magicid.people.privacy import consent
+from magicid.utils import ids
 from serve.api import enrolled, moderation, reenrolment
 from serve.api.call import Authorized, Call
 from serve.api.enrolled import IdentityId

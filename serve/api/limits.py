@@ -7,14 +7,14 @@ from dataclasses import replace
 from typing import NoReturn
 
 from magicid import video_models
-from magicid._videos.options import VideoOptions
-from magicid._videos.request import InvalidRequest
-from magicid._videos.rules import RequestRules
-from magicid.backbones.prompt_length import prompt_length
-from magicid.clips.joining import MAX_JOINED_FRAMES, check_length
 from magicid.errors import MagicIDError, RecipeError
-from magicid.operations.prompt_hints import example_prompts, unknown_words, vocabulary_warning
+from magicid.models.backbones.prompt_length import prompt_length
 from magicid.recipe import Recipe
+from magicid.videos._generation.options import VideoOptions
+from magicid.videos._generation.request import InvalidRequest
+from magicid.videos._generation.rules import RequestRules
+from magicid.videos.joining import MAX_JOINED_FRAMES, check_length
+from magicid.videos.prompt_hints import example_prompts, unknown_words, vocabulary_warning
 from serve.api.errors import ApiError
 from serve.api.models import CreateVideo, PromptLength, VideoDefaults, VideoLimits
 from serve.api.quality import Qualities

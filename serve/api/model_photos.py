@@ -13,7 +13,7 @@ from fastapi import APIRouter, Path, Response
 from fastapi.concurrency import run_in_threadpool
 from pydantic import BaseModel, Field
 
-from magicid.people.photos import read_image
+from magicid.people.images.photos import read_image
 from magicid.runs.directory import Run
 from serve.api import enrolled, own_ids
 from serve.api.call import Authorized, Call

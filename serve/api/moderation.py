@@ -14,9 +14,9 @@ from typing import Literal, TypeVar
 
 from fastapi.concurrency import run_in_threadpool
 
-from magicid._videos.policy_checks import PhotoFinding
 from magicid.errors import ModerationUnavailable
-from magicid.moderation.turns import on_behalf_of
+from magicid.videos._generation.policy_checks import PhotoFinding
+from magicid.videos.moderation.turns import on_behalf_of
 from serve.api.call import Call
 from serve.api.errors import ApiError
 from serve.enrolment.photo_check import Verdict, rejection

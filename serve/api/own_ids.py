@@ -6,7 +6,7 @@ model name changes its meaning. The enrolled person is then named by the generat
 
 from __future__ import annotations
 
-from magicid import ids
+from magicid.utils import ids
 from serve.api.call import Call
 from serve.catalog import UnknownModel
 from serve.schema import Target

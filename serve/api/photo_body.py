@@ -8,7 +8,7 @@ from typing import Any
 from fastapi import Request
 from starlette.datastructures import FormData, UploadFile
 
-from magicid.people.photo_formats import format_of
+from magicid.people.images.photo_formats import format_of
 from serve.api.errors import ApiError
 from serve.api.file_schemas import FILE
 

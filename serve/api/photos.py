@@ -12,8 +12,9 @@ from pydantic import BaseModel, Field, ValidationError
 
 from magicid import storage
 from magicid.clips.prompts import for_class
-from magicid.people import enrolment_queue, permission
+from magicid.people import enrolment_queue
 from magicid.people.lists.rows import LONGEST_TEXT
+from magicid.people.privacy import permission
 from magicid.runs.directory import Run
 from serve.api import deletion, enrolled, model_photos, moderation, photo_body, reenrolment, thumbnails
 from serve.api.call import Authorized, Call

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from magicid import storage
-from magicid.people import blocks
+from magicid.people.privacy import blocks
 from serve.api.call import Call
 from serve.enrolment import blocked_copies
 from serve.records.enrolment_rows import Enrolment, IdentityBlocked, NotConsented

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from magicid.operations.verdict import Problem
+from magicid.evaluation.verdict import Problem
 
 _JUDGE = "judge a few videos yourself"
 _OTHER_SETTINGS = f"{_JUDGE}, or ask the operator to train with other settings"

@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 
 from fastapi import APIRouter, Query, Response
 
-from magicid._spreadsheets import as_text
+from magicid.utils._spreadsheets import as_text
 from serve.api.call import Authorized
 from serve.api.errors import ApiError
 from serve.api.models import UsageList

@@ -10,7 +10,7 @@ from fastapi.concurrency import run_in_threadpool
 from pydantic import BaseModel, Field
 
 from magicid import adapters
-from magicid.operations.verdict import PROBLEM_STATES
+from magicid.evaluation.verdict import PROBLEM_STATES
 from serve.api import own_ids
 from serve.api.call import Authorized, Call
 from serve.api.errors import ApiError

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from magicid._videos.class_words import fill_in
 from magicid.clips.prompts import TOKEN
 from magicid.errors import BackboneError
 from magicid.models import locations
 from magicid.runs.directory import Run, identity_uri
+from magicid.videos._generation.class_words import fill_in
 from serve.api import sources
 from serve.api.adapters import class_word, class_words_of_people
 from serve.api.call import Call

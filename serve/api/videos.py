@@ -15,7 +15,7 @@ import sqlalchemy as sa
 from fastapi import APIRouter, Depends, Query, Request, Response
 from fastapi.concurrency import run_in_threadpool
 
-from magicid._strangers import STRANGER
+from magicid.utils._strangers import STRANGER
 from serve.api import own_ids, sources
 from serve.api.body import EXTENSIONS, read_body
 from serve.api.call import Authorized, Bearer, Call, VideoId, enforce_rate_limit, identify

@@ -7,8 +7,9 @@ import io
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from magicid import storage, storage_errors
+from magicid import storage
 from magicid.errors import StorageError
+from magicid.storage import errors as storage_errors
 from serve.backup import files
 
 

@@ -14,14 +14,14 @@ from typing import Any
 import sqlalchemy as sa
 
 from magicid import __version__, schema, storage
-from magicid._delivery.records import FOLDER as DESTINATIONS
-from magicid._node_check.folders import MARKERS
 from magicid.errors import StorageError
+from magicid.operations._node_check.folders import MARKERS
 from magicid.runs import ledger
 from magicid.runs.directory import Run
 from magicid.storage import join, public_name
 from magicid.storage.connection import call_with_retries
 from magicid.version import commit
+from magicid.videos._delivery.records import FOLDER as DESTINATIONS
 from serve.backup import database_copy, deleted_people_archive, denials, files, folders, take_down_archive
 from serve.backup.folders import Backup
 from serve.backup.people import PERSONAL_FOLDERS

@@ -12,7 +12,7 @@ import pyarrow as pa
 
 from magicid import storage
 from magicid.errors import StorageError
-from magicid.people import permission
+from magicid.people.privacy import permission
 from magicid.runs.tombstones import TOMBSTONES
 from serve.backup import archives, files
 from serve.backup.folders import Hashes

@@ -14,13 +14,14 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from datetime import datetime
 
-from magicid import adapters, storage, storage_errors
+from magicid import adapters, storage
 from magicid.errors import StorageError
-from magicid.people import blocks, consent, permission, taken_down
 from magicid.people.lists.consent import GRANTED, WITHDRAWN
+from magicid.people.privacy import blocks, consent, permission, taken_down
 from magicid.runs import deletions, tombstones
 from magicid.runs.directory import Run
 from magicid.runs.tombstones import TOMBSTONES, id_hash
+from magicid.storage import errors as storage_errors
 from magicid.storage import join, public_name
 from serve.backup import deleted_people_archive, files, folders, take_down_archive
 from serve.backup.folders import Backup, Hashes

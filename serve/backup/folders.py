@@ -20,8 +20,9 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from magicid import storage, storage_errors
+from magicid import storage
 from magicid.errors import StorageError
+from magicid.storage import errors as storage_errors
 from magicid.storage import join, public_name
 
 INDEX = "backup.json"

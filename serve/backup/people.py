@@ -8,13 +8,15 @@ from typing import Any
 
 import sqlalchemy as sa
 
-from magicid import adapters, ids, storage
-from magicid.people import consent, enrolment_queue, permission
+from magicid import adapters, storage
+from magicid.people import enrolment_queue
 from magicid.people.enrolment_queue import UPLOADS
 from magicid.people.lists.consent import GRANTED, WITHDRAWN
 from magicid.people.lists.rows import ManifestRow
+from magicid.people.privacy import consent, permission
 from magicid.runs import ledger, lifecycle
 from magicid.runs.directory import Run
+from magicid.utils import ids
 from serve.backup import files
 from serve.enrolment import progress
 from serve.records import enrolment_rows as rows

@@ -17,8 +17,8 @@ import sqlalchemy as sa
 
 from magicid import storage
 from magicid.errors import StorageError
-from magicid.people import permission
-from magicid.people.blocks import id_hash
+from magicid.people.privacy import permission
+from magicid.people.privacy.blocks import id_hash
 from magicid.runs import deletions
 from magicid.runs.directory import Run
 from magicid.runs.lease import Lease

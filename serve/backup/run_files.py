@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping
 
 from magicid import adapters, storage
-from magicid.people.blocks import id_hash
+from magicid.people.privacy.blocks import id_hash
 from magicid.runs import deletions, layout
 from magicid.runs.directory import Run, identity_uri
 from magicid.storage import join

@@ -8,7 +8,7 @@ from __future__ import annotations
 import pyarrow as pa
 
 from magicid import storage
-from magicid.people.taken_down import FOLDER
+from magicid.people.privacy.taken_down import FOLDER
 from serve.backup import archives, files
 
 NAME = f"{FOLDER}.parquet"

@@ -15,9 +15,9 @@ from fsspec.implementations.local import LocalFileSystem
 from pydantic import BaseModel, Field
 
 from magicid import storage
-from magicid._videos.class_words import CLASS_WORD, ClassWords
 from magicid.errors import MagicIDError
-from magicid.people import permission
+from magicid.people.privacy import permission
+from magicid.videos._generation.class_words import CLASS_WORD, ClassWords
 from serve.catalog.near_names import nearest
 from serve.catalog.published import PublishedAdapters, PublishedIdentity
 from serve.catalog.verdicts import Verdicts

@@ -19,11 +19,13 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import Any
 
-from magicid import adapters, ids, storage, storage_errors
+from magicid import adapters, storage
 from magicid.adapters import ALIASES_NAME, MANIFEST_NAME, Alias
 from magicid.adapters.versions import folder_of
 from magicid.errors import AdapterError, MagicIDError, StorageError
 from magicid.models.fingerprint import is_same_model
+from magicid.storage import errors as storage_errors
+from magicid.utils import ids
 from serve.records.tenants import Tenant, may_use
 
 _ALL = "*"  # the cache key of the full listing, which is no valid identity id

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 
-from magicid.operations.verdict import Assessor, Verdict
+from magicid.evaluation.verdict import Assessor, Verdict
 from magicid.runs import ledger
 from magicid.runs.directory import Run
 

@@ -9,8 +9,8 @@ from functools import partial
 
 import sqlalchemy as sa
 
-from magicid.people import blocks
-from magicid.people.taken_down import person_key, photo_key
+from magicid.people.privacy import blocks
+from magicid.people.privacy.taken_down import person_key, photo_key
 from magicid.runs.directory import Run
 from serve.database import Database
 from serve.records import enrolment_rows

@@ -15,15 +15,15 @@ from itertools import product
 from time import sleep
 from typing import Literal
 
-from magicid import ids
-from magicid._delivery.records import destinations_of, left_by_deletion
-from magicid.deletion import sweep
 from magicid.errors import MagicIDError, StorageError
-from magicid.people import blocks, consent, permission, same_photos
-from magicid.people.taken_down import person_key
+from magicid.operations.deletion import sweep
+from magicid.people.privacy import blocks, consent, permission, same_photos
+from magicid.people.privacy.taken_down import person_key
 from magicid.runs import deletions, ledger
 from magicid.runs.directory import Run
 from magicid.runs.ledger import Record
+from magicid.utils import ids
+from magicid.videos._delivery.records import destinations_of, left_by_deletion
 from serve.database import Database
 from serve.deletion.removal import Failures, remove_files
 from serve.enrolment import progress

@@ -11,12 +11,12 @@ import sqlalchemy as sa
 from pydantic import TypeAdapter, ValidationError
 
 from magicid import storage
-from magicid._threads import in_parallel
-from magicid.deletion import sweep
-from magicid.people import taken_down
-from magicid.people.blocks import id_hash
+from magicid.operations.deletion import sweep
+from magicid.people.privacy import taken_down
+from magicid.people.privacy.blocks import id_hash
 from magicid.runs import deletions
 from magicid.runs.directory import Run
+from magicid.utils._threads import in_parallel
 from serve.deletion.removal import Failures
 from serve.records.deletion import cascade, personal_data, record, removals
 from serve.records.deletion.record import TakeDown

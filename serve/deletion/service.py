@@ -10,13 +10,14 @@ from functools import partial
 import sqlalchemy as sa
 from fastapi.concurrency import run_in_threadpool
 
-from magicid import storage, storage_errors
-from magicid.deletion import sweep
+from magicid import storage
 from magicid.errors import StorageError
-from magicid.people.blocks import id_hash
-from magicid.people.taken_down import person_key, photo_key
+from magicid.operations.deletion import sweep
+from magicid.people.privacy.blocks import id_hash
+from magicid.people.privacy.taken_down import person_key, photo_key
 from magicid.runs.directory import Run
 from magicid.runs.layout import ID_PATTERN
+from magicid.storage import errors as storage_errors
 from serve.catalog import Refused
 from serve.database import Database
 from serve.deletion.media import Item, MediaDeletion, Outcome

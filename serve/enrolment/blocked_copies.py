@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
-from magicid.people import blocks
+from magicid.people.privacy import blocks
 from serve.records.enrolment_photos import Photo
 from serve.records.enrolment_rows import Enrolment
 from serve.records.enrolments import EnrolmentStore

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from magicid.people import blocks
-from magicid.people.consent import actor_of_key
 from magicid.people.lists.consent import GRANTED, WITHDRAWN
-from magicid.people.permission import Refusals
+from magicid.people.privacy import blocks
+from magicid.people.privacy.consent import actor_of_key
+from magicid.people.privacy.permission import Refusals
 from serve.records.enrolment_rows import Enrolment
 from serve.records.enrolments import DELETED, EnrolmentStore
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from magicid.people.photos import THUMBNAIL_PX, FaceThumbnail, Thumbnail
+from magicid.people.images.photos import THUMBNAIL_PX, FaceThumbnail, Thumbnail
 
 _FLOAT32 = "<f4"  # The byte order is fixed, because the text is stored in the database.
 

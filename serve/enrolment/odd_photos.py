@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from magicid.people.faces import unlike
+from magicid.people.images.faces import unlike
 from serve.enrolment.fingerprints import Fingerprint
 
 MIXED_PEOPLE = "mixed_people"

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
 from magicid.errors import MagicIDError, PhotoError
-from magicid.people.photo_formats import READABLE, VIDEO, format_of
+from magicid.people.images.photo_formats import READABLE, VIDEO, format_of
 from magicid.recipe import Recipe
 from serve.records.rejections import Stage
 
@@ -107,10 +107,10 @@ class PhotoChecker:
         """
         import numpy as np
 
-        from magicid.people.faces import turned, unlike
-        from magicid.people.monochrome import is_monochrome
-        from magicid.people.photo_rules import check_photo
-        from magicid.people.photos import Copies
+        from magicid.people.images.faces import turned, unlike
+        from magicid.people.images.monochrome import is_monochrome
+        from magicid.people.images.photo_rules import check_photo
+        from magicid.people.images.photos import Copies
         from serve.enrolment.fingerprints import Fingerprint
         from serve.enrolment.odd_photos import warning_codes
         from serve.enrolment.thumbnails import encode_thumbnail

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import sqlalchemy as sa
 
 from magicid.errors import FaceNotLearned, TooFewUsablePhotos
-from magicid.people.blocks import id_hash
+from magicid.people.privacy.blocks import id_hash
 from magicid.runs import ledger
 from magicid.runs.directory import Run
 from magicid.runs.ledger import Record

@@ -15,11 +15,12 @@ from contextlib import suppress
 from typing import Any
 
 from magicid import storage
-from magicid._node_check import last_failure
-from magicid.deletion import sweep
 from magicid.errors import MagicIDError
-from magicid.people import enrolment_queue, permission
+from magicid.operations._node_check import last_failure
+from magicid.operations.deletion import sweep
+from magicid.people import enrolment_queue
 from magicid.people.lists.consent import GRANTED, declared_status
+from magicid.people.privacy import permission
 from magicid.runs import charges, commands, deletions, handover, lease, ledger, lifecycle
 from magicid.runs.directory import Run
 from magicid.runs.ledger import Record

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from magicid.errors import MagicIDError
-from magicid.planning import plan
+from magicid.operations.planning import plan
 from magicid.recipe import Recipe
 from magicid.runs import ledger
 from magicid.runs.directory import Run

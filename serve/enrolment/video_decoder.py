@@ -14,8 +14,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from magicid.errors import MagicIDError, PhotoError
-from magicid.people import video_files
-from magicid.people.photo_formats import VIDEO, format_of
+from magicid.people.images.photo_formats import VIDEO, format_of
+from magicid.people.video_stills import video_files
 from magicid.recipe import Recipe
 from serve.enrolment.video_process import Extraction, Task
 from serve.enrolment.video_rules import MAX_FRAMES, MAX_SECONDS, MAX_SIDE_PX, MESSAGES
@@ -74,7 +74,7 @@ def _broken_rule(source: video_files._Source) -> str:
 
 def _choose_stills(frames: dict[float, NDArray[np.uint8]], recipe: Recipe, face_models: str) -> Extraction:
     # These imports take longer than the rejection of a file.
-    from magicid.people.video_photos import _MAX_STILLS, _select_frames
+    from magicid.people.video_stills.video_photos import _MAX_STILLS, _select_frames
     from serve.enrolment.photo_check import load_faces
 
     limits = recipe.identities

@@ -8,8 +8,8 @@ from typing import Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from magicid._videos.policy_checks import PhotoFinding
 from magicid.recipe import Recipe
+from magicid.videos._generation.policy_checks import PhotoFinding
 from serve.records.rejections import RejectionLog
 from serve.settings import ServeSettings
 
@@ -17,7 +17,7 @@ from serve.settings import ServeSettings
 class ContentChecks(Protocol):
     """Access to a `PolicyChecks`, which normally runs in another process. The methods block and are thread-safe.
 
-    Call them inside `magicid.moderation.turns.on_behalf_of`, which gives a check its tenant and its deadline.
+    Call them inside `magicid.videos.moderation.turns.on_behalf_of`, which gives a check its tenant and its deadline.
     """
 
     def check_text(self, text: str) -> str | None:

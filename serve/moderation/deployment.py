@@ -20,9 +20,9 @@ from ray.serve.exceptions import RayServeException
 from ray.serve.handle import DeploymentHandle
 
 from magicid import recipe
-from magicid._videos.policy_checks import PhotoFinding, PolicyChecks
 from magicid.errors import ModerationUnavailable
-from magicid.moderation.turns import current_caller, on_behalf_of
+from magicid.videos._generation.policy_checks import PhotoFinding, PolicyChecks
+from magicid.videos.moderation.turns import current_caller, on_behalf_of
 from serve import logs
 from serve.moderation.checks import probe
 from serve.settings import ServeSettings

@@ -14,8 +14,8 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from magicid._node_check import Model, NodeError
 from magicid.errors import StorageError
+from magicid.operations._node_check import Model, NodeError
 from serve.nodes.checks import NodeChecks
 from serve.nodes.registry import Markers, Process, Registry
 from serve.nodes.roles import Role

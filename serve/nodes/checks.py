@@ -10,10 +10,10 @@ from importlib import import_module
 import sqlalchemy as sa
 
 from magicid import recipe, storage
-from magicid._node_check import Model, NodeError, SharedFolder, describe_models, naming_node, release_error
-from magicid._node_check.models import VIDEO_MODEL
 from magicid.errors import BackboneError, RecipeError, StorageError
 from magicid.models import locations
+from magicid.operations._node_check import Model, NodeError, SharedFolder, describe_models, naming_node, release_error
+from magicid.operations._node_check.models import VIDEO_MODEL
 from magicid.runs.directory import Run
 from magicid.runs.reward_models import REWARD_MODELS
 from magicid.version import VERSION

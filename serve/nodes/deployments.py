@@ -12,7 +12,7 @@ from typing import Any
 import ray
 from ray.serve import Deployment
 
-from magicid._node_check import release_error
+from magicid.operations._node_check import release_error
 from magicid.storage import sha256_json
 from magicid.version import VERSION
 from ray_jobs.runtime.network import this_node

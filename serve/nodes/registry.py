@@ -9,7 +9,7 @@ import ray
 from pydantic import BaseModel
 from ray.experimental import internal_kv
 
-from magicid._node_check import Model, SharedFolder
+from magicid.operations._node_check import Model, SharedFolder
 
 
 class Process(BaseModel):

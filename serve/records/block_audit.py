@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import sqlalchemy as sa
 
-from magicid import ids
-from magicid.people import blocks, consent
+from magicid.people.privacy import blocks, consent
+from magicid.utils import ids
 from serve.database import Database
 from serve.records.audit import AuditLog
 from serve.tables import audit

@@ -1,4 +1,4 @@
-"""Stores the hashes by which a recreated identity is recognised. `magicid.people.blocks` defines them."""
+"""Stores the hashes by which a recreated identity is recognised. `magicid.people.privacy.blocks` defines them."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Collection
 
 import sqlalchemy as sa
 
-from magicid.people.blocks import id_hash
+from magicid.people.privacy.blocks import id_hash
 from serve.database import Database, dialect_insert
 from serve.tables import enrolment_hashes
 

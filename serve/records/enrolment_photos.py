@@ -7,8 +7,8 @@ from dataclasses import asdict, dataclass, fields
 
 import sqlalchemy as sa
 
-from magicid.people.blocks import photo_hash
-from magicid.people.taken_down import person_key, photo_key
+from magicid.people.privacy.blocks import photo_hash
+from magicid.people.privacy.taken_down import person_key, photo_key
 from magicid.storage import sha256_json
 from serve.database import Database
 from serve.records import enrolment_hashes, enrolment_rows

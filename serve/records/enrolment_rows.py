@@ -8,7 +8,7 @@ from typing import Any
 import sqlalchemy as sa
 
 from magicid.errors import MagicIDError
-from magicid.people.blocks import is_block
+from magicid.people.privacy.blocks import is_block
 from serve.tables import enrolments
 
 CREATED, QUEUED, TRAINING, READY, FAILED, CANCELLED = "created", "queued", "training", "ready", "failed", "cancelled"

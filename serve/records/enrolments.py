@@ -12,9 +12,9 @@ from dataclasses import asdict, dataclass, replace
 
 import sqlalchemy as sa
 
-from magicid import ids
-from magicid.people import blocks
 from magicid.people.lists.consent import GRANTED, WITHDRAWN
+from magicid.people.privacy import blocks
+from magicid.utils import ids
 from serve.database import Database
 from serve.records import budget, enrolment_hashes, events, final_charges
 from serve.records import enrolment_rows as rows

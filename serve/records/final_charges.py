@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sqlalchemy as sa
 
-from magicid.people import blocks
+from magicid.people.privacy import blocks
 from serve.records import usage
 from serve.records.enrolment_rows import Enrolment
 from serve.tables import final_charges

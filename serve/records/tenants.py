@@ -13,8 +13,8 @@ from typing import Any
 
 import sqlalchemy as sa
 
-from magicid import ids
 from magicid.errors import MagicIDError
+from magicid.utils import ids
 from serve.database import Database
 from serve.records import budget, keys
 from serve.records.audit import AuditLog

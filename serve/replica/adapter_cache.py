@@ -11,8 +11,8 @@ from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 
-from magicid.backbones.mixed_lora import LoraWeights
 from magicid.errors import AdapterError
+from magicid.models.backbones.mixed_lora import LoraWeights
 
 
 class CacheFull(AdapterError):

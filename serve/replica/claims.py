@@ -19,11 +19,11 @@ import numpy as np
 from sqlalchemy.exc import SQLAlchemyError
 
 from magicid._faults import Failure, FailureStreak, Fault, fault_of
-from magicid._videos.candidates import Candidates
-from magicid._videos.sampler import BatchSampler
-from magicid._videos.steering import SteeringTargets
-from magicid.backbones.mixed_lora import LoraWeights
 from magicid.errors import AdapterError, IdentityError, MagicIDError, PhotoError, RewardError, StorageError
+from magicid.models.backbones.mixed_lora import LoraWeights
+from magicid.videos._generation.candidates import Candidates
+from magicid.videos._generation.sampler import BatchSampler
+from magicid.videos._generation.steering import SteeringTargets
 from serve.logs import describe
 from serve.records.jobs import JobStore
 from serve.replica.gpu_time import GpuTime

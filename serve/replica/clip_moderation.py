@@ -6,8 +6,8 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from magicid._videos.safeguards import moderate_clip
-from magicid.moderation.turns import on_behalf_of
+from magicid.videos._generation.safeguards import moderate_clip
+from magicid.videos.moderation.turns import on_behalf_of
 from serve.moderation.checks import Moderation
 from serve.schema import Job
 

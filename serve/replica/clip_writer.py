@@ -5,10 +5,10 @@ from __future__ import annotations
 import numpy as np
 
 from magicid import storage
-from magicid._videos.safeguards import new_claim, signed_mp4
 from magicid.adapters.provenance import Signer
-from magicid.clips.joining import read_tail
 from magicid.clips.label import without_label
+from magicid.videos._generation.safeguards import new_claim, signed_mp4
+from magicid.videos.joining import read_tail
 from serve.clips import clip_uri
 from serve.replica.sources import read_source
 from serve.schema import Job, Source

@@ -7,8 +7,8 @@ import queue
 import time
 from typing import TYPE_CHECKING
 
-from magicid._videos.sampler import BatchSampler, FastUnavailable
-from magicid.out_of_memory import is_out_of_memory
+from magicid.models.out_of_memory import is_out_of_memory
+from magicid.videos._generation.sampler import BatchSampler, FastUnavailable
 from serve.replica.claims import Claim, Claims
 from serve.replica.finisher import Denoised, Finisher
 from serve.replica.gpu_time import GpuTime

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any
 
 import ray
 
-from magicid.devices import cuda_error, device_name
 from magicid.errors import AdapterError, BackboneError, GpuMemoryError, MagicIDError, StorageError
-from magicid.out_of_memory import explained
+from magicid.models.out_of_memory import explained
+from magicid.utils.devices import cuda_error, device_name
 from serve import logs
 from serve.nodes.registry import is_actor_alive
 from serve.replica.optional_model import OptionalModel
@@ -25,9 +25,9 @@ from serve.settings import ServeSettings
 if TYPE_CHECKING:
     from ray.serve.handle import DeploymentHandle
 
-    from magicid.backbones.mixed_lora import LoraWeights
-    from magicid.backbones.pipeline import PipelineBackbone
     from magicid.clips.steering import Steerer
+    from magicid.models.backbones.mixed_lora import LoraWeights
+    from magicid.models.backbones.pipeline import PipelineBackbone
 
 _log = logging.getLogger("magicid.serve")
 _POLL_S = 0.25
@@ -115,10 +115,10 @@ class EngineReplica:
         self._ranks = RankActors(self.settings) if self.settings.ranks > 1 else None  # Before any import can use CUDA.
         import torch
 
-        from magicid._videos.adapter_loading import load_adapter
-        from magicid._videos.likeness import Judge
-        from magicid._videos.sampler import BatchSampler
-        from magicid.backbones import load_backbone
+        from magicid.models.backbones import load_backbone
+        from magicid.videos._generation.adapter_loading import load_adapter
+        from magicid.videos._generation.likeness import Judge
+        from magicid.videos._generation.sampler import BatchSampler
         from serve.catalog import absolute
         from serve.moderation.deployment import EngineChecks
         from serve.parts import open_jobs, open_moderation, open_signer

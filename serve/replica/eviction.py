@@ -8,10 +8,10 @@ from __future__ import annotations
 import threading
 from contextlib import suppress
 
-from magicid._videos.likeness import Judge
-from magicid._videos.sampler import BatchSampler
 from magicid.adapters import refusals
 from magicid.errors import AdapterError, IdentityError, StorageError
+from magicid.videos._generation.likeness import Judge
+from magicid.videos._generation.sampler import BatchSampler
 from serve.replica.adapter_cache import AdapterCache
 from serve.replica.optional_model import ModelUnavailable, OptionalModel
 from serve.replica.ranks.channel import RankFailure

@@ -21,11 +21,11 @@ import numpy as np
 from torch import Tensor
 
 from magicid._faults import retry_outages
-from magicid._videos.likeness import Judge, must_wait_for_rating
-from magicid._videos.sampler import BatchSampler
-from magicid.backbones.people import PeopleNotFound
 from magicid.errors import MagicIDError, ModerationUnavailable, StorageError
-from magicid.out_of_memory import is_out_of_memory
+from magicid.models.backbones.people import PeopleNotFound
+from magicid.models.out_of_memory import is_out_of_memory
+from magicid.videos._generation.likeness import Judge, must_wait_for_rating
+from magicid.videos._generation.sampler import BatchSampler
 from serve.records.jobs import JobStore
 from serve.replica.claims import LOST, OUTAGE, Claim, Claims
 from serve.replica.gpu_time import GpuTime

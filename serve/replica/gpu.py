@@ -7,10 +7,10 @@ import logging
 from magicid import recipe as recipes
 from magicid.clips import distillation
 from magicid.errors import BackboneError, RecipeError
-from magicid.planning import fitting
-from magicid.planning.detection import check_generation, local_gpus
-from magicid.planning.memory import Replica
-from magicid.planning.sizes import sizes
+from magicid.operations.planning import fitting
+from magicid.operations.planning.detection import check_generation, local_gpus
+from magicid.operations.planning.memory import Replica
+from magicid.operations.planning.sizes import sizes
 from magicid.recipe import Recipe
 from serve.replica.run_recipe import serving_recipe
 from serve.settings import ServeSettings

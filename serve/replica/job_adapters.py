@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from magicid.adapters import refusals
-from magicid.backbones.mixed_lora import LoraWeights
+from magicid.models.backbones.mixed_lora import LoraWeights
 from magicid.storage import join
 from serve.replica.adapter_cache import AdapterCache, CacheFull
 from serve.schema import Job

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from magicid._videos.steering import SteeringTargets, steering_targets
+from magicid.videos._generation.steering import SteeringTargets, steering_targets
 from serve.replica.run_recipe import stored_recipe
 from serve.schema import Job
 

@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from magicid._faults import Fault, fault_of, this_gpu
-from magicid._videos.sampler import BatchSampler
-from magicid._videos.steering import SteeringTargets
 from magicid.errors import MagicIDError, RewardError
-from magicid.out_of_memory import is_out_of_memory
+from magicid.models.out_of_memory import is_out_of_memory
+from magicid.videos._generation.sampler import BatchSampler
+from magicid.videos._generation.steering import SteeringTargets
 from serve.records.jobs import JobStore
 from serve.replica.adapter_cache import AdapterCache, CacheFull
 from serve.replica.claims import OUTAGE, Claim, ClaimOutcome, Claims
@@ -36,8 +36,8 @@ from serve.replica.steering import steered_toward
 from serve.schema import GENERATION_FAILED, Job, Source
 
 if TYPE_CHECKING:
-    from magicid._videos.likeness import Judge
     from magicid.clips.steering import Steerer
+    from magicid.videos._generation.likeness import Judge
     from serve.replica.clip_moderation import ClipModeration
     from serve.replica.clip_writer import ClipWriter
     from serve.replica.metrics import EngineMetrics

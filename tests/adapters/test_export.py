@@ -14,16 +14,17 @@ import torch
 from peft import PeftModel
 from typer.testing import CliRunner
 
-from magicid import adapters, lora_formats
+from magicid import adapters
 from magicid import recipe as recipes
 from magicid.adapters.export import export
-from magicid.backbones import load_backbone
-from magicid.backbones.mixed_lora import LoraWeights, MixedLora
 from magicid.cli import app
 from magicid.errors import AdapterError, IdentityError, StorageError
-from magicid.people import consent
+from magicid.models import lora_formats
+from magicid.models.backbones import load_backbone
+from magicid.models.backbones.mixed_lora import LoraWeights, MixedLora
+from magicid.people.privacy import consent
 from magicid.training.checkpoint import safetensors_metadata
-from tests.backbones.test_adapters import trained_lora
+from tests.models.backbones.test_adapters import trained_lora
 from tests.tiny_models import tiny_folder, tiny_recipe
 
 

@@ -14,18 +14,18 @@ from torch import Tensor, nn
 from typer.testing import CliRunner
 
 from magicid import adapters, recipe, video_models
-from magicid._videos.adapter_loading import load_adapter
-from magicid._videos.sampler import BatchSampler
 from magicid.adapters import comfyui, lora_files
-from magicid.backbones import base_sha256, load_backbone
 from magicid.cli import app
-from magicid.deletion import sweep
 from magicid.errors import AdapterError
+from magicid.models.backbones import base_sha256, load_backbone
+from magicid.operations.deletion import sweep
+from magicid.videos._generation.adapter_loading import load_adapter
+from magicid.videos._generation.sampler import BatchSampler
 from serve.catalog import Catalog
 from serve.records.tenants import Tenant
 from serve.schema import VideoRequest
-from tests.backbones.test_adapters import published_lora
-from tests.backbones.test_backbones import PROMPTS, SEEDS, plain_call, plain_pipeline
+from tests.models.backbones.test_adapters import published_lora
+from tests.models.backbones.test_backbones import PROMPTS, SEEDS, plain_call, plain_pipeline
 from tests.serve.test_sampler import finish
 from tests.tiny_models import tiny_folder, tiny_recipe
 

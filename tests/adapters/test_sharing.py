@@ -11,13 +11,13 @@ import torch
 from typer.testing import CliRunner
 
 from magicid import adapters, recipe
-from magicid._videos.class_words import ClassWords
 from magicid.adapters import sharing
 from magicid.cli import app
 from magicid.errors import AdapterError
-from magicid.people import consent
+from magicid.people.privacy import consent
 from magicid.runs.directory import Run
 from magicid.storage import sha256_file
+from magicid.videos._generation.class_words import ClassWords
 from tests.hub_server import HubServer
 from tests.models.download.conftest import hub  # noqa: F401
 

@@ -22,7 +22,7 @@ from magicid.cli.groups import PANELS
 from magicid.cli.recipes import keys
 from magicid.clips.mp4 import encode_mp4
 from magicid.errors import RecipeError
-from tests.report.fake_run import fill
+from tests.evaluation.report.fake_run import fill
 
 cli = CliRunner()
 WIDE = {"COLUMNS": "240", "TERMINAL_WIDTH": "240"}

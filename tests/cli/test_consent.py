@@ -10,8 +10,8 @@ from typer.testing import CliRunner
 
 from magicid import storage
 from magicid.cli import app
-from magicid.people import permission
 from magicid.people.manifests import ManifestRow
+from magicid.people.privacy import permission
 from magicid.recipe import Identities
 from magicid.runs import tombstones
 

@@ -10,11 +10,11 @@ from PIL import Image
 from typer.testing import CliRunner
 
 from magicid.cli import app
-from magicid.people.video_files import sample_frames
+from magicid.people.video_stills.video_files import sample_frames
 from magicid.world.renderer import render_photos, sample_people
+from tests.people.images.test_photo_choice import pictures
 from tests.people.test_identities import check
-from tests.people.test_photo_choice import pictures
-from tests.people.test_video_files import zero_packet
+from tests.people.video_stills.test_video_files import zero_packet
 
 ADVICE = "magicid identities frames"
 

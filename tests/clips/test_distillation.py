@@ -10,20 +10,20 @@ import torch
 from typer.testing import CliRunner
 
 from magicid import adapters, recipe, schema, storage
-from magicid.backbones import base_sha256, load_backbone
 from magicid.cli import app
 from magicid.clips import distillation, wanted
 from magicid.clips.generation import Generator
 from magicid.clips.mp4 import decode_mp4, encode_mp4
 from magicid.errors import BackboneError, RecipeError, StorageError
+from magicid.models.backbones import base_sha256, load_backbone
 from magicid.operations.check import check
-from magicid.planning import fitting, memory
-from magicid.planning.costs import Costs
-from magicid.planning.needed_models import model_locations
-from magicid.planning.sizes import published_sizes, sizes
+from magicid.operations.planning import fitting, memory
+from magicid.operations.planning.costs import Costs
+from magicid.operations.planning.needed_models import model_locations
+from magicid.operations.planning.sizes import published_sizes, sizes
 from magicid.runs.directory import Run
-from tests.backbones.test_adapters import published_lora
 from tests.distillation import reference_latents, with_fast, write_stand_in
+from tests.models.backbones.test_adapters import published_lora
 from tests.tiny_models import tiny_folder, tiny_recipe
 
 PROMPTS = [schema.Prompt("p", "a {class_word} jumps", "heldout")]

@@ -14,7 +14,7 @@ from magicid.clips.framing import clip_size, frame
 from magicid.clips.mp4 import inflate_photo
 from magicid.models.locations import resolve
 from magicid.people.identities import check_identity, read_manifest
-from magicid.people.photos import read_image
+from magicid.people.images.photos import read_image
 from magicid.rewards.identity import IdentityReward
 from tests.real_faces import identity_folder, photo
 

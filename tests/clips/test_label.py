@@ -5,9 +5,9 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from magicid.clips.delivery import encode_for_delivery
-from magicid.clips.joining import read_tail
 from magicid.clips.label import with_label, without_label
+from magicid.videos.encoding import encode_for_delivery
+from magicid.videos.joining import read_tail
 
 
 @pytest.mark.parametrize("size", [(48, 48), (480, 832), (1280, 704)])

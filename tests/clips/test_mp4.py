@@ -14,7 +14,7 @@ import pytest
 from magicid.clips import mp4
 from magicid.clips.mp4 import decode_mp4, encode_mp4, inflate_photo, pan_photo, read_clip
 from magicid.errors import StorageError
-from magicid.report.media import preview
+from magicid.evaluation.report.media import preview
 from magicid.storage import sha256_bytes, write_bytes
 from tests.real_faces import photo as real_photo
 

@@ -7,8 +7,8 @@ import pytest
 import torch
 
 from magicid import recipe
-from magicid.backbones import load_backbone
 from magicid.clips.steering import LEVELS, Steering
+from magicid.models.backbones import load_backbone
 from magicid.models.face_detector import FaceDetector
 from magicid.models.locations import resolve
 from magicid.rewards.identity import IdentityReward

@@ -15,8 +15,8 @@ import yaml
 import magicid
 from magicid import recipe
 from magicid.adapters import certificates
-from magicid.moderation.service import KEY_VARIABLE
-from magicid.planning.needed_models import model_folders
+from magicid.operations.planning.needed_models import model_folders
+from magicid.videos.moderation.service import KEY_VARIABLE
 from ray_jobs import customize
 from serve import settings
 from serve.app import app

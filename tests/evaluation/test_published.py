@@ -8,11 +8,11 @@ import pytest
 from magicid import adapters, recipe, storage
 from magicid.errors import StorageError
 from magicid.evaluation import _published, document, figures, headline, intervals, results
+from magicid.evaluation.user_study import build as study
 from magicid.operations.sft_reuse import remove_hpo_results
 from magicid.runs import ledger
 from magicid.runs.directory import Run, identity_uri
 from magicid.schema import Identity, MetricRow
-from magicid.study import build as study
 
 
 def new_run(folder, **overrides):

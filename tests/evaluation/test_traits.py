@@ -9,7 +9,7 @@ from rich.console import Console
 from magicid import recipe
 from magicid.evaluation import results, table
 from magicid.evaluation.metrics import Metrics, Sample
-from magicid.report import comparison
+from magicid.evaluation.report import comparison
 from magicid.schema import MetricRow
 from magicid.world.people import PARAMETERS
 from magicid.world.renderer import render_clips, render_photos, sample_people

@@ -13,14 +13,14 @@ import pytest
 from diffusers import WanPipeline, WanVACEPipeline, WanVACETransformer3DModel
 
 from magicid import storage
-from magicid.deletion import sweep
 from magicid.errors import IdentityError
 from magicid.evaluation import results
-from magicid.people.masks import store_mask
-from magicid.people.photos import read_image
+from magicid.operations.deletion import sweep
+from magicid.people.images.photos import read_image
+from magicid.people.segmentation.masks import store_mask
 from magicid.runs.directory import identity_uri
 from magicid.schema import Identity, MetricRow
-from tests.report import fake_run
+from tests.evaluation.report import fake_run
 from tests.tiny_models import tiny_wan_folder
 
 EXAMPLES = Path(__file__).parents[2] / "examples"

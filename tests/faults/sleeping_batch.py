@@ -15,12 +15,13 @@ import numpy as np
 import ray
 from ray.cluster_utils import Cluster
 
-from magicid import adapters, backbones, recipe
-from magicid._videos.moderating import require_allowed_clip, require_allowed_prompt
-from magicid._videos.policy_checks import PolicyChecks
-from magicid._videos.request import GenerationResult
+from magicid import adapters, recipe
 from magicid.clips.model_lock import ModelLock
+from magicid.models import backbones
 from magicid.runs.directory import Run
+from magicid.videos._generation.moderating import require_allowed_clip, require_allowed_prompt
+from magicid.videos._generation.policy_checks import PolicyChecks
+from magicid.videos._generation.request import GenerationResult
 from ray_jobs.generate import generate
 from ray_jobs.runtime import cluster as job_cluster
 

@@ -9,8 +9,8 @@ import torch
 
 from magicid import _faults
 from magicid._faults import BrokenProcess, EveryItemFails, Fault, fault_of, retry_outages
-from magicid._videos.request import NOT_VERIFIED, VideoRejected
 from magicid.errors import AdapterError, ModerationUnavailable, RewardError, StorageError
+from magicid.videos._generation.request import NOT_VERIFIED, VideoRejected
 from tests.faults.workers import WORKERS, Trial, replica, scorer
 
 PEOPLE = ["ada", "bruno", "chidi", "dana", "emil"]

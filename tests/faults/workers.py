@@ -12,13 +12,13 @@ import numpy as np
 import torch
 
 from magicid import recipe, storage
-from magicid._batch.worker import Task
-from magicid._delivery.destination import Destination
-from magicid._videos.request import GenerationResult
 from magicid.clips import generation
 from magicid.runs.attempts import Attempts
 from magicid.runs.directory import Run
 from magicid.schema import Clip, ScoredClip
+from magicid.videos._batch.worker import Task
+from magicid.videos._delivery.destination import Destination
+from magicid.videos._generation.request import GenerationResult
 from ray_jobs.clips import stages
 from ray_jobs.runtime.ray_data import packed, unpacked
 from ray_jobs.training import trainers, worker_loop

@@ -6,8 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from magicid import backbones, recipe
+from magicid import recipe
 from magicid.clips.mp4 import decode_mp4
+from magicid.models import backbones
 from tests.serve import people
 from tests.serve.deployed import deployed
 

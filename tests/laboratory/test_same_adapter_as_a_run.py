@@ -14,16 +14,16 @@ from PIL import Image
 from safetensors.torch import load_file
 
 from magicid import adapters, recipe
-from magicid.backbones import base_sha256
 from magicid.clips.prompts import load_prompts
 from magicid.evaluation import results
+from magicid.evaluation.verdict import Assessor
 from magicid.laboratory import _stills, measuring
 from magicid.laboratory._verdicts import Verdicts, summary
 from magicid.laboratory.methods import Plan, Variant
 from magicid.laboratory.people import CLASS_WORD, people
 from magicid.laboratory.study import Study
 from magicid.method import retention
-from magicid.operations.verdict import Assessor
+from magicid.models.backbones import base_sha256
 from magicid.people.manifests import ManifestRow
 from magicid.runs import stills
 from magicid.runs.directory import Run, faces_uri

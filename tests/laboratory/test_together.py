@@ -11,10 +11,10 @@ import torch
 from safetensors.torch import save_file
 
 from magicid import recipe
-from magicid.backbones.people import PeopleNotFound
 from magicid.errors import MagicIDError
 from magicid.laboratory.people import acting, people
 from magicid.laboratory.together import Asked, Studio, asked, main, picture, rows
+from magicid.models.backbones.people import PeopleNotFound
 
 PEOPLE = [SimpleNamespace(photos=np.zeros((1, 96, 96, 3), np.uint8))] * 2
 CLIPS = [Asked("together", who, "a person nods", seed) for who, seed in (((0, 1), 1), ((1, 0), 2), ((0, 1), 3))]

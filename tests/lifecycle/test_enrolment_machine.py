@@ -26,9 +26,10 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 from starlette.testclient import TestClient
 
-from magicid import adapters, report, storage
+from magicid import adapters, storage
 from magicid.errors import StorageError
-from magicid.people import consent
+from magicid.evaluation import report
+from magicid.people.privacy import consent
 from magicid.runs import lock
 from ray_jobs.monitoring import summary
 from ray_jobs.monitoring.accounts import Accounts

@@ -25,13 +25,15 @@ from hypothesis import HealthCheck, seed, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 
-from magicid import adapters, ids, recipe, schema, storage
+from magicid import adapters, recipe, schema, storage
 from magicid.adapters import refusals
-from magicid.deletion import sweep
 from magicid.errors import AdapterError, IdentityError
-from magicid.people import consent, permission, sending
+from magicid.operations.deletion import sweep
+from magicid.people import sending
+from magicid.people.privacy import consent, permission
 from magicid.runs import deletions, layout, ledger, tombstones
 from magicid.runs.directory import Run, clip_uri
+from magicid.utils import ids
 from serve.catalog import Catalog
 from serve.catalog.models import Refused, UnknownModel
 from serve.records.tenants import Tenant

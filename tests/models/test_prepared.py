@@ -11,17 +11,17 @@ from diffusers import WanTransformer3DModel
 from typer.testing import CliRunner
 
 from magicid import storage
-from magicid.backbones import load_backbone
 from magicid.cli import app
 from magicid.errors import BackboneError
 from magicid.models import prepared
+from magicid.models.backbones import load_backbone
 from magicid.models.contents import LocalContents
 from magicid.models.download import partial_copy
 from magicid.models.download.fetch import upload
 from magicid.models.download.hash_record import HASHES
 from magicid.models.download.preparing import missing_copies
 from magicid.models.locations import base_sha256, folder_sha256, resolve
-from magicid.planning import disk_space, downloads
+from magicid.operations.planning import disk_space, downloads
 from magicid.recipe import load as load_recipe
 from tests.tiny_models import tiny_folder, tiny_recipe, wan_transformer
 

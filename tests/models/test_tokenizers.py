@@ -13,8 +13,8 @@ import torch
 from transformers import AutoTokenizer, CLIPImageProcessor, CLIPProcessor, CLIPTokenizer, LlamaTokenizerFast
 
 from magicid import recipe, storage
-from magicid.backbones import load_backbone
 from magicid.errors import BackboneError, StorageError
+from magicid.models.backbones import load_backbone
 from magicid.models.locations import resolve
 from magicid.models.tokenizers import as_written
 from magicid.runs.directory import Run

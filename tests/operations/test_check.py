@@ -13,7 +13,7 @@ from huggingface_hub import constants
 
 from magicid import recipe
 from magicid.operations.check import Finding, check, licences
-from magicid.planning import costs, memory
+from magicid.operations.planning import costs, memory
 from tests.fake_gpus import fake_gpus  # noqa: F401
 from tests.real_segmenter import stand_in_folder
 from tests.rewards.folders import identity_folder, motion_folder, semantics_folder

@@ -13,21 +13,21 @@ from typer.testing import CliRunner
 
 from magicid import adapters, api, recipe, storage
 from magicid.adapters import provenance
-from magicid.backbones import base_sha256
 from magicid.cli import app
-from magicid.clips import joining
 from magicid.clips.label import with_label
 from magicid.clips.mp4 import encode_mp4, inflate_photo, read_clip
 from magicid.errors import MagicIDError
 from magicid.laboratory import chain
+from magicid.models.backbones import base_sha256
 from magicid.operations.video_start import FirstFrameLoader
-from magicid.people.photos import read_image
-from magicid.people.taken_down import person_key, photo_key
+from magicid.people.images.photos import read_image
+from magicid.people.privacy.taken_down import person_key, photo_key
 from magicid.runs.directory import Run, identity_uri
 from magicid.schema import Identity
+from magicid.videos import joining
 from serve.records.deletion import record
 from tests.serve.endpoint import store_identity
-from tests.videos.signing import signed
+from tests.videos.generation.signing import signed
 
 PROMPT = "a person nods in the kitchen"
 EXAMPLES = Path(__file__).parents[2] / "examples" / "identities"
@@ -102,7 +102,7 @@ def test_the_label_of_an_endpoints_video_is_not_continued(run):
 
 
 def test_other_people_and_bad_input_are_rejected_before_the_model_loads(run, monkeypatch):
-    monkeypatch.setattr("magicid._videos.maker.load_backbone", None)
+    monkeypatch.setattr("magicid.videos._generation.maker.load_backbone", None)
     monkeypatch.setattr(joining, "MAX_JOINED_FRAMES", 25)
     Path("unsigned.mp4").write_bytes(encode_mp4(still(ADA[0]), 8))
     own = write_video(run, "own.mp4", still(ADA[0]))
@@ -155,7 +155,7 @@ def test_a_photo_that_was_taken_down_is_neither_animated_nor_steered_toward(run)
     take_down(run, "ada", storage.sha256_bytes(storage.read_bytes(run.path(person.photos[1]))))
     with pytest.raises(MagicIDError, match="no accepted photo"):
         api.generate(run.location, "ada", PROMPT, "a.mp4", photo="photo-1.png")
-    with mock.patch("magicid._videos.maker.Steerer") as steerer:
+    with mock.patch("magicid.videos._generation.maker.Steerer") as steerer:
         steerer().clip.return_value = None
         api.generate(run.location, "ada", PROMPT, "a.mp4", overrides={"sampling.steering": 0.2})
     assert steerer().clip.call_args.args[0] == [[[0.0], [2.0]]]

@@ -14,9 +14,9 @@ from PIL import Image
 from magicid import recipe as recipes
 from magicid.errors import IdentityError, StorageError
 from magicid.models.locations import resolve
-from magicid.people import photo_choice
 from magicid.people.identities import ManifestRow, check_identity, read_manifest
-from magicid.people.photos import decode_photo
+from magicid.people.images import photo_choice
+from magicid.people.images.photos import decode_photo
 from magicid.storage import file_size
 
 RECIPE = recipes.load("face-world", {"identities.min_face_px": 20, "identities.min_photos": 3})
@@ -248,7 +248,7 @@ def test_a_huge_file_is_refused_before_it_is_read(tmp_path: Path, monkeypatch: p
     def read(_: str) -> bytes:
         raise AssertionError("the file was read")
 
-    monkeypatch.setattr("magicid.people.photo_choice.read_bytes", read)
+    monkeypatch.setattr("magicid.people.images.photo_choice.read_bytes", read)
     path = tmp_path / "huge.png"
     with path.open("wb") as file:
         file.truncate(300_000_000)  # a sparse file

@@ -8,11 +8,12 @@ from pathlib import Path
 import pytest
 
 from magicid import storage
-from magicid.deletion import sweep
-from magicid.deletion.proof import scan
 from magicid.errors import ManifestError, StorageError
-from magicid.people import permission, sending
+from magicid.operations.deletion import sweep
+from magicid.operations.deletion.proof import scan
+from magicid.people import sending
 from magicid.people.manifests import read_manifest
+from magicid.people.privacy import permission
 from magicid.recipe import Identities
 from magicid.runs.tombstones import id_hash
 

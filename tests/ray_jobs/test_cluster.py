@@ -39,7 +39,7 @@ def test_a_worker_whose_gpu_cuda_cannot_use_does_not_fall_back_to_the_cpu(monkey
     monkeypatch.setattr(cluster, "device_name", lambda: "cpu")
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
     monkeypatch.setattr("torch.cuda.is_available", lambda: False)
-    monkeypatch.setattr("magicid.machine._DEVICE_FILES", str(tmp_path / "nvidia*"))
+    monkeypatch.setattr("magicid.utils.machine._DEVICE_FILES", str(tmp_path / "nvidia*"))
     assert cluster.own_device() == "cpu", "Ray's GPU is only a number on this node"
     (tmp_path / "nvidia0").touch()
     with pytest.raises(MagicIDError, match="CUDA does not work on node"):

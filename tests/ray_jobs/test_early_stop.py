@@ -12,8 +12,8 @@ from magicid import adapters, recipe
 from magicid.cli import app
 from magicid.clips.prompts import load_prompts
 from magicid.errors import LeaseError
-from magicid.operations.verdict import Assessor
-from magicid.planning import plan
+from magicid.evaluation.verdict import Assessor
+from magicid.operations.planning import plan
 from magicid.runs.directory import Run
 from magicid.schema import MetricRow
 from ray_jobs.clips import passes

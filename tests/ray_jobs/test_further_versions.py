@@ -10,8 +10,8 @@ from typer.testing import CliRunner
 
 from magicid import adapters, storage
 from magicid.cli import app
-from magicid.deletion import sweep
 from magicid.errors import IdentityError, LeaseError
+from magicid.operations.deletion import sweep
 from magicid.people import enrolment_queue
 from magicid.runs import commands, ledger
 from magicid.runs.directory import Run, clip_file, clip_uri

@@ -4,7 +4,7 @@ import pytest
 
 from magicid import recipe as recipes
 from magicid.errors import GpuMemoryError, MagicIDError
-from magicid.planning.detection import Gpu
+from magicid.operations.planning.detection import Gpu
 from magicid.runs.directory import Run
 from ray_jobs.runtime import gpus
 from tests.fake_gpus import fake_gpus  # noqa: F401
@@ -68,13 +68,13 @@ def test_a_local_job_reads_its_machine_and_never_waits_for_another(start, fake_g
     resources = {"CPU": 2}
     monkeypatch.setattr(gpus, "is_own_instance", lambda: True)
     monkeypatch.setattr(gpus.ray, "cluster_resources", lambda: resources)
-    monkeypatch.setattr("magicid.machine.memory_bytes", lambda: 8 << 30)
+    monkeypatch.setattr("magicid.utils.machine.memory_bytes", lambda: 8 << 30)
     fake_gpus("NVIDIA GeForce RTX 4090, 24564, 8.9, 900")
     for problem, added in (("machine's 0 GPUs", {"GPU": 1}), ("machine's 2 CPUs", {"CPU": 4}), ("host memory", {})):
         with pytest.raises(MagicIDError, match=problem):
             start()
         resources |= added
-    monkeypatch.setattr("magicid.machine.memory_bytes", lambda: 64 << 30)
+    monkeypatch.setattr("magicid.utils.machine.memory_bytes", lambda: 64 << 30)
     held, summary = start()[1]
     assert held.startswith("Other programs hold 0.9 of the 23.5 GiB")
     assert "for a GPU with 22.6 GiB" in summary

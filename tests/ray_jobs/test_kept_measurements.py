@@ -8,10 +8,11 @@ from unittest.mock import patch
 import pytest
 
 from magicid import adapters, storage
-from magicid.deletion import sweep
+from magicid.adapters import revisions
 from magicid.evaluation import verified
-from magicid.operations import revisions, sft_reuse
-from magicid.operations.verdict import Assessor
+from magicid.evaluation.verdict import Assessor
+from magicid.operations import sft_reuse
+from magicid.operations.deletion import sweep
 from magicid.runs import ledger
 from magicid.runs.directory import Run, clip_file
 from magicid.schema import MetricRow, Rejected

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from magicid import storage
-from magicid.deletion import sweep
 from magicid.method._learned_face import likely_causes
 from magicid.operations import status
+from magicid.operations.deletion import sweep
 from magicid.recipe import recognisers
 from magicid.runs import stills
 from magicid.runs.directory import Run

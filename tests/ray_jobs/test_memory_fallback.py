@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from magicid import recipe
-from magicid.out_of_memory import SFT_CHECKPOINTING, explained, training_stage
+from magicid.models.out_of_memory import SFT_CHECKPOINTING, explained, training_stage
 from magicid.runs import layout
 from magicid.runs.directory import Run
 from magicid.schema import TRAINED_CLIP, Clip

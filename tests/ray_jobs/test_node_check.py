@@ -12,8 +12,8 @@ import pytest
 from ray import cloudpickle
 
 from magicid import recipe, storage
-from magicid._node_check import NodeError, Requirements, SharedFolder
 from magicid.errors import StorageError
+from magicid.operations._node_check import NodeError, Requirements, SharedFolder
 from magicid.runs import ledger
 from magicid.runs.directory import Run
 from ray_jobs import check as cluster_check

@@ -13,13 +13,13 @@ import numpy as np
 import pytest
 
 from magicid import storage
-from magicid.deletion import sweep
-from magicid.deletion.proof import scan
 from magicid.errors import LeaseError, MagicIDError, StorageError
 from magicid.operations import status
-from magicid.people import consent
+from magicid.operations.deletion import sweep
+from magicid.operations.deletion.proof import scan
 from magicid.people.manifests import ManifestRow, read_manifest
 from magicid.people.originals import settings_sha256, stamp
+from magicid.people.privacy import consent
 from magicid.runs import commands, ledger
 from magicid.runs.attempts import Attempts
 from magicid.runs.directory import Run, training_uri

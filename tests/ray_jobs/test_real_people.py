@@ -9,14 +9,14 @@ import pytest
 import torch
 
 from magicid import storage
-from magicid.backbones import base_sha256
 from magicid.clips import wanted
 from magicid.clips.generation import Generator
 from magicid.clips.mp4 import inflate_photo
 from magicid.clips.prompts import load_prompts
+from magicid.models.backbones import base_sha256
 from magicid.people.identities import check_identity
+from magicid.people.images.photos import read_image
 from magicid.people.manifests import ManifestRow
-from magicid.people.photos import read_image
 from magicid.rewards.identity import IdentityReward
 from magicid.runs.directory import Run, training_uri
 from magicid.schema import Clip, Pair

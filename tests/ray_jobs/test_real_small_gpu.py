@@ -17,8 +17,8 @@ import pytest
 
 from magicid import adapters, recipe, storage
 from magicid.clips.mp4 import decode_mp4
-from magicid.people.masks import read_mask
-from magicid.planning.needed_models import model_locations
+from magicid.operations.planning.needed_models import model_locations
+from magicid.people.segmentation.masks import read_mask
 from magicid.runs import stills
 from magicid.runs.directory import Run, candidates_uri, pairs_uri, training_uri
 from magicid.schema import CANDIDATE_CLIP, STILL_CLIP, TRAINED_CLIP, Candidate, MetricRow, Pair, ScoredClip

@@ -13,8 +13,6 @@ import pytest
 import torch
 
 from magicid import adapters, storage
-from magicid.backbones import base_sha256, load_backbone
-from magicid.backbones.base import TextEmbeddings
 from magicid.clips.generation import Generator
 from magicid.clips.mp4 import decode_mp4
 from magicid.clips.prompts import load_prompts
@@ -25,7 +23,9 @@ from magicid.clips.wanted import (
     static_clips,
     trained_clips,
 )
-from magicid.people.masks import store_mask
+from magicid.models.backbones import base_sha256, load_backbone
+from magicid.models.backbones.base import TextEmbeddings
+from magicid.people.segmentation.masks import store_mask
 from magicid.recipe import Recipe
 from magicid.runs.directory import Run, retention_uri, training_uri
 from magicid.schema import Clip, FaceClip, Identity, Pair, Retention, ScoredClip

@@ -9,9 +9,9 @@ from typer.testing import CliRunner
 
 from magicid import adapters, storage
 from magicid.errors import IdentityError
-from magicid.outcomes import TrainResult
 from magicid.people import enrolment_queue
 from magicid.runs.directory import Run
+from magicid.utils.outcomes import TrainResult
 from ray_jobs import customize
 from tests.ray_jobs import instant
 

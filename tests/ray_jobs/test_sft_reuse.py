@@ -9,9 +9,10 @@ from pathlib import Path
 import pytest
 
 from magicid import adapters, storage
-from magicid.deletion import sweep
+from magicid.adapters import revisions
 from magicid.errors import IdentityError, LeaseError
-from magicid.operations import revisions, sft_reuse
+from magicid.operations import sft_reuse
+from magicid.operations.deletion import sweep
 from magicid.runs import commands, ledger
 from magicid.runs.directory import Run, candidates_uri, clip_uri, faces_uri
 from magicid.schema import CANDIDATE_CLIP, EVALUATION_CLIP, TRAINED_CLIP, Candidate, MetricRow, ScoredClip

@@ -9,7 +9,7 @@ import pytest
 
 from benchmarks.simulated_run import simulate
 from magicid import recipe
-from magicid.planning.scaling import group_sizes
+from magicid.operations.planning.scaling import group_sizes
 from magicid.runs import ledger
 from magicid.schema import BASE_CLIP
 from ray_jobs.clips import layout, passes, stages

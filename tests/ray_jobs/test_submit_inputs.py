@@ -8,10 +8,11 @@ import pytest
 from ray.job_submission import JobStatus
 from typer.testing import CliRunner
 
-from magicid import external, recipe, storage
-from magicid.deletion import sweep
+from magicid import recipe, storage
+from magicid.operations.deletion import sweep
 from magicid.runs import _sent_tables, layout
 from magicid.runs.directory import Run
+from magicid.utils import external
 from ray_jobs import generate, submit
 from tests.ray_jobs.job import write_people
 from tests.ray_jobs.test_submit import Cluster

@@ -11,8 +11,8 @@ import pytest
 import ray
 
 from magicid import adapters, storage
-from magicid.deletion import sweep
 from magicid.errors import MagicIDError
+from magicid.operations.deletion import sweep
 from magicid.people import enrolment_queue
 from magicid.runs import commands, deletions, ledger
 from magicid.runs.directory import Run

@@ -10,7 +10,6 @@ import torch
 from PIL import Image
 
 from magicid import recipe
-from magicid._videos.likeness import Judge
 from magicid.clips.steering import Steering
 from magicid.evaluation.metrics import Sample
 from magicid.evaluation.metrics.faces import FaceMetrics
@@ -24,6 +23,7 @@ from magicid.rewards.likeness import person_of
 from magicid.rewards.recogniser import Recogniser
 from magicid.rewards.scoring import with_embeddings
 from magicid.schema import TRAINED_CLIP, Identity, ScoredClip
+from magicid.videos._generation.likeness import Judge
 from tests.real_faces import identity_folder, photo
 
 FPS = 2

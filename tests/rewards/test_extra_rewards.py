@@ -9,20 +9,21 @@ import numpy as np
 import pytest
 
 from examples.exposure import Exposure
-from magicid import external, recipe, storage
+from magicid import recipe, storage
 from magicid.cli.recipes import keys
 from magicid.clips.mp4 import encode_mp4
 from magicid.errors import RecipeError, RewardError, SelectionError, StorageError
+from magicid.evaluation.report import build_report
 from magicid.method import rounds
 from magicid.method.selection import select_pairs, with_stills
 from magicid.operations import check, sft_reuse
-from magicid.planning import downloads, fitting, plan
-from magicid.planning.sizes import published_sizes
-from magicid.report import build_report
+from magicid.operations.planning import downloads, fitting, plan
+from magicid.operations.planning.sizes import published_sizes
 from magicid.rewards import registry
 from magicid.rewards.built_in import BUILT_IN
 from magicid.runs.directory import Run, candidates_uri, identity_uri
 from magicid.schema import REWARD_NAMES, Candidate, Identity, ScoredClip
+from magicid.utils import external
 from ray_jobs import customize
 from ray_jobs.clips import layout, passes, rows, stages
 from ray_jobs.steps import short_tasks

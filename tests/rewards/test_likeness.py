@@ -9,9 +9,9 @@ import pytest
 import torch
 
 from magicid import recipe
-from magicid.backbones import load_backbone
-from magicid.backbones.base import generator
 from magicid.compat.likeness import OwnClip
+from magicid.models.backbones import load_backbone
+from magicid.models.backbones.base import generator
 from magicid.models.locations import resolve
 from magicid.rewards import FACE_PIXELS
 from magicid.rewards.identity import IdentityReward

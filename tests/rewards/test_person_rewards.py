@@ -11,9 +11,9 @@ import pytest
 from examples.head_similarity import HeadSimilarity
 from magicid import recipe, storage
 from magicid.clips.mp4 import encode_mp4
-from magicid.deletion import sweep
 from magicid.errors import RewardError
-from magicid.report import build_report
+from magicid.evaluation.report import build_report
+from magicid.operations.deletion import sweep
 from magicid.rewards import registry
 from magicid.rewards.person import PersonReward, with_person_rewards
 from magicid.runs.directory import Run, identity_uri, rewards_uri
@@ -138,7 +138,7 @@ def test_the_guides_rewards_work_as_written(tmp_path, monkeypatch):
 
 def test_the_guides_recipe_names_the_example_video_model():
     values = tomllib.loads(re.findall(r"```toml\n(.*?)```", GUIDE, re.S)[-1])
-    kind = values["backbone"]["kind"].replace("my_models", "tests.external_model")
+    kind = values["backbone"]["kind"].replace("my_models", "tests.video_models")
     assert recipe.load(values["extends"], {"backbone": {**values["backbone"], "kind": kind}}).backbone.kind == kind
 
 

@@ -10,8 +10,8 @@ from pathlib import Path
 import pyarrow.parquet as pq
 
 from magicid import storage
-from magicid.deletion import sweep
-from magicid.deletion.proof import scan
+from magicid.operations.deletion import sweep
+from magicid.operations.deletion.proof import scan
 from magicid.runs import layout
 from magicid.runs.directory import Run
 

@@ -5,8 +5,8 @@ import time
 import pytest
 
 from magicid import storage
-from magicid.deletion import sweep
 from magicid.errors import LeaseError
+from magicid.operations.deletion import sweep
 from magicid.runs import deletions, lease
 from magicid.runs.directory import Run
 

@@ -10,7 +10,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from magicid import storage
-from magicid.deletion import sweep
+from magicid.operations.deletion import sweep
 from magicid.runs import layout
 from tests.runs.declared import read_files
 

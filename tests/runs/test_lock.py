@@ -9,9 +9,10 @@ from types import SimpleNamespace
 import pytest
 
 from magicid import storage
-from magicid.deletion import sweep
 from magicid.errors import StorageError
-from magicid.people import consent_log, sending
+from magicid.operations.deletion import sweep
+from magicid.people import sending
+from magicid.people.privacy import consent_log
 from magicid.recipe import Identities
 from magicid.runs import ledger, lock
 from magicid.runs.directory import Run
@@ -22,7 +23,7 @@ from tests.ray_jobs import instant
 
 DELETE = """
 import sys
-from magicid.deletion import sweep
+from magicid.operations.deletion import sweep
 print("ready", flush=True)
 for name in sys.stdin.read().split():
     sweep.delete(sys.argv[1], name)

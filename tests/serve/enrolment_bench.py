@@ -14,7 +14,7 @@ from starlette.testclient import TestClient
 from magicid import storage
 from magicid.errors import MagicIDError
 from magicid.people.enrolment_queue import QueueReader
-from magicid.people.photos import THUMBNAIL_PX, Thumbnail
+from magicid.people.images.photos import THUMBNAIL_PX, Thumbnail
 from magicid.runs import stills
 from magicid.runs.directory import Run
 from magicid.runs.ledger import Ledger

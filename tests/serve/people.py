@@ -7,11 +7,12 @@ import functools
 import numpy as np
 import torch
 
-from magicid import adapters, backbones, recipe
+from magicid import adapters, recipe
 from magicid.adapters import AdapterManifest, AdapterRef
-from magicid.backbones import load_backbone
-from magicid.backbones.pipeline import PipelineBackbone
 from magicid.clips.mp4 import decode_mp4, encode_mp4
+from magicid.models import backbones
+from magicid.models.backbones import load_backbone
+from magicid.models.backbones.pipeline import PipelineBackbone
 
 RECIPE = "face-world"
 ALPHA = recipe.load(RECIPE).lora.alpha  # `load_adapter` takes the recipe's

@@ -13,15 +13,15 @@ import pytest
 from PIL import Image
 
 from magicid import recipe, storage
-from magicid._videos.likeness import Judge
-from magicid._videos.sampler import BatchSampler
 from magicid.adapters import provenance
-from magicid.backbones import load_backbone
-from magicid.backbones.mixed_lora import LoraWeights
-from magicid.clips import joining
 from magicid.clips.mp4 import decode_mp4, inflate_photo
-from magicid.people import blocks
-from magicid.people.photos import read_image
+from magicid.models.backbones import load_backbone
+from magicid.models.backbones.mixed_lora import LoraWeights
+from magicid.people.images.photos import read_image
+from magicid.people.privacy import blocks
+from magicid.videos import joining
+from magicid.videos._generation.likeness import Judge
+from magicid.videos._generation.sampler import BatchSampler
 from serve.api.sources import _size_for
 from serve.enrolment.photo_check import Verdict
 from serve.moderation.checks import Moderation

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import sqlalchemy as sa
 
-from magicid.deletion import sweep
+from magicid.operations.deletion import sweep
 from serve import database
 from serve.dispatcher import DELETIONS_S
 from serve.tables import enrolment_photos

@@ -9,9 +9,9 @@ import sqlalchemy as sa
 from typer.testing import CliRunner
 
 from magicid import storage
-from magicid.deletion import sweep
 from magicid.errors import StorageError
-from magicid.people import consent
+from magicid.operations.deletion import sweep
+from magicid.people.privacy import consent
 from magicid.runs import layout
 from serve import admin
 from serve.tables import metadata

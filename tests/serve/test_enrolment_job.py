@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from magicid import adapters
-from magicid.people import consent, permission
+from magicid.people.privacy import consent, permission
 from magicid.recipe import Identities
 from serve.enrolment.reconciler import FULL_PASS_S
 from tests.lifecycle.faults import FailingListing

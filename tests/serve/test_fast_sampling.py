@@ -11,14 +11,14 @@ import torch
 from diffusers import WanTransformer3DModel
 from safetensors.torch import save_file
 
-from magicid._videos.sampler import BatchSampler
-from magicid.backbones import faster, load_backbone, pipeline
-from magicid.backbones.mixed_lora import LoraWeights
 from magicid.clips import distillation
 from magicid.errors import BackboneError
+from magicid.models.backbones import faster, load_backbone, pipeline
+from magicid.models.backbones.mixed_lora import LoraWeights
+from magicid.videos._generation.sampler import BatchSampler
 from serve.schema import VideoRequest
-from tests.backbones.test_adapters import trained_lora
 from tests.distillation import PUBLISHED, reference_latents, with_fast
+from tests.models.backbones.test_adapters import trained_lora
 from tests.serve.test_sampler import Detector, finish
 from tests.tiny_models import tiny_folder, tiny_recipe
 
@@ -129,7 +129,7 @@ def test_the_distillation_lora_applies_to_all_people_of_a_video(family, monkeypa
 def test_strangers_equal_adapters_of_zeros_in_a_batch_with_an_ordinary_video(family, monkeypatch):
     monkeypatch.setattr(pipeline, "_face_detector", lambda folder, size, threshold: Detector(3))
     monkeypatch.setattr(pipeline, "resolve", Path)
-    monkeypatch.setattr("magicid.backbones.people.LOOKS", (0.98,))  # Each detection decodes the clip.
+    monkeypatch.setattr("magicid.models.backbones.people.LOOKS", (0.98,))  # Each detection decodes the clip.
     (person, style), engine, wide = family.loras, family.engine, {"width": 96, "height": 32}
     fast, ordinary = replace(family.fast, **wide), replace(family.standard, **wide)
     engine.admit("zeros", replace(fast, people=3), person.scaled(0), person, person.scaled(0), style, steering=Push())

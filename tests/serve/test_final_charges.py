@@ -7,8 +7,8 @@ from unittest.mock import patch
 
 import pytest
 
-from magicid.deletion import sweep
 from magicid.errors import StorageError
+from magicid.operations.deletion import sweep
 from magicid.runs import charges
 from magicid.runs.directory import Run
 from ray_jobs.scheduling.arrivals import Arrivals

@@ -13,14 +13,14 @@ from diffusers import FirstBlockCacheConfig, FlowMatchEulerDiscreteScheduler, Wa
 from PIL import Image
 
 from magicid import recipe as recipes
-from magicid._videos.sampler import BatchSampler
-from magicid.backbones import faster, load_backbone
-from magicid.backbones.mixed_lora import LoraWeights
 from magicid.clips import distillation
 from magicid.errors import BackboneError
+from magicid.models.backbones import faster, load_backbone
+from magicid.models.backbones.mixed_lora import LoraWeights
+from magicid.videos._generation.sampler import BatchSampler
 from serve.schema import VideoRequest
-from tests.backbones.test_adapters import trained_lora
 from tests.distillation import with_fast
+from tests.models.backbones.test_adapters import trained_lora
 from tests.serve.test_sampler import finish
 from tests.tiny_models import tiny_folder, tiny_recipe
 

@@ -8,16 +8,16 @@ from pathlib import Path
 import pytest
 
 from magicid import storage
-from magicid.deletion import sweep
-from magicid.people import permission
+from magicid.operations.deletion import sweep
 from magicid.people.manifests import ManifestRow
+from magicid.people.privacy import permission
 from magicid.recipe import Identities
 from magicid.runs.directory import clip_uri
 from magicid.schema import MetricRow, ScoredClip
 from serve.deletion import people
 from serve.schema import GenerationResult, Likeness
 from serve.tables import metadata
-from tests.report.fake_run import fill
+from tests.evaluation.report.fake_run import fill
 from tests.serve.calls import as_tenant, error_of, finished_job, post
 from tests.serve.endpoint import BASE, Endpoint, Server, publish
 from tests.serve.job_records import make_job

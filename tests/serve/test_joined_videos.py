@@ -20,7 +20,7 @@ from tests.serve.endpoint import BASE, BASE_SHA256, publish, store_identity
 from tests.serve.enrolment_bench import ok
 from tests.serve.failing_storage import refuse_removal
 from tests.serve.test_animate import ADA, DEMO, VERIFIED, AcceptAll, animate, enrol, extend
-from tests.videos.signing import signed
+from tests.videos.generation.signing import signed
 
 GREY = np.full((13, 48, 48, 3), 128, np.uint8)
 KEY = {"Idempotency-Key": "order-17"}

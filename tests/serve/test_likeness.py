@@ -14,12 +14,12 @@ import pytest
 import sqlalchemy as sa
 
 from magicid import recipe, storage
-from magicid._videos.likeness import Judge
-from magicid._videos.sampler import Sample
-from magicid.backbones.people import PeopleNotFound
-from magicid.deletion.sweep import erase_person
 from magicid.laboratory.people import Person, acting, people
+from magicid.models.backbones.people import PeopleNotFound
+from magicid.operations.deletion.sweep import erase_person
 from magicid.runs.directory import Run
+from magicid.videos._generation.likeness import Judge
+from magicid.videos._generation.sampler import Sample
 from serve.database import Database
 from serve.dispatcher import Dispatcher
 from serve.records.jobs import JobStore

@@ -12,8 +12,8 @@ from PIL import Image
 from playwright.sync_api import Browser, Locator, Page, expect
 
 from magicid import adapters, recipe, storage
-from magicid.people import consent
-from magicid.report import build_report
+from magicid.evaluation.report import build_report
+from magicid.people.privacy import consent
 from magicid.runs.lease import Lease
 from serve.enrolment import video_rules
 from serve.enrolment.photo_check import MESSAGES, InProcessPhotoChecks

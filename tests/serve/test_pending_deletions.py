@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from magicid import report, storage
+from magicid import storage
 from magicid.cli import app
+from magicid.evaluation import report
 from magicid.runs import deletions, layout, lease
 from magicid.runs.directory import identity_uri, training_uri
 from magicid.runs.lease import Lease

@@ -6,16 +6,16 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from magicid._videos import photo_cache
-from magicid._videos.likeness import Judge
-from magicid._videos.photo_cache import PhotoCache
-from magicid.deletion.sweep import erase_person
 from magicid.errors import StorageError
-from magicid.people import permission
+from magicid.operations.deletion.sweep import erase_person
 from magicid.people.manifests import ManifestRow
+from magicid.people.privacy import permission
 from magicid.runs.directory import Run, identity_uri
 from magicid.schema import Identity
 from magicid.storage import remove
+from magicid.videos._generation import photo_cache
+from magicid.videos._generation.likeness import Judge
+from magicid.videos._generation.photo_cache import PhotoCache
 from serve.replica import eviction
 from tests.serve.endpoint import store_identity
 from tests.serve.test_likeness import RECIPE, job_of

@@ -16,14 +16,14 @@ from PIL import Image
 from magicid import people, recipe
 from magicid.errors import PhotoError
 from magicid.people.identities import ManifestRow, check_identity
-from magicid.people.photo_rules import check_photo
-from magicid.people.photos import Copies, decode_photo
+from magicid.people.images.photo_rules import check_photo
+from magicid.people.images.photos import Copies, decode_photo
 from magicid.world.renderer import render_crowd, render_photos, render_scene, sample_people
 from ray_jobs.people.checks import face_reader
 from serve.enrolment.fingerprints import Fingerprint
 from serve.enrolment.photo_check import MESSAGES, InProcessPhotoChecks, PhotoChecker
-from tests.people.test_photo_formats import EXAMPLES, encoded, heic
-from tests.people.test_photos import png_header
+from tests.people.images.test_photo_formats import EXAMPLES, encoded, heic
+from tests.people.images.test_photos import png_header
 
 RECIPE = recipe.load("face-world")
 ADA, BRUNO = ([file.read_bytes() for file in sorted((EXAMPLES / name).iterdir())] for name in ("ada", "bruno"))

@@ -3,7 +3,7 @@
 import pytest
 
 from magicid import recipe
-from magicid.operations.prompt_hints import example_prompts, unknown_words
+from magicid.videos.prompt_hints import example_prompts, unknown_words
 from magicid.world import language
 from tests.serve.calls import error_of, post
 

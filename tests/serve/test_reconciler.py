@@ -12,10 +12,10 @@ import pytest
 import ray
 
 from magicid import recipe, storage
-from magicid._node_check import NodeError, last_failure
-from magicid.deletion import sweep
 from magicid.errors import FaceNotLearned, TooFewUsablePhotos
-from magicid.people import consent
+from magicid.operations._node_check import NodeError, last_failure
+from magicid.operations.deletion import sweep
+from magicid.people.privacy import consent
 from magicid.runs import lifecycle
 from magicid.runs.lease import Lease
 from serve.enrolment.reconciler import FULL_PASS_S, LONGEST_PAUSE_S

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from magicid import storage
-from magicid.deletion import sweep
 from magicid.errors import StorageError
+from magicid.operations.deletion import sweep
 from magicid.runs import deletions, tombstones
 from magicid.runs.lease import Lease
 from serve.deletion import people

@@ -12,17 +12,17 @@ import pytest
 import torch
 from torch import Tensor
 
-from magicid._videos.sampler import BatchFull, BatchSampler, Sample
 from magicid.adapters import WEIGHTS_NAME, to_bytes
-from magicid.backbones import faster, load_backbone, pipeline
-from magicid.backbones.mixed_lora import LoraWeights
-from magicid.backbones.people import PeopleNotFound
-from magicid.backbones.pipeline import PipelineBackbone
 from magicid.errors import AdapterError, BackboneError, GenerationError
+from magicid.models.backbones import faster, load_backbone, pipeline
+from magicid.models.backbones.mixed_lora import LoraWeights
+from magicid.models.backbones.people import PeopleNotFound
+from magicid.models.backbones.pipeline import PipelineBackbone
+from magicid.videos._generation.sampler import BatchFull, BatchSampler, Sample
 from serve.schema import VideoRequest
-from tests.backbones.test_adapters import trained_lora
-from tests.backbones.test_backbones import PROMPTS, SEEDS, plain_call, plain_pipeline
-from tests.backbones.test_people import RecordingSteering
+from tests.models.backbones.test_adapters import trained_lora
+from tests.models.backbones.test_backbones import PROMPTS, SEEDS, plain_call, plain_pipeline
+from tests.models.backbones.test_people import RecordingSteering
 from tests.tiny_models import DEVICE, ROUNDING, tiny_folder, tiny_recipe
 
 pytestmark = pytest.mark.slow

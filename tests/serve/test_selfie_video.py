@@ -15,7 +15,7 @@ from unittest.mock import Mock
 import httpx
 import pytest
 
-from magicid._videos.policy_checks import PhotoFinding
+from magicid.videos._generation.policy_checks import PhotoFinding
 from serve.api import selfie_video
 from serve.enrolment.photo_check import InProcessPhotoChecks, PhotoCheckUnavailable
 from serve.enrolment.video_process import Extraction

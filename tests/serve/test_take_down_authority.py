@@ -7,8 +7,8 @@ import re
 import pytest
 
 from magicid import storage
-from magicid.people import consent
-from magicid.people.taken_down import load_identity
+from magicid.people.privacy import consent
+from magicid.people.privacy.taken_down import load_identity
 from tests.serve.calls import error_of
 from tests.serve.endpoint import BASE, publish, store_identity
 from tests.serve.enrolment_bench import CONSENT, ok

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 import pytest
 
 from magicid import storage
-from magicid.people.taken_down import load_identity
+from magicid.people.privacy.taken_down import load_identity
 from magicid.runs.directory import identity_uri
 from magicid.schema import Identity
 from serve.api.call import Context

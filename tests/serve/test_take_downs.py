@@ -12,13 +12,13 @@ from PIL import Image
 
 from benchmarks.bench_overload import copy_video
 from magicid import storage
-from magicid._videos.photo_cache import PhotoCache
 from magicid.errors import StorageError
-from magicid.people import permission, taken_down
-from magicid.people.taken_down import load_identity
+from magicid.people.privacy import permission, taken_down
+from magicid.people.privacy.taken_down import load_identity
 from magicid.runs import deletions, layout
 from magicid.runs.directory import identity_uri
 from magicid.schema import Identity
+from magicid.videos._generation.photo_cache import PhotoCache
 from serve.api import videos
 from serve.backup import files
 from serve.deletion import people, removal

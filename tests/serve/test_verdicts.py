@@ -8,10 +8,11 @@ from types import SimpleNamespace
 import pytest
 
 from magicid import adapters, recipe, storage
+from magicid.adapters import revisions
+from magicid.evaluation.report import reading
+from magicid.evaluation.verdict import PROBLEM_STATES, Assessor, Hint, Problem, Verdict
 from magicid.method._warnings import adapter_warnings
-from magicid.operations import revisions, status, status_view
-from magicid.operations.verdict import PROBLEM_STATES, Assessor, Hint, Problem, Verdict
-from magicid.report import reading
+from magicid.operations import status, status_view
 from magicid.schema import MetricRow
 from serve.api.tenant_advice import for_tenant
 from tests.serve.endpoint import BASE, publish

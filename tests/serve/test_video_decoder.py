@@ -16,7 +16,7 @@ from PIL import Image
 
 from magicid import recipe
 from magicid.models.locations import resolve
-from magicid.people import video_files
+from magicid.people.video_stills import video_files
 from magicid.world.renderer import sample_people
 from serve.enrolment import video_decoder, video_process
 from serve.enrolment.photo_check import PhotoCheckUnavailable, load_faces

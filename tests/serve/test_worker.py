@@ -14,11 +14,11 @@ import torch
 from sqlalchemy.exc import OperationalError
 
 from magicid import adapters
-from magicid._videos.adapter_loading import load_adapter
-from magicid._videos.sampler import BatchSampler
-from magicid.backbones import load_backbone
-from magicid.backbones.mixed_lora import LoraWeights
 from magicid.errors import StorageError
+from magicid.models.backbones import load_backbone
+from magicid.models.backbones.mixed_lora import LoraWeights
+from magicid.videos._generation.adapter_loading import load_adapter
+from magicid.videos._generation.sampler import BatchSampler
 from serve.records import usage
 from serve.schema import (
     ATTEMPTS_EXHAUSTED,

@@ -14,16 +14,16 @@ import pytest
 import torch
 
 from magicid import adapters, recipe
-from magicid._videos import likeness
-from magicid._videos.sampler import Sample
 from magicid.adapters import AdapterManifest
-from magicid.backbones.mixed_lora import LoraWeights
-from magicid.backbones.people import PeopleNotFound
 from magicid.errors import GenerationError, GpuMemoryError, StorageError
+from magicid.models.backbones.mixed_lora import LoraWeights
+from magicid.models.backbones.people import PeopleNotFound
 from magicid.models.download import hub
-from magicid.people import permission
+from magicid.people.images.photos import read_image
 from magicid.people.manifests import ManifestRow
-from magicid.people.photos import read_image
+from magicid.people.privacy import permission
+from magicid.videos._generation import likeness
+from magicid.videos._generation.sampler import Sample
 from serve.records import usage
 from serve.replica import gpu_time
 from serve.replica.optional_model import OptionalModel

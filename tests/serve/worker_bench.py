@@ -16,12 +16,12 @@ import pytest
 from torch import Tensor
 
 from magicid import adapters
-from magicid._videos.adapter_loading import load_adapter
-from magicid._videos.sampler import BatchSampler, Sample
 from magicid.adapters import AdapterManifest
-from magicid.backbones import load_backbone
-from magicid.backbones.mixed_lora import LoraWeights
-from magicid.backbones.pipeline import PipelineBackbone
+from magicid.models.backbones import load_backbone
+from magicid.models.backbones.mixed_lora import LoraWeights
+from magicid.models.backbones.pipeline import PipelineBackbone
+from magicid.videos._generation.adapter_loading import load_adapter
+from magicid.videos._generation.sampler import BatchSampler, Sample
 from serve.records.jobs import JobStore
 from serve.replica.adapter_cache import AdapterCache
 from serve.replica.claims import ClaimOutcome
@@ -32,7 +32,7 @@ from serve.schema import (
     Target,
     VideoRequest,
 )
-from tests.backbones.test_adapters import trained_lora
+from tests.models.backbones.test_adapters import trained_lora
 from tests.serve.job_records import migrated_database
 from tests.tiny_models import tiny_hunyuan_folder, tiny_recipe
 

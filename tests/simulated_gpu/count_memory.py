@@ -19,14 +19,13 @@ import numpy as np
 import torch
 from torch.utils._python_dispatch import _disable_current_modes
 
-from magicid._videos.sampler import BatchSampler
-from magicid.backbones import offload
-from magicid.backbones.mixed_lora import LoraWeights
-from magicid.backbones.people import Apart
 from magicid.clips.steering import Steering
 from magicid.errors import RewardError
-from magicid.planning.memory import Replica
-from magicid.planning.rehearsal_parts import largest_face
+from magicid.models.backbones import offload
+from magicid.models.backbones.mixed_lora import LoraWeights
+from magicid.models.backbones.people import Apart
+from magicid.operations.planning.memory import Replica
+from magicid.operations.planning.rehearsal_parts import largest_face
 from magicid.recipe import Recipe
 from magicid.rewards.head_colours import HeadColours
 from magicid.rewards.likeness import Likeness
@@ -38,6 +37,7 @@ from magicid.training.objective import RoundData, build_objective
 from magicid.training.own_clips import OwnClip
 from magicid.training.pairs import PairTensors
 from magicid.training.sft import train_sft
+from magicid.videos._generation.sampler import BatchSampler
 from serve.schema import VideoRequest
 from tests.simulated_gpu import full_size
 from tests.simulated_gpu.device import DEVICE, allocated_bytes, take_peak_bytes

@@ -10,7 +10,7 @@ import torch
 import transformers
 from torch import nn
 
-from magicid.backbones.pipeline import PipelineBackbone
+from magicid.models.backbones.pipeline import PipelineBackbone
 from magicid.rewards.dynamics import MotionReward
 from magicid.rewards.recogniser import Recogniser
 from magicid.rewards.semantics import SemanticsReward

@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch.nn import functional as F
 
-from magicid.backbones import load_backbone
+from magicid.models.backbones import load_backbone
 from magicid.video_models import wan21
 from tests.simulated_gpu import build
 from tests.simulated_gpu.device import DEVICE, allocated_bytes, set_memory_limit, take_peak_bytes

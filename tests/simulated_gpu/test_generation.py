@@ -6,18 +6,18 @@ import numpy as np
 import pytest
 
 from magicid import recipe as recipes
-from magicid._videos.sampler import BatchSampler
-from magicid.backbones import load_backbone
-from magicid.backbones.mixed_lora import LoraWeights
 from magicid.clips.steering import Steerer, Steering
+from magicid.models.backbones import load_backbone
+from magicid.models.backbones.mixed_lora import LoraWeights
 from magicid.models.locations import resolve
 from magicid.rewards.identity import IdentityReward
 from magicid.rewards.likeness import Likeness
 from magicid.rewards.recogniser import Recogniser
+from magicid.videos._generation.sampler import BatchSampler
 from magicid.world.renderer import render_clips, sample_people
 from serve.schema import VideoRequest
-from tests.backbones.test_adapters import trained_lora
-from tests.backbones.test_people import detector, face  # noqa: F401
+from tests.models.backbones.test_adapters import trained_lora
+from tests.models.backbones.test_people import detector, face  # noqa: F401
 from tests.serve.test_sampler import finish
 from tests.simulated_gpu.device import DEVICE
 from tests.simulated_gpu.inputs import LANDMARKS, MODELS_AND_STORAGE, TARGET_EMBEDDING, bfloat16_recipe

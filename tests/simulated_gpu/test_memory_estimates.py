@@ -3,9 +3,9 @@
 import pytest
 
 from magicid import recipe as recipes
-from magicid.planning import fitting
-from magicid.planning.memory import CUDA_OVERHEAD_GIB, PROCESS_HOST_GIB, Replica
-from magicid.planning.sizes import published_sizes
+from magicid.operations.planning import fitting
+from magicid.operations.planning.memory import CUDA_OVERHEAD_GIB, PROCESS_HOST_GIB, Replica
+from magicid.operations.planning.sizes import published_sizes
 from tests.rewards.folders import motion_folder, semantics_folder
 from tests.simulated_gpu import count_memory
 

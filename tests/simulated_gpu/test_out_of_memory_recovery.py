@@ -8,11 +8,11 @@ import numpy as np
 import pytest
 import torch
 
-from magicid._videos.sampler import BatchSampler
-from magicid.backbones import load_backbone
 from magicid.clips.steering import Steering
 from magicid.errors import GpuMemoryError
+from magicid.models.backbones import load_backbone
 from magicid.rewards.likeness import Likeness
+from magicid.videos._generation.sampler import BatchSampler
 from serve.schema import VideoRequest
 from tests.simulated_gpu.device import DEVICE, allocated_bytes, set_memory_limit, take_peak_bytes
 from tests.tiny_models import tiny_recipe

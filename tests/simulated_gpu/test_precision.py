@@ -7,8 +7,8 @@ import torch
 from diffusers.models import attention_dispatch
 
 from magicid import recipe as recipes
-from magicid.backbones import load_backbone
 from magicid.compat.hpo import train_hpo
+from magicid.models.backbones import load_backbone
 from magicid.training import lora
 from magicid.training.engines import create_engine
 from magicid.training.pairs import PairTensors

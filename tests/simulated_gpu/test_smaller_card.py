@@ -13,10 +13,10 @@ from transformers import UMT5Config, UMT5EncoderModel
 
 from magicid import recipe as recipes
 from magicid import storage
-from magicid.backbones import base_sha256, load_backbone
 from magicid.clips.prompts import load_prompts
 from magicid.clips.wanted import base_clips
-from magicid.planning import rehearsal_parts
+from magicid.models.backbones import base_sha256, load_backbone
+from magicid.operations.planning import rehearsal_parts
 from magicid.runs import ledger
 from magicid.runs.directory import Run
 from ray_jobs.clips import passes, stages

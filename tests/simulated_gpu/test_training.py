@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 import torch
 
-from magicid.backbones import load_backbone
+from magicid.models.backbones import load_backbone
 from magicid.rewards.head_colours import HeadColours
 from magicid.training.checkpoint import CheckpointStore
 from magicid.training.hpo import optimize

@@ -13,9 +13,9 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from magicid.backbones import load_backbone
 from magicid.compat.hpo import train_hpo
 from magicid.compat.likeness import Followed, Likeness, OwnClip
+from magicid.models.backbones import load_backbone
 from magicid.models.locations import resolve
 from magicid.rewards.recogniser import OnnxNetwork
 from magicid.training.engines import create_engine

@@ -11,14 +11,14 @@ from test_objective import prepared
 from tiny_training import equal
 
 from magicid import recipe
-from magicid.planning.costs import Costs
-from magicid.planning.sizes import sizes
-from magicid.report import losses
+from magicid.evaluation.report import losses
+from magicid.operations.planning.costs import Costs
+from magicid.operations.planning.sizes import sizes
 from magicid.runs.directory import Run
 from magicid.schema import Identity
 from magicid.training.hpo import optimize
 from magicid.training.losses import registry
-from tests.report.fake_run import write_log
+from tests.evaluation.report.fake_run import write_log
 
 ROOT = Path(__file__).parents[2]
 

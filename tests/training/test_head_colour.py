@@ -9,8 +9,8 @@ from PIL import Image
 from torch.nn import functional as F
 
 from magicid import recipe
-from magicid.people.heads import read_heads
-from magicid.people.masks import head_ellipse
+from magicid.people.images.heads import read_heads
+from magicid.people.segmentation.masks import head_ellipse
 from magicid.rewards import FACE_PIXELS
 from magicid.rewards.head_colours import HeadColours
 from magicid.rewards.identity import IdentityReward

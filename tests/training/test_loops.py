@@ -22,9 +22,9 @@ from tiny_backbone import (
 )
 from tiny_training import CLIPS, SFT, TEXTS, Killed, equal, kill_at, make_engine, reference_of
 
-from magicid.backbones.base import add_noise
 from magicid.compat.hpo import train_hpo
 from magicid.errors import NonFiniteLossError, ReferenceMovedError, StorageError, TrainingError
+from magicid.models.backbones.base import add_noise
 from magicid.storage import sha256_json
 from magicid.training import lora
 from magicid.training.checkpoint import CheckpointStore

@@ -4,8 +4,8 @@ import pytest
 import torch
 from tiny_training import CLIPS, SFT, TEXTS, Killed, equal, kill_at, make_engine, reference_of
 
-from magicid.backbones.base import add_noise
 from magicid.errors import TrainingError
+from magicid.models.backbones.base import add_noise
 from magicid.training import sft
 from magicid.training.checkpoint import CheckpointStore
 from magicid.training.losses.masked_reconstruction import masked_errors

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 import torch
 
-from magicid.backbones import load_backbone
 from magicid.clips.mp4 import inflate_photo
+from magicid.models.backbones import load_backbone
 from magicid.training.pairs import first_frames
 from tests.tiny_models import tiny_hunyuan_folder, tiny_recipe, tiny_wan_folder
 

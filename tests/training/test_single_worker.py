@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from magicid import recipe
-from magicid.backbones import load_backbone
+from magicid.models.backbones import load_backbone
 from magicid.training.engine import Engine
 from magicid.training.engines import create_engine
 from magicid.training.sft import train_sft

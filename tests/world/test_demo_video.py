@@ -6,8 +6,8 @@ import torch
 from safetensors.torch import load_file
 
 from magicid import recipe
-from magicid.backbones import load_backbone
 from magicid.laboratory.face_world import SEED, ask, between_clips, within_clips
+from magicid.models.backbones import load_backbone
 from magicid.rewards.identity import IdentityReward
 from magicid.world.build import WEIGHTS
 from magicid.world.classifier import ActionPlaceClassifier

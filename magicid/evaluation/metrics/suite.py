@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from magicid import out_of_memory
 from magicid._faults import Fault, fault_of
 from magicid.errors import RewardError
 from magicid.evaluation import head_colours
@@ -24,6 +23,7 @@ from magicid.evaluation.metrics.traits import TraitMetrics
 from magicid.evaluation.metrics.vbench import VBenchMetrics
 from magicid.evaluation.metrics.video import ClassifierVideoEmbedder, I3DEmbedder, VideoMetrics
 from magicid.evaluation.names import MEASURES
+from magicid.models import out_of_memory
 from magicid.rewards.frames import checked_frames
 from magicid.schema import PERSON_DEFINITION
 

@@ -18,11 +18,11 @@ from typing import Any
 
 import cv2
 
-from magicid import extras
 from magicid.errors import RewardError
 from magicid.evaluation.metrics.motion import thinned
 from magicid.evaluation.metrics.sample import Columns, Sample
 from magicid.rewards.frames import checked_frames
+from magicid.utils import extras
 
 INSTALL = extras.VBENCH
 

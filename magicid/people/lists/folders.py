@@ -14,9 +14,9 @@ from fsspec.implementations.local import LocalFileSystem
 
 from magicid import storage
 from magicid.errors import ManifestError
+from magicid.people.images.photo_formats import PHOTO_ENDINGS, RAW, RAW_ENDINGS, VIDEO, VIDEO_ENDINGS, has_ending
 from magicid.people.lists.mask_files import RENAME_ACTION, is_mask, is_other_tools_mask, warn_of_unused_masks
 from magicid.people.lists.sidecars import captions, is_metadata, metadata
-from magicid.people.photo_formats import PHOTO_ENDINGS, RAW, RAW_ENDINGS, VIDEO, VIDEO_ENDINGS, has_ending
 from magicid.schema import Rejected
 
 _SYSTEM_NAMES = ("@eaDir", "__MACOSX", "$RECYCLE.BIN", "System Volume Information", "Thumbs.db", "desktop.ini")

@@ -11,9 +11,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
-from magicid import storage, storage_errors
+from magicid import storage
 from magicid.errors import ManifestError, StorageError
 from magicid.people.lists.archives import Archive
+from magicid.storage import errors as storage_errors
 
 _AFTER_ZIP = re.compile(r"(?<=\.zip)/", re.IGNORECASE)
 _open_archives: ContextVar[dict[str, Archive]] = ContextVar("open_archives")

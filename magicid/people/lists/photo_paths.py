@@ -13,7 +13,7 @@ from typing import Any
 from urllib.parse import unquote, urlsplit
 
 from magicid.errors import ManifestError
-from magicid.people.photo_formats import PHOTO_ENDINGS, has_ending
+from magicid.people.images.photo_formats import PHOTO_ENDINGS, has_ending
 from magicid.storage import join
 
 MOST_PHOTOS = 10_000  # per person; photo_choice.py opens only a sample of them

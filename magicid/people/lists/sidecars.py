@@ -15,11 +15,11 @@ from contextlib import suppress
 from typing import Any
 
 from magicid import storage
+from magicid.people.images.photo_formats import has_ending
 from magicid.people.lists.columns import UNSEEN, Columns, MissingColumn, plain_name
 from magicid.people.lists.photo_paths import alike
 from magicid.people.lists.tables import may_be_list, parse_table, read_table
 from magicid.people.lists.text import open_text
-from magicid.people.photo_formats import has_ending
 
 Read = Callable[[str], bytes]
 

@@ -6,7 +6,6 @@ import itertools
 import os
 from dataclasses import replace
 
-from magicid import storage_errors
 from magicid.errors import ManifestError, StorageError
 from magicid.people.lists import folders, photo_files, sidecars
 from magicid.people.lists.archives import Archive
@@ -14,6 +13,7 @@ from magicid.people.lists.limits import MAX_ARCHIVE_CAPTION_BYTES
 from magicid.people.lists.photo_paths import check_photo_count
 from magicid.people.lists.rows import ManifestRow
 from magicid.people.lists.tables import ARCHIVE_ENDINGS, is_packed
+from magicid.storage import errors as storage_errors
 from magicid.storage import public_name
 
 

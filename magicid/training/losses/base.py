@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from magicid import recipe
-from magicid.backbones.base import VideoBackbone
+from magicid.models.backbones.base import VideoBackbone
 from magicid.training.engine import Engine
 from magicid.training.loop import LogRow, Progress
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor
 
-from magicid.backbones.base import TextEmbeddings, add_noise, stack_text
+from magicid.models.backbones.base import TextEmbeddings, add_noise, stack_text
 from magicid.training.loop import LogRow, Progress, to_device
 from magicid.training.lora import REFERENCE
 from magicid.training.losses.base import TrainingContext

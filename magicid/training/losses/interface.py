@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, ClassVar, Self
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from magicid.backbones.base import TextEmbeddings
+    from magicid.models.backbones.base import TextEmbeddings
     from magicid.recipe import Hpo
     from magicid.rewards.head_colours import HeadColours
     from magicid.rewards.likeness import DecodedFaces, Likeness

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from torch import Tensor
 
-from magicid.backbones.base import TextEmbeddings, VideoBackbone, add_noise, velocity_target
+from magicid.models.backbones.base import TextEmbeddings, VideoBackbone, add_noise, velocity_target
 from magicid.training.engine import Engine
 from magicid.training.lora import BASE
 

@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from magicid import recipe
-from magicid.backbones.base import TextEmbeddings, VideoBackbone, stack_text
+from magicid.models.backbones.base import TextEmbeddings, VideoBackbone, stack_text
 from magicid.training.checkpoint import ReferenceErrors
 from magicid.training.engine import Engine
 from magicid.training.loop import LogRow, Progress, to_device, velocity_errors

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from magicid.backbones.base import add_noise
+from magicid.models.backbones.base import add_noise
 from magicid.world.language import ACTIONS, PLACES, STILL
 from magicid.world.training.demo_clips import EncodedClips, Kind
 from magicid.world.training.video import CaptionTable

@@ -15,7 +15,7 @@ from diffusers.models.transformers.transformer_hunyuan_video import HunyuanVideo
 from torch import Tensor
 from torch.nn import functional as F
 
-from magicid.backbones.base import add_noise
+from magicid.models.backbones.base import add_noise
 from magicid.rewards.recogniser import Recogniser
 from magicid.world.classifier import to_input
 from magicid.world.training import video

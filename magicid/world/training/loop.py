@@ -20,7 +20,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from magicid.devices import device_name
+from magicid.utils.devices import device_name
 
 StepFunction = Callable[[int, np.random.Generator], Mapping[str, Tensor]]
 

@@ -7,11 +7,11 @@ from typing import Annotated, Any, Literal, get_args
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, model_validator
 from pydantic.json_schema import SkipJsonSchema
 
-from magicid._strangers import STRANGER, is_stranger
-from magicid._videos import options
-from magicid._videos.options import MAX_OVERSHOOT, MAX_PROMPT
 from magicid.recipe import Quality
 from magicid.storage import sha256_json
+from magicid.utils._strangers import STRANGER, is_stranger
+from magicid.videos._generation import options
+from magicid.videos._generation.options import MAX_OVERSHOOT, MAX_PROMPT
 from serve.api.lora import Lora, Loras, flatten_any_of
 from serve.api.texts import PLAIN, Name, PlainText, Text, from_json
 from serve.schema import MAX_ADAPTERS, MAX_PEOPLE, MAX_TAKES

@@ -8,8 +8,8 @@ from typing import Literal
 
 from pydantic import BaseModel, ConfigDict, Field
 
-from magicid.operations.prompt_hints import vocabulary_warning
 from magicid.recipe import Quality
+from magicid.videos.prompt_hints import vocabulary_warning
 from serve.api.lora import UsedLora
 from serve.api.models.errors import ModerationDetails
 from serve.api.models.fields import DeletedVideos, PromptWarning, ShownIn, UnknownWords, constant

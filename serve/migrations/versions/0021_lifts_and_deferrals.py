@@ -5,7 +5,7 @@ from __future__ import annotations
 import sqlalchemy as sa
 from alembic import op
 
-from magicid.people.taken_down import person_key, photo_key
+from magicid.people.privacy.taken_down import person_key, photo_key
 
 revision = "0021"
 down_revision = "0020"

@@ -10,8 +10,8 @@ from dataclasses import asdict, dataclass
 
 import sqlalchemy as sa
 
-from magicid import ids
-from magicid.people.blocks import id_hash
+from magicid.people.privacy.blocks import id_hash
+from magicid.utils import ids
 from serve.database import Database, dialect_insert
 from serve.records.deletion.sender import Sender
 from serve.tables import deferred_take_downs

@@ -8,7 +8,8 @@ from typing import Any
 
 import sqlalchemy as sa
 
-from magicid import ids, storage
+from magicid import storage
+from magicid.utils import ids
 from serve.database import Database, dialect_insert
 from serve.records.deletion.sender import Sender
 from serve.tables import deletion_requests

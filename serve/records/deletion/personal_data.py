@@ -10,7 +10,7 @@ from typing import Any
 
 import sqlalchemy as sa
 
-from magicid import ids
+from magicid.utils import ids
 from serve.schema import MAX_ADAPTERS
 from serve.tables import (
     attestations,

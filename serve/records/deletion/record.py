@@ -5,7 +5,7 @@
     taken-down/<person>/<item>-<request id>.lifted    if that take-down was lifted
 
 A cascade adds `-cascade` to the name. The files never change. They name items and people by hashes.
-`magicid.people.taken_down` reads the names of the photos' records.
+`magicid.people.privacy.taken_down` reads the names of the photos' records.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass
 
 from magicid import storage
-from magicid.people.taken_down import CASCADE, FOLDER, person_key, photo_key
+from magicid.people.privacy.taken_down import CASCADE, FOLDER, person_key, photo_key
 from serve.schema import Job, Lineage
 
 

@@ -10,7 +10,7 @@ from dataclasses import asdict, dataclass
 
 import sqlalchemy as sa
 
-from magicid.people.blocks import id_hash
+from magicid.people.privacy.blocks import id_hash
 from serve import clips
 from serve.database import Database, dialect_insert
 from serve.records.deletion import personal_data

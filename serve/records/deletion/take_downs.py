@@ -8,7 +8,7 @@ from dataclasses import asdict, fields, replace
 
 import sqlalchemy as sa
 
-from magicid import ids
+from magicid.utils import ids
 from serve.database import Database, dialect_insert
 from serve.records.deletion import record
 from serve.records.deletion.deferred_take_downs import DeferredStore

@@ -16,9 +16,9 @@ import ray
 from ray.exceptions import RayError, RayTaskError
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
-from magicid.devices import device_name
-from magicid.out_of_memory import explained
+from magicid.models.out_of_memory import explained
 from magicid.recipe import Recipe
+from magicid.utils.devices import device_name
 from serve import logs
 from serve.settings import ServeSettings
 
@@ -50,7 +50,7 @@ class EngineRank:
         """Load the transformer and the VAE. `device` is `cuda` or `cpu`."""
         import torch
 
-        from magicid.backbones import load_backbone
+        from magicid.models.backbones import load_backbone
 
         if self._settings.threads:
             torch.set_num_threads(self._settings.threads)

@@ -6,7 +6,7 @@ from typing import Any
 
 from magicid import recipe
 from magicid.errors import RecipeError
-from magicid.planning.splitting import why_not_split
+from magicid.operations.planning.splitting import why_not_split
 from serve.settings import ServeSettings
 
 

@@ -14,14 +14,14 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from magicid._videos.model import LocalModel
-from magicid.backbones import strips
-from magicid.backbones.denoising import ForwardPass
-from magicid.backbones.encoding import to_frames
-from magicid.backbones.mixed_lora import LoraWeights
-from magicid.backbones.pipeline import PipelineBackbone
-from magicid.backbones.token_parallel import split_tokens
-from magicid.out_of_memory import explained
+from magicid.models.backbones import strips
+from magicid.models.backbones.denoising import ForwardPass
+from magicid.models.backbones.encoding import to_frames
+from magicid.models.backbones.mixed_lora import LoraWeights
+from magicid.models.backbones.pipeline import PipelineBackbone
+from magicid.models.backbones.token_parallel import split_tokens
+from magicid.models.out_of_memory import explained
+from magicid.videos._generation.model import LocalModel
 from serve.replica.ranks.channel import Channel
 
 

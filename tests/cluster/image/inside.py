@@ -9,14 +9,15 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import torch
 
-from magicid import adapters, backbones, recipe
-from magicid._batch import table
-from magicid._videos.checker import RequestChecker
-from magicid._videos.maker import VideoMaker
-from magicid._videos.safeguards import Safeguards
+from magicid import adapters, recipe
 from magicid.adapters import provenance
 from magicid.clips.mp4 import decode_mp4
+from magicid.models import backbones
 from magicid.runs.directory import Run
+from magicid.videos._batch import table
+from magicid.videos._generation.checker import RequestChecker
+from magicid.videos._generation.maker import VideoMaker
+from magicid.videos._generation.safeguards import Safeguards
 
 
 def check_environment() -> None:

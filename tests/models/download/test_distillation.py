@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 from magicid import recipe
 from magicid.cli import app
 from magicid.clips import distillation
-from magicid.planning import downloads
+from magicid.operations.planning import downloads
 
 LIGHTNING = "lightx2v/Wan2.2-Lightning/Wan2.2-T2V-A14B-4steps-lora-rank64-Seko-V2.0"
 PUBLISHED = {

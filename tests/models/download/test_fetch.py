@@ -13,8 +13,8 @@ import numpy as np
 import pytest
 from typer.testing import CliRunner, Result
 
-from magicid.backbones import load_backbone
 from magicid.cli import app
+from magicid.models.backbones import load_backbone
 from magicid.models.download import sources
 from magicid.models.record import RECORD
 from magicid.rewards.dynamics import MotionReward

@@ -24,7 +24,7 @@ from magicid.errors import BackboneError
 from magicid.models.download.fetch import fetch, need
 from magicid.models.download.filling import place
 from magicid.models.download.sources import Source
-from magicid.planning import downloads, requirements
+from magicid.operations.planning import downloads, requirements
 from magicid.recipe import load
 from tests.hub_server import HubServer
 from tests.rewards.folders import motion_folder

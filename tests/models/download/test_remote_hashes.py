@@ -8,9 +8,9 @@ import shutil
 import pytest
 
 from magicid import recipe, storage
-from magicid.backbones.prompt_length import prompt_length
 from magicid.errors import StorageError
 from magicid.models import locations
+from magicid.models.backbones.prompt_length import prompt_length
 from magicid.models.download import cache
 from magicid.models.download.fetch import upload
 from magicid.models.download.hash_record import HASHES

@@ -11,11 +11,11 @@ import numpy as np
 import pytest
 
 from magicid import recipe
-from magicid.backbones import base_sha256
 from magicid.clips import generation
 from magicid.clips.prompts import load_prompts
 from magicid.clips.wanted import base_clips
 from magicid.errors import GpuMemoryError
+from magicid.models.backbones import base_sha256
 from magicid.rewards.dynamics import MotionReward
 from magicid.rewards.scoring import with_motion
 from magicid.runs.attempts import Attempts, clip_key

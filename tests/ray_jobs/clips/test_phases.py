@@ -8,11 +8,11 @@ import pytest
 import torch
 
 from magicid import recipe
-from magicid.backbones import base_sha256
 from magicid.clips.generation import Generator
 from magicid.clips.prompts import load_prompts
 from magicid.clips.wanted import base_clips
 from magicid.errors import MagicIDError
+from magicid.models.backbones import base_sha256
 from magicid.rewards.dynamics import MotionReward
 from magicid.runs.directory import Run
 from magicid.schema import ScoredClip

@@ -14,5 +14,5 @@ def require_setting(module, method, setting):
     wrapt.register_post_import_hook(lambda imported: wrapt.wrap_function_wrapper(imported, method, call), module)
 
 
-require_setting("magicid.backbones.pipeline", "PipelineBackbone.decode", "offload_text_encoder")
+require_setting("magicid.models.backbones.pipeline", "PipelineBackbone.decode", "offload_text_encoder")
 require_setting("ray_jobs.training.worker", "TrainingWorker._hpo", "offload_activations")

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from magicid import storage
-from magicid.backbones import load_backbone
+from magicid.models.backbones import load_backbone
 from magicid.runs import stills
 from magicid.runs.directory import Run, training_uri
 from ray_jobs.runtime.cluster import connect

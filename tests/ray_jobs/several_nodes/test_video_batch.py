@@ -9,11 +9,11 @@ import s3fs
 
 from magicid import recipe, storage
 from magicid.adapters import provenance
-from magicid.people import consent
+from magicid.people.privacy import consent
 from magicid.runs.directory import Run
 from tests.hosts import start_minio, wait_for
 from tests.hosts.host import kill_child
-from tests.people.table_files import xlsx
+from tests.people.lists.table_files import xlsx
 from tests.ray_jobs.several_nodes import held_videos
 from tests.serve import people
 

@@ -24,11 +24,11 @@ def hook(module: str, name: str):
 # ---- Stand-ins
 
 
-@hook("magicid.planning.fitting", "_needs")
+@hook("magicid.operations.planning.fitting", "_needs")
 def estimate_at_full_size(needs, instance, args, kwargs):
     """Estimate memory for the published models and the shipped clip size. Scaled-down models need no savings."""
     from magicid import recipe as recipes
-    from magicid.planning.sizes import published_sizes
+    from magicid.operations.planning.sizes import published_sizes
 
     recipe, _, replica = args
     shipped = recipes.load(recipe.name)
@@ -37,7 +37,7 @@ def estimate_at_full_size(needs, instance, args, kwargs):
     return needs(recipe.with_overrides(full_size), published_sizes(shipped), replica)
 
 
-@hook("magicid.backbones.pipeline", "PipelineBackbone.decode")
+@hook("magicid.models.backbones.pipeline", "PipelineBackbone.decode")
 def show_a_face(decode, backbone, args, kwargs):
     """Blend a photograph, whose head sways, into every decoded clip and still.
 
@@ -79,6 +79,6 @@ observe("ray_jobs.clips.stages", "GenerateClips.__init__", "generator")
 observe("ray_jobs.clips.stages", "ScoreSemantics.__init__", "scorer")
 observe("ray_jobs.training.worker", "TrainingWorker.__init__", "trainer")
 observe("serve.replica.deployment", "assigned_device", "replica")
-observe("magicid.backbones.offload", "apply_group_offloading", "offloaded_text_encoder")
-observe("magicid.backbones.offload", "_to_host", "offloaded_activations")
+observe("magicid.models.backbones.offload", "apply_group_offloading", "offloaded_text_encoder")
+observe("magicid.models.backbones.offload", "_to_host", "offloaded_activations")
 observe("diffusers.models.autoencoders.autoencoder_kl_wan", "AutoencoderKLWan.tiled_decode", "tiled_decode")

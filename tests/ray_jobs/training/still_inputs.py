@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 from magicid import storage
-from magicid.backbones import base_sha256
 from magicid.clips.wanted import static_clips
+from magicid.models.backbones import base_sha256
 from magicid.runs.directory import identity_uri, photo_uri
 from magicid.schema import Identity
 from ray_jobs.clips.stages import EncodePhotos

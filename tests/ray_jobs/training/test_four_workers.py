@@ -8,7 +8,7 @@ from tests.ray_jobs.training.test_token_group import SETTINGS, assert_same_train
 from tests.tiny_models import tiny_folder, tiny_recipe, wan_transformer
 
 
-@pytest.mark.soak  # The short variant is in tests/backbones/test_token_parallel.py.
+@pytest.mark.soak  # The short variant is in tests/models/backbones/test_token_parallel.py.
 def test_four_workers_with_uneven_tokens_train_like_one(tmp_path):
     folder = tiny_folder("wan-480p", tmp_path / "model")
     wan_transformer(heads=4).save_pretrained(folder / "transformer")

@@ -10,8 +10,8 @@ import pytest
 import torch
 
 from magicid import adapters, storage
-from magicid.backbones import load_backbone
-from magicid.out_of_memory import explained
+from magicid.models.backbones import load_backbone
+from magicid.models.out_of_memory import explained
 from magicid.recipe import Stills
 from magicid.runs import layout, stills
 from magicid.runs.directory import Run

@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 
 from magicid import adapters, storage
-from magicid.people.masks import store_mask
+from magicid.people.segmentation.masks import store_mask
 from magicid.runs import stills
 from magicid.runs.directory import Run, faces_uri, pairs_uri, photo_uri, retention_uri
 from magicid.schema import FaceClip, Pair, Retention

@@ -12,8 +12,8 @@ import pytest
 import torch
 
 from magicid import adapters, storage
-from magicid.backbones import load_backbone
-from magicid.report import curves
+from magicid.evaluation.report import curves
+from magicid.models.backbones import load_backbone
 from magicid.runs.directory import Run, pairs_uri
 from magicid.schema import Pair
 from magicid.training.checkpoint import CheckpointStore

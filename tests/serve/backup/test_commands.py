@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from magicid import adapters, storage
-from magicid.people import consent, permission
+from magicid.people.privacy import consent, permission
 from magicid.runs.lease import Lease
 from magicid.version import VERSION, commit
 from serve.backup import database_copy, restore

@@ -10,8 +10,8 @@ import pytest
 import sqlalchemy as sa
 
 from magicid import adapters, storage
-from magicid.deletion import sweep
-from magicid.people import consent, permission
+from magicid.operations.deletion import sweep
+from magicid.people.privacy import consent, permission
 from serve.backup import database_copy
 from serve.database import Database
 from serve.records.audit import AuditLog

@@ -7,10 +7,10 @@ from unittest import mock
 import pytest
 
 from magicid import adapters, storage
-from magicid._delivery import records
-from magicid.deletion import sweep
-from magicid.people import blocks, consent, permission
+from magicid.operations.deletion import sweep
+from magicid.people.privacy import blocks, consent, permission
 from magicid.runs import ledger, tombstones
+from magicid.videos._delivery import records
 from serve.records.deletion.deletion_requests import DeletionRequest
 from tests.lifecycle.faults import Faults
 from tests.serve.backup.site import Site

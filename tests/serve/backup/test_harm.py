@@ -10,9 +10,9 @@ import pytest
 import sqlalchemy as sa
 
 from magicid import adapters, storage
-from magicid.deletion import sweep
 from magicid.errors import StorageError
-from magicid.people import blocks, consent, permission
+from magicid.operations.deletion import sweep
+from magicid.people.privacy import blocks, consent, permission
 from serve.backup import run_files
 from serve.database import Database
 from serve.records.block_audit import BlockAudit

@@ -7,10 +7,10 @@ from types import SimpleNamespace
 import pytest
 
 from magicid import recipe, storage
-from magicid._node_check import NodeError, SharedFolder
-from magicid._node_check.folders import MARKERS
 from magicid.errors import StorageError
 from magicid.models import locations
+from magicid.operations._node_check import NodeError, SharedFolder
+from magicid.operations._node_check.folders import MARKERS
 from magicid.runs.directory import Run
 from magicid.version import VERSION
 from serve.nodes import admission, registry

@@ -10,8 +10,8 @@ from unittest import mock
 import torch
 import torch.distributed as dist
 
-from magicid.backbones import load_backbone, strips
-from magicid.backbones.token_parallel import TokenGroup
+from magicid.models.backbones import load_backbone, strips
+from magicid.models.backbones.token_parallel import TokenGroup
 from serve.replica.ranks.channel import Channel
 from serve.replica.ranks.split_model import Follower
 from tests import fork_server

@@ -11,8 +11,8 @@ import pytest
 import torch
 
 from magicid import adapters
-from magicid.backbones import load_backbone
-from tests.backbones.test_adapters import published_lora
+from magicid.models.backbones import load_backbone
+from tests.models.backbones.test_adapters import published_lora
 from tests.ray_jobs.job import ROOT, session_processes
 from tests.serve.served import Served, prompt
 

@@ -13,13 +13,13 @@ import torch
 from torch._dynamo.testing import CompileCounter
 
 from magicid import adapters
-from magicid._videos.adapter_loading import load_adapter
-from magicid._videos.sampler import BatchSampler
-from magicid.backbones import load_backbone, strips
-from magicid.backbones.people import Apart
-from magicid.backbones.token_parallel import TokenGroup
 from magicid.errors import GenerationError
+from magicid.models.backbones import load_backbone, strips
+from magicid.models.backbones.people import Apart
+from magicid.models.backbones.token_parallel import TokenGroup
 from magicid.storage import join, remove
+from magicid.videos._generation.adapter_loading import load_adapter
+from magicid.videos._generation.sampler import BatchSampler
 from serve.records.jobs import JobStore
 from serve.replica import eviction
 from serve.replica.adapter_cache import AdapterCache
@@ -27,8 +27,8 @@ from serve.replica.ranks.channel import RankFailure
 from serve.replica.ranks.split_model import Leader
 from serve.replica.worker import Worker
 from serve.schema import CANCELLED, COMPLETED, FAILED, GENERATION_FAILED, QUEUED, Target, VideoRequest
-from tests.backbones.test_adapters import published_lora
-from tests.backbones.test_token_parallel import random_lora
+from tests.models.backbones.test_adapters import published_lora
+from tests.models.backbones.test_token_parallel import random_lora
 from tests.serve.job_records import migrated_database
 from tests.serve.ranks.group import break_at, decode_strips, follow, has_copies, ranks, report
 from tests.serve.test_sampler import finish

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from magicid.moderation.service import KEY_VARIABLE
+from magicid.videos.moderation.service import KEY_VARIABLE
 from tests.serve.endpoint import Server
 from tests.serve.enrolment_bench import Bench
 from tests.serve.safeguards.moderation_server import KEY, ModerationService

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from magicid.models.download import cache, classifiers
-from magicid.planning import downloads
+from magicid.operations.planning import downloads
 
 TEXT_MODEL = "distilbert/distilbert-base-uncased-finetuned-sst-2-english"
 IMAGE_MODEL = "microsoft/resnet-18"

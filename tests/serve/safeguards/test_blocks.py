@@ -10,10 +10,10 @@ from typer.testing import CliRunner
 from magicid import storage
 from magicid.adapters import refusals
 from magicid.cli import app
-from magicid.deletion import sweep
 from magicid.errors import IdentityError, StorageError
-from magicid.people import blocks, consent, permission
+from magicid.operations.deletion import sweep
 from magicid.people.lists.rows import ManifestRow
+from magicid.people.privacy import blocks, consent, permission
 from magicid.recipe import Identities
 from magicid.runs import layout
 from magicid.runs.directory import identity_uri

@@ -15,7 +15,7 @@ import torch
 import transformers
 
 from magicid.errors import ModerationUnavailable
-from magicid.moderation.turns import current_caller, on_behalf_of
+from magicid.videos.moderation.turns import current_caller, on_behalf_of
 from serve.api import moderation as api_moderation
 from serve.moderation.checks import Moderation
 from serve.moderation.deployment import ModerationReplica, RemoteChecks
@@ -57,7 +57,7 @@ def paused(bench, tmp_path, monkeypatch):
     write_classifier(folder, "BertForSequenceClassification")
     (folder / "policy.toml").write_text(f'[[text]]\nmodel = "{folder}"\ncategory = "cats"\nlabels = ["tabby"]\n')
     monkeypatch.setattr(transformers.AutoModelForSequenceClassification, "from_pretrained", lambda *_, **__: model)
-    monkeypatch.setattr("magicid.moderation.classifiers._WINDOW_TOKENS", 8)
+    monkeypatch.setattr("magicid.videos.moderation.classifiers._WINDOW_TOKENS", 8)
     monkeypatch.setattr("serve.logs.set_up", lambda _: None)
     replica = ModerationReplica({"moderation": str(folder / "policy.toml")})
     (classifier,) = [each for kind in replica._checks._moderators[0]._classifiers.values() for each in kind.values()]

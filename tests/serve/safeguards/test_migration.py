@@ -9,7 +9,7 @@ import sqlalchemy as sa
 from alembic.autogenerate import compare_metadata
 from alembic.migration import MigrationContext
 
-from magicid.people import blocks
+from magicid.people.privacy import blocks
 from serve.records import usage
 from serve.records.enrolments import EnrolmentLimits, EnrolmentStore
 from serve.records.tenants import TenantStore

@@ -20,11 +20,11 @@ from fastapi import Response
 from PIL import Image
 
 from magicid import recipe
-from magicid._videos.policy_checks import PolicyChecks
-from magicid._videos.sampler import BatchSampler
-from magicid.backbones import load_backbone
-from magicid.backbones.mixed_lora import LoraWeights
 from magicid.clips import distillation
+from magicid.models.backbones import load_backbone
+from magicid.models.backbones.mixed_lora import LoraWeights
+from magicid.videos._generation.policy_checks import PolicyChecks
+from magicid.videos._generation.sampler import BatchSampler
 from serve import readiness
 from serve.api import moderation as api_moderation
 from serve.dispatcher import Dispatcher

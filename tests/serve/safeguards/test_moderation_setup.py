@@ -22,13 +22,13 @@ from safetensors.numpy import save_file
 from typer.testing import CliRunner
 
 from magicid import recipe
-from magicid._videos.policy_checks import PolicyChecks
 from magicid.cli import app as cli
 from magicid.errors import BackboneError, ModerationUnavailable, RecipeError
 from magicid.models.download import fetch, hub
-from magicid.moderation import policy
-from magicid.moderation.classifiers import ClassifierModerator
-from magicid.moderation.service import ServiceModerator
+from magicid.videos._generation.policy_checks import PolicyChecks
+from magicid.videos.moderation import policy
+from magicid.videos.moderation.classifiers import ClassifierModerator
+from magicid.videos.moderation.service import ServiceModerator
 from serve import parts, settings
 from serve.app import app
 from serve.moderation.checks import startup_warning

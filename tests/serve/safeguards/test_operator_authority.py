@@ -7,12 +7,13 @@ import json
 import pytest
 from typer.testing import CliRunner
 
-from magicid import storage, terminal
+from magicid import storage
 from magicid.cli import app
-from magicid.people import consent
+from magicid.people.privacy import consent
 from magicid.runs.directory import identity_uri
 from magicid.runs.tombstones import id_hash
 from magicid.schema import Identity
+from magicid.utils import terminal
 from serve.records.enrolment_photos import Photo
 from tests.serve.calls import error_of
 from tests.serve.enrolment_bench import CONSENT, ok

@@ -12,10 +12,10 @@ import pytest
 from PIL import Image
 
 from magicid import recipe
-from magicid._videos.policy_checks import PolicyChecks
 from magicid.errors import ModerationUnavailable
-from magicid.moderation import policy, throttle
-from magicid.moderation.service import ServiceModerator
+from magicid.videos._generation.policy_checks import PolicyChecks
+from magicid.videos.moderation import policy, throttle
+from magicid.videos.moderation.service import ServiceModerator
 from serve.moderation.checks import probe
 from tests.serve.safeguards.policies import service_policy
 

@@ -12,7 +12,7 @@ from starlette.testclient import TestClient
 from typer.testing import CliRunner
 
 from magicid import recipe, storage
-from magicid.deletion import sweep
+from magicid.operations.deletion import sweep
 from magicid.runs import layout
 from serve import admin
 from serve.enrolment.photo_check import InProcessPhotoChecks

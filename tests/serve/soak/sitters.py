@@ -7,8 +7,8 @@ from PIL import Image
 
 from magicid import adapters, recipe
 from magicid.adapters import AdapterManifest, AdapterRef
-from magicid.backbones import load_backbone
 from magicid.clips.mp4 import inflate_photo
+from magicid.models.backbones import load_backbone
 from magicid.models.locations import resolve
 from magicid.rewards.identity import IdentityReward, identity_reward
 from magicid.training.engines import create_engine

@@ -7,7 +7,7 @@ import pytest
 import yaml
 
 from magicid.adapters import certificates, provenance
-from magicid.moderation.service import KEY_VARIABLE
+from magicid.videos.moderation.service import KEY_VARIABLE
 from serve import settings
 from serve.parts import open_jobs, open_tenants
 from serve.schema import COMPLETED, IN_PROGRESS, QUEUED

@@ -26,7 +26,7 @@ def kill_rank_one_in_its_second_step(preference):
     preference.pair_gradients = pair_gradients
 
 
-@wrapt.when_imported("magicid.backbones.pipeline")
+@wrapt.when_imported("magicid.models.backbones.pipeline")
 def show_a_face(pipeline):
     """Without a face in the decoded clips, a job finds no pairs."""
     import numpy as np

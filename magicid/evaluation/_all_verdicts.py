@@ -1,0 +1,93 @@
+"""Gives everyone in a run their verdict, and exports these verdicts with their metrics."""
+
+from __future__ import annotations
+
+import csv
+import io
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import asdict
+from typing import Any
+
+from magicid import adapters
+from magicid.errors import AdapterError
+from magicid.evaluation.names import MEASURES
+from magicid.evaluation.verdict import Assessor, Verdict
+from magicid.people.privacy import permission
+from magicid.runs import ledger
+from magicid.runs.directory import Run
+from magicid.utils._spreadsheets import as_text
+from magicid.utils._threads import in_parallel
+from magicid.utils.terminal import escape_controls
+
+_COLUMNS = (
+    "identity", "owner", "version", "served", "state", "verified", "clips", "failed_clips", "motion_kept",
+    "prompt_kept", "codes", "problems", "hints", *MEASURES,
+)  # fmt: skip
+
+
+def assess_everyone(assessor: Assessor, stored: set[str], refusals: permission.Refusals) -> list[Verdict]:
+    """Return a row for each person, worst first. `stored` has the ids of those with checked photos or an adapter."""
+    skipped = {name for name, rows in assessor.rejected.items() if any(row.kind == "identity" for row in rows)}
+    everyone = {name for name in (*stored, *assessor.records, *skipped) if refusals.denial_reason(name) is None}
+    rows = [assessor.without_files(name) for name in everyone - stored]
+    return sorted([*rows, *in_parallel(assessor.assess, everyone & stored)], key=lambda row: row.rank)
+
+
+def export(run: Run, *, all_versions: bool = False) -> list[dict[str, Any]]:
+    """Return the report's verdicts and their metrics as JSON values, sorted by id. Raises StorageError.
+
+    Args:
+        all_versions: Whether each person's other versions come first, from the oldest.
+    """
+    refusals = permission.read(run.location)
+    assessor = Assessor(run, ledger.read(run), refusals)
+    published = set(adapters.list_identities(run.location))
+
+    def entries_of(last: Verdict) -> list[dict[str, Any]]:
+        name, served = last.identity_id, None
+        manifests: dict[str, dict[str, Any]] = {}
+        if name in published:
+            manifests = {ref.version: manifest for ref, manifest in adapters.list_manifests(run.location, name)}
+            with suppress(AdapterError):  # The verdict names damaged aliases.
+                served = adapters.served(run.location, name)
+        others = [assessor.assess(name, version) for version in manifests if all_versions and version != last.version]
+        unpublished = {"owner": record.owner} if (record := assessor.records.get(name)) else {}
+        return [_entry(each, manifests.get(each.version, unpublished), served) for each in (*others, last)]
+
+    verdicts = assess_everyone(assessor, {*run.identity_ids(), *published}, refusals)
+    verdicts.sort(key=lambda verdict: verdict.identity_id)
+    return [entry for entries in in_parallel(entries_of, verdicts) for entry in entries]
+
+
+def _entry(verdict: Verdict, manifest: Mapping[str, Any], served: adapters.AdapterRef | None) -> dict[str, Any]:
+    share = verdict.verified
+    return {
+        "identity": verdict.identity_id,
+        "owner": manifest.get("owner"),
+        "version": verdict.version or None,
+        "served": served is not None and served.version == verdict.version,
+        "state": verdict.state.code,
+        "verified": share.verified if share else None,
+        "clips": share.clips if share else None,
+        "failed_clips": share.failed if share else None,
+        "motion_kept": verdict.motion,
+        "prompt_kept": verdict.prompt,
+        "problems": [asdict(problem) for problem in verdict.problems],
+        "hints": [asdict(hint) for hint in verdict.hints],
+        "metrics": manifest.get("metrics") or {},
+    }
+
+
+def to_csv(entries: Sequence[Mapping[str, Any]]) -> str:
+    """Format the result of `export` with the same columns for every run. An unmeasured value is an empty cell."""
+    output = io.StringIO()
+    writer = csv.writer(output, lineterminator="\n")
+    writer.writerow(_COLUMNS)
+    for entry in entries:
+        cells = {**entry["metrics"], **entry, "codes": " ".join(problem["code"] for problem in entry["problems"])}
+        for column in ("problems", "hints"):
+            cells[column] = " | ".join(f"{each['problem']}: {each['action']}" for each in entry[column])
+        values = map(cells.get, _COLUMNS)
+        writer.writerow(as_text(escape_controls(value)) if isinstance(value, str) else value for value in values)
+    return output.getvalue()

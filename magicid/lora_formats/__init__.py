@@ -1,5 +1,0 @@
-"""Read the LoRA files of other tools into the form of a published adapter, and write PEFT's folder format."""
-
-from magicid.lora_formats.reading import ImportedLora, read
-
-__all__ = ["ImportedLora", "read"]

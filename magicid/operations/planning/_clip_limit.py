@@ -1,0 +1,38 @@
+"""Scales `fleet.clip_limit_s` with a clip's work and with the speed of the GPU."""
+
+from __future__ import annotations
+
+from magicid.operations.planning import cards
+from magicid.operations.planning.costs import Costs
+from magicid.operations.planning.detection import local_gpus
+from magicid.operations.planning.plan import SHARE
+from magicid.operations.planning.sizes import published_sizes
+from magicid.operations.planning.video_time import video_time
+from magicid.recipe import Recipe
+from magicid.videos._generation.request import VideoRequest
+
+_MARGIN = 3  # The estimate is not measured, and leaves out steering and offloading.
+_SAMPLING_KEYS = ("frames", "height", "width", "steps", "guidance_scale")
+
+
+class ClipLimit:
+    """The time limits of a process that generates on `device`. An unknown GPU counts as the slowest known one."""
+
+    def __init__(self, recipe: Recipe, device: str) -> None:
+        self._recipe = recipe
+        slowest = min(cards.CARDS.values(), key=lambda card: card.tflops)
+        gpus = local_gpus() if recipe.fleet.clip_limit_s and str(device).startswith("cuda") else []
+        self._speed = SHARE * 1e12 * min(((cards.called(gpu.name) or slowest).tflops for gpu in gpus), default=0.0)
+
+    def seconds(self, request: VideoRequest | None = None) -> float:
+        """Return the limit for one clip of a request, or by default of the recipe. 0 means no limit."""
+        recipe = self._recipe
+        if not recipe.fleet.clip_limit_s:
+            return 0.0
+        sizes = published_sizes(recipe)
+        changes = {key: getattr(request, key) for key in _SAMPLING_KEYS} if request else {}
+        costs = Costs(recipe.model_copy(update={"sampling": recipe.sampling.model_copy(update=changes)}), sizes)
+        quality = request.quality if request else "standard"
+        relative_work = costs.video(quality) / Costs(recipe, sizes).video("standard")
+        estimate_s = video_time(costs, quality, self._speed).total if self._speed else 0.0
+        return max(recipe.fleet.clip_limit_s * max(1.0, relative_work), _MARGIN * estimate_s)

@@ -1,0 +1,41 @@
+"""Estimates the GPU time of many videos from their FLOPs, as `magicid plan` does for one."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import cache
+
+from magicid.operations.planning import cards
+from magicid.operations.planning.costs import Costs
+from magicid.operations.planning.plan import SHARE
+from magicid.operations.planning.sizes import sizes
+from magicid.operations.planning.video_time import video_time
+from magicid.recipe import Quality, Recipe
+from magicid.videos._generation.request import VideoRequest
+
+
+def gpu_hours(recipe: Recipe, requests: Iterable[VideoRequest]) -> tuple[float, float]:
+    """Return the H100 GPU-hours if every first candidate is accepted, and if all candidates are generated.
+
+    The estimate leaves out loading, steering and moderation.
+    """
+    speed, model_sizes = SHARE * cards.get("h100").tflops * 1e12, sizes(recipe)
+
+    @cache
+    def clip_hours(quality: Quality, **changes: float) -> float:
+        changed = recipe.model_copy(update={"sampling": recipe.sampling.model_copy(update=changes)})
+        return video_time(Costs(changed, model_sizes), quality, speed).total / 3600
+
+    least = most = 0.0
+    for request in requests:
+        hours = clip_hours(
+            request.quality,
+            frames=request.frames,
+            height=request.height,
+            width=request.width,
+            steps=request.steps,
+            guidance_scale=request.guidance_scale,
+        )
+        least += hours
+        most += hours * request.candidates
+    return least, most

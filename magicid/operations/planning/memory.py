@@ -1,0 +1,279 @@
+"""Estimates the peak GPU memory of each process from model sizes alone, without loading anything.
+
+A process holds weights and adapters, plus the activations of its most demanding phase. Each video model's
+`MemoryProfile` gives the activation bytes per token and per pixel. These figures were measured on a simulated GPU at
+the published model sizes. tests/simulated_gpu/test_memory_estimates.py checks that each estimate is between 0 and 25 %
+above the simulated peak.
+
+The simulation counts only live tensors. `CUDA_OVERHEAD_GIB` is added for all other GPU memory; that value has not been
+confirmed on a real GPU.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from magicid.operations.planning.sizes import Sizes
+from magicid.recipe import Recipe
+from magicid.rewards import FACE_PIXELS
+from magicid.rewards.base import Reward
+from magicid.rewards.built_in import OpticalFlow, PromptFollowing
+from magicid.training.losses.registry import decodes_faces
+
+GIB = 2**30
+CUDA_OVERHEAD_GIB = 1.5  # per process: the CUDA context, cuDNN's workspaces and fragmentation
+PROCESS_HOST_GIB = 4.0  # per process: Python, the libraries and a few clips
+
+_MARGIN = 1.02  # for rounded parameter counts and small tensors
+_BYTES = {"float32": 4, "bfloat16": 2, "float16": 2}
+_TRAINED_ADAPTER_BYTES = 32  # per parameter: policy, reference, master copy, two Adam moments and three gradients
+_FEED_FORWARD_ADAPTERS = 2.2  # lora.layers = "all" makes an adapter at most this much larger
+_ZERO_3_LIVE_PARAMETERS = 1e9  # DeepSpeed's default for stage3_max_live_parameters
+_RECOGNISER_BYTES = 65e6 * 4  # ResNet-100 in float32
+_LARGEST_TEXT_LAYER = 0.19  # fraction of the text encoder: UMT5's embedding table
+_OFFLOADED_FACE = 0.3  # fraction of a decoded face's activations that is on the GPU at once while they are offloaded
+_KEPT_FOR_BACKWARD = 0.7  # fraction of a block's backward peak that it keeps for a single frame without checkpointing
+_CLIP_BYTES, _JOINED_TILES_BYTES = 24, 58  # per pixel and frame: a clip's copies beside the VAE, and while tiles blend
+
+
+@dataclass(frozen=True)
+class MemoryNeed:
+    """The estimated memory of one process, in GiB.
+
+    Attributes:
+        overhead: the allowance for CUDA itself.
+        host: host memory, which is not part of `total`. It includes the weights while they are loaded.
+        offloaded: the part of `host` that a job's offloaded tensors occupy. Unlike weights that are only being loaded,
+            they cannot stay in memory-mapped files.
+    """
+
+    weights: float
+    adapters: float
+    activations: float
+    overhead: float = 0.0
+    host: float = 0.0
+    offloaded: float = 0.0
+
+    @property
+    def total(self) -> float:
+        """The peak on the process's device."""
+        return self.weights + self.adapters + self.activations + self.overhead
+
+
+@dataclass(frozen=True)
+class Replica:
+    """The endpoint's settings that affect a replica's GPU memory. The defaults are those of a replica with a GPU.
+
+    Attributes:
+        max_frames: the longest video that a request may ask for. It counts only if it exceeds `sampling.frames`.
+    """
+
+    max_batch: int = 1
+    cache_bytes: int = 2 << 30
+    max_frames: int = 0
+
+    def with_longest_video(self, recipe: Recipe) -> Recipe:
+        """Return a copy of the recipe whose clips are as long as the longest video of this replica."""
+        sampling = recipe.sampling.model_copy(update={"frames": max(self.max_frames, recipe.sampling.frames)})
+        return recipe.model_copy(update={"sampling": sampling})
+
+
+def training_memory(recipe: Recipe, size: Sizes) -> MemoryNeed:
+    """Estimate a training worker's peak memory in SFT and HPO.
+
+    HPO's peak occurs either in the backward pass of one transformer block, or when the face-identity loss decodes a
+    face region of the maximum size. SFT needs more only without gradient checkpointing. Its stills are decoded between
+    steps, so their activations add to none of these.
+    """
+    trainer, profile = recipe.trainer, size.model.memory_profile(size.transformer)
+    weights = loaded = transformer_bytes(recipe, size)
+    if trainer.zero_stage == 3:
+        gathered = _ZERO_3_LIVE_PARAMETERS * _BYTES[recipe.backbone.dtype]
+        weights = min(weights, weights / recipe.resources.workers_per_slot + gathered)
+    unit = _activation_unit(recipe, size, recipe.training_frames)
+    backward = profile.backward + (profile.feed_forward_adapters if recipe.lora.layers == "all" else 0)
+    if trainer.gradient_checkpointing:
+        saved = 2 * size.blocks * unit  # each block's input, for one clip
+    else:
+        unit *= 2 * -(-recipe.hpo.batch_size // recipe.resources.workers_per_slot)  # all winners and losers at once
+        saved = backward * size.blocks * unit
+    working = backward * unit
+    if recipe.backbone.storage_dtype:  # the backward pass keeps one block's weights in 16 bits
+        working += size.parameters.transformer / size.blocks * _BYTES[recipe.backbone.dtype]
+    face = _face_bytes(recipe, size) if decodes_faces(recipe.hpo) else 0.0
+    if face or recipe.stills.times:
+        weights += vae_bytes(recipe, size)
+    if face:
+        weights += _RECOGNISER_BYTES
+    if recipe.memory.offload_activations:
+        activations, offloaded = max(working, _OFFLOADED_FACE * face), saved + profile.forward / 2 * unit + face
+    else:  # the layers before and after the blocks keep at most half of a forward pass
+        activations, offloaded = saved + max(working, profile.forward / 2 * unit + face), 0.0
+    if recipe.sft_skips_checkpointing:  # The batch still passes one frame at a time.
+        per_block = _KEPT_FOR_BACKWARD * backward * _activation_unit(recipe, size, frames=1)
+        activations = max(activations, size.blocks * per_block)
+    if recipe.stills.times:
+        activations = max(activations, _still_bytes(recipe, size))
+    adapters = _adapter_parameters(recipe, size) * _TRAINED_ADAPTER_BYTES
+    host = max(loaded + _float8_source_bytes(recipe, size), offloaded)
+    return _need(weights, adapters, activations, host, offloaded, on_gpu=recipe.resources.worker_gpus > 0)
+
+
+def sampling_memory(recipe: Recipe, size: Sizes) -> MemoryNeed:
+    """Estimate the peak memory of a process that generates clips.
+
+    It encodes the prompt, denoises and decodes in sequence, so only the largest of these phases' activations counts.
+    """
+    weights, text_encoding, host = _pipeline_bytes(recipe, size)
+    activations = max(text_encoding, _forward_bytes(recipe, size), _decoding_bytes(recipe, size))
+    # `MixedLora` holds a copy of the distillation LoRA.
+    adapters = adapter_bytes(recipe, size) + 2 * recipe.makes_fast_clips * distillation_bytes(recipe, size)
+    offloaded = text_encoding / _LARGEST_TEXT_LAYER
+    return _need(weights, adapters, activations, host, offloaded, on_gpu=recipe.resources.generator.gpus > 0)
+
+
+def replica_memory(recipe: Recipe, size: Sizes, replica: Replica) -> MemoryNeed:
+    """Estimate a serving replica's peak GPU memory, with a full batch of two-person videos and a full adapter cache.
+
+    A replica decodes one video while it denoises the next batch, so the activations of these two phases add up. Any
+    request may also ask for face steering. Steering pauses both phases, so its activations are not added to theirs.
+    If the recipe has a distillation LoRA, every video of the batch is assumed to be fast. Every video is assumed to
+    have the maximum length, and a given first frame if the model takes one. The VAE's weights include its encoder,
+    which takes turns with the decoder, and the decoder needs at least as much memory.
+    """
+    recipe = replica.with_longest_video(recipe)
+    weights, text_encoding, host = _pipeline_bytes(recipe, size)
+    adapter = adapter_bytes(recipe, size)
+    # The cache loads a new adapter before it evicts an old one, and the batch has its own copy of each.
+    adapters = max(replica.cache_bytes, 2 * replica.max_batch * adapter) + (1 + 2 * replica.max_batch) * adapter
+    adapters += (1 + replica.max_batch) * distillation_bytes(recipe, size)
+    face = _face_bytes(recipe, size)
+    if recipe.memory.offload_activations:
+        offloaded_text = text_encoding / _LARGEST_TEXT_LAYER
+        host, face = max(host, offloaded_text + face), _OFFLOADED_FACE * face
+    given_frame = size.model.memory_profile(size.transformer).given_frame * _activation_unit(recipe, size)
+    denoising = replica.max_batch * (_forward_bytes(recipe, size) + given_frame)
+    generating = max(text_encoding, denoising) + _decoding_bytes(recipe, size)
+    return _need(weights + _RECOGNISER_BYTES, adapters, max(generating, face), host, on_gpu=True)
+
+
+def reward_memory(reward: type[Reward], recipe: Recipe, size: Sizes | None = None) -> MemoryNeed:
+    """Estimate the peak GPU memory of a reward's scorer. `size` gives the actual size of the vision-language model."""
+    parameters = size.semantics_parameters if size and reward is PromptFollowing else reward.parameters
+    weights = parameters * reward.parameter_bytes
+    return _need(weights, 0.0, reward.activation_bytes(recipe), weights, on_gpu=True)
+
+
+def motion_memory(recipe: Recipe) -> MemoryNeed:
+    """Return the `reward_memory` of the motion reward."""
+    return reward_memory(OpticalFlow, recipe)
+
+
+def semantics_memory(recipe: Recipe, size: Sizes) -> MemoryNeed:
+    """Return the `reward_memory` of the prompt reward."""
+    return reward_memory(PromptFollowing, recipe, size)
+
+
+def adapter_bytes(recipe: Recipe, size: Sizes) -> int:
+    """Return the bytes that one person's adapter occupies during sampling, summed over all expert transformers."""
+    return int(len(size.model.experts) * _adapter_parameters(recipe, size) * _BYTES[recipe.backbone.dtype])
+
+
+def distillation_bytes(recipe: Recipe, size: Sizes) -> int:
+    """Return the bytes of fast mode's LoRA, summed over all expert transformers; 0 if the recipe has none."""
+    parameters = len(size.model.experts) * size.distillation_parameters if recipe.fast.lora else 0
+    return int(parameters * _BYTES[recipe.backbone.dtype])
+
+
+def _need(
+    weights: float, adapters: float, activations: float, host: float, offloaded: float = 0.0, *, on_gpu: bool
+) -> MemoryNeed:
+    """Convert bytes to a MemoryNeed."""
+    weights, adapters, activations, host = (part * _MARGIN / GIB for part in (weights, adapters, activations, host))
+    return MemoryNeed(
+        weights, adapters, activations, CUDA_OVERHEAD_GIB * on_gpu, host + PROCESS_HOST_GIB, offloaded / GIB
+    )
+
+
+def _adapter_parameters(recipe: Recipe, size: Sizes) -> float:
+    attention = size.model.projections(size.transformer) * 2 * size.width * recipe.lora.rank
+    return attention * (_FEED_FORWARD_ADAPTERS if recipe.lora.layers == "all" else 1)
+
+
+def transformer_bytes(recipe: Recipe, size: Sizes) -> float:
+    """Return the bytes of one transformer's weights on the GPU."""
+    in_8_bits = size.model.in_8_bits if recipe.backbone.storage_dtype else 0.0
+    return size.parameters.transformer * (in_8_bits + (1 - in_8_bits) * _BYTES[recipe.backbone.dtype])
+
+
+def _float8_source_bytes(recipe: Recipe, size: Sizes) -> float:
+    """Return how much larger one transformer is in host memory before it is converted to float8."""
+    return size.parameters.transformer * _BYTES[recipe.backbone.dtype] - transformer_bytes(recipe, size)
+
+
+def _pipeline_bytes(recipe: Recipe, size: Sizes) -> tuple[float, float, float]:
+    """Return a sampling pipeline's memory in bytes: (GPU weights, extra GPU memory to encode a prompt, host memory)."""
+    experts, text = len(size.model.experts), size.parameters.text * _BYTES[recipe.backbone.dtype]
+    video = experts * transformer_bytes(recipe, size) + vae_bytes(recipe, size)
+    host = video + text + experts * _float8_source_bytes(recipe, size)
+    if recipe.memory.offload_text_encoder:
+        return video, _LARGEST_TEXT_LAYER * text, host
+    return video + text, 0.0, host
+
+
+def _activation_unit(recipe: Recipe, size: Sizes, frames: int = 0) -> float:
+    """Return the factor that converts a `MemoryProfile` coefficient into the activation bytes of one clip.
+
+    factor = tokens * hidden size * bytes per value / 2, because the coefficients assume 2-byte values.
+    """
+    return sum(size.tokens(recipe, frames)) * size.width * _BYTES[recipe.backbone.dtype] / 2
+
+
+def _forward_bytes(recipe: Recipe, size: Sizes) -> float:
+    return size.model.memory_profile(size.transformer).forward * _activation_unit(recipe, size)
+
+
+def _vae_item_bytes(dtype: str, size: Sizes) -> int:
+    dtypes = size.model.dtypes(dtype)
+    return _BYTES[dtypes.get("vae", dtypes["default"])]
+
+
+def vae_bytes(recipe: Recipe, size: Sizes) -> float:
+    """Return the bytes of the VAE's weights."""
+    return size.parameters.vae * _vae_item_bytes(recipe.backbone.dtype, size)
+
+
+def _vae_scale(recipe: Recipe, size: Sizes) -> float:
+    """Return the VAE's bytes per value in this recipe, divided by its bytes per value in a bfloat16 recipe.
+
+    The memory profiles were measured with bfloat16 recipes, so this factor scales their VAE activations.
+    """
+    return _vae_item_bytes(recipe.backbone.dtype, size) / _vae_item_bytes("bfloat16", size)
+
+
+def _decoding_bytes(recipe: Recipe, size: Sizes) -> float:
+    """Return the VAE's peak activation bytes for decoding or encoding one clip, a few frames at a time."""
+    profile, pixels = size.model.memory_profile(size.transformer), recipe.sampling.height * recipe.sampling.width
+    tiled = recipe.backbone.tile_vae or profile.always_tiled
+    network = profile.decoding * _vae_scale(recipe, size) * (min(pixels, profile.tile_pixels) if tiled else pixels)
+    clip = recipe.sampling.frames * pixels
+    return max(network + _CLIP_BYTES * clip, _JOINED_TILES_BYTES * clip)
+
+
+def _still_bytes(recipe: Recipe, size: Sizes) -> float:
+    """Return the activation bytes for decoding one of SFT's stills, which is a single frame that is always tiled."""
+    profile = size.model.memory_profile(size.transformer)
+    pixels = recipe.sampling.height * recipe.sampling.width
+    network = profile.decoding * _vae_scale(recipe, size) * min(pixels, profile.tile_pixels)
+    return network + _JOINED_TILES_BYTES * pixels
+
+
+def _face_bytes(recipe: Recipe, size: Sizes) -> float:
+    """Return the activation bytes for decoding a face region of the maximum size with gradients enabled.
+
+    The region may cover one frame or be spread over several frames. The result is for the more expensive case.
+    """
+    profile, pixels = size.model.memory_profile(size.transformer), recipe.sampling.height * recipe.sampling.width
+    close_up = profile.first_frame_gradient * min(FACE_PIXELS, pixels)
+    several_frames = profile.frames_gradient * min(FACE_PIXELS, recipe.sampling.frames * pixels)
+    return max(close_up, several_frames) * _vae_scale(recipe, size)

@@ -1,0 +1,414 @@
+"""Estimates a run's cost before it starts: GPU-hours for each stage and person, and memory for each process.
+
+time = FLOPs / (utilisation * the GPU's peak speed). costs.py counts the FLOPs. The utilisation is an assumption, and
+`magicid rehearse` can measure the real speed. The times include the clips' VAE and MP4 work. They exclude model
+loading, the reward models, and making the photos' masks and captions.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping
+from dataclasses import asdict, dataclass, field, replace
+from typing import Any
+
+from magicid import schema, video_models
+from magicid.clips.wanted import frames_of, quality_of, sampling_steps
+from magicid.errors import MagicIDError
+from magicid.method.rounds import checkpoint_steps
+from magicid.operations.planning import cards, fitting
+from magicid.operations.planning.cards import Card
+from magicid.operations.planning.costs import Costs
+from magicid.operations.planning.memory import MemoryNeed
+from magicid.operations.planning.scaling import EFFICIENCY, group_sizes, speedup
+from magicid.operations.planning.sizes import sizes
+from magicid.operations.planning.splitting import gpu_counts
+from magicid.operations.planning.video_time import VideoTime, on_gpus, video_time
+from magicid.recipe import STANDARD, Quality, Recipe
+from magicid.recipe.needed import needs_base_clips, needs_still
+
+SHARE = 0.4  # the assumed fraction of the GPU's peak speed, which is typical of large training jobs
+SINGLE_FRAME_SPEED = 0.5  # the assumed speed on one frame, whose few tokens do not fill a GPU, relative to a clip
+# HunyuanVideo with a first-block cache, by huggingface.co/docs/diffusers/optimization/para_attn: 2271 s instead of 3676
+CACHE_FACTOR = 1.62
+SFT, HPO, CLIPS = "sft", "hpo", "GenerateClips"  # the ledger's categories of device-seconds
+PERSON, EVALUATION, CLASS_WORD = "person", "evaluation", "class word"
+PHOTOS = 10  # assumed for each person; their encoding is counted under SFT
+# The shares of the people who stop at four and eight clips if likeness and motion vary as in published clips. They are
+# the means over the two motion spreads of benchmarks/bench_early_stop.py.
+_TYPICAL_STOPS = {4: 0.25, 8: 0.20}
+VALIDATION = "choice of the best adapter"
+STILLS = "stills during SFT"
+
+
+@dataclass(frozen=True)
+class Stage:
+    """The estimated work of one stage of a run, such as SFT or generating a set of clips.
+
+    Attributes:
+        amount: its size in words, such as "36 clips".
+        flops: the transformer's FLOPs.
+        gpus: the maximum number of GPUs that can work on it in parallel.
+        busy: the cost category under which a run records its GPU time: SFT, HPO or CLIPS.
+        per: how often it runs. PERSON is once per person. EVALUATION is also once per person, but optional. CLASS_WORD
+            is once for all people whose prompts use the same noun, such as "woman".
+        before_publication: whether the adapter's publication waits for it.
+        split_flops: the part of `flops` that a token group divides between its GPUs.
+        group_sizes: the possible numbers of GPUs in such a group.
+        vae_flops, vae_speed: the VAE's FLOPs, and its speed as a fraction of the transformer's.
+        mp4_s: the seconds of encoding one clip as MP4. Only the last clip's count: the others overlap with sampling.
+        max_people: the most people of a run for whom it runs, or 0 for no limit.
+        single_frame_flops: the part of `flops` that is assumed to run at `SINGLE_FRAME_SPEED`.
+        speed_factor: the transformer's measured speed in this stage, relative to its speed while sampling a clip.
+        cache_factor: the published speed-up of its clips by the first-block cache, or 1 if there is none.
+    """
+
+    name: str
+    amount: str
+    flops: float
+    gpus: float
+    busy: str
+    per: str
+    before_publication: bool = True
+    split_flops: float = 0.0
+    group_sizes: tuple[int, ...] = ()
+    vae_flops: float = 0.0
+    vae_speed: float = 1.0
+    mp4_s: float = 0.0
+    max_people: int = 0
+    single_frame_flops: float = 0.0
+    speed_factor: float = 1.0
+    cache_factor: float = 1.0
+
+    def repeats(self, people: int) -> int:
+        """Return how often the stage runs for `people` people who share a class word."""
+        return 1 if self.per == CLASS_WORD else min(people, self.max_people or people)
+
+    def transformer_seconds(self, speed: float) -> float:
+        """Return the transformer's GPU-seconds, if it samples clips at `speed` FLOPs per second."""
+        return (self.flops + self.single_frame_flops * (1 / SINGLE_FRAME_SPEED - 1)) / (self.speed_factor * speed)
+
+    def hours(self, speed: float) -> float:
+        """Return the GPU-hours if the transformer samples clips at `speed` FLOPs per second."""
+        return (self.transformer_seconds(speed) + self.vae_flops / self.vae_speed / speed + self.mp4_s) / 3600
+
+    def wall_hours(self, speed: float, gpus: int) -> float:
+        """Return the wall-clock hours on idle GPUs, assuming that a node holds the largest token group."""
+        group = max((size for size in self.group_sizes if size <= gpus), default=1)
+        saved = self.split_flops * (1 - 1 / speedup(group)) / (self.speed_factor * speed) / 3600
+        return (self.hours(speed) - saved) / min(gpus, self.gpus)
+
+
+def stages(recipe: Recipe, costs: Costs) -> list[Stage]:
+    """Return the stages that are needed to train and evaluate one person, in the order in which they run.
+
+    The list includes the base model's clips, which people with the same class word (such as "woman") share. It has one
+    HPO round, because only some people get further rounds.
+    """
+    sft, hpo, evaluation = recipe.sft, recipe.hpo, recipe.evaluation
+    experts = len(video_models.get(recipe.backbone.kind).experts)  # each is trained for all steps
+
+    def with_vae(stage: Stage, kind: str, decoded: int, encoded: int) -> Stage:
+        length = frames_of(recipe, kind) / recipe.sampling.frames
+        flops = length * (decoded * costs.decoding() + encoded * costs.encoding())
+        return replace(stage, vae_flops=flops, vae_speed=costs.vae_speed(), mp4_s=length * costs.mp4_seconds())
+
+    def clips(
+        name: str, count: int, per: str, kind: str = schema.EVALUATION_CLIP, quality: Quality | None = None
+    ) -> list[Stage]:
+        if not count:
+            return []
+        flops = count * costs.clip(kind, quality)
+        stage = Stage(name, f"{count} clips", flops, count, CLIPS, per, kind != schema.EVALUATION_CLIP)
+        is_standard = (quality or quality_of(recipe, kind)) == STANDARD  # Fast clips skip the cache.
+        if is_standard and 0 < costs.sizes.model.cache_steps <= sampling_steps(recipe, kind, quality):
+            stage = replace(stage, cache_factor=CACHE_FACTOR)
+        still_copies = count if kind == schema.TRAINED_CLIP and needs_still(recipe.selection) else 0
+        return [with_vae(stage, kind, count, still_copies)]
+
+    def training(name: str, amount: str, flops: float, batch_size: int, busy: str) -> Stage:
+        workers = recipe.resources.workers_per_slot
+        on_clips = flops * (costs.sft_clip_share() if busy == SFT and flops else 1.0)
+        return Stage(
+            name, amount, flops, batch_size / -(-batch_size // workers), busy, PERSON,
+            split_flops=on_clips, single_frame_flops=flops - on_clips, group_sizes=tuple(group_sizes(recipe, busy)),
+        )  # fmt: skip
+
+    base = recipe.repository.base_clips if hpo.steps and needs_base_clips(recipe) else 0
+    sft_stage = training("SFT", f"{sft.steps} steps", experts * sft.steps * costs.sft_step(), sft.batch_size, SFT)
+    work = [with_vae(sft_stage, schema.STATIC_CLIP, PHOTOS, PHOTOS)]
+    if stills := len(recipe.stills.due_steps(sft.steps)) * recipe.stills.count:
+        workers = recipe.resources.workers_per_slot  # each of them takes the same forward passes
+        stage = Stage(STILLS, f"{stills} stills", workers * stills * costs.still(), workers, SFT, PERSON)
+        work.append(replace(stage, single_frame_flops=stage.flops) if recipe.stills.frames == 1 else stage)
+    work += clips("clips of the base model", base, CLASS_WORD, schema.BASE_CLIP)
+    if hpo.steps:
+        work += clips("clips of the SFT model", recipe.repository.trained_clips, PERSON, schema.TRAINED_CLIP)
+        work.append(training("HPO", f"{hpo.steps} steps", costs.hpo_round(), hpo.batch_size, HPO))
+        if hpo.validate_every:  # with several experts, only the final adapter can generate clips
+            kept = 1 if experts > 1 else -(-hpo.steps // hpo.validate_every)
+            work += clips(VALIDATION, kept * hpo.validation_clips, PERSON, schema.CANDIDATE_CLIP)
+    if evaluation.clips and evaluation.identity and recipe.prompts.heldout:
+        samples_sft = bool(hpo.steps and evaluation.sft_identities)
+        adapters = 2 if hpo.steps and not samples_sft else 1
+        intermediate = sum(len(checkpoint_steps(steps, evaluation.every)) for steps in (sft.steps, hpo.steps))
+        fast_clips = evaluation.clips if evaluation.quality == "both" else 0
+        work += clips("evaluation of the adapters", (adapters + intermediate) * evaluation.clips, EVALUATION)
+        work += clips("evaluation in fast mode", adapters * fast_clips, EVALUATION, quality="fast")
+        if samples_sft:
+            sample = clips("evaluation of SFT", evaluation.clips, EVALUATION)
+            sample += clips("evaluation of SFT in fast mode", fast_clips, EVALUATION, quality="fast")
+            work += [replace(stage, max_people=evaluation.sft_identities) for stage in sample]
+        work += clips("evaluation of the base model", evaluation.clips, CLASS_WORD)
+    return work
+
+
+@dataclass(frozen=True)
+class Plan:
+    """The estimated GPU time and memory of a recipe on one GPU model.
+
+    Attributes:
+        source: where the model's sizes were read.
+        share: the fraction of the GPU's peak speed at which the transformer samples a clip.
+        memory: the estimated memory of each process with the chosen memory-saving settings, by process name.
+        job, endpoint: the memory-saving settings chosen for the training job and for a serving replica.
+        video_flops: the FLOPs of sampling one served video, by the qualities that the recipe offers.
+        measured: the parts of a rehearsal whose measurements have replaced the assumed speeds.
+        measured_videos: one GPU's times for a served video according to that rehearsal, by quality.
+    """
+
+    recipe: Recipe
+    source: str
+    stages: list[Stage]
+    card: Card
+    share: float
+    memory: dict[str, MemoryNeed]
+    job: fitting.Fit | None = None
+    endpoint: fitting.Fit | None = None
+    video_flops: Mapping[Quality, float] = field(default_factory=dict)
+    measured: tuple[str, ...] = ()
+    measured_videos: Mapping[Quality, VideoTime] = field(default_factory=dict)
+
+    def hours(self, *per: str) -> float:
+        """Return the GPU-hours of the stages of the given kinds: PERSON, EVALUATION or CLASS_WORD."""
+        return sum(stage.hours(self.speed) for stage in self.stages if stage.per in per)
+
+    @property
+    def speed(self) -> float:
+        """The transformer's FLOPs per second while it samples a clip."""
+        return self.share * self.card.tflops * 1e12
+
+    def with_cache(self) -> Plan:
+        """Return a copy of the plan in which clips are generated with `backbone.cache = "first-block"`.
+
+        The copy assumes diffusers' published speed-up, but only for the same model and at least as many steps.
+        """
+        return replace(self, stages=[replace(stage, flops=stage.flops / stage.cache_factor) for stage in self.stages])
+
+    def total(self, people: int) -> float:
+        """Return the GPU-hours to train and evaluate `people` people who share the base model's clips."""
+        return sum(stage.repeats(people) * stage.hours(self.speed) for stage in self.stages)
+
+    def totals_with_early_stop(self, people: int) -> dict[str, float]:
+        """Return `total` with the earliest stops ("least"), with `_TYPICAL_STOPS` ("typical") and without ("most")."""
+        settings, most = self.recipe.evaluation, self.total(people)
+        optional = sum(
+            max(0, stage.repeats(people) - settings.stop_early_after) * stage.hours(self.speed)
+            for stage in self.stages
+            if stage.per == EVALUATION
+        )
+        saved = {count: optional * (1 - count / settings.clips) for count in settings.stops}
+        typical = most - sum(_TYPICAL_STOPS[count] * hours for count, hours in saved.items())
+        return {"least": most - max(saved.values(), default=0.0), "typical": typical, "most": most}
+
+    def hours_on(self, gpus: int, people: int) -> float:
+        """Return a lower bound on the wall-clock hours to finish `people` people on `gpus` GPUs.
+
+        It assumes that all GPUs are busy, that one person's stages run in sequence, that the recipe's limits on
+        slots and generators apply, and that no evaluation stops early.
+        """
+        bounds = [
+            sum(stage.wall_hours(self.speed, gpus) for stage in self.stages),
+            self.total(people) / gpus,
+        ]
+        resources, seconds = self.recipe.resources, self.person_seconds(people)
+        clips, training = seconds[CLIPS] / 3600, (seconds[SFT] + seconds[HPO]) / 3600
+        if resources.slots:
+            bounds.append(people * training / (resources.slots * resources.workers_per_slot))
+        if resources.generator.max_size:
+            bounds.append((people * clips + self.hours(CLASS_WORD)) / resources.generator.max_size)
+        return max(bounds)
+
+    def hours_to_first_adapter(self, gpus: int = 1, *, preview: bool = False) -> float:
+        """Return the wall-clock hours until a run of one person publishes their adapter, or its preview after SFT."""
+        awaited = [stage for stage in self.stages if (stage.busy == SFT if preview else stage.before_publication)]
+        return sum(stage.wall_hours(self.speed, gpus) for stage in awaited)
+
+    def video_seconds(self) -> dict[Quality, float]:
+        """Return the GPU-seconds of sampling one served video, by quality."""
+        return {quality: flops / self.speed for quality, flops in self.video_flops.items()}
+
+    def replica_sizes(self, gpus: int) -> list[int]:
+        """Return the values of `replica_gpus` up to `gpus` that the model allows and that can be estimated."""
+        return gpu_counts(self.recipe, min(gpus, max(EFFICIENCY)))
+
+    def served_videos(self, gpus: int = 1) -> dict[Quality, VideoTime]:
+        """Return the seconds from a request to its video by quality, for one of the `replica_sizes`."""
+        costs = Costs(self.endpoint.recipe if self.endpoint else self.recipe, sizes(self.recipe))
+        if self.measured_videos:
+            return {quality: on_gpus(video, costs.recipe, gpus) for quality, video in self.measured_videos.items()}
+        return {quality: video_time(costs, quality, self.speed, gpus) for quality in self.video_flops}
+
+    def round_hours(self) -> float:
+        """Return the GPU-hours of one further HPO round for one person."""
+        return sum(stage.hours(self.speed) for stage in self.stages if stage.per == PERSON and stage.busy != SFT)
+
+    def person_seconds(self, people: int = 1) -> dict[str, float]:
+        """Return a person's mean GPU-seconds for SFT, HPO and clips, including the evaluation, in a run of `people`."""
+        people = max(1, people)
+        seconds = dict.fromkeys((SFT, HPO, CLIPS), 0.0)
+        for stage in self.stages:
+            if stage.per != CLASS_WORD:
+                seconds[stage.busy] += 3600 * stage.hours(self.speed) * stage.repeats(people) / people
+        return seconds
+
+    def clip_seconds(self) -> float:
+        """Return the GPU-seconds of one clip, or infinity if the run generates none."""
+        seconds = [3600 * stage.hours(self.speed) / stage.gpus for stage in self.stages if stage.busy == CLIPS]
+        return seconds[0] if seconds else math.inf
+
+    def fits(self, need: MemoryNeed) -> str:
+        """Return "yes" if a process fits on the GPU, and otherwise "no"."""
+        return "yes" if need.total <= self.card.gib else "no"
+
+
+def plan(
+    recipe: Recipe, card: Card = cards.CARDS["h100"], share: float = SHARE, explicit: Collection[str] = ()
+) -> Plan:
+    """Estimate the GPU time and the memory of a recipe.
+
+    Args:
+        explicit: dotted recipe keys that the user set, which are not changed to fit the GPU.
+
+    Raises:
+        BackboneError: a model folder exists, but its sizes cannot be read.
+    """
+    model_sizes = sizes(recipe)
+    job, endpoint = fitting.fit_job_and_endpoint(recipe, model_sizes, card.gib, explicit)
+    needs = {**job.needs, **endpoint.needs}
+    costs = Costs(job.recipe, model_sizes)
+    videos = {quality: costs.video(quality) for quality in qualities(recipe)}
+    return Plan(recipe, model_sizes.source, stages(recipe, costs), card, share, needs, job, endpoint, videos)
+
+
+def without_imports(recipe: Recipe) -> Plan:
+    """Plan without the extra rewards' packages. The times include the training on their pairs. Raises like `plan`."""
+    plain = recipe.without_extra_rewards()
+    planned = plan(plain)
+    fitted = recipe.model_copy(update={"memory": planned.job.recipe.memory}) if planned.job else recipe
+    return replace(planned, stages=stages(plain, Costs(fitted, sizes(plain))))
+
+
+def qualities(recipe: Recipe) -> list[Quality]:
+    """Return the qualities in which the recipe can serve videos."""
+    return ["standard", "fast"] if recipe.fast.lora else ["standard"]
+
+
+def of_run(recipe: Recipe) -> Plan | None:
+    """Return the cost estimate that is shown next to a run's measured cost.
+
+    Returns None if the run uses no GPU, or if the model's sizes cannot be read.
+    """
+    if not recipe.resources.worker_gpus:
+        return None
+    try:
+        return without_imports(recipe)
+    except MagicIDError:
+        return None
+
+
+def format_hours(hours: float) -> str:
+    """Format hours with about two significant digits."""
+    if hours < 0.01:
+        return "under 0.01"
+    return f"{hours:,.0f}" if hours >= 100 else f"{hours:.1f}" if hours >= 1 else f"{hours:.2f}"
+
+
+def sentence(planned: Plan) -> str:
+    """Summarise the plan's GPU-hours in one line."""
+    hours, once = planned.hours(PERSON, EVALUATION), planned.hours(CLASS_WORD)
+    return (
+        f"about {hours:.3g} {planned.card.title}-hours for each person and {once:.2g} for each class word, "
+        f"estimated at {planned.share:.0%} of the GPU's peak speed ({SINGLE_FRAME_SPEED * planned.share:.0%} on single "
+        "frames); `magicid plan` lists them by stage"
+    )
+
+
+def to_json(planned: Plan, people: int, gpus: int) -> dict[str, Any]:
+    """Return the plan as JSON values for scripts. Keys are never removed, but new ones may be added.
+
+    recipe, sizes     the recipe's name; where the model's sizes were read
+    gpu, share        {name, tflops, gib}; the fraction of that peak on clips. An unlisted GPU's tflops are measured
+    measured          the parts of `magicid rehearse` whose measurements were used
+    stages            [{name, amount, per, busy_with, flops, vae_flops, gpu_hours, max_people}]; per: person,
+                      evaluation or class word; max_people: the most people for whom it runs, or 0 for all
+    gpu_hours         {person, evaluation, class_word, all}; all is for `people` who share a class word
+    gpu_hours_cached  the same with `backbone.cache` enabled, for the clips with a published speed-up
+    gpu_hours_range   {least, typical, most}: `all` by how early evaluations stop. The other keys assume no stop
+    people, gpus      the arguments of this function
+    hours             a lower bound on the time until all are finished on `gpus` GPUs
+    first_adapter_hours  {final, preview}: the time until a run of one person publishes on `gpus` GPUs
+    round_gpu_hours   the cost of one further HPO round for one person, which `gpu_hours` does not include
+    video_seconds     quality -> the GPU-seconds of sampling one served video
+    served_videos     [{quality, gpus, text, transformer, decoding, mp4, rating, total}]: seconds from request to file
+    memory_gib        process -> estimated GPU memory with the chosen settings
+    host_memory_gib   process -> estimated host memory
+    fits              process -> whether it fits on the GPU: yes or no
+    chosen            {job, endpoint}: the memory-saving settings that would be enabled, by key
+    """
+    card, fits = planned.card, {"job": planned.job, "endpoint": planned.endpoint}
+    return {
+        "recipe": planned.recipe.name,
+        "sizes": planned.source,
+        "gpu": {"name": card.title, "tflops": card.tflops, "gib": card.gib},
+        "share": planned.share,
+        "measured": list(planned.measured),
+        "stages": [
+            {
+                "name": stage.name, "amount": stage.amount, "per": stage.per, "busy_with": stage.busy,
+                "flops": stage.flops, "vae_flops": stage.vae_flops, "gpu_hours": stage.hours(planned.speed),
+                "max_people": stage.max_people,
+            }
+            for stage in planned.stages
+        ],
+        "gpu_hours": _hours(planned, people),
+        "gpu_hours_cached": _hours(planned.with_cache(), people),
+        "gpu_hours_range": planned.totals_with_early_stop(people),
+        "people": people,
+        "gpus": gpus,
+        "hours": planned.hours_on(gpus, people),
+        "first_adapter_hours": {
+            "final": planned.hours_to_first_adapter(gpus),
+            "preview": planned.hours_to_first_adapter(gpus, preview=True),
+        },
+        "round_gpu_hours": planned.round_hours(),
+        "video_seconds": planned.video_seconds(),
+        "served_videos": [
+            {"quality": quality, "gpus": size, **asdict(seconds), "total": seconds.total}
+            for size in planned.replica_sizes(gpus)
+            for quality, seconds in planned.served_videos(size).items()
+        ],
+        "memory_gib": {name: need.total for name, need in planned.memory.items()},
+        "host_memory_gib": {name: need.host for name, need in planned.memory.items()},
+        "chosen": {name: dict(fit.chosen) for name, fit in fits.items() if fit},
+        "fits": {name: planned.fits(need) for name, need in planned.memory.items()},
+    }  # fmt: skip
+
+
+def _hours(planned: Plan, people: int) -> dict[str, float]:
+    return {
+        "person": planned.hours(PERSON),
+        "evaluation": planned.hours(EVALUATION),
+        "class_word": planned.hours(CLASS_WORD),
+        "all": planned.total(people),
+    }

@@ -1,0 +1,63 @@
+"""A full-size video model with random weights, for measuring time and memory."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import diffusers
+import torch
+from torch import nn
+
+from magicid.models.backbones import faster
+from magicid.models.backbones.loading import DTYPES, part_dtypes
+from magicid.models.backbones.pipeline import PipelineBackbone
+from magicid.operations.planning.costs import Sizes
+from magicid.recipe import Recipe
+
+
+class RandomBackbone(PipelineBackbone):
+    """A video model with random weights, created directly on its device without reading any file.
+
+    It has no text encoders.
+
+    Args:
+        sizes: the configurations of the transformer and the VAE.
+        parts: the parts that get weights: `transformer`, `vae` or both. Any other part has only a configuration.
+        only_clips: whether the model is used only for sampling, which permits speed-ups that training cannot use.
+    """
+
+    def __init__(
+        self, recipe: Recipe, sizes: Sizes, *, parts: tuple[str, ...], device: torch.device, only_clips: bool = False
+    ) -> None:
+        self.recipe, self.folder, self.parts, self.only_clips = recipe, Path(), parts, only_clips
+        self.device, self.dtype = device, DTYPES[recipe.backbone.dtype]
+        self.base_sha256, self._texts, self._unmerged = "", {}, {}
+        dtypes = part_dtypes(self.model, self.dtype)
+        self.pipeline = SimpleNamespace(
+            transformer=self._create("transformer", self.model.transformer, sizes.transformer, self.dtype),
+            vae=self._create("vae", self.model.vae, sizes.vae, dtypes.get("vae", self.dtype)),
+        )
+        self.model.prepare(self.pipeline)
+        if recipe.backbone.tile_vae:
+            self.pipeline.vae.enable_tiling()
+        if "transformer" in parts:
+            faster.apply(self.pipeline.transformer, recipe.backbone, only_clips=only_clips)
+            nn.Module.to(self.pipeline.transformer, device)
+
+    def _create(self, part: str, name: str, configuration: Mapping[str, Any], dtype: torch.dtype) -> nn.Module:
+        cls, default_dtype = getattr(diffusers, name), torch.get_default_dtype()
+        # A GPU that needs float8 may be too small for the weights before their conversion.
+        device = "cpu" if part == "transformer" and self.recipe.backbone.storage_dtype else self.device
+        torch.set_default_dtype(dtype)
+        try:
+            with torch.device(device if part in self.parts else "meta"):
+                module: nn.Module = cls.from_config(dict(configuration))
+        finally:
+            torch.set_default_dtype(default_dtype)
+        for key, parameter in module.named_parameters():  # as `from_pretrained` does
+            if set(key.split(".")) & set(cls._keep_in_fp32_modules or ()):
+                parameter.data = parameter.data.float()
+        return module.eval().requires_grad_(False)

@@ -1,0 +1,1 @@
+"""Writes and checks the captions of a person's photos."""

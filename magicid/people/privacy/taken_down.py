@@ -1,0 +1,113 @@
+"""Decides which of the job's copies of a person's photos may still be shown or used. Functions raise StorageError.
+
+The endpoint writes the take-down records (`serve.records.deletion.record`). Their file names usually suffice.
+"""
+
+from __future__ import annotations
+
+import json
+import posixpath
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import replace
+from functools import lru_cache, partial
+
+from magicid import storage
+from magicid.errors import StorageError
+from magicid.runs.directory import Run
+from magicid.schema import Identity
+from magicid.storage.connection import call_with_retries
+from magicid.utils import ids
+
+FOLDER = "taken-down"
+CASCADE = "-cascade"
+_CACHED_FILES = 20_000
+
+
+def person_key(owner: str | None, identity_id: str | None) -> str:
+    """Return the hash that stands for a person. It includes the owner, because an id can pass to another tenant."""
+    return storage.sha256_json(["person", owner or "", ids.key(identity_id or "")])
+
+
+def photo_key(person: str, sha256: str) -> str:
+    """Return the hash that stands for a photo's content, given the `person_key`."""
+    return storage.sha256_json(["photo", person, sha256])
+
+
+def allowed_copies(run: str, person: Identity, unrecorded: Iterable[str] = ()) -> list[str]:
+    """Return the paths in `person.photos` that may be shown or animated.
+
+    Args:
+        person: The stored record, with all of its photos.
+        unrecorded: The keys of take-downs whose record has not reached the run yet.
+    """
+    return _copies_without(run, person, {*_records(run, person).values(), *unrecorded})
+
+
+def load_identity(run: str, identity_id: str) -> Identity | None:
+    """Return a person's record with only the `photos` and `references` that steering and face verification may use.
+
+    Returns None for an imported adapter and for a deleted person.
+    """
+    try:
+        person = Run(run).identity(identity_id)
+    except StorageError as error:
+        if storage.is_missing(error):
+            return None
+        raise
+    kept = allowed_copies(run, person)
+    if kept == person.photos:
+        return person
+    if not kept and ids.is_enrolled(identity_id):
+        # Apps delete all uploads after a training or before the next, and the served version must stay verifiable.
+        objections = {key for file, key in _records(run, person).items() if _is_objection(file, person.owner)}
+        kept = _copies_without(run, person, objections)
+    references = [face for uri, face in zip(person.photos, person.references) if uri in kept]
+    return replace(person, photos=kept, references=references)
+
+
+def copy_hashes(run: str, person: Identity) -> dict[str, str]:
+    """Return the SHA-256 of each stored file in `person.photos`, by path. A file is read again only if it changes."""
+    hashes = {}
+    for folder in set(map(posixpath.dirname, person.photos)):
+        location = storage.join(run, folder)
+        listed = call_with_retries("list", location, "try again", partial(storage.fingerprints, location))
+        for name, fingerprint in listed.items():
+            if (uri := posixpath.join(folder, name)) in person.photos:
+                hashes[uri] = _sha256(storage.join(run, uri), fingerprint)
+    return hashes
+
+
+@lru_cache(_CACHED_FILES)
+def _sha256(location: str, _fingerprint: str) -> str:
+    return storage.sha256_bytes(storage.read_bytes(location))
+
+
+def _records(run: str, person: Identity) -> dict[str, str]:
+    """Return the `photo_key` of each take-down that is not lifted, by its record's location."""
+    folder = storage.join(run, FOLDER, person_key(person.owner, person.identity_id))
+    names = set(storage.list_folder(folder)[0])
+    in_force = [name for name in names if name.endswith(".json") and name.replace(".json", ".lifted") not in names]
+    return {storage.join(folder, name): name.partition("-")[0] for name in in_force}
+
+
+@lru_cache(_CACHED_FILES)
+def _is_objection(record: str, owner: str) -> bool:
+    """Return whether a record is a cascade's or an admin's, so that it is more than the owner's clearing of uploads."""
+    with suppress(ValueError, KeyError, TypeError):
+        return record.endswith(f"{CASCADE}.json") or json.loads(storage.read_bytes(record))["tenant"] != owner
+    return True  # A damaged record still denies its photo.
+
+
+def _copies_without(run: str, person: Identity, photo_keys: set[str]) -> list[str]:
+    if not photo_keys:
+        return person.photos
+    holder = person_key(person.owner, person.identity_id)
+    if ids.is_enrolled(person.identity_id):
+        # The keys name uploads. Copies keep their order, but the job can skip some, so every possible match is denied.
+        skipped = len(person.originals) - len(person.photos)
+        positions = [index for index, sha256 in enumerate(person.originals) if photo_key(holder, sha256) in photo_keys]
+        denied = {uri for index in positions for uri in person.photos[max(0, index - skipped) : index + 1]}
+    else:
+        denied = {uri for uri, sha256 in copy_hashes(run, person).items() if photo_key(holder, sha256) in photo_keys}
+    return [uri for uri in person.photos if uri not in denied]

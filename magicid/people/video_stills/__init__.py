@@ -1,0 +1,1 @@
+"""Takes stills from a person's video, which then serve as their photos."""

@@ -1,5 +1,0 @@
-"""Builds a run's report as one self-contained HTML file."""
-
-from magicid.report.build import build_report
-
-__all__ = ["build_report"]

@@ -1,0 +1,184 @@
+"""Checks every row of a batch, and decides which videos are kept, new or replaced."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+
+from magicid.errors import AdapterError, BackboneError, IdentityError, MagicIDError, ManifestError, StorageError
+from magicid.videos._batch.keys import CheckedRow, Keys
+from magicid.videos._batch.placeholders import Placeholders, shown, with_braces
+from magicid.videos._batch.table import Row
+from magicid.videos._batch.versions import Pins
+from magicid.videos._batch.worker import Outcome, Task
+from magicid.videos._delivery.inventory import Inventory, Video
+from magicid.videos._delivery.names import checked_file_name, file_key
+from magicid.videos._delivery.results import Result
+from magicid.videos._generation.checker import RequestChecker
+from magicid.videos._generation.request import PinnedVideo
+
+_PENDING = Outcome("pending", "the video has not been generated yet — if no job is running, repeat the command")
+_OCCUPIED = Outcome(
+    "invalid",
+    "the destination has another file of this name, which a user added or changed — move that file, or change the name",
+)
+_LOST = "the video is no longer in the destination — move it back, or repeat the command to generate it again"
+_CHANGED = "the file was changed after its delivery, so the measurements describe the original"
+
+
+@dataclass(frozen=True)
+class Batch:
+    """A batch's rows, with the task of each valid row and the outcome of each finished row, by index in `rows`."""
+
+    rows: Sequence[Row]
+    tasks: dict[int, Task]
+    outcomes: dict[int, Outcome]
+
+    def resume(self, inventory: Inventory) -> None:
+        """Finish the rows whose video or rejection the destination holds, and note which videos the others replace."""
+        row_files = inventory.compare({task.key: task.file for task in self.tasks.values()})
+        for index, task in self.tasks.items():
+            kept, replaces, is_occupied = row_files[task.key]
+            if kept:
+                self.outcomes[index] = Outcome.of(kept.receipt)
+            elif is_occupied:
+                self.outcomes[index] = _OCCUPIED
+            elif replaces:
+                self.tasks[index] = replace(task, replaces=replaces)
+
+    def missing(self) -> list[Task]:
+        """Return the unfinished tasks. They are sorted by person, so that a worker seldom changes its adapters."""
+        tasks = (task for index, task in self.tasks.items() if index not in self.outcomes)
+        return sorted(tasks, key=lambda task: (task.people, task.index))
+
+    def results(self, inventory: Inventory) -> list[Result]:
+        """Return the current result of every row, in the file's order. The inventory has all outcomes' receipts."""
+        results = []
+        for index, row in enumerate(self.rows):
+            task, outcome = self.tasks.get(index), self.outcomes.get(index, _PENDING)
+            result = Result(
+                row.line,
+                outcome.status,
+                people=task.people if task else row.identity_ids,
+                prompt=task.video.request.prompt if task else shown(row.prompt),
+                versions=[adapter.version for adapter in task.video.adapters] if task else [],
+                problem=outcome.problem,
+                columns=row.columns,
+                requested_file=row.file or None,
+                video_seconds=float(task.video.request.seconds) if task else None,
+            )
+            results.append(_with_video(result, inventory.videos[outcome.receipt.key]) if outcome.receipt else result)
+        return results
+
+
+def _with_video(result: Result, video: Video) -> Result:
+    if video.path is None:
+        return replace(result, status="pending", problem=_LOST)
+    path = video.path.encode(errors="replace").decode()  # A user's own file name need not be valid Unicode.
+    if video.copies:
+        return replace(result, receipt=video.receipt, path=path)
+    return replace(result, receipt=replace(video.receipt, sha256=video.changed_sha256), path=path, problem=_CHANGED)
+
+
+def fill_rows(
+    rows: Sequence[Row], placeholders: Placeholders, checker: RequestChecker, pins: Pins, inventory: Inventory
+) -> tuple[list[Row], list[str]]:
+    """Return the rows with their placeholders filled in, and the warnings. Raises like `check_rows`.
+
+    0.6.0 had no placeholders. A row that it delivered as typed stays so, because an upgrade must repeat no video.
+    """
+    filled = [placeholders.fill(row) for row in rows]
+    warnings = [
+        f"line {line}: {text} names no column, and stays as typed" for text, line in placeholders.unknown.items()
+    ]
+    old_keys = {key for key, video in inventory.videos.items() if video.receipt.size is None and video.path}
+    for index, row in enumerate(rows if old_keys else ()):
+        typed = _check_row(index, row, checker, pins)[0] if row != filled[index] else None
+        if typed and typed.key(typed.label) in old_keys:
+            filled[index] = row
+            warnings.append(
+                f"line {row.line}: an earlier version ignored the placeholders — delete the video to redo it"
+            )
+    return filled, warnings
+
+
+def check_rows(rows: Sequence[Row], checker: RequestChecker, pins: Pins, keys: Keys, inventory: Inventory) -> Batch:
+    """Check all rows, and compare them with the destination. A bad row gets its outcome. Nothing is written.
+
+    Raises:
+        StorageError, BackboneError: The run, the destination or the model's description cannot be read.
+    """
+    batch = Batch(rows, {}, {})
+    readable = []
+    for index, row in enumerate(rows):
+        checked, error = _check_row(index, row, checker, pins)
+        if row.problem:
+            batch.outcomes[index] = Outcome("invalid", row.problem)
+        elif error:
+            batch.outcomes[index] = Outcome("denied" if isinstance(error, IdentityError) else "invalid", str(error))
+        elif checked:
+            pins.add(row.people, checked.video)
+        if checked:  # A row that a filter hides takes part too, or a new row could receive its video.
+            readable.append(checked)
+    for task in keys.assign(sorted(readable, key=lambda each: bool(each.row.problem))):
+        if not rows[task.index].problem and (task.index not in batch.outcomes or inventory.has(task.key)):
+            batch.tasks[task.index] = task
+    _reject_shared_names(batch)
+    batch.resume(inventory)
+    return batch
+
+
+def _check_row(
+    index: int, row: Row, checker: RequestChecker, pins: Pins
+) -> tuple[CheckedRow | None, MagicIDError | None]:
+    """Return a row's request and its fault. It has both if only its version is gone, which a stored video outlives."""
+    fault = None
+    try:
+        try:
+            video = _check_request(row, checker, pins)
+        except AdapterError as error:
+            fault = error
+            video = _with_removed_versions(row, checker, pins)
+        return CheckedRow(index, row, with_braces(video), row.file and checked_file_name(row.file)), fault
+    except (StorageError, BackboneError):
+        raise
+    except MagicIDError as error:
+        return None, error if isinstance(error, IdentityError) else fault or error
+
+
+def _with_removed_versions(row: Row, checker: RequestChecker, pins: Pins) -> PinnedVideo:
+    """Check a row with its people's served adapters, and return its video with the pinned versions."""
+    video = checker.check([name and name.partition("@")[0] for name in row.people], row.prompt, row.options)
+    versions = [pins.apply(name).partition("@")[2] for name in row.people if name]
+    return replace(video, adapters=tuple(replace(each, version=pin) for each, pin in zip(video.adapters, versions)))
+
+
+def _check_request(row: Row, checker: RequestChecker, pins: Pins) -> PinnedVideo:
+    if not row.identity_ids:
+        raise ManifestError("the row names no person", "write an id into the column `person`")
+    people = [name and pins.apply(name) for name in row.people]
+    try:
+        return checker.check(people, row.prompt, row.options)
+    except AdapterError as error:
+        if any(name and name not in row.people and name in error.problem for name in people):
+            action = "this batch began with that version; name another as ID@VERSION, or choose a new --out"
+            raise AdapterError(error.problem, action) from error
+        raise
+
+
+def _reject_shared_names(batch: Batch) -> None:
+    """Reject all rows that share a file name. If the first one won, reordering them would overwrite its video."""
+    users = defaultdict(list)
+    for index, row in enumerate(batch.rows):
+        if index in batch.tasks:
+            users[file_key(batch.tasks[index].file)].append(index)
+        elif row.file and not row.problem:  # This row may have received its video before it became invalid.
+            with suppress(ManifestError):
+                users[file_key(checked_file_name(row.file))].append(index)
+    for first, *others in users.values():
+        for index in (first, *others) if others else ():
+            if batch.tasks.pop(index, None):
+                line = batch.rows[others[0] if index == first else first].line
+                batch.outcomes[index] = Outcome("invalid", f"line {line} has the same file name — change one of them")

@@ -1,0 +1,180 @@
+"""Gives each valid row a key, a seed and a file name, which survive reordering and edits of the copied columns.
+
+A row with a file name is identified by its request and that name. Without one, only the further cells tell one
+customer's row from an equal request of another. The destination therefore remembers these cells for each key.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+from magicid import storage
+from magicid.utils._threads import in_parallel
+from magicid.videos._batch import matching
+from magicid.videos._batch.table import Row
+from magicid.videos._batch.worker import Task
+from magicid.videos._delivery import results
+from magicid.videos._delivery.destination import TABLE, Destination
+from magicid.videos._delivery.inventory import Inventory
+from magicid.videos._delivery.names import SUFFIX
+from magicid.videos._generation.request import PinnedVideo
+
+_SEEDS = 10**9  # A spreadsheet shows such a number with all its digits.
+_NAME_CHARS, _NAME_DIGITS = 100, 12  # of the people and of the hash in a default file name
+
+Label = str | Mapping[str, str]
+People = tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class CheckedRow:
+    """A row with its checked request and its checked file name, which may be empty."""
+
+    index: int
+    row: Row
+    video: PinnedVideo
+    file: str
+
+    @property
+    def people(self) -> People:
+        """The ids of the named people, from left to right."""
+        return tuple(adapter.identity_id for adapter in self.video.adapters)
+
+    @property
+    def label(self) -> Label:
+        """What tells a new row from others with the same request."""
+        return self.file or {name: cell for name, cell in self.row.columns.items() if cell}
+
+    def request_hash(self, label: Label = "") -> str:
+        """Return a hash of everything that decides the video, and of a label."""
+        return _digest(self.video.to_json(), label, "seed" in self.row.options)
+
+    def key(self, label: Label, copy: int = 1) -> str:
+        """Return the key of the first or a further row with this request and label."""
+        return _digest(self.request_hash(label), copy)
+
+    def seed(self, label: Label, copy: int = 1) -> int:
+        """Return the row's own seed, or else the one that belongs to `key`."""
+        if "seed" in self.row.options:
+            return self.video.request.seed
+        return int(_digest("+".join(self.people), self.video.request.prompt, label, copy), 16) % _SEEDS
+
+    def to_task(self, key: str, seed: int) -> Task:
+        """Return the row's task."""
+        file = self.file or f"{'+'.join(self.people)[:_NAME_CHARS]}-{key[:_NAME_DIGITS]}{SUFFIX}"
+        return Task(self.index, key, file, replace(self.video, request=replace(self.video.request, seed=seed)))
+
+
+class _KnownRow(NamedTuple):
+    request: str
+    key: str
+    seed: int
+    cells: matching.Cells
+
+
+class Keys:
+    """Turns the rows of one job into tasks. Its methods can raise StorageError."""
+
+    def __init__(self, destination: Destination, inventory: Inventory) -> None:
+        self._destination = destination
+        self._inventory = inventory
+        self._changed: dict[People, list[_KnownRow]] = {}
+
+    def assign(self, rows: Sequence[CheckedRow]) -> list[Task]:
+        """Return the rows' tasks. If several rows fit an earlier video equally well, the first one gets it."""
+        tasks = list(self._named_tasks([row for row in rows if row.file]))
+        unnamed = defaultdict(list)
+        for row in rows:
+            if not row.file:
+                unnamed[row.people].append(row)
+        stored = dict(zip(unnamed, in_parallel(self._destination.known_rows, unnamed)))
+        migrated = self._from_first_format([row for people in unnamed if not stored[people] for row in unnamed[people]])
+        for people, theirs in unnamed.items():
+            before = [_KnownRow(**record) for record in stored[people]]
+            earlier = before or migrated[people]
+            known = _recognise(theirs, earlier)
+            tasks += [row.to_task(each.key, each.seed) for row, each in zip(theirs, known)]
+            listed = {each.key for each in known}
+            known += [each for each in earlier if each.key not in listed and each.key in self._inventory.videos]
+            if known != before:
+                self._changed[people] = known
+        return tasks
+
+    def store(self) -> None:
+        """Write the rows' current cells to the destination."""
+
+        def write(people: People) -> None:
+            self._destination.remember_rows(people, [each._asdict() for each in self._changed[people]])
+
+        in_parallel(write, self._changed)
+
+    def _named_tasks(self, rows: Sequence[CheckedRow]) -> Iterator[Task]:
+        names = {row.file for row in rows}
+        for row in rows:
+            label = row.file
+            moved = self._inventory.receipt_at(row.file)
+            if moved and moved.file not in names and moved.key == row.key(moved.file):
+                label = moved.file  # The user has moved the video, and has corrected its name in the table.
+                names.add(label)
+            yield row.to_task(row.key(label), row.seed(label))
+
+    def _from_first_format(self, rows: Sequence[CheckedRow]) -> dict[People, list[_KnownRow]]:
+        """Recover the known rows of a destination of 0.6.0, whose keys follow from the cells in its results."""
+        known: dict[People, list[_KnownRow]] = defaultdict(list)
+        table = self._destination.path(TABLE)
+        if not rows or self._destination.batch_id() != "" or not storage.exists(table):
+            return known
+        requests: dict[tuple[str, str, int | None], dict[str, CheckedRow]] = defaultdict(dict)
+        for row in rows:
+            request = row.video.request
+            seeds = [request.candidate(number).seed for number in range(request.candidates)]
+            for seed in seeds if "seed" in row.row.options else [None]:
+                requests["+".join(row.people), request.prompt, seed][row.request_hash()] = row
+        copies: Counter[str] = Counter()
+        for result in filter(results.is_first_format, storage.iter_table(table)):
+            cells = results.copied_cells(result)
+            people, prompt = result["people"], result["prompt"]
+            for digest, row in (requests[people, prompt, None] | requests[people, prompt, result["seed"]]).items():
+                copies[row.request_hash(cells)] += 1
+                copy = copies[row.request_hash(cells)]
+                if (key := row.key(cells, copy)) in self._inventory.videos:
+                    known[row.people].append(_KnownRow(digest, key, row.seed(cells, copy), matching.hashed(cells)))
+        return known
+
+
+def _recognise(rows: Sequence[CheckedRow], earlier: Sequence[_KnownRow]) -> list[_KnownRow]:
+    """Return each row's current record, with the key and seed of its earlier self if it has one."""
+    rows_of, earlier_of = defaultdict(list), defaultdict(list)
+    for row in rows:
+        rows_of[row.request_hash()].append(row)
+    for each in earlier:
+        earlier_of[each.request].append(each)
+    taken = {each.key for each in earlier}
+    copies: Counter[str] = Counter()
+    known = {}
+    for request, equal in rows_of.items():
+        cells = [matching.hashed(row.row.columns) for row in equal]
+        before = earlier_of[request]
+        pairs = matching.pair(cells, [each.cells for each in before]) if before else {}
+        for place, row in enumerate(equal):
+            if place in pairs:
+                known[row.index] = before[pairs[place]]._replace(cells=cells[place])
+            else:
+                known[row.index] = _KnownRow(request, *_new_key_and_seed(row, copies, taken), cells[place])
+    return [known[row.index] for row in rows]
+
+
+def _new_key_and_seed(row: CheckedRow, copies: Counter[str], taken: Collection[str]) -> tuple[str, int]:
+    labelled = row.request_hash(row.label)
+    while True:
+        copies[labelled] += 1
+        if (key := row.key(row.label, copies[labelled])) not in taken:
+            return key, row.seed(row.label, copies[labelled])
+
+
+def _digest(*values: object) -> str:
+    return storage.sha256_bytes(json.dumps(values, sort_keys=True, default=str).encode())[:32]

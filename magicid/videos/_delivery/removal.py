@@ -1,0 +1,168 @@
+"""Removes a deleted person's videos and rows from the destinations that a run has recorded."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Collection, Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import PurePosixPath
+
+from magicid import storage
+from magicid.errors import StorageError
+from magicid.runs import layout, lease
+from magicid.runs.lock import rewriting
+from magicid.utils import ids
+from magicid.utils._threads import in_parallel
+from magicid.videos._delivery import records
+from magicid.videos._delivery.destination import SUMMARIES, TABLE, Destination
+from magicid.videos._delivery.inventory import Inventory, Video
+from magicid.videos._delivery.results import VIDEOS
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass
+class Findings:
+    """What a deletion has done and left in the destinations, as whole locations.
+
+    Attributes:
+        removed: The files that were found and removed, and the rewritten ones with their number of removed rows.
+        videos_not_found, batches_not_found: What a user has deleted or moved away.
+        videos_changed: The files that have the name of a person's video, but other content. They are not removed.
+        confirmed_gone: The missing videos and batches that the operator has declared to be gone.
+        postponed: The records of the destinations that are unreachable, or where a job may still write.
+    """
+
+    removed: list[str] = field(default_factory=list)
+    videos_not_found: list[str] = field(default_factory=list)
+    batches_not_found: list[str] = field(default_factory=list)
+    videos_changed: list[str] = field(default_factory=list)
+    confirmed_gone: list[str] = field(default_factory=list)
+    postponed: list[records.Record] = field(default_factory=list)
+
+
+def remove_person(run: str, identity_id: str, gone: Collection[str] = ()) -> Findings:
+    """Clear each destination of a person who has a tombstone. A destination keeps its record until it is clear.
+
+    Args:
+        gone: The locations that the operator confirms to be gone. A destination also stands for its missing videos.
+
+    Raises:
+        StorageError: The run's records cannot be read.
+    """
+    findings = Findings()
+    confirmed = {*map(_comparable, gone)}
+    for record in records.read(run, identity_id):
+        try:
+            if _clear(record, identity_id, confirmed, findings):
+                storage.remove(records.file_of(run, identity_id, record))
+        except StorageError as error:
+            logger.warning("A deletion could not clear %s: %s", record.location, error.problem)
+            findings.postponed.append(record)
+    return findings
+
+
+def follow_move(run: str, identity_id: str, location: str) -> bool:
+    """Point a person's record of a missing batch to its new location. Return False if it holds no batch of the run.
+
+    Raises:
+        StorageError: The run or one of the locations cannot be read, or the run cannot be written.
+    """
+    destination = Destination(records.absolute(location))
+    batch = destination.batch_id()
+    if batch is None or destination.run_location() != records.absolute(run):
+        return False
+    recorded = [record for record in records.read(run, identity_id) if record.batch == batch]
+    missing = [record for record in recorded if Destination(record.location).batch_id() != batch]
+    records.add(run, identity_id, destination.location, batch)
+    # The batches of 0.6.0 have no id, so nothing shows which of them this one is. Their records need a confirmation.
+    if batch and len(missing) == 1:
+        storage.remove(records.file_of(run, identity_id, missing[0]))
+    return True
+
+
+def _clear(record: records.Record, identity_id: str, confirmed: Collection[str], findings: Findings) -> bool:
+    """Remove a person from one batch, and return whether nothing of theirs can remain in it."""
+    destination = Destination(record.location)
+    is_all_confirmed = _comparable(record.location) in confirmed
+    if destination.batch_id() != record.batch:
+        (findings.confirmed_gone if is_all_confirmed else findings.batches_not_found).append(record.location)
+        return is_all_confirmed
+    job = lease.newest(destination.state)
+    is_idle = job is None or not lease.may_still_write(job)
+    inventory = _inventory_of(destination, identity_id)
+    videos = [each for each in inventory.videos.values() if ids.key(identity_id) in map(ids.key, each.receipt.people)]
+    owners = {path: video.receipt.key for video in videos for path in video.copies}
+
+    def remove(video: Video) -> bool:
+        receipt = video.receipt
+        location = destination.path(receipt.path)
+        for path in video.copies:
+            if owners[path] == receipt.key:  # Two receipts may describe the same file.
+                storage.remove(destination.path(path))
+                findings.removed.append(destination.path(path))
+        if not receipt.is_stored:
+            storage.remove_partials(location)
+        if video.changed_sha256:
+            findings.videos_changed.append(location)
+            return False
+        if video.is_lost:
+            if not is_all_confirmed and _comparable(location) not in confirmed:
+                findings.videos_not_found.append(location)
+                return False
+            findings.confirmed_gone.append(location)
+        if is_idle or receipt.is_stored:  # Otherwise a worker may be writing the video right now.
+            destination.remove_receipt(receipt)
+        return True
+
+    are_gone = all(in_parallel(remove, videos))
+    destination.remove_state_of(identity_id)
+    findings.removed += _remove_rows(destination, identity_id)
+    _remove_empty_folders(destination, inventory, [*owners, *(video.receipt.path for video in videos)])
+    if not is_idle:
+        findings.postponed.append(record)
+    return are_gone and is_idle
+
+
+def _inventory_of(destination: Destination, identity_id: str) -> Inventory:
+    """Find all copies of a person's videos. Others' receipts are read only to explain a file that looks changed."""
+    receipts = destination.receipts(identity_id)
+    inventory = Inventory(destination, receipts, finds_copies=True)
+    unknown = {video.changed_sha256 for video in inventory.videos.values() if video.changed_sha256}
+    if unknown and (others := [each for each in destination.receipts() if each.sha256 in unknown]):
+        return Inventory(destination, receipts + others, finds_copies=True)
+    return inventory
+
+
+def _remove_rows(destination: Destination, identity_id: str) -> list[str]:
+    with rewriting(destination.state):
+        storage.remove_partials(destination.path(TABLE))
+        present = [file for file in map(destination.path, SUMMARIES) if storage.exists(file)]
+        if destination.path(TABLE) not in present:  # The others cannot be rebuilt without the table.
+            destination.remove_summaries()
+            return present
+        rows = storage.read_table(destination.path(TABLE))
+        kept = [row for row in rows if ids.key(identity_id) not in layout.people_of(row["people"])]
+        if len(kept) == len(rows):
+            return []
+        destination.write_results(kept, adds_rows=False)
+    return [f"{file}: {len(rows) - len(kept)} rows" for file in present]
+
+
+def _remove_empty_folders(destination: Destination, inventory: Inventory, paths: Iterable[str]) -> None:
+    """Remove the empty folders above these files, because a folder may be named after the person."""
+    folders = {str(folder) for path in paths for folder in PurePosixPath(path).parents} - {".", VIDEOS}
+    for folder in sorted(folders, reverse=True):
+        location = destination.path(folder)
+        if "://" not in location:
+            with suppress(OSError):  # It is not empty.
+                os.rmdir(location)
+        elif f"{folder}/" in inventory.sizes and not storage.list_names(location):  # A bucket's console made it.
+            storage.remove(location)
+
+
+def _comparable(location: str) -> str:
+    """Return one spelling of a location. Unlike `records.absolute`, this keeps a `#` in an object's name."""
+    return location.rstrip("/") if "://" in location.removeprefix("file://") else records.absolute(location)

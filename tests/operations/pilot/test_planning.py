@@ -1,0 +1,144 @@
+"""A pilot checks its variants, estimates their cost and writes their recipes, all without Ray."""
+
+import sys
+
+import pytest
+from typer.testing import CliRunner
+
+from magicid import recipe
+from magicid.errors import RecipeError
+from magicid.operations._pilot import cost, recipe_files, variants
+from magicid.operations.planning import plan
+from magicid.people.manifests import read_manifest
+from magicid.runs.directory import Run
+from ray_jobs import customize, pilot
+from tests.distillation import with_fast
+from tests.ray_jobs.instant import manifest, person
+
+
+@pytest.fixture
+def run(tmp_path):
+    return Run(str(tmp_path / "run"))
+
+
+@pytest.fixture
+def people(tmp_path):
+    return manifest(tmp_path, [person("ada"), person("bob")])
+
+
+def test_a_value_may_contain_commas():
+    variant = variants.parse("a:sft.prompt=a man, smiling, hpo.seed=1")
+    assert variant.overrides == {"sft.prompt": "a man, smiling", "hpo.seed": "1"}
+
+
+def test_the_standard_variants():
+    assert {variant.name: variant.changes for variant in variants.standard(recipe.load("demo"))} == {
+        "half-sft": ["sft.steps=25"],
+        "half-hpo": ["hpo.steps=75"],
+        "half-guidance": ["hpo.motion_guidance=1.5"],
+        "no-colour-loss": ["hpo.head_colour=0"],
+        "no-preference": ["hpo.beta=0.001", "hpo.pair_every=150"],
+    }
+    assert variants.standard(recipe.load("wan-480p"))[3].changes == ["hpo.head_colour=80"]
+
+
+@pytest.mark.parametrize("name", recipe.shipped())
+def test_the_standard_variants_apply_to_every_recipe(run, people, name):
+    settings = recipe.load(name)
+    standard = variants.standard(settings)
+    variants.check(run, settings, read_manifest(people)[0], [variants.DEFAULT, *standard])
+    assert len(standard) >= 3
+
+
+@pytest.mark.parametrize(
+    ("texts", "overrides", "problem"),
+    [
+        ("hpo.beta=1", {}, "cannot read the variant"),
+        ("../a:hpo.beta=1", {}, "cannot name"),
+        ("default:hpo.beta=1", {}, "cannot name"),
+        ("a:hpo.beta=1 a:hpo.beta=2", {}, "two variants are named a"),
+        ("a:hpo.beta=150", {}, "same adapters as default"),
+        ("a:hpo.beta=1 b:hpo.beta=1.0", {}, "same adapters as a"),
+        ("a:hpo.betta=1", {}, "variant a: .*did you mean 'hpo.beta'"),
+        ("a:hpo.beta=-1", {}, "variant a: .*not possible"),
+        ("a:lora.rank=4", {}, "lora.rank cannot vary.*magicid compare"),
+        ("a:evaluation.seed=4", {}, "evaluation.seed cannot vary"),
+        ("a:sft.tokens=4", {}, "does not use sft.tokens"),
+        ("a:sft.moving=4", {}, "does not use sft.moving"),
+        ("a:sft.masked=true", {}, "other masks"),
+        ("a:sft.body_weight=1", {"sft.masked": True}, "other masks"),
+        ("a:sft.auto_caption=true", {}, "other captions"),
+        ("a:hpo.prompt_contrast=0.5", {}, "cannot turn on"),
+        ("a:hpo.steps=5", {"hpo.steps": 0}, "needs the reward"),
+        ("a:hpo.beta=1", {"evaluation.clips": 0}, "nothing to compare"),
+    ],
+)
+def test_an_impossible_variant_is_rejected_before_ray_starts(run, people, monkeypatch, texts, overrides, problem):
+    monkeypatch.delattr(pilot, "connect")
+    with pytest.raises(RecipeError, match=problem):
+        pilot.pilot(people, run.location, "face-world", overrides, [*map(variants.parse, texts.split())], dry_run=False)
+
+
+def test_the_estimate_counts_shared_work_once(run, people):
+    settings = recipe.load("wan-480p")
+    tried = [variants.DEFAULT, *map(variants.parse, ["a:hpo.seed=1", "b:sft.seed=1", "c:sft.seed=1,hpo.seed=1"])]
+    default, a, b, c = cost.estimate(run, settings, read_manifest(people)[0], tried)
+    planned = plan.of_run(settings)
+    hours = {stage.name: 2 * stage.hours(planned.speed) for stage in planned.stages}
+    assert default.hours == pytest.approx(planned.total(2))
+    assert (
+        a.hours == c.hours == pytest.approx(hours["HPO"] + hours[plan.VALIDATION] + hours["evaluation of the adapters"])
+    )
+    assert b.hours - a.hours == pytest.approx(hours["SFT"] + hours[plan.STILLS] + hours["clips of the SFT model"])
+    assert [each.sft_steps for each in (default, a, b, c)] == [2 * settings.sft.steps, 0] * 2
+
+
+def test_a_dry_run_prints_the_cost_and_writes_nothing(run, people, tmp_path, monkeypatch):
+    monkeypatch.setattr(customize.signal, "signal", lambda *_: None)
+    monkeypatch.setattr(customize.os, "_exit", sys.exit)
+    arguments = ["--recipe", "wan-480p", "--identities", people, "--out", run.location, "--dry-run"]
+    result = CliRunner().invoke(pilot.app, [*arguments, "--sft.steps=100"])
+    assert result.exit_code == 0, result.output
+    assert "half-sft: sft.steps=50" in result.output
+    assert "H100-hours" in result.output
+    assert "Use at least 5 people" in " ".join(result.output.split())
+    assert "will not compare the two modes" in result.output
+    assert not (tmp_path / "run").exists()
+    assert CliRunner().invoke(pilot.app, [*arguments, "--variant", "a"]).exit_code == 2
+
+
+@pytest.mark.parametrize("is_file", [False, True])
+def test_a_recipe_file_has_the_variants_settings_and_leaves_the_memory_settings_open(run, tmp_path, is_file):
+    (tmp_path / "mine.toml").write_text('extends = "wan-480p"\n[lora]\nrank = 4\n')
+    name, overrides = str(tmp_path / "mine.toml") if is_file else "wan-480p", {"sft.steps": 7}
+    settings, explicit = recipe.load(name, overrides), recipe.explicit_keys(name, overrides)
+    changes = {"hpo.seed": 1, "selection.reward_pairs": 0}
+    file = recipe_files.write(run, name, settings, explicit, variants.parse("a:hpo.seed=1,selection.reward_pairs=0"))
+    assert recipe.load(file).sha256 == settings.with_overrides(changes).sha256
+    assert recipe.explicit_keys(file) == {"extends", "name", *explicit, *changes}
+
+
+@pytest.mark.parametrize(("shipped", "name"), [("demo", "demo"), ("wan22-5b", "mine")])
+def test_without_a_recipe_an_existing_run_uses_its_own(run, people, capsys, shipped, name):
+    settings = recipe.load(shipped, {"name": name, "sft.steps": 14})
+    run.open(settings, "base")
+    pilot.pilot(people, run.location, None, {}, [], dry_run=True)
+    assert "half-sft: sft.steps=7" in capsys.readouterr().out
+    file = recipe_files.write(run, None, run.recipe(), (), variants.DEFAULT)
+    assert recipe.load(file).sha256 == settings.sha256
+    assert recipe.explicit_keys(file) == {"extends", "name", "sft.steps"}
+
+
+def test_only_the_standard_pilot_adds_fast_mode(run, people, tmp_path, capsys):
+    overrides = {"fast.lora": with_fast(recipe.load("demo"), tmp_path / "lora").fast.lora}
+    for named in ([], [variants.parse("a:hpo.seed=1")]):
+        pilot.pilot(people, run.location, "demo", overrides, named, dry_run=True)
+        assert ("fast mode" in capsys.readouterr().out) == (not named)
+    with pytest.raises(RecipeError, match="has no fast mode"):
+        pilot.pilot(people, run.location, "demo", {}, [], dry_run=True, fast_mode=True)
+
+
+def test_the_second_mode_costs_the_clips_of_each_person_and_the_base_model(run, people):
+    planned = plan.of_run(recipe.load("wan-480p", {"evaluation.quality": "fast"}))
+    estimate = cost.of_missing_mode(run, recipe.load("wan-480p"), read_manifest(people)[0])
+    assert estimate.hours == pytest.approx(3 * planned.stages[-1].hours(planned.speed))

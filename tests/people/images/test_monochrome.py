@@ -1,0 +1,49 @@
+"""Black-and-white and sepia photos, with real and drawn faces."""
+
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pytest
+from PIL import Image, ImageEnhance, ImageOps
+
+from magicid import recipe
+from magicid.people import contact_sheet
+from magicid.people.images.monochrome import is_monochrome
+from magicid.people.manifests import ManifestRow
+from tests.people.test_identities import EXAMPLES
+
+PORTRAITS = sorted((Path(__file__).parents[2] / "photos").glob("*.jpg"))
+
+
+@pytest.mark.parametrize("file", PORTRAITS, ids=lambda file: file.name)
+def test_grey_and_sepia_are_told_from_faded_colours(file, tmp_path):
+    def judge(image):
+        image.convert("RGB").save(tmp_path / "copy.jpg")
+        face_box = np.float32([0.3, 0.2, 0.7, 0.6]) * np.tile(image.size, 2)
+        return is_monochrome(np.asarray(Image.open(tmp_path / "copy.jpg")), face_box)
+
+    photo = Image.open(file)
+    grey, faded = photo.convert("L"), ImageEnhance.Color(photo).enhance(0.5)
+    sepia = ImageOps.colorize(grey, "black", "white", "#a0703c")
+    assert list(map(judge, [photo, faded, grey, sepia])) == [False, False, True, True]
+
+
+@pytest.mark.parametrize(
+    ("overrides", "used", "outcome"),
+    [
+        ({}, 4, "they are skipped (1 of 5)"),
+        ({"identities.max_photos": 3}, 3, "they are skipped"),
+        ({"identities.min_photos": 5}, 5, "replace ada/01.png with colour photos"),
+        ({"identities.skip_monochrome": False}, 5, "replace ada/01.png with colour photos"),
+    ],
+)
+def test_a_grey_photo_is_skipped_if_enough_others_remain(tmp_path, overrides, used, outcome):
+    files = sorted(shutil.copytree(EXAMPLES / "ada", tmp_path / "ada").iterdir())
+    Image.open(files[0]).convert("L").save(files[0])
+    settings = recipe.load("demo", overrides)
+    person = contact_sheet._check_row(ManifestRow("ada", list(map(str, files))), settings)
+    (warning,) = contact_sheet.main_warnings([person])
+    assert len(person.photos) == used
+    assert "can make the person grey" in warning
+    assert outcome in warning

@@ -1,0 +1,95 @@
+"""`VideoMaker` chooses among candidates and applies the safeguards. The clips and their scores are stand-ins."""
+
+from unittest import mock
+
+import numpy as np
+import pytest
+
+from magicid.adapters import provenance
+from magicid.clips.label import with_label
+from magicid.clips.mp4 import decode_mp4
+from magicid.errors import GenerationError, IdentityError, MagicIDError, ModerationUnavailable
+from magicid.models.backbones.people import PeopleNotFound
+from magicid.people.privacy import consent
+from magicid.videos._generation.checker import RequestChecker
+from magicid.videos._generation.maker import VideoMaker
+from magicid.videos._generation.safeguards import Safeguards
+from tests.serve import people
+from tests.serve.test_likeness import FakeJudge
+
+NOBODY, BROKEN = PeopleNotFound("no face", ""), GenerationError("not finite", "")
+
+
+def grey(level):
+    return np.full((13, 48, 48, 3), level, np.uint8)
+
+
+@pytest.fixture
+def policy():
+    with mock.patch("magicid.videos._generation.maker.PolicyChecks") as checks:
+        checks().check_text.return_value = checks().check_frames.return_value = None
+        yield checks()
+
+
+@pytest.fixture
+def make(run, policy, monkeypatch):
+    """Make a video whose candidates have the given likeness or error. Each clip's grey level is its seed."""
+    sampler = mock.Mock(decode_all=lambda clips: [grey(request.seed) for _, request in clips])
+    monkeypatch.setattr("magicid.videos._generation.maker.load_backbone", lambda *_, **__: people.backbone())
+    monkeypatch.setattr("magicid.videos._generation.maker.BatchSampler", lambda *_, **__: sampler)
+    monkeypatch.setattr("magicid.videos._generation.maker.load_adapter", mock.Mock())
+    maker = VideoMaker(run.location, run.recipe(), "cpu", Safeguards(moderation="policy.toml", visible_label=True))
+    checker = RequestChecker(run.location, run.recipe())
+
+    def make(*candidates, **options):
+        sampler.sample.side_effect = candidates
+        maker._judge = FakeJudge(*(each for each in candidates if not isinstance(each, Exception)))
+        return maker.make(checker.check(["cleo"], "a {class_word} nods", {"candidates": len(candidates), **options}))
+
+    return make
+
+
+def failure(make, *candidates, **options):
+    with pytest.raises(MagicIDError) as caught:
+        make(*candidates, **options)
+    return caught.value
+
+
+def test_the_first_verified_or_else_the_best_candidate_is_labelled_and_signed(make):
+    for candidates, seed, count in (
+        ([0.3, 0.6, 0.9], 50, 2),
+        ([0.2, 0.4, 0.3], 50, 3),
+        ([None, 0.9], 0, 1),
+        ([NOBODY, 0.3, NOBODY], 50, 3),
+        ([0.3, BROKEN, 0.9], 0, 2),
+    ):
+        made = make(*candidates)
+        assert (made.result.seed, made.result.candidates) == (seed, count)
+        assert np.abs(decode_mp4(made.mp4)[0].astype(int) - with_label(grey(seed))).max() < 40
+    assert (provenance.read(made.mp4).state, made.result.moderated, made.result.labelled) == ("valid", True, True)
+
+
+def test_a_failed_video_names_its_cause(make):
+    assert failure(make, NOBODY, NOBODY) is NOBODY
+    assert failure(make, BROKEN, 0.9) is BROKEN
+    assert failure(make, 0.3, 0.4, require_verified=True).code == "not_verified"
+    assert failure(make, None, require_verified=True).code == "likeness_unknown"
+
+
+def test_blocked_or_unchecked_content_is_not_delivered(make, policy):
+    policy.check_frames.side_effect = ["violence", ModerationUnavailable("no response", "")]
+    assert failure(make, 0.9).code == "moderation_blocked"
+    with pytest.raises(ModerationUnavailable):
+        make(0.9)
+    policy.check_text.return_value = "violence"
+    assert failure(make, BROKEN).code == "moderation_blocked", "nothing is sampled"
+    policy.check_text.assert_called_with("a woman nods")
+
+
+def test_consent_is_checked_last_and_first(make, policy, run):
+    def withdraw(frames):
+        consent.withdraw(run.location, "cleo")
+
+    policy.check_frames.side_effect = withdraw
+    assert isinstance(failure(make, 0.9), IdentityError)
+    assert isinstance(failure(make, BROKEN), IdentityError), "nothing is sampled"
