@@ -45,7 +45,8 @@ def queue_videos(settings: ServeSettings, count: int) -> list[str]:
     job_ids = []
     for number in range(count):
         request = VideoRequest("a person nods", 13, 48, 48, 8, 100_000, 6.0, number)
-        target, key = Target("face-world"), sha256_json(number)
+        target = Target("face-world")
+        key = sha256_json(number)
         job, _ = jobs.create("local", target, request, request_id="r", dedupe_key=key, dedupe_s=math.inf)
         job_ids.append(job.id)
     return job_ids
@@ -72,7 +73,8 @@ async def poll_app(settings: ServeSettings, ids: list[str], polls: int) -> tuple
 
 def poll_endpoint(ids: list[str], polls: int) -> list[float]:
     """Poll through Ray Serve's proxy and return each request's latency in milliseconds."""
-    connection, latencies_ms = http.client.HTTPConnection("127.0.0.1", PORT), []
+    connection = http.client.HTTPConnection("127.0.0.1", PORT)
+    latencies_ms = []
     for _ in range(WARM_UP + polls):
         started = time.perf_counter()
         connection.request("GET", f"/v1/videos/{random.choice(ids)}", headers={"Authorization": f"Bearer {KEY}"})
@@ -89,8 +91,10 @@ def served(values: dict[str, str]) -> Iterator[None]:
     environment = {**os.environ, "MAGICID_API_KEY": KEY, "PYTHONUNBUFFERED": "1"}
     process = subprocess.Popen(
         [sys.executable, "-m", "serve.local", "--port", str(PORT), *(f"{k}={v}" for k, v in values.items())],
-        env=environment, stdout=subprocess.PIPE, text=True,
-    )  # fmt: skip
+        env=environment,
+        stdout=subprocess.PIPE,
+        text=True,
+    )
     try:
         assert process.stdout is not None
         for line in process.stdout:
@@ -103,7 +107,8 @@ def served(values: dict[str, str]) -> Iterator[None]:
 
 
 def print_latency(name: str, latencies_ms: list[float]) -> None:
-    median, p99 = np.quantile(latencies_ms, 0.5), np.quantile(latencies_ms, 0.99)
+    median = np.quantile(latencies_ms, 0.5)
+    p99 = np.quantile(latencies_ms, 0.99)
     load_average = os.getloadavg()[0]
     print(f"  {name:<34} {median:6.1f} ms   p99 {p99:6.1f} ms   load {load_average:.1f}", flush=True)
 

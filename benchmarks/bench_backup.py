@@ -50,8 +50,11 @@ def site_with_deleted_people(folder: Path, count: int) -> Site:
     site = Site(folder)
     first = site.create(site.a)
     ok(site.a.delete(f"/v1/identities/{first}"))
-    hashes, names = site.endpoint.enrolments.hashes, [f"enrolled-{number:016x}" for number in range(1, count)]
-    kept, erased, events = hashes.of(first), folder / "run" / TOMBSTONES, folder / "run/consent/events"
+    hashes = site.endpoint.enrolments.hashes
+    names = [f"enrolled-{number:016x}" for number in range(1, count)]
+    kept = hashes.of(first)
+    erased = folder / "run" / TOMBSTONES
+    events = folder / "run/consent/events"
     for name in names:
         shutil.copy(erased / f"{id_hash(first)}.json", erased / f"{id_hash(name)}.json")
         shutil.copytree(events / id_hash(first), events / id_hash(name))
@@ -71,7 +74,8 @@ def measure(site: Site) -> tuple[int, float, float]:
     """Return a backup's files, the CPU seconds of `magicid backup`, and those without the start of its process."""
     start = time.process_time()
     backup = site.back_up()
-    copying_s, before = time.process_time() - start, os.times()
+    copying_s = time.process_time() - start
+    before = os.times()
     command = [sys.executable, "-c", "from magicid.cli import app; app()", "backup", str(backup.parent), *site.settings]
     subprocess.run(command, check=True, capture_output=True)
     after = os.times()

@@ -45,7 +45,8 @@ def measure(folder: Path, counted: range, is_running: Callable[[], bool]) -> Sec
             time.sleep(POLL_S)
         return descendants()
 
-    before, after = usage_at(counted.start), usage_at(counted.stop)
+    before = usage_at(counted.start)
+    after = usage_at(counted.stop)
     seconds = [(used - before.get(pid, 0.0)) / len(counted) for pid, used in after.items()]
     return max(seconds), sum(seconds)
 

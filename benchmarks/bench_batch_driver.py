@@ -36,7 +36,8 @@ class StandInMaker:
 
 def ms_per_row(run: str, rows: int, dry_run: bool) -> float:
     """Run a new batch, and return this process's CPU milliseconds per row."""
-    people, folder = sorted(adapters.list_folders(run)), Path(tempfile.mkdtemp(dir=Path(run).parent))
+    people = sorted(adapters.list_folders(run))
+    folder = Path(tempfile.mkdtemp(dir=Path(run).parent))
     with (folder / "videos.csv").open("w", newline="") as file:
         writer = csv.writer(file)
         writer.writerow(("person", "prompt", "order"))

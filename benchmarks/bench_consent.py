@@ -45,7 +45,8 @@ def fill(run: Run, rows: list[ManifestRow]) -> None:
     run.write("prompts.parquet", load_prompts(RECIPE.prompts), Prompt)
     book = ledger.Ledger(run, 1, every_s=0)
     for row in rows:
-        digest, photo = storage.sha256_json(row.id), f"identities/{row.id}/photo-0.png"
+        digest = storage.sha256_json(row.id)
+        photo = f"identities/{row.id}/photo-0.png"
         clip_ids = [storage.sha256_json([row.id, number])[:32] for number in range(CLIPS_PER_PERSON)]
         clips = [ScoredClip(clip_id, TRAINED_CLIP, row.id, "sft", "p", "a person nods", 0) for clip_id in clip_ids]
         run.write(identity_uri(row.id), [Identity(row.id, row.owner, [photo], originals=[digest])], Identity)
@@ -72,7 +73,8 @@ def fill(run: Run, rows: list[ManifestRow]) -> None:
 
 def operations(folder: str, people: int) -> dict[str, list[Callable[[], object]]]:
     """Fill a run with this many people, and return the repetitions of each operation on it."""
-    run, names = Run(folder), [f"person-{number}" for number in range(people)]
+    run = Run(folder)
+    names = [f"person-{number}" for number in range(people)]
     rows = [ManifestRow(name, ["photo.png"], owner="studio", consent="form 17") for name in names]
     fill(run, rows)
 
@@ -99,7 +101,8 @@ def operations(folder: str, people: int) -> dict[str, list[Callable[[], object]]
 
 def measure(call: Callable[[], object]) -> tuple[float, int]:
     """Make a call, and return its CPU seconds and the number of its storage operations."""
-    counter, open_filesystem = itertools.count(), fsspec.core.url_to_fs  # Each storage operation calls it once.
+    counter = itertools.count()
+    open_filesystem = fsspec.core.url_to_fs  # Each storage operation calls it once.
 
     def counted(location: str, **options: Any) -> Any:
         next(counter)
@@ -116,7 +119,8 @@ def main() -> None:
     parser.add_argument("--people", type=int, nargs=2, default=[1_000, 10_000])
     small, large = parser.parse_args().people
     with tempfile.TemporaryDirectory() as folder:
-        few, many = operations(f"{folder}/small", small), operations(f"{folder}/large", large)
+        few = operations(f"{folder}/small", small)
+        many = operations(f"{folder}/large", large)
         gc.freeze()  # Otherwise garbage collections also traverse the imported libraries and the setup's objects.
         print(f"{small:,} and {large:,} people; linear growth has the ratio {large / small:g}")
         print(f"{'':26}{'CPU ms':>20}{'ratio':>7}{'storage operations':>20}{'ratio':>7}")

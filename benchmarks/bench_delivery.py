@@ -21,13 +21,16 @@ REPEATS = 5
 
 def with_grain(frames: Frames, deviation: float) -> Frames:
     """Return frames (F, H, W, 3) with Gaussian noise of this standard deviation, in levels of 255."""
-    random, shape = np.random.default_rng(0), (*frames.shape[1:3], 1)
+    random = np.random.default_rng(0)
+    shape = (*frames.shape[1:3], 1)
     return np.stack([(frame + random.normal(0, deviation, shape)).clip(0, 255).astype(np.uint8) for frame in frames])
 
 
 def chain_psnr(first_frame: np.ndarray, fps: int, encode: Encoder) -> float:
     """Return the PSNR in dB of the last frame of eight clips, each of which pans the end of the one before."""
-    frame, expected, shifts = first_frame, first_frame, range(2, 27, 3)
+    frame = first_frame
+    expected = first_frame
+    shifts = range(2, 27, 3)
     for _ in range(8):
         frame = read_tail(encode(np.stack([np.roll(frame, shift, 1) for shift in shifts]), fps)).last_frame
         expected = np.roll(expected, shifts[-1], 1)

@@ -66,7 +66,8 @@ def measure_crash_recovery(client: httpx.Client) -> tuple[float, float]:
     old_replica = engine_process()
     assert old_replica is not None
     old_replica.kill()
-    killed, done = time.time(), delivered()
+    killed = time.time()
+    done = delivered()
     wait_until(lambda: engine_process() not in (None, old_replica))
     new_replica = engine_process()
     wait_until(lambda: client.get("/readyz").status_code == 200)
@@ -77,12 +78,14 @@ def measure_crash_recovery(client: httpx.Client) -> tuple[float, float]:
 
 def list_models_cpu_ms(folder: str, people: int) -> float:
     """Return the CPU time in ms of an uncached GET /v1/models, including the client, as the minimum of ten calls."""
-    run, base = f"{folder}/many", backbones.base_sha256(recipe.load("face-world"))
+    run = f"{folder}/many"
+    base = backbones.base_sha256(recipe.load("face-world"))
     for number in range(people):
         manifest = AdapterManifest(base, "0" * 64, rank=4, alpha=1.0, owner="team")
         adapters.publish(run, f"person-{number}", f"adapter {number}".encode(), manifest)
     settings = load({"adapters": run, "data": f"{folder}/apart"})
-    key, cpu_times_ms = open_tenants(settings).add("team"), []
+    key = open_tenants(settings).add("team")
+    cpu_times_ms = []
     parts = open_parts(settings)
     parts.catalog.published.refresh_s = 0
     client = TestClient(create_api(settings, parts), headers={"Authorization": f"Bearer {key}"})

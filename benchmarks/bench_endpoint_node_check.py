@@ -29,9 +29,11 @@ from serve.settings import ServeSettings
 def print_row(deployment: str, settings: ServeSettings) -> None:
     """Check this node against another's markers, and compare the check's time with this process's time so far."""
     start_s = time.process_time()
-    loaded, leader = recipe.load(settings.recipe), NodeChecks(settings, "leader")
+    loaded = recipe.load(settings.recipe)
+    leader = NodeChecks(settings, "leader")
     Run(settings.adapters).open(loaded, backbones.base_sha256(loaded), {"identity": loaded.rewards.identity})
-    markers, api = leader.write_markers(None), Process(uses_stores=True, models=leader.check_video_model([]))
+    markers = leader.write_markers(None)
+    api = Process(uses_stores=True, models=leader.check_video_model([]))
     registry = Mock(markers=lambda: markers, processes=lambda: [api])
     began = time.process_time()
     has_passed = Admission("new", ROLES[deployment], VERSION, NodeChecks(settings, "new"), registry).attempt()

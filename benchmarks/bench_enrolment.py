@@ -38,7 +38,8 @@ MEAN_POLL_PAUSE_S = 0.05
 
 def write_phone_photos(folder: Path) -> list[Path]:
     """Write JPEGs of one face-world person that have the resolution and the file sizes of phone photos."""
-    rng, files = np.random.default_rng(0), []
+    rng = np.random.default_rng(0)
+    files = []
     portraits = render_photos(sample_people(1, 9_200_000)[0], len(NOISE_LEVELS), seed=0)
     for number, (portrait, noise) in enumerate(zip(portraits, NOISE_LEVELS)):
         upright = Image.fromarray(np.pad(portrait, ((16, 16), (0, 0), (0, 0)), mode="edge"))
@@ -82,7 +83,8 @@ def upload_until(deadline: float, files: Sequence[Path], uploaders: int) -> list
     photos = [file.read_bytes() for file in files]
 
     def keep_uploading(identity: int) -> list[float]:
-        connection, sequence = connect(), itertools.islice(itertools.cycle(photos), identity, None)
+        connection = connect()
+        sequence = itertools.islice(itertools.cycle(photos), identity, None)
         latencies_s = []
         while time.time() < deadline:
             latencies_s.append(upload(connection, identity, next(sequence)))
@@ -94,7 +96,8 @@ def upload_until(deadline: float, files: Sequence[Path], uploaders: int) -> list
 
 def poll_until(deadline: float) -> list[float]:
     """Poll an identity until a Unix time, and return each poll's latency in seconds."""
-    connection, latencies_s = connect(), []
+    connection = connect()
+    latencies_s = []
     while time.time() < deadline:
         time.sleep(random.expovariate(1 / MEAN_POLL_PAUSE_S))
         latencies_s.append(timed_request(connection, "GET", "/0")[0])
@@ -106,7 +109,8 @@ def print_comparison(quiet_s: Sequence[float], busy_s: Sequence[float]) -> None:
     for name, quantile in (("median", 0.5), ("p90", 0.9), ("p99", 0.99)):
         quiet_ms, busy_ms = (1000 * np.quantile(latencies_s, quantile) for latencies_s in (quiet_s, busy_s))
         print(f"  {name:<7}{quiet_ms:7.1f} ms {busy_ms:7.1f} ms   ratio {busy_ms / quiet_ms:.2f}")
-    quiet_ms, busy_ms = 1000 * np.mean(quiet_s), 1000 * np.mean(busy_s)
+    quiet_ms = 1000 * np.mean(quiet_s)
+    busy_ms = 1000 * np.mean(busy_s)
     print(f"  {'mean':<7}{quiet_ms:7.1f} ms {busy_ms:7.1f} ms   ratio {busy_ms / quiet_ms:.2f}")
     print(f"goal: a ratio of at most {GOAL:g}; {os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}")
 
@@ -132,7 +136,9 @@ def main() -> None:
             first_s, *later_s = (upload(connection, 0, file.read_bytes()) for file in (files[0], *files))
             print(f"the first verdict, which waits for the checker to start, took {first_s:.1f} s")
             print("single uploads took " + ", ".join(f"{seconds:.2f}" for seconds in later_s) + " s")
-            quiet_s, busy_s, uploads_s = [], [], []
+            quiet_s = []
+            busy_s = []
+            uploads_s = []
             for _ in range(options.rounds):
                 quiet_s += poll_until(time.time() + options.seconds)
                 deadline = time.time() + options.seconds

@@ -37,8 +37,10 @@ from serve.settings import ServeSettings
 from tests.distillation import with_fast, write_stand_in
 from tests.tiny_models import tiny_folder, tiny_recipe
 
-PROMPT, SEED = "a man jumps", 7
-PERSON_RANK, DISTILLATION_RANK = 3, 6
+PROMPT = "a man jumps"
+SEED = 7
+PERSON_RANK = 3
+DISTILLATION_RANK = 6
 NARROW = {"num_attention_heads": 4, "attention_head_dim": 128, "ffn_dim": 1382, "num_layers": 2}
 
 
@@ -58,7 +60,8 @@ class Engine:
     def __init__(self, recipe: Recipe, person: Path) -> None:
         backbone = load_backbone(recipe, only_clips=True)
         transformer = backbone.transformer
-        self.limits, self.passes = Limits(recipe, ServeSettings()), 0
+        self.limits = Limits(recipe, ServeSettings())
+        self.passes = 0
         self.sampler = BatchSampler(backbone, max_batch=1, distillation=distillation.load(recipe, transformer))
         self.person = LoraWeights.from_published(safetensors.torch.load_file(person), PERSON_RANK, transformer)
         transformer.register_forward_hook(self._count)
@@ -93,11 +96,19 @@ def plain_diffusers(recipe: Recipe, person: Path, *, fused: bool) -> Callable[[]
         pipeline.fuse_lora()
         pipeline.unload_lora_weights()
     size = recipe.sampling
-    return lambda: pipeline(
-        PROMPT, height=size.height, width=size.width, num_frames=size.frames, num_inference_steps=4, guidance_scale=1.0,
-        max_sequence_length=recipe.backbone.max_sequence_length, generator=torch.Generator().manual_seed(SEED),
-        output_type="latent",
-    ).frames  # fmt: skip
+    return lambda: (
+        pipeline(
+            PROMPT,
+            height=size.height,
+            width=size.width,
+            num_frames=size.frames,
+            num_inference_steps=4,
+            guidance_scale=1.0,
+            max_sequence_length=recipe.backbone.max_sequence_length,
+            generator=torch.Generator().manual_seed(SEED),
+            output_type="latent",
+        ).frames
+    )
 
 
 def cpu_seconds(work: Callable[[], object]) -> float:

@@ -118,13 +118,15 @@ def main() -> None:
         return
     requested = [(people, gpus, options.spot) for people in options.people or () for gpus in options.gpus]
     for people, gpus, spot in requested or BATCHES:
-        outcome, lower_bound = simulate(settings, people, gpus, 3600 * spot), plan.plan(settings).hours_on(gpus, people)
+        outcome = simulate(settings, people, gpus, 3600 * spot)
+        lower_bound = plan.plan(settings).hours_on(gpus, people)
         print(
-            f"{people:4d} people on {gpus:2d} GPUs" + (f", each machine lost after {spot:g} h" if spot else "")
+            f"{people:4d} people on {gpus:2d} GPUs"
+            + (f", each machine lost after {spot:g} h" if spot else "")
             + f": {outcome.hours:.1f} h (magicid plan: {lower_bound:.1f} at least), GPUs busy {outcome.busy:.0%}, "
             f"first adapters after {outcome.first:.1f} h, a wave begins every {outcome.between:.1f} h",
             flush=True,
-        )  # fmt: skip
+        )
 
 
 if __name__ == "__main__":

@@ -93,7 +93,8 @@ def measure(scratch: Path) -> dict[str, float]:
         with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as process:
             return round(process.submit(bytes_read, folder, ranks).result() / size, 3)
 
-    original, prepared = read_only_copy("original", "prepared"), read_only_copy("with-copy")
+    original = read_only_copy("original", "prepared")
+    prepared = read_only_copy("with-copy")
     fetched = scratch / "fetched"
     record_hashes(tiny_recipe("wan-480p", fetched, backbone__dtype="bfloat16"), fetched)
     return {

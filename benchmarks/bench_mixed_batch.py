@@ -41,7 +41,8 @@ class Batches:
     """Times forward passes for batches in which every clip uses a different adapter."""
 
     def __init__(self, backbone: RandomBackbone, largest: int) -> None:
-        self.backbone, settings = backbone, backbone.recipe
+        self.backbone = backbone
+        settings = backbone.recipe
         self.rows = MixedLora(backbone.transformer, backbone.lora_target_modules())
         rank = settings.lora.rank
         self.loras = [
@@ -65,7 +66,8 @@ class Batches:
         """Return the duration in seconds of one forward pass with a batch of `clips` clips."""
         self.rows.set_rows([[lora] for lora in self.loras[:clips]])
         latents = torch.randn(clips, *self.backbone.latent_shape(), device=self.backbone.device)
-        text, sigma = stack_text([self.text] * clips), torch.full((clips,), 0.5)
+        text = stack_text([self.text] * clips)
+        sigma = torch.full((clips,), 0.5)
         float(latents.sum())  # Synchronize with the GPU.
         started = time.perf_counter()
         float(self.backbone.predict_velocity(latents, sigma, text, 6.0).sum())

@@ -21,7 +21,8 @@ from magicid.rewards.dynamics import MotionReward
 from tests.real_faces import photo
 from tests.rewards.footage import DisFlow
 
-FRAMES, FPS = 61, 16
+FRAMES = 61
+FPS = 16
 
 
 def footage(height: int, width: int) -> mp4.Frames:
@@ -29,7 +30,8 @@ def footage(height: int, width: int) -> mp4.Frames:
     rows = (("a1", "b1", "c"), ("d", "a2", "b2"))
     wall = np.vstack([np.hstack([cv2.resize(photo(name), (300, 300)) for name in row]) for row in rows])
     frames = mp4.pan_photo(wall, FRAMES, height, width, seed=0)
-    side, left = height // 2, width // 3
+    side = height // 2
+    left = width // 3
     frames[:, -side:, left : left + side] = mp4.pan_photo(photo("c"), FRAMES, side, side, seed=1)
     return frames
 

@@ -46,7 +46,8 @@ def start_process(kind: str, location: str) -> tuple[float, float, int]:
         began = time.process_time()
         pickle.load(sys.stdin.buffer)()
         check_s = time.process_time() - began
-    module, run = importlib.import_module(MODULES[kind]), Run(location)
+    module = importlib.import_module(MODULES[kind])
+    run = Run(location)
     if kind == "photo checker":
         with patch.object(module, "own_device", lambda: "cpu"):  # Outside Ray, it would import torch.
             module.PhotoChecker(run.recipe(), run, "job")

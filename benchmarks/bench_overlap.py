@@ -40,7 +40,8 @@ class SleepingModel:
     parts = stages.GenerateClips.parts
 
     def __init__(self, settings: recipe.Recipe, log: str) -> None:
-        self.frames, self.log = footage(settings.sampling.height, settings.sampling.width), log
+        self.frames = footage(settings.sampling.height, settings.sampling.width)
+        self.log = log
 
     def with_quality(self, *_: Any, **__: Any) -> SleepingModel:
         return self
@@ -114,7 +115,8 @@ def main() -> None:
         starts = np.loadtxt(Path(folder, "starts.txt"), ndmin=1)
     ray.shutdown()
     assert not any(row.again for row in made.values()), made
-    total_s, last_s = ends[-1] - starts[0], ends[-1] - starts[-1] - DENOISING_S
+    total_s = ends[-1] - starts[0]
+    last_s = ends[-1] - starts[-1] - DENOISING_S
     waiting_s = total_s - len(clips) * DENOISING_S
     print(f"{len(clips)} clips took {total_s:.1f} s")
     print(f"the generator waited {waiting_s - last_s:.1f} s between clips and {last_s:.1f} s after the last")

@@ -29,7 +29,8 @@ from serve.tables import jobs
 from tests.serve.endpoint import Endpoint, Server
 from tests.serve.job_records import make_job
 
-CHECK_S, DECODE_S = 1.0, 0.5
+CHECK_S = 1.0
+DECODE_S = 0.5
 LOAD_S, MEASURED_S = 80, 30  # Only the end of the load counts, when the queue has long been full.
 
 
@@ -67,7 +68,8 @@ def _finished_video(endpoint: Endpoint) -> str:
 
 async def accepted_share(endpoint: Endpoint, load: int) -> float:
     """Send `load` times the prompts that the classifier can check. Return the accepted ones as a share of that."""
-    turns, accepted_at = Turns(), []
+    turns = Turns()
+    accepted_at = []
 
     def check_text(_: str) -> None:
         with turns.take():
@@ -110,7 +112,8 @@ async def list_seconds(endpoint: Endpoint) -> tuple[list[float], list[float]]:
 
             urls = [f"/v1/videos/{_finished_video(endpoint)}/content?variant=thumbnail" for _ in range(100)]
             await timed_list()
-            idle, busy = [await timed_list() for _ in range(100)], []
+            idle = [await timed_list() for _ in range(100)]
+            busy = []
             gallery = asyncio.gather(*map(owner.get, urls))
             while not gallery.done():
                 busy.append(await timed_list())

@@ -32,7 +32,8 @@ REPEATS = 5
 
 def measure(work: Callable[[], object]) -> tuple[float, float, float]:
     """Return a call's CPU seconds inside and outside onnxruntime, and its wall seconds."""
-    run, inside = InferenceSession.run, []
+    run = InferenceSession.run
+    inside = []
 
     def timed_run(*arguments: Any) -> Any:
         began = time.thread_time()
@@ -41,7 +42,8 @@ def measure(work: Callable[[], object]) -> tuple[float, float, float]:
         return outputs
 
     with mock.patch.object(InferenceSession, "run", timed_run):
-        cpu, wall = time.process_time(), time.perf_counter()
+        cpu = time.process_time()
+        wall = time.perf_counter()
         work()
         return sum(inside), time.process_time() - cpu - sum(inside), time.perf_counter() - wall
 

@@ -31,11 +31,13 @@ PAINTED = "new Promise(done => requestAnimationFrame(() => setTimeout(() => done
 
 def grow(run: Run, people: int) -> None:
     """Add copies of a local run's people until it has `people`."""
-    root, originals = Path(run.location), run.identity_ids()
+    root = Path(run.location)
+    originals = run.identity_ids()
     metrics = {name: run.read_parts(f"evaluation/{name}", MetricRow) for name in originals}
     writer = ledger.Ledger(run, 10**6, every_s=0)
     for number, original in zip(range(len(originals), people), cycle(originals)):
-        name, record = f"person-{number:04}", writer.records[original]
+        name = f"person-{number:04}"
+        record = writer.records[original]
         run.write(identity_uri(name), [replace(run.identity(original), identity_id=name)], Identity)
         # The report embeds each path once, so every copy reaches its held-out clips by a path of its own.
         (root / name).symlink_to(root)
@@ -51,9 +53,12 @@ def grow(run: Run, people: int) -> None:
 
 def measure(chromium: Browser, run: Run) -> float:
     """Print the figures of a run's report, and return the median seconds until it is loaded and painted."""
-    file, started = Path(run.path("report.html")), time.process_time()
+    file = Path(run.path("report.html"))
+    started = time.process_time()
     file.write_bytes(build_report(run).encode())
-    build_s, loads, cpu = time.process_time() - started, [], []
+    build_s = time.process_time() - started
+    loads = []
+    cpu = []
     for _ in range(REPEATS):
         with chromium.new_page(viewport={"width": 1280, "height": 800}) as tab:
             devtools = tab.context.new_cdp_session(tab)

@@ -147,7 +147,8 @@ def measure_round(
 def measure_polls(folder: Path, rounds: int) -> None:
     second = film_one_second(list(render_selfie(sample_people(1, seed=6)[0], FPS)))
     short, long = (write_repeated(second, length_s, folder / f"{length_s}.mp4") for length_s in (10, 100))
-    idle_ms, busy_ms = [], []
+    idle_ms = []
+    busy_ms = []
     with Served(folder / "run", folder, recipe="face-world", enrolment=True, min_replicas=0).running() as server:
         tenants = open_tenants(load({"data": str(server.settings["data"])}))
         keys = [tenants.add(name, requests_per_minute=10**6) for name in ("poller", "first", "second")]

@@ -56,7 +56,8 @@ def publish_videos(run: Path, settings: Recipe, count: int) -> list[Video]:
     backbone = load_backbone(settings, parts=("transformer",))
     lora.attach(backbone.transformer, backbone.lora_target_modules(), settings.lora.rank, settings.lora.alpha)
     policy = lora.parameters(backbone.transformer, lora.POLICY)
-    sampling, videos = settings.sampling, []
+    sampling = settings.sampling
+    videos = []
     for number in range(count):
         random = torch.Generator().manual_seed(number)
         state = {name: 0.02 * torch.randn(tensor.shape, generator=random) for name, tensor in policy.items()}
@@ -65,9 +66,15 @@ def publish_videos(run: Path, settings: Recipe, count: int) -> list[Video]:
         ref = adapters.publish(str(run), f"person-{number}", weights, manifest)
         prompt = f"a person {ACTIONS[number % len(ACTIONS)]} on the beach"
         request = VideoRequest(
-            prompt, sampling.frames, sampling.height, sampling.width, sampling.fps, sampling.steps,
-            sampling.guidance_scale, seed=number,
-        )  # fmt: skip
+            prompt,
+            sampling.frames,
+            sampling.height,
+            sampling.width,
+            sampling.fps,
+            sampling.steps,
+            sampling.guidance_scale,
+            seed=number,
+        )
         videos.append(Video(ref.location, request))
     return videos
 
@@ -116,8 +123,10 @@ class ServerSampler:
 
     def __init__(self, settings: Recipe, max_batch: int) -> None:
         backbone = load_backbone(settings)
-        self.base_sha256, self.transformer = backbone.base_sha256, backbone.transformer
-        self.max_batch, self.sampler = max_batch, BatchSampler(backbone, max_batch=max_batch)
+        self.base_sha256 = backbone.base_sha256
+        self.transformer = backbone.transformer
+        self.max_batch = max_batch
+        self.sampler = BatchSampler(backbone, max_batch=max_batch)
         self.cache = self.new_cache()
 
     def new_cache(self) -> AdapterCache:
@@ -178,7 +187,8 @@ def measure(settings: Recipe, rounds: int, batch: int) -> None:
     """Run all four measurements and print the results."""
     with tempfile.TemporaryDirectory() as folder:
         videos = publish_videos(Path(folder), settings, 8)
-        plain, ours = DiffusersBaseline(settings), ServerSampler(settings, batch)
+        plain = DiffusersBaseline(settings)
+        ours = ServerSampler(settings, batch)
         # This also warms up both implementations.
         difference = largest_difference(ours.generate_all(videos), plain.generate_all(videos))
         times: dict[str, list[float]] = {name: [] for name in ("batch", "sequential", "ours alone", "plain alone")}
@@ -194,14 +204,16 @@ def measure(settings: Recipe, rounds: int, batch: int) -> None:
         swaps = swap_times(ours, videos, 40 * rounds)
         cold = [seconds for _ in range(rounds) for seconds in cold_times(ours, videos)]
     median = {name: statistics.median(values) for name, values in times.items()}
-    video_s, count = median["ours alone"], len(videos)
+    video_s = median["ours alone"]
+    count = len(videos)
     print(f"largest difference from the plain pipeline's pixels: {difference:.2f} of 255")
     for name in ("batch", "sequential"):
         print(f"  {name:<12} {60 * count / median[name]:8.1f} videos/min   ({median[name]:.2f} s for {count})")
     for name in ("ours alone", "plain alone"):
         print(f"  {name:<12} {median[name]:8.3f} s per video")
     ratio = median["sequential"] / median["batch"]
-    swap_ratio, cold_ratio = np.quantile(swaps, 0.99) / video_s, np.quantile(cold, 0.99) / video_s
+    swap_ratio = np.quantile(swaps, 0.99) / video_s
+    cold_ratio = np.quantile(cold, 0.99) / video_s
     alone_ratio = video_s / median["plain alone"]
     print(f"(a) batch against load, generate, unload     {ratio:8.2f}   goal >= {GOALS['batch']}")
     print(f"    against sequential, without loading time {count * median['plain alone'] / median['batch']:8.2f}")

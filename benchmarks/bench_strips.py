@@ -28,7 +28,8 @@ def measure(device: torch.device, model: Path) -> tuple[float, float, float]:
     backbone = load_backbone(tiny_recipe("wan-480p", model), parts=("vae",), device=device)
     backbone.pipeline.vae = AutoencoderKLWan(base_dim=32).requires_grad_(False)
     latents = torch.randn(1, 16, 2, 60, 13)  # Five frames of 480 x 104 pixels.
-    alone_s, split_s = [], []
+    alone_s = []
+    split_s = []
     for _ in range(REPEATS):
         started = time.process_time()
         alone = backbone.pixels(latents)

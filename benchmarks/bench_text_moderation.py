@@ -35,9 +35,11 @@ def main() -> None:
     if not rules:
         parser.error("the policy has no [[text]] rule: name one that has")
     moderator = ClassifierModerator(policy.Policy(text=rules))
-    rows, allowed_s = [], []
+    rows = []
+    allowed_s = []
     for group, sentences in splits[options.split].items():
-        is_harmless, errors = group.startswith("harmless"), 0
+        is_harmless = group.startswith("harmless")
+        errors = 0
         for sentence in sentences:
             started = time.process_time()
             category = moderator.check_text(sentence)

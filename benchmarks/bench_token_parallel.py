@@ -48,7 +48,8 @@ def workloads(*, split: bool) -> dict[str, Callable[[], object]]:
     backbone = RandomBackbone(settings, sizes, parts=("transformer",), device=torch.device("cpu"))
     if split:
         split_tokens(backbone.transformer)
-    trainer, batch = Magicid(backbone), random_pair(backbone.latent_shape(), NARROW["text_dim"])
+    trainer = Magicid(backbone)
+    batch = random_pair(backbone.latent_shape(), NARROW["text_dim"])
 
     @torch.no_grad()
     def forward_pass() -> None:

@@ -36,7 +36,9 @@ from magicid.training.losses.preference import PairBatch
 from magicid.training.pairs import draw, generator
 
 SIMPLE_TUNER = Path(__file__).resolve().parents[2] / "SimpleTuner"
-LAYERS, RANK, TEXT_TOKENS = 2, 32, 32
+LAYERS = 2
+RANK = 32
+TEXT_TOKENS = 32
 SETTINGS = {
     "backbone.path": "Wan2.1-T2V-1.3B-Diffusers",
     "backbone.dtype": "float32",
@@ -62,7 +64,8 @@ def new_backbone() -> RandomBackbone:
 
 def random_pair(shape: tuple[int, ...], text_width: int) -> PairBatch:
     """Build the random preference pair that every benchmarked step trains on."""
-    drawn, random = draw(0, "pair", 0, shape, shift=3.0), generator(0, "clips")
+    drawn = draw(0, "pair", 0, shape, shift=3.0)
+    random = generator(0, "clips")
     return PairBatch(
         ["pair/0"],
         winner=torch.randn((1, *shape), generator=random),
@@ -128,7 +131,8 @@ def main() -> None:
     torch.set_num_threads(1)
     backbone = new_backbone()
     transformer = backbone.transformer
-    configuration, weights = dict(transformer.config), transformer.state_dict()  # before there is a LoRA
+    configuration = dict(transformer.config)
+    weights = transformer.state_dict()  # before there is a LoRA
     ours = Magicid(backbone)
     start = Start(configuration, weights, ours.lora, RANK, backbone.lora_target_modules())
     others = other_trainers(start, options.trainer)

@@ -29,7 +29,8 @@ def noise(rng: np.random.Generator, people: int) -> np.ndarray:
 
 def false_winners(trials: int = TRIALS, people: int = 5, variants: int = 4) -> float:
     """Return the share of comparisons with any winner, in the worst case: independent measures and no clip noise."""
-    rng, wrong = np.random.default_rng(0), np.zeros(trials, bool)
+    rng = np.random.default_rng(0)
+    wrong = np.zeros(trials, bool)
     for trial in range(trials):
         for measure in statistics.ERROR_RATES:
             baseline, *others = rng.normal(size=(1 + variants, people, 1))

@@ -26,7 +26,8 @@ PR_SET_CHILD_SUBREAPER = 36  # From linux/prctl.h.
 
 def descendants() -> dict[int, float]:
     """Return the CPU seconds used so far by each descendant of this process, keyed by PID."""
-    parents, used = {}, {}
+    parents = {}
+    used = {}
     for folder in Path("/proc").iterdir():
         if folder.name.isdecimal():
             try:
@@ -34,8 +35,10 @@ def descendants() -> dict[int, float]:
             except OSError:  # The process has exited.
                 continue
             pid = int(folder.name)
-            parents[pid], used[pid] = int(fields[1]), (int(fields[11]) + int(fields[12])) / TICKS_PER_S
-    all_descendants, generation = set(), {os.getpid()}
+            parents[pid] = int(fields[1])
+            used[pid] = (int(fields[11]) + int(fields[12])) / TICKS_PER_S
+    all_descendants = set()
+    generation = {os.getpid()}
     while generation:
         generation = {pid for pid, parent in parents.items() if parent in generation}
         all_descendants |= generation

@@ -145,7 +145,8 @@ class Gpus:
 
     async def _hash_model(self, gpus: list[Gpu]) -> None:
         """Hash one of the machine's remaining files on each GPU's process, until all files are done."""
-        machine, now = gpus[0][0], asyncio.get_running_loop().time
+        machine = gpus[0][0]
+        now = asyncio.get_running_loop().time
         while files := self._unhashed[machine]:
             seconds = max(files[: len(gpus)])
             del files[: len(gpus)]

@@ -77,8 +77,12 @@ class Simulation:
     """A simulated run on `gpus` GPUs, of people who arrive at the given times (seconds, ascending)."""
 
     def __init__(self, settings: Recipe, arrivals: Sequence[float], gpus: int, seed: int, nodes: Nodes) -> None:
-        self.times, self.nodes, self.gpus, self.chance = Times(settings, nodes), nodes, gpus, random.Random(seed)
-        self.recipe, self.cluster = self.times.recipe, Gpus(gpus, nodes.gpus, self.times.hashing())
+        self.times = Times(settings, nodes)
+        self.nodes = nodes
+        self.gpus = gpus
+        self.chance = random.Random(seed)
+        self.recipe = self.times.recipe
+        self.cluster = Gpus(gpus, nodes.gpus, self.times.hashing())
         self.waiting_trainers: list[asyncio.Event] = []
         self.has_stored_prompts = False
         self.rows = [ManifestRow(f"p{number}", []) for number in range(len(arrivals))]
@@ -177,7 +181,8 @@ class Simulation:
         if self.recipe.sft.auto_caption and self.recipe.sft.captions:
             for placed in list(self.waiting_trainers):
                 await placed.wait()
-            share, work = captioning.gpu_share(self.recipe), deque([plan.PHOTOS * CAPTION_S] * people)
+            share = captioning.gpu_share(self.recipe)
+            work = deque([plan.PHOTOS * CAPTION_S] * people)
             size = captioning.pool_size(self.recipe, people * plan.PHOTOS)
             await self.cluster.run(Pool(share, self.times.load_captioner(), size, work, self._work))
             await asyncio.sleep(STAGE_S)
@@ -273,7 +278,8 @@ class Simulation:
         """Generate and score clips, phase after phase, and return their number. A pause stops only the generators."""
         if not wanted or (pause and pause.is_set()):
             return 0
-        needed, kinds = stages.with_work(self.recipe, wanted), {clip.kind for clip in wanted}
+        needed = stages.with_work(self.recipe, wanted)
+        kinds = {clip.kind for clip in wanted}
         if self.has_stored_prompts and kinds <= {TRAINED_CLIP, CANDIDATE_CLIP}:
             needed[0] = GenerateFromStoredPrompts
         for phase in layout.phases(self.recipe, needed):
@@ -304,7 +310,9 @@ class Simulation:
 
     async def _train(self, stage: str, trainings: list[list[int]]) -> None:
         """Train each person in a trainer of their own, where there is room. A lost one resumes from its checkpoint."""
-        people, left, placed = len(trainings), deque(trainings), asyncio.Event()
+        people = len(trainings)
+        left = deque(trainings)
+        placed = asyncio.Event()
 
         async def train(person: list[int]) -> None:
             if not left:

@@ -69,7 +69,9 @@ class Times:
     def __init__(self, settings: Recipe, nodes: Nodes) -> None:
         planned = transformer_plan(settings, nodes.gpu)
         self.recipe = planned.job.recipe if planned.job else settings
-        self._nodes, self._sizes, self._speed = nodes, published_sizes(settings), planned.speed
+        self._nodes = nodes
+        self._sizes = published_sizes(settings)
+        self._speed = planned.speed
         self._costs = Costs(settings, self._sizes)
         self._float32_parts = FLOAT32_PARTS.get(settings.backbone.kind, ())
         self._training_s = planned.person_seconds()
@@ -77,7 +79,8 @@ class Times:
 
     def read_gib(self, parts: Collection[str], *, original: bool = False) -> float:
         """Return the size of the files from which these parts of the video model are loaded, with all experts."""
-        parameters, experts = self._sizes.parameters, len(self._sizes.model.experts)
+        parameters = self._sizes.parameters
+        experts = len(self._sizes.model.experts)
         counts = {"transformer": experts * parameters.transformer, "text": parameters.text, "vae": parameters.vae}
         in_float32 = {"vae", *(self._float32_parts if original or not self._nodes.has_copy else ())}
         return sum(counts[part] * (4 if part in in_float32 else 2) for part in parts) / 2**30

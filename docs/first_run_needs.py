@@ -20,7 +20,8 @@ PACKAGES_DOWNLOAD, PACKAGES_DISK = 3e9, 6e9  # the approximate bytes of the Pyth
 
 def table(recipe: Recipe) -> str:
     """Return the needs of a recipe whose video model is published in float32, on an RTX 4090."""
-    sizes, keys = published_sizes(recipe), model_locations(recipe) | optional_locations(recipe)
+    sizes = published_sizes(recipe)
+    keys = model_locations(recipe) | optional_locations(recipe)
     experts = len(sizes.model.experts)
     copy = 2 * (experts * sizes.parameters.transformer + sizes.parameters.text)
     models = 2 * copy + 4 * sizes.parameters.vae + SMALL_MODELS

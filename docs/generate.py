@@ -39,11 +39,29 @@ PAGES_WITH_TABLES = (
     "docs/results.md",
 )
 COMMON_KEYS = (
-    "backbone.path", "sampling.frames", "sampling.height", "sampling.width", "prompts.file", "identities.min_photos",
-    "lora.rank", "lora.alpha", "sft.steps", "sft.learning_rate", "sft.masked", "sft.preview", "hpo.steps",
-    "hpo.learning_rate", "hpo.likeness", "hpo.motion_guidance", "hpo.head_colour", "hpo.rounds", "evaluation.clips",
-    "memory.gpu_gib", "fleet.spread", "training.loggers",
-)  # fmt: skip
+    "backbone.path",
+    "sampling.frames",
+    "sampling.height",
+    "sampling.width",
+    "prompts.file",
+    "identities.min_photos",
+    "lora.rank",
+    "lora.alpha",
+    "sft.steps",
+    "sft.learning_rate",
+    "sft.masked",
+    "sft.preview",
+    "hpo.steps",
+    "hpo.learning_rate",
+    "hpo.likeness",
+    "hpo.motion_guidance",
+    "hpo.head_colour",
+    "hpo.rounds",
+    "evaluation.clips",
+    "memory.gpu_gib",
+    "fleet.spread",
+    "training.loggers",
+)
 SHOWN_RECIPES = ("wan-480p", "demo")
 LONGEST_VALUE = 50  # characters; a longer value, such as a list of prompts, would fill its narrow column
 POOLS = ("generator", "identity", "motion", "semantics")  # the sections of `resources` that have the same keys
@@ -97,7 +115,8 @@ def cli_page() -> str:
         if name in programs.PROGRAMS:  # these pass their arguments on to a program with its own parser
             command = typer.main.get_command(import_module(programs.PROGRAMS[name][0]).app)
         commands += _commands(f"magicid {name}", command)
-    heads, shared = ["Argument", "Meaning"], shared_rows(row for command in commands for row in command.rows)
+    heads = ["Argument", "Meaning"]
+    shared = shared_rows(row for command in commands for row in command.rows)
     blocks = [
         "Optional arguments are in brackets, with their defaults. `--section.key=value` overrides any "
         "[recipe key](recipe.md).",
@@ -172,7 +191,8 @@ def _shipped_value(as_json: str, default: str) -> str:
 
 def _with_merged_pools(rows: dict[str, list[str]]) -> dict[str, list[str]]:
     """Replace the pools' rows with one row for each of their keys, which lists the pools' shipped values in order."""
-    merged, prefix = dict(rows), f"resources.{POOLS[0]}."
+    merged = dict(rows)
+    prefix = f"resources.{POOLS[0]}."
     for name in [key.removeprefix(prefix) for key in rows if key.startswith(prefix)]:
         _, defaults, *shipped, meanings = zip(*(merged.pop(f"resources.{pool}.{name}") for pool in POOLS))
         values = [", ".join(cell or defaults[0] for cell in cells) if any(cells) else "" for cells in shipped]
@@ -181,7 +201,8 @@ def _with_merged_pools(rows: dict[str, list[str]]) -> dict[str, list[str]]:
 
 
 def recipe_page() -> str:
-    rows, heads = _recipe_rows(), ["Key", "Default", *SHOWN_RECIPES, "Meaning"]
+    rows = _recipe_rows()
+    heads = ["Key", "Default", *SHOWN_RECIPES, "Meaning"]
     blocks = ["## Common keys", ", ".join(f"[`{key}`](#{key.partition('.')[0]})" for key in COMMON_KEYS)]
     for section, field in recipes.Recipe.model_fields.items():
         if _is_model(field.annotation):
@@ -240,7 +261,8 @@ def _values(field: FieldInfo) -> str:
 
 
 def _type_name(annotation: Any) -> str:
-    origin, arguments = get_origin(annotation), get_args(annotation)
+    origin = get_origin(annotation)
+    arguments = get_args(annotation)
     if origin is Literal:
         return _choices(arguments)
     if origin is list or ... in arguments:

@@ -21,7 +21,8 @@ class HeadSimilarity(PersonReward):
         """Load the model. It sees `samples` frames, and `margin` times the face's size on each side of the face."""
         from transformers import AutoImageProcessor, AutoModel
 
-        self.samples, self.margin = samples, margin
+        self.samples = samples
+        self.margin = margin
         self.processor = AutoImageProcessor.from_pretrained(self.folder)
         self.network = AutoModel.from_pretrained(self.folder, use_safetensors=True)
         self.network.requires_grad_(False).to(self.device)

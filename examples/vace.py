@@ -88,7 +88,8 @@ def main(
 
     VACE's authors give it one picture per subject, so more --photos may show the person several times.
     """
-    run, device = Run(location), "cuda" if torch.cuda.is_available() else "cpu"
+    run = Run(location)
+    device = "cuda" if torch.cuda.is_available() else "cpu"
     people, _ = read_manifest(new_photos)  # `magicid evaluate` names the invalid rows.
     held_out = [clip for person in people for clip in held_out_clips(run, person)]
     skipped = seeds_after_a_stop(held_out)  # Counting these would favour the adapter.

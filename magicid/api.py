@@ -86,9 +86,16 @@ def submit(
     from ray_jobs.submit import submit_run
 
     return submit_run(
-        os.fspath(identities), os.fspath(out), os.fspath(recipe), dict(overrides or {}),
-        address=address, working_dir=working_dir, wait=wait, strict=strict, log=log,
-    )  # fmt: skip
+        os.fspath(identities),
+        os.fspath(out),
+        os.fspath(recipe),
+        dict(overrides or {}),
+        address=address,
+        working_dir=working_dir,
+        wait=wait,
+        strict=strict,
+        log=log,
+    )
 
 
 def status(run: Location, *, check_consent: bool = True) -> Status:
@@ -195,7 +202,15 @@ def generate_batch(
     from ray_jobs.generate import generate
 
     return generate(
-        os.fspath(run), os.fspath(out), requests=os.fspath(requests), prompts=os.fspath(prompts), dry_run=dry_run,
-        overrides=overrides, max_frames=max_frames, moderation=os.fspath(moderation), visible_label=visible_label,
-        certificate=os.fspath(certificate), private_key=os.fspath(private_key),
-    )  # fmt: skip
+        os.fspath(run),
+        os.fspath(out),
+        requests=os.fspath(requests),
+        prompts=os.fspath(prompts),
+        dry_run=dry_run,
+        overrides=overrides,
+        max_frames=max_frames,
+        moderation=os.fspath(moderation),
+        visible_label=visible_label,
+        certificate=os.fspath(certificate),
+        private_key=os.fspath(private_key),
+    )

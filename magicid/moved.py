@@ -266,7 +266,8 @@ ALIASES = {
 
 def place(name: str) -> str | None:
     """Return the current import path for an old one, or None if that module never moved."""
-    prefix, suffix = name, ""
+    prefix = name
+    suffix = ""
     while prefix not in PLACES:
         prefix, dot, last = prefix.rpartition(".")
         suffix = f".{last}{suffix}"

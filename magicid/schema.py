@@ -343,7 +343,8 @@ _ARROW = {str: pa.string(), int: pa.int64(), float: pa.float64(), bool: pa.bool_
 
 def _arrow_type(annotation: Any) -> pa.DataType:
     """Return the Arrow type of a field annotation: a scalar, an Optional, a list or a dict."""
-    origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
+    origin = typing.get_origin(annotation)
+    arguments = typing.get_args(annotation)
     if origin in (types.UnionType, typing.Union):
         (inner,) = [a for a in arguments if a is not type(None)]
         return _arrow_type(inner)

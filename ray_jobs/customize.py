@@ -83,9 +83,11 @@ def train(identities: str | None, out: str, recipe_name: str, overrides: dict[st
     if people:
         check_manifest_location(people)
     if people or not run.has("recipe.toml"):
-        settings, explicit = run.recipe_for(recipe_name, overrides), recipe.explicit_keys(recipe_name, overrides)
+        settings = run.recipe_for(recipe_name, overrides)
+        explicit = recipe.explicit_keys(recipe_name, overrides)
     else:
-        settings, explicit = run.recipe().with_overrides(overrides), set(overrides)
+        settings = run.recipe().with_overrides(overrides)
+        explicit = set(overrides)
         if settings.rewards.extra or not video_models.is_available(settings.backbone.kind):
             # Only the operator's recipe and options can allow an import.
             keys = {external.REWARDS.key, external.VIDEO_MODELS.key} & overrides.keys()
@@ -190,7 +192,9 @@ def run_waves(
     make_job: Callable[..., Job] = Job,
 ) -> A:
     """Take everyone who arrives through all stages, close the ledger, and return the people with their accounts."""
-    settings, run, display = driver.settings, driver.run, driver.display
+    settings = driver.settings
+    run = driver.run
+    display = driver.display
     start_id = uuid.uuid4().hex[:12]
     accounts = Accounts(settings, run, writer, display, FleetMetrics(), Traces(run.location, provider()))
     try:
@@ -217,7 +221,8 @@ def run_waves(
 def _drive(driver: Driver) -> TrainResult:
     """Process all identities, then write the report and print the summary."""
     arrivals = run_waves(driver, driver.open_ledger(), Arrivals)
-    accounts, people = arrivals.accounts, driver.people
+    accounts = arrivals.accounts
+    people = driver.people
     report = write_report(accounts, with_page=bool(people))
     while arrivals.resume_deletions():  # the report may have shown the person, so their deletion has removed it
         report = write_report(accounts, with_page=bool(people))
@@ -276,7 +281,8 @@ def report_long_prompts(all_prompts: Sequence[Prompt], accounts: Accounts) -> No
 @contextmanager
 def exiting_on_error() -> Iterator[None]:
     """End the process with a message and an exit code if the job in the block fails or is stopped."""
-    console, code = Console(), _ERROR
+    console = Console()
+    code = _ERROR
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # `ray job stop` sends it
     try:
         yield

@@ -35,7 +35,9 @@ class MeasureForeign:
     def __init__(self, settings: Recipe, people: Any, method: str, check: NodeCheck) -> None:
         limit_threads(settings.resources.threads)
         self.metrics = Metrics.from_recipe(settings, device=own_device())
-        self.people, self.method, self.check = ray.get(people), method, check
+        self.people = ray.get(people)
+        self.method = method
+        self.check = check
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         clips: list[folder.ForeignClip] = unpacked(batch)
@@ -49,7 +51,8 @@ def evaluate(settings: Recipe, clips: str, identities: str, name: str, out: str)
     waiting, people = resumable.prepare(settings, metrics, clips, identities, out)
     if not waiting:
         return 0
-    pool, gpus = settings.resources.identity, MeasureClips.gpu_share(settings)
+    pool = settings.resources.identity
+    gpus = MeasureClips.gpu_share(settings)
     with checking_nodes(Requirements(settings, job_models.of_evaluation(settings))) as check:  # Only the driver writes.
         arguments = {"settings": settings, "people": ray.put(people), "method": name, "check": check}
         for rows in through(MeasureForeign, arguments, list(resumable.parts(waiting)), pool, gpus=gpus, check=check):

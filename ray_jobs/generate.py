@@ -68,7 +68,9 @@ def generate(
     Args:
         maker: Creates each actor's `VideoMaker`. Benchmarks and tests give a stand-in.
     """
-    run, destination, overrides = run_location(run, "--run"), Destination(run_location(out)), dict(overrides or {})
+    run = run_location(run, "--run")
+    destination = Destination(run_location(out))
+    overrides = dict(overrides or {})
     recipe = Run(run).recipe().without_extra_rewards().with_overrides(overrides)
     safeguards = Safeguards(signer_from(certificate, private_key), moderation, visible_label)
     settings = FixedSettings.of(overrides, safeguards, has_certificate=bool(certificate))
@@ -122,7 +124,8 @@ def _read_rows(
         raise ManifestError(f"{file} does not exist on the cluster", action)
     if requests:
         return table.read_requests(requests)
-    rows, problems = table.read_prompts(prompts), readiness(run, destination)
+    rows = table.read_prompts(prompts)
+    problems = readiness(run, destination)
     warn([f"{person} is not ready and gets no video: {problem}" for person, problem in problems.items() if problem])
     if all(problems.values()):
         raise MagicIDError("no person of the run is ready", "see `magicid status`, or name the people in --requests")
@@ -179,10 +182,18 @@ def main(
     """
     with exiting_on_error(), _sent_tables.removing_afterwards(run, requests or prompts):
         result = generate(
-            run, out, requests=requests, prompts=prompts, dry_run=dry_run, overrides=parse_overrides(context.args),
-            max_frames=max_frames, moderation=moderation, visible_label=visible_label, certificate=certificate,
+            run,
+            out,
+            requests=requests,
+            prompts=prompts,
+            dry_run=dry_run,
+            overrides=parse_overrides(context.args),
+            max_frames=max_frames,
+            moderation=moderation,
+            visible_label=visible_label,
+            certificate=certificate,
             private_key=private_key,
-        )  # fmt: skip
+        )
     succeeded = [video.status in ("completed", "pending") for video in result.videos]
     sys.exit(_NO_VIDEO if not any(succeeded) else _SOME_FAILED if strict and not all(succeeded) else 0)
 

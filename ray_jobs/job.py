@@ -59,13 +59,26 @@ class Job:
     """
 
     def __init__(
-        self, recipe: Recipe, run: Run, base_sha256: str, prompts: Sequence[Prompt], lease: Lease,
-        accounts: Accounts, arrivals: Arrivals, name: str, explicit: Collection[str] = (),
-    ) -> None:  # fmt: skip
-        self.recipe, self.run, self.base_sha256, self.name = recipe, run, base_sha256, name
+        self,
+        recipe: Recipe,
+        run: Run,
+        base_sha256: str,
+        prompts: Sequence[Prompt],
+        lease: Lease,
+        accounts: Accounts,
+        arrivals: Arrivals,
+        name: str,
+        explicit: Collection[str] = (),
+    ) -> None:
+        self.recipe = recipe
+        self.run = run
+        self.base_sha256 = base_sha256
+        self.name = name
         self.prompts = [prompt for prompt in prompts if prompt.split == "training"]
         self.heldout = [prompt for prompt in prompts if prompt.split == "heldout"]
-        self.lease, self.accounts, self.arrivals = lease, accounts, arrivals
+        self.lease = lease
+        self.accounts = accounts
+        self.arrivals = arrivals
         self.fallback = MemoryFallback(run, lambda line: accounts.display.say(line, "yellow"), explicit)
         self.trainers = JobTrainers(recipe, run, arrivals.is_wanted, self.fallback.apply)
         self.idle_gpus = IdleGpus(recipe, run, accounts, arrivals.is_wanted, self.fallback.apply)
@@ -377,7 +390,8 @@ def _training(
     person: WaveMember, stage: str, examples: Callable[[WaveMember], Sequence[dict[str, Any]]] = lambda _: ()
 ) -> Training:
     """Return the task that trains a person's SFT adapter or their current HPO round."""
-    overrides, hpo = person.identity.overrides, person.recipe.hpo
+    overrides = person.identity.overrides
+    hpo = person.recipe.hpo
     if stage == "sft":
         return Training(person.id, stage, person.recipe.sft.steps, overrides, examples(person))
     if person.revision.continues:  # with the same seed, continuing a version twice would repeat the same result

@@ -35,7 +35,9 @@ from ray_jobs.submitting import inputs, job_server
 from ray_jobs.submitting.job_server import SOME_FAILED, connect, submission_id
 
 JOB_FAILED, ERROR, DETACHED = 1, 2, 3  # exit codes: the job failed; it could not be submitted; it continues unwatched
-_RUN, _PILOT, _BATCH = "ray_jobs.customize", "ray_jobs.pilot", "ray_jobs.generate"
+_RUN = "ray_jobs.customize"
+_PILOT = "ray_jobs.pilot"
+_BATCH = "ray_jobs.generate"
 _ID_SUFFIXES = {_RUN: "", _PILOT: "-pilot", _BATCH: "-batch"}
 
 

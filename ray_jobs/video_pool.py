@@ -41,7 +41,8 @@ if TYPE_CHECKING:
 
 MakerFactory = Callable[[str, Recipe, str, Safeguards], "VideoMaker"]
 # Small blocks keep all actors busy until the end, but each block costs the driver some milliseconds.
-_WANTED_BLOCKS, _MAX_BLOCK_SIZE = 1000, 8
+_WANTED_BLOCKS = 1000
+_MAX_BLOCK_SIZE = 8
 # With fewer blocks per actor, a second block at one actor would delay the end by more than the overlap saves.
 _MIN_BLOCKS_TO_OVERLAP = 4
 
@@ -75,7 +76,8 @@ class VideoPool:
         Raises:
             MagicIDError: A node fails its check, the lease is lost, or the pool fails repeatedly without a result.
         """
-        requests, state = [task.video.request for task in batch.missing()], self.destination.state
+        requests = [task.video.request for task in batch.missing()]
+        state = self.destination.state
         is_fast = any(request.is_fast for request in requests)
         recipe = recipe if is_fast else recipe.without_fast_mode()
         models = job_models.of_videos(recipe, steers=any(request.steering for request in requests))

@@ -275,7 +275,8 @@ def audit(
     subject: str | None = typer.Option(None, help="Show only the actions on this video, identity or tenant."),
 ) -> None:
     """Print the audit log, oldest first."""
-    log, last_id = _open_stores(settings).log, 0
+    log = _open_stores(settings).log
+    last_id = 0
     while entries := log.read(tenant=tenant, subject=subject, after=last_id):
         for entry in entries:
             at = datetime.fromtimestamp(entry.at, UTC).isoformat(timespec="seconds")

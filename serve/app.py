@@ -122,9 +122,14 @@ def open_reconciler(settings: ServeSettings) -> Callable[[], None]:
         return lacks_gpus(loaded_recipe.resources, ray.cluster_resources().get("GPU", 0.0), serving)
 
     reconciler = Reconciler(
-        enrolments, photos, Run(settings.adapters), RayTrainingJob(settings),
-        max_attempts=settings.training_attempts, catalog_s=REFRESH_S, lacks_gpus=serving_leaves_no_gpu,
-    )  # fmt: skip
+        enrolments,
+        photos,
+        Run(settings.adapters),
+        RayTrainingJob(settings),
+        max_attempts=settings.training_attempts,
+        catalog_s=REFRESH_S,
+        lacks_gpus=serving_leaves_no_gpu,
+    )
     return reconciler.reconcile
 
 

@@ -79,7 +79,8 @@ class Database:
                 "use sqlite:///PATH or postgresql+psycopg://USER:PASSWORD@HOST/NAME",
             ) from error
         self.name = parsed.render_as_string(hide_password=True).split("?")[0]  # Safe to show.
-        self._monotonic_at_0, self._clock_until = 0.0, float("-inf")
+        self._monotonic_at_0 = 0.0
+        self._clock_until = float("-inf")
         self.file = Path(parsed.database) if self.is_sqlite and parsed.database else None
         self._limits = limits
         if self.file:

@@ -79,7 +79,10 @@ class Dispatcher:
         resume_deletions: Callable[[], object] = lambda: None,
         audit_blocks: Callable[[], object] = lambda: None,
     ) -> None:
-        self.settings, self.jobs, self.work, self.is_alive = settings, jobs, work, is_alive
+        self.settings = settings
+        self.jobs = jobs
+        self.work = work
+        self.is_alive = is_alive
         self.seen_alive: set[str] = set()  # Workers that were seen alive while they held a job.
         self.warned: set[tuple[str, str]] = set()  # The (identity, version) pairs that were already reported.
         maintenance = (
@@ -95,7 +98,8 @@ class Dispatcher:
         self.audit_blocks = functools.partial(asyncio.to_thread, audit_blocks)
         self.in_flight: set[asyncio.Future[None]] = set()
         self.job_s = 0.0
-        self.readiness_failures, self.is_paused = readiness_failures, False
+        self.readiness_failures = readiness_failures
+        self.is_paused = False
 
     async def run(self) -> None:
         """Dispatch videos and repeat the maintenance tasks until cancelled.
@@ -171,8 +175,11 @@ class Dispatcher:
                 self.warned.add(name)
                 _log.warning(
                     "%s@%s: only %d of %d videos were verified as the person; train on more or other photos, or longer",
-                    *name, counts.verified, counts.videos, extra={"identity": name[0], "version": name[1]},
-                )  # fmt: skip
+                    *name,
+                    counts.verified,
+                    counts.videos,
+                    extra={"identity": name[0], "version": name[1]},
+                )
 
     def _dead_workers(self) -> set[str]:
         """Return the names of the workers that still hold jobs but whose process has died.

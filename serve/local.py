@@ -131,7 +131,8 @@ def with_local_defaults(values: dict[str, str]) -> dict[str, str]:
         report_progress(f"{'enrolled people cannot be trained' if enrolment else 'enrolment is disabled'}: {problem}")
     min_replicas = int(values.get("min_replicas", 1))
     if enrolment and min_replicas and settings.replica_gpus and not settings.ray_jobs_address:
-        resources, gpus = load_recipe(settings.recipe).resources, len(local_gpus())
+        resources = load_recipe(settings.recipe).resources
+        gpus = len(local_gpus())
         if gpus and lacks_gpus(resources, gpus, min_replicas * settings.replica_gpus):
             if "min_replicas" in values:
                 report_progress("enrolled people cannot be trained while replicas hold the GPUs: lower min_replicas")
@@ -165,7 +166,8 @@ def check_resources(settings: ServeSettings) -> None:
         raise MagicIDError(f"replica_gpus={settings.ranks} exceeds this machine's {gpus:g} GPUs", "lower replica_gpus")
     other_cpus = (API_CPUS + (MODERATION_CPUS if settings.moderation else 0)) * settings.api_replicas + DISPATCHER_CPUS
     for name, per_replica, reserved in (("CPU", settings.replica_cpus, other_cpus), ("GPU", settings.replica_gpus, 0)):
-        setting, available = f"replica_{name.lower()}s", ray.cluster_resources().get(name, 0) - reserved
+        setting = f"replica_{name.lower()}s"
+        available = ray.cluster_resources().get(name, 0) - reserved
         if (needed := settings.min_replicas * per_replica) > available:
             problem = f"min_replicas={settings.min_replicas} and {setting}={per_replica:g} need {needed:g} {name}s"
             raise MagicIDError(
@@ -197,7 +199,8 @@ def serve_until_interrupted(values: dict[str, str], port: int, ready: Callable[[
 
     from serve.app import app
 
-    settings, application = load(values), app(dict(values))
+    settings = load(values)
+    application = app(dict(values))
     for name in ("ray", "ray.serve"):
         logging.getLogger(name).setLevel(logging.ERROR)
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # Service managers and `docker stop` send it.

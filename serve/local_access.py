@@ -31,7 +31,8 @@ def set_up_access(settings: ServeSettings, identities: list[str]) -> str:
         StorageError: The run or the database cannot be read.
     """
     identities = [identity_id for identity_id in identities if not enrolment_queue.is_enrolled(identity_id)]
-    env_key, tenants = os.environ.get(_KEY_VARIABLE) or None, open_tenants(settings)
+    env_key = os.environ.get(_KEY_VARIABLE) or None
+    tenants = open_tenants(settings)
     holder = tenants.authenticate(env_key) if env_key else None
     key_text = f"the one in {_KEY_VARIABLE}"
     if holder and holder.admin:  # an admin needs no grants
@@ -46,7 +47,8 @@ def set_up_access(settings: ServeSettings, identities: list[str]) -> str:
     warning = ""
     if env_key and not holder and (tenants.is_retired(env_key) or revocations.unrecorded_keys):
         reason = "was retired" if tenants.is_retired(env_key) else "may have been retired by an earlier version"
-        env_key, warning = None, f" (the key in {_KEY_VARIABLE} {reason} and is not accepted)"
+        env_key = None
+        warning = f" (the key in {_KEY_VARIABLE} {reason} and is not accepted)"
     if not exists:
         new_key = tenants.add(name, key=env_key)
         key_text = key_text if env_key else new_key

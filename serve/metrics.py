@@ -13,7 +13,8 @@ from prometheus_client import CollectorRegistry, Gauge, generate_latest
 from serve.readiness import FAILURE_DESCRIPTIONS
 from serve.records.queue_statistics import OpenWork, TenantQueue
 
-MAX_TENANTS, OTHER = 50, "other"
+MAX_TENANTS = 50
+OTHER = "other"
 
 
 class TenantMetrics:

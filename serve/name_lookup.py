@@ -29,7 +29,8 @@ class NameLookup:
         Raises:
             OSError: The name cannot be resolved.
         """
-        key, slots = (tenant, host), self._slots[tenant]
+        key = (tenant, host)
+        slots = self._slots[tenant]
         if key not in self._running:
             await slots.acquire()
             if key in self._running:  # another call started the lookup during the wait

@@ -81,7 +81,8 @@ def open_tenants(settings: ServeSettings) -> TenantStore:
 
 def open_enrolments(settings: ServeSettings, loaded_recipe: Recipe) -> tuple[EnrolmentStore, PhotoStore]:
     """Return the stores of enrolled identities and of their photos."""
-    database, photo_limits = open_database(settings.database_url), loaded_recipe.identities
+    database = open_database(settings.database_url)
+    photo_limits = loaded_recipe.identities
     limits = EnrolmentLimits(settings.max_identities, settings.max_trainings, photo_limits.min_photos)
     store = EnrolmentStore(database, settings.base or loaded_recipe.name, limits)
     return store, PhotoStore(database, photo_limits.max_photos)
@@ -111,7 +112,8 @@ def open_outbox(settings: ServeSettings) -> Callable[[], object]:
     """
     if not settings.webhook_secret:
         return lambda: 0
-    database, policy = open_database(settings.database_url), webhooks.address_policy(settings)
+    database = open_database(settings.database_url)
+    policy = webhooks.address_policy(settings)
     return webhooks.WebhookSender(database, settings.webhook_secret, policy=policy).start_sending
 
 
@@ -147,7 +149,8 @@ def open_parts(
         photo_checks: Checks uploaded photos. By default, they are checked in this process.
         content_checks: Applies the moderation policy, if there is one. By default, that happens in this process.
     """
-    database, loaded_recipe = open_database(settings.database_url), recipe.load(settings.recipe)
+    database = open_database(settings.database_url)
+    loaded_recipe = recipe.load(settings.recipe)
     enrolments, photos = open_enrolments(settings, loaded_recipe)
     moderation = open_moderation(settings, content_checks)
     tenants = TenantStore(database)

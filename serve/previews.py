@@ -33,7 +33,8 @@ class Previews:
     """Provides the preview images of the videos in the folder or URL `location`."""
 
     def __init__(self, location: str, signer: provenance.Signer) -> None:
-        self._location, self._signer = location, signer
+        self._location = location
+        self._signer = signer
 
     def stored(self, video_uri: str, variant: str) -> bytes | None:
         """Return the `thumbnail` or `spritesheet` of a `Job.video_uri` if it was rendered. Raises StorageError."""

@@ -24,11 +24,19 @@ from magicid.storage import check_writable, open_fs
 from serve.database import UNAVAILABLE_ERRORS, Database, outage_reason
 from serve.records.queue_statistics import open_work
 
-DATABASE, CLIPS, MACHINE, MODEL = "database", "clips", "machine", "model"
-MODERATION, MODERATION_BACKLOG = "moderation", "moderation_backlog"
+DATABASE = "database"
+CLIPS = "clips"
+MACHINE = "machine"
+MODEL = "model"
+MODERATION = "moderation"
+MODERATION_BACKLOG = "moderation_backlog"
 CLUSTER = "cluster"
-NODE_RELEASE, NODE_MODEL, NODE_CERTIFICATE = "node_release", "node_model", "node_certificate"
-NODE_DATABASE, NODE_CLIPS, NODE_RUN = "node_database", "node_clips", "node_run"
+NODE_RELEASE = "node_release"
+NODE_MODEL = "node_model"
+NODE_CERTIFICATE = "node_certificate"
+NODE_DATABASE = "node_database"
+NODE_CLIPS = "node_clips"
+NODE_RUN = "node_run"
 NODE_FAILURES = {
     NODE_RELEASE: "a node takes no work, because it has another release of magicid",
     NODE_MODEL: "a node takes no work, because it lacks a model or has other weights than the run or the other nodes",
@@ -50,10 +58,12 @@ FAILURE_DESCRIPTIONS = {  # These texts are public. The exact cause may name fol
 TIME_LIMIT_S = 20.0  # A check that has not finished after this time counts as failed.
 _PROBE_LIMIT_S = 150.0  # Moderation has its own limit of two minutes, whose error says more.
 # The free disk space that the database and the clips need. A disk is full for clips once the next clip does not fit.
-_DATABASE_FREE_BYTES, _CLIP_FREE_BYTES = 1 << 20, 64 << 20
+_DATABASE_FREE_BYTES = 1 << 20
+_CLIP_FREE_BYTES = 64 << 20
 _LOCAL_S, _REMOTE_S = 5.0, 60.0  # Seconds for which a result is cached. Object stores charge for each request.
 # Seconds between probes of moderation, normally and after a failure. A service counts them against its quota.
-_PROBE_S, _PROBE_AFTER_FAILURE_S = 300.0, 30.0
+_PROBE_S = 300.0
+_PROBE_AFTER_FAILURE_S = 30.0
 _BACKLOG_S = 60.0
 _BACKGROUND_WAIT_S = 2.0  # This is well below the 10 s after which Prometheus gives up on /metrics.
 
@@ -90,8 +100,11 @@ class BackgroundCheck(Generic[_Result]):
         self, check: Callable[[], _Result], interval_s: float, limit_s: float, *, initial: _Result, overdue: _Result
     ) -> None:
         self.interval_s = interval_s
-        self._check, self._limit_s, self._overdue = check, limit_s, overdue
-        self._lock, self._started = threading.Lock(), -math.inf
+        self._check = check
+        self._limit_s = limit_s
+        self._overdue = overdue
+        self._lock = threading.Lock()
+        self._started = -math.inf
         self._latest: Future[_Result] = Future()
         self._latest.set_result(initial)
         self._previous = self._latest
@@ -101,7 +114,9 @@ class BackgroundCheck(Generic[_Result]):
         with self._lock:
             if not self._latest.done() or time.monotonic() < self._started + self.interval_s:
                 return None
-            self._previous, self._latest, self._started = self._latest, Future(), time.monotonic()
+            self._previous = self._latest
+            self._latest = Future()
+            self._started = time.monotonic()
             # An executor's thread would keep the process from exiting while the check hangs.
             threading.Thread(target=self._run, args=[self._latest], name="readiness", daemon=True).start()
             return self._latest

@@ -23,7 +23,10 @@ from magicid.videos._generation.request import (  # noqa: F401 (the server takes
     VideoRequest,
 )
 
-QUEUED, IN_PROGRESS, COMPLETED, FAILED = "queued", "in_progress", "completed", "failed"
+QUEUED = "queued"
+IN_PROGRESS = "in_progress"
+COMPLETED = "completed"
+FAILED = "failed"
 OPEN = (QUEUED, IN_PROGRESS)
 CANCELLED = "cancelled"
 PEOPLE_NOT_FOUND = "people_not_found"

@@ -36,7 +36,8 @@ class Overloaded(Exception):
 
     def __init__(self, message: str, retry_after_s: float = _RETRY_S, *, is_tenant_limit: bool = False) -> None:
         super().__init__(message)
-        self.retry_after_s, self.is_tenant_limit = retry_after_s, is_tenant_limit
+        self.retry_after_s = retry_after_s
+        self.is_tenant_limit = is_tenant_limit
 
 
 @dataclass(eq=False)
@@ -67,8 +68,12 @@ class WorkQueue:
         max_tasks: int = 150,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._name, self._slots, self._tenant_slots, self._max_tasks = name, slots, tenant_slots, max_tasks
-        self._clock, self._charged_at = clock, clock()
+        self._name = name
+        self._slots = slots
+        self._tenant_slots = tenant_slots
+        self._max_tasks = max_tasks
+        self._clock = clock
+        self._charged_at = clock()
         self._threads = ThreadPoolExecutor(slots, thread_name_prefix=name)
         self._lock = threading.Lock()
         self._tasks: dict[str, list[_Task]] = {}  # The unfinished tasks by tenant, in the order of the tenants' turns.
@@ -132,7 +137,8 @@ class WorkQueue:
             backlogs = {tenant: sum(each.cost for each in tasks) for tenant, tasks in self._tasks.items()}
             needed = backlogs.pop(task.tenant, 0.0) + task.cost
             total = needed + sum(min(needed, backlog) for backlog in backlogs.values())  # Each gets an equal share.
-            recent_s, under_load = statistics.median(self._seconds_per_cost), self._seconds_under_load
+            recent_s = statistics.median(self._seconds_per_cost)
+            under_load = self._seconds_under_load
             loaded_s = statistics.median(under_load) if len(under_load) >= _MIN_SAMPLES else recent_s / self._slots
             if (late_s := total * min(recent_s, loaded_s) - task.within_s) > 0:
                 raise self._overloaded(min(late_s + _RETRY_S, task.within_s))

@@ -59,7 +59,9 @@ class Magicid:
         self.engine.step()
 
     def _backward(self, stage: Stage, batch: PairBatch) -> None:
-        engine, backbone, guidance = self.engine, self.backbone, 1.0  # Wan has no embedded guidance
+        engine = self.engine
+        backbone = self.backbone
+        guidance = 1.0  # Wan has no embedded guidance
         if stage == "sft":
             noisy = add_noise(batch.winner, batch.noise, batch.sigma)
             velocity = backbone.predict_velocity(noisy, batch.sigma, batch.text, guidance)

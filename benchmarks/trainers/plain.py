@@ -24,7 +24,8 @@ class Plain(Trainer):
     def _errors(self, clean: Tensor, batch: PairBatch) -> Tensor:
         """Return the mean squared error of the predicted velocity for each clip."""
         repeats = len(clean) // len(batch.sigma)
-        noise, sigma = batch.noise.repeat(repeats, 1, 1, 1, 1), batch.sigma.repeat(repeats)
+        noise = batch.noise.repeat(repeats, 1, 1, 1, 1)
+        sigma = batch.sigma.repeat(repeats)
         level = sigma.view(-1, 1, 1, 1, 1)
         velocity = self.transformer(
             hidden_states=(1 - level) * clean + level * noise,

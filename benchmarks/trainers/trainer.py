@@ -17,7 +17,9 @@ from magicid.training.losses.preference import PairBatch
 Stage = Literal["sft", "hpo"]
 
 BETA = 500.0
-LEARNING_RATE, WEIGHT_DECAY, MAX_GRAD_NORM = 1e-5, 1e-4, 1.0
+LEARNING_RATE = 1e-5
+WEIGHT_DECAY = 1e-4
+MAX_GRAD_NORM = 1.0
 
 
 @dataclass(frozen=True)

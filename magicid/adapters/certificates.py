@@ -27,8 +27,11 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from magicid.errors import MagicIDError
 
-CERTIFICATE_NAME, KEY_NAME, ROOT_NAME = "certificate.pem", "key.pem", "root.pem"
-_NAME, _ROOT_SUBJECT = "magicid", "magicid, self-made root"
+CERTIFICATE_NAME = "certificate.pem"
+KEY_NAME = "key.pem"
+ROOT_NAME = "root.pem"
+_NAME = "magicid"
+_ROOT_SUBJECT = "magicid, self-made root"
 _VALIDITY_YEARS = 10  # Clips carry no trusted timestamp, so a signature is valid only as long as its certificate.
 _CLOCK_SKEW = datetime.timedelta(hours=1)
 _C2PA_CLAIM_SIGNING = x509.ObjectIdentifier("1.3.6.1.4.1.62558.2.1")
@@ -129,7 +132,8 @@ def _reason(error: Exception) -> str:
 
 def _generate_files() -> dict[str, bytes]:
     """Generate a C2PA signing certificate, its private key and its root certificate, as PEM bytes by file name."""
-    root_key, key = ec.generate_private_key(ec.SECP256R1()), ec.generate_private_key(ec.SECP256R1())
+    root_key = ec.generate_private_key(ec.SECP256R1())
+    key = ec.generate_private_key(ec.SECP256R1())
     root = (
         _certificate_builder(_ROOT_SUBJECT, root_key.public_key(), root_key.public_key())
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)

@@ -36,7 +36,8 @@ def convert(published: dict[str, Tensor], rank: int, alpha: float) -> dict[str, 
     Raises:
         AdapterError: A tensor has no equivalent in ComfyUI's format. No tensor is ever silently dropped.
     """
-    remaining, converted = dict(published), {}
+    remaining = dict(published)
+    converted = {}
     blocks = {name: layers for model in video_models.known().values() for name, layers in model.comfyui.items()}
     for block in sorted({".".join(name.split(".")[1:3]) for name in published}):
         kind, _, number = block.partition(".")
@@ -85,7 +86,8 @@ def restore(original: dict[str, Tensor], model: VideoModel) -> dict[str, Tensor]
         modules = layer_names.diffusers_modules(layer.name, model)
         if not modules or "down" not in layer.tensors:
             return None
-        outputs, inputs = len(layer.tensors["up"]), layer.tensors["down"].shape[1]
+        outputs = len(layer.tensors["up"])
+        inputs = layer.tensors["down"].shape[1]
         square = len(modules) - 1  # In a fused layer, all modules but the last are q, k and v.
         shapes = [(inputs, inputs)] * square + [(outputs - square * inputs, inputs)]
         restored |= fitting.convert(layer, modules, shapes)
@@ -117,7 +119,8 @@ def base_model(published: dict[str, Tensor]) -> str | None:
     experts = len(by_expert(published))
     for name, tensor in published.items():
         if name.endswith(".to_q.lora_A.weight"):
-            block, width = name.split(".")[1], tensor.shape[1]
+            block = name.split(".")[1]
+            width = tensor.shape[1]
             models = [m for m in video_models.known().values() if block in m.comfyui and len(m.experts) == experts]
             return next((base.name for m in models for base in m.published if m.width(base.transformer) == width), None)
     return None

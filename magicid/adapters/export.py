@@ -76,7 +76,8 @@ def export(run: str, adapter: str, out: str, file_format: str = "comfyui") -> Ex
 def _comfyui_files(
     tensors: dict[str, Tensor], manifest: dict[str, Any], version: str, base: str | None, out: str
 ) -> dict[str, bytes]:
-    files, release = {}, adapters.release_of(manifest)
+    files = {}
+    release = adapters.release_of(manifest)
     for expert, part in comfyui.by_expert(tensors).items():
         file = f"{out.removesuffix('.safetensors')}-{expert}.safetensors" if expert else out
         files[file] = comfyui.to_bytes(part, manifest["rank"], manifest["alpha"], version, base, release=release)

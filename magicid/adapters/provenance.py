@@ -22,14 +22,18 @@ from PIL import Image
 import magicid
 from magicid.adapters.certificates import CERTIFICATE_NAME, KEY_NAME, ProvenanceError, load_files, make_files
 
-VALID, INVALID, NONE = "valid", "invalid", "none"
+VALID = "valid"
+INVALID = "invalid"
+NONE = "none"
 _GENERATOR = "magicid"
 _DIGITAL_SOURCES = "http://cv.iptc.org/newscodes/digitalsourcetype/"
 _MADE_BY_AI = f"{_DIGITAL_SOURCES}trainedAlgorithmicMedia"
 _AI_SOURCES = (_MADE_BY_AI, f"{_DIGITAL_SOURCES}compositeWithTrainedAlgorithmicMedia")
-_BASE_SHA256, _ADAPTER_VERSION = "magicid.base_sha256", "magicid.adapter_version"
+_BASE_SHA256 = "magicid.base_sha256"
+_ADAPTER_VERSION = "magicid.adapter_version"
 _VIDEO_ID = "magicid.video_id"
-_SOURCE_KIND, _SOURCE_SHA256 = "magicid.source_kind", "magicid.source_sha256"
+_SOURCE_KIND = "magicid.source_kind"
+_SOURCE_SHA256 = "magicid.source_sha256"
 _PARTS = "magicid.parts"
 _UNTRUSTED = "signingCredential.untrusted"
 _SETTINGS = {
@@ -177,7 +181,8 @@ def sign(data: bytes, claim: Claim, signer: Signer) -> bytes:
         "claim_generator_info": [{"name": name, "version": version}],
         "assertions": [{"label": "c2pa.actions.v2", "data": {"actions": [action]}}],
     }
-    kind, signed = _media_type(data), io.BytesIO()
+    kind = _media_type(data)
+    signed = io.BytesIO()
     try:
         credentials = c2pa.Signer.from_info(c2pa.C2paSignerInfo(signer.algorithm, signer.chain, signer.key, None))
         with (
@@ -208,7 +213,8 @@ def read(data: bytes, root: bytes | None = None) -> Provenance:
             c2pa.Context.from_dict(settings) as context,
             c2pa.Reader(None, io.BytesIO(data), context=context) as reader,
         ):
-            state, store = reader.get_validation_state(), json.loads(reader.json())
+            state = reader.get_validation_state()
+            store = json.loads(reader.json())
     except c2pa.C2paError as error:
         absent = isinstance(error, c2pa.C2paError.ManifestNotFound)
         is_remote = str(error).startswith("Remote:")  # c2pa has no exception class for this case.
@@ -243,7 +249,8 @@ def _claim(manifest: dict[str, Any]) -> Claim | None:
     """
     for action in _actions(manifest):
         try:
-            parameters, generator = action["parameters"], manifest["claim_generator_info"][0]
+            parameters = action["parameters"]
+            generator = manifest["claim_generator_info"][0]
             return Claim(
                 base=str(action["softwareAgent"]["name"]),
                 base_sha256=str(parameters[_BASE_SHA256]),

@@ -20,7 +20,8 @@ def refused(run: str) -> dict[str, str]:
     Raises:
         StorageError: The adapters cannot be listed, or a manifest cannot be read.
     """
-    files, permissions = adapters.listing(run), permission.read(run)
+    files = adapters.listing(run)
+    permissions = permission.read(run)
     versions = [(person, version) for person in sorted(files) for version in adapters.whole_versions(files[person])]
 
     def denial_reason(version_key: tuple[str, str]) -> str | None:

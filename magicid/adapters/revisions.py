@@ -97,7 +97,8 @@ def plan_next(run: Run, recipe: Recipe, identity_id: str, owner: str, number: in
         raise IdentityError(f"{identity_id} belongs to {before!r}, not {owner!r}", "restore the owner, or use a new id")
     if changed:
         return Revision(number, restarting=True)
-    previous, served = read(run, identity_id), adapters.served(run.location, identity_id)
+    previous = read(run, identity_id)
+    served = adapters.served(run.location, identity_id)
     if served is None or not has_finished_version(run, identity_id):
         return Revision(number, restarting=previous.restarting)
     if previous.number > 1 and not previous.published and previous.continues in ("", served.sha256):

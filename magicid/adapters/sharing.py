@@ -89,7 +89,8 @@ def pull(source: str, run: str, *, name: str = "", owner: str = "") -> AdapterRe
     if storage.sha256_bytes(weights) != stored["sha256"]:
         raise AdapterError(f"{display_name} is truncated, or mixes the files of two adapters", "push it again")
     adapters.parse_weights(weights, display_name)
-    name, owner = name or str(stored.get("identity_id", "")), owner or str(stored.get("owner", ""))
+    name = name or str(stored.get("identity_id", ""))
+    owner = owner or str(stored.get("owner", ""))
     field_names = {field.name for field in fields(AdapterManifest)}
     try:
         manifest = AdapterManifest(

@@ -129,7 +129,8 @@ def verify_adapters(run: str = RUN) -> None:
     from magicid import adapters
     from magicid.errors import AdapterError
 
-    rows, damaged = [], 0
+    rows = []
+    damaged = 0
     for adapter in published(run):
         try:
             adapters.verify(adapter.location)
@@ -198,7 +199,8 @@ def export_adapter(
     from magicid.storage import public_name
 
     result = export(run, adapter, out, file_format)
-    ref, locations = result.adapter, " and ".join(map(public_name, result.locations))
+    ref = result.adapter
+    locations = " and ".join(map(public_name, result.locations))
     typer.echo(f"{ref.identity_id}@{ref.version} was exported to {locations}")
     _warn_unless_final(ref)
     target = result.base or "the base model that it was trained on"

@@ -60,7 +60,8 @@ def identities(
     counts = f"{len(usable)} of {len(usable) + len(rejected)} identities passed the manifest checks"
     pages = -(-max(len(usable), len(rejected)) // _ROWS)
     if pages > 1:
-        owners, photos = len({row.owner for row in usable}), sum(len(row.photos) for row in usable)
+        owners = len({row.owner for row in usable})
+        photos = sum(len(row.photos) for row in usable)
         typer.echo(f"{counts}: {photos} photos of {owners} owners\n")
     shown = slice((page - 1) * _ROWS, page * _ROWS)
     if usable[shown]:
@@ -82,7 +83,8 @@ def _list_adapters(run: str) -> None:
     from magicid.cli.adapters import published
     from magicid.schema import Rejected
 
-    columns, versions = ("owner", "consent"), published(run)
+    columns = ("owner", "consent")
+    versions = published(run)
     rows = [[a.identity_id, a.version, *(str(a.manifest.get(name) or "none") for name in columns)] for a in versions]
     show(["identity", "adapter", *columns], rows)
     errors = refusals.errors(run, refusals.refused(run))
@@ -176,7 +178,8 @@ def _read_and_validate(location: str, settings: Recipe) -> tuple[list[ManifestRo
             action = "add photos, or lower identities.min_photos"
             folder = row.photos[0]
             if not ("://" in folder or has_ending(folder, PHOTO_ENDINGS) or os.path.exists(folder)):
-                problem, action = f"there is no folder {folder}", "check the spelling and case of its name"
+                problem = f"there is no folder {folder}"
+                action = "check the spelling and case of its name"
             rejected.append(Rejected("identity", row.id, problem, action))
             continue
         usable.append(row)
@@ -185,7 +188,8 @@ def _read_and_validate(location: str, settings: Recipe) -> tuple[list[ManifestRo
 
 def _cells(row: ManifestRow) -> list[str]:
     overrides = ", ".join(f"{key}={value}" for key, value in row.overrides.items())
-    photos, consent = str(len(row.photos)), row.consent or "none"
+    photos = str(len(row.photos))
+    consent = row.consent or "none"
     return [row.id, row.owner, photos, row.class_word, consent, str(row.priority), overrides]
 
 

@@ -36,7 +36,9 @@ def models(context: typer.Context, recipe_name: str = RECIPE) -> None:
     from magicid.operations.planning.needed_models import OPTIONAL_FEATURES, model_folders, optional_locations
     from magicid.storage import public_name
 
-    rows, missing, required = [], 0, model_folders(settings)
+    rows = []
+    missing = 0
+    required = model_folders(settings)
     features = {location: OPTIONAL_FEATURES[key] for key, location in optional_locations(settings).items()}
     for location in dict.fromkeys([*required, *features]):
         if is_remote(location):
@@ -99,7 +101,9 @@ def fetch(
     unknown = [model for model in missing if model.source is None and not model.own()]
     for model in unknown:
         typer.echo(f"{model.shown}: no published model has this name; copy the model there yourself", err=True)
-    failed, needs, rows = list(unknown), {}, []
+    failed = list(unknown)
+    needs = {}
+    rows = []
     for model in missing:
         if model in unknown:
             continue

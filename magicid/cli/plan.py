@@ -67,7 +67,8 @@ def plan(
     from magicid.utils import machine
 
     settings = load_recipe(recipe_name, context)
-    explicit, local_gpus = explicit_keys(recipe_name, context), machine.local_gpus()
+    explicit = explicit_keys(recipe_name, context)
+    local_gpus = machine.local_gpus()
     file = _local_path(rehearsal_file or _REHEARSAL_FILE)
     rows = rehearsal.read(file) if not share and (rehearsal_file or file.exists()) else []
     source = context.get_parameter_source("gpu")
@@ -221,7 +222,8 @@ def rehearse(
     from magicid.operations.planning import plan as planning
     from magicid.operations.planning import rehearsal
 
-    settings, file = load_recipe(recipe_name, context), _local_path(out)
+    settings = load_recipe(recipe_name, context)
+    file = _local_path(out)
     if unknown := sorted(set(parts) - set(rehearsal.PARTS)):
         raise MagicIDError(f"there is no part {unknown[0]!r}", f"choose from {', '.join(rehearsal.PARTS)}")
     if not set(parts) <= set(rehearsal.runnable_parts()):

@@ -102,7 +102,8 @@ def keys(section: Section, before: str = "") -> Iterator[list[str]]:
 
 def summary(settings: Recipe) -> str:
     """Describe a recipe in one line: its model, clip size, prompt set and training steps."""
-    video, text = settings.sampling, "from a file" if settings.prompts.file else settings.prompts.name
+    video = settings.sampling
+    text = "from a file" if settings.prompts.file else settings.prompts.name
     return (
         f"{settings.backbone.kind} at {settings.backbone.path}, {video.frames} frames of {video.width}x{video.height}, "
         f"prompts {text}, {settings.sft.steps} SFT and {settings.hpo.steps} HPO steps"

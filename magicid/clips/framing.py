@@ -22,7 +22,9 @@ _MIN_VIEWING_SIZE = (
 
 # A detector's box ends at the brow, the chin and the cheeks. The head extends beyond it by these fractions of the box's
 # size: hair above, the neck below, and ears and hair on each side.
-_ABOVE, _BELOW, _BESIDE = 0.6, 0.3, 0.3
+_ABOVE = 0.6
+_BELOW = 0.3
+_BESIDE = 0.3
 
 
 @dataclass(frozen=True)
@@ -71,7 +73,8 @@ def clip_size(photo_height: int, photo_width: int, height: int, width: int, step
     ]
 
     def misfit(shape: tuple[int, int]) -> tuple[float, int]:
-        photo_ratio, shape_ratio = photo_height * shape[1], photo_width * shape[0]
+        photo_ratio = photo_height * shape[1]
+        shape_ratio = photo_width * shape[0]
         return max(photo_ratio, shape_ratio) / min(photo_ratio, shape_ratio), -shape[0] * shape[1]
 
     rows, columns = min(shapes, key=misfit)
@@ -93,7 +96,8 @@ def frame(
     photo_height, photo_width = pixels_HWC.shape[:2]
     clip_height, clip_width = clip_size(photo_height, photo_width, height, width, step)
     rows, columns, head_is_whole = _crop_slices(pixels_HWC, face_box, clip_height, clip_width)
-    kept, box = pixels_HWC[rows, columns], (columns.start, rows.start, columns.stop, rows.stop)
+    kept = pixels_HWC[rows, columns]
+    box = (columns.start, rows.start, columns.stop, rows.stop)
     left_out = 1 - kept.shape[0] * kept.shape[1] / (photo_height * photo_width)
     scale = clip_height / kept.shape[0]
     return Framed(_downscaled(kept, clip_height, clip_width), left_out, head_is_whole, scale, box)
@@ -112,7 +116,8 @@ def _crop_slices(
 ) -> tuple[slice, slice, bool]:
     photo_height, photo_width = pixels_HWC.shape[:2]
     x1, y1, x2, y2 = (float(side) for side in face_box)
-    face_height, face_width = y2 - y1, x2 - x1
+    face_height = y2 - y1
+    face_width = x2 - x1
     rows, fits_rows = _crop_axis(
         photo_height, photo_width * height / width, y1 - _ABOVE * face_height, y2 + _BELOW * face_height
     )
@@ -128,7 +133,8 @@ def _crop_axis(length: int, wanted: float, head_from: float, head_to: float) -> 
     The head spans `head_from` to `head_to`. Return the slice to keep, and whether it contains the whole head.
     """
     kept = min(length, round(wanted))
-    head_from, head_to = max(0.0, head_from), min(float(length), head_to)
+    head_from = max(0.0, head_from)
+    head_to = min(float(length), head_to)
     first = int(np.clip(round((head_from + head_to - kept) / 2), 0, length - kept))
     return slice(first, first + kept), head_to - head_from <= kept + 0.01 * length  # Tolerate an overshoot of 1%.
 
@@ -136,7 +142,8 @@ def _crop_axis(length: int, wanted: float, head_from: float, head_to: float) -> 
 def _downscaled(pixels: NDArray[np.uint8], height: int, width: int) -> NDArray[np.uint8]:
     """Downscale an image to `height` x `width`, but not below `_MIN_VIEWING_SIZE` pixels on its longer side."""
     factor = max(1.0, _MIN_VIEWING_SIZE / max(height, width))
-    height, width = round(height * factor), round(width * factor)
+    height = round(height * factor)
+    width = round(width * factor)
     if pixels.shape[0] <= height:
         return pixels
     return np.asarray(Image.fromarray(pixels).resize((width, height), Image.Resampling.LANCZOS))

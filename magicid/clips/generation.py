@@ -66,8 +66,10 @@ class Generator:
         decode: Callable[[bytes], tuple[Frames, int]] = decode_mp4,
         on_error: Callable[[Clip, Exception], None] = lambda clip, error: None,
     ) -> None:
-        self.recipe, self.run = recipe, run
-        self.model_lock, self._decode = ModelLock(), decode
+        self.recipe = recipe
+        self.run = run
+        self.model_lock = ModelLock()
+        self._decode = decode
         self._on_error = on_error
         self.attempts = Attempts(run, job, recipe.repository.attempts)
         self.shared = SharedClips(recipe.fleet.shared_clips, run)

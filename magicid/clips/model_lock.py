@@ -15,7 +15,8 @@ class ModelLock:
     """Lets one thread at a time use a model. Unlike with `threading.Lock`, repeating a call has no effect."""
 
     def __init__(self) -> None:
-        self._lock, self._usage = threading.Lock(), _Usage()
+        self._lock = threading.Lock()
+        self._usage = _Usage()
 
     @property
     def held_seconds(self) -> float:

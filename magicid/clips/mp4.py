@@ -88,7 +88,9 @@ def _encode(frames: Frames, fps: int, options: dict[str, str]) -> bytes:
     buffer = io.BytesIO()
     with av.open(buffer, "w", format="mp4") as container:
         stream = container.add_stream("libx264", rate=fps, options=options)
-        stream.width, stream.height, stream.pix_fmt = width, height, "yuv420p"
+        stream.width = width
+        stream.height = height
+        stream.pix_fmt = "yuv420p"
         context = stream.codec_context
         context.thread_count = 1
         context.colorspace = context.color_primaries = context.color_trc = _BT709
@@ -132,7 +134,9 @@ def decode_mp4(data: bytes) -> tuple[Frames, int]:
     """
     with open_mp4(data) as container:
         stream = container.streams.video[0]
-        frames, expected, rate = list(rgb_frames(container)), stream.frames, stream.average_rate
+        frames = list(rgb_frames(container))
+        expected = stream.frames
+        rate = stream.average_rate
     if not frames or len(frames) < expected:
         raise StorageError(
             f"the clip is truncated: {len(frames)} of {expected} frames can be decoded", "remove the file and run again"
@@ -157,8 +161,10 @@ def inflate_photo(image_HWC: NDArray[np.uint8], frames: int, height: int, width:
     photo_height, photo_width = image_HWC.shape[:2]
     scale = min(photo_height / height, photo_width / width)
     # Rounding can make a product exceed the photo's side, and Pillow rejects a box outside the photo.
-    crop_height, crop_width = min(photo_height, scale * height), min(photo_width, scale * width)
-    top, left = (photo_height - crop_height) / 2, (photo_width - crop_width) / 2
+    crop_height = min(photo_height, scale * height)
+    crop_width = min(photo_width, scale * width)
+    top = (photo_height - crop_height) / 2
+    left = (photo_width - crop_width) / 2
     resized = Image.fromarray(image_HWC).resize(
         (width, height), Image.Resampling.LANCZOS, box=(left, top, left + crop_width, top + crop_height)
     )
@@ -175,7 +181,8 @@ def pan_photo(image_HWC: NDArray[np.uint8], frames: int, height: int, width: int
         seed: the seed for the phases and periods.
     """
     random = np.random.default_rng(seed)
-    phases, periods = random.uniform(0, 2 * np.pi, 4), random.uniform(0.5, 1.5, 4)
+    phases = random.uniform(0, 2 * np.pi, 4)
+    periods = random.uniform(0.5, 1.5, 4)
     swings = np.sin(np.linspace(0, 2 * np.pi, frames)[:, None] * periods + phases)  # (F, 4)
     photo = inflate_photo(image_HWC, 1, height, width)[0]
     warped = []

@@ -170,7 +170,8 @@ def usable(answer: str) -> list[str]:
 
 
 def _candidates(answer: str) -> Sequence[str]:
-    start, end = answer.find("["), answer.rfind("]")
+    start = answer.find("[")
+    end = answer.rfind("]")
     if 0 <= start < end:
         try:
             return [item for item in json.loads(answer[start : end + 1]) if isinstance(item, str)]

@@ -27,7 +27,8 @@ class SharedClips:
     """
 
     def __init__(self, location: str, run: Run) -> None:
-        self.location, self.run = location, run
+        self.location = location
+        self.run = run
         self._taken: set[str] = set()  # The ids of the clips that were copied from the shared folder.
 
     def take(self, clip: Clip) -> bool:

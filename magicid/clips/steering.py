@@ -171,7 +171,8 @@ class Steerer:
         recipe = backbone.recipe
         self.recogniser = recipe.rewards.identity
         self._definition = recipe.rewards.definition
-        folder, size = resolve(recipe.rewards.identity), recipe.rewards.detection_size
+        folder = resolve(recipe.rewards.identity)
+        size = recipe.rewards.detection_size
         self._likeness = Likeness(backbone, Recogniser.from_pretrained(folder, backbone.device))
         self._detector = FaceDetector.from_pretrained(
             folder, detection_size=size, detection_threshold=recipe.identities.detection_threshold

@@ -38,9 +38,17 @@ class AdapterFile:
 def base_clips(recipe: Recipe, base_sha256: str, prompts: Sequence[Prompt], class_word: str) -> list[Clip]:
     """Return the requests for the base model's clips. All people with this class word (such as "woman") share them."""
     return _sampled(
-        recipe, base_sha256, schema.BASE_CLIP, "base", prompts, class_word, recipe.repository.base_clips, None, None,
+        recipe,
+        base_sha256,
+        schema.BASE_CLIP,
+        "base",
+        prompts,
+        class_word,
+        recipe.repository.base_clips,
+        None,
+        None,
         recipe.repository.seed,
-    )  # fmt: skip
+    )
 
 
 def trained_clips(
@@ -51,9 +59,17 @@ def trained_clips(
     If pair selection needs still copies, which repeat a clip's first frame, each request also has a `still_uri`.
     """
     clips = _sampled(
-        recipe, base_sha256, schema.TRAINED_CLIP, "sft", prompts, identity.class_word, recipe.repository.trained_clips,
-        identity.identity_id, adapter, recipe.repository.seed,
-    )  # fmt: skip
+        recipe,
+        base_sha256,
+        schema.TRAINED_CLIP,
+        "sft",
+        prompts,
+        identity.class_word,
+        recipe.repository.trained_clips,
+        identity.identity_id,
+        adapter,
+        recipe.repository.seed,
+    )
     if needs_still(recipe.selection):
         clips = [replace(clip, still_uri=clip_file(clip, STILL_SUFFIX)) for clip in clips]
     return clips
@@ -107,10 +123,19 @@ def evaluation_clips(
         clip
         for name in methods
         for clip in _sampled(
-            recipe, base_sha256, kind, name, prompts, class_word, recipe.evaluation.clips,
-            identity.identity_id if identity else None, adapter, recipe.evaluation.seed, step,
+            recipe,
+            base_sha256,
+            kind,
+            name,
+            prompts,
+            class_word,
+            recipe.evaluation.clips,
+            identity.identity_id if identity else None,
+            adapter,
+            recipe.evaluation.seed,
+            step,
         )
-    ]  # fmt: skip
+    ]
 
 
 def static_clips(recipe: Recipe, base_sha256: str, identity: Identity) -> list[Clip]:
@@ -153,10 +178,18 @@ def candidate_clips(
     They use the same prompts and seeds as the first `hpo.validation_clips` clips of the SFT adapter.
     """
     return _sampled(
-        recipe, base_sha256, schema.CANDIDATE_CLIP, "hpo", prompts, identity.class_word,
-        min(recipe.hpo.validation_clips, recipe.repository.trained_clips), identity.identity_id, adapter,
-        recipe.repository.seed, step,
-    )  # fmt: skip
+        recipe,
+        base_sha256,
+        schema.CANDIDATE_CLIP,
+        "hpo",
+        prompts,
+        identity.class_word,
+        min(recipe.hpo.validation_clips, recipe.repository.trained_clips),
+        identity.identity_id,
+        adapter,
+        recipe.repository.seed,
+        step,
+    )
 
 
 def quality_of(recipe: Recipe, kind: str, method: str = "") -> Quality:
@@ -192,7 +225,8 @@ def passes(recipe: Recipe, kind: str, quality: Quality | None = None) -> int:
 
 def text_settings_sha256(recipe: Recipe, base_sha256: str) -> str:
     """Return a hash of the model and settings that, together with a prompt, determine its text embeddings."""
-    backbone, revision = recipe.backbone, video_models.get(recipe.backbone.kind).revision
+    backbone = recipe.backbone
+    revision = video_models.get(recipe.backbone.kind).revision
     settings = [base_sha256, backbone.prompt_template, backbone.max_sequence_length]
     return sha256_json([*settings, revision] if revision else settings)
 
@@ -245,7 +279,8 @@ def _sampled(
     clips = []
     for number in range(count):
         prompt = prompts[number % len(prompts)]
-        text, seed = for_class(prompt.text, class_word), first_seed + number
+        text = for_class(prompt.text, class_word)
+        seed = first_seed + number
         clips.append(
             Clip(
                 clip_id=_clip_id(base_sha256, adapter.sha256 if adapter else None, text, seed, settings),

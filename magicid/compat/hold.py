@@ -54,9 +54,15 @@ class Hold:
 
 
 def predict(
-    engine: Engine, backbone: VideoBackbone, hold: Hold, visits: Sequence[Visit], settings: recipe.Hpo,
-    levels: tuple[float, float], shift: float, guidance_scale: float,
-) -> tuple[Tensor, Tensor]:  # fmt: skip
+    engine: Engine,
+    backbone: VideoBackbone,
+    hold: Hold,
+    visits: Sequence[Visit],
+    settings: recipe.Hpo,
+    levels: tuple[float, float],
+    shift: float,
+    guidance_scale: float,
+) -> tuple[Tensor, Tensor]:
     """Noise the first `settings.face_frames` frames of B clips of one shape, and run the trained adapter on them.
 
     Args:
@@ -72,9 +78,14 @@ def predict(
 
 
 def hold_gradients(
-    engine: Engine, backbone: VideoBackbone, hold: Hold, part: Sequence[tuple[Visit, float]], settings: recipe.Hpo,
-    trainer: recipe.Trainer, guidance_scale: float,
-) -> Tensor:  # fmt: skip
+    engine: Engine,
+    backbone: VideoBackbone,
+    hold: Hold,
+    part: Sequence[tuple[Visit, float]],
+    settings: recipe.Hpo,
+    trainer: recipe.Trainer,
+    guidance_scale: float,
+) -> Tensor:
     """Accumulate the gradient of the reference loss alone, for a micro-batch to which no face-identity loss applies.
 
     `part` lists the clips with their loss weights. Returns the loss's weighted sum, as a float64 CPU tensor (1,).

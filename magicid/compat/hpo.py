@@ -55,7 +55,9 @@ def train_hpo(
         )
         inputs["followed"] = list(followed.clips)
         if face.usable_noise(trainer.noise_range):
-            losses, clips, frame_step = [face, *losses], followed.clips, followed.likeness.temporal
+            losses = [face, *losses]
+            clips = followed.clips
+            frame_step = followed.likeness.temporal
     objective = Objective(pairs, ClipLosses(losses, clips, frame_step, trainer.noise_range), inputs)
     context = TrainingContext(engine, backbone, settings, trainer, guidance_scale)
     return optimize(context, objective, reference, checkpoints, on_log=on_log, on_step=on_step, validate=validate)

@@ -21,9 +21,21 @@ from magicid.utils._threads import in_parallel
 from magicid.utils.terminal import escape_controls
 
 _COLUMNS = (
-    "identity", "owner", "version", "served", "state", "verified", "clips", "failed_clips", "motion_kept",
-    "prompt_kept", "codes", "problems", "hints", *MEASURES,
-)  # fmt: skip
+    "identity",
+    "owner",
+    "version",
+    "served",
+    "state",
+    "verified",
+    "clips",
+    "failed_clips",
+    "motion_kept",
+    "prompt_kept",
+    "codes",
+    "problems",
+    "hints",
+    *MEASURES,
+)
 
 
 def assess_everyone(assessor: Assessor, stored: set[str], refusals: permission.Refusals) -> list[Verdict]:
@@ -45,7 +57,8 @@ def export(run: Run, *, all_versions: bool = False) -> list[dict[str, Any]]:
     published = set(adapters.list_identities(run.location))
 
     def entries_of(last: Verdict) -> list[dict[str, Any]]:
-        name, served = last.identity_id, None
+        name = last.identity_id
+        served = None
         manifests: dict[str, dict[str, Any]] = {}
         if name in published:
             manifests = {ref.version: manifest for ref, manifest in adapters.list_manifests(run.location, name)}

@@ -60,7 +60,8 @@ class Findings:
         return hints
 
     def _likeness_problems(self) -> Iterator[Problem]:
-        share, needed = self.likeness, self.settings.ready_share
+        share = self.likeness
+        needed = self.settings.ready_share
         if self.settings.same_person is None:
             action = "judge the clips yourself, or set evaluation.verified in the run's recipe.toml"
             yield Problem("no_threshold", "the threshold of evaluation.identity is unknown", action)

@@ -11,7 +11,8 @@ import numpy as np
 from magicid.evaluation.head_colours import Floats, Lab
 
 # The shares of the difference between two scenes that are tried. A coloured lamp can tint a face more than its scene.
-_EXPOSURE_SHARES, _TINT_SHARES = np.linspace(0, 1, 5), np.linspace(0, 1.5, 7)
+_EXPOSURE_SHARES = np.linspace(0, 1, 5)
+_TINT_SHARES = np.linspace(0, 1.5, 7)
 _BLACK = 0.02  # A darker channel is noise, and would give an arbitrary gain.
 
 
@@ -26,7 +27,8 @@ def relit(colours: Floats, lights: Sequence[Lab | None], targets: Sequence[Lab |
         return
     own, wanted = (np.log(_convert(known[:, side], cv2.COLOR_Lab2RGB).clip(_BLACK)) for side in (0, 1))
     log_gains = np.median(wanted - own, axis=0)
-    exposure, rgb = log_gains.mean(), _convert(colours, cv2.COLOR_Lab2RGB)
+    exposure = log_gains.mean()
+    rgb = _convert(colours, cv2.COLOR_Lab2RGB)
     for of_exposure, of_tint in product(_EXPOSURE_SHARES, _TINT_SHARES):
         gains = np.exp(of_exposure * exposure + of_tint * (log_gains - exposure))
         yield _convert((rgb * gains).clip(0, 1), cv2.COLOR_RGB2Lab)

@@ -25,7 +25,8 @@ def by_step(rows: Sequence[MetricRow]) -> dict[int, list[MetricRow]]:
 
 def steps_text(rows: Sequence[MetricRow]) -> str:
     """Return the adapters' steps for a table, such as "200" or "125 to 200", or a dash if they are untrained."""
-    first, last = min(row.step for row in rows), max(row.step for row in rows)
+    first = min(row.step for row in rows)
+    last = max(row.step for row in rows)
     return f"{first} to {last}" if first != last else str(last or "–")
 
 

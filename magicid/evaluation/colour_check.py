@@ -23,7 +23,9 @@ MIN_CLIPS = 3  # With fewer, one dim scene would decide the median.
 _FLAG_MULTIPLE = {SKIN: 1.0, HAIR: 2.0}
 _MIN_CHROMA = 5.0  # A greyer colour, as in a black-and-white photo, has no hue.
 _SKIN_HUE = 50.0  # Hue angles wrap around opposite this usual hue of skin, in degrees.
-_HUE, _CHROMA, _SATURATED = "hue angle", "chroma", "more saturated"
+_HUE = "hue angle"
+_CHROMA = "chroma"
+_SATURATED = "more saturated"
 
 
 @dataclass(frozen=True)
@@ -155,7 +157,8 @@ class PartColours:
     @property
     def warning(self) -> tuple[str, str] | None:
         """The problem and the action, or None if the colours do not differ clearly or light can explain it."""
-        name, directions = self._name, self._directions
+        name = self._name
+        directions = self._directions
         if not directions or self.light_explains:
             return None
         if self.is_moved:

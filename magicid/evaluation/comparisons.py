@@ -38,7 +38,8 @@ def against_reconstruction(rows: Sequence[MetricRow], threshold: float | None) -
     by_person = results.grouped(headline.beyond(rows), _COMPARISON_FIELDS)
     if not by_person:
         return ""
-    usual_rows, curves = results.of_usual_length(rows), ("base", *headline.RECONSTRUCTION)
+    usual_rows = results.of_usual_length(rows)
+    curves = ("base", *headline.RECONSTRUCTION)
     hpo = [row for row in usual_rows if row.method in curves or (row.method, row.setting) == ("hpo", "")]
     by_prompt = results.grouped(headline.beyond(hpo, "prompt"), _COMPARISON_FIELDS)
     last = results.last_by_method(rows)

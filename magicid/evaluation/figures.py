@@ -43,10 +43,18 @@ _COLOURS = (
     "#111827", "#92400e", "#f472b6", "#a3e635", "#1e3a8a", "#c084fc", "#14b8a6", "#78716c",
 )  # fmt: skip
 _STYLE = {
-    "svg.hashsalt": "magicid", "svg.fonttype": "path", "font.size": 9, "axes.spines.top": False,
-    "axes.spines.right": False, "axes.grid": True, "grid.color": "#e5e7eb", "grid.linewidth": 0.6,
-    "axes.axisbelow": True, "legend.frameon": False, "figure.constrained_layout.use": True,
-}  # fmt: skip
+    "svg.hashsalt": "magicid",
+    "svg.fonttype": "path",
+    "font.size": 9,
+    "axes.spines.top": False,
+    "axes.spines.right": False,
+    "axes.grid": True,
+    "grid.color": "#e5e7eb",
+    "grid.linewidth": 0.6,
+    "axes.axisbelow": True,
+    "legend.frameon": False,
+    "figure.constrained_layout.use": True,
+}
 
 Pictures = dict[str, bytes]
 Point = tuple[Any, Interval, Interval]
@@ -114,7 +122,8 @@ def curve(rows: Sequence[MetricRow], method: str, motion: str) -> list[Point]:
     """
     points = []
     for step, members in _curve_rows(rows, method).items():
-        x, y = results.estimate(members, "face_sim"), results.estimate(members, motion)
+        x = results.estimate(members, "face_sim")
+        y = results.estimate(members, motion)
         if x and y:
             points.append((step, x, y))
     return points

@@ -141,9 +141,13 @@ def measure_one(
     reason.
     """
     clip_fields = {
-        "clip_id": clip.clip_id, "identity_id": clip.identity_id, "method": method, "prompt": clip.prompt,
-        "seed": clip.seed, "video_uri": clip.location,
-    }  # fmt: skip
+        "clip_id": clip.clip_id,
+        "identity_id": clip.identity_id,
+        "method": method,
+        "prompt": clip.prompt,
+        "seed": clip.seed,
+        "video_uri": clip.location,
+    }
     person = _references_for(clip.identity_id, people) if people is not None else PersonReferences(None, [])
     try:
         if person is None:

@@ -16,7 +16,8 @@ import cv2
 import numpy as np
 from numpy.typing import NDArray
 
-SKIN, HAIR = "skin", "hair"
+SKIN = "skin"
+HAIR = "hair"
 Lab = list[float]  # CIELAB: L* from 0 to 100, a* and b*.
 Floats = NDArray[np.floating[Any]]
 Pixels = NDArray[np.uint8]
@@ -24,11 +25,13 @@ Pixels = NDArray[np.uint8]
 
 def _region(half_width: float, top: float, bottom: float, bend: float = 0.0) -> Floats:
     """Return places (65, 2) as (right, down) from between the eyes, in eye distances and eye-to-mouth distances."""
-    columns, rows = np.linspace(-half_width, half_width, 13), np.linspace(top, bottom, 5)
+    columns = np.linspace(-half_width, half_width, 13)
+    rows = np.linspace(top, bottom, 5)
     return np.array([(x, y + bend * x**2) for x in columns for y in rows])
 
 
-_CHEEKS, _FOREHEAD = _region(0.7, 0.3, 0.8), _region(0.45, -0.95, -0.55)
+_CHEEKS = _region(0.7, 0.3, 0.8)
+_FOREHEAD = _region(0.45, -0.95, -0.55)
 _FACE = np.concatenate([_CHEEKS, _region(0.45, -0.7, -0.4)])  # With the lower forehead, which hair covers less often.
 _NOSE = _region(0.2, 0.15, 0.45)  # Too narrow and shiny to measure, but neither a beard nor a fringe covers it.
 _NOSE_TIP = _region(0.3, 0.45, 0.7)  # Below the bridge of glasses, but a moustache may reach it.

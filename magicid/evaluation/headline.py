@@ -73,7 +73,8 @@ def beyond(rows: Sequence[MetricRow], whole: str = "identity_id") -> list[Beyond
         for key, method_rows in results.grouped(rows, ["method", "setting"]).items()
         if key[0] in RECONSTRUCTION
     }
-    base, comparisons = [row for row in rows if row.method == "base"], []
+    base = [row for row in rows if row.method == "base"]
+    comparisons = []
     last = [row for row in results.last_steps(rows) if row.method not in (*RECONSTRUCTION, "base", "renderer")]
     for (method, setting), method_rows in results.grouped(last, ["method", "setting"]).items():
         step = max(row.step for row in method_rows)
@@ -134,7 +135,8 @@ def _interpolate(x: NDArray[np.float64], y: NDArray[np.float64], at: NDArray[np.
     nearest_y = np.take_along_axis(y, nearest, -1)[..., 0]
     best_y = np.full(at.shape, -np.inf)
     for segment in range(x.shape[-1] - 1):
-        left, right = x[..., segment] - at, x[..., segment + 1] - at
+        left = x[..., segment] - at
+        right = x[..., segment + 1] - at
         crosses = left * right <= 0
         width = np.where(left == right, 1.0, left - right)
         fraction = np.where(left == right, 0.0, left / width)

@@ -68,11 +68,14 @@ def hierarchical(
     seeds = seeds if seeds is not None else [0] * len(array)
     clips = _by_training(array, people, seeds)
     summarise = statistic or (lambda means: means[..., 0])
-    mean, low, high = float(summarise(_mean_of_means(clips))), None, None
+    mean = float(summarise(_mean_of_means(clips)))
+    low = None
+    high = None
     if len(array) > 1:
         resampled = summarise(_resampled(clips, np.random.default_rng(seed), resamples, array.shape[1]))
         bounds = np.nanquantile(resampled, [(1 - level) / 2, (1 + level) / 2])
-        low, high = float(bounds[0]), float(bounds[1])
+        low = float(bounds[0])
+        high = float(bounds[1])
     return Interval(mean, low, high, len(array), len(clips), len(set(seeds)))
 
 

@@ -62,7 +62,8 @@ class PaperTable:
     steps: bool = False
 
 
-FACE, MOTION = ("face sim", ("face_sim",)), ("dynamic degree", ("dynamic_magnitude",))
+FACE = ("face sim", ("face_sim",))
+MOTION = ("dynamic degree", ("dynamic_magnitude",))
 # Without CLIP or SigLIP, the classifier's prompt score stands in for CLIP-T.
 TEXT = ("CLIP-T", ("clip_t", "siglip_t", "prompt_score"))
 _FILLED_BY = {  # A metric is measured if at least one of these keys in the recipe's `evaluation` section is set.

@@ -248,10 +248,8 @@ def matched(
             The values are ordered by method and then by metric.
     """
     several_seeds = len({row.train_seed for row in methods[0]}) > 1
-    matches, others = (
-        [],
-        [({_key(row): row for row in rows}, _universal_seed(rows, several_seeds)) for rows in methods[1:]],
-    )
+    matches = []
+    others = [({_key(row): row for row in rows}, _universal_seed(rows, several_seeds)) for rows in methods[1:]]
     for row in sorted(methods[0], key=lambda row: row.clip_id):
         matching = [row]
         for rows, universal_seed in others:

@@ -66,7 +66,8 @@ def prepare(
     rows, unusable = read_manifest(identities)
     for rejection in unusable:
         typer.echo(f"skipped identity {rejection.name}: {rejection.problem} — {rejection.action}", err=True)
-    consenting, skipped = [], {ids.key(rejection.name) for rejection in unusable} - {ids.key(row.id) for row in rows}
+    consenting = []
+    skipped = {ids.key(rejection.name) for rejection in unusable} - {ids.key(row.id) for row in rows}
     for row in rows:
         try:
             permission.check_consent(row, settings.identities)

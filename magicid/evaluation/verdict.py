@@ -88,7 +88,9 @@ class Assessor:
     """
 
     def __init__(self, run: Run, records: Mapping[str, Record], permissions: permission.Refusals | None = None) -> None:
-        self.run, self.records, self._permissions = run, records, permissions
+        self.run = run
+        self.records = records
+        self._permissions = permissions
         self.settings = Evaluation.model_validate({})
         with suppress(MagicIDError):  # For example, another release wrote the recipe.
             self.settings = run.recipe().evaluation
@@ -117,14 +119,17 @@ class Assessor:
         return Verdict(name, self._training_problems(name, has_adapter=False))
 
     def _assess(self, name: str, requested: str) -> Verdict:
-        run, record, revision = self.run, self.records.get(name), revisions.read(self.run, name)
+        run = self.run
+        record = self.records.get(name)
+        revision = revisions.read(self.run, name)
         manifests = {ref.version: manifest for ref, manifest in adapters.list_manifests(run.location, name)}
         trained = [version for version in manifests if adapters.release_of(manifests[version]) != adapters.PILOT]
         last = revision.published or (record.adapter if record else next(reversed(trained), "")) or ""
         version = requested or last
         if version not in manifests:
             return self.without_files(name)
-        manifest, is_last = manifests[version], version == last
+        manifest = manifests[version]
+        is_last = version == last
         rows = verified.read_held_out(run, name, version)
         # Rows of early releases name no adapter. They cannot be about an imported one, which has no recipe.
         owns_unnamed = is_last and manifest.get("recipe_sha256")

@@ -31,7 +31,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         "--workers", type=int, default=None, help="number of scoring processes (default: CPU cores minus one)"
     )
     options = parser.parse_args(arguments)
-    folder, log = options.out / options.plan, clock()
+    folder = options.out / options.plan
+    log = clock()
     try:
         plan = only(PLANS[options.plan], options.methods, options.seeds)
     except ValueError as error:

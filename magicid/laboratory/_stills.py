@@ -20,10 +20,13 @@ def check_learned_face(rounds: Rounds) -> None:
     Raises:
         FaceNotLearned: A job would stop this person after SFT.
     """
-    settings, trainer, repositories = rounds.settings, rounds.trainer, rounds.repositories
+    settings = rounds.settings
+    trainer = rounds.trainer
+    repositories = rounds.repositories
     if not (settings.sft.min_likeness and settings.stills.times):
         return
-    run, name = repositories.run, rounds.person.identity_id
+    run = repositories.run
+    name = rounds.person.identity_id
     storage.remove(run.path(stills.folder_uri(name)))  # They belong to another variant's SFT.
     for prompt in still_prompts(settings.stills, rounds.person.class_word):
         repositories._generator(settings).store_prompt(prompt)

@@ -59,7 +59,8 @@ def validation_problems(settings: Recipe, history: Sequence[Round]) -> list[Prob
         if best.chosen and (outcome.number == 1 or not outcome.discarded)  # A discarded first round chose SFT.
     ]
     if choices:
-        first, scores = choices[0], choices[-1].best
+        first = choices[0]
+        scores = choices[-1].best
         loss = "" if first.sft_fallback else describe_loss_to_sft(first)
         warnings = adapter_warnings(settings, scores, sft_fallback=first.sft_fallback, loss_to_sft=loss)
     else:

@@ -76,10 +76,14 @@ def measure(recipe: Recipe, count: int = 8, device: str = "cpu") -> list[Row]:
     faces = Metrics.from_recipe(recipe, device).faces
     if faces is None:
         raise ValueError("the recipe has no face recogniser for evaluation; set evaluation.identity")
-    sampling, backbone = recipe.sampling, load_backbone(recipe, parts=("vae",), device=device)
+    sampling = recipe.sampling
+    backbone = load_backbone(recipe, parts=("vae",), device=device)
     prompts = heldout_prompts(recipe, "test")
     seeds = range(recipe.evaluation.seed, recipe.evaluation.seed + len(prompts))
-    moving, still, clip_owners, photo_owners = [], [], [], []
+    moving = []
+    still = []
+    clip_owners = []
+    photo_owners = []
     references = []
     for person_index, person in enumerate(people("test", count)):
         embeddings = faces.embed(person.photos)

@@ -66,7 +66,8 @@ def generate_chain(
     steer: Callable[[int], Steering] | None,
 ) -> Frames:
     """Generate one clip per prompt, starting from a frame (H, W, 3), and return the frames of the joined MP4."""
-    video, fps = b"", backbone.recipe.sampling.fps
+    video = b""
+    fps = backbone.recipe.sampling.fps
     for clip_seed, prompt in enumerate(prompts, seed):
         steering = [steer(clip_seed)] if steer else []
         clip = backbone.decode(backbone.sample([prompt], [clip_seed], steering=steering, first_frames=[frame]))[0]
@@ -95,7 +96,8 @@ def measure(run: Run, device: str = "cpu") -> list[Chain]:
     for identity_id in sorted({*run.identity_ids()} & {*adapters.list_identities(run.location)}):
         adapter = adapters.resolve(run.location, identity_id)
         refusals.check(adapter.location)
-        starts, state = FirstFrameLoader(recipe, run, identity_id), adapters.load(adapter.weights)
+        starts = FirstFrameLoader(recipe, run, identity_id)
+        state = adapters.load(adapter.weights)
         person = run.identity(identity_id)
         steer = partial(steerer.clip, [person.references], recipe.sampling.steering)
         for name, caption in zip_longest(starts.photos, person.captions, fillvalue=""):
@@ -106,7 +108,8 @@ def measure(run: Run, device: str = "cpu") -> list[Chain]:
                 continue
             number = len(chains) // len(METHODS)
             actions = [ACTIONS[(number + clip) % len(ACTIONS)] for clip in range(CLIPS)]
-            word, scene = person.class_word, for_class(caption or "a {class_word}", person.class_word)
+            word = person.class_word
+            scene = for_class(caption or "a {class_word}", person.class_word)
             prompts = [scene.replace(word, f"{word} {action}", 1) for action in actions]
             for method in METHODS:
                 backbone.load_adapter(None if method == BASE else state)

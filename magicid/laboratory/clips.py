@@ -47,7 +47,8 @@ class Sampler:
         """
         texts = [self.text(prompt) for prompt in prompts]
         if adapter and TOKENS in adapter:
-            texts, adapter = [with_tokens(text, adapter[TOKENS]) for text in texts], None
+            texts = [with_tokens(text, adapter[TOKENS]) for text in texts]
+            adapter = None
         self.backbone.load_adapter(adapter and self.backbone.lora_state_dict(adapter))
         backbone = self.backbone.with_sampling(**{key: value for key, value in changes.items() if value is not None})
         clips = enumerate(zip(texts, seeds, strict=True))

@@ -66,11 +66,13 @@ def measure(
     recipe: Recipe, subjects: Sequence[StudySubject], sets: Iterable[ClipSet]
 ) -> dict[tuple[str, ...], Outcomes]:
     """Return the outcomes by (source, "own" or "others'" photos, part)."""
-    faces, reader = evaluation_recogniser(recipe, 1), TraitReader.from_pretrained(resolve("world:traits"))
+    faces = evaluation_recogniser(recipe, 1)
+    reader = TraitReader.from_pretrained(resolve("world:traits"))
     photos = {person.name: _photo_colours(person, faces.largest(person.photos)[1]) for person in subjects}
     outcomes: dict[tuple[str, ...], Outcomes] = defaultdict(Counter)
     for each in sets:
-        landmarks, traits = [faces.largest(clip)[1] for clip in each.clips], [reader.read(clip) for clip in each.clips]
+        landmarks = [faces.largest(clip)[1] for clip in each.clips]
+        traits = [reader.read(clip) for clip in each.clips]
         for person in subjects:
             rows = [_row(seed, *clip, photos[person.name]) for seed, clip in enumerate(zip(each.clips, landmarks))]
             flagged = {found.part for found in colour_check.compare(recipe.evaluation, rows) if found.warning}
@@ -88,9 +90,22 @@ def _photo_colours(person: StudySubject, landmarks: Floats) -> head_colours.Phot
 
 def _row(seed: int, clip: Pixels, landmarks: Floats, photos: head_colours.PhotoColours) -> MetricRow:
     return MetricRow(
-        "", "", "", "", seed, None, None, None, None, 0, 0, 0, 0, None,
+        "",
+        "",
+        "",
+        "",
+        seed,
+        None,
+        None,
+        None,
+        None,
+        0,
+        0,
+        0,
+        0,
+        None,
         **head_colours.columns(clip, landmarks, photos),
-    )  # fmt: skip
+    )
 
 
 def markdown(outcomes: dict[tuple[str, ...], Outcomes]) -> str:
@@ -116,7 +131,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     adapters = {source: path for source, path in (("SFT", options.sft), ("HPO", options.hpo)) if path}
     overrides = {} if options.skin_tolerance is None else {"evaluation.skin_tolerance": options.skin_tolerance}
     try:
-        recipe, subjects = recipes.load(options.recipe, overrides), people("dev", options.people)
+        recipe = recipes.load(options.recipe, overrides)
+        subjects = people("dev", options.people)
         print(markdown(measure(recipe, subjects, clip_sets(recipe, subjects, adapters))))
     except MagicIDError as error:
         parser.error(str(error))

@@ -106,7 +106,9 @@ class ConsisID:
     """
 
     def __init__(self, pipeline: Any, faces: Faces, **options: Any) -> None:
-        self.pipeline, self.faces, self.options = pipeline, faces, options
+        self.pipeline = pipeline
+        self.faces = faces
+        self.options = options
         pipeline.set_progress_bar_config(disable=True)
 
     @classmethod
@@ -166,7 +168,8 @@ def make_clips(
         out: The output folder, as any fsspec URL. Its index file is written last, so it lists only complete clips.
         say: A callback for progress messages, including which identities are skipped and why.
     """
-    index, generated = [], 0
+    index = []
+    generated = 0
     for name, photo in people.items():
         try:
             face = model.faces(photo)

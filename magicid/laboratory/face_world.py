@@ -86,16 +86,19 @@ def make_clips(recipe: Recipe, asked: Asked, device: str, say: Say) -> Clips:
     The sources are the video model (`generated`), the ground-truth renderer (`renderer`), and the rendered clips after
     VAE encoding and decoding (`autoencoder`).
     """
-    count, sampling = len(asked.prompts), recipe.sampling
+    count = len(asked.prompts)
+    sampling = recipe.sampling
     seeds = np.arange(SEED, SEED + count)
-    people, poses = sample_people(count, SEED), None
+    people = sample_people(count, SEED)
+    poses = None
     if recipe.name == "demo":  # Compare each model with the movements on which it was trained.
         poses = simple_paths(asked.actions, np.random.default_rng(SEED))
     rendered = render_clips(
         people, asked.actions, asked.places, seeds, frames=sampling.frames, size=sampling.height, poses=poses
     ).frames
     backbone = load_backbone(recipe, device=device)
-    generated, decoded = [], []
+    generated = []
+    decoded = []
     for start in range(0, count, BATCH):
         batch = slice(start, start + BATCH)
         generated.append(backbone.decode(backbone.sample(asked.prompts[batch], seeds[batch].tolist())))
@@ -162,14 +165,16 @@ def clip_lines(
 
     def ratio_line(title: str, name: str, digits: int, tolerance: float) -> Line:
         columns = values(name)
-        texts, ratios = [], []
+        texts = []
+        ratios = []
         for column in columns:
             paired = np.column_stack([column, columns[1]])
             paired = paired[~np.isnan(paired).any(1)]
             # Every clip shows a different person, so the bootstrap resamples individual clips.
             interval = hierarchical(paired, [0] * len(paired), statistic=ratio)
             assert interval is not None, f"no clip has {name}"
-            low, high = interval.low, interval.high
+            low = interval.low
+            high = interval.high
             bounds = f" [{low:.2f}, {high:.2f}]" if low is not None and high is not None else ""
             texts.append(
                 f"{np.nanmean(column):.{digits}f}"
@@ -279,7 +284,8 @@ def measure(recipe: Recipe, count: int, *, device: str = "cpu", sheet: Path | No
         sheet.parent.mkdir(parents=True, exist_ok=True)
         contact_sheet(clips["generated"], clips["renderer"], asked.prompts).save(sheet, optimize=True)
     metrics = Metrics.from_recipe(recipe, device)
-    rows, embeddings = {}, {}
+    rows = {}
+    embeddings = {}
     for source in SOURCES:
         rows[source] = measure_clips(metrics, clips[source], asked.prompts, recipe.sampling.fps)
         embeddings[source] = faces(metrics, clips[source])
@@ -288,13 +294,20 @@ def measure(recipe: Recipe, count: int, *, device: str = "cpu", sheet: Path | No
     return "\n".join(
         [
             f"{count} clips, {sampling.steps} steps, guidance {sampling.guidance_scale:g}, shift {sampling.shift:g}:\n",
-            markdown(["", "generated", "renderer", "renderer after VAE round trip"],
-                     [*clip_lines(rows, embeddings)]),
-            markdown(["action", "recognised, generated", "recognised, rendered", "flow, generated / rendered",
-                      "head motion, generated / rendered"],
-                     [*action_lines(rows)], goals=False),
+            markdown(["", "generated", "renderer", "renderer after VAE round trip"], [*clip_lines(rows, embeddings)]),
+            markdown(
+                [
+                    "action",
+                    "recognised, generated",
+                    "recognised, rendered",
+                    "flow, generated / rendered",
+                    "head motion, generated / rendered",
+                ],
+                [*action_lines(rows)],
+                goals=False,
+            ),
         ]
-    )  # fmt: skip
+    )
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

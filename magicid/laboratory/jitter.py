@@ -68,7 +68,8 @@ def measure(recipe: Recipe, count: int = 8, prompts: int = 20, device: str = "cp
 
     The kinds are rendered clips, panning photos, shaking photos and still photos.
     """
-    sampling, reward = recipe.sampling, MotionReward.from_pretrained(locations.resolve(recipe.rewards.motion), device)
+    sampling = recipe.sampling
+    reward = MotionReward.from_pretrained(locations.resolve(recipe.rewards.motion), device)
     heldout = heldout_prompts(recipe, "test")[:prompts]
     seeds = range(recipe.evaluation.seed, recipe.evaluation.seed + len(heldout))
     size = (sampling.frames, sampling.height, sampling.width)
@@ -106,10 +107,8 @@ def agreement(recipe: Recipe, count: int = 60, device: str = "cpu") -> list[floa
     """
     backbone = load_backbone(recipe, parts=("transformer", "vae", "text"), device=device)
     prompts = heldout_prompts(recipe, "test")
-    clip_prompts, seeds = (
-        [prompts[i % len(prompts)] for i in range(count)],
-        [recipe.evaluation.seed + i for i in range(count)],
-    )
+    clip_prompts = [prompts[i % len(prompts)] for i in range(count)]
+    seeds = [recipe.evaluation.seed + i for i in range(count)]
     batches = []
     with torch.no_grad():
         for start in range(0, count, 10):

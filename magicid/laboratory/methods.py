@@ -14,7 +14,8 @@ from typing import Any
 
 # MagicMe uses the smallest token count in its paper, and a learning rate suited to embeddings rather than LoRA
 # matrices.
-TOKENS_COUNT, TOKENS_RATE = 4, 0.1
+TOKENS_COUNT = 4
+TOKENS_RATE = 0.1
 
 
 @dataclass(frozen=True)
@@ -99,9 +100,14 @@ class Plan:
 
 
 WHOLE_FRAMES: Mapping[str, Any] = {
-    "rewards.definition": "frame", "selection.still_copies": "compete", "hpo.error_level": 0.0, "hpo.face_frames": 0,
-    "hpo.likeness": 3.3, "hpo.pairs_only_rate_factor": 1.0, "repository.sampling_steps": 7,
-}  # fmt: skip
+    "rewards.definition": "frame",
+    "selection.still_copies": "compete",
+    "hpo.error_level": 0.0,
+    "hpo.face_frames": 0,
+    "hpo.likeness": 3.3,
+    "hpo.pairs_only_rate_factor": 1.0,
+    "repository.sampling_steps": 7,
+}
 """Overrides for rewards of whole frames and fixed loss weights.
 
 Plans that were measured with these settings keep them, so that their results can be reproduced.
@@ -109,41 +115,73 @@ Plans that were measured with these settings keep them, so that their results ca
 
 ONE_ROUND: Mapping[str, Any] = {
     **WHOLE_FRAMES,
-    "repository.base_clips": 20, "hpo.rounds": 1, "hpo.target_likeness": 1.0, "hpo.validation_clips": 1,
-    "hpo.steps": 60, "hpo.validate_every": 30,
-}  # fmt: skip
+    "repository.base_clips": 20,
+    "hpo.rounds": 1,
+    "hpo.target_likeness": 1.0,
+    "hpo.validation_clips": 1,
+    "hpo.steps": 60,
+    "hpo.validate_every": 30,
+}
 """Overrides for one HPO round of 60 steps and 20 base model clips."""
 
 DEMO_0_4_0: Mapping[str, Any] = {"hpo.head_colour": 0.0, "hpo.fully_guided_motion": 0.7}
 """Overrides for `demo` without the colour loss, and with a limit on the motion guidance."""
 
 DEMO_0_3_0: Mapping[str, Any] = {
-    "sft.masked": False, "sft.steps": 40, "sft.frames": 0, "sft.picture_shift": 0.0, "hpo.face_max_noise": 0.9,
-    "hpo.prompt_contrast": 0.0, "hpo.spare_fast_clips": False, "hpo.likeness": 5.0, "hpo.motion_guidance": 2.25,
-    "hpo.face_frames": 9, "hpo.steps": 180, "hpo.validate_every": 90, "hpo.pair_every": 5,
-    "hpo.fully_guided_motion": 0.5, "hpo.head_colour": 0.0,
-}  # fmt: skip
+    "sft.masked": False,
+    "sft.steps": 40,
+    "sft.frames": 0,
+    "sft.picture_shift": 0.0,
+    "hpo.face_max_noise": 0.9,
+    "hpo.prompt_contrast": 0.0,
+    "hpo.spare_fast_clips": False,
+    "hpo.likeness": 5.0,
+    "hpo.motion_guidance": 2.25,
+    "hpo.face_frames": 9,
+    "hpo.steps": 180,
+    "hpo.validate_every": 90,
+    "hpo.pair_every": 5,
+    "hpo.fully_guided_motion": 0.5,
+    "hpo.head_colour": 0.0,
+}
 """Overrides for `demo` with SFT on whole photos, and with a weaker face-identity loss and motion guidance."""
 
 PREFERENCES: Mapping[str, Any] = {
     **ONE_ROUND,
-    "repository.trained_clips": 60, "repository.sampling_steps": 0, "selection.fronts": "all",
-    "selection.static_pairs": 20, "selection.dynamic_pairs": 40, "selection.still_pairs": 30, "sft.steps": 120,
-    "hpo.steps": 50, "hpo.learning_rate": 1e-4, "hpo.decay": 0.0, "hpo.batch_size": 4, "hpo.likeness": 0.0,
+    "repository.trained_clips": 60,
+    "repository.sampling_steps": 0,
+    "selection.fronts": "all",
+    "selection.static_pairs": 20,
+    "selection.dynamic_pairs": 40,
+    "selection.still_pairs": 30,
+    "sft.steps": 120,
+    "hpo.steps": 50,
+    "hpo.learning_rate": 1e-4,
+    "hpo.decay": 0.0,
+    "hpo.batch_size": 4,
+    "hpo.likeness": 0.0,
     "hpo.max_grad_norm": 1.0,
-}  # fmt: skip
+}
 """Overrides for HPO without the face-identity loss."""
 
 STILL_PAIRS: Mapping[str, Any] = {
-    "selection.static_pairs": 0, "selection.dynamic_pairs": 0, "selection.still_pairs": 18,
-}  # fmt: skip
+    "selection.static_pairs": 0,
+    "selection.dynamic_pairs": 0,
+    "selection.still_pairs": 18,
+}
 """Overrides that select only still pairs, which prefer a moving clip to its own first frame held still."""
 
 NO_COPIES: Mapping[str, Any] = {"selection.still_pairs": 0}
 LETTER: Mapping[str, Any] = {
-    "sft.captions": False, **NO_COPIES, "selection.fronts": "all", "selection.static_pairs": 20,
-    "selection.dynamic_pairs": 40, "selection.static_prompt": "loser", "hpo.beta": 600.0, "hpo.likeness": 0.0,
-}  # fmt: skip
+    "sft.captions": False,
+    **NO_COPIES,
+    "selection.fronts": "all",
+    "selection.static_pairs": 20,
+    "selection.dynamic_pairs": 40,
+    "selection.static_prompt": "loser",
+    "hpo.beta": 600.0,
+    "hpo.likeness": 0.0,
+}
 """Overrides that follow the MagicID paper exactly.
 
 SFT trains on still photo clips that share one caption. HPO uses only the paper's identity pairs (P_id) and dynamic
@@ -280,11 +318,17 @@ DEV_LOSSES = Plan(
     paper_sft=False,
     overrides={
         **DEMO_0_3_0,
-        "prompts.training": 20, "repository.trained_clips": 36, "repository.base_clips": 4, "sft.steps": 60,
-        "hpo.steps": 120, "hpo.validate_every": 60, "hpo.learning_rate": 1e-3, "hpo.pair_every": 1,
+        "prompts.training": 20,
+        "repository.trained_clips": 36,
+        "repository.base_clips": 4,
+        "sft.steps": 60,
+        "hpo.steps": 120,
+        "hpo.validate_every": 60,
+        "hpo.learning_rate": 1e-3,
+        "hpo.pair_every": 1,
         "hpo.motion_guidance": 0.0,
     },
-)  # fmt: skip
+)
 
 # The next three plans are for `demo`. The first leaves out one part of HPO at a time.
 NO_GUIDANCE = Variant("no_motion_guidance", {"hpo.motion_guidance": 0.0}, named=False)
@@ -389,9 +433,13 @@ LIKENESS = Plan(
 # PAIRS reproduces the paper's tables 2 and 3 with a short HPO without the face-identity loss, starting from the
 # recipe's SFT and clips. Its first three variants compare the kinds of pair.
 ALONE: Mapping[str, Any] = {
-    "selection.static_pairs": 20, "hpo.likeness": 0.0, "hpo.learning_rate": 6e-4, "hpo.batch_size": 4, "hpo.decay": 0.0,
+    "selection.static_pairs": 20,
+    "hpo.likeness": 0.0,
+    "hpo.learning_rate": 6e-4,
+    "hpo.batch_size": 4,
+    "hpo.decay": 0.0,
     "hpo.max_grad_norm": 1.0,
-}  # fmt: skip
+}
 PARTS: Mapping[str, Mapping[str, Any]] = {
     "p_id": {"selection.dynamic_pairs": 0},
     "p_id_dy": {},

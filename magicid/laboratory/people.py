@@ -56,7 +56,8 @@ def people(group: str, count: int, photos: int = 6) -> list[StudySubject]:
 
 def in_one_room(person: StudySubject) -> StudySubject:
     """Return the person with as many other photos, which all show the kitchen and whose captions name no place."""
-    count, (_, kitchen) = len(person.photos), language.parse("a person in the kitchen")
+    count = len(person.photos)
+    (_, kitchen) = language.parse("a person in the kitchen")
     drawn = count * len(language.PLACES)  # Consecutive photos cycle through the places.
     photos = render_photos(person.look, drawn, SEED)[photo_places(drawn, SEED) == kitchen]
     return replace(person, photos=photos, captions=(f"a {CLASS_WORD}",) * len(photos))

@@ -58,7 +58,10 @@ class Experiment:
     """Trains and evaluates the variants of a recipe with one extra reward, on `prompts` held-out prompts."""
 
     def __init__(self, settings: recipe.Recipe, out: Path, prompts: int, pool: Measuring, device: str) -> None:
-        self.settings, self.out, self.pool, self.say = settings, out, pool, clock()
+        self.settings = settings
+        self.out = out
+        self.pool = pool
+        self.say = clock()
         (self.reward,) = registry.extra(settings)
         self.prompts = heldout_prompts(settings, "dev")[:prompts]
         self.sampler = Sampler(load_backbone(settings, device=device))
@@ -69,12 +72,15 @@ class Experiment:
         """Write the missing results of a person. Raises MagicIDError if a variant cannot be trained or scored."""
         identity = self.repositories.add(person)
         sample = self.repositories._preparation.sample_factory(person)
-        sft, name, steps = self._sft(identity), self.reward.name, self.settings.hpo.steps
+        sft = self._sft(identity)
+        name = self.reward.name
+        steps = self.settings.hpo.steps
         check_learned_face(Rounds(person.name, identity, self.settings, sft, self.trainer, self.repositories))
         clips = self.repositories.round_clips(self.settings, identity, sft)
         clips = with_person_rewards([self.reward], clips, clips)
         for variant in _missing(self.out, person):
-            sign, label = SIGNS[variant], f"{person.name}, {variant}"
+            sign = SIGNS[variant]
+            label = f"{person.name}, {variant}"
             settings = self.settings if sign else self.settings.without_extra_rewards()
             data = training_data(settings, identity, [_signed(clip, sign) for clip in clips])
             counts = count_pairs(data.selection.pairs, [name])
@@ -95,7 +101,8 @@ class Experiment:
         return {name: torch.from_numpy(array) for name, array in storage.read_arrays(file).items()}
 
     def _evaluate(self, adapter: LoraState, own_clips: Sequence[ScoredClip], sample: SampleFactory) -> Result:
-        name, fps = self.reward.name, self.settings.sampling.fps
+        name = self.reward.name
+        fps = self.settings.sampling.fps
         seeds = [self.settings.evaluation.seed + number for number in range(len(self.prompts))]
         videos = self.sampler.decode(self.sampler.sample(adapter, self.prompts, seeds))
         samples = [sample(video, fps, prompt) for video, prompt in zip(videos, self.prompts)]
@@ -127,14 +134,16 @@ def markdown(results: Results) -> str:
     lines = []
     for variant, sign in SIGNS.items():
         change = hierarchical((column(variant, "reward") - baseline).ravel() / deviation, owners) if sign else None
-        lines.append([
-            _LABELS[variant],
-            f"{column(variant, 'pairs').mean():.1f}",
-            f"{column(variant, 'reward').mean():.3g}",
-            f"{change.mean:+.2f} [{change.low:+.2f}, {change.high:+.2f}]" if change else "",
-            f"{(column(variant, 'face_sim') >= SAME_PERSON).mean():.1%}",
-            f"{column(variant, 'dynamic_magnitude').mean():.1f}",
-        ])  # fmt: skip
+        lines.append(
+            [
+                _LABELS[variant],
+                f"{column(variant, 'pairs').mean():.1f}",
+                f"{column(variant, 'reward').mean():.3g}",
+                f"{change.mean:+.2f} [{change.low:+.2f}, {change.high:+.2f}]" if change else "",
+                f"{(column(variant, 'face_sim') >= SAME_PERSON).mean():.1%}",
+                f"{column(variant, 'dynamic_magnitude').mean():.1f}",
+            ]
+        )
     heads = ["Training", "Reward pairs", "Reward", "Change in standard deviations [95%]", "Verified", "Motion"]
     sizes = f"People: {len(results)}. Held-out clips per person: {baseline.shape[1]}."
     return f"{table(heads, lines)}\n{sizes} Standard deviation between clips: {deviation:.3g}.\n"
@@ -162,7 +171,8 @@ def _missing(out: Path, person: StudySubject) -> list[str]:
 
 def _open_folder(out: Path, settings: recipe.Recipe, prompts: int) -> None:
     """Record the settings in the folder. Raises MagicIDError if it holds results of other settings or models."""
-    file, current = str(out / "settings.json"), {"recipe": settings.content_sha256, "prompts": prompts}
+    file = str(out / "settings.json")
+    current = {"recipe": settings.content_sha256, "prompts": prompts}
     if not storage.exists(file):
         storage.write_json(file, current)
     elif storage.read_json(file) != current:
@@ -183,7 +193,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     if options.prompts < 2:
         parser.error("a standard deviation needs --prompts of at least 2")
     overrides = {key: parse_value(value) for key, _, value in (text.partition("=") for text in options.set)}
-    out, subjects = options.out, people("dev", PEOPLE)
+    out = options.out
+    subjects = people("dev", PEOPLE)
     try:
         settings = recipe.load("demo", {**overrides, "rewards.extra": options.reward})
         _open_folder(out, settings, options.prompts)

@@ -28,12 +28,18 @@ from magicid.training.sft import read_examples
 
 def train_on_photos(person: Identity, settings: Recipe, trainer: Trainer, repositories: Repositories) -> LoraState:
     """Run SFT as a run does, and return the adapter from which the person's rounds start."""
-    photos, sft = repositories.photo_clips(settings, person), settings.sft
+    photos = repositories.photo_clips(settings, person)
+    sft = settings.sft
     clips, texts = read_examples(repositories.run.location, map(vars, photos), sft)
     return trainer.sft(
-        f"SFT of {person.identity_id}", torch.stack(list(clips.values())), list(texts.values()), sft, [sft.steps],
-        list(clips), repositories.photo_masks(settings, person),
-    )[sft.steps]  # fmt: skip
+        f"SFT of {person.identity_id}",
+        torch.stack(list(clips.values())),
+        list(texts.values()),
+        sft,
+        [sft.steps],
+        list(clips),
+        repositories.photo_masks(settings, person),
+    )[sft.steps]
 
 
 @dataclass(frozen=True)
@@ -134,7 +140,8 @@ class Rounds:
         if not data.selection.pairs:
             self.trainer.say(f"{self.name}: skipped, because no preference pairs were selected")
             return {}
-        run, hpo = self.repositories.run, self.settings.hpo
+        run = self.repositories.run
+        hpo = self.settings.hpo
         if data.faces and hpo.motion_guidance:
             self.trainer.say(f"{self.name}: motion {describe(data.retention, hpo)}")
         inputs = round_data(

@@ -52,8 +52,12 @@ class Rows:
         base_sha256: str,
         suffix: str,
     ) -> None:
-        self.folder, self.suffix = folder, suffix
-        self._measuring, self._references, self._fps, self.base_sha256 = measuring, references, fps, base_sha256
+        self.folder = folder
+        self.suffix = suffix
+        self._measuring = measuring
+        self._references = references
+        self._fps = fps
+        self.base_sha256 = base_sha256
         self._pending: list[tuple[Path, list[MetricRow], list[Any]]] = []
 
     def file(self, method: str, setting: str, step: int, key: str = "") -> Path:
@@ -78,16 +82,31 @@ class Rows:
                 clip_id="/".join(
                     map(str, (method, setting, step, clip.person.name, clip.train_seed, clip.seed, len(clip.frames)))
                 ),
-                identity_id=clip.person.name, method=method, prompt=clip.prompt, seed=clip.seed, face_sim=None,
-                face_detect_rate=None, dynamic_magnitude=None, prompt_score=None, fps=0, frames=0, height=0, width=0,
-                video_uri=None, train_seed=clip.train_seed, step=step, setting=setting, base_sha256=self.base_sha256,
+                identity_id=clip.person.name,
+                method=method,
+                prompt=clip.prompt,
+                seed=clip.seed,
+                face_sim=None,
+                face_detect_rate=None,
+                dynamic_magnitude=None,
+                prompt_score=None,
+                fps=0,
+                frames=0,
+                height=0,
+                width=0,
+                video_uri=None,
+                train_seed=clip.train_seed,
+                step=step,
+                setting=setting,
+                base_sha256=self.base_sha256,
             )
             for clip in clips
-        ]  # fmt: skip
+        ]
         self._pending.append((file, rows, self._measuring.metrics(samples)))
 
     def _sample(self, clip: Asked) -> Sample:
-        person, reference = clip.person, self._references[clip.person.name]
+        person = clip.person
+        reference = self._references[clip.person.name]
         if callable(reference):
             return reference(clip.frames, round(self._fps), clip.prompt)
         return Sample(clip.frames, self._fps, clip.prompt, reference, list(person.photos), look=person.look)

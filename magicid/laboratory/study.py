@@ -101,9 +101,13 @@ class Study:
         self._reward_references: dict[str, NDArray[np.float32]] = {}
         self._metric_references: dict[str, SampleFactory | NDArray[np.float32]] = {}
         self.rows = Rows(
-            out, measuring, self._metric_references, fps=recipe.sampling.fps,
-            base_sha256=self.sampler.backbone.base_sha256, suffix=f"seed{seed}",
-        )  # fmt: skip
+            out,
+            measuring,
+            self._metric_references,
+            fps=recipe.sampling.fps,
+            base_sha256=self.sampler.backbone.base_sha256,
+            suffix=f"seed{seed}",
+        )
 
     @cached_property
     def references(self) -> dict[str, tuple[NDArray[np.float32], NDArray[np.float32]]]:
@@ -192,7 +196,8 @@ class Study:
 
         The people of a validated variant train for different numbers of steps, so it is listed under the upper limit.
         """
-        settings, at = self._settings(variant), self._hpo_steps(variant)
+        settings = self._settings(variant)
+        at = self._hpo_steps(variant)
         if variant.validated:
             return [settings.sft.steps + settings.hpo.rounds * settings.hpo.steps]
         return [settings.sft.steps + (variant.rounds - 1) * max(at) + step for step in at]
@@ -208,7 +213,8 @@ class Study:
 
     def _prepare(self, repositories: Repositories) -> list[Identity]:
         """Check all photos, keep the people who pass in `people`, and return their identities."""
-        preparation, identities = repositories._preparation, []
+        preparation = repositories._preparation
+        identities = []
         for person in self.people:
             try:
                 identities.append(repositories.add(person))
@@ -482,9 +488,11 @@ class Study:
             count = len(self.prompts) if frames is None else max(1, len(self.prompts) // 4)
             clips = []
             for person, adapter in zip(subjects, adapters):
-                seeds, steering = self.seeds[:count], []
+                seeds = self.seeds[:count]
+                steering = []
                 if method.endswith(STEERED):
-                    photos, strength = self._reward_references[person.name], self.recipe.sampling.steering
+                    photos = self._reward_references[person.name]
+                    strength = self.recipe.sampling.steering
                     steering = [self._steerer.clip([photos], strength, seed) for seed in seeds]
                 latents = self.sampler.sample(adapter, self.prompts[:count], seeds, steering, frames=frames)
                 clips += self._clips_to_evaluate(person, self.seed, self.sampler.decode(latents))

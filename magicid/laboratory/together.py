@@ -100,7 +100,9 @@ def adapters(recipe: Recipe, who: Sequence[StudySubject], following: int, file: 
     """
     if file.exists():
         return safetensors.torch.load_file(file)
-    settings, say, trained = recipe.with_overrides({"hpo.steps": following}), clock(), []
+    settings = recipe.with_overrides({"hpo.steps": following})
+    say = clock()
+    trained = []
     trainer = Trainer.load(settings, torch.device("cpu"), say)
     with measuring_in_process(settings) as pool, tempfile.TemporaryDirectory(prefix="magicid-together-") as scratch:
         repositories = Repositories(Run(scratch), load_backbone(settings), pool, say)
@@ -177,7 +179,8 @@ def asked(recipe: Recipe, group: str, count: int, clips: int, ways: Sequence[str
     Every pair gets `clips` clips in each of the sampling modes in `ways`. The clips cycle through the group's held-out
     prompts.
     """
-    prompts, requests = heldout_prompts(recipe, group), []
+    prompts = heldout_prompts(recipe, group)
+    requests = []
     for number in range(clips):
         for left in range(count):
             clip_index = number * count + left
@@ -195,14 +198,17 @@ class Studio:
     """Generates and evaluates clips of one or several people."""
 
     def __init__(self, recipe: Recipe, who: Sequence[StudySubject], stack: Stack) -> None:
-        self.recipe, self.stack = recipe, stack
+        self.recipe = recipe
+        self.stack = stack
         self.backbone = load_backbone(recipe)
         self.metrics = Metrics.from_recipe(recipe)
         assert self.metrics.faces is not None
         self.faces = self.metrics.faces
         self.photos = [self.faces.embed(person.photos) for person in who]
-        folder, size = locations.resolve(recipe.rewards.identity), recipe.rewards.detection_size
-        self.steerer, reward = Steerer(self.backbone), IdentityReward.from_pretrained(folder, detection_size=size)
+        folder = locations.resolve(recipe.rewards.identity)
+        size = recipe.rewards.detection_size
+        self.steerer = Steerer(self.backbone)
+        reward = IdentityReward.from_pretrained(folder, detection_size=size)
         reward_embeddings = [reward.embed(person.photos) for person in who]
         self.known = [photos[~np.isnan(photos).any(1)] for photos in reward_embeddings]
 
@@ -234,7 +240,8 @@ class Studio:
 
     def measure(self, clip: Asked, frames: NDArray[np.uint8]) -> dict[str, float]:
         """Compute one clip's face similarity, face verification, motion and action metrics, keyed by name."""
-        fps, width = self.recipe.sampling.fps, self.recipe.sampling.width
+        fps = self.recipe.sampling.fps
+        width = self.recipe.sampling.width
         motion = MotionMetrics().measure([Sample(frames, fps)])[0]
         classifier = next(part for part in self.metrics.parts if isinstance(part, ActionMetrics))
         person_crops = [np.ascontiguousarray(frames[:, :, x : x + width]) for x in range(0, frames.shape[2], width)]
@@ -247,7 +254,8 @@ class Studio:
         }
 
     def _face_metrics(self, clip: Asked, found: Sequence[Sequence[Face]]) -> dict[str, float]:
-        photos, width = [self.photos[k] for k in clip.named], self.recipe.sampling.width
+        photos = [self.photos[k] for k in clip.named]
+        width = self.recipe.sampling.width
         metrics = {
             "found": float(np.mean([len(faces) >= len(clip.who) for faces in found]) >= 0.5),
             "duplicate_face": float(any(duplicate_faces(found, photos, SAME_PERSON))),
@@ -367,7 +375,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     source.add_argument("--following", type=int, help="steps of each HPO round (default: hpo.steps)")
     parser.add_argument("--picture", type=Path, help="write an image of each pair's photos and first clip")
     options = parser.parse_args(arguments)
-    recipe, subjects = recipes.load(options.recipe), people(options.group, options.people)
+    recipe = recipes.load(options.recipe)
+    subjects = people(options.group, options.people)
     torch.set_num_threads(1)
     following = recipe.hpo.steps if options.following is None else options.following
     clips = asked(recipe, options.group, options.people, options.clips, options.ways)

@@ -20,7 +20,8 @@ from magicid.training.lora import POLICY, LoraState
 
 TOKENS = "extended_tokens"  # The key of a token adapter's only tensor, which has shape (K, D).
 _OFFSET_KEY = "lora_moved"
-_HIDDEN, _MASK = "encoder_hidden_states", "encoder_attention_mask"
+_HIDDEN = "encoder_hidden_states"
+_MASK = "encoder_attention_mask"
 
 
 def with_tokens(text: TextEmbeddings, tokens: Tensor) -> TextEmbeddings:
@@ -71,7 +72,8 @@ class LearningTokens(nn.Module):
 
     def __init__(self, backbone: VideoBackbone, first: Tensor) -> None:
         super().__init__()
-        self.base, self.first = backbone, first
+        self.base = backbone
+        self.first = first
         self.add_module(POLICY, nn.ParameterDict({_OFFSET_KEY: torch.zeros_like(first)}))
 
     def predict_velocity(

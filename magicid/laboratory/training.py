@@ -167,9 +167,17 @@ class Trainer:
         """
         hpo = hpo.model_copy(update={"steps": max(at)})
         train = partial(
-            train_hpo, self.engine, self.backbone, Pairs(pairs), reference, hpo, self.settings.trainer,
-            self.settings.sampling.guidance_scale, followed=followed, hold=hold,
-        )  # fmt: skip
+            train_hpo,
+            self.engine,
+            self.backbone,
+            Pairs(pairs),
+            reference,
+            hpo,
+            self.settings.trainer,
+            self.settings.sampling.guidance_scale,
+            followed=followed,
+            hold=hold,
+        )
         return self._train_with_snapshots(name, at, train)
 
     def _train_with_snapshots(
@@ -201,9 +209,15 @@ class Trainer:
         for step in range(hpo.steps):
             visits = visits_of_step(list(followed.clips), hpo.batch_size, hpo.seed, step)
             sums = likeness_gradients(
-                engine, self.backbone, followed, [(visit, 1.0) for visit in visits], hpo, (0.0, hpo.face_max_noise),
-                self.settings.trainer.shift, self.settings.sampling.guidance_scale,
-            )  # fmt: skip
+                engine,
+                self.backbone,
+                followed,
+                [(visit, 1.0) for visit in visits],
+                hpo,
+                (0.0, hpo.face_max_noise),
+                self.settings.trainer.shift,
+                self.settings.sampling.guidance_scale,
+            )
             engine.step(rate_factor(hpo, step))
             cosine = float(sums[0]) / hpo.batch_size
         self.say(f"{name}: likeness {cosine:.4f} after {hpo.steps} steps")

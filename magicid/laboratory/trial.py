@@ -44,9 +44,13 @@ SHORTENED = {
 }
 _PEOPLE = 8
 _METRICS = {
-    "face_sim": "Face similarity", "traits": "Traits", "dynamic_magnitude": "Motion", "warp_error": "Warp error",
-    "prompt_score": "Prompt score", "true_traits": "Traits, by the renderer",
-}  # fmt: skip
+    "face_sim": "Face similarity",
+    "traits": "Traits",
+    "dynamic_magnitude": "Motion",
+    "warp_error": "Warp error",
+    "prompt_score": "Prompt score",
+    "true_traits": "Traits, by the renderer",
+}
 
 
 def run_trial(settings: recipe.Recipe, person: StudySubject, device: str) -> tuple[dict[str, Frames], str]:
@@ -55,7 +59,8 @@ def run_trial(settings: recipe.Recipe, person: StudySubject, device: str) -> tup
     Raises:
         MagicIDError: a model cannot be loaded, or the person cannot be trained.
     """
-    say, steps = clock(), settings.hpo.steps
+    say = clock()
+    steps = settings.hpo.steps
     sampler = Sampler(load_backbone(settings, device=device))
     trainer = replace(Trainer.load(settings, torch.device(device), say), on_log=lambda row: say(_losses(row)))
     prompts = heldout_prompts(settings, "dev")[: settings.evaluation.clips]

@@ -12,7 +12,8 @@ from magicid.schema import Candidate, Retention
 
 def describe_loss_to_sft(first_round: Choice) -> str:
     """Describe the rewards in which the first round's choice loses to the SFT adapter, or return "" if it does not."""
-    best, sft = first_round.best, first_round.candidates[0]
+    best = first_round.best
+    sft = first_round.candidates[0]
     return candidates.describe_loss(best, sft) if candidates.loses_to_sft(best, sft) else ""
 
 

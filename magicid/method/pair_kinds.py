@@ -7,7 +7,9 @@ from collections.abc import Iterable, Mapping
 
 from magicid.schema import STILL_CLIP, Pair
 
-STATIC_PAIR, DYNAMIC_PAIR, STILL_PAIR = "P_id", "P_dy", "P_still"
+STATIC_PAIR = "P_id"
+DYNAMIC_PAIR = "P_dy"
+STILL_PAIR = "P_still"
 REWARD_PAIR = "P_reward:"  # The name of the extra reward that ranked the pair follows.
 _NAMES = {STATIC_PAIR: "static", DYNAMIC_PAIR: "Pareto", STILL_PAIR: "still-copy"}
 

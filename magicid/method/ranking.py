@@ -57,7 +57,8 @@ class Ranking:
             (cause, action), count = self.obstacles.most_common(1)[0]
             cause = f"in {count} of {len(self.pairs) + self.obstacles.total()} comparisons, {cause}"
         else:
-            cause, action = "too few clips share a prompt", _MORE_CLIPS
+            cause = "too few clips share a prompt"
+            action = _MORE_CLIPS
         problem = f"the reward {self.name} ranks {used} pair{'s' * (used != 1)} and teaches almost nothing: {cause}"
         return Rejected(REWARD_WARNING, self.name, problem, action)
 

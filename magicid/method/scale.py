@@ -9,7 +9,8 @@ from magicid.method.selection import Selection
 from magicid.recipe import Rewards
 from magicid.schema import REWARD_NAMES, RewardRow, ScoredClip, from_row, to_row
 
-LOWEST, HIGHEST = 1.0, 10.0
+LOWEST = 1.0
+HIGHEST = 10.0
 
 
 def to_scale(raw: float | None, limits: tuple[float, float]) -> float | None:
@@ -49,7 +50,8 @@ def reward_rows(scored: Sequence[ScoredClip], selected: Selection, settings: Rew
     Args:
         scored: one identity's clips, with `identity_reward` set by `selection.with_identity_reward`.
     """
-    upper, lower = set(selected.upper), set(selected.lower)
+    upper = set(selected.upper)
+    lower = set(selected.lower)
     rows = []
     for clip in scored:
         raw = {name: clip.reward(name) for name in REWARD_NAMES}

@@ -50,9 +50,18 @@ from magicid.schema import BASE_CLIP, REWARD_NAMES, STATIC_CLIP, STILL_CLIP, TRA
 from magicid.storage import sha256_json
 
 __all__ = [
-    "DYNAMIC_PAIR", "STATIC_PAIR", "STILL_PAIR", "Selection", "dominates", "lower_front",
-    "select_pairs", "upper_front", "with_faces", "with_identity_reward", "with_stills",
-]  # fmt: skip
+    "DYNAMIC_PAIR",
+    "STATIC_PAIR",
+    "STILL_PAIR",
+    "Selection",
+    "dominates",
+    "lower_front",
+    "select_pairs",
+    "upper_front",
+    "with_faces",
+    "with_identity_reward",
+    "with_stills",
+]
 
 MIN_PRESENCE = 0.8  # A clip with a lower `presence` has lost the person, and wins no pair.
 
@@ -124,7 +133,8 @@ def select_pairs(
         SelectionError: the clips were scored by different reward definitions.
     """
     pairing = _Pairing(identity_id, settings, tuple(extra))
-    names, static_names = (*USED[settings.rewards], *pairing.extra_axes), USED[settings.rewards][:2]
+    names = (*USED[settings.rewards], *pairing.extra_axes)
+    static_names = USED[settings.rewards][:2]
     clips = pairing.usable(scored)
 
     def complete(names: Sequence[str], *kinds: str) -> list[ScoredClip]:
@@ -310,7 +320,9 @@ class _Pairing:
         may_win = {clip.clip_id for clip in trained if not _flaw(clip)}
         pareto = [pair for pair in dynamic if pair.loser_kind != STILL_CLIP]
         ranked = ranking.rank(name, trained, may_win, min_difference)
-        kind, chosen, is_axis = REWARD_PAIR + name, ranked.pairs[: self.settings.reward_pairs], name in self.extra_axes
+        kind = REWARD_PAIR + name
+        chosen = ranked.pairs[: self.settings.reward_pairs]
+        is_axis = name in self.extra_axes
         if warning := ranked.warning(len(pareto if is_axis else chosen), is_axis=is_axis):
             self.dropped.append(warning)
         if not is_axis:

@@ -41,7 +41,8 @@ class Contents(ABC):
         """Return the files that `from_pretrained` reads in a part's folder, or all visible ones in another layout."""
         names = self.visible(part)
         for weights in _WEIGHTS:
-            single, index = f"{part}/{weights}", f"{part}/{weights}.index.json"
+            single = f"{part}/{weights}"
+            index = f"{part}/{weights}.index.json"
             if single in names or index in names:
                 shards = self._shards(index) if index in names else []
                 read = {single, index, *(f"{part}/{name}" for name in (*_CONFIGURATIONS, *shards))}

@@ -49,7 +49,8 @@ class FaceDetector:
         from insightface.model_zoo import get_model
 
         options = onnxruntime.SessionOptions()
-        options.intra_op_num_threads, options.log_severity_level = 1, 3
+        options.intra_op_num_threads = 1
+        options.log_severity_level = 3
         # Try the smallest file first. Recognisers are larger than detectors, so they are never opened.
         for file in sorted(Path(folder).expanduser().rglob("*.onnx"), key=lambda file: file.stat().st_size):
             try:

@@ -69,7 +69,8 @@ def resolve_video_model(recipe: Recipe) -> Path:
 
     For a model in an object store this is a partial copy, which gets a part's weights from `LocalContents.provide`.
     """
-    location, model = recipe.backbone.path, video_models.get(recipe.backbone.kind)
+    location = recipe.backbone.path
+    model = video_models.get(recipe.backbone.kind)
     if is_only_remote(location) and not sources.hub_id(location) and not _has_own_loader(model):
         return partial_copy.create(location, (*model.experts, "vae", *model.text_parts))
     return resolve(location)
@@ -138,7 +139,8 @@ def base_sha256(recipe: Recipe) -> str:
         BackboneError: The model does not exist or is incomplete.
         StorageError: The Hub or the object store is unavailable.
     """
-    location, model = recipe.backbone.path, video_models.get(recipe.backbone.kind)
+    location = recipe.backbone.path
+    model = video_models.get(recipe.backbone.kind)
     is_local = not is_only_remote(location) or partial_copy.folder_of(location).is_dir()
     contents = LocalContents(resolve_video_model(recipe), location) if is_local else RemoteContents(location)
     return _cached_fingerprint(contents, (*model.experts, "vae"), has_own_loader=_has_own_loader(model))

@@ -60,7 +60,8 @@ def current_manifest(contents: Contents, part: str, dtype: str | torch.dtype) ->
         if f"{copy}/{MANIFEST}" not in contents.names(copy):
             return None
         manifest = Manifest.model_validate_json(contents.read(f"{copy}/{MANIFEST}"))
-        originals, copies = model_files(contents, part), model_files(contents, copy)
+        originals = model_files(contents, part)
+        copies = model_files(contents, copy)
         if not copies or [Path(name).name for name in originals] != [Path(name).name for name in copies]:
             return None
         # The manifest of an earlier release may also name stray files.

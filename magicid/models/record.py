@@ -32,7 +32,8 @@ def file_hashes(folder: Path, names: Iterable[str]) -> dict[str, str]:
     record: dict[str, Any] = storage.read_json(folder / RECORD) if (folder / RECORD).is_file() else {}
     status = {name: (folder / name).stat() for name in names}
     states = {name: f"{stat.st_size} {stat.st_mtime_ns}" for name, stat in status.items()}
-    cached_hashes, cached_states = record.get("sha256", {}), record.get("states", {})
+    cached_hashes = record.get("sha256", {})
+    cached_states = record.get("states", {})
     stale = [name for name, state in states.items() if name not in cached_hashes or cached_states.get(name) != state]
     hashes = {name: cached_hashes[name] for name in states if name not in stale}
     uploaded = hash_record.read(folder / hash_record.HASHES)

@@ -92,13 +92,17 @@ def licences(recipe: Recipe) -> Iterator[Finding]:
         free = False
         model = f"{key} ({public_name(location)}{licence and f': {licence}'})"
         if not licence:
-            problem, action = "unknown licence", "read its publisher's terms"
+            problem = "unknown licence"
+            action = "read its publisher's terms"
         elif key == "backbone.path":
-            problem, action = "terms to accept", "read them, or use a Wan recipe, such as wan-480p"
+            problem = "terms to accept"
+            action = "read them, or use a Wan recipe, such as wan-480p"
         elif key == "fast.lora":
-            problem, action = "terms to check", "read them before you use fast mode; standard videos do not need it"
+            problem = "terms to check"
+            action = "read them before you use fast mode; standard videos do not need it"
         elif source and source.key == "rewards.motion":
-            problem, action = "terms to check", "check whether they apply to your use, or supply other RAFT weights"
+            problem = "terms to check"
+            action = "check whether they apply to your use, or supply other RAFT weights"
         else:
             problem = "not for commercial use"
             action = (
@@ -114,7 +118,8 @@ def _weights(recipe: Recipe) -> Iterator[Finding]:
 
     A problem with a model that only fast videos or captions need is a warning.
     """
-    recipe_name, optional = recipe.name if recipe.name in shipped() else "RECIPE", optional_locations(recipe)
+    recipe_name = recipe.name if recipe.name in shipped() else "RECIPE"
+    optional = optional_locations(recipe)
     for key, location in (model_locations(recipe) | optional).items():
         subject = key.removesuffix(".model")  # prompts.model belongs to the prompts
         try:
@@ -185,7 +190,8 @@ def _evaluation(recipe: Recipe) -> Iterator[Finding]:
     Yields an error for a metric model that is unusable or that is also a reward model, and a warning for metrics that
     will be missing from the results.
     """
-    settings, rewards = recipe.evaluation, recipe.rewards
+    settings = recipe.evaluation
+    rewards = recipe.rewards
     if not settings.clips:
         return
     for key in ("identity", "motion"):

@@ -32,7 +32,9 @@ _log = logging.getLogger(__name__)
 class _PromptColumns(Columns):
     """The columns of a table of prompts."""
 
-    names, needed, row_noun = (), ("prompt",), "prompt"
+    names = ()
+    needed = ("prompt",)
+    row_noun = "prompt"
     help = "a table of prompts needs the column `prompt`, and may have the column `split`"
 
     def known(self, given: str) -> str | None:
@@ -133,7 +135,8 @@ def _corrected(entries: list[_Entry]) -> list[_Entry]:
     corrected = [entry.checked(correct=True) for entry in entries]
     changed = [any(finding.is_corrected for finding in entry.findings) for entry in corrected]
     taken = {entry.key for entry, is_changed in zip(corrected, changed) if not is_changed}
-    preferred, spare = [], []
+    preferred = []
+    spare = []
     for written, entry, is_changed in zip(entries, corrected, changed):
         if is_changed and (entry.key in taken or entry.text.count(TOKEN) != 1):
             spare.append(written.checked(correct=False))

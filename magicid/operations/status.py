@@ -30,14 +30,34 @@ from magicid.runs.ledger import Record
 from magicid.runs.stills import StillSet
 
 __all__ = [
-    "DRIVING", "ENDED", "FORMAT", "GO_ON", "INTERRUPTED", "LOST", "MAX_WITH_STILLS", "MAX_WITH_VERIFIED", "NEVER",
-    "STATES", "STOPPED", "Driver", "NoRun", "Status", "Tenant", "duration", "read", "to_json",
-]  # fmt: skip
+    "DRIVING",
+    "ENDED",
+    "FORMAT",
+    "GO_ON",
+    "INTERRUPTED",
+    "LOST",
+    "MAX_WITH_STILLS",
+    "MAX_WITH_VERIFIED",
+    "NEVER",
+    "STATES",
+    "STOPPED",
+    "Driver",
+    "NoRun",
+    "Status",
+    "Tenant",
+    "duration",
+    "read",
+    "to_json",
+]
 
 FORMAT = 1  # the version of `to_json`'s output; it increases when a key changes its meaning or is removed
 INTERRUPTED = "interrupted"  # running according to the ledger, but no driver is alive; the next job resumes it
 STATES = (ledger.WAITING, ledger.RUNNING, INTERRUPTED, ledger.DONE, ledger.FAILED, ledger.CANCELLED)
-NEVER, DRIVING, STOPPED, ENDED, LOST = "never started", "running", "stopped", "ended", "lost"
+NEVER = "never started"
+DRIVING = "running"
+STOPPED = "stopped"
+ENDED = "ended"
+LOST = "lost"
 MAX_WITH_STILLS = 16  # the most identities whose stills are read, because each takes a request to the storage
 MAX_WITH_VERIFIED = 50  # the same for the verdict; the report has it for everyone
 _VERDICT_PERIOD_S = 60.0  # a watched status reads all verdicts again this often, because an alias may have moved
@@ -357,8 +377,13 @@ def to_json(status: Status) -> dict[str, Any]:
         "run": storage.public_name(status.location),
         "at": status.at,
         "driver": {
-            "state": driver.state, "host": driver.host, "pid": driver.pid, "start": driver.fence,
-            "began": driver.began, "heard_s": driver.heard_s, "submission": driver.submission,
+            "state": driver.state,
+            "host": driver.host,
+            "pid": driver.pid,
+            "start": driver.fence,
+            "began": driver.began,
+            "heard_s": driver.heard_s,
+            "submission": driver.submission,
         },
         "states": {state: status.states[state] for state in STATES},
         "stages": {stage: status.stages[stage] for stage in ledger.STAGES},
@@ -379,21 +404,34 @@ def to_json(status: Status) -> dict[str, Any]:
         "attempts": status.attempts,
         "under_way": [
             {
-                "identity": r.identity_id, "owner": r.owner, "stage": r.stage, "done": r.done, "total": r.total,
+                "identity": r.identity_id,
+                "owner": r.owner,
+                "stage": r.stage,
+                "done": r.done,
+                "total": r.total,
                 "began": r.began,
             }
             for r in status.under_way
         ],
         "failed": [
             {
-                "identity": r.identity_id, "owner": r.owner, "stage": r.stage, "problem": r.problem,
-                "action": r.action, "attempts": dict(r.attempts), "failed_clips": r.failed_clips, "ended": r.ended,
+                "identity": r.identity_id,
+                "owner": r.owner,
+                "stage": r.stage,
+                "problem": r.problem,
+                "action": r.action,
+                "attempts": dict(r.attempts),
+                "failed_clips": r.failed_clips,
+                "ended": r.ended,
             }
             for r in status.failed
         ],
         "stills": [
             {
-                "identity": name, "step": still_set.step, "likeness": still_set.likeness, "error": still_set.error,
+                "identity": name,
+                "step": still_set.step,
+                "likeness": still_set.likeness,
+                "error": still_set.error,
                 "stills": [asdict(still) for still in still_set.stills],
             }
             for name, sets in status.stills.items()
@@ -403,4 +441,4 @@ def to_json(status: Status) -> dict[str, Any]:
         **({"sft_fallbacks": fallbacks} if fallbacks else {}),
         **({"verified": shares} if shares else {}),
         **({"verdicts": verdicts} if verdicts else {}),
-    }  # fmt: skip
+    }

@@ -23,7 +23,10 @@ from magicid.storage import public_name
 from magicid.utils.terminal import _build_table, by_reason, escape_controls
 
 EVERY_S = 2.0
-SHOWN_UNDER_WAY, SHOWN_FAILED, SHOWN_TENANTS, SHOWN_REASONS = 16, 8, 20, 10
+SHOWN_UNDER_WAY = 16
+SHOWN_FAILED = 8
+SHOWN_TENANTS = 20
+SHOWN_REASONS = 10
 SHOWN_VERIFIED = 10
 FAILED_EACH_PAGE = 100
 DASH = "-"
@@ -63,9 +66,14 @@ def _header(status: Status) -> Text:
     left = DASH if status.left_s is None else f"about {duration(status.left_s)}"
     colour = {DRIVING: "cyan", ENDED: "green"}.get(status.driver.state, "yellow")
     return Text.assemble(
-        ("driver    ", "bold"), (escape_controls(str(status.driver)), colour),
-        ("\nfinished  ", "bold"), f"{ended} of {len(status.records)} identities", ("   time left ", "bold"), left, "\n",
-    )  # fmt: skip
+        ("driver    ", "bold"),
+        (escape_controls(str(status.driver)), colour),
+        ("\nfinished  ", "bold"),
+        f"{ended} of {len(status.records)} identities",
+        ("   time left ", "bold"),
+        left,
+        "\n",
+    )
 
 
 def _tenants(status: Status) -> Table:

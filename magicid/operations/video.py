@@ -59,7 +59,8 @@ def generate_video(
     for adapter in named:
         refusals.check(adapter.location)
     storage.check_writable(posixpath.dirname(out) or ".")
-    recipe, device = Run(run).recipe().with_overrides(overrides), device_name(device)
+    recipe = Run(run).recipe().with_overrides(overrides)
+    device = device_name(device)
     start = _start(recipe, Run(run), named[0].identity_id, overrides, photo, continue_video)
     if start:
         recipe = recipe.with_overrides(start.overrides)
@@ -138,7 +139,8 @@ def _pinned_video(
     """Return the video with the recipe's sampling settings. The endpoint's limits do not apply to them."""
     places = [PinnedAdapter(each.identity_id, each.version) if each else None for each in people]
     named = tuple(adapter for adapter in places if adapter)
-    sampling, words = recipe.sampling_for(quality), ClassWords(run).of_places(places)
+    sampling = recipe.sampling_for(quality)
+    words = ClassWords(run).of_places(places)
     request = VideoRequest(
         prompt=fill_in(recipe, prompt, words),
         negative_prompt=fill_in(recipe, sampling.negative_prompt, words),

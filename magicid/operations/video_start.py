@@ -59,7 +59,9 @@ class FirstFrameLoader:
     def __init__(self, recipe: Recipe, run: Run, identity_id: str) -> None:
         if reason := recipe.backbone.why_no_first_frame():
             raise BackboneError(reason, "generate from text, or train with the recipe wan22-5b")
-        self._recipe, self._run, self._identity_id = recipe, run, identity_id
+        self._recipe = recipe
+        self._run = run
+        self._identity_id = identity_id
         self._faces = evaluation_recogniser(recipe)
         if recipe.evaluation.same_person is None:
             raise MagicIDError("the threshold of evaluation.identity is unknown", "set evaluation.verified")
@@ -84,7 +86,8 @@ class FirstFrameLoader:
         if name not in self.photos:
             action = f"give one of {', '.join(self.photos)}" if self.photos else "generate from text"
             raise IdentityError(f"{self._identity_id} has no accepted photo {name!r}", action)
-        photo, sampling = self.photos[name], self._recipe.sampling
+        photo = self.photos[name]
+        sampling = self._recipe.sampling
         size = sampling.height, sampling.width
         if keep_shape:
             step = video_models.get(self._recipe.backbone.kind).pixel_step
@@ -104,7 +107,8 @@ class FirstFrameLoader:
             StorageError: the file cannot be read.
             MagicIDError: it has another origin, is too long, or its last clip does not pass face verification.
         """
-        video, name = storage.read_bytes(location), storage.public_name(location)
+        video = storage.read_bytes(location)
+        name = storage.public_name(location)
         marked = provenance.read(video)
         version = marked.claim.adapter_version if marked.claim and marked.state == provenance.VALID else None
         if version not in {
@@ -114,7 +118,8 @@ class FirstFrameLoader:
                 f"{name} is not an unchanged video that was generated with only {self._identity_id}'s adapter",
                 "give a video of this person from `magicid generate` or the endpoint, whose adapter version exists",
             )
-        tail, clip_frames = joining.read_tail(video), self._recipe.sampling.frames
+        tail = joining.read_tail(video)
+        clip_frames = self._recipe.sampling.frames
         joining.check_length(tail.frames, clip_frames)
         with open_mp4(video) as container:  # The video's first frame may be a given photo, which does not count.
             generated = np.stack(list(deque(islice(rgb_frames(container), 1, None), maxlen=clip_frames - 1)))
@@ -127,6 +132,7 @@ class FirstFrameLoader:
 
     def likeness(self, frames: Frames) -> float:
         """Return the cosine similarity of RGB frames (F, H, W, 3) to the person's photos, as the endpoint rates it."""
-        sampled, duration_s = frames[evenly_spaced(len(frames), RATED_FRAMES)], len(frames) / self._recipe.sampling.fps
+        sampled = frames[evenly_spaced(len(frames), RATED_FRAMES)]
+        duration_s = len(frames) / self._recipe.sampling.fps
         (likeness,) = rate_each(self._faces, sampled, [self._references], self._recipe.rewards.definition, duration_s)
         return likeness or 0.0

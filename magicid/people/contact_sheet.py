@@ -118,9 +118,14 @@ def page(
     used = [person for person in people if not person.problem]
     failed = [Rejected("identity", person.id, person.problem, person.action) for person in people if person.problem]
     return environment.from_string(template).render(
-        used=used[:SHOWN], more=len(used[SHOWN:]), total=len(people) + len(rejected), count=len(used),
-        rejected=[*rejected, *failed][:SHOWN], recipe=recipe, prompt_warnings=prompt_warnings,
-    )  # fmt: skip
+        used=used[:SHOWN],
+        more=len(used[SHOWN:]),
+        total=len(people) + len(rejected),
+        count=len(used),
+        rejected=[*rejected, *failed][:SHOWN],
+        recipe=recipe,
+        prompt_warnings=prompt_warnings,
+    )
 
 
 def _share_cores(workers: int) -> None:
@@ -141,7 +146,8 @@ def _check_row(row: ManifestRow, recipe: Recipe) -> Looked:
             for photo, mask in zip(person.photos, person.masks)
         ]
     captions = [for_class(caption, person.class_word) for caption in person.captions]
-    sft, warnings = recipe.for_identity(row.overrides).sft, list(person.warnings)
+    sft = recipe.for_identity(row.overrides).sft
+    warnings = list(person.warnings)
     if sft.captions and not sft.auto_caption and not all(captions):
         warnings.append(_UNCAPTIONED)
     return Looked(row.id, row.owner, photos, captions, warnings, originals=person.originals, masks=masks)

@@ -26,7 +26,8 @@ from magicid.runs.directory import Run
 from magicid.schema import Rejected
 from magicid.utils import ids
 
-QUEUE, UPLOADS = "queue", "uploads"
+QUEUE = "queue"
+UPLOADS = "uploads"
 
 
 def new_id() -> str:

@@ -88,7 +88,8 @@ def check_identity(
     except ManifestError as error:
         raise IdentityError(f"{row.id}: {error.problem}", error.action) from error
     choice = choose_photos(row, recipe, faces)
-    usable, warnings = choice.photos, list(choice.warnings)
+    usable = choice.photos
+    warnings = list(choice.warnings)
     if len(usable) < limits.min_photos:
         reasons = "; ".join(warnings) or f"the manifest names {len(row.photos)}"
         raise TooFewUsablePhotos(

@@ -61,7 +61,8 @@ def read_manifest(location: str) -> tuple[list[ManifestRow], list[Rejected]]:
         ManifestError: The manifest is missing, truncated, unreadable, too large or in an unsupported format, or a
             column is missing or misspelt. For a misspelling, the error suggests the correct name.
     """
-    location, collector = str(location), _RowCollector()
+    location = str(location)
+    collector = _RowCollector()
     display_name = public_name(location)
     try:
         is_file = _is_file(location)

@@ -104,7 +104,8 @@ def _mask_sha256(photo: str) -> str:
 
 
 def _version_with_mask(photo: str) -> str:
-    version, mask = _version(photo), mask_location(photo)
+    version = _version(photo)
+    mask = mask_location(photo)
     mask_version = _version(mask) if version and mask else ""
     # All files in an archive have the archive's version.
     return version if mask_version in ("", version) else f"{version} {mask_version}"

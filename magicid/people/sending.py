@@ -134,7 +134,8 @@ def send(people: str, run: str, limits: Identities, recipe: Recipe | None = None
         raise StorageError(
             f"{people} cannot be sent: {error.problem}", f"{error.action}; {_ALTERNATIVE_ACTION}"
         ) from error
-    sent.people, sent.photos = len(lines), len(kept)
+    sent.people = len(lines)
+    sent.photos = len(kept)
     sent.absent = sorted(name for name in previous.keys() - {row.id for row in rows} if not refusals.is_deleted(name))
     return sent
 

@@ -117,7 +117,8 @@ def _values(text: str, name: str) -> dict[str, Any]:
         values = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         raise RecipeError(f"recipe {name} is not valid TOML: {error}", "correct that line") from error
-    extends, inherited = values.pop("extends", []), dict[str, Any]()
+    extends = values.pop("extends", [])
+    inherited = dict[str, Any]()
     for base in extends if isinstance(extends, list) else [extends]:
         if base not in (*shipped(), *_SHARED_SETTINGS):
             raise RecipeError(f"recipe {name} extends {base!r}", f"it can extend one of {', '.join(shipped())}")

@@ -16,11 +16,27 @@ SAVINGS = ("storage_dtype", "attention", "compile", "cache")  # keys of `backbon
 
 
 ATTENTION = (  # the values of diffusers' AttentionBackendName that run on NVIDIA GPUs or CPUs
-    "native", "_native_cudnn", "_native_efficient", "_native_flash", "_native_math", "flex", "xformers",
-    "flash", "flash_hub", "flash_varlen", "flash_varlen_hub", "flash_4_hub",
-    "_flash_3", "_flash_varlen_3", "_flash_3_hub", "_flash_3_varlen_hub",
-    "sage", "sage_hub", "sage_varlen", "sage_blackwell_hub",
-)  # fmt: skip
+    "native",
+    "_native_cudnn",
+    "_native_efficient",
+    "_native_flash",
+    "_native_math",
+    "flex",
+    "xformers",
+    "flash",
+    "flash_hub",
+    "flash_varlen",
+    "flash_varlen_hub",
+    "flash_4_hub",
+    "_flash_3",
+    "_flash_varlen_3",
+    "_flash_3_hub",
+    "_flash_3_varlen_hub",
+    "sage",
+    "sage_hub",
+    "sage_varlen",
+    "sage_blackwell_hub",
+)
 
 FACE_WORLD_PERSON = 48  # px: `person_width` of the shipped model
 _DEMO_MODEL = "world:demo_video"  # unlike other checkpoints of its kind, it was trained with given first frames

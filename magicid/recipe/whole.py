@@ -109,7 +109,8 @@ class Recipe(Section):
         if backbone is None or (model := _model_of(backbone)) is None:
             return value
         published = model.published_as(backbone.path)
-        sampling, lora = {**model.sampling, **published.sampling}, published.distillation
+        sampling = {**model.sampling, **published.sampling}
+        lora = published.distillation
         model_defaults: dict[str, Mapping[str, Any]] = {
             "backbone": {
                 "max_sequence_length": model.text_tokens,
@@ -126,7 +127,8 @@ class Recipe(Section):
     @classmethod
     def _whole_latent_frames(cls, value: Section, info: pydantic.ValidationInfo) -> Section:
         key = "face_frames" if isinstance(value, Hpo) else "frames"
-        frames, model = getattr(value, key), _model_of(info.data.get("backbone"))
+        frames = getattr(value, key)
+        model = _model_of(info.data.get("backbone"))
         if model and frames and (frames - 1) % (step := model.frame_step):
             error = ValueError(f"must be {step}k+1; the nearest is {step * round((frames - 1) / step) + 1}")
             raise pydantic.ValidationError.from_exception_data(  # A ValueError would name only the section.
@@ -143,7 +145,8 @@ class Recipe(Section):
 
     @pydantic.model_validator(mode="after")
     def _check_combinations(self) -> Recipe:
-        shown, frames = self.rewards.semantics_frames, self.sampling.frames
+        shown = self.rewards.semantics_frames
+        frames = self.sampling.frames
         if shown > frames:
             raise ValueError(f"rewards.semantics_frames = {shown} is more than sampling.frames = {frames}")
         if self.sft.frames > frames:
@@ -299,7 +302,8 @@ def validate(values: dict[str, Any], name: str) -> Recipe:
     try:
         return Recipe.model_validate(values)
     except pydantic.ValidationError as error:
-        problems, actions = [], []
+        problems = []
+        actions = []
         for item in error.errors():
             key = ".".join(str(part) for part in item["loc"])
             if item["type"] == "extra_forbidden":

@@ -63,7 +63,9 @@ class Reward:
     torch_modules: tuple[str, ...] = ()
 
     def __init__(self, recipe: Recipe, device: str = "cpu", threads: int = 0) -> None:
-        self.recipe, self.device, self.threads = recipe, device, threads
+        self.recipe = recipe
+        self.device = device
+        self.threads = threads
         try:
             self.setup(**deepcopy(recipe.rewards.extra_options.get(self.name, {})))
         except MagicIDError:

@@ -26,7 +26,8 @@ class BuiltInReward(Reward):
 class FaceSimilarity(BuiltInReward):
     """R_id. It stores each frame's face embeddings, from which a dot product gives the reward for any person."""
 
-    name, label = "identity", "likeness"
+    name = "identity"
+    label = "likeness"
     kinds = (*REWARDED, CANDIDATE_CLIP)
 
     @classmethod
@@ -50,7 +51,8 @@ class OpticalFlow(BuiltInReward):
 
     @classmethod
     def is_needed(cls, recipe: Recipe) -> bool:
-        settings, hpo = recipe.selection, recipe.hpo
+        settings = recipe.selection
+        hpo = recipe.hpo
         ranks_clips = (settings.static_pairs or settings.dynamic_pairs) and cls.name in USED[settings.rewards]
         return bool(hpo.steps and (ranks_clips or settings.still_pairs or hpo.validates or hpo.motion_guidance))
 
@@ -81,8 +83,10 @@ class OpticalFlow(BuiltInReward):
 class PromptFollowing(BuiltInReward):
     """R_sem: how well a clip follows its prompt, from 1 to 10, by a vision-language model."""
 
-    name, label = "semantics", "prompt"
-    parameters, parameter_bytes = 8.3e9, 2  # Qwen2.5-VL-7B in bfloat16
+    name = "semantics"
+    label = "prompt"
+    parameters = 8.3e9  # Qwen2.5-VL-7B in bfloat16
+    parameter_bytes = 2
     torch_modules = ("magicid.rewards.semantics", "transformers.modeling_utils")
 
     @classmethod

@@ -48,7 +48,8 @@ def camera_motion(
         if errors and min(errors) < _IMPROVEMENT * least_error:
             transform = transforms[errors.index(min(errors))]
             if not (both_sides and _misaligns_a_side(before, after, transform, margins)):
-                best, least_error = transform, min(errors)
+                best = transform
+                least_error = min(errors)
     if best is None:
         return None
     y, x = np.divide(before.shape, first.shape[:2])

@@ -46,7 +46,8 @@ def _continuity(flow: NDArray[np.float32], pool: Callable[[NDArray[np.float32]],
     """Return the continuity of the areas over which `pool` averages an image (h, w)."""
 
     def correlation(lag: int) -> NDArray[np.float32]:
-        earlier, later = flow[:-lag], flow[lag:]
+        earlier = flow[:-lag]
+        later = flow[lag:]
         squares = pool((earlier**2 + later**2).sum((0, 1)))
         return np.asarray(2 * pool((earlier * later).sum((0, 1))) / np.maximum(squares, 1e-9), np.float32)
 

@@ -50,7 +50,8 @@ class HeadColours:
             measured.append(cells.where(visible, torch.nan))
         if len(measured) < _MIN_PHOTOS:
             return None
-        colours, weights = torch.cat(measured)[:, :3], torch.cat(measured)[:, 3]
+        colours = torch.cat(measured)[:, :3]
+        weights = torch.cat(measured)[:, 3]
         deviation = (colours - colours.nanmedian(0).values).abs().nanmean((0, 1))
         used = deviation <= max(_SAME_COLOUR, 2 * float(deviation[_FACE_CELLS].nanmean().nan_to_num()))
         used &= (weights.nanmean(0) > _MIN_MASK_WEIGHT) & (weights.isfinite().sum(0) >= _MIN_PHOTOS)
@@ -79,7 +80,8 @@ def head_box(landmarks_N52: NDArray[np.floating]) -> tuple[float, float, float, 
 
 def _sample_points(landmarks_N52: NDArray[np.floating]) -> NDArray[np.floating]:
     """Return the pixel positions (x, y) of each head's samples, as (N, rows, columns, 2)."""
-    eyes, mouth = landmarks_N52[:, :2].mean(1), landmarks_N52[:, 3:].mean(1)
+    eyes = landmarks_N52[:, :2].mean(1)
+    mouth = landmarks_N52[:, 3:].mean(1)
     down = (mouth - eyes)[:, None, None]
     right = down[..., ::-1] * [1, -1]
     steps = np.linspace(-1, 1, _CELLS * _SAMPLES)

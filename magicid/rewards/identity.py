@@ -27,7 +27,8 @@ from magicid.rewards.frames import checked_frames
 
 FloatArray = NDArray[np.float32]
 
-_CUDA, _CPU = "CUDAExecutionProvider", "CPUExecutionProvider"
+_CUDA = "CUDAExecutionProvider"
+_CPU = "CPUExecutionProvider"
 _log = logging.getLogger(__name__)
 
 
@@ -242,7 +243,8 @@ def identity_reward(embeddings: NDArray[Any], references: NDArray[Any]) -> float
         RewardError: the references are empty or not finite, or come from a recogniser with a different embedding size
             D.
     """
-    frames, known_faces = np.asarray(embeddings, dtype=np.float64), np.asarray(references, dtype=np.float64)
+    frames = np.asarray(embeddings, dtype=np.float64)
+    known_faces = np.asarray(references, dtype=np.float64)
     if known_faces.ndim != 2 or not known_faces.size or not np.isfinite(known_faces).all():
         raise RewardError(
             f"reference embeddings of shape {known_faces.shape} are empty or not finite", "check the identity"

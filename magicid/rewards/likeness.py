@@ -89,7 +89,8 @@ def _jittered(landmarks_N52: NDArray[np.float32], random: torch.Generator) -> ND
     """Randomly rotate, scale and shift each face's landmarks by a few percent of its size."""
     turn, size, *shift = (0.06 * torch.randn(4, len(landmarks_N52), generator=random).numpy())[..., None]
     x, y = np.moveaxis(landmarks_N52 - landmarks_N52.mean(1, keepdims=True), -1, 0)
-    scale, extent = np.exp(size), np.ptp(landmarks_N52, axis=1).max(-1, keepdims=True)
+    scale = np.exp(size)
+    extent = np.ptp(landmarks_N52, axis=1).max(-1, keepdims=True)
     moved = [scale * (x * np.cos(turn) - y * np.sin(turn)), scale * (x * np.sin(turn) + y * np.cos(turn))]
     return landmarks_N52.mean(1, keepdims=True) + np.stack([m + extent * s for m, s in zip(moved, shift)], -1)
 
@@ -127,7 +128,8 @@ class Likeness:
     """
 
     def __init__(self, autoencoder: PipelineBackbone, recogniser: FaceNetwork) -> None:
-        self.autoencoder, self.recogniser = autoencoder, recogniser
+        self.autoencoder = autoencoder
+        self.recogniser = recogniser
         self.temporal, self.spatial = autoencoder.compression()
 
     def look(self, clip_id: str, landmarks_F52: NDArray[np.float32], seed: int, number: int) -> Look | None:
@@ -170,7 +172,8 @@ class Likeness:
         Frame 0 always counts as fitting, because `_window` trims its region to the limit.
         """
         x1, y1, x2, y2 = self.recogniser.region(landmarks_F52[frames])
-        decoded_frames, margin = self._latent_frame(frames[-1]) * self.temporal + 1, 2 * MARGIN * self.spatial
+        decoded_frames = self._latent_frame(frames[-1]) * self.temporal + 1
+        margin = 2 * MARGIN * self.spatial
         return frames[-1] == 0 or decoded_frames * (x2 - x1 + margin) * (y2 - y1 + margin) <= FACE_PIXELS
 
     def _affordable(self, landmarks_F52: NDArray[np.float32]) -> NDArray[np.float32]:
@@ -219,7 +222,8 @@ class Likeness:
         cosines: dict[int, Tensor] = {}
         for members in _grouped((faces.look.latent, faces.pictures.shape[1:]) for faces in decoded):
             group = [decoded[row] for row in members]
-            pictures, counts = torch.cat([faces.pictures for faces in group]), [len(faces.frames) for faces in group]
+            pictures = torch.cat([faces.pictures for faces in group])
+            counts = [len(faces.frames) for faces in group]
             landmarks = np.concatenate([faces.look.landmarks - faces.corner for faces in group])
             with torch.autocast(pictures.device.type, enabled=False), saved_activations(self.autoencoder.recipe):
                 crops = self.recogniser.align(pictures, landmarks).split(counts)
@@ -255,7 +259,8 @@ class Likeness:
 
 def _grown(sides: Sequence[range], wanted: Sequence[range], limit: int) -> list[range]:
     """Extend a window's rows and then its columns toward `wanted`, while its area stays within `limit`."""
-    (rows, columns), (wanted_rows, wanted_columns) = sides, wanted
+    (rows, columns) = sides
+    (wanted_rows, wanted_columns) = wanted
     # The hair above the face comes first.
     rows = range(max(min(rows.start, wanted_rows.start), rows.stop - limit // len(columns)), rows.stop)
     spare = (limit // len(rows) - len(columns)) // 2

@@ -39,8 +39,10 @@ class Recogniser(torch.nn.Module):
     def __init__(self, recogniser: Any) -> None:
         super().__init__()
         self._side = int(recogniser.input_size[0])
-        self._mean, self._std = float(recogniser.input_mean), float(recogniser.input_std)
-        file, action = recogniser.model_file, "use an ArcFace ResNet, such as AuraFace's"
+        self._mean = float(recogniser.input_mean)
+        self._std = float(recogniser.input_std)
+        file = recogniser.model_file
+        action = "use an ArcFace ResNet, such as AuraFace's"
         try:
             self._network = OnnxNetwork(file, recogniser.input_name, recogniser.output_names[0])
             difference = self._difference(recogniser)
@@ -112,7 +114,8 @@ class Recogniser(torch.nn.Module):
         with warnings.catch_warnings():
             warnings.simplefilter("ignore", FutureWarning)  # insightface uses a deprecated scikit-image call.
             to_crop = np.stack([face_align.estimate_norm(points, self._side) for points in landmarks])
-        turn, shift = to_crop[:, None, :, :2], to_crop[:, None, None, :, 2]
+        turn = to_crop[:, None, :, :2]
+        shift = to_crop[:, None, None, :, 2]
         pixels = np.stack(np.meshgrid(lines, lines), axis=-1)
         return np.asarray((pixels - shift) @ np.linalg.inv(turn).swapaxes(-1, -2))
 
@@ -169,7 +172,9 @@ class OnnxNetwork(torch.nn.Module):
                 constants[node.output[0]] = run(*(constants[name] for name in node.input))
             else:
                 steps.append(_Step(run, list(node.input), node.output[0], set()))
-        self._source, self._result, self._steps = source, result, steps
+        self._source = source
+        self._result = result
+        self._steps = steps
         self._weights: dict[str, str] = {}  # name in the file -> name of the buffer
         self._others: dict[str, Tensor | None] = {}  # Sizes and axes, which stay on the CPU.
         still_needed = {result}

@@ -35,7 +35,8 @@ RATING_QUESTION = (
 )
 RATINGS = tuple(range(1, 11))
 SHOWS_QUESTION = 'Does this video show "{prompt}"? Answer yes or no.'
-YES, NO = ("Yes", "yes"), ("No", "no")
+YES = ("Yes", "yes")
+NO = ("No", "no")
 
 _FACE_WORLD_PATCH = 8  # pixels; every published Qwen2-VL has patches of 14
 

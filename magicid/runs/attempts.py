@@ -35,7 +35,9 @@ class Attempts:
     """
 
     def __init__(self, run: Run, job: str, limit: int) -> None:
-        self.run, self.job, self.limit = run, job, limit
+        self.run = run
+        self.job = job
+        self.limit = limit
 
     def _file(self, key: str) -> str:
         return self.run.path("attempts", self.job, f"{key}.json")

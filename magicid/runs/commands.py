@@ -18,7 +18,9 @@ from magicid.runs.directory import Run
 from magicid.runs.ledger import Record
 from magicid.utils import ids
 
-CANCEL, RETRY, RETRAIN = "cancel", "retry", "retrain"
+CANCEL = "cancel"
+RETRY = "retry"
+RETRAIN = "retrain"
 # The states in which an identity accepts each command.
 _VALID_STATES = {
     CANCEL: lifecycle.TRANSITIONS[lifecycle.Cancelled][0],

@@ -24,7 +24,8 @@ from magicid.runs import layout, reward_models
 from magicid.schema import Clip, Identity, Retention
 from magicid.version import commit
 
-SENT_LIST, SENT_PHOTOS = "sent.jsonl", "sent"
+SENT_LIST = "sent.jsonl"
+SENT_PHOTOS = "sent"
 PERSONAL_CLIPS = "personal"
 STILL_SUFFIX = "-still.safetensors"
 CAPTION_SUFFIX = "-text.safetensors"
@@ -100,7 +101,8 @@ class Run:
             StorageError: the run cannot be read, or the recipes differ. In the second case, the message lists the
                 differing keys.
         """
-        recipe_file, marker = self.path("recipe.toml"), self.path("run.json")
+        recipe_file = self.path("recipe.toml")
+        marker = self.path("run.json")
         stored_sha256 = storage.read_json(marker)["recipe_sha256"] if storage.exists(marker) else ""
         if stored_sha256 == recipe.content_sha256 or not (stored_sha256 or storage.exists(recipe_file)):
             return

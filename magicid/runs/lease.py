@@ -46,7 +46,9 @@ class Lease:
         self.fence = fence
         self.lease_s = lease_s
         self._folder = run.path(folder)
-        self._stop, self._renew_lock, self._last_heartbeat = threading.Event(), threading.Lock(), 0.0
+        self._stop = threading.Event()
+        self._renew_lock = threading.Lock()
+        self._last_heartbeat = 0.0
         self._lost_reason: str | None = None
         self._beats = 0
         self._wait_s = max(lease_s, _MIN_WAIT_S)
@@ -57,9 +59,13 @@ class Lease:
 
     @classmethod
     def take(
-        cls, run: Run, lease_s: float, waiting: Callable[[str], None] = lambda text: None, submission: str = "",
+        cls,
+        run: Run,
+        lease_s: float,
+        waiting: Callable[[str], None] = lambda text: None,
+        submission: str = "",
         folder: str = DRIVER,
-    ) -> Lease:  # fmt: skip
+    ) -> Lease:
         """Acquire a run's lease, waiting if necessary to see whether the previous driver is still alive.
 
         The wait lasts at most `max(lease_s, previous driver's lease_s)` seconds.
@@ -82,10 +88,16 @@ class Lease:
                 previous["beat"] = _read_beat(location, previous["fence"])
         fence = (previous["fence"] if previous else 0) + 1
         content = {
-            "fence": fence, "holder": uuid.uuid4().hex, "host": socket.gethostname(), "pid": os.getpid(),
-            "began": time.time(), "submission": submission, "lease_s": lease_s, **_processes(),
+            "fence": fence,
+            "holder": uuid.uuid4().hex,
+            "host": socket.gethostname(),
+            "pid": os.getpid(),
+            "began": time.time(),
+            "submission": submission,
+            "lease_s": lease_s,
+            **_processes(),
             "earlier_writes_until": _inherited_deadline(previous),
-        }  # fmt: skip
+        }
         if not storage.create_bytes(_path(location, "lease", fence), json.dumps(content).encode()):
             raise LeaseError(
                 f"another driver took {storage.public_name(run.location)} at the same moment",
@@ -163,7 +175,8 @@ class Lease:
                     self._give_up(error.problem)
 
     def _write_heartbeat(self, state: str) -> None:
-        began, self._beats = time.monotonic(), self._beats + 1
+        began = time.monotonic()
+        self._beats = self._beats + 1
         content = {"state": state, "number": self._beats, "at": time.time(), "lease_s": self.lease_s}
         if self._is_interrupted:
             content["interrupted"] = True

@@ -33,9 +33,17 @@ from magicid.runs.lifecycle import CANCELLED, DONE, FAILED, RUNNING, STATES, WAI
 __all__ = ["CANCELLED", "DONE", "FAILED", "RUNNING", "STAGES", "STATES", "WAITING", "Ledger", "Record", "read"]
 
 STAGES = (
-    "check", "photo clips", "sft", "trained clips", "still clips", "pairs", "hpo", "validation clips", "publish",
+    "check",
+    "photo clips",
+    "sft",
+    "trained clips",
+    "still clips",
+    "pairs",
+    "hpo",
+    "validation clips",
+    "publish",
     "evaluation",
-)  # fmt: skip
+)
 
 _NAME = re.compile(r"(snapshot|events)-(\d+)-(\d+)\.(?:parquet|jsonl)$")
 _OLD_PHOTO_NAME = re.compile(r"/([^\s/;:,]+)")  # the messages of earlier versions name a photo as <folder>/<file>
@@ -64,14 +72,19 @@ class Ledger:
     def __init__(
         self, run: Run, fence: int, *, every_s: float | None = None, may_write: Callable[[], None] = lambda: None
     ) -> None:
-        self.run, self.fence, self._every_s, self._may_write = run, fence, every_s, may_write
+        self.run = run
+        self.fence = fence
+        self._every_s = every_s
+        self._may_write = may_write
         self.records: dict[str, Record] = read(run)
         self.states: Counter[str] = Counter(record.state for record in self.records.values())
         self._changed: set[str] = set()
         self._levels: list[list[tuple[str, set[str]]]] = []  # per level: (event file, the ids in it)
         self._number = 0
         self._is_urgent = False  # whether a change that readers wait for is not written yet
-        self._lock, self._writing, self._stop = threading.Lock(), threading.Lock(), threading.Event()
+        self._lock = threading.Lock()
+        self._writing = threading.Lock()
+        self._stop = threading.Event()
         self.problem: MagicIDError | None = None
         self._thread = threading.Thread(target=self._write_behind, daemon=True)
         self._write(whole=True)
@@ -140,7 +153,8 @@ class Ledger:
         with self._writing:
             self._may_write()
             with self._lock:
-                changed, self._changed = self._changed, set()
+                changed = self._changed
+                self._changed = set()
                 self._is_urgent = False
                 # When most records changed, as after reading a manifest, a Parquet snapshot is the smaller file.
                 whole = whole or len(changed) > max(_SNAPSHOT_CHANGES, len(self.records) // 2)

@@ -145,9 +145,13 @@ class Failed(Event):
         error = self.error
         unusable: Sequence[str] = error.unusable if isinstance(error, TooFewUsablePhotos) else ()
         return replace(
-            record, problem=error.problem, action=error.action, error_code=error.code, ended=self.at,
+            record,
+            problem=error.problem,
+            action=error.action,
+            error_code=error.code,
+            ended=self.at,
             unusable_photos=[photo.rpartition("/")[2] for photo in unusable],
-        )  # fmt: skip
+        )
 
 
 @dataclass(frozen=True)
@@ -247,9 +251,15 @@ class Published(Event):
 
     def applied(self, record: Record) -> Record:
         return replace(
-            record, adapter=self.version, published_revision=self.revision, promoted=self.promoted,
-            sft_fallback=self.sft_fallback, stage="evaluation", done=0.0, total=0.0,
-        )  # fmt: skip
+            record,
+            adapter=self.version,
+            published_revision=self.revision,
+            promoted=self.promoted,
+            sft_fallback=self.sft_fallback,
+            stage="evaluation",
+            done=0.0,
+            total=0.0,
+        )
 
 
 TRANSITIONS: dict[type[Event], tuple[tuple[State, ...], State | None]] = {

@@ -33,7 +33,8 @@ class SilentStoreError(StorageError):
 
 async def repeat_while_silent(url: str, send: Callable[[], Awaitable[_Response]]) -> _Response:
     """Return the response of `send`, repeating it after a timeout. Raises SilentStoreError if no attempt gets one."""
-    address, started = urlsplit(url), time.monotonic()
+    address = urlsplit(url)
+    started = time.monotonic()
     server = address.netloc.rpartition("@")[2]
     if started > _fail_until.get(server, -math.inf):
         for _ in range(ATTEMPTS):

@@ -42,7 +42,8 @@ def wrap_storage_errors(verb: str, location: str | Path, action: str) -> Iterato
     except Exception as error:
         if _missed_role.is_cause_of(error):
             fsspec.get_filesystem_class(_protocol_of(location)).clear_instance_cache()  # The next call looks again.
-        shown, reason = public_name(location), public_text(str(error)) or type(error).__name__
+        shown = public_name(location)
+        reason = public_text(str(error)) or type(error).__name__
         if reason == shown:  # fsspec gives only the URL, and leaves out "403 Forbidden"
             response = error.__cause__ or error
             message = getattr(response, "message", "") or type(response).__name__

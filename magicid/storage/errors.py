@@ -51,11 +51,21 @@ _ALLOW = "let these credentials list, read, write and delete there, or use other
 _FREE_SPACE = "free some space or raise the quota, or choose another location"
 _ACTIONS: dict[str, tuple[str, ...]] = {
     f"{_RENEW}, then run the same command again": (
-        "ExpiredToken", "ExpiredTokenException", "RequestExpired", "TokenRefreshRequired", "InvalidToken",
-        "RefreshError", "UnauthorizedSSOTokenError", "SSOTokenLoadError", "TokenRetrievalError",
+        "ExpiredToken",
+        "ExpiredTokenException",
+        "RequestExpired",
+        "TokenRefreshRequired",
+        "InvalidToken",
+        "RefreshError",
+        "UnauthorizedSSOTokenError",
+        "SSOTokenLoadError",
+        "TokenRetrievalError",
     ),
     _LOG_IN: (
-        "NoCredentialsError", "PartialCredentialsError", "CredentialRetrievalError", "ProfileNotFound",
+        "NoCredentialsError",
+        "PartialCredentialsError",
+        "CredentialRetrievalError",
+        "ProfileNotFound",
         "DefaultCredentialsError",
     ),
     "correct the access key and its secret": ("InvalidAccessKeyId", "SignatureDoesNotMatch"),
@@ -63,7 +73,7 @@ _ACTIONS: dict[str, tuple[str, ...]] = {
     _ALLOW: ("AccessDenied", "AllAccessDisabled", "AccountProblem", "InvalidObjectState", "InvalidSecurity"),
     "make the bucket, or correct its name": ("NoSuchBucket", "InvalidBucketName"),
     _FREE_SPACE: ("QuotaExceeded", "XMinioStorageFull", "XMinioAdminBucketQuotaExceeded", "ServiceQuotaExceeded"),
-}  # fmt: skip
+}
 _ACTION_OF = {name: action for action, names in _ACTIONS.items() for name in names}
 _ACTION_OF_ERRNO = {
     errno.ENOSPC: _FREE_SPACE,

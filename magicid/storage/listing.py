@@ -73,7 +73,8 @@ def list_folder(location: str | Path) -> tuple[list[str], list[str]]:
     fs, path = open_fs(location)
 
     def list_once() -> tuple[list[str], list[str]]:
-        files, folders = list[str](), list[str]()
+        files = list[str]()
+        folders = list[str]()
         try:
             if isinstance(fs, LocalFileSystem):  # fsspec's listing takes fifteen times as long
                 with os.scandir(path) as entries:

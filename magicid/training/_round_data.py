@@ -46,7 +46,8 @@ def round_data(
     Raises:
         StorageError: The embeddings for `hpo.prompt_contrast` cannot be read.
     """
-    motion_weight, neutral_text = guidance_weight(retention, recipe.hpo), None
+    motion_weight = guidance_weight(retention, recipe.hpo)
+    neutral_text = None
     if faces and motion_weight:
         neutral_text = read_neutral_text(run, recipe, run.stored_base_sha256() or backbone.base_sha256)
     return RoundData(

@@ -59,9 +59,15 @@ class StillMaker:
     """
 
     def __init__(
-        self, engine: Engine, backbone: PipelineBackbone, run: Run, identity_id: str, steps: int, curves: Curves,
+        self,
+        engine: Engine,
+        backbone: PipelineBackbone,
+        run: Run,
+        identity_id: str,
+        steps: int,
+        curves: Curves,
         load_models: Callable[[], tuple[PipelineBackbone, IdentityReward]],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._engine = engine
         self._backbone = backbone
         self._run = run

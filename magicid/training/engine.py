@@ -74,7 +74,9 @@ class Engine:
         self.on_update: Callable[[], None] = lambda: None
         self._sum: list[Tensor] | None = None
         self._has_gradient = False  # whether any gradient in `_sum` was non-zero before it was weighted
-        self._max_grad_norm, self._learning_rate, self._weight_decay = 1.0, 0.0, 0.0
+        self._max_grad_norm = 1.0
+        self._learning_rate = 0.0
+        self._weight_decay = 0.0
         self._optimizer = torch.optim.AdamW(list(self._policy.values()), lr=0.0, betas=BETAS, eps=EPSILON)
         self._checkpointed: list[Any] = [
             module for module in transformer.modules() if getattr(module, "gradient_checkpointing", False)
@@ -157,7 +159,8 @@ class Engine:
 
     def discard(self) -> None:
         """Discard the gradients accumulated in this step."""
-        self._sum, self._has_gradient = None, False
+        self._sum = None
+        self._has_gradient = False
 
     def finite(self) -> bool:
         """Return whether all of this worker's accumulated gradients are finite."""
@@ -180,7 +183,8 @@ class Engine:
         """
         if self._sum is None:
             raise TrainingError("step was called without gradients", "call backward first")
-        gradients, workers_with_gradient = self._sum, self.sum_over_workers(torch.tensor([float(self._has_gradient)]))
+        gradients = self._sum
+        workers_with_gradient = self.sum_over_workers(torch.tensor([float(self._has_gradient)]))
         self.discard()
         if not workers_with_gradient and not saturated:
             raise TrainingError(
@@ -232,7 +236,8 @@ class Engine:
         self._max_grad_norm = max_grad_norm
         self._write_policy(state)
         self._write_adam(adam_state or AdamState.zero(state))
-        self._learning_rate, self._weight_decay = learning_rate, weight_decay
+        self._learning_rate = learning_rate
+        self._weight_decay = weight_decay
         self.use(POLICY)
 
     def lora_state(self) -> LoraState:
@@ -270,7 +275,8 @@ class Engine:
 
     def _set_hyperparameters(self, learning_rate: float, weight_decay: float) -> None:
         for group in self._optimizer.param_groups:
-            group["lr"], group["weight_decay"] = learning_rate, weight_decay
+            group["lr"] = learning_rate
+            group["weight_decay"] = weight_decay
 
     def _warm_up(self) -> None:
         """Make AdamW allocate its state by taking a step with zero gradient and zero learning rate."""

@@ -60,7 +60,8 @@ def optimize(
             adapter in a step.
         Exception: any error from loading a pair, `validate` or `on_log` on one worker is raised on all workers.
     """
-    engine, settings = context.engine, context.settings
+    engine = context.engine
+    settings = context.settings
     order, reward_order = _pair_orders(objective.pairs.kinds, settings)
     settings_sha256 = _settings_sha256(
         settings, context.trainer, context.guidance_scale, objective.pairs, objective.hashed_inputs
@@ -106,7 +107,8 @@ def _take_step(
     context: TrainingContext, progress: Progress, terms: Sequence[LossTerm], step: int, rate: float
 ) -> LogRow:
     """Update the LoRA with the terms that are due, at `rate` times the learning rate, and return the log row."""
-    engine, started = context.engine, time.perf_counter()
+    engine = context.engine
+    started = time.perf_counter()
     due = [term for term in terms if step % term.every == 0]
     sums: LogRow = {}
     norms = {}

@@ -189,7 +189,8 @@ class Curves:
             self._try(name, logger.close)
         self._upload()
         self._folder.cleanup()
-        self._folder, self._loggers = None, {}
+        self._folder = None
+        self._loggers = {}
 
 
 def _tensorboard(folder: Path, title: str, run: str, step: int, destination: str) -> Logger:
@@ -261,5 +262,7 @@ def _wandb(folder: Path, title: str, run: str, step: int, destination: str) -> L
 
 
 _MAKE: dict[str, Callable[[Path, str, str, int, str], Logger]] = {
-    "tensorboard": _tensorboard, "mlflow": _mlflow, "wandb": _wandb,
-}  # fmt: skip
+    "tensorboard": _tensorboard,
+    "mlflow": _mlflow,
+    "wandb": _wandb,
+}

@@ -94,7 +94,8 @@ class Progress:
         """
         if self.engine.world_size == 1:
             return call()
-        value, local_error = None, None
+        value = None
+        local_error = None
         try:
             value = call()
         except Exception as error:

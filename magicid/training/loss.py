@@ -98,7 +98,8 @@ def hpo_loss_from_errors(
 
     Each argument holds mean squared velocity errors of shape (B,). The reference's errors may come from a cache.
     """
-    reference_winner, reference_loser = reference_winner.detach(), reference_loser.detach()
+    reference_winner = reference_winner.detach()
+    reference_loser = reference_loser.detach()
     inside = -0.5 * beta * ((policy_winner - reference_winner) - (policy_loser - reference_loser))
     per_pair = F.softplus(-inside)  # -log sigma(x) = softplus(-x), without overflow
     inside = inside.detach()

@@ -152,9 +152,11 @@ class PairOrder:
         share = Fraction(len(static), len(self.kinds))
         if static and dynamic:
             share = min(share, Fraction(str(self.static_share)))
-        first, last = step * self.batch_size, (step + 1) * self.batch_size
+        first = step * self.batch_size
+        last = (step + 1) * self.batch_size
         # Round down, so that the share is never exceeded.
-        static_first, static_last = int(share * first), int(share * last)
+        static_first = int(share * first)
+        static_last = int(share * last)
         visits = _visits(static, self.seed, "static", range(static_first, static_last))
         return visits + _visits(dynamic, self.seed, "dynamic", range(first - static_first, last - static_last))
 

@@ -103,7 +103,8 @@ def train_sft(
                 clean = torch.stack([step_latents[visit.pair_id].float() for visit, _ in micro_batch]).to(device)
                 keys = [(visit.pair_id, visit.number) for visit, _ in micro_batch]
                 drawn = draws(settings.seed, keys, clean.shape[1:], shift, trainer.noise_range)
-                noise, sigma = drawn.noise.to(device), drawn.sigma.to(device)
+                noise = drawn.noise.to(device)
+                sigma = drawn.sigma.to(device)
                 captions = to_device(stack_text([texts[visit.pair_id] for visit, _ in micro_batch]), device)
                 inputs = (engine, backbone, clean, noise, sigma, captions, settings.guidance_scale)
                 if masks:  # also for a whole photo, because ZeRO-3 needs the same passes on all workers

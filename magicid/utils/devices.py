@@ -14,7 +14,8 @@ CPU_ADVICE = "to use the CPU instead, set CUDA_VISIBLE_DEVICES=''"
 _ALLOCATOR_VARIABLES = ("PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_ALLOC_CONF")  # Older versions read only the first.
 _EXPANDABLE = "expandable_segments:True"
 _VIRTUAL_GPU = re.compile(r"^GRID |-\d+[ABCQ]$")  # such as "NVIDIA A10-24Q"
-_JETSON_FILE, _AMD_DEVICE_FILE = "/etc/nv_tegra_release", "/dev/kfd"
+_JETSON_FILE = "/etc/nv_tegra_release"
+_AMD_DEVICE_FILE = "/dev/kfd"
 _log = logging.getLogger(__name__)
 
 
@@ -46,7 +47,8 @@ def device_name(name: str = "auto") -> str:
 
 def cuda_error() -> MagicIDError | None:
     """Return why torch cannot use this machine's NVIDIA GPU, or None if it can or if there is no such GPU."""
-    cuda, minimum = machine.torch_cuda_version(), machine.minimum_driver()
+    cuda = machine.torch_cuda_version()
+    minimum = machine.minimum_driver()
     driver = next((gpu.driver for gpu in machine.local_gpus()), "")
     is_too_old = bool(driver) and int(driver.partition(".")[0]) < minimum
     if not (is_too_old or machine.has_nvidia_device()):

@@ -23,7 +23,8 @@ import psutil
 
 _DEVICE_FILES = "/dev/nvidia[0-9]*"
 _WSL_NVIDIA_SMI = "/usr/lib/wsl/lib/nvidia-smi"  # An SSH login or a service does not have it on the PATH.
-_OWN_GROUPS, _GROUP_ROOT = Path("/proc/self/cgroup"), Path("/sys/fs/cgroup")
+_OWN_GROUPS = Path("/proc/self/cgroup")
+_GROUP_ROOT = Path("/sys/fs/cgroup")
 _GPU_FIELDS = "name,memory.total,compute_cap,memory.used,driver_version"
 _DRIVER_GIB = 0.5  # nvidia-smi's total includes what the driver reserves for itself.
 _MINIMUM_DRIVERS = {11: 450, 12: 525, 13: 580}  # by CUDA's major version, within which drivers are compatible

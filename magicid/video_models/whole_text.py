@@ -13,7 +13,8 @@ import torch
 from diffusers.models.transformers.transformer_hunyuan_video import HunyuanVideoAttnProcessor2_0
 from torch import Tensor, nn
 
-_HIDDEN, _MASK = "encoder_hidden_states", "encoder_attention_mask"
+_HIDDEN = "encoder_hidden_states"
+_MASK = "encoder_attention_mask"
 
 
 class WholeTextRotary(NamedTuple):

@@ -71,7 +71,8 @@ def join(video: bytes, clip_FHWC: Frames, fps: int, *, encode: Encoder = encode_
     """
     added = encode(clip_FHWC[1:], fps)
     with open_mp4(video) as first, open_mp4(added) as second:
-        old, new = first.streams.video[0].codec_context, second.streams.video[0].codec_context
+        old = first.streams.video[0].codec_context
+        new = second.streams.video[0].codec_context
         if (old.width, old.height) != (new.width, new.height):
             raise ValueError(f"the video is {old.width}x{old.height}, but the clip is {new.width}x{new.height}")
         can_copy = equal_but_for_level(old.extradata or b"", new.extradata or b"")
@@ -87,7 +88,8 @@ def _reencoded(video: bytes, fps: int, encode: Encoder) -> Iterator[bytes]:
 
 def _concatenate(parts: Iterable[bytes], fps: int) -> bytes:
     """Copy the frames of MP4s from our encoders into one. They have no B-frames, so their packets are in order."""
-    buffer, position = io.BytesIO(), 0
+    buffer = io.BytesIO()
+    position = 0
     with av.open(buffer, "w", format="mp4") as target:
         for part in parts:
             with open_mp4(part) as source:
@@ -95,8 +97,11 @@ def _concatenate(parts: Iterable[bytes], fps: int) -> bytes:
                     stream = target.add_stream_from_template(source.streams.video[0])
                 for packet in source.demux(video=0):
                     if packet.size:  # The last packet is an empty end-of-stream marker.
-                        packet.stream, packet.time_base = stream, Fraction(1, fps)
-                        packet.pts, packet.dts, packet.duration = position, position, 1
+                        packet.stream = stream
+                        packet.time_base = Fraction(1, fps)
+                        packet.pts = position
+                        packet.dts = position
+                        packet.duration = 1
                         target.mux(packet)
                         position += 1
     return buffer.getvalue()

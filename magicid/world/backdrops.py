@@ -20,14 +20,17 @@ class _Scene:
     """A canvas for drawing one background. Both coordinates run from 0 to 1, starting at the top left corner."""
 
     def __init__(self, size: int, rng: np.random.Generator) -> None:
-        self.size, self.rng = size, rng
+        self.size = size
+        self.rng = rng
         line = (np.arange(size, dtype=np.float32) + np.float32(0.5)) / size
-        self.x, self.y = np.broadcast_to(line[None, :], (size, size)), np.broadcast_to(line[:, None], (size, size))
+        self.x = np.broadcast_to(line[None, :], (size, size))
+        self.y = np.broadcast_to(line[:, None], (size, size))
         self.picture = np.zeros((3, size, size), np.float32)
 
     def fill(self, top: Colour, bottom: Colour) -> None:
         """Fill the whole canvas with a vertical colour gradient."""
-        first, last = np.array(top, np.float32)[:, None, None], np.array(bottom, np.float32)[:, None, None]
+        first = np.array(top, np.float32)[:, None, None]
+        last = np.array(bottom, np.float32)[:, None, None]
         self.picture[:] = first * (1 - self.y) + last * self.y
 
     def paint(self, distance: Floats, colour: Colour, region: tuple[slice, slice] = (slice(None), slice(None))) -> None:
@@ -58,8 +61,10 @@ class _Scene:
         self.paint(ellipse(dx, dy, rx, ry), colour, region)
 
     def block(self, x1: float, y1: float, x2: float, y2: float, colour: Colour, radius: float = 0.0) -> None:
-        x, y = np.float32((x1 + x2) / 2), np.float32((y1 + y2) / 2)
-        rx, ry = abs(x2 - x1) / 2, abs(y2 - y1) / 2
+        x = np.float32((x1 + x2) / 2)
+        y = np.float32((y1 + y2) / 2)
+        rx = abs(x2 - x1) / 2
+        ry = abs(y2 - y1) / 2
         dx, dy, region = self._region_around(x, y, rx, ry)
         self.paint(box(dx, dy, rx, ry, radius), colour, region)
 
@@ -126,7 +131,8 @@ def _forest(scene: _Scene) -> None:
         scene.block(x - half_width, -0.1, x + half_width, 1.0, (96, 64, 40))
         scene.block(x - half_width, -0.1, x - half_width * 0.3, 1.0, (122, 84, 52))
     for i in range(8):
-        x, y = i / 7 + scene.jitter(0.05), 0.03 + scene.jitter(0.05)
+        x = i / 7 + scene.jitter(0.05)
+        y = 0.03 + scene.jitter(0.05)
         scene.disc(x, y, 0.12, 0.11, (40, 128, 62) if i % 2 else (70, 152, 70))
     scene.hill(0.86, 0.03, 2, scene.rng.random(), (58, 96, 46))
     for x in (0.1, 0.9):
@@ -228,15 +234,23 @@ def _garden(scene: _Scene) -> None:
     scene.block(-0.1, 0.80, 1.1, 1.1, (124, 196, 84))
     flowers: tuple[Colour, ...] = ((240, 80, 120), (250, 200, 60), (170, 90, 210), (250, 120, 60))
     for i in range(10):
-        x, y = (i + 0.5) / 10 + scene.jitter(0.03), 0.84 + scene.rng.uniform(0, 0.12)
+        x = (i + 0.5) / 10 + scene.jitter(0.03)
+        y = 0.84 + scene.rng.uniform(0, 0.12)
         scene.block(x - 0.008, y, x + 0.008, y + 0.1, (60, 140, 60))
         scene.disc(x, y, 0.036, 0.036, flowers[int(scene.rng.integers(4))])
         scene.disc(x, y, 0.013, 0.013, (255, 244, 200))
 
 
 _PLACE_PAINTERS: tuple[Callable[[_Scene], None], ...] = (
-    _kitchen, _beach, _forest, _city, _desert, _office, _snow, _garden,
-)  # fmt: skip
+    _kitchen,
+    _beach,
+    _forest,
+    _city,
+    _desert,
+    _office,
+    _snow,
+    _garden,
+)
 assert len(_PLACE_PAINTERS) == len(PLACES)
 
 

@@ -165,9 +165,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
         Console().print(f"wrote {write_checksums(options.weights)}")
         return
     metrics = build(
-        options.work.expanduser(), weights=options.weights, only=options.only, device=options.device,
+        options.work.expanduser(),
+        weights=options.weights,
+        only=options.only,
+        device=options.device,
         steps_scale=options.steps_scale,
-    )  # fmt: skip
+    )
     Console().print(quality_table(metrics))
 
 

@@ -65,7 +65,8 @@ class ActionPlaceClassifier(SmallNetwork):
         """
         self.eval()
         device = next(self.parameters()).device
-        actions, places = [], []
+        actions = []
+        places = []
         for start in range(0, len(frames_BFHWC), batch):
             action, place = self(to_input(frames_BFHWC[start : start + batch]).to(device))
             actions.append(action.softmax(-1).cpu().numpy())

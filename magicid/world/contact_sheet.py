@@ -11,9 +11,13 @@ from PIL import Image, ImageDraw, ImageFont
 
 from magicid.world.language import ACTIONS
 
-SIDE, GAP, MARGIN, LABEL = 96, 2, 16, 18
+SIDE = 96
+GAP = 2
+MARGIN = 16
+LABEL = 18
 SHOWN = 6  # The number of frames shown per clip.
-_INK, _PAPER = (60, 60, 66), (255, 255, 255)
+_INK = (60, 60, 66)
+_PAPER = (255, 255, 255)
 
 
 def contact_sheet(
@@ -25,9 +29,11 @@ def contact_sheet(
     quantized to 256 colours, which cuts its file size to a third.
     """
     strip_width = SHOWN * (SIDE + GAP) - GAP
-    width, height = 3 * MARGIN + 2 * strip_width, MARGIN + LABEL + rows * (SIDE + LABEL) + MARGIN
+    width = 3 * MARGIN + 2 * strip_width
+    height = MARGIN + LABEL + rows * (SIDE + LABEL) + MARGIN
     sheet = Image.new("RGB", (width, height), _PAPER)
-    draw, font = ImageDraw.Draw(sheet), ImageFont.load_default(12)
+    draw = ImageDraw.Draw(sheet)
+    font = ImageFont.load_default(12)
     for column, (title, clips) in enumerate((("generated", generated), ("the renderer", rendered))):
         left = MARGIN + column * (strip_width + MARGIN)
         draw.text((left, MARGIN // 2), title, _INK, font)

@@ -23,10 +23,13 @@ def affine(
     Each map stretches by (ax, ay), shifts by (dx, dy), rotates by `roll`, scales by `scale` and moves the origin to
     (centre_x, centre_y), in that order.
     """
-    cos, sin = np.cos(roll) * scale, np.sin(roll) * scale
+    cos = np.cos(roll) * scale
+    sin = np.sin(roll) * scale
     out = np.empty((len(scale), 2, 3), np.float32)
-    out[:, 0, 0], out[:, 0, 1] = cos * ax, -sin * ay
-    out[:, 1, 0], out[:, 1, 1] = sin * ax, cos * ay
+    out[:, 0, 0] = cos * ax
+    out[:, 0, 1] = -sin * ay
+    out[:, 1, 0] = sin * ax
+    out[:, 1, 1] = cos * ay
     out[:, 0, 2] = centre_x + cos * dx - sin * dy
     out[:, 1, 2] = centre_y + sin * dx + cos * dy
     return out
@@ -34,12 +37,18 @@ def affine(
 
 def inverse(maps: Floats) -> Floats:
     """Invert affine maps of shape (..., 2, 3)."""
-    a, b, c, d = maps[..., 0, 0], maps[..., 0, 1], maps[..., 1, 0], maps[..., 1, 1]
-    x, y = maps[..., 0, 2], maps[..., 1, 2]
+    a = maps[..., 0, 0]
+    b = maps[..., 0, 1]
+    c = maps[..., 1, 0]
+    d = maps[..., 1, 1]
+    x = maps[..., 0, 2]
+    y = maps[..., 1, 2]
     det = a * d - b * c
     out = np.empty_like(maps)
-    out[..., 0, 0], out[..., 0, 1] = d / det, -b / det
-    out[..., 1, 0], out[..., 1, 1] = -c / det, a / det
+    out[..., 0, 0] = d / det
+    out[..., 0, 1] = -b / det
+    out[..., 1, 0] = -c / det
+    out[..., 1, 1] = a / det
     out[..., 0, 2] = -(d * x - b * y) / det
     out[..., 1, 2] = (c * x - a * y) / det
     return out
@@ -55,7 +64,8 @@ def ellipse(x: Floats, y: Floats, rx: Floats | float, ry: Floats | float) -> Flo
 
     The result is a first-order approximation in the units of `x` and `y`. It is negative inside the ellipse.
     """
-    qx, qy = x / rx, y / ry
+    qx = x / rx
+    qy = y / ry
     k0 = np.sqrt(qx * qx + qy * qy)
     qx /= rx
     qy /= ry
@@ -65,7 +75,8 @@ def ellipse(x: Floats, y: Floats, rx: Floats | float, ry: Floats | float) -> Flo
 
 def box(x: Floats, y: Floats, rx: Floats | float, ry: Floats | float, radius: Floats | float) -> Floats:
     """Return the signed distance to a rounded box centred at the origin, with half-width rx and half-height ry."""
-    qx, qy = np.abs(x) - rx + radius, np.abs(y) - ry + radius
+    qx = np.abs(x) - rx + radius
+    qy = np.abs(y) - ry + radius
     outside = np.hypot(np.maximum(qx, 0), np.maximum(qy, 0))
     return outside + np.minimum(np.maximum(qx, qy), 0) - radius
 
@@ -89,21 +100,28 @@ class Painter:
         transforms those coordinates to pixels.
         """
         self._flush()
-        cx, cy, hx, hy = (left + right) / 2, (top + bottom) / 2, (right - left) / 2, (bottom - top) / 2
+        cx = (left + right) / 2
+        cy = (top + bottom) / 2
+        hx = (right - left) / 2
+        hy = (bottom - top) / 2
         mx = maps[:, 0, 0] * cx + maps[:, 0, 1] * cy + maps[:, 0, 2]
         my = maps[:, 1, 0] * cx + maps[:, 1, 1] * cy + maps[:, 1, 2]
         ex = np.abs(maps[:, 0, 0]) * hx + np.abs(maps[:, 0, 1]) * hy + 1.0
         ey = np.abs(maps[:, 1, 0]) * hx + np.abs(maps[:, 1, 1]) * hy + 1.0
         # Parts outside the frame need no pixels.
-        x0, x1 = np.clip(np.floor(mx - ex), 0, self.width), np.clip(np.ceil(mx + ex), 0, self.width)
-        y0, y1 = np.clip(np.floor(my - ey), 0, self.height), np.clip(np.ceil(my + ey), 0, self.height)
-        w, h = max(int((x1 - x0).max()), 1), max(int((y1 - y0).max()), 1)
+        x0 = np.clip(np.floor(mx - ex), 0, self.width)
+        x1 = np.clip(np.ceil(mx + ex), 0, self.width)
+        y0 = np.clip(np.floor(my - ey), 0, self.height)
+        y1 = np.clip(np.ceil(my + ey), 0, self.height)
+        w = max(int((x1 - x0).max()), 1)
+        h = max(int((y1 - y0).max()), 1)
         xs = np.minimum(x0, self.width - w).astype(np.int64)[:, None] + np.arange(w)
         ys = np.minimum(y0, self.height - h).astype(np.int64)[:, None] + np.arange(h)
         rows = np.arange(self.count)[:, None] * self.height + ys
         index = rows[:, :, None] * self.width + xs[:, None, :]
         to_layer = inverse(maps)
-        u, v = xs.astype(np.float32) + np.float32(0.5), ys.astype(np.float32) + np.float32(0.5)
+        u = xs.astype(np.float32) + np.float32(0.5)
+        v = ys.astype(np.float32) + np.float32(0.5)
         x = (to_layer[:, 0, 0, None] * u)[:, None, :] + (to_layer[:, 0, 1, None] * v + to_layer[:, 0, 2, None])[
             :, :, None
         ]
@@ -140,7 +158,11 @@ class Window:
     def __init__(
         self, index: NDArray[np.int64], x: Floats, y: Floats, planes: Floats, layers: NDArray[np.uint8]
     ) -> None:
-        self.index, self.x, self.y, self.planes, self.layers = index, x, y, planes, layers
+        self.index = index
+        self.x = x
+        self.y = y
+        self.planes = planes
+        self.layers = layers
 
     def paint(
         self, cover: Floats, colour: Floats | Sequence[Floats], layer: int | None, light: Floats | None = None
@@ -181,7 +203,8 @@ def layer_flow(layers: NDArray[np.uint8], maps: Floats) -> tuple[Floats, NDArray
         lies inside the next frame and shows the same layer.
     """
     batch, frames, height, width = layers.shape
-    from_screen, to_next_screen = inverse(maps[:, :-1]), maps[:, 1:]
+    from_screen = inverse(maps[:, :-1])
+    to_next_screen = maps[:, 1:]
     step = np.empty_like(to_next_screen)
     step[..., :2] = to_next_screen[..., :2] @ from_screen[..., :2]
     step[..., 2] = (to_next_screen[..., :2] @ from_screen[..., 2:])[..., 0] + to_next_screen[..., 2]

@@ -15,9 +15,22 @@ HEAD = 0.26
 """The length of one head unit (half the head's height) at scale 1, as a fraction of the frame height."""
 
 LAYERS: tuple[str, ...] = (
-    "backdrop", "body", "hair_back", "neck", "ears", "head", "beard", "lips", "mouth", "nose", "eyes", "iris", "brows",
-    "glasses", "hair_front",
-)  # fmt: skip
+    "backdrop",
+    "body",
+    "hair_back",
+    "neck",
+    "ears",
+    "head",
+    "beard",
+    "lips",
+    "mouth",
+    "nose",
+    "eyes",
+    "iris",
+    "brows",
+    "glasses",
+    "hair_front",
+)
 _INDEX = {name: index for index, name in enumerate(LAYERS)}
 
 # How far each layer shifts at maximum yaw, in head units. Layers closer to the viewer shift further.
@@ -48,8 +61,12 @@ def card_maps(looks: Looks, pose: Floats, size: int) -> Floats:
     """
     n = len(pose)
     x, y, scale = head_frame(pose, size)
-    yaw, pitch, roll, mouth = pose[:, YAW], pose[:, PITCH], pose[:, ROLL], pose[:, MOUTH]
-    zero, one = np.zeros(n, np.float32), np.ones(n, np.float32)
+    yaw = pose[:, YAW]
+    pitch = pose[:, PITCH]
+    roll = pose[:, ROLL]
+    mouth = pose[:, MOUTH]
+    zero = np.zeros(n, np.float32)
+    one = np.ones(n, np.float32)
     maps = np.zeros((n, len(LAYERS), 2, 3), np.float32)
     maps[:, 0, 0, 0] = maps[:, 0, 1, 1] = 1
     maps[:, _INDEX["body"]] = affine(pose[:, X] * size, pose[:, Y] * size, scale, zero, zero, zero, one, one)
@@ -57,13 +74,16 @@ def card_maps(looks: Looks, pose: Floats, size: int) -> Floats:
         (pose[:, X] * size + x) / 2, (pose[:, Y] * size + y) / 2, scale, roll * 0.5, zero, zero, one, one
     )
     for name, depth in _DEPTH.items():
-        dx, dy = depth * yaw, 0.62 * depth * pitch
+        dx = depth * yaw
+        dy = 0.62 * depth * pitch
         ax = 1 - 0.16 * np.abs(yaw) if depth > 0.25 else one
         ay = one
         if name == "lips":
-            dy, ay = dy + 0.05 * mouth, 1 + 1.9 * mouth
+            dy = dy + 0.05 * mouth
+            ay = 1 + 1.9 * mouth
         elif name == "mouth":
-            dy, ay = dy + 0.05 * mouth, 0.14 + mouth
+            dy = dy + 0.05 * mouth
+            ay = 0.14 + mouth
         elif name == "beard":
             dy = dy + 0.04 * mouth
         elif name == "eyes":
@@ -186,7 +206,9 @@ def draw_people(painter: Painter, looks: Looks, pose: Floats, size: int) -> Floa
     window.paint(coverage(np.minimum(tip, bridge), scale), shade, layer)
 
     transform, layer = layer_named("eyes")
-    rx, ry, ex = looks.eye_rx, looks.eye_ry, looks.eye_x
+    rx = looks.eye_rx
+    ry = looks.eye_ry
+    ex = looks.eye_x
     openness = 0.12 + 0.88 * pose[:, EYES]
     window = painter.window(transform, -ex - rx - 0.05, -ry * 1.6, ex + rx + 0.05, ry * 1.4)
     side = np.abs(window.x) - col(ex)
@@ -251,7 +273,8 @@ def face_boxes(looks: Looks, pose: Floats, maps: Floats, size: int) -> Floats:
     transform = maps[:, _INDEX["head"]]
     hx = np.hypot(transform[:, 0, 0] * looks.half_width, transform[:, 0, 1])
     hy = np.hypot(transform[:, 1, 0] * looks.half_width, transform[:, 1, 1])
-    x, y = transform[:, 0, 2], transform[:, 1, 2]
+    x = transform[:, 0, 2]
+    y = transform[:, 1, 2]
     return np.stack([x - hx, y - hy, x + hx, y + hy], axis=1)
 
 

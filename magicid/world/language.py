@@ -74,7 +74,8 @@ def caption(action: int | None, place: int, *, class_word: str = "person", varia
         )[variant]
     if not 0 <= action < len(ACTIONS):
         raise IndexError(f"action {action} is not in 0..{len(ACTIONS) - 1}")
-    verb, participle = ACTIONS[action], _ACTIONS_ONGOING[action]
+    verb = ACTIONS[action]
+    participle = _ACTIONS_ONGOING[action]
     return (
         f"a {class_word} {verb} {place_phrase}",
         f"{place_phrase}, a {class_word} {verb}",

@@ -52,7 +52,8 @@ def _sample_path(action: int, rng: np.random.Generator, frames: int) -> NDArray[
     pose[:, SMILE] = rng.uniform(0.2, 1.0)
     if frames > 4 and rng.random() < 0.5:  # a blink
         blink_frame = int(rng.integers(2, frames - 2))
-        pose[blink_frame, EYES], pose[blink_frame + 1, EYES] = 0.15, 0.55
+        pose[blink_frame, EYES] = 0.15
+        pose[blink_frame + 1, EYES] = 0.55
     name = ACTIONS[action] if action != STILL else ""
     if name == "nods":
         pose[:, PITCH] += (0.7 + 0.3 * strength) * np.sin(2 * np.pi * ((1.8 + 0.9 * speed) * time + phase))
@@ -74,11 +75,13 @@ def _sample_path(action: int, rng: np.random.Generator, frames: int) -> NDArray[
         pose[:, Y] += 0.11 - (0.25 + 0.07 * strength) * 4 * arc * (1 - arc)
         pose[:, MOUTH] = 0.35 * 4 * arc * (1 - arc)
     elif name == "turns around":
-        start, width = 0.12 * phase, 0.8 + 0.08 * speed
+        start = 0.12 * phase
+        width = 0.8 + 0.08 * speed
         pose[:, YAW] = direction * (0.85 + 0.15 * strength) * (2 * _smoothstep((time - start) / width) - 1)
         pose[:, GAZE] = 0.6 * pose[:, YAW]
     elif name == "leans in":
-        start, width = 0.12 * phase, 0.75 + 0.13 * speed
+        start = 0.12 * phase
+        width = 0.75 + 0.13 * speed
         progress = _smoothstep((time - start) / width)
         pose[:, SCALE] = pose[:, SCALE] * (0.84 + (0.44 + 0.12 * strength) * progress)
         pose[:, Y] += 0.05 * progress - 0.02

@@ -17,12 +17,20 @@ from magicid.world.language import ACTIONS, CLASS_WORDS, PLACES, VARIANTS, capti
 
 SIZE = 48
 FRAMES = 13
-PATCH, MERGE, TEMPORAL = 8, 2, 2
+PATCH = 8
+MERGE = 2
+TEMPORAL = 2
 DESCRIBE = "Describe the video."
 SPECIAL = (
-    "<|endoftext|>", "<|im_start|>", "<|im_end|>", "<|vision_start|>", "<|vision_end|>", "<|vision_pad|>",
-    "<|image_pad|>", "<|video_pad|>",
-)  # fmt: skip
+    "<|endoftext|>",
+    "<|im_start|>",
+    "<|im_end|>",
+    "<|vision_start|>",
+    "<|vision_end|>",
+    "<|vision_pad|>",
+    "<|image_pad|>",
+    "<|video_pad|>",
+)
 # This is Qwen2-VL's chat template without the default system message.
 CHAT_TEMPLATE = (
     "{% for message in messages %}<|im_start|>{{ message['role'] }}\n"
@@ -44,11 +52,9 @@ def make_tokenizer(rating_question: str) -> Qwen2Tokenizer:
     """
     template: Any = Qwen2Tokenizer()._tokenizer
     bpe = Tokenizer(models.BPE())
-    bpe.normalizer, bpe.pre_tokenizer, bpe.decoder = (
-        template.normalizer,
-        template.pre_tokenizer,
-        decoders.ByteLevel(),
-    )
+    bpe.normalizer = template.normalizer
+    bpe.pre_tokenizer = template.pre_tokenizer
+    bpe.decoder = decoders.ByteLevel()
     captions = [
         caption(action, place, class_word=word, variant=variant)
         for action in (None, *range(len(ACTIONS)))
@@ -96,19 +102,32 @@ def make_model(tokenizer: Qwen2Tokenizer) -> Qwen2VLForConditionalGeneration:
 
     config = Qwen2VLConfig(
         vision_config={
-            "depth": 3, "embed_dim": 96, "hidden_size": width, "num_heads": 4, "mlp_ratio": 3, "patch_size": PATCH,
-            "spatial_merge_size": MERGE, "temporal_patch_size": TEMPORAL,
+            "depth": 3,
+            "embed_dim": 96,
+            "hidden_size": width,
+            "num_heads": 4,
+            "mlp_ratio": 3,
+            "patch_size": PATCH,
+            "spatial_merge_size": MERGE,
+            "temporal_patch_size": TEMPORAL,
         },
         text_config={
-            "vocab_size": len(tokenizer), "hidden_size": width, "intermediate_size": 400, "num_hidden_layers": 4,
-            "num_attention_heads": 4, "num_key_value_heads": 4, "max_position_embeddings": 1024,
+            "vocab_size": len(tokenizer),
+            "hidden_size": width,
+            "intermediate_size": 400,
+            "num_hidden_layers": 4,
+            "num_attention_heads": 4,
+            "num_key_value_heads": 4,
+            "max_position_embeddings": 1024,
             "rope_parameters": {"rope_type": "default", "rope_theta": 10000.0, "mrope_section": [8, 6, 6]},
-            "bos_token_id": None, "eos_token_id": token_id("<|im_end|>"), "pad_token_id": token_id("<|endoftext|>"),
+            "bos_token_id": None,
+            "eos_token_id": token_id("<|im_end|>"),
+            "pad_token_id": token_id("<|endoftext|>"),
         },
         image_token_id=token_id("<|image_pad|>"),
         video_token_id=token_id("<|video_pad|>"),
         vision_start_token_id=token_id("<|vision_start|>"),
         vision_end_token_id=token_id("<|vision_end|>"),
         tie_word_embeddings=True,
-    )  # fmt: skip
+    )
     return Qwen2VLForConditionalGeneration(config)

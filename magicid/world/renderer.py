@@ -17,11 +17,21 @@ from magicid.world.motion_paths import Y as POSE_Y
 from magicid.world.people import PARAMETERS, looks, sample_people
 
 __all__ = [
-    "PARAMETERS", "POSE", "RenderedClips", "draw", "photo_places", "render_clips", "render_crowd", "render_photos",
-    "render_scene", "sample_people",
-]  # fmt: skip
+    "PARAMETERS",
+    "POSE",
+    "RenderedClips",
+    "draw",
+    "photo_places",
+    "render_clips",
+    "render_crowd",
+    "render_photos",
+    "render_scene",
+    "sample_people",
+]
 
-FRAMES, SIZE, FPS = 13, 48, 8
+FRAMES = 13
+SIZE = 48
+FPS = 8
 _PHOTO_STREAM = 505  # Mixed into photo seeds to keep their random stream separate from that of clips.
 _CHUNK = 8  # Clips per rendering batch, few enough for the working set to fit in the CPU cache.
 

@@ -95,28 +95,43 @@ class TextEncoders(nn.Module):
 
     def __init__(self, llama_tokens: LlamaTokenizerFast, clip_tokens: CLIPTokenizer) -> None:
         super().__init__()
-        self.llama_tokens, self.clip_tokens = llama_tokens, clip_tokens
+        self.llama_tokens = llama_tokens
+        self.clip_tokens = clip_tokens
         # The pipeline uses the third-to-last hidden state. With three layers, that is the first layer's output.
         self.llama = LlamaModel(
             LlamaConfig(
-                vocab_size=len(llama_tokens), hidden_size=WIDTH, intermediate_size=2 * WIDTH, num_hidden_layers=3,
-                num_attention_heads=4, max_position_embeddings=512, initializer_range=0.05,
-                bos_token_id=llama_tokens.bos_token_id, eos_token_id=llama_tokens.eos_token_id,
+                vocab_size=len(llama_tokens),
+                hidden_size=WIDTH,
+                intermediate_size=2 * WIDTH,
+                num_hidden_layers=3,
+                num_attention_heads=4,
+                max_position_embeddings=512,
+                initializer_range=0.05,
+                bos_token_id=llama_tokens.bos_token_id,
+                eos_token_id=llama_tokens.eos_token_id,
                 pad_token_id=llama_tokens.pad_token_id,
             )
-        )  # fmt: skip
+        )
         self.clip = CLIPTextModel(
             CLIPTextConfig(
-                vocab_size=len(clip_tokens), hidden_size=WIDTH, intermediate_size=2 * WIDTH, num_hidden_layers=2,
-                num_attention_heads=4, projection_dim=WIDTH, max_position_embeddings=77, hidden_act="gelu",
-                bos_token_id=clip_tokens.bos_token_id, eos_token_id=clip_tokens.eos_token_id,
+                vocab_size=len(clip_tokens),
+                hidden_size=WIDTH,
+                intermediate_size=2 * WIDTH,
+                num_hidden_layers=2,
+                num_attention_heads=4,
+                projection_dim=WIDTH,
+                max_position_embeddings=77,
+                hidden_act="gelu",
+                bos_token_id=clip_tokens.bos_token_id,
+                eos_token_id=clip_tokens.eos_token_id,
                 pad_token_id=clip_tokens.pad_token_id,
             )
-        )  # fmt: skip
+        )
         # Unit-variance embeddings let the transformer distinguish words from its first training step.
         nn.init.normal_(self.llama.embed_tokens.weight, std=1.0)
         classes = len(language.ACTIONS) + len(language.PLACES) + 2
-        self.read_tokens, self.read_pooled = nn.Linear(WIDTH, classes), nn.Linear(WIDTH, classes)
+        self.read_tokens = nn.Linear(WIDTH, classes)
+        self.read_pooled = nn.Linear(WIDTH, classes)
 
     def embed(self, prompts: Sequence[str]) -> PromptEmbeddings:
         """Embed prompts exactly as HunyuanVideoPipeline does when given PROMPT_TEMPLATE and MAX_SEQUENCE_LENGTH."""
@@ -139,7 +154,8 @@ def _training_prompt(rng: np.random.Generator) -> tuple[str, int, int]:
     If the text names no action or no place, the corresponding label is an extra class after the last real one.
     """
     pair = int(rng.integers(len(language.ACTIONS))), int(rng.integers(len(language.PLACES)))
-    word, variant = str(rng.choice(CLASS_WORDS)), int(rng.integers(language.VARIANTS))
+    word = str(rng.choice(CLASS_WORDS))
+    variant = int(rng.integers(language.VARIANTS))
     text = language.caption(*pair, class_word=word, variant=variant)
     words = text.split()
     if rng.random() < 0.3:
@@ -167,7 +183,8 @@ def train_text_encoders(work: Path, device: str = "cpu", steps: int = 300) -> Te
         embedded = encoders.embed(texts)
         mask = embedded.mask[..., None]
         mean = (embedded.tokens * mask).sum(1) / mask.sum(1)
-        losses, accuracies = [], []
+        losses = []
+        accuracies = []
         for logits in (encoders.read_tokens(mean), encoders.read_pooled(embedded.pooled)):
             for head_logits, label in ((logits[:, :action_classes], action), (logits[:, action_classes:], place)):
                 losses.append(F.cross_entropy(head_logits, label))

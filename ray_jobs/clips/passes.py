@@ -134,7 +134,9 @@ def _pass(phase: layout.Phase, run: Run, job: str, clips: Sequence[Clip]) -> Ite
     The last phase stores the results and yields `Made` summaries. Earlier phases yield `ScoredClip` objects.
     """
     size = block_size(len(clips), phase.idle_gpus)
-    recipe, parts, main = phase.recipe, blocks(clips, size), phase.processes[0]
+    recipe = phase.recipe
+    parts = blocks(clips, size)
+    main = phase.processes[0]
     if main.gpus:
         WAITING_TRAINERS.wait_for_earlier()
     group = PausableGroup if _is_evaluation(clips) else StoppableStageGroup

@@ -61,7 +61,8 @@ _last_decoded = threading.local()
 
 def _decode_once(video: bytes) -> tuple[Frames, int]:
     """Decode an MP4, unless this thread has just done so for an earlier stage. The frames must not be changed."""
-    kept, key = vars(_last_decoded), storage.sha256_bytes(video)
+    kept = vars(_last_decoded)
+    key = storage.sha256_bytes(video)
     if key not in kept:
         kept.clear()
         kept[key] = decode_mp4(video)
@@ -83,7 +84,10 @@ class ClipStage:
     torch_modules: tuple[str, ...] = ()  # the modules that `setup` imports and that need torch
 
     def __init__(self, recipe: Recipe, run: Run, job: str, last: bool = False) -> None:
-        self.recipe, self.run, self.job, self.last = recipe, run, job, last
+        self.recipe = recipe
+        self.run = run
+        self.job = job
+        self.last = last
         self.device = own_device()
         self.model_lock = ModelLock()  # a `StageGroup` takes it for each clip
         self.rule = FaultRule(run.location)
@@ -155,7 +159,8 @@ class Scorer(ClipStage):
             if not self.concerns(self.recipe, clip):
                 yield clip
                 continue
-            seconds, key = dict(clip.seconds), clip_key(self.name, clip)
+            seconds = dict(clip.seconds)
+            key = clip_key(self.name, clip)
             try:
                 with attempts.trying(key):
                     scored = retry_outages(functools.partial(self._read_and_score, clip, seconds))
@@ -194,7 +199,9 @@ class Scorer(ClipStage):
 class GenerateClips(ClipStage):
     """Generates clips with the video model, and reuses those that are already in storage."""
 
-    name, pool, gpu_stage = "GenerateClips", "generator", "generation"
+    name = "GenerateClips"
+    pool = "generator"
+    gpu_stage = "generation"
     torch_modules = ("magicid.models.backbones.pipeline",)
     parts: tuple[str, ...] = PARTS
 
@@ -312,7 +319,9 @@ def _scorer_class(reward_name: str, torch_modules: tuple[str, ...]) -> type[Scor
 class MeasureClips(Scorer):
     """Computes a clip's evaluation metrics for its person, using models that are separate from the reward models."""
 
-    name, pool, gpu_stage = "MeasureClips", "identity", "evaluation"
+    name = "MeasureClips"
+    pool = "identity"
+    gpu_stage = "evaluation"
     torch_modules = ("magicid.evaluation.metrics",)
 
     @classmethod
@@ -325,11 +334,17 @@ class MeasureClips(Scorer):
 
         This is `resources.identity.gpus`. If any metric uses a torch model, it is at least `resources.motion.gpus`.
         """
-        wanted, resources = recipe.evaluation, recipe.resources
+        wanted = recipe.evaluation
+        resources = recipe.resources
         in_torch = (
-            wanted.motion not in ("", "dis") or wanted.pose not in ("", "landmarks")
-            or wanted.vbench or wanted.clip or wanted.video or wanted.classifier or wanted.traits
-        )  # fmt: skip
+            wanted.motion not in ("", "dis")
+            or wanted.pose not in ("", "landmarks")
+            or wanted.vbench
+            or wanted.clip
+            or wanted.video
+            or wanted.classifier
+            or wanted.traits
+        )
         return max(resources.identity.gpus, resources.motion.gpus if in_torch else 0.0)
 
     def setup(self) -> None:

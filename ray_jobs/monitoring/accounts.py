@@ -53,8 +53,13 @@ class Accounts:
         traces: Traces,
         clock: Callable[[], float] = time.time,
     ) -> None:
-        self.recipe, self.run, self.ledger, self.display = recipe, run, run_ledger, display
-        self.metrics, self.traces, self.clock = metrics, traces, clock
+        self.recipe = recipe
+        self.run = run
+        self.ledger = run_ledger
+        self.display = display
+        self.metrics = metrics
+        self.traces = traces
+        self.clock = clock
         self.rows = JobRows(display, run_ledger, clock)
         self.rejected: list[Rejected] = []
         self.begun: set[str] = set()
@@ -180,7 +185,8 @@ class Accounts:
     def reject_clips(self, failed: Iterable[Made]) -> None:
         """Record the clips that failed on every attempt. A shared clip is reported once, not once per identity."""
         for clip in failed:
-            name, error = clip.identity_id, MagicIDError(str(clip.again), "the run continues; run it again to retry")
+            name = clip.identity_id
+            error = MagicIDError(str(clip.again), "the run continues; run it again to retry")
             if name is not None:
                 if not self.ledger.apply(
                     name, lifecycle.ClipFailed(f"clip {clip.clip_id}: {clip.again}", error.action)

@@ -35,7 +35,9 @@ from ray_jobs.clips.stages import stages_of
 if TYPE_CHECKING:
     from magicid.videos._batch.checking import Batch
 
-IDENTITIES, OTHERS, SHARED = 100, "others", "shared"
+IDENTITIES = 100
+OTHERS = "others"
+SHARED = "shared"
 _REFRESH_S = 5.0  # Ray exports gauges every 10 s, and drops a series that it has not received for 20 s.
 
 
@@ -57,7 +59,8 @@ class FleetMetrics:
 
     def __init__(self) -> None:
         self._named: set[str] = set()
-        gauge, counter = ray_metrics.Gauge, ray_metrics.Counter
+        gauge = ray_metrics.Gauge
+        counter = ray_metrics.Counter
         self.identities = gauge(
             "magicid_fleet_identities",
             "Number of identities in each state: waiting, running, done, failed or cancelled.",

@@ -77,7 +77,8 @@ def summarise(accounts: Accounts, manifest: str, report: str) -> int:
     Raises:
         MagicIDError: no identity of the manifest could be used.
     """
-    console, records = accounts.display.console, sorted(accounts.ledger.records.values(), key=lambda r: r.identity_id)
+    console = accounts.display.console
+    records = sorted(accounts.ledger.records.values(), key=lambda r: r.identity_id)
     done = [record for record in records if record.state == ledger.DONE]
     if not done and all(record.stage in ("", "check") for record in records):
         raise MagicIDError(f"no identity of {manifest} can be used", "correct the problems listed above")

@@ -34,7 +34,8 @@ class Traces:
     """
 
     def __init__(self, run: str, provider: TracerProvider) -> None:
-        self._run, self._provider = storage.public_name(run), provider
+        self._run = storage.public_name(run)
+        self._provider = provider
         self._tracer = provider.get_tracer("magicid")
         self._roots: dict[str, Span] = {}
         self._stages: dict[str, tuple[str, Span]] = {}
@@ -46,7 +47,8 @@ class Traces:
 
     def stage(self, identity_id: str, stage: str) -> None:
         """Start a span for the identity's current stage, unless that stage's span is already open."""
-        root, known = self._roots.get(identity_id), self._stages.get(identity_id)
+        root = self._roots.get(identity_id)
+        known = self._stages.get(identity_id)
         if root is None or (known is not None and known[0] == stage):
             return
         self._end_stage(identity_id)

@@ -68,7 +68,9 @@ class PhotoCaptioner:
     """
 
     def __init__(self, recipe: Recipe, run: Run, job: str) -> None:
-        self.recipe, self.run, self.attempts = recipe, run, Attempts(run, job, recipe.repository.attempts)
+        self.recipe = recipe
+        self.run = run
+        self.attempts = Attempts(run, job, recipe.repository.attempts)
         device = own_device()
         process_limits.limit_threads(recipe.resources.threads)
         self.model: SemanticsReward | RewardError | GpuMemoryError

@@ -63,7 +63,8 @@ def check(
     arguments = {"recipe": recipe, "run": run, "job": job}
     uncaptioned: list[Identity] = []
     parts = [[row] for row in rows]
-    pool, node_check = recipe.resources.identity, check_for(run, job_models.PHOTO_MODELS)
+    pool = recipe.resources.identity
+    node_check = check_for(run, job_models.PHOTO_MODELS)
     for ((name, outcome),) in through(PhotoChecker, arguments, parts, pool, gpus=0.0, check=node_check):
         if isinstance(outcome, Identity):
             before_captioning(outcome)
@@ -108,8 +109,11 @@ class PhotoChecker:
     """
 
     def __init__(self, recipe: Recipe, run: Run, job: str) -> None:
-        self.recipe, self.run, self.attempts = recipe, run, Attempts(run, job, recipe.repository.attempts)
-        rewards, metric = recipe.rewards, recipe.evaluation
+        self.recipe = recipe
+        self.run = run
+        self.attempts = Attempts(run, job, recipe.repository.attempts)
+        rewards = recipe.rewards
+        metric = recipe.evaluation
         self.faces = face_reader(recipe, rewards.identity, rewards.detection_size)
         size = metric.detection_size or rewards.detection_size
         self.metric_faces = face_reader(recipe, metric.identity, size) if metric.identity else None

@@ -81,8 +81,10 @@ def may_ignore_additions(row: ManifestRow, run: Run, ledger: Ledger) -> bool:
     if only_adds:
         _log.warning(
             "%s has photos or captions that were not read when their training started; "
-            "to use them, run `magicid retrain RUN %s`", row.id, row.id,
-        )  # fmt: skip
+            "to use them, run `magicid retrain RUN %s`",
+            row.id,
+            row.id,
+        )
     return only_adds
 
 

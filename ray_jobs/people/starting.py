@@ -45,7 +45,8 @@ def before_check(recipe: Recipe, run: Run, ledger: Ledger, row: ManifestRow) -> 
         MagicIDError: the row has changed without a new revision, or the revision cannot start.
     """
     revision = previous = revisions.read(run, row.id)
-    number, was_checked = ledger.records[row.id].revision, run.has(identity_uri(row.id))
+    number = ledger.records[row.id].revision
+    was_checked = run.has(identity_uri(row.id))
     changed = was_checked and not is_as_begun(row, run, ledger)
     if number > previous.number:
         _earlier_warnings.keep(run, row.id, previous)
@@ -85,9 +86,12 @@ def _restart_after_sft(recipe: Recipe, run: Run, ledger: Ledger, row: ManifestRo
     """Replace the person's overrides and remove the results of the old ones. Return the plan of the training."""
     stored = run.identity(row.id)
     person = replace(
-        stored, overrides=dict(row.overrides), consent=row.consent, priority=row.priority,
+        stored,
+        overrides=dict(row.overrides),
+        consent=row.consent,
+        priority=row.priority,
         row_sha256=originals.row_sha256(expand_archives(row), stored.originals, masked=bool(stored.masks)),
-    )  # fmt: skip
+    )
     sft_reuse.remove_hpo_results(run, row.id)
     sft_reuse.remove_incomplete_scores(run, recipe.for_identity(row.overrides), row.id)
     run.write(identity_uri(row.id), [person], Identity)

@@ -83,7 +83,8 @@ def with_shared_gpus(recipe: Recipe) -> Recipe:
     GPU for the clip generator and for each training worker. These fractions affect only scheduling and do not limit
     memory.
     """
-    resources, gpus = recipe.resources, ray.cluster_resources().get("GPU", 0.0)
+    resources = recipe.resources
+    gpus = ray.cluster_resources().get("GPU", 0.0)
     if not gpus or resources.worker_gpus or resources.generator.gpus:
         return recipe
     trainers = max(1, resources.slots) * resources.workers_per_slot

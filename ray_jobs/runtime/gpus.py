@@ -124,7 +124,8 @@ def _fit(
 
 def _require_local_gpus(recipe: Recipe, needed: float, submit: str = "magicid submit") -> None:
     """Raise MagicIDError if this machine's driver does not work, or if the job would wait forever for a GPU."""
-    available, needs_gpu = ray.cluster_resources(), requirements.requests_gpus(recipe)
+    available = ray.cluster_resources()
+    needs_gpu = requirements.requests_gpus(recipe)
     if (needs_gpu or available.get("GPU")) and (error := cuda_error()):
         raise error if needs_gpu else MagicIDError(error.problem, f"{error.action}; {CPU_ADVICE}")
     if needed > available.get("GPU", 0):

@@ -27,7 +27,9 @@ class MemoryFallback:
     """
 
     def __init__(self, run: Run, report: Callable[[str], None], explicit: Collection[str] = ()) -> None:
-        self._path, self._report, self._explicit = run.path(FILE), report, explicit
+        self._path = run.path(FILE)
+        self._report = report
+        self._explicit = explicit
         self._lock = Lock()
         self._enabled: frozenset[str] = frozenset()
         with suppress(StorageError, KeyError, TypeError):  # Without the file, the job finds the settings again.

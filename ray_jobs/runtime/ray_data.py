@@ -64,7 +64,8 @@ def until_done(
         except EveryItemFails as error:
             raise _explained(problem, error) from None
         except Exception as error:
-            failure, exhausted_stage = _explained(problem, error), _out_of_memory_stage(error)
+            failure = _explained(problem, error)
+            exhausted_stage = _out_of_memory_stage(error)
         # Ray Data ends an actor when its last handle is gone, and the error's traceback holds handles in reference
         # cycles. Until they are collected, the actors keep the GPUs that the next pass needs.
         gc.collect()

@@ -45,7 +45,8 @@ def seal(function: Callable[[], T]) -> Callable[[], T]:
     """
     pickler = _Pickler(file := io.BytesIO())
     pickler.dump(function)
-    content, references = file.getvalue(), pickler.references
+    content = file.getvalue()
+    references = pickler.references
 
     def unseal() -> T:  # A closure is pickled with its code. It must use no function or class of this project.
         def mismatch(found: str) -> ImportError:

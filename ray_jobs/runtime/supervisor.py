@@ -128,7 +128,8 @@ class Supervisor:
     @actor_method
     def take_messages(self) -> list[str]:
         """Remove and return the lines for the job's log."""
-        messages, self._messages = self._messages, []
+        messages = self._messages
+        self._messages = []
         return messages
 
     async def _watch(self, process_id: str, actor: Any) -> None:

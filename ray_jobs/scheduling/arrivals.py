@@ -49,8 +49,11 @@ class Arrivals:
     """
 
     def __init__(self, accounts: Accounts, people: str, job: str) -> None:
-        self.accounts, self.ledger, self.run = accounts, accounts.ledger, accounts.run
-        self.people, self.job = people, job
+        self.accounts = accounts
+        self.ledger = accounts.ledger
+        self.run = accounts.run
+        self.people = people
+        self.job = job
         self.rows: dict[str, ManifestRow] = {}
         self._in_flight: set[str] = set()  # identities in a running wave
         self._fingerprint = ""
@@ -131,7 +134,8 @@ class Arrivals:
         with self._lock:
             for row in rows:
                 self._in_flight.discard(row.id)
-                current, record = self.rows.get(row.id), self.ledger.records.get(row.id)
+                current = self.rows.get(row.id)
+                record = self.ledger.records.get(row.id)
                 if current and record and current.training_revision > record.revision:
                     self._register_row(current, self.accounts.clock())
                 if ids.is_enrolled(row.id):
@@ -154,7 +158,8 @@ class Arrivals:
         """Return the people who may start the next stage: they are not cancelled or deleted, and still consent."""
         self.refresh()
         names = list(names)
-        refusals, wanted = self._read_permission(names), set[str]()
+        refusals = self._read_permission(names)
+        wanted = set[str]()
         for name in names:
             row = self.rows.get(name)
             if row is None or not self.is_wanted(name):
@@ -246,7 +251,8 @@ class Arrivals:
             advice = "take the row out of the manifest, or give a new id"  # logged but never stored
             self.accounts.display.say(f"{row.id} was deleted from this run: {advice}", "yellow")
             return
-        previous_row, record = self.rows.get(row.id), self.ledger.records.get(row.id)
+        previous_row = self.rows.get(row.id)
+        record = self.ledger.records.get(row.id)
         if record and row.training_revision > record.revision:
             if row.id not in self._in_flight:  # otherwise `finish_wave` calls again
                 self._queue_revision(row.id, row.training_revision, now)

@@ -44,7 +44,10 @@ class IdleGpus:
         adjust: Callable[[Recipe], Recipe] = lambda recipe: recipe,
     ) -> None:
         self._adjust = adjust  # adds the job's current memory settings to a new group's recipe
-        self._recipe, self._run, self._accounts, self._is_wanted = recipe, run, accounts, is_wanted
+        self._recipe = recipe
+        self._run = run
+        self._accounts = accounts
+        self._is_wanted = is_wanted
         self._prepared: dict[int, TokenParallelTrainers] = {}  # by the wave's thread
         self._paused_until = self._lent_until = 0.0
         self._placing = threading.Lock()  # two waves must not count on the same GPUs
@@ -78,9 +81,13 @@ class IdleGpus:
             raise
 
     def train(
-        self, stage: str, trainings: Sequence[Training], on_progress: OnProgress, on_end: OnEnd,
+        self,
+        stage: str,
+        trainings: Sequence[Training],
+        on_progress: OnProgress,
+        on_end: OnEnd,
         use_spare_gpus: Callable[[int], None] | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Run each training on a token group, or none of them if there is no room: a wave waits for its slowest member.
 
         The callbacks are those of `trainers.train`, with times multiplied by the group's size. A training that fails is
@@ -91,7 +98,8 @@ class IdleGpus:
         """
         if not (groups := self._groups(stage, len(trainings))):
             return
-        gpus, say = groups.gpus, self._accounts.display.say
+        gpus = groups.gpus
+        say = self._accounts.display.say
 
         def progressed(turn: Turn) -> None:
             on_progress(replace(turn, slots=gpus))
@@ -155,7 +163,8 @@ class IdleGpus:
         return self._start(people, options) if options else None
 
     def _group_sizes(self, stage: str, people: int) -> list[int]:
-        recipe, resources = self._recipe, self._recipe.resources
+        recipe = self._recipe
+        resources = self._recipe.resources
         if time.monotonic() < self._paused_until:
             return []
         if not (resources.worker_gpus and 0 < people <= (resources.slots or people)):

@@ -53,7 +53,8 @@ class WaveMember:
 
     def __post_init__(self) -> None:
         self.in_hpo = bool(self.recipe.hpo.steps)
-        self.hpo_round, self.last_accepted_round = self.revision.first_round, 0
+        self.hpo_round = self.revision.first_round
+        self.last_accepted_round = 0
         self.steps = self.revision.steps or self.recipe.sft.steps
         self._adapter = self.revision.continued_adapter(self.id)
 
@@ -89,5 +90,8 @@ class WaveMember:
 
     def accept(self, checkpoint: AdapterFile, step: int, scores: Candidate | None = None) -> None:
         """Make the checkpoint that the current round saved at `step` the person's adapter."""
-        self.reference, self._adapter, self.scores = self.adapter, checkpoint, scores
-        self.steps, self.last_accepted_round = self.steps + step, self.hpo_round
+        self.reference = self.adapter
+        self._adapter = checkpoint
+        self.scores = scores
+        self.steps = self.steps + step
+        self.last_accepted_round = self.hpo_round

@@ -38,7 +38,8 @@ def room(recipe: Recipe, gpus: float, waves: Sequence[int]) -> int:
     people = sum(waves)
     if len(waves) >= waves_at_once(gpus) and not (gpus and people <= _slots(recipe, gpus)):
         return 0
-    size, window = wave_size(recipe, gpus), recipe.fleet.window
+    size = wave_size(recipe, gpus)
+    window = recipe.fleet.window
     return max(0, min(size, window - people)) if window else size
 
 
@@ -109,7 +110,8 @@ def next_wave(
     running = Counter(record.owner for record in records.values() if is_training(record))
     cost = _cost_estimator(records.values())
     virtual_time: defaultdict[str, float] = defaultdict(float)  # the start tag of each owner's next identity
-    start_times, clock = list[float](), [0.0]  # real start times, and the highest start tag until each
+    start_times = list[float]()
+    clock = [0.0]  # real start times, and the highest start tag until each
 
     def virtual_start(record: Record) -> float:
         return max(virtual_time[record.owner], clock[bisect_left(start_times, record.arrived)])

@@ -32,7 +32,8 @@ def shared_clips(job: Job, person: WaveMember) -> list[Clip]:
     They get a pass of their own, so that two GPUs never generate the same clip for different people. On CPUs, starting
     that pass would take longer than generating a few clips twice.
     """
-    class_word, rows = person.identity.class_word, list(job.arrivals.rows.values())
+    class_word = person.identity.class_word
+    rows = list(job.arrivals.rows.values())
     is_shared = any(row.class_word == class_word and row.id != person.id for row in rows)
     return _heldout_clips(job, person, "base") if is_shared and job.recipe.resources.generator.gpus else []
 
@@ -54,7 +55,8 @@ def measured_clips(job: Job, person: WaveMember) -> list[Clip]:
     people. If `evaluation.every` is set, the list also has clips for the checkpoints of SFT and of the first HPO round,
     for learning curves.
     """
-    identity, sft_steps = person.identity, person.recipe.sft.steps
+    identity = person.identity
+    sft_steps = person.recipe.sft.steps
     clips = _heldout_clips(job, person, "base", identity)
     sft = person.trained.get("sft")  # a restored run has only the published adapters
     if sft and (not person.reference or _is_among_first(job, person, job.recipe.evaluation.sft_identities)):
@@ -79,9 +81,14 @@ def add_metrics(job: Job, person: WaveMember) -> None:
 
 
 def _heldout_clips(
-    job: Job, person: WaveMember, method: str, identity: Identity | None = None, adapter: AdapterFile | None = None,
-    step: int = 0, kind: str = EVALUATION_CLIP,
-) -> list[Clip]:  # fmt: skip
+    job: Job,
+    person: WaveMember,
+    method: str,
+    identity: Identity | None = None,
+    adapter: AdapterFile | None = None,
+    step: int = 0,
+    kind: str = EVALUATION_CLIP,
+) -> list[Clip]:
     """List the clips to generate from the held-out prompts for `method`, which is "base", "sft" or "hpo".
 
     If `identity` is None, the clips belong to no person and no metrics are computed for them. The list is empty unless

@@ -106,7 +106,8 @@ def choose_adapter(
 
     judged = stored(hpo_round)
     if kept and not judged:
-        scored, tolerances = _clip_reader(run, identity_id, recipe), _tolerances(recipe)
+        scored = _clip_reader(run, identity_id, recipe)
+        tolerances = _tolerances(recipe)
         judged = judge(scored(round_clips), {step: scored(names) for step, names in kept.items()}, tolerances)
     choice = choose(judged, stored(1), starts_from_sft=starts_from_sft, against_base=against_base)
     if choice and not any(candidate.chosen for candidate in judged):
@@ -138,7 +139,8 @@ def _tolerances(recipe: Recipe | None) -> dict[str, float]:
 
 def _clip_reader(run: Run, identity_id: str, recipe: Recipe | None) -> Callable[[list[str]], list[ScoredClip]]:
     """Return a function that looks up a person's scored clips by id, and compares them with the photos."""
-    rows, references = _scored_rows(run, identity_id), run.identity(identity_id).references
+    rows = _scored_rows(run, identity_id)
+    references = run.identity(identity_id).references
 
     def read(clip_ids: list[str]) -> list[ScoredClip]:
         clips = with_identity_reward([rows[name] for name in clip_ids if name in rows], references)
@@ -185,7 +187,8 @@ def publish(
         warnings: the result of `adapter_warnings`. It is stored now, so that a report has it even if the job is killed.
     """
     warnings = warnings or {}
-    revision, version = revisions.read(run, identity_id), adapter.sha256[:VERSION_LENGTH]
+    revision = revisions.read(run, identity_id)
+    version = adapter.sha256[:VERSION_LENGTH]
     if revision.published == version and revisions.has_finished_version(run, identity_id):
         return revision
     pairs = [pair.pair_id for number in rounds for pair in run.read(pairs_uri(identity_id, number), Pair)]
@@ -248,7 +251,8 @@ def adapter_file(run: Run, uri: str) -> AdapterFile:
 
 def kept_adapters(run: Run, identity_id: str, stage: str, every: int) -> dict[int, AdapterFile]:
     """Return the adapters that a stage saved at multiples of `every` steps, by step. Raises StorageError."""
-    folder, kept = training_uri(identity_id, stage, "steps"), {}
+    folder = training_uri(identity_id, stage, "steps")
+    kept = {}
     for file in storage.list_files(run.path(folder), ".safetensors"):
         name = file.rsplit("/", 1)[-1]
         step = int(name.removesuffix(".safetensors").removeprefix("step-"))

@@ -44,7 +44,8 @@ class TokenParallelTrainers:
     """
 
     def __init__(self, recipe: Recipe, run: Run, count: int, gpus: int) -> None:
-        self._count, self.gpus = count, gpus
+        self._count = count
+        self.gpus = gpus
         self._turns = start_queue(recipe, [], is_open=True)
         self._expiry = Timer(UNUSED_S, self._turns.close.remote)
         self._expiry.daemon = True

@@ -68,25 +68,33 @@ def fit(recipe: Recipe, run: Run, turns: Turns, name: str, workers: int) -> None
     placement_retries = PLACEMENT_RETRIES if name == ALL else 0 if token_group else -1
     arrow, path = arrow_storage(run.path("ray_train"))
     config = {
-        "recipe": recipe, "run": run, "turns": turns, "name": name, "distributed": distributed,
+        "recipe": recipe,
+        "run": run,
+        "turns": turns,
+        "name": name,
+        "distributed": distributed,
         "token_group": token_group,
-    }  # fmt: skip
+    }
     trainer = TorchTrainer(
         lambda: take_turns(config),  # A worker would unpickle `train_loop_config` before its release is checked.
         torch_config=torch_config(_backend(recipe) if distributed else "gloo", check_for(run, TRAINING_MODELS)),
         scaling_config=ScalingConfig(  # type: ignore[call-arg]  # Type checkers see Ray's older class.
-            num_workers=workers, use_gpu=resources.worker_gpus > 0, resources_per_worker=per_worker(recipe),
+            num_workers=workers,
+            use_gpu=resources.worker_gpus > 0,
+            resources_per_worker=per_worker(recipe),
             placement_strategy="STRICT_PACK" if token_group else "PACK",
             label_selector=existing_nodes() if token_group else None,
         ),
         run_config=RunConfig(
-            name=f"{name}-{time.time_ns()}", storage_path=path, storage_filesystem=arrow,
+            name=f"{name}-{time.time_ns()}",
+            storage_path=path,
+            storage_filesystem=arrow,
             # `Turns` limits the attempts per identity.
             failure_config=FailureConfig(  # type: ignore[call-arg]  # Type checkers see Ray's older class.
                 max_failures=-1, controller_failure_limit=placement_retries
             ),
         ),
-    )  # fmt: skip
+    )
     try:
         trainer.fit()
     except ControllerError as error:
@@ -266,9 +274,12 @@ def _train_in_slots(
     is_wanted: IsWanted,
 ) -> None:
     """Run the trainings on up to `slots` trainers, each of which starts once Ray has room for its workers."""
-    resources, turns = recipe.resources, start_queue(recipe, trainings, is_open=False)
+    resources = recipe.resources
+    turns = start_queue(recipe, trainings, is_open=False)
     poll = poller(turns, trainings, on_progress, on_end, is_wanted)
-    reservations, trainers, problem = dict[Future[Any], PlacementGroup](), set[Future[Any]](), ""
+    reservations = dict[Future[Any], PlacementGroup]()
+    trainers = set[Future[Any]]()
+    problem = ""
 
     def cancel_reservations() -> None:
         while reservations:

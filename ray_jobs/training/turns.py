@@ -119,7 +119,10 @@ class Turns:
     """
 
     def __init__(self, trainings: Sequence[Training], tries: int, is_open: bool = False) -> None:
-        self._waiting, self._tries, self._is_open, self._problem = deque(trainings), tries, is_open, ""
+        self._waiting = deque(trainings)
+        self._tries = tries
+        self._is_open = is_open
+        self._problem = ""
         self._held: dict[str, Turn] = {}
         self._ended: dict[str, Ended] = {}
         self._starts: dict[str, int] = {}

@@ -79,9 +79,13 @@ class TrainingWorker:
                 if unsharded:
                     move_together(self.backbone.transformer, device, group)
             self.engine = create_engine(
-                self.backbone.transformer, self.backbone.lora_target_modules(), recipe.lora, recipe.trainer,
-                kind=engine, device=device,
-            )  # fmt: skip
+                self.backbone.transformer,
+                self.backbone.lora_target_modules(),
+                recipe.lora,
+                recipe.trainer,
+                kind=engine,
+                device=device,
+            )
         process_limits.limit_memory(recipe.fleet.memory_limit_gib)
 
     @cached_property
@@ -119,9 +123,14 @@ class TrainingWorker:
             progress, curves, self._snapshot_callback(task, recipe, recipe.evaluation.every), recipe.fleet, task.steps
         )
         stills = StillMaker(
-            self.engine, self.backbone, self.run, task.identity_id, task.steps, curves,
+            self.engine,
+            self.backbone,
+            self.run,
+            task.identity_id,
+            task.steps,
+            curves,
             lambda: (self._decoder, self._faces),
-        )  # fmt: skip
+        )
         train = partial(self._sft, stills) if task.stage == "sft" else self._hpo
         self.engine.on_update = monitor.between_steps
         try:
@@ -176,17 +185,27 @@ class TrainingWorker:
 
         clips, texts = read_examples(self.run.location, task.examples, recipe.sft, self.backbone.model.frame_step)
         result = train_sft(
-            self.engine, self.backbone, clips, texts, recipe.sft, recipe.trainer, checkpoints,
-            masks=read_masks(self.run.location, task.examples), on_log=monitor.log, on_step=on_step, on_start=on_start,
+            self.engine,
+            self.backbone,
+            clips,
+            texts,
+            recipe.sft,
+            recipe.trainer,
+            checkpoints,
+            masks=read_masks(self.run.location, task.examples),
+            on_log=monitor.log,
+            on_step=on_step,
+            on_start=on_start,
             skip_checkpointing=recipe.sft_skips_checkpointing,
-        )  # fmt: skip
+        )
         monitor.between_steps()
         stills.after_expert()
         return result
 
     def _round_data(self, task: Training, recipe: Recipe) -> RoundData:
         """Return the pairs and clips of the task's HPO round, which load their tensors on first use."""
-        run, key = self.run, (task.identity_id, task.hpo_round)
+        run = self.run
+        key = (task.identity_id, task.hpo_round)
         return round_data(
             run,
             recipe,
@@ -208,14 +227,20 @@ class TrainingWorker:
         objective = build_objective(context, self._round_data(task, recipe))
         reference = self._reference(task, monitor.expert_position[0])
         return optimize(
-            context, objective, reference, checkpoints, on_log=monitor.log, on_step=monitor.step,
+            context,
+            objective,
+            reference,
+            checkpoints,
+            on_log=monitor.log,
+            on_step=monitor.step,
             validate=self._snapshot_callback(task, recipe, recipe.hpo.validate_every),
-        )  # fmt: skip
+        )
 
     def _reference(self, task: Training, expert: int) -> LoraState:
         """Return the LoRA of one expert transformer from which HPO starts, under PEFT's key names."""
         uri = task.reference_uri or training_uri(task.identity_id, "sft", WEIGHTS_FILE)
-        prefix, tensors = f"{self.backbone.model.experts[expert]}.", adapters.load(self.run.path(uri))
+        prefix = f"{self.backbone.model.experts[expert]}."
+        tensors = adapters.load(self.run.path(uri))
         return {name.removeprefix(prefix): tensor for name, tensor in tensors.items() if name.startswith(prefix)}
 
     def _write(self, task: Training, results: list[TrainingResult]) -> None:
@@ -281,7 +306,11 @@ class _StepMonitor:
     def __init__(
         self, progress: OnProgress, curves: Curves, keep: Callable[[int], None], limits: Fleet, steps: int
     ) -> None:
-        self.progress, self.curves, self.keep, self.limits, self.steps = progress, curves, keep, limits, steps
+        self.progress = progress
+        self.curves = curves
+        self.keep = keep
+        self.limits = limits
+        self.steps = steps
         self.metrics: dict[str, float] = {}
         self.expert_position = (
             0,

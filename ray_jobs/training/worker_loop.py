@@ -38,9 +38,12 @@ def take_turns(config: dict[str, Any]) -> None:
     import torch
 
     turns: Turns = config["turns"]
-    recipe, context = config["recipe"], ray.train.get_context()
-    rank, distributed = context.get_world_rank(), config["distributed"]
-    is_leader, name = not distributed or rank == 0, config["name"] if distributed else f"{config['name']}-{rank}"
+    recipe = config["recipe"]
+    context = ray.train.get_context()
+    rank = context.get_world_rank()
+    distributed = config["distributed"]
+    is_leader = not distributed or rank == 0
+    name = config["name"] if distributed else f"{config['name']}-{rank}"
     if not distributed:
         torch.distributed.destroy_process_group()  # each worker trains its own identities
 
@@ -83,7 +86,8 @@ def take_turns(config: dict[str, Any]) -> None:
         if distributed:  # the other ranks may be waiting for this one
             raise
         return
-    last_report, again = 0.0, True
+    last_report = 0.0
+    again = True
 
     def next_training() -> Training | None:
         while True:

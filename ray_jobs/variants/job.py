@@ -33,19 +33,22 @@ class VariantJob(Job):
 
     def __init__(self, variant: str, baseline: Mapping[str, str], *arguments: Any) -> None:
         super().__init__(*arguments)
-        self._variant, self._baseline = variant, baseline
+        self._variant = variant
+        self._baseline = baseline
         self._plain_run = Run(self.run.location)
 
     def check(self, rows: Sequence[ManifestRow]) -> list[WaveMember]:
         return self._map_isolating_failures(self._still_active(rows), self._start)
 
     def _start(self, row: ManifestRow) -> WaveMember:
-        run, ledger = self._plain_run, self.accounts.ledger
+        run = self._plain_run
+        ledger = self.accounts.ledger
         as_checked = replace(row, overrides=run.identity(row.id).overrides)
         if not (is_as_begun(as_checked, run, ledger) or may_ignore_additions(as_checked, run, ledger)):
             raise another_row(row, "its photos were checked")
         identity = self.run.identity(row.id)
-        row, recipe = replace(row, overrides=identity.overrides), self.recipe.for_identity(identity.overrides)
+        row = replace(row, overrides=identity.overrides)
+        recipe = self.recipe.for_identity(identity.overrides)
         revision = Revision(revisions.read(run, row.id).number, promoted=False)
         if manifest := self._existing_version(row):
             return self._reusing(WaveMember(row, identity, recipe, revision, variant=self._variant), manifest)
@@ -61,7 +64,8 @@ class VariantJob(Job):
 
     def _reusing(self, person: WaveMember, manifest: Mapping[str, Any]) -> WaveMember:
         """Return the person as they were when this version was published, so that only the evaluation remains."""
-        sha256, recipe = manifest["sha256"], person.recipe
+        sha256 = manifest["sha256"]
+        recipe = person.recipe
         version = sha256[:VERSION_LENGTH]
         steps = manifest.get("steps") or recipe.sft.steps + recipe.hpo.steps  # earlier releases did not store them
         person = replace(person, revision=replace(person.revision, continues=sha256, steps=steps, published=version))

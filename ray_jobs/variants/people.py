@@ -66,7 +66,8 @@ class VariantLedger(Ledger):
         with self._writing:
             self._may_write()
             with self._lock:
-                changed, self._changed = [self.records[name] for name in self._changed], set()
+                changed = [self.records[name] for name in self._changed]
+                self._changed = set()
             for record in changed:
                 storage.write_json(self.run.path(_seconds_uri(record.identity_id)), record.seconds)
 

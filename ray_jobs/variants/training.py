@@ -149,7 +149,8 @@ def _count_rounds(view: VariantRun, name: str, version: str) -> int:
 
 def _move_measurements(view: VariantRun, name: str, version: str) -> None:
     """Move a variant's held-out rows to its version, unless that was deleted, or is an ordinary one that has them."""
-    run, rows = Run(view.location), view.read_parts(f"evaluation/{name}", MetricRow)
+    run = Run(view.location)
+    rows = view.read_parts(f"evaluation/{name}", MetricRow)
     known = {row.clip_id for row in _measurements.read(run, name, version) if not row.error}
     has_new_rows = any(row.clip_id not in known for row in rows)
     for adapter, manifest in adapters.list_manifests(run.location, name):

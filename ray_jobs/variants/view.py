@@ -33,11 +33,14 @@ class VariantRun(CheckedRun):
         match = _OF_ONE_TRAINING.fullmatch(name)
         if not match or match[2] not in self.workspaces or match[3].startswith("/pilot/"):
             return name
-        top, workspace, rest = match[1], self.workspaces[match[2]], match[3]
+        top = match[1]
+        workspace = self.workspaces[match[2]]
+        rest = match[3]
         if top != "training":
             return f"{workspace.folder}/{top}{rest}"
         return workspace.sft_folder + rest.removeprefix("/sft") if rest.startswith("/sft") else workspace.folder + rest
 
     def identity(self, identity_id: str) -> Identity:
-        stored, workspace = super().identity(identity_id), self.workspaces.get(identity_id)
+        stored = super().identity(identity_id)
+        workspace = self.workspaces.get(identity_id)
         return replace(stored, overrides=dict(workspace.overrides)) if workspace else stored

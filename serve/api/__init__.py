@@ -106,7 +106,8 @@ def _ready(request: Request) -> Ready:
     This route needs no API key.
     """
     context: Context = request.app.state.context
-    failures, replicas = context.parts.readiness.failures(), context.parts.engine().alive
+    failures = context.parts.readiness.failures()
+    replicas = context.parts.engine().alive
     for failure in failures:
         message = FAILURE_DESCRIPTIONS[failure]
         if failure == MACHINE and not context.settings.ray_jobs_address and context.parts.enrolments.open_trainings():

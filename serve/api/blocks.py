@@ -73,7 +73,9 @@ def _authorize(call: Call, requested_id: str) -> str:
         UnknownIdentity: The person never existed, or this key may not know of them.
         ApiError: 403 if the key is not an admin's.
     """
-    parts, tenant, run = call.context.parts, call.tenant, call.context.settings.adapters
+    parts = call.context.parts
+    tenant = call.tenant
+    run = call.context.settings.adapters
     enrolment = parts.enrolments.find(requested_id, tenant.name, admin=tenant.admin)
     if not tenant.admin:
         spelling = ids.known_as(requested_id, adapters.list_folders(run))

@@ -18,7 +18,8 @@ from serve.api.request_warnings import warn
 
 EXTENSIONS = "/v1/videos/extensions"
 MAX_FIELDS = 64
-MULTIPART, JSON = "multipart/form-data", "application/json"
+MULTIPART = "multipart/form-data"
+JSON = "application/json"
 _OBJECT_FIELD = re.compile(r"([a-z_]+)\[([^\[\]]+)\]")
 _LIST_FIELD = re.compile(r"([a-z_]+)\[\]")
 _OBJECT_LIST_FIELD = re.compile(r"([a-z_]+)\[\]\[([a-z_]+)\]")

@@ -79,7 +79,8 @@ class Context:
     """The settings and components that all requests share. The app stores this object as `app.state.context`."""
 
     def __init__(self, settings: ServeSettings, parts: Parts) -> None:
-        self.settings, self.parts = settings, parts
+        self.settings = settings
+        self.parts = parts
         self.base = settings.base or parts.recipe.name
         self.limits = Limits(parts.recipe, settings)
         self.clips = Clips(settings.clips_location)
@@ -215,7 +216,8 @@ def enforce_rate_limit(request: Request, tenant: Tenant, *, is_free: bool = Fals
     context: Context = request.app.state.context
     request.state.tenant = tenant.name
     wait_s = 0.0 if is_free else context.parts.tenants.count_request(tenant)
-    limit, remaining = tenant.requests_per_minute, context.parts.tenants.remaining(tenant)
+    limit = tenant.requests_per_minute
+    remaining = context.parts.tenants.remaining(tenant)
     request.state.headers = {  # the same headers as OpenAI's API
         "x-ratelimit-limit-requests": f"{limit}",
         "x-ratelimit-remaining-requests": f"{remaining}",

@@ -92,12 +92,15 @@ async def download_content(
     headers["Cross-Origin-Resource-Policy"] = "cross-origin"  # allows embedding a signed link in other sites
     if if_none_match is not None and (if_none_match.strip() == "*" or etag in if_none_match):
         return Response(status_code=304, headers=headers)
-    clips, uri = context.clips, job.video_uri
+    clips = context.clips
+    uri = job.video_uri
     if variant != "video":  # two processes may each sign an image, so its bytes can vary and ranges cannot work
         return Response(await _preview(context, request.state.tenant, job, variant), 200, headers, MEDIA_TYPES[variant])
     headers["Accept-Ranges"] = "bytes"
     size = await run_in_threadpool(clips.size, uri)
-    start, stop, status = 0, size, 200
+    start = 0
+    stop = size
+    status = 200
     if request.method != "GET":  # RFC 9110, section 14.2, defines ranges only for GET
         range_ = None
     try:
@@ -108,7 +111,8 @@ async def download_content(
             416, "invalid_range", message, param="range", headers={"Content-Range": f"bytes */{size}"}
         ) from None
     if byte_range is not None:
-        (start, stop), status = byte_range, 206
+        (start, stop) = byte_range
+        status = 206
         headers["Content-Range"] = f"bytes {start}-{stop - 1}/{size}"
     headers["Content-Length"] = str(stop - start)
     if request.method == "HEAD":
@@ -119,7 +123,8 @@ async def download_content(
 
 async def _preview(context: Context, tenant: str, job: Job, variant: str) -> bytes:
     """Return a stored image at once, or render it in the tenant's turn."""
-    uri, source = str(job.video_uri), job.request.source
+    uri = str(job.video_uri)
+    source = job.request.source
 
     def render() -> bytes:
         try:
@@ -148,9 +153,11 @@ def _parse_range(header: str, size: int) -> tuple[int, int] | None:
     if unit.strip().lower() != "bytes" or not dash or not digits.isascii() or not digits.isdigit() or len(digits) > 36:
         return None
     if not first:
-        start, stop = max(0, size - int(last)), size
+        start = max(0, size - int(last))
+        stop = size
     else:
-        start, stop = int(first), min(size, int(last) + 1 if last else size)
+        start = int(first)
+        stop = min(size, int(last) + 1 if last else size)
         if last and int(last) < start:
             return None
     if start >= size or start >= stop:

@@ -41,7 +41,8 @@ router = APIRouter(tags=["identities"])
 @router.get("/v1/enrolment")
 def retrieve_enrolment_settings(call: Authorized) -> EnrolmentSettings:
     """Return whether this endpoint enrols people, and its limits on uploads, identities and trainings."""
-    settings, limits = call.context.settings, call.context.parts.recipe.identities
+    settings = call.context.settings
+    limits = call.context.parts.recipe.identities
     return EnrolmentSettings(
         enabled=settings.enrolment,
         min_photos=limits.min_photos,
@@ -128,7 +129,8 @@ def set_consent(call: Authorized, identity_id: IdentityId, body: SetConsent) -> 
     A withdrawal cancels an unfinished training and blocks the person's videos. Their data stays until it is deleted.
     After a withdrawal by the operator, a tenant's grant needs a reference that the person's record does not have yet.
     """
-    run, enrolment = call.context.settings.adapters, enrolled.find(call, identity_id)
+    run = call.context.settings.adapters
+    enrolment = enrolled.find(call, identity_id)
     if body.consent_status == GRANTED:
         _check_reference(body.consent)
         if enrolled.with_current_consent(call, enrolment).is_blocked and not call.tenant.admin:
@@ -174,7 +176,8 @@ def _validate(call: Call, body: CreateIdentity) -> Enrolment:
     _check_reference(body.consent)
     reenrolment.check_new_identity(call, body.id, body.consent)
     call.check_webhook(body.webhook_url)
-    identity_id, reference = enrolment_queue.new_id(), body.consent.strip()
+    identity_id = enrolment_queue.new_id()
+    reference = body.consent.strip()
     try:  # The job reads the person's row with the same function.
         columns = {"id": identity_id, "photos": [], "owner": call.tenant.name, "class_word": body.class_word}
         row = read_row(columns, None)

@@ -137,7 +137,10 @@ class ApiError(Exception):
         details: dict[str, str] | None = None,
     ) -> None:
         super().__init__(status, code)
-        self.status, self.code, self.message, self.param = status, code, message, param
+        self.status = status
+        self.code = code
+        self.message = message
+        self.param = param
         self.headers = dict(headers or {})
         self.details = details or {}
         if retry_after_s is not None:

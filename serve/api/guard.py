@@ -43,7 +43,8 @@ class Guard:
         request_id = f"req_{uuid.uuid4().hex}"
         state = scope.setdefault("state", {})
         state["request_id"] = request_id
-        started, status = time.monotonic(), 0
+        started = time.monotonic()
+        status = 0
         scope["path"] = scope["path"].rstrip("/") or "/"  # a redirect might use the wrong scheme behind a TLS proxy
 
         async def send_with_headers(message: Message) -> None:

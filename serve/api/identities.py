@@ -91,12 +91,15 @@ def _models(call: Call) -> list[Model]:
     """
     counts = {(row.identity_id, row.version): row for row in call.jobs.verified(call.scope)}
     catalog = call.context.parts.catalog
-    models, takes_sources = catalog.models(call.tenant), not sources.why_not_offered(call.context.parts.recipe)
+    models = catalog.models(call.tenant)
+    takes_sources = not sources.why_not_offered(call.context.parts.recipe)
     for model in models:
         if takes_sources and model.identity and not catalog.class_words.is_imported(model.identity, model.versions[-1]):
-            model.can_extend, model.can_animate = True, may_see_photos(call, model.owned_by)
+            model.can_extend = True
+            model.can_animate = may_see_photos(call, model.owned_by)
         if count := counts.get((model.identity or "", model.default_version or "")):
-            model.videos, model.verified = count.videos, count.verified
+            model.videos = count.videos
+            model.verified = count.verified
     return models
 
 

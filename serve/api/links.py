@@ -27,7 +27,8 @@ class Links:
     """Creates and verifies signed links. The signing secret is generated once and shared through the database."""
 
     def __init__(self, database: Database, clock: Callable[[], float] | None = None) -> None:
-        self._database, self._clock = database, clock or database.clock
+        self._database = database
+        self._clock = clock or database.clock
 
     def query(self, video_id: str, tenant: Tenant) -> str:
         """Return the query string of a signed link to a video, valid for 30 to 60 minutes."""

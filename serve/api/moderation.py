@@ -81,7 +81,8 @@ async def allows_still(call: Call, data: bytes) -> bool:
     moderation = call.context.parts.moderation
     if moderation is None:
         return True
-    verdicts, key = moderation.allowed_stills, hashlib.sha256(data).digest()
+    verdicts = moderation.allowed_stills
+    key = hashlib.sha256(data).digest()
     if key not in verdicts:
         verdicts[key] = await _run(call, moderation.checks.check_photo, data) == PhotoFinding()
         if len(verdicts) > _MAX_STILL_VERDICTS:
@@ -90,11 +91,14 @@ async def allows_still(call: Call, data: bytes) -> bool:
 
 
 async def _run(call: Call, check: Callable[[Content], Result], content: Content) -> Result:
-    queues, tenant = call.context.queues, call.tenant.name
+    queues = call.context.queues
+    tenant = call.tenant.name
     if isinstance(content, str):
-        queue, cost = queues.text_moderation, 1 + len(content) / _CHARACTERS_PER_COST
+        queue = queues.text_moderation
+        cost = 1 + len(content) / _CHARACTERS_PER_COST
     else:
-        queue, cost = queues.image_moderation, 1.0
+        queue = queues.image_moderation
+        cost = 1.0
     outage_s = 2 * TIMEOUT_S  # This counts from the check's start, so waiting in the queue never cuts a check short.
     result = await queue.start(tenant, partial(on_behalf_of(tenant, outage_s)(check), content), TIMEOUT_S, cost)
     try:

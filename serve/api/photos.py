@@ -142,7 +142,8 @@ def _store(
     call: Call, enrolment: Enrolment, name: str, caption: str, data: bytes, verdict: Verdict, *, lifts: bool
 ) -> str:
     """Write an accepted photo's file and then its row. Return the code that rejects it after all, if any."""
-    run, identity_id = Run(call.context.settings.adapters), enrolment.identity_id
+    run = Run(call.context.settings.adapters)
+    identity_id = enrolment.identity_id
     uri = enrolment_queue.new_upload_uri(identity_id)
     with stored_file(run, identity_id, uri, data) as sha256:
         photo = Photo(name, uri, sha256, len(data), caption)

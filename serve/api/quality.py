@@ -23,7 +23,8 @@ class Qualities:
     """
 
     def __init__(self, recipe: Recipe, default: Quality) -> None:
-        self.default, self._recipe = default, recipe
+        self.default = default
+        self._recipe = recipe
         self._model = video_models.get(recipe.backbone.kind)
         self.available: tuple[Quality, ...] = (STANDARD, FAST)
         try:

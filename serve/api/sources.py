@@ -59,7 +59,8 @@ def resolve(call: Call, body: CreateVideo) -> Resolved:
         return body, chosen, None
     if body.people:
         raise _invalid(_PHOTO, "a photo shows one person: name that person in model, and omit people")
-    target, name = chosen[0].target, body.input_reference.file_id
+    target = chosen[0].target
+    name = body.input_reference.file_id
     enrolment = authorize_photos(call, target)
     source, aspect = _uploaded_photo(call, enrolment, name) if enrolment else _trained_photo(call, target, name)
     return body.model_copy(update={"size": body.size or _size_for(call.context.parts.recipe, aspect)}), chosen, source
@@ -88,7 +89,8 @@ def _uploaded_photo(call: Call, enrolment: Enrolment, name: str) -> tuple[Source
 
 def _trained_photo(call: Call, target: Target, name: str) -> tuple[Source, float]:
     """Return the job's copy of a photo of a manifest's person, and its aspect ratio."""
-    run, uri = Run(call.context.settings.adapters), training_photo_paths(call, target).get(name)
+    run = Run(call.context.settings.adapters)
+    uri = training_photo_paths(call, target).get(name)
     if uri is None or not run.has(uri):
         raise _unknown_photo()
     data = storage.read_bytes(run.path(uri))
@@ -98,7 +100,8 @@ def _trained_photo(call: Call, target: Target, name: str) -> tuple[Source, float
 
 def _size_for(recipe: Recipe, aspect: float) -> str:
     """Return the size at which a photo is trained. The recipe's wide frame would cut off the head of a portrait."""
-    sampling, step = recipe.sampling, video_models.get(recipe.backbone.kind).pixel_step
+    sampling = recipe.sampling
+    step = video_models.get(recipe.backbone.kind).pixel_step
     height, width = clip_size(sampling.height, round(aspect * sampling.height), sampling.height, sampling.width, step)
     return f"{width}x{height}"
 
@@ -112,7 +115,8 @@ def _continuation(call: Call, body: CreateVideo, video: Job) -> Resolved:
     call.context.check_permission(adapter.target for adapter in video.adapters)
     if not (video.made and video.made.verified):
         raise _invalid(_VIDEO, "it did not pass face verification: generate it again with several candidates")
-    settings, made = call.context.settings, video.made  # Copied frames are not moderated or labelled again.
+    settings = call.context.settings
+    made = video.made  # Copied frames are not moderated or labelled again.
     if settings.moderation and not made.moderated:
         raise _invalid(_VIDEO, "it has no record of moderation, which this endpoint requires: generate it again")
     if settings.visible_label and not made.labelled:

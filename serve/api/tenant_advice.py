@@ -28,7 +28,8 @@ def _add_photos(photos: str, message: str = "") -> _Advice:
     return _Advice(message, f"add {photos} and train again", needs_training=True)
 
 
-_SHARPER, _OTHER_PLACES = "sharper, more varied photos", "captioned photos from other places"
+_SHARPER = "sharper, more varied photos"
+_OTHER_PLACES = "captioned photos from other places"
 _BY_CODE = {
     "training_failed": _Advice("the last training failed", "train again", needs_training=True),
     "few_verified": _add_photos(_SHARPER),

@@ -78,7 +78,8 @@ def _read(call: Call, target: Target, *, is_pinned: bool) -> ModelVerdict:
         verdict = catalog.verdicts.of(target.identity_id, target.version)
     enrolment = call.context.parts.enrolments.find(target.identity_id, call.tenant.name, admin=call.tenant.admin)
     is_own = enrolment is not None and enrolment.identity_id == target.identity_id  # An own id may be spelt alike.
-    can_train, is_held = is_own and call.context.settings.enrolment, visible.get(verdict.version) == adapters.HELD
+    can_train = is_own and call.context.settings.enrolment
+    is_held = visible.get(verdict.version) == adapters.HELD
     problems = dict.fromkeys(
         (each.code, *for_tenant(each, can_train=can_train, is_held=is_held)) for each in verdict.problems
     )

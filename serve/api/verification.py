@@ -83,7 +83,8 @@ def prepare_attestation(call: Call, requested_id: str) -> Enrolment:
 
 def _store(call: Call, identity_id: str, reference: str, data: bytes, fingerprint: str) -> None:
     """Write the selfie's file and then the attestation, and remove the selfie that it replaces."""
-    settings, parts = call.context.settings, call.context.parts
+    settings = call.context.settings
+    parts = call.context.parts
     run = Run(settings.adapters)
     uri = f"{enrolment_queue.new_upload_uri(identity_id)}.selfie"
     min_similarity = settings.selfie_similarity or parts.recipe.identities.outlier_similarity

@@ -77,7 +77,8 @@ def _check_verifiable(call: Call, chosen: Sequence[ScaledTarget], people: int) -
     if call.context.parts.recipe.evaluation.same_person is None:
         message = "is unavailable on this server: the operator must set the threshold evaluation.verified"
         raise ApiError(400, "invalid_value", f"require_verified {message}", param="require_verified")
-    run, names = Run(call.context.settings.adapters), [adapter.target.identity_id for adapter in chosen]
+    run = Run(call.context.settings.adapters)
+    names = [adapter.target.identity_id for adapter in chosen]
     have_photos = [bool(name and run.has(identity_uri(name))) for name in (names[:people] or names)]
     if not people and sum(have_photos) > 1:
         message = "cannot verify a blend of several people: name one person, or use the people field"

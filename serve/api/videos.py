@@ -48,7 +48,8 @@ from serve.schema import FAILED, OPEN, Job, ScaledTarget, VideoRequest
 
 _log = logging.getLogger("magicid.serve")
 # clients far back in the queue should poll less often
-_POLL_MS_PER_POSITION, _MAX_POLL_MS = 100, 10_000
+_POLL_MS_PER_POSITION = 100
+_MAX_POLL_MS = 10_000
 _PRIORITIES = {"low": -1, "normal": 0, "high": 1}
 _UNLESS_FAILED_S = 1e10  # This `dedupe_s` covers every stored video. Unlike infinity, it skips the failed ones.
 _MISSPELT_STRANGERS = {"null", "none", "stranger"}  # These are valid ids, so they cannot stand for a stranger.
@@ -77,7 +78,8 @@ async def create_video(
             dedupe_key = f"key:{hashlib.sha256(idempotency_key.encode()).hexdigest()}"
             dedupe_s = _UNLESS_FAILED_S if body.retry_failed else math.inf
         else:
-            dedupe_key, dedupe_s = f"body:{body.sha256()}", call.context.settings.dedupe_s if is_retry else 0
+            dedupe_key = f"body:{body.sha256()}"
+            dedupe_s = call.context.settings.dedupe_s if is_retry else 0
         job = await _find_or_create(call, body, dedupe_key, dedupe_s)
         if idempotency_key:
             await run_in_threadpool(check_same_request, call, body, job)

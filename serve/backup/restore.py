@@ -150,9 +150,14 @@ def _denial_log(connection: sa.Connection) -> list[AuditEntry]:
 
 
 def _carry_over(
-    database: Database, restored: Database, file: Path, run: Run, backup: Backup, copies: Mapping[str, Hashes],
+    database: Database,
+    restored: Database,
+    file: Path,
+    run: Run,
+    backup: Backup,
+    copies: Mapping[str, Hashes],
     report: Callable[[str], None],
-) -> set[str]:  # fmt: skip
+) -> set[str]:
     """Restore the run's consent files, and save what only the replaced database knows. Return its uploads' paths."""
     is_readable = database_copy.is_readable(database)
     if is_readable:

@@ -130,11 +130,13 @@ class Catalog:
 
     def models(self, tenant: Tenant) -> list[Model]:
         """Return the base model and the identities that the tenant may use, sorted by id. Raises StorageError."""
-        people, refusals = self.published.people(tenant), self._permission.now(self.published.refresh_s)
+        people = self.published.people(tenant)
+        refusals = self._permission.now(self.published.refresh_s)
         class_words = self.class_words.of_all((entry.identity_id, entry.versions[-1].version) for entry in people)
         models = [Model(id=self._base, created=0, owned_by=_BASE_OWNER, class_word=CLASS_WORD)]
         for person in people:
-            newest, default = person.versions[-1], person.choose(None, draw=1.0)
+            newest = person.versions[-1]
+            default = person.choose(None, draw=1.0)
             models.append(
                 Model(
                     id=f"{self._base}:{person.identity_id}",

@@ -82,9 +82,14 @@ class PublishedAdapters:
     """
 
     def __init__(
-        self, run: str, base_sha256: str, *, refresh_s: float = 2, clock: Callable[[], float] = time.monotonic,
+        self,
+        run: str,
+        base_sha256: str,
+        *,
+        refresh_s: float = 2,
+        clock: Callable[[], float] = time.monotonic,
         is_enrolled: Callable[[str], bool] = lambda _: False,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._run = run
         self._folder = storage.join(run, "adapters")
         self._base_sha256 = base_sha256
@@ -126,7 +131,8 @@ class PublishedAdapters:
             return PublishedIdentity(identity_id)
         with self._refresh_lock(identity_id):
             if min(self._age(identity_id), self._age(_ALL)) >= self.refresh_s:
-                now, listing = self._clock(), adapters.listing(self._run, identity_id)
+                now = self._clock()
+                listing = adapters.listing(self._run, identity_id)
                 with self._lock:  # update in place, so that concurrent readers never miss an existing identity
                     self._listed |= listing
                     self._listed_at[identity_id] = now
@@ -268,7 +274,8 @@ class PublishedAdapters:
                 continue
             owner = str(manifest.get("owner") or "")
             if may_use(tenant, identity_id, owner):
-                consent, created = str(manifest.get("consent") or "") or None, str(manifest.get("created") or "")
+                consent = str(manifest.get("consent") or "") or None
+                created = str(manifest.get("created") or "")
                 location = self._location(identity_id, version)
                 variant = str(manifest.get("variant") or "")
                 versions[adapters.version_order(manifest, version)] = Version(

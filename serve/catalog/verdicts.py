@@ -14,7 +14,9 @@ class Verdicts:
     """The verdicts of a run, whose ledger and recipe are cached for `refresh_s` seconds. It is thread-safe."""
 
     def __init__(self, run: str, refresh_s: float, clock: Callable[[], float]) -> None:
-        self._run, self._refresh_s, self._clock = Run(run), refresh_s, clock
+        self._run = Run(run)
+        self._refresh_s = refresh_s
+        self._clock = clock
         self._lock = threading.Lock()
         self._assessor: Assessor | None = None
         self._read_at = 0.0

@@ -88,13 +88,19 @@ class MediaDeletion:
             photos = {photo.name: photo.sha256 for photo in self.photos.of(identity_id)}
         else:
             photos = photo_hashes(self.run, self.jobs, identity_id, owner)
-        holder, is_enrolled = person_key(owner, identity_id), self.enrolments.has(identity_id)
+        holder = person_key(owner, identity_id)
+        is_enrolled = self.enrolments.has(identity_id)
 
         def item(sha256: str, label: str) -> Item:
             record = TakeDown(
-                photo_key(holder, sha256), self.sender.request_id, self.sender.tenant, self.cascade, holder=holder,
-                photo_sha256=sha256, label=label_key(holder, label),
-            )  # fmt: skip
+                photo_key(holder, sha256),
+                self.sender.request_id,
+                self.sender.tenant,
+                self.cascade,
+                holder=holder,
+                photo_sha256=sha256,
+                label=label_key(holder, label),
+            )
             discard = partial(self._discard_photo, identity_id, record, is_enrolled=is_enrolled)
             return Item(record, identity_id, sha256, discard)
 
@@ -131,7 +137,8 @@ class MediaDeletion:
 
     def _is_stricter(self, photo: Item, owner: str) -> bool:
         """Return whether the person had this photo, and the request adds a cascade or an admin's authority."""
-        store, key = self.jobs.take_downs, photo.record.item
+        store = self.jobs.take_downs
+        key = photo.record.item
         uploads = self.enrolments.hashes.of(str(photo.identity_id))
         if blocks.photo_hash(owner, photo.part) not in uploads and not store.find(item=key):
             return False
@@ -144,7 +151,8 @@ class MediaDeletion:
 
     def _has_more_to_delete(self, item: Item) -> bool:
         """Return whether an item that is gone leaves the sender an unfinished take-down, or videos for a cascade."""
-        key, store = item.record.item, self.jobs.take_downs
+        key = item.record.item
+        store = self.jobs.take_downs
         is_repeated = any(self.sender.acts_for(earlier.tenant) for earlier in store.find(item=key))
         if is_repeated and (self.jobs.removals.has(key) or store.find(item=key, in_run=False)):
             return True
@@ -161,7 +169,8 @@ class MediaDeletion:
     def _discard_photo(
         self, identity_id: str, record: TakeDown, connection: sa.Connection, *, is_enrolled: bool
     ) -> None:
-        sha256, cascade = str(record.photo_sha256), self.cascade
+        sha256 = str(record.photo_sha256)
+        cascade = self.cascade
         self.sender.audit(self.database, "photo.delete", identity_id, connection, photo_sha256=sha256, cascade=cascade)
         if not is_enrolled:
             return

@@ -87,7 +87,8 @@ class PersonDeletion:
         """Store the receipt of the idempotency key, if there is one, and then the request, which denies the person."""
         if key_receipt:
             self.enrolments.hashes.add(person.identity_id, [key_receipt])
-        name, at = person.enrolled_as or person.identity_id, self.enrolments.clock() - age_s
+        name = person.enrolled_as or person.identity_id
+        at = self.enrolments.clock() - age_s
         request = DeletionRequest(person.identity_id, name, sorted(person.owners), sender.tenant, sender.request_id, at)
         return self.jobs.take_downs.people.add(request)
 
@@ -106,7 +107,8 @@ class PersonDeletion:
         Args:
             is_resumed: Whether the request's first attempt has failed, so that its client may ask again.
         """
-        identity_id, failures = request.identity_id, Failures()
+        identity_id = request.identity_id
+        failures = Failures()
         with failures.logged():
             self.record(request)
         is_recorded = failures.first is None
@@ -121,7 +123,8 @@ class PersonDeletion:
         if is_recorded:  # The sweep removes the sources of the person's hashes.
             with failures.logged():
                 self._sweep(identity_id, removed)
-        file_failures, person = Failures(), blocks.id_hash(identity_id)
+        file_failures = Failures()
+        person = blocks.id_hash(identity_id)
         are_files_gone = remove_files(self.settings, self.jobs, file_failures, person)
         self._revoke_grants(identity_id)
         failures.raise_first()  # The enrolment's row stays, so that the reconciler stops the person's training.
@@ -152,7 +155,8 @@ class PersonDeletion:
 
     def find_earlier(self, sender: Sender, requested_id: str) -> set[str]:
         """Return the id hashes of the people with this id about whose deletion the sender may ask."""
-        own_receipt, requests = receipt(sender.tenant, requested_id), self.jobs.take_downs.people.unfinished()
+        own_receipt = receipt(sender.tenant, requested_id)
+        requests = self.jobs.take_downs.people.unfinished()
         people = {blocks.id_hash(request.identity_id) for request in requests if own_receipt in request.receipts()}
         people |= self.enrolments.hashes.holders([own_receipt])
         if sender.admin:  # An admin may ask about every pending deletion.
@@ -165,7 +169,8 @@ class PersonDeletion:
 
         A manifest's id can pass to another tenant's person. Their deletion is left out, although the receipt matches.
         """
-        of_others, statuses = set(), set()
+        of_others = set()
+        statuses = set()
         for request in self.jobs.take_downs.people.unfinished():
             person = blocks.id_hash(request.identity_id)
             if not sender.acts_for(request.tenant, *request.owners):
@@ -202,11 +207,15 @@ class PersonDeletion:
 
     def _store_hashes(self, request: DeletionRequest) -> None:
         """Record the hashes that keep the operator's block or withdrawal in force if the person enrols again."""
-        run, identity_id, name, owners = self.run.location, request.identity_id, request.name, request.owners
+        run = self.run.location
+        identity_id = request.identity_id
+        name = request.name
+        owners = request.owners
         if enrolment := self.enrolments.find(identity_id, "", admin=True):  # This notices a withdrawal by command.
             with suppress(UnknownIdentity):
                 refreshed(self.enrolments, enrolment, permission.read(run, only=[identity_id]))
-        photos, references = same_photos.photos_of(self.run, identity_id), consent.revoked_references(run, identity_id)
+        photos = same_photos.photos_of(self.run, identity_id)
+        references = consent.revoked_references(run, identity_id)
         hashes = {blocks.name_hash(owner, name) for owner in owners}
         hashes |= {blocks.photo_hash(owner, photo) for owner in owners for photo in photos}
         hashes |= {blocks.reference_hash(owner, name, reference) for owner in owners for reference in references}

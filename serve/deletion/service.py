@@ -56,11 +56,22 @@ class Deleter:
     """
 
     def __init__(
-        self, settings: ServeSettings, database: Database, jobs: JobStore, tenants: TenantStore,
-        enrolments: EnrolmentStore, photos: PhotoStore, catalog_s: float,
-    ) -> None:  # fmt: skip
-        self._settings, self._database, self._run = settings, database, Run(settings.adapters)
-        self._jobs, self._take_downs, self._enrolments, self._photos = jobs, jobs.take_downs, enrolments, photos
+        self,
+        settings: ServeSettings,
+        database: Database,
+        jobs: JobStore,
+        tenants: TenantStore,
+        enrolments: EnrolmentStore,
+        photos: PhotoStore,
+        catalog_s: float,
+    ) -> None:
+        self._settings = settings
+        self._database = database
+        self._run = Run(settings.adapters)
+        self._jobs = jobs
+        self._take_downs = jobs.take_downs
+        self._enrolments = enrolments
+        self._photos = photos
         self._people = PersonDeletion(self._run, settings, database, jobs, tenants, enrolments, catalog_s)
         self._media = partial(MediaDeletion, self._run, database, jobs, enrolments, photos)
 
@@ -96,7 +107,8 @@ class Deleter:
 
     def lift(self, sender: Sender, requested_id: str, name: str) -> str:
         """Lift a photo's take-down, and return its SHA-256. Raises NotDeletable, UnknownPhoto or AdminsTakeDown."""
-        person, store = self._find_person(sender, requested_id), self._take_downs
+        person = self._find_person(sender, requested_id)
+        store = self._take_downs
         for deferred in store.deferred.find(person.identity_id):  # If settled later, they would undo the lift.
             self._settle(deferred)
         named = [
@@ -130,7 +142,8 @@ class Deleter:
             is_stored, unused = self._photos.put(identity_id, photo, verdict.fingerprint, verdict.thumbnail, admit)
             code = "" if is_stored else "duplicate_photo"
         except (AdminsTakeDown, TakenDown):
-            code, unused = "photo_taken_down", photo.uri
+            code = "photo_taken_down"
+            unused = photo.uri
         if unused:
             storage.remove(self._run.path(unused))
             self._jobs.removals.finish([Removal(unused, True, [unused])])
@@ -247,7 +260,8 @@ class Deleter:
 
     async def _record_and_remove(self, items: Sequence[Item], queue: WorkQueue) -> None:
         """Write the records of denied items to the run, and remove their files."""
-        failures, records = Failures(), [item.record for item in items]
+        failures = Failures()
+        records = [item.record for item in items]
         for record in records:
             attempt = Failures()
             with attempt.logged():

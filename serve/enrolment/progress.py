@@ -19,7 +19,10 @@ from serve.records.enrolment_photos import Photo, digest, read_photos
 from serve.records.enrolment_rows import Enrolment
 from serve.records.enrolments import DELETED, EnrolmentStore
 
-JOB, TURN, GPU, RETRY = "job", "turn", "gpu", "retry"
+JOB = "job"
+TURN = "turn"
+GPU = "gpu"
+RETRY = "retry"
 VERIFICATION = "verification"
 PHOTOS_DIFFER = "photos_differ"
 WAIT_REASONS = {
@@ -96,10 +99,17 @@ def _advance(
     started_at = enrolment.started_at or now
     remaining_s = planned.remaining_s(position, now - started_at, rows.recent_mean(connection, rows.DURATION_S))
     return rows.update(
-        connection, enrolment, status=rows.TRAINING, stage=record.stage, step=int(record.done), steps=int(record.total),
-        hpo_round=hpo_round, started_at=started_at, expected_finish=now + remaining_s,
+        connection,
+        enrolment,
+        status=rows.TRAINING,
+        stage=record.stage,
+        step=int(record.done),
+        steps=int(record.total),
+        hpo_round=hpo_round,
+        started_at=started_at,
+        expected_finish=now + remaining_s,
         progress=max(enrolment.progress, planned.percent(position)),  # Stages repeat after a restart.
-    )  # fmt: skip
+    )
 
 
 def _failure(record: Record, photos: Sequence[Photo]) -> tuple[str, str]:

@@ -48,9 +48,16 @@ class Reconciler:
     """
 
     def __init__(
-        self, store: EnrolmentStore, photos: PhotoStore, run: Run, job: TrainingJob, *, max_attempts: int,
-        catalog_s: float, lacks_gpus: Callable[[], bool] = lambda: False,
-    ) -> None:  # fmt: skip
+        self,
+        store: EnrolmentStore,
+        photos: PhotoStore,
+        run: Run,
+        job: TrainingJob,
+        *,
+        max_attempts: int,
+        catalog_s: float,
+        lacks_gpus: Callable[[], bool] = lambda: False,
+    ) -> None:
         self._store = store
         self._photos = photos
         self._run = run
@@ -80,10 +87,12 @@ class Reconciler:
         enrolments = self._store.of_all_tenants(only_in_queue=not is_full_pass)
         records = self._read_ledger() if enrolments else {}
         refusals = self._read_permission(enrolments, is_full_pass)
-        active, has_advanced = [], False
+        active = []
+        has_advanced = False
         for before in enrolments:
             with suppress(UnknownIdentity):  # The person was deleted during this pass.
-                record, row = records.get(before.identity_id), queued.get(before.identity_id)
+                record = records.get(before.identity_id)
+                row = queued.get(before.identity_id)
                 current = consent.refreshed(self._store, before, refusals)
                 if is_full_pass:
                     current = self._cancel_if_blocked_copy(current)
@@ -108,7 +117,8 @@ class Reconciler:
         """Return the ledger's records. The ledger of a large run is slow to read, so it is read only if it changed."""
         files = storage.fingerprints(self._run.path("ledger"))
         if files != self._ledger_files:
-            self._records, self._ledger_files = ledger.read(self._run), files
+            self._records = ledger.read(self._run)
+            self._ledger_files = files
         return self._records
 
     def _read_permission(self, enrolments: Sequence[Enrolment], is_full_pass: bool) -> permission.Refusals:
@@ -128,7 +138,8 @@ class Reconciler:
     def _copy_record(self, enrolment: Enrolment, record: Record | None) -> Enrolment:
         if record is None or not progress.would_change(enrolment, record, self._store.clock()):
             return enrolment
-        key, now = (record.identity_id, record.revision), self._store.clock()
+        key = (record.identity_id, record.revision)
+        now = self._store.clock()
         if enrolment.is_open and record.revision == enrolment.revision and progress.is_published(record):
             if now < self._published_at.setdefault(key, now) + self._catalog_s:
                 return enrolment
@@ -196,7 +207,8 @@ class Reconciler:
         lacks_gpus = self._lacks_gpus()
         is_anyone_running = any(each.state == ledger.RUNNING for each in records.values())
         for enrolment in (each for each in active if each.is_open):
-            record, reason = records.get(enrolment.identity_id), None
+            record = records.get(enrolment.identity_id)
+            reason = None
             if not has_driver and (enrolment.attempts > 1 or enrolment.started_at):
                 reason = progress.RETRY
             elif lacks_gpus:

@@ -61,12 +61,14 @@ def _broken_rule(source: video_files._Source) -> str:
         if max(stream.width, stream.height) > MAX_SIDE_PX:
             return "too_many_pixels"
         # A browser's recording declares no duration, and another file may declare a wrong one.
-        first_s, last_s = math.inf, -math.inf
+        first_s = math.inf
+        last_s = -math.inf
         packets = (packet for packet in video_files._packets(container) if packet.stream is stream)
         for count, packet in enumerate(packets, start=1):
             if packet.pts is not None and not packet.is_discard:
                 seconds = float(packet.pts * packet.time_base)
-                first_s, last_s = min(first_s, seconds), max(last_s, seconds)
+                first_s = min(first_s, seconds)
+                last_s = max(last_s, seconds)
             if last_s - first_s > MAX_SECONDS or count > MAX_FRAMES:
                 return "video_too_long"
     return ""

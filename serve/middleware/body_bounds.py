@@ -28,7 +28,10 @@ class BodyBounds:
     def __init__(
         self, app: ASGIApp, max_bytes: int, within_s: float, action: str = "shorten the prompt, and send no files"
     ) -> None:
-        self._app, self._max_bytes, self._within_s, self._action = app, max_bytes, within_s, action
+        self._app = app
+        self._max_bytes = max_bytes
+        self._within_s = within_s
+        self._action = action
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle one ASGI request. Non-HTTP events pass through unchanged."""
@@ -59,7 +62,9 @@ class BodyBounds:
                 raise _TooLarge
 
     async def _read(self, receive: Receive) -> bytes | None:
-        chunks, size, more_body = [], 0, True
+        chunks = []
+        size = 0
+        more_body = True
         while more_body:
             message = await receive()
             if message["type"] != "http.request":

@@ -66,9 +66,12 @@ def check_origin(text: str) -> str:
     """
     try:
         parts = urlsplit(text if "://" in text else f"https://{text}")
-        host, port = (parts.hostname or "").encode("idna").decode(), parts.port
+        host = (parts.hostname or "").encode("idna").decode()
+        port = parts.port
     except ValueError:  # also UnicodeError
-        host, port, parts = "", None, urlsplit("")
+        host = ""
+        port = None
+        parts = urlsplit("")
     # every sandboxed page sends the origin "null"
     if parts.scheme not in _DEFAULT_PORTS or not _HOST.fullmatch(host) or host == "null":
         raise ValueError(f"{text!r} is not a valid origin: name each site, such as https://app.example.com")

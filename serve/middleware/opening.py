@@ -48,7 +48,8 @@ class StartupGate:
             if status in (200, _CLIENT_LEFT):
                 return
             # the proxy's 404 means that it has no route to the application
-            forwarded, self._is_open = status != 404, False
+            forwarded = status != 404
+            self._is_open = False
         if forwarded and scope["method"] not in ("GET", "HEAD"):
             message = "the response was lost: check whether the request took effect before you retry it"
             await send_error(send, 503, "interrupted", message, retry_after_s=RETRY_S)

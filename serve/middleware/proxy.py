@@ -18,7 +18,8 @@ from serve.middleware.body_bounds import BODY_S
 from serve.middleware.opening import StartupGate
 from serve.middleware.uploads import ProxyBodyBounds
 
-VARIABLE, CALLBACK = "RAY_SERVE_HTTP_PROXY_CALLBACK_IMPORT_PATH", "serve.middleware.proxy:middlewares"
+VARIABLE = "RAY_SERVE_HTTP_PROXY_CALLBACK_IMPORT_PATH"
+CALLBACK = "serve.middleware.proxy:middlewares"
 MAX_BODY_BYTES = 256 << 10  # for all but uploads; the longest prompts take 100 kB with every character escaped
 
 _REQUEST_ID = b"x-request-id"

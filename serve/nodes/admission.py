@@ -24,7 +24,8 @@ from serve.readiness import NODE_CLIPS, NODE_DATABASE, NODE_RUN, TIME_LIMIT_S
 RETRY_S = 2.0
 _FIRST_RETRY_S = 0.25  # The pause until a failure has been reported.
 # Markers are replaced regularly, so that a copy of a store does not pass, and sooner while a process is waiting.
-_RENEW_S, _RENEW_FOR_WAITING_S = 60.0, 5.0
+_RENEW_S = 60.0
+_RENEW_FOR_WAITING_S = 5.0
 # A failure is reported once it has outlasted a renewal, because a restore or a second cluster can replace a marker.
 _GRACE_S = 10.0
 _log = logging.getLogger("magicid.serve")
@@ -43,8 +44,14 @@ class Admission:
     """
 
     def __init__(self, name: str, role: Role, release: str, checks: NodeChecks, registry: Registry) -> None:
-        self._name, self._role, self._release, self._checks, self._registry = name, role, release, checks, registry
-        self._failing_since, self._renewed_at, self._logged = math.inf, -math.inf, ""
+        self._name = name
+        self._role = role
+        self._release = release
+        self._checks = checks
+        self._registry = registry
+        self._failing_since = math.inf
+        self._renewed_at = -math.inf
+        self._logged = ""
 
     def wait(self) -> None:
         """Block until the node passes, because Ray Serve would give up after three failed starts. See `attempt`."""

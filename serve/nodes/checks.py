@@ -31,7 +31,9 @@ class NodeChecks:
     """The checks of the node named `node`. Each raises a NodeError whose code is a failure of `serve.readiness`."""
 
     def __init__(self, settings: ServeSettings, node: str) -> None:
-        self.node, self._settings, self._run = node, settings, Run(settings.adapters)
+        self.node = node
+        self._settings = settings
+        self._run = Run(settings.adapters)
 
     def check_release(self, expected: str) -> None:
         """Check that this process runs the release that deployed the endpoint."""

@@ -31,7 +31,8 @@ def checked(deployment: Deployment, values: dict[str, Any]) -> Deployment:
     Args:
         values: `ServeSettings` as plain values.
     """
-    name, release = deployment.name, VERSION
+    name = deployment.name
+    release = VERSION
     base: Any = deployment.func_or_class
     message = f"{release_error('{node}', '{found}', release)} ({OLD_RELEASE})"
 

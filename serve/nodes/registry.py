@@ -68,7 +68,8 @@ class Registry:
 
     def processes(self) -> list[Process]:
         """Return the states of the live processes, and forget the others."""
-        prefix, found = f"{self._prefix}processes/", []
+        prefix = f"{self._prefix}processes/"
+        found = []
         for key in sorted(internal_kv._internal_kv_list(prefix)):
             if not is_actor_alive(key.decode().removeprefix(prefix)):
                 internal_kv._internal_kv_del(key)

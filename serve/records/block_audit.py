@@ -10,7 +10,8 @@ from serve.database import Database
 from serve.records.audit import AuditLog
 from serve.tables import audit
 
-_BLOCK, _UNBLOCK = "identity.block", "identity.unblock"
+_BLOCK = "identity.block"
+_UNBLOCK = "identity.unblock"
 
 
 class BlockAudit:

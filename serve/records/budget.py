@@ -138,7 +138,8 @@ def check_training_budget(connection: sa.Connection, tenant: str, now: float) ->
     if per_month is None:
         return
     account = _read_account(connection, tenant, datetime.fromtimestamp(now, UTC).date())
-    left, needed = per_month - account.used, enrolment_rows.recent_mean(connection, enrolment_rows.REVISION_SECONDS)
+    left = per_month - account.used
+    needed = enrolment_rows.recent_mean(connection, enrolment_rows.REVISION_SECONDS)
     if left <= 0 or (needed or 0.0) > left:
         raise _spent(left, per_month, needed or 0.0, now, "ask for a larger budget, or wait")
     if account.has_open_trainings if needed is None else account.reserved + needed > left:
@@ -163,7 +164,8 @@ def _read_account(connection: sa.Connection, tenant: str, today: date) -> _Accou
     used = connection.execute(sa.select(total).where(*this_month)).scalar() or 0.0
     query = sa.select(jobs.c.request, jobs.c.progress).where(jobs.c.tenant == tenant, jobs.c.status.in_(OPEN))
     open_videos = connection.execute(query).all()
-    rate, reserved = _measure_rate(connection, tenant), 0.0
+    rate = _measure_rate(connection, tenant)
+    reserved = 0.0
     if rate is not None:
         for request, progress in open_videos:
             reserved += rate.estimate(_REQUEST.validate_python(request)) * (100 - progress) / 100

@@ -56,7 +56,8 @@ class PhotoStore:
     """
 
     def __init__(self, database: Database, max_photos: int, clock: Callable[[], float] | None = None) -> None:
-        self._database, self._max_photos = database, max_photos
+        self._database = database
+        self._max_photos = max_photos
         self._clock = clock or database.clock
 
     def of_all(self, identity_ids: Collection[str]) -> dict[str, list[CheckedPhoto]]:

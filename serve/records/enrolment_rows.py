@@ -11,7 +11,12 @@ from magicid.errors import MagicIDError
 from magicid.people.privacy.blocks import is_block
 from serve.tables import enrolments
 
-CREATED, QUEUED, TRAINING, READY, FAILED, CANCELLED = "created", "queued", "training", "ready", "failed", "cancelled"
+CREATED = "created"
+QUEUED = "queued"
+TRAINING = "training"
+READY = "ready"
+FAILED = "failed"
+CANCELLED = "cancelled"
 OPEN = (QUEUED, TRAINING)
 
 REVISION_SECONDS = enrolments.c.charged_seconds - enrolments.c.earlier_seconds

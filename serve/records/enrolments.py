@@ -61,7 +61,9 @@ class EnrolmentStore:
     def __init__(
         self, database: Database, base: str, limits: EnrolmentLimits, clock: Callable[[], float] | None = None
     ) -> None:
-        self._database, self._base, self._limits = database, base, limits
+        self._database = database
+        self._base = base
+        self._limits = limits
         self.clock = clock or database.clock
         self.hashes = enrolment_hashes.EnrolmentHashStore(database)
         self.attestations = AttestationStore(database)
@@ -172,11 +174,27 @@ class EnrolmentStore:
             check_consent(enrolment)
             self._check_may_train(connection, enrolment)
             queued = rows.update(
-                connection, enrolment, status=rows.QUEUED, revision=enrolment.revision + 1, in_queue=True, progress=0,
-                stage=None, waiting_for=None, error_code=None, error_message=None, started_at=None, ended_at=None,
-                earlier_seconds=enrolment.charged_seconds, attempts=0, retry_at=0.0, queued_at=self.clock(), step=0,
-                steps=0, hpo_round=1, expected_finish=None,
-            )  # fmt: skip
+                connection,
+                enrolment,
+                status=rows.QUEUED,
+                revision=enrolment.revision + 1,
+                in_queue=True,
+                progress=0,
+                stage=None,
+                waiting_for=None,
+                error_code=None,
+                error_message=None,
+                started_at=None,
+                ended_at=None,
+                earlier_seconds=enrolment.charged_seconds,
+                attempts=0,
+                retry_at=0.0,
+                queued_at=self.clock(),
+                step=0,
+                steps=0,
+                hpo_round=1,
+                expected_finish=None,
+            )
             on_change(connection, queued)
             return queued
 
@@ -230,9 +248,14 @@ class EnrolmentStore:
             if enrolment.is_open:
                 enrolment = self.end(connection, enrolment, rows.CANCELLED, DELETED, message)
             return rows.update(
-                connection, enrolment, status=rows.CANCELLED, error_code=DELETED, error_message=message,
-                consent_status=WITHDRAWN, consent="",
-            )  # fmt: skip
+                connection,
+                enrolment,
+                status=rows.CANCELLED,
+                error_code=DELETED,
+                error_message=message,
+                consent_status=WITHDRAWN,
+                consent="",
+            )
 
     def charge_deleted(self, id_hash: str, device_seconds: float) -> None:
         """Charge the part of a deleted person's total GPU time that has not been charged yet."""
@@ -243,11 +266,19 @@ class EnrolmentStore:
         self, connection: sa.Connection, enrolment: Enrolment, status: str, code: str = "", message: str = ""
     ) -> Enrolment:
         """End the open training of an enrolment that the caller has `locked`, and queue its webhook."""
-        now, is_ready = self.clock(), status == rows.READY
+        now = self.clock()
+        is_ready = status == rows.READY
         ended = rows.update(
-            connection, enrolment, status=status, ended_at=now, error_code=code or None, error_message=message or None,
-            stage=None, waiting_for=None, progress=100 if is_ready else enrolment.progress,
-        )  # fmt: skip
+            connection,
+            enrolment,
+            status=status,
+            ended_at=now,
+            error_code=code or None,
+            error_message=message or None,
+            stage=None,
+            waiting_for=None,
+            progress=100 if is_ready else enrolment.progress,
+        )
         if is_ready:
             photos = read_photos(connection, [ended.identity_id])[ended.identity_id]
             ended = rows.update(connection, ended, trained_photos=digest(photos))
@@ -258,7 +289,8 @@ class EnrolmentStore:
         return ended
 
     def _check_may_train(self, connection: sa.Connection, enrolment: Enrolment) -> None:
-        limits, tenant = self._limits, enrolment.tenant
+        limits = self._limits
+        tenant = enrolment.tenant
         photos = _count(connection, enrolment_photos.c.identity_id == enrolment.identity_id)
         if photos < limits.min_photos:
             problem = f"the identity has {photos} accepted photos, and training needs {limits.min_photos}"

@@ -21,12 +21,15 @@ class FreePolls:
     """Remembers the free polls of one API process, so that a poll writes nothing to the database. It is thread-safe."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
-        self._clock, self._lock, self._pruned_at = clock, threading.Lock(), 0.0
+        self._clock = clock
+        self._lock = threading.Lock()
+        self._pruned_at = 0.0
         self._used_until: dict[tuple[str, str, float | None], float] = {}
 
     def take(self, tenant: str, job: Job) -> bool:
         """Use the tenant's free poll of this video, and return whether it had one."""
-        now, key = self._clock(), (tenant, job.id, job.completed_at)
+        now = self._clock()
+        key = (tenant, job.id, job.completed_at)
         until = now + _GAP_S if job.completed_at is None else job.completed_at + _RESULT_S
         with self._lock:
             if now > self._pruned_at + _PRUNE_S:

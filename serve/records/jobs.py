@@ -523,7 +523,8 @@ class JobStore:
 
     def discard_videos_of(self, identity_id: str, owner: str) -> Iterator[int]:
         """Delete all jobs of an owner's identity, and queue their files. Yield their number after each transaction."""
-        query, last = of_identity(identity_id, owner).limit(removals.BATCH), ""
+        query = of_identity(identity_id, owner).limit(removals.BATCH)
+        last = ""
         while True:
             with self._database.reading() as connection:
                 batch = connection.scalars(query.where(jobs.c.id > last)).all()
@@ -572,7 +573,9 @@ class JobStore:
             if row is None:
                 return None
             if status == COMPLETED and take_downs.is_source_taken_down(connection, to_job(row), row["created_at"]):
-                status, made, values = FAILED, None, {"error_code": SOURCE_UNAVAILABLE}
+                status = FAILED
+                made = None
+                values = {"error_code": SOURCE_UNAVAILABLE}
             values["made"] = dataclasses.asdict(made) if made else None
             job = to_job(self._end(connection, row, status, **values))
             videos = 1 if job.status == COMPLETED else 0
@@ -586,7 +589,8 @@ class JobStore:
     def _end(self, connection: sa.Connection, row: sa.RowMapping, status: str, **values: Any) -> sa.RowMapping:
         """Set a job's final status and queue its webhook. A requested cancellation overrides any other outcome."""
         if row["cancel_requested"]:
-            status, values = FAILED, {"error_code": CANCELLED, "error_message": "the video was cancelled"}
+            status = FAILED
+            values = {"error_code": CANCELLED, "error_message": "the video was cancelled"}
         now = self._clock()
         ended = {"completed_at": now, "expires_at": now + self._retention_s, "worker": None, "lease_until": None}
         row = update(connection, row, status=status, **ended, **values)

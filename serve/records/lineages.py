@@ -74,7 +74,8 @@ def ending_with(connection: sa.Connection, video_id: str, num_frames: int | None
         models = tuple(adapter["model"] for adapter in (entry.detail, *entry.detail.get("further", ())))
         video = EarlierVideo(video_id, entry.detail.get("user"), models, num_frames)
     else:
-        earlier, video = Lineage(), EarlierVideo(video_id, None, (), num_frames)
+        earlier = Lineage()
+        video = EarlierVideo(video_id, None, (), num_frames)
     return replace(earlier, videos=(*earlier.videos, video))
 
 

@@ -81,13 +81,15 @@ def mean_duration_s(connection: sa.Connection, now: float) -> float:
     if recent is None:
         longest = connection.scalar(sa.select(sa.func.max(_run_time_s(now))).where(jobs.c.status == IN_PROGRESS))
         return max(0.0, longest or 0.0)
-    videos, seconds = 0, 0.0
+    videos = 0
+    seconds = 0.0
     for is_quality in (IS_FAST, ~IS_FAST):
         totals = sa.select(sa.func.count(), sa.func.sum(COST)).where(jobs.c.status.in_(OPEN), is_quality)
         count, cost = connection.execute(totals).one()
         if count:
             measured = _recent_totals(connection, is_quality) or recent
-            videos, seconds = videos + count, seconds + cost * measured.seconds / measured.cost
+            videos = videos + count
+            seconds = seconds + cost * measured.seconds / measured.cost
     return seconds / videos if videos else recent.seconds / recent.videos
 
 

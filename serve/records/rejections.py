@@ -30,7 +30,11 @@ class RejectionLog:
         detail = {"stage": stage, "category": category} | ({"user": user} if user else {})
         with self._database.session() as connection:
             self._audit.write(
-                "moderation.reject", subject=subject, tenant=tenant, request_id=request_id, detail=detail,
+                "moderation.reject",
+                subject=subject,
+                tenant=tenant,
+                request_id=request_id,
+                detail=detail,
                 connection=connection,
-            )  # fmt: skip
+            )
             usage.add(connection, tenant, self._database.clock(), moderation_blocked=1)

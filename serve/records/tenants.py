@@ -167,7 +167,8 @@ class TenantStore:
             TenantError: The tenant does not exist, or the key is invalid.
         """
         key, key_columns = _prepare_key(name, key)
-        now, is_tenant = self._clock(), former_keys.c.tenant == name
+        now = self._clock()
+        is_tenant = former_keys.c.tenant == name
         ends_at = now + keep_s
         with self._database.session() as connection:
             _lock_tenant(connection, name)
@@ -242,7 +243,8 @@ class TenantStore:
         """Return the tenant that an API key belongs to, or None. The result may be up to one second old."""
         if not _is_printable_ascii(key):
             return None
-        digest, now = keys.digest(key), time.monotonic()
+        digest = keys.digest(key)
+        now = time.monotonic()
         until, cached = self._key_cache.get(digest, (0.0, None))
         if cached is not None and now < until:
             return cached
@@ -380,10 +382,8 @@ class TenantStore:
         """
         limit = tenant.requests_per_minute
         with self._lock:
-            prepaid, (tokens, at) = (
-                self._prepaid.get(tenant.name, 0),
-                self._bucket_levels.get(tenant.name, (limit, 0.0)),
-            )
+            prepaid = self._prepaid.get(tenant.name, 0)
+            (tokens, at) = self._bucket_levels.get(tenant.name, (limit, 0.0))
         return min(limit, int(prepaid + tokens + max(0.0, self._clock() - at) * limit / 60))
 
 

@@ -44,7 +44,8 @@ def add(connection: sa.Connection, job: Job) -> None:
 
 def read(connection: sa.Connection, tenant: str | None) -> list[VerificationCounts]:
     """Return the face verification counts of each adapter version for one tenant, or for all if `tenant` is None."""
-    key_columns, sums = (verified.c.identity_id, verified.c.version), (verified.c.videos, verified.c.verified)
+    key_columns = (verified.c.identity_id, verified.c.version)
+    sums = (verified.c.videos, verified.c.verified)
     query = sa.select(*key_columns, *map(sa.func.sum, sums)).group_by(*key_columns).order_by(*key_columns)
     if tenant is not None:
         query = query.where(verified.c.tenant == tenant)

@@ -52,7 +52,8 @@ class AdapterCache:
     """
 
     def __init__(self, load: Callable[[str], LoraWeights], max_bytes: int) -> None:
-        self._load, self._max_bytes = load, max_bytes
+        self._load = load
+        self._max_bytes = max_bytes
         self._lock = threading.Lock()
         self._entries: OrderedDict[str, _Entry] = OrderedDict()  # least recently used first
         self._hits = self._misses = self._evictions = 0

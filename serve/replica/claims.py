@@ -140,10 +140,15 @@ class Claims:
         self.has_completed = False
         self._on_broken = on_broken
         self._streak = FailureStreak()
-        self._worker, self._jobs, self._sampler = worker, jobs, sampler
-        self._adapters, self._gpu_time, self._metrics = adapters, gpu_time, metrics
+        self._worker = worker
+        self._jobs = jobs
+        self._sampler = sampler
+        self._adapters = adapters
+        self._gpu_time = gpu_time
+        self._metrics = metrics
         self._held: dict[str, Claim] = {}
-        self._lock, self._renewing = threading.Lock(), threading.Lock()
+        self._lock = threading.Lock()
+        self._renewing = threading.Lock()
 
     def add(self, job: Job) -> Claim:
         """Start to track a job that this worker has claimed in the database."""
@@ -178,14 +183,16 @@ class Claims:
     def release_adapters(self, claim: Claim) -> None:
         """Let the cache evict the claim's adapters. Further calls do nothing."""
         with self._lock:
-            loras, claim.loras = claim.loras, []
+            loras = claim.loras
+            claim.loras = []
         if loras:
             self._adapters.release(claim.job)
 
     def renew_leases(self) -> None:
         """Report progress and renew the leases. End the claims of jobs that were cancelled, deleted or reassigned."""
         with self._renewing:
-            progress, held = self._sampler.progress(), self.held()
+            progress = self._sampler.progress()
+            held = self.held()
             if not held:
                 return
             for job_id, claim in held.items():

@@ -36,7 +36,8 @@ class ClipWriter:
             StorageError: The file cannot be written.
             SourceUnavailable: The source video was deleted.
         """
-        source, fps = job.request.source, job.request.fps
+        source = job.request.source
+        fps = job.request.fps
         versions = [str(adapter.target.version) for adapter in job.adapters]
         claim = new_claim(job.target.model.split(":")[0], self.base_sha256, versions, source, job.id)
         earlier = read_source(self.location, source) if source and source.kind == "video" else b""

@@ -41,8 +41,14 @@ class DenoisingLoop:
         gpu_time: GpuTime,
         metrics: EngineMetrics,
     ) -> None:
-        self._arrivals, self._claims, self._sampler, self._adapters = arrivals, claims, sampler, adapters
-        self._steerer, self._finisher, self._gpu_time, self._metrics = steerer, finisher, gpu_time, metrics
+        self._arrivals = arrivals
+        self._claims = claims
+        self._sampler = sampler
+        self._adapters = adapters
+        self._steerer = steerer
+        self._finisher = finisher
+        self._gpu_time = gpu_time
+        self._metrics = metrics
         self._waiting_for_memory: Claim | None = None
 
     def run_once(self) -> None:
@@ -53,7 +59,8 @@ class DenoisingLoop:
         if self._waiting_for_memory is None:
             self._admit_arrivals()
         elif not self._sampler.progress():  # nothing new was admitted, so the batch has drained
-            claim, self._waiting_for_memory = self._waiting_for_memory, None
+            claim = self._waiting_for_memory
+            self._waiting_for_memory = None
             self._finisher.wait_until_idle()
             self._admit(claim, is_retry=True)
         if self._sampler.progress():
@@ -94,7 +101,8 @@ class DenoisingLoop:
             self._sampler.drop(claim.job.id)
 
     def _add_to_batch(self, claim: Claim) -> None:
-        request, targets = claim.candidates.next_request, claim.steering_targets
+        request = claim.candidates.next_request
+        targets = claim.steering_targets
         steerer = self._steerer.get() if targets.embeddings else None
         claim.steering = targets.for_clip(steerer, request) if steerer else None
         self._sampler.admit(claim.job.id, request, *claim.loras, steering=claim.steering, first_frame=claim.first_frame)
@@ -103,7 +111,8 @@ class DenoisingLoop:
         held = self._claims.held()
         batch = {job_id: held[job_id] for job_id in self._sampler.progress() if job_id in held}
         with self._finisher.gpu_turn, self._gpu_time.shared_by([claim.job for claim in batch.values()]):
-            started, swaps = time.perf_counter(), self._sampler.swaps
+            started = time.perf_counter()
+            swaps = self._sampler.swaps
             samples = self._sampler.step()
             seconds = time.perf_counter() - started
         identities = {tuple(self._adapters.locations(claim.job)) for claim in batch.values()}

@@ -82,10 +82,17 @@ class Finisher:
         generate_next: Callable[[Claim], None],
         moderation: ClipModeration | None = None,
     ) -> None:
-        self._claims, self._jobs, self._sampler, self._adapters = claims, jobs, sampler, adapters
-        self._judge, self._clips, self._gpu_time, self._metrics = judge, clips, gpu_time, metrics
+        self._claims = claims
+        self._jobs = jobs
+        self._sampler = sampler
+        self._adapters = adapters
+        self._judge = judge
+        self._clips = clips
+        self._gpu_time = gpu_time
+        self._metrics = metrics
         self._generate_next = generate_next
-        self._run, self._moderation = run, moderation
+        self._run = run
+        self._moderation = moderation
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="decode")
         self._cpu_thread = ThreadPoolExecutor(1, thread_name_prefix="finish")
         self._moderation_thread = ThreadPoolExecutor(1, thread_name_prefix="moderate")
@@ -138,7 +145,8 @@ class Finisher:
             return False
         if self._claims.stop_if_workers_fault(error):
             return False
-        candidates, lacks_people = claim.candidates, isinstance(error, PeopleNotFound)
+        candidates = claim.candidates
+        lacks_people = isinstance(error, PeopleNotFound)
         if isinstance(error, StorageError):
             self._claims.retry_after_lease(claim, error)
         elif candidates.best is not None or candidates.may_retry(error):
@@ -256,7 +264,8 @@ class Finisher:
         if rejection := claim.candidates.rejection():
             self._claims.fail(claim, rejection.code, rejection, made)
         elif self._moderation:
-            claim.waiting_since, claim.steering = time.monotonic(), None
+            claim.waiting_since = time.monotonic()
+            claim.steering = None
             self._claims.release_adapters(claim)
             self._record_wait(claim)
             self._moderation_thread.submit(self._moderate, claim, frames, made)
@@ -305,7 +314,8 @@ class Finisher:
 
         If the job was deleted, cancelled or reassigned in the meantime, remove the file.
         """
-        job, source = claim.job, claim.job.request.source
+        job = claim.job
+        source = claim.job.request.source
         attempts = itertools.count()
 
         def write() -> tuple[str, str]:

@@ -29,10 +29,12 @@ class GpuTime:
     """
 
     def __init__(self, jobs: JobStore, gpus: float) -> None:
-        self._jobs, self._gpus = jobs, gpus
+        self._jobs = jobs
+        self._gpus = gpus
         self._unsaved: defaultdict[tuple[str, str], float] = defaultdict(float)  # by (job id, tenant)
         self._running: list[Sequence[Job]] = []
-        self._lock, self._saving = threading.Lock(), threading.Lock()
+        self._lock = threading.Lock()
+        self._saving = threading.Lock()
 
     @contextmanager
     def shared_by(self, jobs: Sequence[Job]) -> Iterator[None]:
@@ -57,7 +59,8 @@ class GpuTime:
         """Write the accumulated GPU time to the database. If the database is unavailable, the next call writes it."""
         with self._saving:
             with self._lock:
-                seconds, self._unsaved = self._unsaved, defaultdict(float)
+                seconds = self._unsaved
+                self._unsaved = defaultdict(float)
             if not seconds:
                 return
             try:

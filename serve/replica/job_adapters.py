@@ -25,7 +25,10 @@ class JobAdapters:
     """
 
     def __init__(self, run: str, cache: AdapterCache, metrics: EngineMetrics, wait_s: float) -> None:
-        self._run, self._cache, self._metrics, self._wait_s = run, cache, metrics, wait_s
+        self._run = run
+        self._cache = cache
+        self._metrics = metrics
+        self._wait_s = wait_s
         self._released = threading.Event()
 
     def locations(self, job: Job) -> list[str]:

@@ -32,7 +32,9 @@ class OptionalModel(Generic[Model]):
     """
 
     def __init__(self, name: str, load: Callable[[], Model | None], *, retry_s: float = _RETRY_S) -> None:
-        self._name, self._load, self._retry_s = name, load, retry_s
+        self._name = name
+        self._load = load
+        self._retry_s = retry_s
         self._lock = threading.Lock()
         self._model: Model | None = None
         self._is_loaded = self._is_retrying = False
@@ -61,7 +63,8 @@ class OptionalModel(Generic[Model]):
         with self._lock:
             if not self._is_loaded and not self._is_retrying:
                 try:
-                    self._model, self._is_loaded = self._load(), True
+                    self._model = self._load()
+                    self._is_loaded = True
                 except StorageError as error:
                     self._log_failure(error)
                     self._is_retrying = True
@@ -79,7 +82,9 @@ class OptionalModel(Generic[Model]):
                 self._log_failure(error)
             else:
                 with self._lock:
-                    self._model, self._is_loaded, self._is_retrying = model, True, False
+                    self._model = model
+                    self._is_loaded = True
+                    self._is_retrying = False
 
     def _log_failure(self, error: Exception) -> None:
         message = "the %s could not be loaded; videos that need it stay queued, and the next attempt is in %g s"

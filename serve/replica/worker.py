@@ -79,13 +79,20 @@ class Worker:
         steerer: OptionalModel[Steerer] | Steerer | None = None,
         moderation: ClipModeration | None = None,
     ) -> None:
-        self.name, self.sampler, self.cache = name, sampler, cache
+        self.name = name
+        self.sampler = sampler
+        self.cache = cache
         self.failure: Exception | None = None
-        self._jobs, self._run, self._lease_s, self._clips = jobs, run, lease_s, clips
+        self._jobs = jobs
+        self._run = run
+        self._lease_s = lease_s
+        self._clips = clips
         self._max_waiting = moderation.max_waiting if moderation else None
         self._judge: OptionalModel[Judge] = OptionalModel.wrap(judge)
         self._steerer: OptionalModel[Steerer] = OptionalModel.wrap(steerer)
-        self._is_split, self._claiming, self._failing = gpus > 1, threading.Lock(), threading.Lock()
+        self._is_split = gpus > 1
+        self._claiming = threading.Lock()
+        self._failing = threading.Lock()
         self._gpu_time = GpuTime(jobs, gpus)
         self._adapters = JobAdapters(run, cache, metrics, wait_s=lease_s)
         self._claims = Claims(name, jobs, sampler, self._adapters, self._gpu_time, metrics, self.fail)
@@ -113,7 +120,8 @@ class Worker:
             gpu_time=self._gpu_time,
             metrics=metrics,
         )
-        self._stopping, self._stopped = threading.Event(), threading.Event()
+        self._stopping = threading.Event()
+        self._stopped = threading.Event()
         self._renewing_since: float | None = None
         self._loop_thread = threading.Thread(target=self._denoise, daemon=True)
         self._lease_thread = threading.Thread(target=self._keep_leases, daemon=True)
@@ -143,7 +151,8 @@ class Worker:
         Any thread may call this. It does not wait for a running step, which may be stuck on a dead rank.
         """
         with self._failing:  # Several ranks can fail at once.
-            is_first, self.failure = self.failure is None, self.failure or error
+            is_first = self.failure is None
+            self.failure = self.failure or error
             self._stopping.set()
             if is_first:
                 if isinstance(error, RankFailure) and error.memory_error and (claim := self._alone_on_gpu()):
@@ -204,7 +213,8 @@ class Worker:
         with self._claiming:
             if self._is_full() or self._stopping.is_set():
                 return None
-            can_rate, can_steer = not self._judge.is_retrying, not self._steerer.is_retrying
+            can_rate = not self._judge.is_retrying
+            can_steer = not self._steerer.is_retrying
             job = self._jobs.claim(
                 self.name,
                 resident=self.cache.resident(),

@@ -15,9 +15,13 @@ from magicid.schema import MetricRow, face_definition
 _NAMED = 10  # A note names at most this many people. The JSON output has everyone.
 _SAME_COLOUR = 0.5  # In CIELAB units. Two devices round the same photo differently.
 _NETWORK_KEYS = {
-    "face_sim": "identity", "dynamic_magnitude": "motion", "warp_error": "motion", "prompt_score": "classifier",
-    "clip_t": "clip", "siglip_t": "clip",
-}  # fmt: skip
+    "face_sim": "identity",
+    "dynamic_magnitude": "motion",
+    "warp_error": "motion",
+    "prompt_score": "classifier",
+    "clip_t": "clip",
+    "siglip_t": "clip",
+}
 
 
 def obstacle(baseline: Side, side: Side, metric: str) -> str | None:

@@ -90,7 +90,8 @@ def compare(sides: Sequence[Side], margins: Margins = DEFAULT_MARGINS) -> Compar
             f"no side has a clip with the same person, prompt and seed as the baseline: {examples}",
             "evaluate all sides on the same people, prompts and seeds",
         )
-    differences, by_side = {}, {side.name: list(comparability.notes_on(side)) for side in sides}
+    differences = {}
+    by_side = {side.name: list(comparability.notes_on(side)) for side in sides}
     for side in others:
         differences[side.name], explanations = between(baseline, side, len(others), margins)
         by_side[side.name] += [*comparability.notes_between(baseline, side), *explanations]

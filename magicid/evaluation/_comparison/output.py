@@ -18,7 +18,8 @@ from magicid.evaluation._comparison.sides import Side
 from magicid.runs.directory import Run
 from magicid.utils.terminal import escape_controls
 
-PAGE, DATA = "comparison.html", "comparison.json"
+PAGE = "comparison.html"
+DATA = "comparison.json"
 _COLUMNS = 80
 
 

@@ -68,7 +68,8 @@ def render(comparison: Comparison, details: Collection[str] = ()) -> str:
     rows = max(1, CLIPS_SHOWN // len(sides))
     names = list(details) or [ranked[index] for index in evenly_spaced(len(ranked), min(_PEOPLE_SHOWN, rows))]
     media = Media(_AnyLocation(""))
-    photos, people = _photos(sides, names, media), []
+    photos = _photos(sides, names, media)
+    people = []
     for index, name in enumerate(names):
         media.share(len(names) - index)
         takes = _takes(sides, name, max(1, min(_PROMPTS_PER_PERSON, rows // len(names))), media)

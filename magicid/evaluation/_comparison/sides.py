@@ -102,9 +102,12 @@ class Side:
 
 
 def of_versions(
-    run: Run, name: str, versions: Mapping[str, str], failed: Mapping[str, str] | None = None,
+    run: Run,
+    name: str,
+    versions: Mapping[str, str],
+    failed: Mapping[str, str] | None = None,
     gpu_hours: float | None = None,
-) -> Side:  # fmt: skip
+) -> Side:
     """Read the side that consists of one version per person. `failed` says why each further person has none.
 
     Raises:
@@ -157,7 +160,8 @@ def read(given: Sequence[str]) -> list[Side]:
     for (text, name), short_name in zip(labelled, _published.short_names([text for text, _ in labelled])):
         location, at, selector = text.rpartition("@")
         if not at or "/" in selector or storage.exists(text):
-            location, selector = text, ""
+            location = text
+            selector = ""
         if _published.is_run(location) and (people := adapters.list_identities(location)):
             sides.append(_of_run(Run(location), name or short_name, people, selector))
         else:
@@ -208,7 +212,8 @@ def _select(run: Run, person: str, selector: str) -> str | None:
 
 
 def _of_rows(location: str, name: str, method: str) -> Side:
-    rows, public_name = _published.read([location]).rows, storage.public_name(location)
+    rows = _published.read([location]).rows
+    public_name = storage.public_name(location)
     methods = sorted({row.method for row in rows})
     method = method or (methods[0] if len(methods) == 1 else "hpo")
     if method not in methods:

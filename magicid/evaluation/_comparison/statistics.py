@@ -40,7 +40,8 @@ def standard_deviation(differences: Sequence[Sequence[float]]) -> float:
 
 def interval(differences: Sequence[Sequence[float]], confidence: float) -> Interval:
     """Return the mean of the people's mean differences. Its bounds are None for a single person."""
-    people, clips = len(differences), sum(map(len, differences))
+    people = len(differences)
+    clips = sum(map(len, differences))
     mean = float(np.mean([np.mean(own) for own in differences]))
     if people < 2:
         return Interval(mean, None, None, clips, people, seeds=1)

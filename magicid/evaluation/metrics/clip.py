@@ -54,7 +54,8 @@ class EmbeddingMetrics:
     def __init__(self, embedder: FrameEmbedder) -> None:
         self.embedder = embedder
         network = getattr(embedder, "network", "clip")
-        self.with_text, self.with_photos = f"{network}_t", f"{network}_i"
+        self.with_text = f"{network}_t"
+        self.with_photos = f"{network}_i"
         self.columns = ("temporal_consistency", self.with_text, self.with_photos)
         self._photos: dict[bytes, NDArray[np.float32]] = {}
 
@@ -94,7 +95,8 @@ class ClipEmbedder:
     """
 
     def __init__(self, model: Any, processor: Any) -> None:
-        self.model, self.processor = model.eval(), processor
+        self.model = model.eval()
+        self.processor = processor
         self.network = str(model.config.model_type)
 
     @classmethod

@@ -122,10 +122,8 @@ def face_columns(embeddings: NDArray[Any], references: NDArray[Any] | None) -> C
     """
     faces = np.asarray(embeddings, dtype=np.float64)
     has_face = ~np.isnan(faces).any(axis=1)
-    detect_rate, pairwise = (
-        float(has_face.mean()),
-        (faces[has_face] @ faces[has_face].T)[np.triu_indices(has_face.sum(), 1)],
-    )
+    detect_rate = float(has_face.mean())
+    pairwise = (faces[has_face] @ faces[has_face].T)[np.triu_indices(has_face.sum(), 1)]
     columns: Columns = {
         "face_detect_rate": detect_rate,
         "face_consistency": float(pairwise.mean()) if len(pairwise) else None,
@@ -133,7 +131,8 @@ def face_columns(embeddings: NDArray[Any], references: NDArray[Any] | None) -> C
     if references is None:
         return columns
     similarity = identity_reward(embeddings, references)
-    per_frame, third = (np.nan_to_num(faces) @ np.transpose(references)).mean(axis=1), max(1, len(faces) // 3)
+    per_frame = (np.nan_to_num(faces) @ np.transpose(references)).mean(axis=1)
+    third = max(1, len(faces) // 3)
     columns.update(zip(_THIRDS, (float(per_frame[:third].mean()), float(per_frame[-third:].mean()))))
     if similarity is None:
         problem = "face_sim: no face was found in any frame"

@@ -53,7 +53,8 @@ def warp_error(frames: NDArray[np.uint8], flow: NDArray[np.floating[Any]]) -> fl
     columns, rows = np.meshgrid(np.arange(width, dtype=np.float32), np.arange(height, dtype=np.float32))
     errors = []
     for first, second, motion in zip(frames[:-1], frames[1:], flow.astype(np.float32)):
-        x, y = columns + motion[..., 0], rows + motion[..., 1]
+        x = columns + motion[..., 0]
+        y = rows + motion[..., 1]
         inside = (x >= 0) & (x <= width - 1) & (y >= 0) & (y <= height - 1)
         warped = cv2.remap(second.astype(np.float32), x, y, cv2.INTER_LINEAR)
         difference = np.abs(warped - first).mean(-1)

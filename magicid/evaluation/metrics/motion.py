@@ -58,7 +58,8 @@ class MotionMetrics:
         try:
             frames = checked_frames(thinned(sample.frames, sample.fps), least=2)
             flow = self.flow(frames)
-            tops, side = top_magnitudes(flow), min(frames.shape[1:3])
+            tops = top_magnitudes(flow)
+            side = min(frames.shape[1:3])
             return {
                 "dynamic_degree": float(is_dynamic(tops, len(frames), side)),
                 "dynamic_magnitude": float(tops.mean()) * REFERENCE_SIDE / side,

@@ -111,7 +111,9 @@ def landmark_pose(landmarks: NDArray[Any]) -> NDArray[np.float64]:
         landmarks: Pixel coordinates (5, 2) of the left eye, right eye, nose, left mouth corner and right mouth corner.
     """
     points = np.asarray(landmarks, dtype=np.float64)
-    eyes, nose, mouth = points[:2].mean(0), points[2], points[3:].mean(0)
+    eyes = points[:2].mean(0)
+    nose = points[2]
+    mouth = points[3:].mean(0)
     eye_line = points[1] - points[0]
     roll = float(np.arctan2(eye_line[1], eye_line[0]))
     rotation = np.array([[np.cos(roll), np.sin(roll)], [-np.sin(roll), np.cos(roll)]])

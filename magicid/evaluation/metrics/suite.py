@@ -31,7 +31,8 @@ if TYPE_CHECKING:
     from magicid.recipe import Evaluation, Recipe
     from magicid.rewards.identity import IdentityReward
 
-DIS, LANDMARKS = "dis", "landmarks"
+DIS = "dis"
+LANDMARKS = "landmarks"
 COLUMNS = (*MEASURES, "video_features")
 """The columns that `Metrics.measure` returns, in table order. A column is null if its network is not configured."""
 

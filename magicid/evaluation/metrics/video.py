@@ -56,7 +56,8 @@ class I3DEmbedder:
     """Embeds clips with a TorchScript I3D model, usually the file `i3d_torchscript.pt`."""
 
     def __init__(self, model: Any, device: str = "cpu") -> None:
-        self.model, self.device = model, device
+        self.model = model
+        self.device = device
 
     @classmethod
     def from_pretrained(cls, folder: str | Path, device: str = "cpu") -> I3DEmbedder:
@@ -116,7 +117,8 @@ def frechet_distance(features: NDArray[Any], reference: NDArray[Any]) -> float:
     Raises:
         ValueError: The shapes are incompatible, or a set has fewer than two clips.
     """
-    first, second = np.asarray(features, dtype=np.float64), np.asarray(reference, dtype=np.float64)
+    first = np.asarray(features, dtype=np.float64)
+    second = np.asarray(reference, dtype=np.float64)
     if first.ndim != 2 or second.ndim != 2 or first.shape[1] != second.shape[1]:
         raise ValueError(f"features of shapes {first.shape} and {second.shape} cannot be compared")
     if min(len(first), len(second)) < 2:
@@ -126,8 +128,10 @@ def frechet_distance(features: NDArray[Any], reference: NDArray[Any]) -> float:
             f"a Fréchet distance from {len(first)} and {len(second)} clips is biased; use {LEAST_CLIPS} or more",
             stacklevel=2,
         )
-    first_cov, second_cov = np.cov(first, rowvar=False), np.cov(second, rowvar=False)
-    first_cov, second_cov = np.atleast_2d(first_cov), np.atleast_2d(second_cov)
+    first_cov = np.cov(first, rowvar=False)
+    second_cov = np.cov(second, rowvar=False)
+    first_cov = np.atleast_2d(first_cov)
+    second_cov = np.atleast_2d(second_cov)
     # tr (C1 C2)^(1/2) is the sum of the square roots of the eigenvalues of C1^(1/2) C2 C1^(1/2), which is symmetric.
     values, vectors = np.linalg.eigh(first_cov)
     root = (vectors * np.sqrt(np.clip(values, 0, None))) @ vectors.T

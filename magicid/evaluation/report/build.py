@@ -45,11 +45,18 @@ TEMPLATES = jinja2.Environment(
     lstrip_blocks=True,
 )
 TEMPLATES.globals |= {
-    "measures": MEASURES, "method_name": method_name, "number": number, "sign": comparison.sign,
-    "difference": comparison.difference, "sides": SIDES, "baseline_names": comparison.BASELINE_NAMES,
-    "describe_pairs": describe_pairs, "reward_changes": extra_rewards.describe_changes,
-    "describe_losses": losses.describe, "people_listed": PEOPLE_LISTED,
-}  # fmt: skip
+    "measures": MEASURES,
+    "method_name": method_name,
+    "number": number,
+    "sign": comparison.sign,
+    "difference": comparison.difference,
+    "sides": SIDES,
+    "baseline_names": comparison.BASELINE_NAMES,
+    "describe_pairs": describe_pairs,
+    "reward_changes": extra_rewards.describe_changes,
+    "describe_losses": losses.describe,
+    "people_listed": PEOPLE_LISTED,
+}
 
 
 @dataclass(frozen=True)
@@ -264,9 +271,11 @@ def _shot(method: str, row: MetricRow | None, media: Media) -> Shot:
     if row.video_uri is None:
         return Shot(method, row.error or "no clip")
     values = [
-        ("face", row.face_sim, 2), ("motion", row.dynamic_magnitude, 1), ("head", row.head_motion, 1),
+        ("face", row.face_sim, 2),
+        ("motion", row.dynamic_magnitude, 1),
+        ("head", row.head_motion, 1),
         ("prompt", row.prompt_score, 2),
-    ]  # fmt: skip
+    ]
     caption = " · ".join(f"{name} {value:.{digits}f}" for name, value, digits in values if value is not None)
     return Shot(method, media.video(row.video_uri), caption or row.error or "not measured")
 

@@ -22,10 +22,22 @@ from magicid.schema import MetricRow
 
 METHODS = ("base", "sft", "hpo")
 REPORTED = (
-    "face_sim", "face_sim_first_third", "face_sim_last_third", "traits", "face_detect_rate", "dynamic_magnitude",
-    "head_motion", "temporal_flickering", "temporal_consistency", "clip_t", "clip_i", "siglip_t", "siglip_i", "action",
+    "face_sim",
+    "face_sim_first_third",
+    "face_sim_last_third",
+    "traits",
+    "face_detect_rate",
+    "dynamic_magnitude",
+    "head_motion",
+    "temporal_flickering",
+    "temporal_consistency",
+    "clip_t",
+    "clip_i",
+    "siglip_t",
+    "siglip_i",
+    "action",
     "prompt_score",
-)  # fmt: skip
+)
 EVERYBODY = "all together"  # Labels the pooled rows. The space keeps it distinct from every identity id.
 JUDGED = ("face_sim", "dynamic_magnitude", "head_motion", "prompt_score")
 JITTER = "warp_error"  # Not a training goal. It indicates whether added motion may be jitter.

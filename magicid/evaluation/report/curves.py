@@ -98,7 +98,8 @@ def charts(logs: Mapping[str, LogRows]) -> list[Chart]:
 
     The predefined charts, such as the loss, come first. Each remaining log column gets a chart of its own.
     """
-    predefined, others = [], []
+    predefined = []
+    others = []
     for stage, rows in logs.items():
         groups = _HPO if stage == "hpo" else _SFT
         known = {column for group in groups for column in group.columns}
@@ -145,7 +146,8 @@ def smooth(values: Sequence[float], window: int = SMOOTHING) -> list[float]:
     averaged = []
     for value in values:
         if math.isfinite(value):
-            total, weight = decay * total + value, decay * weight + 1
+            total = decay * total + value
+            weight = decay * weight + 1
         averaged.append(total / weight if weight else math.nan)
     return averaged
 

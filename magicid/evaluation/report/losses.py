@@ -23,7 +23,8 @@ Losses = dict[str, list[str]]
 
 def read(run: Run, identity: Identity, recipe: Recipe) -> Losses:
     """Return the losses of a person's SFT and of all their HPO rounds. Raises RecipeError or StorageError."""
-    name, own = identity.identity_id, recipe.for_identity(identity.overrides)
+    name = identity.identity_id
+    own = recipe.for_identity(identity.overrides)
     losses: Losses = {}
     if _logged_columns(run, name, "sft"):
         is_masked = own.sft.masked and any(identity.masks)

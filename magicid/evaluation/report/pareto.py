@@ -98,7 +98,8 @@ def plot(clips: Sequence[RewardRow], pairs: Sequence[Pair]) -> Plot | None:
     arrows = {}
     for pair in pairs:
         if pair.winner_id in marks and pair.loser_id in marks:
-            loser, winner = marks[pair.loser_id], marks[pair.winner_id]
+            loser = marks[pair.loser_id]
+            winner = marks[pair.winner_id]
             middle = ((loser.x + winner.x) / 2, (loser.y + winner.y) / 2)
             arrows[pair.pair_id] = Arrow(pair, arrow((loser.x, loser.y), (winner.x, winner.y)), middle)
     counts = Counter(mark.clip.kind for mark in marks.values()) + Counter(mark.front for mark in marks.values())
@@ -186,7 +187,8 @@ def arrow(start: tuple[float, float], end: tuple[float, float]) -> str:
     if length <= 0:
         return ""
     direction = vector / abs(vector)
-    tail, tip = complex(*start) + GAP * direction, complex(*end) - GAP * direction
+    tail = complex(*start) + GAP * direction
+    tip = complex(*end) - GAP * direction
     left, right = (tip - min(HEAD, length) * direction * complex(1, side) for side in (0.5, -0.5))
     return "M{} L{} M{} L{} L{}".format(
         *(f"{point.real:.1f} {point.imag:.1f}" for point in (tail, tip, left, tip, right))

@@ -27,7 +27,8 @@ class Scale:
         The range is extended on each side by the fraction `margin`. If all values are equal, the range is widened so
         that it is not empty.
         """
-        low, high = min(values), max(values)
+        low = min(values)
+        high = max(values)
         pad = (high - low) * margin if high > low else abs(high) * 0.1 or 1.0
         return Scale(low - pad, high + pad, start, end)
 
@@ -39,7 +40,8 @@ class Scale:
         min_step = (self.high - self.low) / count
         power = 10.0 ** math.floor(math.log10(min_step))
         step = next(power * factor for factor in (1, 2, 2.5, 5, 10) if power * factor >= min_step * (1 - 1e-9))
-        first, last = math.ceil(self.low / step - 1e-9), math.floor(self.high / step + 1e-9)
+        first = math.ceil(self.low / step - 1e-9)
+        last = math.floor(self.high / step + 1e-9)
         values = [round(k * step, 12) for k in range(first, last + 1)]
         return [(self(value), f"{value:.4g}".replace("e-0", "e-").replace("-", "−")) for value in values]
 

@@ -37,8 +37,10 @@ QUESTIONS = {
     "overall": "Which clip do you prefer overall?",
 }
 """The questions that participants answer. They cover the four criteria of the user study in the paper's figure 8."""
-PHOTOS, PHOTO_SIDE = 4, 320
-PAGE, KEY = "page", "key.json"
+PHOTOS = 4
+PHOTO_SIDE = 320
+PAGE = "page"
+KEY = "key.json"
 
 
 @dataclass(frozen=True)
@@ -122,7 +124,8 @@ def comparisons(run: str, methods: Sequence[str], others: Sequence[str] = ()) ->
 def _comparisons_and_notes(
     run: str, methods: Sequence[str], others: Sequence[str]
 ) -> tuple[list[Comparison], list[str]]:
-    directory, notes = Run(run), []
+    directory = Run(run)
+    notes = []
     locations = [(run, ""), *map(results._split_name, others)]
     consents = [permission.read(location) for location, _ in locations if _published.is_run(location)]
     clips: dict[tuple[str, str, int], dict[str, str]] = {}

@@ -20,7 +20,9 @@ from magicid import storage
 from magicid.errors import StorageError, described
 from magicid.utils.markdown import table
 
-LEVEL, RESAMPLES, PRIOR = 0.95, 1000, 0.5
+LEVEL = 0.95
+RESAMPLES = 1000
+PRIOR = 0.5
 
 
 @dataclass(frozen=True)
@@ -91,11 +93,17 @@ def score(answers: Sequence[Answer], *, seed: int = 0, resamples: int = RESAMPLE
         low, high = (np.quantile(np.array(resampled), q, axis=0) for q in ((1 - LEVEL) / 2, (1 + LEVEL) / 2))
         rows = [
             Preference(
-                question, method, float(rates[i]), (float(low[0, i]), float(high[0, i])), float(strengths[i]),
-                (float(low[1, i]), float(high[1, i])), len(responses), len(set(people)),
+                question,
+                method,
+                float(rates[i]),
+                (float(low[0, i]), float(high[0, i])),
+                float(strengths[i]),
+                (float(low[1, i]), float(high[1, i])),
+                len(responses),
+                len(set(people)),
             )
             for i, method in enumerate(methods)
-        ]  # fmt: skip
+        ]
         preferences += sorted(rows, key=lambda row: -row.strength)
     return preferences
 
@@ -106,7 +114,8 @@ def bradley_terry(wins: NDArray[Any], iterations: int = 1000, tolerance: float =
     `wins` is a square matrix in which wins[i, j] counts how often method i was preferred to method j.
     """
     counts = np.asarray(wins, dtype=np.float64) + PRIOR * (1 - np.eye(len(wins)))
-    games, won = counts + counts.T, counts.sum(1)
+    games = counts + counts.T
+    won = counts.sum(1)
     strength = np.full(len(counts), 1 / len(counts))
     for _ in range(iterations):
         share = games / (strength[:, None] + strength[None, :])

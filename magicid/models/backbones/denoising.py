@@ -86,7 +86,8 @@ class ClipState:
 
     def resume(self, latents: Tensor, expert: int) -> None:
         """Skip the steps of the experts before `expert`, whose result is `latents`. Call this before any step."""
-        self.latents, self.done = latents, sum(earlier < expert for earlier in self.experts)
+        self.latents = latents
+        self.done = sum(earlier < expert for earlier in self.experts)
         self.scheduler.set_begin_index(self.done)
 
     def advance(
@@ -110,7 +111,8 @@ class ClipState:
         timestep = self.scheduler.timesteps[self.done]
         self.latents = self.scheduler.step(velocity, timestep, self.latents, return_dict=False)[0]
         self.done += 1
-        sigma, clean = self.sigma, self.scheduler.clean
+        sigma = self.sigma
+        clean = self.scheduler.clean
         if self.people is not None and self.people.is_due(sigma):
             with vae_lock, explained("decoding", backbone.recipe):
                 frames = (decode or backbone.decode)(clean)[0]

@@ -155,7 +155,8 @@ def _keep_normalized(slot: _Slot, norm: nn.Module, inputs: Any, output: Tensor) 
 
 def _modulate_head(slot: _Slot, projection: nn.Module, inputs: tuple[Tensor, ...]) -> Tensor | None:
     """Add the differences of the final shift and scale to the projection's input, norm * (1 + scale) + shift."""
-    normalized, slot.normalized = slot.normalized, None
+    normalized = slot.normalized
+    slot.normalized = None
     if slot.rows is None or normalized is None:
         return None
     shift, scale = slot.rows.to(normalized.device).unbind(2)

@@ -25,7 +25,8 @@ class Experts(nn.Module):
 
     def __init__(self, transformers: dict[str, nn.Module], boundary: float) -> None:
         super().__init__()
-        self.names, self.boundary = list(transformers), boundary
+        self.names = list(transformers)
+        self.boundary = boundary
         for name, transformer in transformers.items():
             self.add_module(name, transformer)
 

@@ -59,8 +59,12 @@ class LoadedPipeline:
         only_clips: bool = False,
         compiler: str = "",
     ) -> None:
-        self.recipe, self.folder, self.parts, self.only_clips = recipe, folder, parts, only_clips
-        self.device, self._compiler = torch.device(device), compiler
+        self.recipe = recipe
+        self.folder = folder
+        self.parts = parts
+        self.only_clips = only_clips
+        self.device = torch.device(device)
+        self._compiler = compiler
         self.dtype = dtype or DTYPES[recipe.backbone.dtype]
         self.base_sha256 = base_sha256(recipe)
         self.boundary = self.model.boundary(video_models.read_index(folder))

@@ -67,7 +67,8 @@ class LoraWeights:
         broken = next((name for name, tensor in state.items() if not torch.isfinite(tensor).all()), None)
         if broken is not None:
             raise AdapterError(f"{broken} contains values that are not finite", "train the adapter again")
-        tensors, biases = {}, {}
+        tensors = {}
+        biases = {}
         for key in sorted(key for key in state if key.endswith(".lora_A.weight")):
             name = adapter_slot.module_name(key, transformer)
             weight = _compute_template(transformer.get_submodule(name), transformer)
@@ -145,7 +146,8 @@ class MixedLora:
         for name, module in transformer.named_modules():
             if pattern.fullmatch(name) and isinstance(module, nn.Linear):
                 weight = _compute_template(module, transformer)
-                a, b = weight.new_zeros((0, 0, module.in_features)), weight.new_zeros((0, 0, module.out_features))
+                a = weight.new_zeros((0, 0, module.in_features))
+                b = weight.new_zeros((0, 0, module.out_features))
                 site = self._sites[name] = _Site(a, b, b.flatten(0, 1), sees_video=not re.search(text_layers, name))
                 self._hooks.append(module.register_forward_hook(partial(self._add, site)))
         if not self._sites:
@@ -195,7 +197,8 @@ class MixedLora:
         self._rows = len(rows)
         needed = rows[:1] if self._shared else rows
         # Cache the expanded shares, because most layers have the same ranks.
-        swaps, expanded_shares = 0, dict[tuple[int, ...], Tensor]()
+        swaps = 0
+        expanded_shares = dict[tuple[int, ...], Tensor]()
         for name, site in self._sites.items():
             ranks = [[len(lora.tensors[name][0]) if name in lora.tensors else 0 for lora in loras] for loras in needed]
             site.rank = max([*map(sum, ranks), site.a.shape[1] if self._keep_ranks else 0])
@@ -218,7 +221,8 @@ class MixedLora:
         The output has shape (batch, tokens, out). For timestep layers it is (batch, out), or (batch * tokens, out) if
         every token has its own timestep.
         """
-        rank, x = site.rank, inputs[0]
+        rank = site.rank
+        x = inputs[0]
         if not rank:
             return output
         if len(x) != self._rows and (x.ndim > 2 or len(x) % self._rows):
@@ -253,7 +257,8 @@ def _fill(site: _Site, name: str, rows: Sequence[Sequence[LoraWeights]]) -> int:
             site.bias = site.b.new_zeros((size[0], site.b.shape[2]))
         site.held = [()] * size[0]
     for row, loras in enumerate(rows):
-        previous, site.held[row] = site.held[row], _key(loras)
+        previous = site.held[row]
+        site.held[row] = _key(loras)
         if site.held[row] == previous:
             continue
         copied += 1

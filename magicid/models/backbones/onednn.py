@@ -36,9 +36,14 @@ class _OneDnn(TorchFunctionMode):
 
 
 def _conv3d(
-    clips: Tensor, weight: Tensor, bias: Tensor | None = None, stride: Any = 1, padding: Any = 0, dilation: Any = 1,
+    clips: Tensor,
+    weight: Tensor,
+    bias: Tensor | None = None,
+    stride: Any = 1,
+    padding: Any = 0,
+    dilation: Any = 1,
     groups: int = 1,
-) -> Tensor:  # fmt: skip
+) -> Tensor:
     if isinstance(padding, str):  # "same" padding may be asymmetric.
         return torch.conv3d(clips, weight, bias, stride, padding, dilation, groups)
     padding, stride, dilation = ([n] * 3 if isinstance(n, int) else list(n) for n in (padding, stride, dilation))

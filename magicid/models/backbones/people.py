@@ -128,7 +128,8 @@ class Origins(NamedTuple):
     def of(cls, grid: Grid, columns: int, config: Any) -> Origins:
         """Compute the offsets for tiles that are `columns` tokens wide, from a HunyuanVideo transformer's config."""
         part = (torch.arange(grid.columns) // columns).expand(grid.frames, grid.rows, -1).reshape(-1)
-        width, theta = config["rope_axes_dim"][-1], config["rope_theta"]
+        width = config["rope_axes_dim"][-1]
+        theta = config["rope_theta"]
         angles = (
             -columns * torch.arange(-(-grid.columns // columns))[:, None] / theta ** (torch.arange(0, width, 2) / width)
         )
@@ -153,7 +154,11 @@ class People:
     def __init__(
         self, count: int, grid: Grid, find: FindFaces, device: torch.device, origins: Origins | None = None
     ) -> None:
-        self.count, self._grid, self._find, self._device, self._origins = count, grid, find, device, origins
+        self.count = count
+        self._grid = grid
+        self._find = find
+        self._device = device
+        self._origins = origins
         self.apart = Apart.of(np.zeros(len(grid), np.int64), count, device, origins)
         self._tracks: NDArray[np.floating[Any]] | None = None
         self._pending_levels = list(LOOKS)
@@ -236,9 +241,11 @@ def _attend(
         for query_indices, visible_indices, turn in row.calls:
             key_indices = torch.cat([visible_indices, text])
             mask = None if attn_mask is None else attn_mask[number : number + 1, ..., key_indices]
-            queries, keys = q[:, query_indices], k[:, key_indices]
+            queries = q[:, query_indices]
+            keys = k[:, key_indices]
             if turn is not None:
-                queries, keys = _turned(queries, turn), _turned(keys, turn, len(visible_indices))
+                queries = _turned(queries, turn)
+                keys = _turned(keys, turn, len(visible_indices))
             output[number, query_indices] = plain(queries, keys, v[:, key_indices], attn_mask=mask, **kwargs)[0]
         if len(text):
             mask = None if attn_mask is None else attn_mask[number : number + 1]

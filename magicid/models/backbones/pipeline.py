@@ -71,12 +71,14 @@ class PipelineBackbone(SamplingMixin, LoraMixin):
         for transformer in self._transformers(self.pipeline):
             if getattr(transformer, "peft_config", None):
                 transformer.unload_lora()
-        alpha, transformer = self.recipe.lora.alpha, self.transformer
+        alpha = self.recipe.lora.alpha
+        transformer = self.transformer
         loras = [
             LoraWeights.from_published(each, alpha, transformer) if isinstance(each, dict) else each for each in people
         ]
         for clip in clips:
-            clip.loras, clip.people = averaged(loras), self.people(len(people))
+            clip.loras = averaged(loras)
+            clip.people = self.people(len(people))
         mixed = MixedLora(transformer, ".*", text_layers=self.model.text_layers)
         try:
             return self._denoise(clips, lora=mixed)
@@ -91,12 +93,14 @@ class PipelineBackbone(SamplingMixin, LoraMixin):
                 could not distinguish them.
             RewardError: there is no face detector in the recipe's `rewards.identity`.
         """
-        grid, columns = self.token_grid(), self.recipe.backbone.person_width
+        grid = self.token_grid()
+        columns = self.recipe.backbone.person_width
         if len(grid) == self.recipe.backbone.max_sequence_length:  # Attention could not distinguish video from text.
             raise BackboneError(f"a clip of {len(grid)} tokens cannot show several people", "choose another length")
         config = self._config("transformer")
         origins = Origins.of(grid, columns // grid.pixels, config) if columns else None
-        rewards, threshold = self.recipe.rewards, self.recipe.identities.detection_threshold
+        rewards = self.recipe.rewards
+        threshold = self.recipe.identities.detection_threshold
         detector = _face_detector(resolve(rewards.identity), rewards.detection_size, threshold)
         return People(count, grid, lambda picture: detector.boxes(picture)[0], self.device, origins)
 

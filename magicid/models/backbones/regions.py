@@ -93,8 +93,10 @@ def regions(tracks: Floats, grid: Grid) -> NDArray[np.int64]:
     x1, y1, x2, y2 = (boxes[:, :, side] for side in range(4))
     x = grid.pixels * (np.arange(grid.columns) + 0.5)
     y = grid.pixels * (np.arange(grid.rows)[:, None] + 0.5)
-    beside, below = np.abs(x - (x1 + x2) / 2) / (x2 - x1), (y - (y1 + y2) / 2) / (y2 - y1)
-    head, body = np.hypot(beside, below) / HEAD, beside / BODY
+    beside = np.abs(x - (x1 + x2) / 2) / (x2 - x1)
+    below = (y - (y1 + y2) / 2) / (y2 - y1)
+    head = np.hypot(beside, below) / HEAD
+    body = beside / BODY
     distance = np.where(
         head <= 1, head, np.where((below > 0) & (body <= 1), 1 + body, np.inf)
     )  # (K, F', rows, columns)

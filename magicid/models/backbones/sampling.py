@@ -152,7 +152,8 @@ class SamplingMixin(EncodingMixin):
         """Call a function after a step, with the arguments that a diffusers pipeline gives `callback_on_step_end`."""
         scheduler = self.pipeline.scheduler = clips[0].scheduler
         scheduler.clean = torch.cat([clip.scheduler.clean for clip in clips])
-        step, latents = clips[0].done - 1, torch.cat([clip.latents for clip in clips])
+        step = clips[0].done - 1
+        latents = torch.cat([clip.latents for clip in clips])
         changes = callback(self.pipeline, step, scheduler.timesteps[step], {"latents": latents})
         for clip, changed in zip(clips, changes.get("latents", latents).split(1)):
             clip.latents = changed
@@ -208,7 +209,8 @@ class SamplingMixin(EncodingMixin):
 
         A schedule that adds fresh noise between steps draws it from the generators that made the initial noise.
         """
-        scheduler, shape = self.new_scheduler(), self.latent_shape()
+        scheduler = self.new_scheduler()
+        shape = self.latent_shape()
         scheduler.generators = [torch.Generator().manual_seed(seed) for seed in seeds]
         noise = [torch.randn(shape, generator=generator) for generator in scheduler.generators]
         return torch.stack(noise).to(self.device), scheduler
@@ -219,7 +221,8 @@ class SamplingMixin(EncodingMixin):
 
     def new_scheduler(self) -> EvenStepsScheduler:
         """Return a scheduler for this backbone's mode. Schedulers are stateful, so each clip needs a new one."""
-        current, fast = self.pipeline.scheduler, self.recipe.fast
+        current = self.pipeline.scheduler
+        fast = self.recipe.fast
         settings = copy.deepcopy(dict(current.config)) if isinstance(current, FlowMatchEulerDiscreteScheduler) else {}
         # The pipeline may hold an earlier clip's scheduler, so all settings that depend on the mode are given.
         scheduler: EvenStepsScheduler = EvenStepsScheduler.from_config(

@@ -40,7 +40,9 @@ class EvenStepsScheduler(FlowMatchEulerDiscreteScheduler):
     ) -> None:
         """Set the schedule. Without `noise_levels`, explicit `sigmas` or `timesteps` are used as in the base class."""
         if self.noise_levels:
-            num_inference_steps, sigmas, timesteps = None, list(self.noise_levels), None
+            num_inference_steps = None
+            sigmas = list(self.noise_levels)
+            timesteps = None
         elif sigmas is None and timesteps is None and num_inference_steps is not None:
             sigmas = unshifted_sigmas(num_inference_steps)
         # diffusers accepts these values, but its annotations are narrower.

@@ -33,7 +33,8 @@ def decode(backbone: EncodingMixin, latents_BCFHW: Tensor, group: TokenGroup) ->
 
     All ranks must call this with the same latents. No other thread may use the decoder meanwhile.
     """
-    rows, own = latents_BCFHW.shape[_HEIGHT], group.part(latents_BCFHW, _HEIGHT)
+    rows = latents_BCFHW.shape[_HEIGHT]
+    own = group.part(latents_BCFHW, _HEIGHT)
     with _connected(backbone.pipeline.vae.decoder, group, rows):
         strip = backbone.pixels(own)
     by_latent_row = strip.unflatten(_HEIGHT, (own.shape[_HEIGHT], -1))

@@ -76,7 +76,9 @@ class _Exchange(autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, rows: Tensor, group: TokenGroup, sent: list[int], received: list[int]) -> Tensor:
-        ctx.group, ctx.sent, ctx.received = group, sent, received
+        ctx.group = group
+        ctx.sent = sent
+        ctx.received = received
         return group.exchange(rows.detach(), sent, received)
 
     @staticmethod
@@ -166,7 +168,8 @@ class _SplitAttention(WanAttnProcessor):
     """Runs diffusers' self-attention on this rank's heads, so attention backends and `people.attending` still apply."""
 
     def __init__(self, transformer: nn.Module, replaced: WanAttnProcessor) -> None:
-        self._transformer, self._attention_backend = transformer, replaced._attention_backend
+        self._transformer = transformer
+        self._attention_backend = replaced._attention_backend
 
     def __call__(self, attn: Any, video: Tensor, text: Any = None, mask: Any = None, rotary: Any = None) -> Tensor:
         group = group_of(self._transformer)
@@ -177,14 +180,19 @@ class _SplitAttention(WanAttnProcessor):
 class _OwnHeads:
     """A view of an attention layer whose queries, keys and values cover all tokens, but only this rank's heads."""
 
-    add_k_proj, fused_projections = None, False
+    add_k_proj = None
+    fused_projections = False
 
     def __init__(self, attn: Any, group: TokenGroup, tokens: int) -> None:
-        self._group, self._lengths = group, group.lengths(tokens)
+        self._group = group
+        self._lengths = group.lengths(tokens)
         self._own_lengths = [self._lengths[group.rank]] * group.size
-        self.heads, self.to_q, self.to_k = attn.heads // group.size, attn.to_q, attn.to_k
+        self.heads = attn.heads // group.size
+        self.to_q = attn.to_q
+        self.to_k = attn.to_k
         # Queries and keys are exchanged after their norms, which span all heads.
-        self.norm_q, self.norm_k = partial(self._by_heads, attn.norm_q), partial(self._by_heads, attn.norm_k)
+        self.norm_q = partial(self._by_heads, attn.norm_q)
+        self.norm_k = partial(self._by_heads, attn.norm_k)
         self.to_v = partial(self._by_heads, attn.to_v)
         self.to_out = (partial(self._by_tokens, attn.to_out[0]), attn.to_out[1])
 

@@ -19,7 +19,8 @@ from onnx import TensorProto, helper, numpy_helper
 from magicid.errors import BackboneError
 from magicid.models.download.packs import partial_of
 
-_SIDE, _STRIDES = 640, (8, 16, 32)
+_SIDE = 640
+_STRIDES = (8, 16, 32)
 _YUNET = {f"{kind}_{stride}" for kind in ("cls", "obj", "bbox", "kps") for stride in _STRIDES}
 _SCRFD = (("score", "root", 1), ("box", "sides", 4), ("points", "kps", 10))  # (output, source tensor, width)
 
@@ -68,10 +69,14 @@ def _as_scrfd(model: onnx.ModelProto) -> onnx.ModelProto:
     """
     graph = model.graph
     constants = {
-        "scale": np.float32(128), "shift": np.float32(127.5), "half": np.float32(0.5),
-        "bgr": np.array([2, 1, 0]), "first_two": np.array([0, 1]), "last_two": np.array([2, 3]),
+        "scale": np.float32(128),
+        "shift": np.float32(127.5),
+        "half": np.float32(0.5),
+        "bgr": np.array([2, 1, 0]),
+        "first_two": np.array([0, 1]),
+        "last_two": np.array([2, 3]),
         **{f"rows_{width}": np.array([-1, width]) for _, _, width in _SCRFD},
-    }  # fmt: skip
+    }
     nodes = [
         helper.make_node("Mul", ["image", "scale"], ["scaled"]),
         helper.make_node("Add", ["scaled", "shift"], ["pixels"]),

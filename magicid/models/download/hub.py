@@ -104,7 +104,8 @@ def check_kind(key: str, snapshot: Snapshot, kind: str) -> None:
     Raises:
         BackboneError: The model has another type, or the download fails.
     """
-    name, config = configuration_of(key), {}
+    name = configuration_of(key)
+    config = {}
     if name in snapshot.sizes:
         with _wrap_hub_errors(snapshot.repository):
             file = huggingface_hub.hf_hub_download(snapshot.repository, name, revision=snapshot.commit)

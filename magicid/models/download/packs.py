@@ -18,7 +18,9 @@ from magicid.errors import BackboneError
 from magicid.storage import sha256_file
 
 _NAMED_HASH = re.compile(r"-([0-9a-f]{8,64})\.\w+$")  # PyTorch file names end in a prefix of their SHA-256.
-_ATTEMPTS, _PAUSE_S, _TIMEOUT_S = 5, 1, 30
+_ATTEMPTS = 5
+_PAUSE_S = 1
+_TIMEOUT_S = 30
 _BLOCK = 1 << 20
 
 

@@ -36,7 +36,8 @@ def create(location: str, parts: Collection[str]) -> Path:
     """Return the partial copy's folder, creating it without the weights of `parts`. Raises like `cache.local_copy`."""
 
     def make(working: Path) -> None:
-        recorded, files = hash_record.read(storage.join(location, hash_record.HASHES)), {}
+        recorded = hash_record.read(storage.join(location, hash_record.HASHES))
+        files = {}
         for name in cache.list_uploaded(location).sizes:
             if name.endswith(WEIGHT_SUFFIXES) and ("/" not in name or name.partition("/")[0] in (*parts, PREPARED)):
                 key = hash_record.key_of(location, name)

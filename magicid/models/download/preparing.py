@@ -86,9 +86,11 @@ class Copy:
         storage.write_json(storage.join(folder, prepared.MANIFEST), manifest.model_dump())
 
     def _write_file(self, original: str, copy: str, workspace: Path) -> None:
-        location, remote = self.files.location, self.files.remote
+        location = self.files.location
+        remote = self.files.remote
         with tempfile.TemporaryDirectory(prefix=_SCRATCH, dir=workspace) as scratch:
-            source, target = Path(scratch if remote else location, original), Path(scratch, "copy")
+            source = Path(scratch if remote else location, original)
+            target = Path(scratch, "copy")
             if remote:
                 storage.download(storage.join(location, original), source)
             self._convert(source, target)
@@ -121,7 +123,8 @@ def record_hashes(recipe: Recipe, location: str | Path) -> None:
     """
     if "://" not in str(location) and not start_record(Path(location)):
         return
-    model, contents = video_models.get(recipe.backbone.kind), contents_at(location)
+    model = video_models.get(recipe.backbone.kind)
+    contents = contents_at(location)
     contents.hashes([name for part in (*model.experts, "vae") for name in contents.loaded(part)])
     dtypes = model.dtypes(recipe.backbone.dtype)
     for part in (*model.experts, *model.text_parts):  # Checking a copy hashes its files and their originals.
@@ -135,7 +138,9 @@ def missing_copies(recipe: Recipe, location: str | Path) -> list[Copy]:
         BackboneError: The model is incomplete.
         StorageError: The storage is unavailable.
     """
-    model, files, missing = video_models.get(recipe.backbone.kind), Files.at(location), []
+    model = video_models.get(recipe.backbone.kind)
+    files = Files.at(location)
+    missing = []
     contents = contents_at(location)
     dtypes = model.dtypes(recipe.backbone.dtype)
     for part in (*model.experts, *model.text_parts):

@@ -145,7 +145,8 @@ def weights(files: Files, stem: str) -> None:
     The weights may be the single file `{stem}.safetensors`, or shards listed in `{stem}.safetensors.index.json`.
     """
     files.json("config.json")
-    single_file, index = f"{stem}.safetensors", f"{stem}.safetensors.index.json"
+    single_file = f"{stem}.safetensors"
+    index = f"{stem}.safetensors.index.json"
     if single_file in files.sizes:
         files.tensors(single_file)
         return

@@ -93,7 +93,8 @@ def convert(layer: Layer, modules: Sequence[str], shapes: Sequence[Sequence[int]
         biases = [parts[role] for role in ("lora_bias", "bias") if role in parts]
         bias_name = f"{module}.bias{differences.SUFFIX}"
         if "up" in parts:
-            down, up = layer.tensors["down"].flatten(1), parts["up"].flatten(1)
+            down = layer.tensors["down"].flatten(1)
+            up = parts["up"].flatten(1)
             if len(shape) == 2:
                 used = up.any(0)  # A fused layer's LoRA may give each module its own ranks.
                 converted |= {f"{module}.lora_A.weight": down[used], f"{module}.lora_B.weight": up[:, used]}

@@ -120,7 +120,8 @@ def group(stored: Mapping[str, Tensor], settings: Mapping[str, Any]) -> list[Lay
         layer = layers.setdefault(place, Layer(*place))
         if role in layer.keys:
             raise AdapterError(f"it holds several LoRAs: {layer.keys[role]} and {key}", "save each in its own file")
-        layer.keys[role], layer.tensors[role] = key, _checked_values(key, role, tensor)
+        layer.keys[role] = key
+        layer.tensors[role] = _checked_values(key, role, tensor)
     for layer in layers.values():
         _fold_scale(layer, settings)
     return list(layers.values())
@@ -143,7 +144,8 @@ def _fold_scale(layer: Layer, settings: Mapping[str, Any]) -> None:
     if missing := sorted({"down", "up"} - tensors.keys()):
         problem = f"it is incomplete: {layer.key} comes without the LoRA's {' and '.join(missing)} matrix"
         raise AdapterError(problem, "save the LoRA again")
-    down, up = tensors["down"], tensors["up"]
+    down = tensors["down"]
+    up = tensors["up"]
     if min(down.ndim, up.ndim) < 2 or not len(down) or len(down) != up.shape[1]:
         shapes = f"{layer.keys['down']} {tuple(down.shape)} and {layer.keys['up']} {tuple(up.shape)}"
         raise AdapterError(f"{shapes} are not two matrices of one rank", "save the LoRA again")

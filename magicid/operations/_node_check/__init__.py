@@ -10,6 +10,12 @@ from magicid.operations._node_check.models import Model, describe_models
 from magicid.operations._node_check.requirements import Requirements, release_error
 
 __all__ = [
-    "Model", "NodeError", "Requirements", "SharedFolder", "describe_models", "naming_node", "node_name",
+    "Model",
+    "NodeError",
+    "Requirements",
+    "SharedFolder",
+    "describe_models",
+    "naming_node",
+    "node_name",
     "release_error",
-]  # fmt: skip
+]

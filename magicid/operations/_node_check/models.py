@@ -34,7 +34,8 @@ class Model:
 
     def check(self, node: str, recipe: Recipe) -> None:
         """Raise NodeError if this node lacks the model or has other files. A remote model is not downloaded."""
-        name, is_remote = f"{self.key} {storage.public_name(self.location)}", locations.is_remote(self.location)
+        name = f"{self.key} {storage.public_name(self.location)}"
+        is_remote = locations.is_remote(self.location)
         with naming_node(node, "model"):
             try:
                 own = _describe(self.key, self.location, recipe)
@@ -62,5 +63,6 @@ def _describe(key: str, location: str, recipe: Recipe) -> Model:
     sha256 = locations.base_sha256(recipe)
     if locations.is_remote(location):  # A node could have to download a text encoder only to hash it.
         return Model(key, location, sha256)
-    contents, parts = LocalContents(locations.resolve(location)), video_models.get(recipe.backbone.kind).text_parts
+    contents = LocalContents(locations.resolve(location))
+    parts = video_models.get(recipe.backbone.kind).text_parts
     return Model(key, location, sha256, fingerprint.of_model(contents, tuple(parts), has_own_loader=False))

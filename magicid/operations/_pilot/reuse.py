@@ -40,7 +40,8 @@ class Workspace:
 
 def workspace(run: Run, recipe: Recipe, row: ManifestRow) -> Workspace:
     """Return the workspace of a row that includes a variant's overrides."""
-    own, pilot = recipe.for_identity(row.overrides), f"training/{row.id}/pilot"
+    own = recipe.for_identity(row.overrides)
+    pilot = f"training/{row.id}/pilot"
     sft_folder = f"{pilot}/{storage.sha256_json(own.sft.hashed(Hash.RUN))[:_HASH_LENGTH]}/sft"
     has_sft = run.has(training_uri(row.id, "sft", adapters.WEIGHTS_NAME)) and run.has(identity_uri(row.id))
     if has_sft and trains_same_sft(recipe.for_identity(run.identity(row.id).overrides), own):
@@ -73,7 +74,8 @@ def existing_version(run: Run, recipe: Recipe, row: ManifestRow) -> dict[str, An
     plan = f"{workspace(run, recipe, row).folder}/revision.json"
     if run.has(plan) and (version := storage.read_json(run.path(plan))["published"]) in manifests:
         return manifests[version]
-    own, current = recipe.for_identity(row.overrides), revisions.read(run, row.id)
+    own = recipe.for_identity(row.overrides)
+    current = revisions.read(run, row.id)
     # Runs of earlier releases do not record what their first revision published.
     is_trained_once = {current.number, *(each.get("training_revision", 1) for each in manifests.values())} == {1}
     for version, manifest in manifests.items():

@@ -54,7 +54,8 @@ def parse(text: str) -> Variant:
 
 def standard(recipe: Recipe) -> list[Variant]:
     """Return the variants of a pilot that names none. Those that would not change this recipe are omitted."""
-    sft, hpo = recipe.sft, recipe.hpo
+    sft = recipe.sft
+    hpo = recipe.hpo
     variants = []
     if sft.steps > 1:
         variants.append(Variant("half-sft", {"sft.steps": str(sft.steps // 2)}))

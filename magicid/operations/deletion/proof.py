@@ -51,7 +51,8 @@ def scan(location: str, identity_id: str, marks: set[str]) -> Proof:
     Raises:
         StorageError: The run cannot be listed.
     """
-    run, proof = Run(location), Proof()
+    run = Run(location)
+    proof = Proof()
 
     def examine(name: str) -> tuple[str, bool, str]:
         try:

@@ -31,9 +31,20 @@ from magicid.utils._threads import in_parallel
 from magicid.videos._delivery import removal
 
 __all__ = [
-    "check_spelling", "delete", "delete_adapters", "erase_person", "find_runs", "finish_as_driver",
-    "keep_in_hand", "pushed_to", "remove_metrics", "remove_training_data", "resume_all", "sweep", "traces_of",
-]  # fmt: skip
+    "check_spelling",
+    "delete",
+    "delete_adapters",
+    "erase_person",
+    "find_runs",
+    "finish_as_driver",
+    "keep_in_hand",
+    "pushed_to",
+    "remove_metrics",
+    "remove_training_data",
+    "resume_all",
+    "sweep",
+    "traces_of",
+]
 
 _ADAPTERS = "adapters"
 _DERIVED_FOLDERS = (PERSONAL_CLIPS, "scored", "rewards", "pairs", *layout.EVALUATION_FOLDERS)
@@ -47,7 +58,8 @@ def find_runs(location: str) -> list[str]:
     Raises:
         StorageError: There is no run, or the location cannot be listed.
     """
-    runs, folders = [], [location.rstrip("/")]
+    runs = []
+    folders = [location.rstrip("/")]
     while folders:
         folder = folders.pop()
         names, subfolders = storage.list_folder(folder)
@@ -72,7 +84,8 @@ def check_spelling(location: str, identity_id: str) -> None:
         IdentityError: The message names the id to use.
         StorageError: The run cannot be listed.
     """
-    run, number = Run(location), ids.as_number(identity_id)
+    run = Run(location)
+    number = ids.as_number(identity_id)
     if not number or not own_entries(run, number) or own_entries(run, identity_id):
         return
     if not tombstones.read(location, identity_id):
@@ -244,7 +257,8 @@ def remove_training_data(location: str, identity_id: str) -> None:
     Raises:
         StorageError: A file could not be read or removed. Calling again continues.
     """
-    run, folder = Run(location), f"training/{identity_id}"
+    run = Run(location)
+    folder = f"training/{identity_id}"
     _measurements.keep(run, identity_id)
     earlier_files = files_named_by(run, traces_of(run, identity_id)) + unfinished_tables(run, identity_id)
     _remove(run, earlier_files)  # The clips go before the tables that name them.

@@ -65,7 +65,8 @@ class SharedTable:
             StorageError: The file is damaged, or cannot be read or written.
         """
         with rewriting(self.run):
-            content, kind = self._read(), self.declared.kind
+            content = self._read()
+            kind = self.declared.kind
             if content is None:
                 if self.declared.is_partial:
                     return self._remove(self.name)
@@ -88,7 +89,8 @@ class SharedTable:
 
     def _read(self) -> _Content | None:
         """Parse the file into rows. Return None if it is a damaged Parquet file that the run itself wrote."""
-        kind, empty = self.declared.kind, _Content([], lambda _: b"")
+        kind = self.declared.kind
+        empty = _Content([], lambda _: b"")
         try:
             data = storage.read_bytes(self.run.path(self.name))
         except StorageError as error:
@@ -127,7 +129,8 @@ class SharedTable:
 
     def _remove_video(self, name: str) -> list[str]:
         """Remove a video. If its folder is then empty, remove that too, because the folder's name contains ids."""
-        removed, folder = self._remove(name), posixpath.dirname(name)
+        removed = self._remove(name)
+        folder = posixpath.dirname(name)
         if folder and not storage.list_names(self.run.path(folder)):
             self._remove(folder)
         return removed

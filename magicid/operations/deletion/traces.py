@@ -127,7 +127,8 @@ def _declared_hashes(run: Run, entry: str) -> Iterator[str]:
         found = layout.match(name)
         if found is None or not found.kind.hashes:
             continue
-        columns, location = found.kind.hashes, run.path(name)
+        columns = found.kind.hashes
+        location = run.path(name)
         with _skip_damaged_files():
             if found.kind.pattern.endswith(".json"):
                 rows = [dict(storage.read_json(location))]

@@ -19,7 +19,8 @@ def gpu_hours(recipe: Recipe, requests: Iterable[VideoRequest]) -> tuple[float, 
 
     The estimate leaves out loading, steering and moderation.
     """
-    speed, model_sizes = SHARE * cards.get("h100").tflops * 1e12, sizes(recipe)
+    speed = SHARE * cards.get("h100").tflops * 1e12
+    model_sizes = sizes(recipe)
 
     @cache
     def clip_hours(quality: Quality, **changes: float) -> float:

@@ -21,7 +21,8 @@ from magicid.video_models.base import Flops
 ATTENTION_BACKWARD = 2.5
 # The VAE's assumed FLOPs per second, relative to the transformer's. At the default speed, an H100 decodes 61 frames
 # of 480x832 with Wan 2.1 in 2.5 s, or in 1.4 s with 16 bits.
-VAE_SPEED_32_BITS, VAE_SPEED_16_BITS = 0.21, 0.38
+VAE_SPEED_32_BITS = 0.21
+VAE_SPEED_16_BITS = 0.38
 MP4_S_PER_PIXEL = 0.47 / (61 * 480 * 832)  # measured on one 2.6 GHz core by benchmarks/bench_mp4.py
 
 
@@ -106,7 +107,8 @@ class Costs:
 
     def _sft_batch(self, frames: int) -> float:
         """Return the FLOPs of an SFT batch. Masks add a forward pass of the base model, without gradients."""
-        sft, forward = self.recipe.sft, self._training_forward(frames)
+        sft = self.recipe.sft
+        forward = self._training_forward(frames)
         skips = frames == 1 and self.recipe.sft_skips_checkpointing
         training = training_flops(forward, checkpointing=self.recipe.trainer.gradient_checkpointing and not skips)
         return sft.batch_size * (training + (forward.total if sft.masked else 0.0))
@@ -117,7 +119,8 @@ class Costs:
 
     def hpo_round(self) -> float:
         """Return the FLOPs of an HPO round for all expert transformers, including the reference's errors."""
-        hpo, with_clips = self.recipe.hpo, self._experts_with_own_clips()
+        hpo = self.recipe.hpo
+        with_clips = self._experts_with_own_clips()
 
         def pairs(steps: int) -> float:
             return steps * self._pair_loss() + new_draws(self.recipe, steps) * self.reference_errors()
@@ -171,9 +174,11 @@ def new_draws(recipe: Recipe, steps: int | None = None) -> int:
     the recipe allows. Training takes the pairs in the order of `magicid.training.pairs.PairOrder`, and each pair cycles
     through `hpo.noise_draws` fixed noise samples. `steps` counts the steps with pairs, and defaults to `hpo.steps`.
     """
-    hpo, selection = recipe.hpo, recipe.selection
+    hpo = recipe.hpo
+    selection = recipe.selection
     visits = (hpo.steps if steps is None else steps) * hpo.batch_size
-    static, dynamic = selection.static_pairs, selection.dynamic_pairs + selection.still_pairs
+    static = selection.static_pairs
+    dynamic = selection.dynamic_pairs + selection.still_pairs
     if not hpo.noise_draws or not static + dynamic:
         return visits
     share = static / (static + dynamic)

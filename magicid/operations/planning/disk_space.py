@@ -43,7 +43,8 @@ def budget(downloads: Mapping[Wanted, int], video: Wanted | None, copy: int) -> 
     disks: dict[int, list[Wanted]] = {}
     for model in downloads:
         disks.setdefault(_device(model), []).append(model)
-    warnings, needed = [], {device: sum(downloads[model] for model in models) for device, models in disks.items()}
+    warnings = []
+    needed = {device: sum(downloads[model] for model in models) for device, models in disks.items()}
     for device, models in disks.items():
         check_room(models, needed[device])
         if needed[device] and (left := free_bytes(models[0]) - needed[device]) < RESERVE:
@@ -82,7 +83,8 @@ def estimated_copy_size(recipe: Recipe, sizes: Mapping[str, int]) -> int:
     if recipe.backbone.dtype == "float32":
         return 0
     model = video_models.get(recipe.backbone.kind)
-    published, total = model.published_as(recipe.backbone.path).parameters, 0
+    published = model.published_as(recipe.backbone.path).parameters
+    total = 0
     for parts, count in (
         (model.experts, len(model.experts) * published.transformer),
         (model.text_parts, published.text),

@@ -127,7 +127,8 @@ def wanted(recipe: Recipe, to: str = "") -> list[Wanted]:
             keys.setdefault(location, []).append(key)
     models = []
     for location, recipe_keys in keys.items():
-        repository, source = sources.hub_id(location), sources.find(location)
+        repository = sources.hub_id(location)
+        source = sources.find(location)
         if repository and (source is None or source.repository != repository):
             name = repository.partition("@")[0].rpartition("/")[2]
             source = Source(name, recipe_keys[0], "see its page on the hub", repository, kind=recipe.backbone.kind)

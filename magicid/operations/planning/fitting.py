@@ -27,7 +27,9 @@ from magicid.rewards.base import Reward
 from magicid.rewards.built_in import OpticalFlow
 
 TRAINER, GENERATOR = "a training worker", "a generator of clips"  # keys of `magicid plan --json`
-MOTION, SEMANTICS, REPLICA = "the motion scorer", "the semantics scorer", "a serving replica"
+MOTION = "the motion scorer"
+SEMANTICS = "the semantics scorer"
+REPLICA = "a serving replica"
 CACHE_BYTES = "cache_bytes"  # a setting of the endpoint, not of the recipe
 HEADROOM_GIB = 3.0  # No estimate has been compared with a real GPU, so some will be too low.
 _TIGHT_GIB = 1.0  # A job that leaves less memory free gets a warning.
@@ -312,7 +314,8 @@ def _share(need: MemoryNeed, gpu_gib: float) -> float:
 
 
 def _advice(found: Fit, sizes: Sizes) -> str:
-    is_job, options = found.replica is None, [f"use a GPU with {math.ceil(found.peak_gib)} GiB or more"]
+    is_job = found.replica is None
+    options = [f"use a GPU with {math.ceil(found.peak_gib)} GiB or more"]
     switched_off = {key: None for key in LOSSLESS if _value(found.recipe, key) is False}
     unrestricted = fit(found.recipe.with_overrides(switched_off), sizes, found.gpu_gib, replica=found.replica)
     if unrestricted.fits:  # so explicit settings, or those of a started run, are in the way

@@ -85,7 +85,8 @@ def training_memory(recipe: Recipe, size: Sizes) -> MemoryNeed:
     face region of the maximum size. SFT needs more only without gradient checkpointing. Its stills are decoded between
     steps, so their activations add to none of these.
     """
-    trainer, profile = recipe.trainer, size.model.memory_profile(size.transformer)
+    trainer = recipe.trainer
+    profile = size.model.memory_profile(size.transformer)
     weights = loaded = transformer_bytes(recipe, size)
     if trainer.zero_stage == 3:
         gathered = _ZERO_3_LIVE_PARAMETERS * _BYTES[recipe.backbone.dtype]
@@ -106,9 +107,11 @@ def training_memory(recipe: Recipe, size: Sizes) -> MemoryNeed:
     if face:
         weights += _RECOGNISER_BYTES
     if recipe.memory.offload_activations:
-        activations, offloaded = max(working, _OFFLOADED_FACE * face), saved + profile.forward / 2 * unit + face
+        activations = max(working, _OFFLOADED_FACE * face)
+        offloaded = saved + profile.forward / 2 * unit + face
     else:  # the layers before and after the blocks keep at most half of a forward pass
-        activations, offloaded = saved + max(working, profile.forward / 2 * unit + face), 0.0
+        activations = saved + max(working, profile.forward / 2 * unit + face)
+        offloaded = 0.0
     if recipe.sft_skips_checkpointing:  # The batch still passes one frame at a time.
         per_block = _KEPT_FOR_BACKWARD * backward * _activation_unit(recipe, size, frames=1)
         activations = max(activations, size.blocks * per_block)
@@ -150,7 +153,8 @@ def replica_memory(recipe: Recipe, size: Sizes, replica: Replica) -> MemoryNeed:
     face = _face_bytes(recipe, size)
     if recipe.memory.offload_activations:
         offloaded_text = text_encoding / _LARGEST_TEXT_LAYER
-        host, face = max(host, offloaded_text + face), _OFFLOADED_FACE * face
+        host = max(host, offloaded_text + face)
+        face = _OFFLOADED_FACE * face
     given_frame = size.model.memory_profile(size.transformer).given_frame * _activation_unit(recipe, size)
     denoising = replica.max_batch * (_forward_bytes(recipe, size) + given_frame)
     generating = max(text_encoding, denoising) + _decoding_bytes(recipe, size)
@@ -213,7 +217,8 @@ def _float8_source_bytes(recipe: Recipe, size: Sizes) -> float:
 
 def _pipeline_bytes(recipe: Recipe, size: Sizes) -> tuple[float, float, float]:
     """Return a sampling pipeline's memory in bytes: (GPU weights, extra GPU memory to encode a prompt, host memory)."""
-    experts, text = len(size.model.experts), size.parameters.text * _BYTES[recipe.backbone.dtype]
+    experts = len(size.model.experts)
+    text = size.parameters.text * _BYTES[recipe.backbone.dtype]
     video = experts * transformer_bytes(recipe, size) + vae_bytes(recipe, size)
     host = video + text + experts * _float8_source_bytes(recipe, size)
     if recipe.memory.offload_text_encoder:
@@ -253,7 +258,8 @@ def _vae_scale(recipe: Recipe, size: Sizes) -> float:
 
 def _decoding_bytes(recipe: Recipe, size: Sizes) -> float:
     """Return the VAE's peak activation bytes for decoding or encoding one clip, a few frames at a time."""
-    profile, pixels = size.model.memory_profile(size.transformer), recipe.sampling.height * recipe.sampling.width
+    profile = size.model.memory_profile(size.transformer)
+    pixels = recipe.sampling.height * recipe.sampling.width
     tiled = recipe.backbone.tile_vae or profile.always_tiled
     network = profile.decoding * _vae_scale(recipe, size) * (min(pixels, profile.tile_pixels) if tiled else pixels)
     clip = recipe.sampling.frames * pixels
@@ -273,7 +279,8 @@ def _face_bytes(recipe: Recipe, size: Sizes) -> float:
 
     The region may cover one frame or be spread over several frames. The result is for the more expensive case.
     """
-    profile, pixels = size.model.memory_profile(size.transformer), recipe.sampling.height * recipe.sampling.width
+    profile = size.model.memory_profile(size.transformer)
+    pixels = recipe.sampling.height * recipe.sampling.width
     close_up = profile.first_frame_gradient * min(FACE_PIXELS, pixels)
     several_frames = profile.frames_gradient * min(FACE_PIXELS, recipe.sampling.frames * pixels)
     return max(close_up, several_frames) * _vae_scale(recipe, size)

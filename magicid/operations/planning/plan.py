@@ -32,7 +32,9 @@ SINGLE_FRAME_SPEED = 0.5  # the assumed speed on one frame, whose few tokens do 
 # HunyuanVideo with a first-block cache, by huggingface.co/docs/diffusers/optimization/para_attn: 2271 s instead of 3676
 CACHE_FACTOR = 1.62
 SFT, HPO, CLIPS = "sft", "hpo", "GenerateClips"  # the ledger's categories of device-seconds
-PERSON, EVALUATION, CLASS_WORD = "person", "evaluation", "class word"
+PERSON = "person"
+EVALUATION = "evaluation"
+CLASS_WORD = "class word"
 PHOTOS = 10  # assumed for each person; their encoding is counted under SFT
 # The shares of the people who stop at four and eight clips if likeness and motion vary as in published clips. They are
 # the means over the two motion spreads of benchmarks/bench_early_stop.py.
@@ -105,7 +107,9 @@ def stages(recipe: Recipe, costs: Costs) -> list[Stage]:
     The list includes the base model's clips, which people with the same class word (such as "woman") share. It has one
     HPO round, because only some people get further rounds.
     """
-    sft, hpo, evaluation = recipe.sft, recipe.hpo, recipe.evaluation
+    sft = recipe.sft
+    hpo = recipe.hpo
+    evaluation = recipe.evaluation
     experts = len(video_models.get(recipe.backbone.kind).experts)  # each is trained for all steps
 
     def with_vae(stage: Stage, kind: str, decoded: int, encoded: int) -> Stage:
@@ -130,9 +134,16 @@ def stages(recipe: Recipe, costs: Costs) -> list[Stage]:
         workers = recipe.resources.workers_per_slot
         on_clips = flops * (costs.sft_clip_share() if busy == SFT and flops else 1.0)
         return Stage(
-            name, amount, flops, batch_size / -(-batch_size // workers), busy, PERSON,
-            split_flops=on_clips, single_frame_flops=flops - on_clips, group_sizes=tuple(group_sizes(recipe, busy)),
-        )  # fmt: skip
+            name,
+            amount,
+            flops,
+            batch_size / -(-batch_size // workers),
+            busy,
+            PERSON,
+            split_flops=on_clips,
+            single_frame_flops=flops - on_clips,
+            group_sizes=tuple(group_sizes(recipe, busy)),
+        )
 
     base = recipe.repository.base_clips if hpo.steps and needs_base_clips(recipe) else 0
     sft_stage = training("SFT", f"{sft.steps} steps", experts * sft.steps * costs.sft_step(), sft.batch_size, SFT)
@@ -211,7 +222,8 @@ class Plan:
 
     def totals_with_early_stop(self, people: int) -> dict[str, float]:
         """Return `total` with the earliest stops ("least"), with `_TYPICAL_STOPS` ("typical") and without ("most")."""
-        settings, most = self.recipe.evaluation, self.total(people)
+        settings = self.recipe.evaluation
+        most = self.total(people)
         optional = sum(
             max(0, stage.repeats(people) - settings.stop_early_after) * stage.hours(self.speed)
             for stage in self.stages
@@ -231,8 +243,10 @@ class Plan:
             sum(stage.wall_hours(self.speed, gpus) for stage in self.stages),
             self.total(people) / gpus,
         ]
-        resources, seconds = self.recipe.resources, self.person_seconds(people)
-        clips, training = seconds[CLIPS] / 3600, (seconds[SFT] + seconds[HPO]) / 3600
+        resources = self.recipe.resources
+        seconds = self.person_seconds(people)
+        clips = seconds[CLIPS] / 3600
+        training = (seconds[SFT] + seconds[HPO]) / 3600
         if resources.slots:
             bounds.append(people * training / (resources.slots * resources.workers_per_slot))
         if resources.generator.max_size:
@@ -336,7 +350,8 @@ def format_hours(hours: float) -> str:
 
 def sentence(planned: Plan) -> str:
     """Summarise the plan's GPU-hours in one line."""
-    hours, once = planned.hours(PERSON, EVALUATION), planned.hours(CLASS_WORD)
+    hours = planned.hours(PERSON, EVALUATION)
+    once = planned.hours(CLASS_WORD)
     return (
         f"about {hours:.3g} {planned.card.title}-hours for each person and {once:.2g} for each class word, "
         f"estimated at {planned.share:.0%} of the GPU's peak speed ({SINGLE_FRAME_SPEED * planned.share:.0%} on single "
@@ -366,7 +381,8 @@ def to_json(planned: Plan, people: int, gpus: int) -> dict[str, Any]:
     fits              process -> whether it fits on the GPU: yes or no
     chosen            {job, endpoint}: the memory-saving settings that would be enabled, by key
     """
-    card, fits = planned.card, {"job": planned.job, "endpoint": planned.endpoint}
+    card = planned.card
+    fits = {"job": planned.job, "endpoint": planned.endpoint}
     return {
         "recipe": planned.recipe.name,
         "sizes": planned.source,
@@ -375,8 +391,13 @@ def to_json(planned: Plan, people: int, gpus: int) -> dict[str, Any]:
         "measured": list(planned.measured),
         "stages": [
             {
-                "name": stage.name, "amount": stage.amount, "per": stage.per, "busy_with": stage.busy,
-                "flops": stage.flops, "vae_flops": stage.vae_flops, "gpu_hours": stage.hours(planned.speed),
+                "name": stage.name,
+                "amount": stage.amount,
+                "per": stage.per,
+                "busy_with": stage.busy,
+                "flops": stage.flops,
+                "vae_flops": stage.vae_flops,
+                "gpu_hours": stage.hours(planned.speed),
                 "max_people": stage.max_people,
             }
             for stage in planned.stages
@@ -402,7 +423,7 @@ def to_json(planned: Plan, people: int, gpus: int) -> dict[str, Any]:
         "host_memory_gib": {name: need.host for name, need in planned.memory.items()},
         "chosen": {name: dict(fit.chosen) for name, fit in fits.items() if fit},
         "fits": {name: planned.fits(need) for name, need in planned.memory.items()},
-    }  # fmt: skip
+    }
 
 
 def _hours(planned: Plan, people: int) -> dict[str, float]:

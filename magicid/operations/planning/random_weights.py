@@ -32,9 +32,15 @@ class RandomBackbone(PipelineBackbone):
     def __init__(
         self, recipe: Recipe, sizes: Sizes, *, parts: tuple[str, ...], device: torch.device, only_clips: bool = False
     ) -> None:
-        self.recipe, self.folder, self.parts, self.only_clips = recipe, Path(), parts, only_clips
-        self.device, self.dtype = device, DTYPES[recipe.backbone.dtype]
-        self.base_sha256, self._texts, self._unmerged = "", {}, {}
+        self.recipe = recipe
+        self.folder = Path()
+        self.parts = parts
+        self.only_clips = only_clips
+        self.device = device
+        self.dtype = DTYPES[recipe.backbone.dtype]
+        self.base_sha256 = ""
+        self._texts = {}
+        self._unmerged = {}
         dtypes = part_dtypes(self.model, self.dtype)
         self.pipeline = SimpleNamespace(
             transformer=self._create("transformer", self.model.transformer, sizes.transformer, self.dtype),
@@ -48,7 +54,8 @@ class RandomBackbone(PipelineBackbone):
             nn.Module.to(self.pipeline.transformer, device)
 
     def _create(self, part: str, name: str, configuration: Mapping[str, Any], dtype: torch.dtype) -> nn.Module:
-        cls, default_dtype = getattr(diffusers, name), torch.get_default_dtype()
+        cls = getattr(diffusers, name)
+        default_dtype = torch.get_default_dtype()
         # A GPU that needs float8 may be too small for the weights before their conversion.
         device = "cpu" if part == "transformer" and self.recipe.backbone.storage_dtype else self.device
         torch.set_default_dtype(dtype)

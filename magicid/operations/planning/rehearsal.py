@@ -91,7 +91,8 @@ def hours_of_a_person(recipe: Recipe, rows: list[Row]) -> float | None:
     Returns None unless the transformer, SFT and HPO have all been measured. For the VAE and the MP4 encoder, the
     plan's assumptions stand in until they are measured.
     """
-    latest, costs = _latest(recipe, rows), Costs(recipe, sizes(recipe))
+    latest = _latest(recipe, rows)
+    costs = Costs(recipe, sizes(recipe))
     if not _BUSY.keys() <= latest.keys():
         return None
     speed = latest["transformer"].tflops * 1e12
@@ -121,7 +122,8 @@ def with_measurements(planned: plan.Plan, rows: list[Row]) -> plan.Plan:
         card = cards.called(row.device)
         return row.part == "mp4" or (card.title if card else row.device) == planned.card.title
 
-    recipe, rows = planned.job.recipe if planned.job else planned.recipe, list(filter(applies, rows))
+    recipe = planned.job.recipe if planned.job else planned.recipe
+    rows = list(filter(applies, rows))
     latest = _latest(recipe, rows)
     if latest.keys() <= {"mp4"}:  # It says nothing about this GPU.
         return planned
@@ -150,7 +152,8 @@ def _measured_stages(stages: list[plan.Stage], costs: Costs, latest: dict[str, R
 
 def served_videos(recipe: Recipe, rows: list[Row]) -> dict[Quality, VideoTime]:
     """Estimate one served video of each quality on the measured device; empty until the transformer is measured."""
-    latest, costs = _latest(recipe, rows), Costs(recipe, sizes(recipe))
+    latest = _latest(recipe, rows)
+    costs = Costs(recipe, sizes(recipe))
     if "transformer" not in latest:
         return {}
     vae_speed, mp4_s = _vae_and_mp4(costs, latest, latest["transformer"].tflops * 1e12)

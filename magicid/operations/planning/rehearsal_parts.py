@@ -75,7 +75,8 @@ def measure(part: str, recipe: Recipe) -> Row:
         prepare = _PARTS[part]
         if part == "hpo" and decodes_faces(recipe.hpo):
             recogniser, warning = _load_recogniser(recipe, device)
-            prepare, row = partial(_hpo, recogniser=recogniser), replace(row, warning=warning)
+            prepare = partial(_hpo, recogniser=recogniser)
+            row = replace(row, warning=warning)
         call, frames = prepare(reduced_costs, device)
         with profile(activities=[ProfilerActivity.CPU]) as profiler:
             seconds, flops = call(2 if on_gpu else frames)
@@ -106,14 +107,18 @@ def other_models_bytes(part: str, costs: Costs) -> int:
     These are the VAE or the transformer, a second expert, the text encoders unless they are offloaded, the face
     recogniser, and the scorers that share the generator's GPU. They are idle, so one tensor can stand in for them.
     """
-    recipe, size = costs.recipe, costs.sizes
-    transformer, vae = memory.transformer_bytes(recipe, size), memory.vae_bytes(recipe, size)
+    recipe = costs.recipe
+    size = costs.sizes
+    transformer = memory.transformer_bytes(recipe, size)
+    vae = memory.vae_bytes(recipe, size)
     if part in ("sft", "hpo"):
         held_gib = memory.training_memory(recipe, size).weights
         built = transformer + (vae if part == "hpo" and decodes_faces(recipe.hpo) else 0)
     else:
-        generator, share = memory.sampling_memory(recipe, size), recipe.resources.generator.gpus
-        held_gib, built = generator.weights + generator.adapters, vae if part == "vae" else transformer
+        generator = memory.sampling_memory(recipe, size)
+        share = recipe.resources.generator.gpus
+        held_gib = generator.weights + generator.adapters
+        built = vae if part == "vae" else transformer
         for reward in registry.needed(recipe):
             share += reward.pool(recipe).gpus
             if reward.pool(recipe).gpus and round(share, 4) <= 1:
@@ -162,7 +167,8 @@ def _describe_reduction(reduced_costs: Costs, full_costs: Costs) -> str:
     """
     reductions = []
     for key in video_models.get(full_costs.recipe.backbone.kind).blocks:
-        reduced, full = reduced_costs.sizes.transformer[key], full_costs.sizes.transformer[key]
+        reduced = reduced_costs.sizes.transformer[key]
+        full = full_costs.sizes.transformer[key]
         if reduced != full:
             reductions.append(f"{key} {reduced} of {full}")
     clips = [
@@ -179,10 +185,12 @@ def _describe_reduction(reduced_costs: Costs, full_costs: Costs) -> str:
 def _transformer(costs: Costs, device: torch.device) -> tuple[Call, int]:
     """Return a function that times one transformer forward pass, and the clip's number of latent frames."""
     backbone = RandomBackbone(costs.recipe, costs.sizes, parts=("transformer",), device=device, only_clips=True)
-    text, guidance = _text(costs, device), costs.recipe.sampling.guidance_scale
+    text = _text(costs, device)
+    guidance = costs.recipe.sampling.guidance_scale
 
     def call(frames: int) -> tuple[float, float]:
-        latents, sigma = torch.randn(1, *_shape(backbone, frames), device=device), torch.full((1,), 0.5, device=device)
+        latents = torch.randn(1, *_shape(backbone, frames), device=device)
+        sigma = torch.full((1,), 0.5, device=device)
 
         def forward() -> None:
             with torch.no_grad():
@@ -196,7 +204,8 @@ def _transformer(costs: Costs, device: torch.device) -> tuple[Call, int]:
 def _vae(costs: Costs, device: torch.device) -> tuple[Call, int]:
     """Return a function that times the VAE's encoding and decoding of one clip, and its number of latent frames."""
     backbone = RandomBackbone(costs.recipe, costs.sizes, parts=("vae",), device=device)
-    sampling, step = costs.recipe.sampling, costs.sizes.temporal
+    sampling = costs.recipe.sampling
+    step = costs.sizes.temporal
 
     def call(frames: int) -> tuple[float, float]:
         clip = np.zeros((1, (frames - 1) * step + 1, sampling.height, sampling.width, 3), np.uint8)
@@ -222,7 +231,8 @@ def _mp4(recipe: Recipe) -> Row:
 def _sft(costs: Costs, device: torch.device) -> tuple[Call, int]:
     """Return a function that runs and times one SFT step, and the clip's number of latent frames."""
     backbone, engine = _trainer(costs, device)
-    recipe, text = costs.recipe, _text(costs, torch.device("cpu"))
+    recipe = costs.recipe
+    text = _text(costs, torch.device("cpu"))
     settings = recipe.sft.model_copy(update={"steps": 1})
 
     def call(frames: int) -> tuple[float, float]:
@@ -267,7 +277,8 @@ class _RandomPairs:
 
     def __getitem__(self, pair_id: str) -> PairTensors:
         """Return a pair of random latents."""
-        winner, loser = torch.randn(self.shape), torch.randn(self.shape)
+        winner = torch.randn(self.shape)
+        loser = torch.randn(self.shape)
         return PairTensors(pair_id, "P_dy", winner, loser, _text(self.costs, torch.device("cpu")))
 
 

@@ -18,7 +18,8 @@ def speedup(gpus: int) -> float:
 
 def group_sizes(recipe: Recipe, stage: str, most: float = math.inf) -> list[int]:
     """Return the numbers of GPUs, from `most` down to 2, over which the stage "sft" or "hpo" may be split."""
-    fleet, resources = recipe.fleet, recipe.resources
+    fleet = recipe.fleet
+    resources = recipe.resources
     has_clips = stage != "sft" or recipe.sft.trained_frames != 1  # steps on single frames are never split
     if not (fleet.spread and has_clips and resources.worker_gpus == 1 and resources.workers_per_slot == 1):
         return []

@@ -15,7 +15,8 @@ TEXT_S = 0.2  # assumed, from SGLang's baselines for an H100
 COMPILE_FACTOR = 1.3  # the speed-up that FastVideo published for Wan 2.1 1.3B
 # The CPU seconds of rating one person's video with YuNet and SFace, measured by benchmarks/bench_rating.py. Several
 # cores share only the models' part. The person's photos are embedded while the video is denoised.
-RATING_MODELS_S, RATING_SERIAL_S = 1.00, 0.10
+RATING_MODELS_S = 1.00
+RATING_SERIAL_S = 0.10
 
 
 @dataclass(frozen=True)

@@ -38,7 +38,8 @@ if TYPE_CHECKING:
 
 __all__ = ["caption_identity", "caption_row", "load_model", "record", "with_token"]
 
-_NO_ANSWER, _WRITE_ACTION = "the captioning model gave no usable answer", "write the photo's caption yourself"
+_NO_ANSWER = "the captioning model gave no usable answer"
+_WRITE_ACTION = "write the photo's caption yourself"
 
 
 def load_model(recipe: Recipe, device: str) -> SemanticsReward:
@@ -89,7 +90,8 @@ def caption_row(
     Returns:
         The updated row, and the photos that could not be captioned, with reasons.
     """
-    captions, rejected = [], []
+    captions = []
+    rejected = []
     for index, location in enumerate(row.photos):
         caption = row.captions[index] if row.captions else ""
         if not caption and not is_video(location):  # The job captions each of its stills.
@@ -130,7 +132,8 @@ def _read_original(location: str, recipe: Recipe) -> NDArray[np.uint8]:
 
 
 def _caption(photo: NDArray[np.uint8], class_word: str, model: SemanticsReward, recipe: Recipe) -> str:
-    sampling, limits = recipe.sampling, recipe.identities
+    sampling = recipe.sampling
+    limits = recipe.identities
     step = video_models.get(recipe.backbone.kind).pixel_step
     size = clip_size(photo.shape[0], photo.shape[1], sampling.height, sampling.width, step)
     clip = inflate_photo(photo, recipe.rewards.semantics_frames, *size)

@@ -13,8 +13,10 @@ def any_word(patterns: str) -> re.Pattern[str]:
 
 
 PERSON = any_word(" ".join(PEOPLE))  # not "first-person"
-FEMALE, MALE = any_word("woman girl lady female"), any_word("man boy gentleman guy male")
-SHE, HE = any_word("she her hers herself"), any_word("he him his himself")
+FEMALE = any_word("woman girl lady female")
+MALE = any_word("man boy gentleman guy male")
+SHE = any_word("she her hers herself")
+HE = any_word("he him his himself")
 OTHER_PEOPLE = any_word(
     "people men women lady gentleman guy child children kid baby toddler friend partner colleague wife husband bride "
     "groom (?:grand)?(?:mother|father|daughter|son) sister brother actor actress president senator minister politician"

@@ -43,7 +43,8 @@ _COMMON_CAPITALS = re.compile(r"\b(?:(?:[A-Z]\w+ ){1,2}flags?|[A-Z]-\w+|TV|LED|C
 
 def scene_caption(complete: Complete) -> str:
     """Return a caption with the pose, clothes, background and light. Unusable answers are left out; "" if all are."""
-    pose, clothes = _ask(complete, _POSE), _ask(complete, _CLOTHES)
+    pose = _ask(complete, _POSE)
+    clothes = _ask(complete, _CLOTHES)
     person = ", ".join(filter(None, [pose, clothes and f"wearing {clothes}"]))
     place = _sentence(complete, _PLACE) or _sentence(complete, _BACKDROP)
     light = _sentence(complete, _LIGHT)

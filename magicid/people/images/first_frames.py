@@ -38,7 +38,8 @@ def first_frame(
     if detected := faces.detect(photo_HWC):
         photo_HWC, _ = crop_around_head(photo_HWC, detected[0].box, height, width)
     frame: NDArray[np.uint8] = inflate_photo(photo_HWC, 1, height, width)[0]
-    detected, subject = faces.detect(frame), f"the photo, cropped to {width}x{height},"
+    detected = faces.detect(frame)
+    subject = f"the photo, cropped to {width}x{height},"
     if not detected:
         raise PhotoError(f"{subject} shows no face", _ACTION, "no_face")
     if len(detected) > 1:

@@ -18,7 +18,9 @@ from PIL import Image, ImageCms
 _PQ, _HLG = 16, 18  # transfer characteristics of H.273
 _GAMMA = 4  # Gamma 2.2. Every other transfer code is treated as the sRGB curve.
 _ADOBE = -1  # Adobe RGB, which has no H.273 code
-_EXIF, _COLOUR_SPACE, _INTEROPERABILITY = 0x8769, 0xA001, 0xA005
+_EXIF = 0x8769
+_COLOUR_SPACE = 0xA001
+_INTEROPERABILITY = 0xA005
 _TO_709 = {  # For each H.273 primaries code, the matrix from linear RGB to linear sRGB.
     _ADOBE: ((1.3984, -0.3984, 0.0), (0.0, 1.0, 0.0), (0.0, -0.0429, 1.0429)),
     9: ((1.6605, -0.5876, -0.0728), (-0.1246, 1.1329, -0.0083), (-0.0182, -0.1006, 1.1187)),  # BT.2020

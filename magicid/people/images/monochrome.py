@@ -11,7 +11,9 @@ _MARGIN = 0.5  # around the face, as a fraction of its size; a coloured frame or
 _TONE_DEGREE = 6
 # JPEG blurs a strong tone more, so the tolerance grows with the mean chroma. On 13 colour portraits, the residual was
 # at least 0.21 of (chroma + offset), and on their sepia JPEG copies at most 0.11. Chroma is in levels of 255.
-_RELATIVE_TOLERANCE, _CHROMA_OFFSET, _MAX_TOLERANCE = 0.14, 5, 4.5
+_RELATIVE_TOLERANCE = 0.14
+_CHROMA_OFFSET = 5
+_MAX_TOLERANCE = 4.5
 
 
 def is_monochrome(photo_HWC: NDArray[np.uint8], face_box: NDArray[np.float32]) -> bool:
@@ -21,7 +23,8 @@ def is_monochrome(photo_HWC: NDArray[np.uint8], face_box: NDArray[np.float32]) -
     right, bottom = np.ceil(face_box[2:] + margin).astype(int)
     head = Image.fromarray(photo_HWC[top:bottom, left:right]).resize((_SAMPLE_PX, _SAMPLE_PX), Image.Resampling.BOX)
     pixels = np.asarray(head.convert("YCbCr"), np.float64).reshape(-1, 3)
-    brightness, chroma = np.vander(pixels[:, 0] / 255, _TONE_DEGREE + 1), pixels[:, 1:] - 128
+    brightness = np.vander(pixels[:, 0] / 255, _TONE_DEGREE + 1)
+    chroma = pixels[:, 1:] - 128
     tone = brightness @ np.linalg.lstsq(brightness, chroma, rcond=None)[0]
     tolerance = _RELATIVE_TOLERANCE * (np.linalg.norm(chroma, axis=1).mean() + _CHROMA_OFFSET)
     return bool(np.linalg.norm(chroma - tone, axis=1).mean() < min(tolerance, _MAX_TOLERANCE))

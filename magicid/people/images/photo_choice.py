@@ -202,7 +202,8 @@ class _Collection:
         chosen = []
         for index in indices:
             photo = self._decoded.get(index) or self._decode_again(index)
-            name, location = self.names[index], self._row.photos[index]
+            name = self.names[index]
+            location = self._row.photos[index]
             chosen.append(ChosenPhoto(photo.pixels, photo.face, photo.framed, name, captions.get(index, ""), location))
         return chosen
 

@@ -46,7 +46,8 @@ def check_photo(data: bytes, name: str, recipe: Recipe, faces: FaceReader, copie
     face = one_face(pixels, name, limits, faces)
     step = video_models.get(recipe.backbone.kind).pixel_step
     framed = frame(pixels, face.box, recipe.sampling.height, recipe.sampling.width, step)
-    size, needed = shorter_side(face) * framed.scale, limits.min_face_px * _MIN_FACE_FRACTION_IN_CLIP
+    size = shorter_side(face) * framed.scale
+    needed = limits.min_face_px * _MIN_FACE_FRACTION_IN_CLIP
     if size < needed:
         raise PhotoError(
             f"{name} shows a face of only {size:.0f} px at the clip size, {needed:.0f} are needed",

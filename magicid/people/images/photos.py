@@ -31,8 +31,16 @@ _DUPLICATE_THRESHOLD = 0.04
 _SAME_FACE_THRESHOLD = 0.4
 _CENTRE = (0.25, 0.25, 0.75, 0.75)
 # TIFF tags, and the tag values that mark files which Pillow would misread.
-_SUBFILE, _BITS, _PHOTOMETRIC, _PLANES, _DNG = 254, 258, 262, 284, 50706
-_PREVIEW, _MASK, _SEPARATE, _SENSOR, _WHITE_IS_ZERO = 1, 4, 2, (32803, 34892), 0
+_SUBFILE = 254
+_BITS = 258
+_PHOTOMETRIC = 262
+_PLANES = 284
+_DNG = 50706
+_PREVIEW = 1
+_MASK = 4
+_SEPARATE = 2
+_SENSOR = (32803, 34892)
+_WHITE_IS_ZERO = 0
 
 
 def decode_photo(data: bytes, name: str, limits: recipe.Identities, max_pixels: float = math.inf) -> NDArray[np.uint8]:

@@ -15,9 +15,18 @@ from magicid.errors import ManifestError
 from magicid.people.lists.consent import WITHDRAWN
 
 COLUMNS = (
-    "id", "owner", "photos", "captions", "class_word", "consent_status", "consent", "priority", "deadline", "overrides",
+    "id",
+    "owner",
+    "photos",
+    "captions",
+    "class_word",
+    "consent_status",
+    "consent",
+    "priority",
+    "deadline",
+    "overrides",
     "training_revision",
-)  # fmt: skip
+)
 CONSENT_COLUMNS = ("consent_status", "consent")
 OVERRIDE_PREFIX = "recipe."  # a column `recipe.hpo.beta` is one override
 NEEDED = ("id", "photos")

@@ -50,7 +50,8 @@ def readings(text: str) -> list[datetime]:
     words = re.findall(r"\d+|[^\W\d_]+", day.replace("年", "-").replace("月", "-").replace("日", ""))
     if len(words) != 3 or not re.fullmatch(r"[\w\s./,-]+", day):
         return []
-    months, numbers = [MONTHS[word] for word in words if word in MONTHS], [word for word in words if word.isdecimal()]
+    months = [MONTHS[word] for word in words if word in MONTHS]
+    numbers = [word for word in words if word.isdecimal()]
     if months:
         numbers.insert(1, str(months[0]))
     candidates = set()

@@ -20,7 +20,8 @@ from magicid.people.lists.sidecars import captions, is_metadata, metadata
 from magicid.schema import Rejected
 
 _SYSTEM_NAMES = ("@eaDir", "__MACOSX", "$RECYCLE.BIN", "System Volume Information", "Thumbs.db", "desktop.ini")
-_ICLOUD_SUFFIX, _DOWNLOAD_ACTION = ".icloud", "download them by right-clicking the folder in Finder"
+_ICLOUD_SUFFIX = ".icloud"
+_DOWNLOAD_ACTION = "download them by right-clicking the folder in Finder"
 _MAX_NAMES_SHOWN = 3  # videos in a warning
 _log = logging.getLogger(__name__)
 
@@ -65,7 +66,8 @@ def people(location: str, files: list[str]) -> Iterator[dict[str, Any] | Rejecte
     """
     display_name = storage.public_name(location)
     folders: dict[str, list[str]] = {}
-    loose_photos, metadata_files = 0, list[str]()
+    loose_photos = 0
+    metadata_files = list[str]()
     for file, path in zip(files, relative(location, files)):
         folder, _, name = path.rpartition("/")
         if not folder and is_metadata(path):

@@ -77,7 +77,8 @@ def _excel(archive: zipfile.ZipFile, sheet: str) -> Look:
     styles = _styles(part(parts["styles"])) if "styles" in parts else {}
     strings = archive.read(files[parts["sharedStrings"].lower()]) if "sharedStrings" in parts else b""
     texts = [_text_with_strikes(text) for text in ElementTree.fromstring(strings)] if b"strike" in strings else []
-    formatting, number = Look(), 0
+    formatting = Look()
+    number = 0
     with archive.open(files[sheet_path.lower()]) as xml:
         for _, element in ElementTree.iterparse(xml):
             if element.tag.endswith("}col") and _is_true(element.get("hidden")):
@@ -161,7 +162,9 @@ def _zero_padded(prefix: str, digits: int, value: Any) -> Any:
 def _libreoffice(archive: zipfile.ZipFile, sheet: str) -> Look:
     """Read the formatting of a sheet from an ODS workbook, which stores all sheets in one XML file."""
     struck_styles: set[str | None] = set()  # names of styles with strikethrough
-    formatting, row, styles = Look(), 0, list[str | None]()  # `styles` holds each column's default style
+    formatting = Look()
+    row = 0
+    styles = list[str | None]()  # `styles` holds each column's default style
 
     def text_of(node: ElementTree.Element, is_struck: bool) -> str:
         is_struck = is_struck or node.get(f"{_TEXT}style-name") in struck_styles
@@ -191,7 +194,8 @@ def _libreoffice(archive: zipfile.ZipFile, sheet: str) -> Look:
                     formatting.hidden_columns |= {*range(len(styles), len(styles) + count)}
                 styles += [element.get(f"{_TABLE}default-cell-style-name")] * count
             elif kind == "table-row":
-                rows, column = range(row, row + _repeat_count(element, "rows")), 0
+                rows = range(row, row + _repeat_count(element, "rows"))
+                column = 0
                 if _is_hidden(element):
                     formatting.hidden_rows |= {*rows}
                 for cell in element:
@@ -208,7 +212,9 @@ def _libreoffice(archive: zipfile.ZipFile, sheet: str) -> Look:
             elif kind == "table":
                 if element.get(f"{_TABLE}name") == sheet:
                     return formatting
-                formatting, row, styles = Look(), 0, []
+                formatting = Look()
+                row = 0
+                styles = []
     return formatting
 
 

@@ -36,5 +36,7 @@ def warn_of_unused_masks(files: Sequence[str]) -> None:
     if masks and (unused := masks - set(map(mask_location, files))):
         _log.warning(
             "%d masks are not used, such as %s; put NAME%s beside the photo NAME in a folder, bucket or zip archive",
-            len(unused), public_name(min(unused)), MASK_SUFFIX,
-        )  # fmt: skip
+            len(unused),
+            public_name(min(unused)),
+            MASK_SUFFIX,
+        )

@@ -106,7 +106,8 @@ def as_on_disk(path: str) -> str:
     parent, name = posixpath.split(path.rstrip("/"))
     if not name or os.path.lexists(path):
         return path
-    folder, spellings = as_on_disk(parent), (alike(name), alike(unquote(name)))
+    folder = as_on_disk(parent)
+    spellings = (alike(name), alike(unquote(name)))
     with suppress(OSError):
         matches = [entry for entry in sorted(os.listdir(folder or ".")) if alike(entry) in spellings]
         return posixpath.join(folder, matches[0]) if matches else path

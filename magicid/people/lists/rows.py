@@ -189,7 +189,8 @@ def _consent(record: dict[str, Any], column: str) -> str | None:
 
 
 def _identity_id(record: dict[str, Any]) -> str:
-    given, text = record.get("id"), _text(record, "id")
+    given = record.get("id")
+    text = _text(record, "id")
     if text is None:
         raise ManifestError("it has no id", "fill in the id in every row")
     if isinstance(given, float) and abs(given) >= 10**_SPREADSHEET_DIGITS:
@@ -234,7 +235,8 @@ def _split_captions(text: str, photos: int) -> list[Any]:
     """Split a cell into captions. It may be a Python or JSON list, one caption per line, or separated by ";"."""
     if (items := listed(text.strip())) is not None:
         return items
-    lines, parts = text.strip().splitlines(), text.split(";")
+    lines = text.strip().splitlines()
+    parts = text.split(";")
     has_inner_semicolon = any(
         part.startswith(" ") and part.strip() and _MENTIONS_PERSON.search(before) and not _MENTIONS_PERSON.search(part)
         for before, part in itertools.pairwise(parts)
@@ -274,7 +276,8 @@ def _whole_number(record: dict[str, Any], column: str, default: int) -> int:
 
 def _deadline(record: dict[str, Any]) -> float | None:
     """Return the deadline in Unix seconds, or None if the cell is empty. A time without a zone is UTC."""
-    value, text = record.get("deadline"), _text(record, "deadline")
+    value = record.get("deadline")
+    text = _text(record, "deadline")
     if text is None:
         return None
     try:

@@ -35,7 +35,9 @@ _log = logging.getLogger(__name__)
 class _MetadataColumns(Columns):
     """The columns of a `metadata` table of captions."""
 
-    names, needed, help = (), ("file_name",), f"captions are in {', '.join(_KEYS)}"
+    names = ()
+    needed = ("file_name",)
+    help = f"captions are in {', '.join(_KEYS)}"
 
     def known(self, given: str) -> str | None:
         name = plain_name(given).replace("captions", "caption")

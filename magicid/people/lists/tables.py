@@ -264,7 +264,8 @@ def _read_json(data: bytes, columns: Columns) -> Iterator[Record]:
 
 def _json_values(text: str, columns: Columns) -> Iterator[list[Any]]:
     """Yield the records of each top-level JSON value in a text."""
-    decoder, end = json.JSONDecoder(object_pairs_hook=_object_without_duplicates), 0
+    decoder = json.JSONDecoder(object_pairs_hook=_object_without_duplicates)
+    end = 0
     while start := _NON_SPACE.search(text, end):
         try:
             value, end = decoder.raw_decode(text, start.start())

@@ -36,7 +36,7 @@ __all__ = [
     "photo_hash",
     "reference_hash",
     "unblock",
-]  # fmt: skip
+]
 
 _log = logging.getLogger(__name__)
 

@@ -169,11 +169,13 @@ def record_manifest(run: str, rows: Iterable[ManifestRow], limits: Identities) -
     """
     deleted = tombstones.erased(run)
     rows_by_hash = {person: row for row in rows if (person := id_hash(row.id)) not in deleted}
-    snapshot, first_grants = consent_log.read(run), consent_log.first_grants(run)
+    snapshot = consent_log.read(run)
+    first_grants = consent_log.first_grants(run)
     with_data = functools.cache(lambda: {id_hash(name) for name in _people_with_data(run)})
 
     def pending_status(person: str, state: Snapshot) -> str | None:
-        row, current = rows_by_hash[person], state.current(person)
+        row = rows_by_hash[person]
+        current = state.current(person)
         if (
             current is None
             and person not in first_grants
@@ -184,7 +186,8 @@ def record_manifest(run: str, rows: Iterable[ManifestRow], limits: Identities) -
         return _next_status(row, limits, current, lambda: person in first_grants or person in with_data())
 
     def record(person: str) -> None:
-        row, state = rows_by_hash[person], snapshot
+        row = rows_by_hash[person]
+        state = snapshot
         while (status := pending_status(person, state)) and not tombstones.exists(run, row.id):
             if _append(run, state, row.id, status, MANIFEST, _evidence(row), OPERATOR):
                 return
@@ -289,7 +292,8 @@ def _has_foreign_status(row: ManifestRow, limits: Identities) -> bool:
 
     Earlier versions of magicid ignored that column, so they accepted such rows.
     """
-    required, without_status = limits.require_consent, replace(row, consent_status=None)
+    required = limits.require_consent
+    without_status = replace(row, consent_status=None)
     is_unconfirmed = row.declared_status(required=required) == UNCONFIRMED
     return is_unconfirmed and without_status.declared_status(required=required) == GRANTED
 

@@ -39,9 +39,11 @@ FIRST_GRANTS = f"{FOLDER}/first-grants"
 BLOCKS = f"{FOLDER}/blocks"
 
 ERASED = "erased"  # status of the event that a deletion leaves when no withdrawal was in force
-COMMAND, MANIFEST, EARLIER_VERSION, DELETION, DAMAGED = (
-    "command", "manifest", "earlier version", "deletion", "damaged file",
-)  # fmt: skip
+COMMAND = "command"
+MANIFEST = "manifest"
+EARLIER_VERSION = "earlier version"
+DELETION = "deletion"
+DAMAGED = "damaged file"
 
 _EVENT_FILE = re.compile(r"(\d+)\.json")
 
@@ -100,7 +102,8 @@ class Snapshot:
         unless a new-format event was written by a process that had already seen that denial. An old-format grant never
         reverses a new-format denial.
         """
-        event, legacy = self.events.get(person), self.legacy.get(person)
+        event = self.events.get(person)
+        legacy = self.legacy.get(person)
         if event is None or legacy is None:
             return event or legacy
         is_unseen_denial = legacy.denies and legacy.legacy_file != event.legacy_file
@@ -108,7 +111,8 @@ class Snapshot:
 
     def position(self, person: str) -> dict[str, Any]:
         """Return the `sequence` and `legacy_file` fields for the next event of `person` (the hash of an id)."""
-        event, legacy = self.events.get(person), self.legacy.get(person)
+        event = self.events.get(person)
+        legacy = self.legacy.get(person)
         return {"sequence": event.sequence + 1 if event else 1, "legacy_file": legacy.legacy_file if legacy else ""}
 
 
@@ -236,7 +240,9 @@ def all_events(run: str, identity_id: str | None = None) -> list[ConsentEvent]:
         StorageError: The run cannot be read.
     """
     people = None if identity_id is None else {id_hash(identity_id)}
-    legacy, first, sequences = _legacy_events(run), first_grants(run), _sequences(run, people)
+    legacy = _legacy_events(run)
+    first = first_grants(run)
+    sequences = _sequences(run, people)
 
     def events_of(person: str) -> list[ConsentEvent]:
         stored = (_read_event(run, person, sequence) for sequence in sorted(sequences.get(person, [])))
@@ -376,7 +382,8 @@ def _parse_legacy_files(versioned_files: tuple[tuple[str, str], ...]) -> Mapping
     files = [file for file, _ in versioned_files]
     for file, rows in zip(files, in_parallel(_rows, files)):
         for row in rows:
-            earlier, text = events.setdefault(id_hash(row["identity_id"]), []), str(row.get("consent") or "")
+            earlier = events.setdefault(id_hash(row["identity_id"]), [])
+            text = str(row.get("consent") or "")
             if not row.get("refused", True):
                 status = GRANTED
             elif is_plain_withdrawal(text) or (earlier and earlier[-1].status != UNCONFIRMED):

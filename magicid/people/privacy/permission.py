@@ -118,7 +118,8 @@ class Refusals:
 
     def why(self, identity_id: str, consent: str = "") -> IdentityError | None:
         """Return an error that says why a person's data may not be used and what to do, or None if it may be used."""
-        reason, run = self.denial_reason(identity_id, consent), storage.public_name(self.run)
+        reason = self.denial_reason(identity_id, consent)
+        run = storage.public_name(self.run)
         if reason is None:
             return None
         delete = f"magicid identities delete {identity_id} --run {run}"
@@ -214,7 +215,8 @@ def rows_as_known(
         known: The ids in the run.
         deleted: The hashes of the deleted people's ids.
     """
-    all_rows, spellings = list(rows), {ids.key(known_id): known_id for known_id in known}
+    all_rows = list(rows)
+    spellings = {ids.key(known_id): known_id for known_id in known}
     names = {row.id for row in all_rows}
 
     def name_of(row: ManifestRow) -> str:
@@ -329,7 +331,8 @@ class Watch:
 
     def now(self, refresh_s: float) -> Refusals:
         """Return the run's deletions and denials, rereading them once they are `refresh_s` old. Raises StorageError."""
-        cached, now = self._cached, self._clock()
+        cached = self._cached
+        now = self._clock()
         if cached is None or now - cached[0] >= refresh_s:
             cached = self._cached = (now, read(self._run, cached[1] if cached else None))
         return cached[1]

@@ -24,7 +24,8 @@ def label_weights(values_HWC: NDArray[np.integer], face_box: NDArray[np.float32]
         face_box: The face's x1, y1, x2, y2, in pixels.
     """
     left, top, right, bottom = np.maximum(face_box, 0).astype(int)
-    inset_x, inset_y = (right - left) // 4, (bottom - top) // 4
+    inset_x = (right - left) // 4
+    inset_y = (bottom - top) // 4
     face = np.s_[top + inset_y : bottom - inset_y, left + inset_x : right - inset_x]
     has_colours = np.ptp(values_HWC[::4, ::4], axis=2).max() > _MIN_CHROMA
     labels = values_HWC @ np.array([1 << 16, 1 << 8, 1], np.int32) if has_colours else values_HWC.max(axis=2)

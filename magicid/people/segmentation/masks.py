@@ -22,7 +22,8 @@ _HEAD_RADII = (2.0, 2.5)  # horizontal and vertical, in eye-to-mouth distances
 
 OWN_MASK_ACTION = f"put your own mask beside the photo, as NAME{MASK_SUFFIX}"
 # Within a silhouette, the head is a circle around a point above the eyes. Both lengths are in eye-to-mouth distances.
-_HEAD_RADIUS, _HEAD_ABOVE_EYES = 3.0, 0.5
+_HEAD_RADIUS = 3.0
+_HEAD_ABOVE_EYES = 0.5
 _MARGIN_PX = 8  # around a silhouette, for loose hair
 _MIN_FACE_COVERAGE = 0.5
 _MIN_AREA_IN_FACES = 1.2  # A smaller silhouette lacks the hair.

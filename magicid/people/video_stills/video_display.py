@@ -43,7 +43,8 @@ def as_displayed(frames: Sequence[av.VideoFrame], pixel_aspect: float) -> NDArra
 
 def _deinterlaced(frames: Sequence[av.VideoFrame]) -> av.VideoFrame:
     """Deinterlace the second of three frames. The other two show which parts stand still and can keep all rows."""
-    frame, graph = frames[1], av.filter.Graph()
+    frame = frames[1]
+    graph = av.filter.Graph()
     source = graph.add_buffer(width=frame.width, height=frame.height, format=frame.format, time_base=Fraction(1))
     graph.link_nodes(source, graph.add("bwdif", mode="send_frame"), graph.add("buffersink")).configure()
     for each in frames:
@@ -60,7 +61,9 @@ def _oriented(pixels_HWC: NDArray[np.uint8], frame: av.VideoFrame) -> NDArray[np
         return pixels_HWC
     a, b, _, c, d = np.frombuffer(cast(bytes, matrix), np.int32)[:5].tolist()
     if abs(b) > abs(a):
-        pixels_HWC, a, d = pixels_HWC.swapaxes(0, 1), c, b
+        pixels_HWC = pixels_HWC.swapaxes(0, 1)
+        a = c
+        d = b
     return pixels_HWC[:: -1 if d < 0 else 1, :: -1 if a < 0 else 1]
 
 

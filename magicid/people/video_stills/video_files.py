@@ -175,7 +175,8 @@ def _decode(
     video: _Source, positions: dict[int, _Position], wanted: list[_Position], thread_type: str
 ) -> tuple[dict[_Position, NDArray[np.uint8]], set[int]]:
     """Return the wanted frames, or the next ones where they are missing, and the numbers of the damaged packets."""
-    pending, frames = deque(wanted), {}
+    pending = deque(wanted)
+    frames = {}
     damaged: set[int] = set()
     with video.open() as (container, stream):
         stream.thread_type = thread_type
@@ -222,8 +223,10 @@ def _decode_pending(
 
 def _with_neighbours(frames: Iterator[av.VideoFrame]) -> Iterator[tuple[av.VideoFrame, ...]]:
     """Yield each frame between the previous and the next one. At either end, the only neighbour stands for both."""
-    previous, frame = None, next(frames, None)
+    previous = None
+    frame = next(frames, None)
     while frame:
         following = next(frames, None)
         yield previous or following or frame, frame, following or previous or frame
-        previous, frame = frame, following
+        previous = frame
+        frame = following

@@ -82,7 +82,9 @@ class ClipLosses:
 
     def predict(self, context: TrainingContext, visits: Sequence[Visit]) -> tuple[ClipBatch, Prediction]:
         """Noise clips of one shape, and run the trained adapter and the losses' frozen models on them."""
-        engine, settings, device = context.engine, context.settings, context.engine.device
+        engine = context.engine
+        settings = context.settings
+        device = context.engine.device
         clips = [self.clips[visit.pair_id] for visit in visits]
         clean = torch.stack([first_frames(clip.latents, settings.face_frames, self.frame_step) for clip in clips])
         keys = [(visit.pair_id, visit.number) for visit in visits]
@@ -90,7 +92,8 @@ class ClipLosses:
         sigma = drawn.sigma.to(device)
         noisy = add_noise(clean.to(device), drawn.noise.to(device), sigma)
         inputs = (noisy, sigma, to_device(stack_text([clip.text for clip in clips]), device), context.guidance_scale)
-        frozen, neutral = {}, None
+        frozen = {}
+        neutral = None
         with engine.autocast():
             # The frozen models run first, while the trained adapter's activations take no memory.
             for name in dict.fromkeys(name for loss in self.losses for name in loss.frozen_models):

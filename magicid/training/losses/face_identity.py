@@ -34,7 +34,9 @@ class FaceIdentityLoss(FaceLoss):
         embedding: the person's unit face embedding (D,).
     """
 
-    key, title, column = "likeness", "face-identity loss", "likeness"
+    key = "likeness"
+    title = "face-identity loss"
+    column = "likeness"
 
     weight: float
     scorer: Likeness

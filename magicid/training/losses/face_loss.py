@@ -34,7 +34,9 @@ class FaceLoss(ClipLoss):
     def build(cls, hpo: Hpo, data: RoundData) -> Self | None:
         """Create the loss with the round's face scorer."""
         if loss := super().build(hpo, data):
-            loss.scorer, loss.seed, loss.max_noise = data.load_face()[0], hpo.seed, hpo.face_max_noise
+            loss.scorer = data.load_face()[0]
+            loss.seed = hpo.seed
+            loss.max_noise = hpo.face_max_noise
         return loss
 
     @classmethod
@@ -76,5 +78,6 @@ class FaceLoss(ClipLoss):
 
 def noise_with_faces(noise_range: NoiseRange, max_noise: float) -> NoiseRange | None:
     """Cut a range of noise levels off at `max_noise`. Return None if the rest is at most 0.1 wide."""
-    low, high = noise_range[0], min(noise_range[1], max_noise)
+    low = noise_range[0]
+    high = min(noise_range[1], max_noise)
     return (low, high) if high - low > 0.1 else None

@@ -24,7 +24,9 @@ _log = logging.getLogger(__name__)
 class HeadColourLoss(FaceLoss):
     """The mean distance of the predicted head's colours from the photos' range, as a fraction of the RGB scale."""
 
-    key, title, column = "head_colour", "head-colour loss", "head_colour"
+    key = "head_colour"
+    title = "head-colour loss"
+    column = "head_colour"
     needs_hair = True
 
     colours: HeadColours
@@ -43,8 +45,10 @@ class HeadColourLoss(FaceLoss):
         """Return each clip's distance (B,), as the loss and as its metric."""
         import torch
 
-        distance = torch.stack([
-            self.colours.distance(faces.pictures, clip.landmarks[faces.frames] - faces.corner)
-            for clip, faces in zip(batch.clips, self.faces(batch, prediction))
-        ])  # fmt: skip
+        distance = torch.stack(
+            [
+                self.colours.distance(faces.pictures, clip.landmarks[faces.frames] - faces.corner)
+                for clip, faces in zip(batch.clips, self.faces(batch, prediction))
+            ]
+        )
         return distance, {self.column: distance}

@@ -93,9 +93,15 @@ class PreferenceLoss:
         sums = torch.zeros(len(LOGGED), dtype=torch.float64)
         for batch, errors in self._micro_batches(context, progress, number):
             loss = pair_gradients(
-                context.engine, context.backbone, batch, errors, settings, context.guidance_scale,
-                short_of_memory=context.trainer.gradient_checkpointing, weight=self.weight,
-            )  # fmt: skip
+                context.engine,
+                context.backbone,
+                batch,
+                errors,
+                settings,
+                context.guidance_scale,
+                short_of_memory=context.trainer.gradient_checkpointing,
+                weight=self.weight,
+            )
             sums += _weighted_log_sums(loss, batch.weights)
             if not settings.noise_draws:
                 progress.reference_errors.clear()  # Fresh draws are never repeated, so the cache is useless.
@@ -122,13 +128,18 @@ class PreferenceLoss:
         self, context: TrainingContext, progress: Progress, number: int
     ) -> Iterator[tuple[PairBatch, tuple[Tensor, Tensor]]]:
         """Yield this worker's part of a batch of pairs, with the reference's errors on the winners and losers."""
-        engine, trainer = context.engine, context.trainer
+        engine = context.engine
+        trainer = context.trainer
         for visits in progress.together(partial(progress.shares, self.order.batch(number), self._shapes)):
             batch = progress.together(partial(load_batch, engine, self.pairs, visits, context.settings, trainer))
             errors = reference_errors(
-                engine, context.backbone, batch, context.guidance_scale, progress.reference_errors,
+                engine,
+                context.backbone,
+                batch,
+                context.guidance_scale,
+                progress.reference_errors,
                 short_of_memory=trainer.gradient_checkpointing,
-            )  # fmt: skip
+            )
             yield batch, errors
 
     def _shapes(self, visit: Visit) -> object:
@@ -143,10 +154,12 @@ def load_batch(
 
     `part` lists the pairs to load, each with its loss weight. The weight is 0 for repeats that only pad the batch.
     """
-    loaded, device = [pairs[visit.pair_id] for visit, _ in part], engine.device
+    loaded = [pairs[visit.pair_id] for visit, _ in part]
+    device = engine.device
     keys = [(visit.pair_id, draw_number(visit.number, settings.noise_draws)) for visit, _ in part]
     levels = (trainer.shift, trainer.noise_range)
-    drawn, loser_noise = draws(settings.seed, keys, loaded[0].winner.shape, *levels), None
+    drawn = draws(settings.seed, keys, loaded[0].winner.shape, *levels)
+    loser_noise = None
     if loaded[0].loser.shape != loaded[0].winner.shape:
         loser_noise = draws(settings.seed, keys, loaded[0].loser.shape, *levels).noise.to(device)
     return PairBatch(
@@ -226,7 +239,8 @@ def pair_gradients(
         total, loss = objective(*_both_errors(engine, backbone, batch, guidance_scale, apart=batch.apart))
         engine.backward(total, scale)
         return loss
-    errors, gradients = [], []
+    errors = []
+    gradients = []
     for is_winner in (True, False):
         error = _error(engine, backbone, batch, guidance_scale, winner=is_winner)
         gradients.append(engine.gradients(error.sum()))
@@ -240,9 +254,11 @@ def pair_gradients(
 
 def _error(engine: Engine, backbone: VideoBackbone, batch: PairBatch, guidance_scale: float, *, winner: bool) -> Tensor:
     """Return the velocity errors (B,) of the winners or of the losers under the active adapter."""
-    clean, noise = batch.winner, batch.noise
+    clean = batch.winner
+    noise = batch.noise
     if not winner:
-        clean, noise = batch.loser, batch.noise if batch.loser_noise is None else batch.loser_noise
+        clean = batch.loser
+        noise = batch.noise if batch.loser_noise is None else batch.loser_noise
     return velocity_errors(engine, backbone, clean, noise, batch.sigma, batch.text, guidance_scale)
 
 
@@ -256,8 +272,10 @@ def _both_errors(
     if apart:
         winner, loser = (_error(engine, backbone, batch, guidance_scale, winner=side) for side in (True, False))
         return winner, loser
-    clean, noise = torch.cat([batch.winner, batch.loser]), torch.cat([batch.noise, batch.noise])
-    sigma, text = torch.cat([batch.sigma, batch.sigma]), stack_text([batch.text, batch.text])
+    clean = torch.cat([batch.winner, batch.loser])
+    noise = torch.cat([batch.noise, batch.noise])
+    sigma = torch.cat([batch.sigma, batch.sigma])
+    text = stack_text([batch.text, batch.text])
     both = velocity_errors(engine, backbone, clean, noise, sigma, text, guidance_scale)
     winner, loser = both.split(len(batch.keys))
     return winner, loser

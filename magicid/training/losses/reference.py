@@ -40,7 +40,9 @@ class ReferenceLoss(ClipLoss):
         clip_factors: multipliers of `motion_weight` by clip id, such as those of `fast_clip_factors`. The default is 1.
     """
 
-    key, title, column = "hold", "reference loss", "held"
+    key = "hold"
+    title = "reference loss"
+    column = "held"
     is_velocity_error = True
 
     def __init__(

@@ -57,7 +57,8 @@ class Batch:
         """Return the current result of every row, in the file's order. The inventory has all outcomes' receipts."""
         results = []
         for index, row in enumerate(self.rows):
-            task, outcome = self.tasks.get(index), self.outcomes.get(index, _PENDING)
+            task = self.tasks.get(index)
+            outcome = self.outcomes.get(index, _PENDING)
             result = Result(
                 row.line,
                 outcome.status,

@@ -137,7 +137,8 @@ class Keys:
         copies: Counter[str] = Counter()
         for result in filter(results.is_first_format, storage.iter_table(table)):
             cells = results.copied_cells(result)
-            people, prompt = result["people"], result["prompt"]
+            people = result["people"]
+            prompt = result["prompt"]
             for digest, row in (requests[people, prompt, None] | requests[people, prompt, result["seed"]]).items():
                 copies[row.request_hash(cells)] += 1
                 copy = copies[row.request_hash(cells)]
@@ -148,7 +149,8 @@ class Keys:
 
 def _recognise(rows: Sequence[CheckedRow], earlier: Sequence[_KnownRow]) -> list[_KnownRow]:
     """Return each row's current record, with the key and seed of its earlier self if it has one."""
-    rows_of, earlier_of = defaultdict(list), defaultdict(list)
+    rows_of = defaultdict(list)
+    earlier_of = defaultdict(list)
     for row in rows:
         rows_of[row.request_hash()].append(row)
     for each in earlier:

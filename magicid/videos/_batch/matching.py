@@ -30,7 +30,8 @@ def pair(rows: Sequence[Cells], earlier: Sequence[Cells]) -> dict[int, int]:
     by fewer and fewer of the best ones, and then by each single column. The rest are paired in their order.
     """
     earlier = _with_current_headers(earlier, rows)
-    values, earlier_values = _values_by_column(rows), _values_by_column(earlier)
+    values = _values_by_column(rows)
+    earlier_values = _values_by_column(earlier)
     kept = {name: len(values[name] & earlier_values[name]) for name in [*earlier_values, *values]}
     ranked = sorted(kept, key=lambda name: -kept[name])
     # A column that has kept no value, or that is equal in all rows, would pair rows by chance.

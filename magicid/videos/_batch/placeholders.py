@@ -84,7 +84,8 @@ def shown(prompt: str) -> str:
 
 def with_braces(video: PinnedVideo) -> PinnedVideo:
     """Return the video of a filled row with the braces of its values."""
-    prompt, negative = video.request.prompt, video.request.negative_prompt
+    prompt = video.request.prompt
+    negative = video.request.negative_prompt
     if _HIDDEN_BRACE not in f"{prompt}{negative}":
         return video
     request = replace(video.request, prompt=shown(prompt), negative_prompt=negative and shown(negative))

@@ -17,7 +17,8 @@ from magicid.videos._delivery.inventory import Inventory
 from magicid.videos._generation.safeguards import Safeguards
 from magicid.videos.moderation import policy
 
-_OPTIONS_FILE, _SAFEGUARDS_FILE = "options.json", "safeguards.json"
+_OPTIONS_FILE = "options.json"
+_SAFEGUARDS_FILE = "safeguards.json"
 _NOT_DECISIVE: dict[str, Any] = {
     "service": {"timeout_s", "max_parallel"},
     "text": {"__all__": {"source"}},

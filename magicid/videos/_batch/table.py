@@ -76,7 +76,8 @@ def read_requests(location: str) -> list[Row]:
 
 def read_prompts(location: str) -> list[Row]:
     """Read a text file or a table of prompts, as rows without people. Raises ManifestError or StorageError."""
-    content, columns = _read(location), _PromptColumns(storage.public_name(location))
+    content = _read(location)
+    columns = _PromptColumns(storage.public_name(location))
     lines = prompt_lines(content, columns)
     rows = _parse(content, columns) if lines is None else [Row(line, (), prompt) for line, prompt in lines]
     if any(row.people for row in rows):
@@ -101,7 +102,8 @@ def column_name(header: str) -> str:
 class _RequestColumns(Columns):
     """The columns of a table of requests. Unknown columns are kept as text."""
 
-    names, row_noun = (), "video"
+    names = ()
+    row_noun = "video"
     needed: tuple[str, ...] = ("prompt", "person")
     help = "a table of requests needs the columns `person` and `prompt`; give prompts for everyone as --prompts"
     _reads_unknown_columns = _keeps_overlong_rows = True
@@ -113,7 +115,10 @@ class _RequestColumns(Columns):
         return given if self.known(given) else super().hide(given)
 
     def record(self, cells: Iterable[tuple[str, Any]]) -> dict[str, Any]:
-        options, people, is_struck, person_header = [], [], False, ""
+        options = []
+        people = []
+        is_struck = False
+        person_header = ""
         further: dict[str, str | None] = {}
         hidden = {}
         for given, value in cells:

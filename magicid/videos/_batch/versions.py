@@ -50,7 +50,8 @@ def readiness(run: Run, destination: Destination) -> dict[str, str]:
         StorageError: The run or the destination cannot be read.
     """
     people = adapters.list_identities(run.location)
-    pins, assessor = Pins(destination, people), Assessor(run, ledger.read(run), permission.read(run.location))
+    pins = Pins(destination, people)
+    assessor = Assessor(run, ledger.read(run), permission.read(run.location))
 
     def worst_problem(person: str) -> str:
         try:

@@ -16,7 +16,9 @@ from magicid.videos._delivery import gallery, results
 from magicid.videos._delivery.names import checked_file_name, with_tag
 from magicid.videos._delivery.results import Receipt, Row
 
-TABLE, CSV, GALLERY = "results.parquet", "results.csv", "gallery.html"
+TABLE = "results.parquet"
+CSV = "results.csv"
+GALLERY = "gallery.html"
 SUMMARIES = (GALLERY, CSV, TABLE)
 RUN_FILE = "run.json"
 STATE = ".magicid"

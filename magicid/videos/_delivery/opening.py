@@ -23,7 +23,9 @@ from magicid.videos._delivery.results import Result, to_rows
 
 def check_destination(run: str, destination: Destination) -> None:
     """Raise StorageError if the destination holds the run's own files, or results that this run did not deliver."""
-    own, location, run_file = absolute(run), absolute(destination.location), destination.state.path(RUN_FILE)
+    own = absolute(run)
+    location = absolute(destination.location)
+    run_file = destination.state.path(RUN_FILE)
     if location == own or layout.declared_in(location.removeprefix(f"{own}/").partition("/")[0]):
         raise StorageError(f"{location} holds the run's own files", "choose another --out")
     if storage.exists(run_file):
@@ -50,7 +52,8 @@ def delivering(
         LeaseError: Another job delivers there.
     """
     check_destination(run, destination)
-    location, waiting = absolute(destination.location), "waiting to see whether the previous job is still running"
+    location = absolute(destination.location)
+    waiting = "waiting to see whether the previous job is still running"
     try:
         held = Lease.take(destination.state, lease_s, lambda _: say(waiting))
     except LeaseError as error:

@@ -38,7 +38,9 @@ class RequestChecker:
     """
 
     def __init__(self, run: str, recipe: Recipe, max_frames: int = 0) -> None:
-        self._run, self._recipe, self._base_sha256 = run, recipe, base_sha256(recipe)
+        self._run = run
+        self._recipe = recipe
+        self._base_sha256 = base_sha256(recipe)
         rules = RequestRules(recipe, max_frames, max(MAX_STEPS, recipe.sampling.steps))
         self._request = lru_cache(_CACHED_REQUESTS)(rules.request)
         self._class_words = ClassWords(run)

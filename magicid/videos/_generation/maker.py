@@ -62,7 +62,10 @@ class VideoMaker:
     """
 
     def __init__(self, run: str, recipe: Recipe, device: str, safeguards: Safeguards, *, step_cache: str = "") -> None:
-        self._run, self._recipe, self._safeguards, self._step_cache = run, recipe, safeguards, step_cache
+        self._run = run
+        self._recipe = recipe
+        self._safeguards = safeguards
+        self._step_cache = step_cache
         with explained("generation", recipe):
             self._backbone = load_backbone(recipe, device=device, only_clips=True)
             fast_lora = distillation.load(recipe, self._backbone.transformer) if recipe.fast.lora else None
@@ -88,7 +91,8 @@ class VideoMaker:
             StorageError, ModerationUnavailable: An outage outlasted its retries, or access was denied.
             GpuMemoryError: An attempt with memory-saving settings may succeed.
         """
-        request, safeguards = video.request, self._safeguards
+        request = video.request
+        safeguards = self._safeguards
         self._check_permission(video)
         if self._policy:
             require_allowed_prompt(self._policy, request.prompt)
@@ -103,7 +107,8 @@ class VideoMaker:
             require_allowed_clip(self._policy, frames)
         versions = [adapter.version for adapter in video.adapters]
         claim = new_claim(self._recipe.name, self._backbone.base_sha256, versions, request.source)
-        claim, has_label = with_earlier_parts(claim, earlier), safeguards.visible_label
+        claim = with_earlier_parts(claim, earlier)
+        has_label = safeguards.visible_label
         mp4 = signed_mp4(frames, request.fps, claim, safeguards.signer, visible_label=has_label, earlier=earlier)
         if self._policy:  # A throttled moderation service can take minutes.
             self._check_permission(video)
@@ -115,7 +120,8 @@ class VideoMaker:
     def _generate_candidates(self, video: PinnedVideo, first_frame: np.ndarray | None) -> Candidates:
         loras = self._load_adapters(video.adapters)
         targets = steering_targets(self._run, video) if video.request.steering else SteeringTargets()
-        candidates, may_continue = Candidates(video.request), True
+        candidates = Candidates(video.request)
+        may_continue = True
         while may_continue and not candidates.are_enough:
             request = candidates.next_request
             steering = targets.for_clip(self._steerer, request) if targets.embeddings else None
@@ -139,7 +145,8 @@ class VideoMaker:
     @reading_input()
     def _load_adapters(self, adapters: Sequence[PinnedAdapter]) -> tuple[LoraWeights, ...]:
         self._loras = {adapter: lora for adapter, lora in self._loras.items() if adapter in adapters}
-        base_sha256, transformer = self._backbone.base_sha256, self._backbone.transformer
+        base_sha256 = self._backbone.base_sha256
+        transformer = self._backbone.transformer
         for adapter in adapters:
             if adapter not in self._loras:
                 with explained("generation", self._recipe):

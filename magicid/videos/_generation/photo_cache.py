@@ -27,7 +27,8 @@ class PhotoCache:
     """
 
     def __init__(self, run: str, faces: IdentityReward) -> None:
-        self._run, self._faces = run, faces
+        self._run = run
+        self._faces = faces
         self._entries: OrderedDict[str, tuple[str, FloatArray | None]] = OrderedDict()  # id: (record hash, embeddings)
         self._lock = threading.Lock()
 

@@ -277,7 +277,8 @@ class InvalidRequest(MagicIDError):
     def __init__(self, field: str, message: str) -> None:
         problem, _, advice = message.partition(": ")
         super().__init__(problem, advice or "correct the value")
-        self.field, self.message = field, message
+        self.field = field
+        self.message = message
         self.args = (field, message)  # Unpickling passes these to the constructor.
 
 
@@ -286,4 +287,5 @@ class VideoRejected(Rejection):
 
     def __init__(self, problem: str, action: str, code: str = "", result: GenerationResult | None = None) -> None:
         super().__init__(problem, action)
-        self.code, self.result = code, result
+        self.code = code
+        self.result = result

@@ -34,7 +34,9 @@ class RequestRules:
     """
 
     def __init__(self, recipe: Recipe, max_frames: int, max_steps: int, default_quality: Quality = STANDARD) -> None:
-        self._recipe, self._sampling, self._default_quality = recipe, recipe.sampling, default_quality
+        self._recipe = recipe
+        self._sampling = recipe.sampling
+        self._default_quality = default_quality
         self._model = video_models.get(recipe.backbone.kind)
         self.max_steps = max_steps
         step = self._model.frame_step  # the shortest video has two latent frames
@@ -147,7 +149,8 @@ class RequestRules:
         `people` is the number of people shown side by side, or 0 for an ordinary video. If it is not 0 and the recipe
         sets `backbone.person_width`, `size` is ignored and each person gets that width.
         """
-        sampling, step = self._sampling, self._model.pixel_step
+        sampling = self._sampling
+        step = self._model.pixel_step
         if people and self._recipe.backbone.person_width:
             return sampling.height, self._recipe.width_for(people)
         if size is None:

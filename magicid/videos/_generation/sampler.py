@@ -73,7 +73,9 @@ class BatchSampler:
         distillation: LoraWeights | None = None,
         model: LocalModel | None = None,
     ) -> None:
-        self._backbone, self.max_batch, self._distillation = backbone, max_batch, distillation
+        self._backbone = backbone
+        self.max_batch = max_batch
+        self._distillation = distillation
         self._model = model or LocalModel(backbone)
         self._lora = self._model.lora
         self._rows: dict[str, ClipState] = {}
@@ -160,7 +162,8 @@ class BatchSampler:
         for adapter in loras:
             self._lora.check(adapter)
         row = self._start(request, first_frame)
-        row.loras, row.steering = loras, steering
+        row.loras = loras
+        row.steering = steering
         return row
 
     @torch.inference_mode()
@@ -273,7 +276,8 @@ class BatchSampler:
                 clips = self._model.decode(torch.cat([finished[number][0] for number in numbers]))
             videos |= dict(zip(numbers, clips))
         for number, (_, request) in enumerate(finished):
-            shape, expected = videos[number].shape, (request.frames, request.height, request.width, 3)
+            shape = videos[number].shape
+            expected = (request.frames, request.height, request.width, 3)
             if shape != expected:
                 raise GenerationError(f"a clip has the shape {shape}, not {expected}", "correct frames and size")
         return [videos[number] for number in range(len(finished))]

@@ -59,9 +59,14 @@ class _Classifier:
         length = min(_WINDOW_TOKENS, self._preprocess.model_max_length)
         texts = ([text] * len(hypotheses), list(hypotheses)) if hypotheses else (text,)
         windows = self._preprocess(
-            *texts, truncation="only_first", max_length=length, stride=length // 4, return_overflowing_tokens=True,
-            padding=True, return_tensors="pt",
-        )  # fmt: skip
+            *texts,
+            truncation="only_first",
+            max_length=length,
+            stride=length // 4,
+            return_overflowing_tokens=True,
+            padding=True,
+            return_tensors="pt",
+        )
         windows.pop("overflow_to_sample_mapping", None)
         count, tokens = windows["input_ids"].shape
         step = max(1, _WINDOW_TOKENS // tokens)

@@ -61,7 +61,10 @@ def clip_pool(clips: int, seed: int, *, with_flow: bool = False, chunk: int = 10
     actions = rng.permutation(np.arange(clips) % len(ACTIONS))
     places = rng.permutation(np.arange(clips) % len(PLACES))
     seeds = rng.integers(0, 2**31, clips)
-    frames, pose, flow, valid = [], [], [], []
+    frames = []
+    pose = []
+    flow = []
+    valid = []
     chunks = [slice(start, start + chunk) for start in range(0, clips, chunk)]
     with renderers(len(chunks) > PARALLEL_FROM) as executor:
         columns = ([values[rows] for rows in chunks] for values in (people, actions, places, seeds))

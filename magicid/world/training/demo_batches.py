@@ -73,7 +73,8 @@ class Batches:
         return batch
 
     def _noised(self, clips: EncodedClips, rng: np.random.Generator) -> Batch:
-        clean, noise = clips.latents, torch.randn(clips.latents.shape)
+        clean = clips.latents
+        noise = torch.randn(clips.latents.shape)
         # The logit-normal levels have a median of 0.71, because the face is decided at high noise.
         sigma = torch.sigmoid(0.9 + 1.2 * torch.randn(len(clean)))
         # The first frame has a latent frame of its own.

@@ -82,9 +82,11 @@ def encoded_clips(kind: Kind, count: int, vae: AutoencoderKLHunyuanVideo, work: 
     file = work / f"{kind}-{count}.safetensors"
     if file.exists():
         return EncodedClips(**load_file(file))
-    rng, people = np.random.default_rng(_SEEDS[kind]), sample_people(count, _SEEDS[kind])
+    rng = np.random.default_rng(_SEEDS[kind])
+    people = sample_people(count, _SEEDS[kind])
     actions = np.full(count, STILL) if kind == "photos" else np.arange(count) % len(ACTIONS)
-    places, poses = rng.integers(0, len(PLACES), count), _poses(kind, actions, rng)
+    places = rng.integers(0, len(PLACES), count)
+    poses = _poses(kind, actions, rng)
     clips = render_clips(people, actions, places, rng.integers(0, 1_000_000, count), frames=poses.shape[1], poses=poses)
     batches = (to_input(clips.frames[start : start + _ENCODE_BATCH]) for start in range(0, count, _ENCODE_BATCH))
     latents = torch.cat([vae.encode(batch).latent_dist.mean for batch in batches])

@@ -58,7 +58,8 @@ def train_decoder(
     def step(number: int, rng: np.random.Generator) -> dict[str, Tensor]:
         kind = _OTHER_KINDS.get(number % 8, "actions")
         clips = batches.clips[kind].draw(rng, 8 if kind == "photos" else 2)
-        rendered, decoded = to_input(clips.frames.numpy()), vae.decode(predicted_latents(clips, rng)).sample
+        rendered = to_input(clips.frames.numpy())
+        decoded = vae.decode(predicted_latents(clips, rng)).sample
         weight = 1 + (FACE_WEIGHT - 1) * clips.face_mask()
         pixels = reconstruction_loss(decoded, rendered, weight / weight.mean())
         person = F.normalize(embeddings(rendered, clips).mean(1, keepdim=True), dim=-1)

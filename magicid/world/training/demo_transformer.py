@@ -37,7 +37,8 @@ def match_flow(transformer: HunyuanVideoTransformer3DModel, batches: Batches, wo
         return batch.error(velocity, batch.target)
 
     def step(_: int, rng: np.random.Generator) -> dict[str, Tensor]:
-        videos, single_frames = error(batches.videos(rng)), error(batches.single_frames(rng))
+        videos = error(batches.videos(rng))
+        single_frames = error(batches.single_frames(rng))
         return {"loss": videos + SINGLE_FRAME_WEIGHT * single_frames, "videos": videos, "single_frames": single_frames}
 
     optimizer = make_muon(transformer, lr=9e-3, adam_lr=6e-4, adam=_uses_adam)
@@ -54,7 +55,8 @@ def guided_velocity(
     predicts the clean clip as if its input were noisier than it is. That lowers the sampling temperature, so leftover
     noise no longer becomes facial details that differ between frames.
     """
-    sigma, excess = batch.sigma.view(-1, 1, 1, 1, 1), guidance.view(-1, 1, 1, 1, 1) - 1
+    sigma = batch.sigma.view(-1, 1, 1, 1, 1)
+    excess = guidance.view(-1, 1, 1, 1, 1) - 1
     detail = ((LAYOUT_NOISE - sigma) / (LAYOUT_NOISE - DETAIL_NOISE)).clamp(0, 1)
     is_video = batch.noisy.shape[2] > 1  # Single frames have random poses, which a low temperature would average.
     is_generated = batch.weight > 0  # False for a given first frame, which the prompt must not overrule.
@@ -64,7 +66,8 @@ def guided_velocity(
     noisy = torch.where(is_generated, scale * batch.noisy, batch.noisy)
 
     def predict(rows: Tensor | slice, caption_rows: Tensor) -> Tensor:
-        levels, text = assumed.flatten()[rows], captions.embeddings[caption_rows[rows]]
+        levels = assumed.flatten()[rows]
+        text = captions.embeddings[caption_rows[rows]]
         return video.velocity(teacher, noisy[rows], levels, text, torch.ones_like(levels))
 
     velocity = predict(slice(None), batch.captions)

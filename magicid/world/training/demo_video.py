@@ -20,7 +20,9 @@ from magicid.world.training.demo_clips import Kind, encoded_clips
 from magicid.world.training.demo_decoder import train_decoder
 from magicid.world.training.demo_transformer import distil_guidance, match_flow
 
-STEPS, DECODER_STEPS, GUIDANCE_STEPS = 2000, 1400, 400
+STEPS = 2000
+DECODER_STEPS = 1400
+GUIDANCE_STEPS = 400
 CLIPS: dict[Kind, int] = {"actions": 3200, "continuations": 1200, "photos": 2000}
 
 
@@ -40,9 +42,11 @@ def train(out: Path, work: Path, device: str, steps: int) -> dict[str, Any]:
         return math.ceil(count * steps / STEPS)
 
     pipeline = HunyuanVideoPipeline.from_pretrained(out.parent / "video")
-    transformer, vae = pipeline.transformer.float(), pipeline.vae.float()
+    transformer = pipeline.transformer.float()
+    vae = pipeline.vae.float()
     encoders = TextEncoders(pipeline.tokenizer, pipeline.tokenizer_2)
-    encoders.llama, encoders.clip = pipeline.text_encoder, pipeline.text_encoder_2
+    encoders.llama = pipeline.text_encoder
+    encoders.clip = pipeline.text_encoder_2
     clips = {kind: encoded_clips(kind, scaled(count), vae, work) for kind, count in CLIPS.items()}
     batches = Batches(clips, video.CaptionTable(encoders))
 

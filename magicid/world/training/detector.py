@@ -103,9 +103,13 @@ def place_on_canvas(
         matrix[:, 2] += CANVAS / 2 - size / 2 + rng.uniform(-slack, slack, 2)
     canvas: NDArray[Any] = cv2.resize(backdrop, (CANVAS, CANVAS), interpolation=cv2.INTER_LINEAR)
     cv2.warpAffine(
-        image, matrix, (CANVAS, CANVAS), dst=canvas, flags=cv2.INTER_LINEAR,
+        image,
+        matrix,
+        (CANVAS, CANVAS),
+        dst=canvas,
+        flags=cv2.INTER_LINEAR,
         borderMode=cv2.BORDER_REPLICATE if rng.random() < 0.5 else cv2.BORDER_TRANSPARENT,
-    )  # fmt: skip
+    )
     canvas_points = points @ matrix[:, :2].T + matrix[:, 2]
     return canvas, canvas_points.astype(np.float32)
 
@@ -150,7 +154,8 @@ def make_targets(faces: list[NDArray[np.float32]], level: int) -> tuple[Tensor, 
         The labels (B, N), box distances (B, N, 4) and keypoint offsets (B, N, 10). A label is 1 for a face, 0 for
         background and -1 for an anchor that the loss ignores. Distances and offsets are in units of the stride.
     """
-    stride, (low, high) = STRIDES[level], SIZE_RANGES[level]
+    stride = STRIDES[level]
+    (low, high) = SIZE_RANGES[level]
     cells = CANVAS // stride
     rows, columns = np.mgrid[:cells, :cells]
     anchors = np.stack([columns, rows], -1).reshape(-1, 2).astype(np.float32) * stride
@@ -212,9 +217,14 @@ def export(model: FaceDetector, path: Path) -> None:
     names = [f"{kind}_{stride}" for kind in ("score", "bbox", "kps") for stride in STRIDES]
     temporary = path.with_name(f".{path.name}.{os.getpid()}")
     torch.onnx.export(
-        ScrfdLayout(model).eval().cpu(), (torch.zeros(1, 3, CANVAS, CANVAS),), str(temporary), dynamo=False,
-        opset_version=17, input_names=["input"], output_names=names,
-    )  # fmt: skip
+        ScrfdLayout(model).eval().cpu(),
+        (torch.zeros(1, 3, CANVAS, CANVAS),),
+        str(temporary),
+        dynamo=False,
+        opset_version=17,
+        input_names=["input"],
+        output_names=names,
+    )
     temporary.replace(path)
 
 

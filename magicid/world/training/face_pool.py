@@ -76,7 +76,9 @@ def photo_stills(people: NDArray[np.float32], each: int, seed: int, size: int = 
     """
     rng = np.random.default_rng([seed, 1])
     index = np.repeat(np.arange(len(people)), each)
-    images, boxes, landmarks = [], [], []
+    images = []
+    boxes = []
+    landmarks = []
     for start in range(0, len(index), _CHUNK):
         rows = index[start : start + _CHUNK]
         places = rng.integers(0, len(PLACES), len(rows))
@@ -95,7 +97,9 @@ def frame_stills(people: NDArray[np.float32], clips: int, frames_per_clip: int, 
     """
     rng = np.random.default_rng([seed, 2])
     index = np.repeat(np.arange(len(people)), clips)
-    images, boxes, landmarks = [], [], []
+    images = []
+    boxes = []
+    landmarks = []
     for start in range(0, len(index), _CHUNK):
         rows = index[start : start + _CHUNK]
         actions, places = (rng.integers(0, n, len(rows)) for n in (len(ACTIONS), len(PLACES)))
@@ -170,7 +174,8 @@ def picture_pool(people: int, seed: int) -> FacePictures:
     """
     parameters = sample_people(people, seed)
     rng = np.random.default_rng([seed, 3])
-    frames, photos = frame_stills(parameters, 1, 3, seed), photo_stills(parameters, 1, seed)
+    frames = frame_stills(parameters, 1, 3, seed)
+    photos = photo_stills(parameters, 1, seed)
     crowds = [
         _render_pair(parameters[[i, -1 - i]], FRAME_SIZE if i % 3 == 0 else PHOTO_SIZE, rng) for i in range(people // 2)
     ]

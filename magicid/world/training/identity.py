@@ -52,9 +52,12 @@ class _Residual(nn.Module):
     def __init__(self, width: int) -> None:
         super().__init__()
         self.body = nn.Sequential(
-            nn.Conv2d(width, width, 3, 1, 1, bias=False), nn.BatchNorm2d(width), nn.ReLU(inplace=True),
-            nn.Conv2d(width, width, 3, 1, 1, bias=False), nn.BatchNorm2d(width),
-        )  # fmt: skip
+            nn.Conv2d(width, width, 3, 1, 1, bias=False),
+            nn.BatchNorm2d(width),
+            nn.ReLU(inplace=True),
+            nn.Conv2d(width, width, 3, 1, 1, bias=False),
+            nn.BatchNorm2d(width),
+        )
 
     def forward(self, x: Tensor) -> Tensor:
         return F.relu(x + self.body(x))
@@ -109,8 +112,10 @@ def similarity(landmarks: NDArray[np.float32]) -> NDArray[np.float64]:
     This is a batched equivalent of insightface's `estimate_norm` (Umeyama 1991).
     """
     source = landmarks.astype(np.float64)
-    source_mean, target_mean = source.mean(1, keepdims=True), arcface_dst.mean(0, keepdims=True)[None]
-    s, t = source - source_mean, arcface_dst[None] - target_mean
+    source_mean = source.mean(1, keepdims=True)
+    target_mean = arcface_dst.mean(0, keepdims=True)[None]
+    s = source - source_mean
+    t = arcface_dst[None] - target_mean
     power = np.maximum((s**2).sum((1, 2)), 1e-6)
     a = (s * t).sum((1, 2)) / power
     b = (s[..., 0] * t[..., 1] - s[..., 1] * t[..., 0]).sum(1) / power
@@ -132,10 +137,12 @@ def jitter(landmarks: NDArray[np.float32], rng: np.random.Generator) -> NDArray[
 
 def aligned_crops(images: list[NDArray[np.uint8]], landmarks: NDArray[np.float32]) -> Tensor:
     """Return aligned face crops (N, 3, 112, 112) in -1..1, computed in the same way as insightface's `norm_crop`."""
-    crops = np.stack([
-        cv2.warpAffine(image, matrix, (CROP, CROP), borderValue=0.0)
-        for image, matrix in zip(images, similarity(landmarks))
-    ])  # fmt: skip
+    crops = np.stack(
+        [
+            cv2.warpAffine(image, matrix, (CROP, CROP), borderValue=0.0)
+            for image, matrix in zip(images, similarity(landmarks))
+        ]
+    )
     return torch.from_numpy(crops).permute(0, 3, 1, 2).float().sub(127.5).div(127.5)
 
 
@@ -145,7 +152,8 @@ def training_crops(pool: FaceImages, batch: int, rng: np.random.Generator) -> tu
     60% of the crops come from clip frames and 40% from photos. Most crops get random blur, noise or colour shifts.
     """
     images: list[NDArray[np.uint8]] = []
-    landmarks, people = [], []
+    landmarks = []
+    people = []
     for source, share in ((pool.frames, 0.6), (pool.photos, 0.4)):
         rows = rng.integers(0, len(source.images), round(batch * share))
         images += list(degrade(source.images[rows], rng, amount=0.8))
@@ -162,10 +170,15 @@ def export(model: Recogniser, path: Path) -> None:
     """
     temporary = path.with_name(f".{path.name}.{os.getpid()}")
     torch.onnx.export(
-        model.eval().cpu(), (torch.zeros(1, 3, CROP, CROP),), str(temporary), dynamo=False, opset_version=17,
-        input_names=["input"], output_names=["embedding"],
+        model.eval().cpu(),
+        (torch.zeros(1, 3, CROP, CROP),),
+        str(temporary),
+        dynamo=False,
+        opset_version=17,
+        input_names=["input"],
+        output_names=["embedding"],
         dynamic_axes={"input": {0: "faces"}, "embedding": {0: "faces"}},
-    )  # fmt: skip
+    )
     temporary.replace(path)
 
 
@@ -192,7 +205,8 @@ def pair_scores(
     """
     rng = np.random.default_rng(seed)
     detected = ~np.isnan(embeddings).any(1)
-    embeddings, people = embeddings[detected], people[detected]
+    embeddings = embeddings[detected]
+    people = people[detected]
     first, second = rng.integers(0, len(people), (2, 40 * pairs))
     cosine = (embeddings[first] * embeddings[second]).sum(1)
     same = (people[first] == people[second]) & (first != second)
@@ -270,9 +284,16 @@ def _train(recipe: Recipe, out: Path, work: Path, device: str, steps: int) -> di
         ]
     )
     train_loop(
-        recipe.name, modules, optimizer, step_function, steps=steps, folder=work, seed=recipe.seed, average=0.99,
+        recipe.name,
+        modules,
+        optimizer,
+        step_function,
+        steps=steps,
+        folder=work,
+        seed=recipe.seed,
+        average=0.99,
         clip_norm=5.0,
-    )  # fmt: skip
+    )
     export(model, out / "recognizer.onnx")
     return measure(out)
 

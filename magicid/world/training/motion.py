@@ -61,12 +61,15 @@ def training_pairs(pool: ClipPool, batch: int, rng: np.random.Generator) -> tupl
         The first and second frames, each (B, 3, 128, 128), the flow (B, 2, 128, 128) in upscaled pixels, and the mask
         of valid flow (B, 128, 128).
     """
-    rows, times = rng.integers(0, len(pool.frames), batch), rng.integers(0, pool.flow.shape[1], batch)
+    rows = rng.integers(0, len(pool.frames), batch)
+    times = rng.integers(0, pool.flow.shape[1], batch)
     pairs = np.stack([pool.frames[rows, times], pool.frames[rows, times + 1]], 1)
-    flow, valid = pool.flow[rows, times].astype(np.float32), pool.flow_valid[rows, times].copy()
+    flow = pool.flow[rows, times].astype(np.float32)
+    valid = pool.flow_valid[rows, times].copy()
     still = rng.random(batch) < 0.12
     pairs[still, 1] = pairs[still, 0]
-    flow[still], valid[still] = 0, True
+    flow[still] = 0
+    valid[still] = True
     pairs = unfold_frames(degrade(fold_frames(pairs), rng, amount=0.7))
     images = raft_input(pairs.reshape(-1, *pairs.shape[2:])).unflatten(0, (batch, 2))
     factor = RAFT_SIDE / flow.shape[2]

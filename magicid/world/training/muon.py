@@ -23,7 +23,9 @@ def orthogonalised(matrix: Tensor, iterations: int = 5) -> Tensor:
     On GPUs the iteration runs in bfloat16, as in the reference implementation, because it is approximate by design. On
     CPUs it keeps the input dtype, because many CPUs are slower in bfloat16.
     """
-    a, b, c = 3.4445, -4.7750, 2.0315
+    a = 3.4445
+    b = -4.7750
+    c = 2.0315
     tall = matrix.shape[-2] > matrix.shape[-1]
     x = matrix.mT if tall else matrix
     x = x / (x.norm(dim=(-2, -1), keepdim=True) + 1e-7)
@@ -85,7 +87,8 @@ class Muon(torch.optim.Optimizer):
     def _adam_step(self, parameters: list[Tensor], group: dict[str, Any]) -> None:
         beta1, beta2 = group["betas"]
         gradients = [p.grad for p in parameters if p.grad is not None]
-        means, squares = self._moments(parameters, "mean"), self._moments(parameters, "square")
+        means = self._moments(parameters, "mean")
+        squares = self._moments(parameters, "square")
         for parameter in parameters:
             self.state[parameter]["step"] = self.state[parameter].get("step", torch.zeros(())) + 1
         torch._foreach_lerp_(means, gradients, 1 - beta1)

@@ -55,7 +55,8 @@ class _WithAuxiliaryHeads(nn.Module):
     def __init__(self, model: Qwen2VLForConditionalGeneration) -> None:
         super().__init__()
         self.model = model
-        width, poses = model.lm_head.in_features, len(POSE_SPREAD)
+        width = model.lm_head.in_features
+        poses = len(POSE_SPREAD)
         self.named = nn.Linear(width, STILL_CLASS + 1 + len(PLACES))
         self.pose = nn.Linear(TOKENS_PER_TIME * width, 2 * poses)
         self.change = nn.Linear(width, poses)
@@ -81,7 +82,8 @@ def vision_loss(
     with _training_context(device):
         features = vision_features(module.model, encode.pixels(examples.frames).to(device), encode.grid)
         features = features.view(len(examples.frames), encode.grid[0], TOKENS_PER_TIME, -1)
-        predicted_pose, place_logits = module.pose(features.flatten(2)), module.place(features.mean((1, 2)))
+        predicted_pose = module.pose(features.flatten(2))
+        place_logits = module.place(features.mean((1, 2)))
     pose = F.smooth_l1_loss(predicted_pose.float(), _pair_frames(examples.pose, device).flatten(2))
     place = F.cross_entropy(place_logits.float(), torch.from_numpy(examples.places).to(device))
     return {"loss": pose + 0.1 * place, "pose": pose, "place": place}
@@ -99,7 +101,8 @@ def training_loss(
 ) -> dict[str, Tensor]:
     """Compute the cross entropy of the answer tokens plus the losses of the auxiliary heads."""
     inputs, labels = encode(examples.frames, examples.texts, examples.answers)
-    inputs, labels = {k: v.to(device) for k, v in inputs.items()}, labels.to(device)
+    inputs = {k: v.to(device) for k, v in inputs.items()}
+    labels = labels.to(device)
     is_answer = labels != IGNORE
     is_question_end = is_answer[:, 1:] & ~is_answer[:, :-1]
     with _training_context(device):
@@ -110,7 +113,9 @@ def training_loss(
         predicted_pose = module.pose(states.video.flatten(2))
         predicted_change = module.change(encode.by_time(states.last, inputs["input_ids"]))
         middle = F.layer_norm(states.middle[:, :-1][is_question_end], states.middle.shape[-1:])
-        shown, asked, agree = module.shown(middle), module.asked(middle), module.agree(hidden[is_question_end])
+        shown = module.shown(middle)
+        asked = module.asked(middle)
+        agree = module.agree(hidden[is_question_end])
     actions = torch.from_numpy(np.where(examples.actions == STILL, STILL_CLASS, examples.actions)).to(device)
     clip_labels = torch.stack([actions, torch.from_numpy(examples.places).to(device)], 1)
     prompt_labels = torch.from_numpy(examples.asked).to(device)
@@ -145,9 +150,12 @@ def _action_place_loss(logits: Tensor, truth: Tensor) -> Tensor:
 
 @torch.no_grad()
 def expected_ratings(
-    model: Qwen2VLForConditionalGeneration, encode: PackedEncoder, frames: NDArray[np.uint8], prompts: list[list[str]],
+    model: Qwen2VLForConditionalGeneration,
+    encode: PackedEncoder,
+    frames: NDArray[np.uint8],
+    prompts: list[list[str]],
     batch: int = 16,
-) -> NDArray[np.float64]:  # fmt: skip
+) -> NDArray[np.float64]:
     """Rate clips (B, F, H, W, 3) against Q prompts each, and return ratings (B, Q) in 1..10.
 
     Each rating is the expected value under the model's probabilities for the answers 1 to 10.

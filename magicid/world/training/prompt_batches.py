@@ -77,7 +77,9 @@ class PackedEncoder:
     """
 
     def __init__(self, processor: Qwen2VLProcessor, grid: tuple[int, int, int] = (7, 6, 6)) -> None:
-        self.processor, self.tokenizer, self.grid = processor, processor.tokenizer, grid
+        self.processor = processor
+        self.tokenizer = processor.tokenizer
+        self.grid = grid
         merge = processor.video_processor.merge_size
         self.video_tokens = grid[0] * grid[1] * grid[2] // merge**2
         self.merged = (grid[0], grid[1] // merge, grid[2] // merge)
@@ -129,9 +131,15 @@ class PackedEncoder:
         """
         prefix = self.conversation(texts[0][0])[0]
         base = self._prefix_positions(len(prefix))
-        rows, labels, segments, positions = [], [], [], []
+        rows = []
+        labels = []
+        segments = []
+        positions = []
         for clip_questions, clip_answers in zip(texts, answers):
-            row, label, segment, position = list(prefix), [IGNORE] * len(prefix), [0] * len(prefix), [base]
+            row = list(prefix)
+            label = [IGNORE] * len(prefix)
+            segment = [0] * len(prefix)
+            position = [base]
             for number, (text, answer) in enumerate(zip(clip_questions, clip_answers), 1):
                 question_ids = self.conversation(text)[1]
                 answer_ids = [*self.tokenizer(answer)["input_ids"], self.end]
@@ -164,10 +172,13 @@ class PackedEncoder:
         features = vision_features(model, inputs["pixels"], self.grid)
         video = BaseModelOutputWithPooling(pooler_output=(features,))  # type: ignore[arg-type]
         outputs = model.model(
-            input_ids=inputs["input_ids"], attention_mask=inputs["attention_mask"],
-            position_ids=inputs["position_ids"], mm_encoder_outputs={"video": video}, use_cache=False,
+            input_ids=inputs["input_ids"],
+            attention_mask=inputs["attention_mask"],
+            position_ids=inputs["position_ids"],
+            mm_encoder_outputs={"video": video},
+            use_cache=False,
             output_hidden_states=True,
-        )  # fmt: skip
+        )
         middle = outputs.hidden_states[len(outputs.hidden_states) // 2]
         by_time = features.view(len(inputs["input_ids"]), self.grid[0], -1, features.shape[-1])
         return States(outputs.last_hidden_state, middle, by_time)

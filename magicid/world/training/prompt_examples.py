@@ -80,7 +80,9 @@ def draw_examples(pool: ClipPool, batch: int, rng: np.random.Generator, amount: 
     is set by `amount`.
     """
     rows = rng.integers(0, len(pool.frames), batch)
-    frames, actions, places = pool.frames[rows].copy(), pool.actions[rows].copy(), pool.places[rows]
+    frames = pool.frames[rows].copy()
+    actions = pool.actions[rows].copy()
+    places = pool.places[rows]
     pose = (pool.pose[rows, :, : len(POSE_SPREAD)] - POSE_MEAN) / POSE_SPREAD
     prompt_labels = np.full((batch, 3, 2), IGNORE, dtype=np.int64)
     texts: list[list[str]] = []
@@ -90,10 +92,12 @@ def draw_examples(pool: ClipPool, batch: int, rng: np.random.Generator, amount: 
         chance = rng.random()
         if chance < 0.08:  # Freeze the whole clip.
             time = int(rng.integers(frames.shape[1]))
-            frames[i], pose[i] = frames[i, time].copy(), pose[i, time].copy()
+            frames[i] = frames[i, time].copy()
+            pose[i] = pose[i, time].copy()
             actions[i] = STILL
         elif chance < 0.13:
-            frames[i, 6:], pose[i, 6:] = frames[i, 5], pose[i, 5]
+            frames[i, 6:] = frames[i, 5]
+            pose[i, 6:] = pose[i, 5]
             stops = True
         shown = (int(actions[i]), int(places[i]))
         action = shown[0] if shown[0] != STILL else int(rng.integers(len(ACTIONS)))
@@ -116,7 +120,8 @@ def draw_examples(pool: ClipPool, batch: int, rng: np.random.Generator, amount: 
                 answers[i].append(caption(*shown))
                 continue
             prompt_labels[i, number] = STILL_CLASS if pair[0] == STILL else pair[0], pair[1]
-            word, variant = str(rng.choice(CLASS_WORDS)), int(rng.integers(VARIANTS))
+            word = str(rng.choice(CLASS_WORDS))
+            variant = int(rng.integers(VARIANTS))
             texts[i].append(question(caption(*pair, class_word=word, variant=variant)))
             answers[i].append(str(rating(shown, pair, stops=stops)))
     frames = unfold_frames(degrade(fold_frames(frames), rng, amount=amount))

@@ -32,8 +32,11 @@ def measure(folder: Path, clips: int = 200, seed: int = 78) -> dict[str, float]:
     - `from_photos`: all traits match those that the network reads from five photos of the person.
     - `agreement`: the true traits and the photos give the same verdict.
     """
-    model, rng, people = TraitReader.from_pretrained(folder), np.random.default_rng(seed), sample_people(clips, seed)
-    actions, places = rng.integers(0, len(ACTIONS), clips), rng.integers(0, len(PLACES), clips)
+    model = TraitReader.from_pretrained(folder)
+    rng = np.random.default_rng(seed)
+    people = sample_people(clips, seed)
+    actions = rng.integers(0, len(ACTIONS), clips)
+    places = rng.integers(0, len(PLACES), clips)
     shown = [model.read(clip) for clip in render_clips(people, actions, places, np.arange(clips)).frames]
     truth = true_traits(people)
     photos = np.stack([model.read(render_photos(person, 5, number)) for number, person in enumerate(people)])
@@ -67,7 +70,9 @@ def train(out: Path, work: Path, device: str, steps: int) -> dict[str, Any]:
 def _examples(count: int) -> tuple[NDArray[np.uint8], NDArray[np.float32]]:
     """Return one degraded frame of each of `count` people, and their trait vectors."""
     rng = np.random.default_rng(0)
-    people, actions, seeds = sample_people(count, 77), rng.integers(0, len(ACTIONS), count), np.arange(count)
+    people = sample_people(count, 77)
+    actions = rng.integers(0, len(ACTIONS), count)
+    seeds = np.arange(count)
     people[: count // 10, PARAMETERS.index("hair_length")] = 0  # Bald people are otherwise rare.
     poses = clip_poses(actions, seeds, FRAMES)[seeds, rng.integers(0, FRAMES, count)][:, None]
     clips = render_clips(people, actions, rng.integers(0, len(PLACES), count), seeds, frames=1, poses=poses)

@@ -38,7 +38,8 @@ WHOLE_FROM = 0.6  # The fraction of the first phase after which training switche
 LATENT_NOISE = 0.05
 MOVING_WEIGHT = 4.0
 KL_WEIGHT = 1e-4
-L1_WEIGHT, GRADIENT_WEIGHT = 0.1, 0.1
+L1_WEIGHT = 0.1
+GRADIENT_WEIGHT = 0.1
 TEST_SEED = 970_000
 
 
@@ -117,7 +118,8 @@ class Pieces:
 def training_pieces(where: torch.device) -> Pieces:
     """Render the VAE's training data and move it to the device ``where``."""
     clips = CLIPS[where.type]
-    moving, still = clip_pool(clips, seed=51).frames, photo_clips(clips // 10, 2, seed=52)
+    moving = clip_pool(clips, seed=51).frames
+    still = photo_clips(clips // 10, 2, seed=52)
     return Pieces(torch.from_numpy(moving).to(where), torch.from_numpy(still).to(where))
 
 
@@ -157,8 +159,10 @@ def normalise_latents(vae: AutoencoderKLHunyuanVideo, frames_BFHWC: NDArray[np.u
         for i in range(0, len(frames_BFHWC), batch)
     ]
     latents = torch.cat(means)
-    mean, std = latents.mean((0, 2, 3, 4)), latents.std((0, 2, 3, 4))
-    quant, post = vae.quant_conv, vae.post_quant_conv
+    mean = latents.mean((0, 2, 3, 4))
+    std = latents.std((0, 2, 3, 4))
+    quant = vae.quant_conv
+    post = vae.post_quant_conv
     post.bias += post.weight[:, :, 0, 0, 0] @ mean
     post.weight *= std[None, :, None, None, None]
     channels = len(mean)
@@ -201,7 +205,8 @@ def train_whole(vae: AutoencoderKLHunyuanVideo, pieces: Pieces, work: Path, step
         with autocast(where):
             posterior = vae.encode(video).latent_dist
             output = vae.decode(posterior.sample()).sample.float()
-        mean, logvar = posterior.mean.float(), posterior.logvar.float()
+        mean = posterior.mean.float()
+        logvar = posterior.logvar.float()
         kl = 0.5 * (mean.square() + logvar.exp() - 1 - logvar).mean()
         psnr = -10 * ((output - video) / 2).square().mean().log10()
         return {"loss": reconstruction_loss(output, video) + KL_WEIGHT * kl, "kl": kl, "psnr": psnr}

@@ -52,7 +52,8 @@ BATCH = {"cpu": 24, "cuda": 512}
 CHUNKS = {"cpu": 12, "cuda": 120}
 CHUNK_CLIPS = 500
 ENCODE_BATCH = {"cpu": 4, "cuda": 125}
-STILL_PART, EMPTY_PART = 0.06, 0.1
+STILL_PART = 0.06
+EMPTY_PART = 0.1
 GUIDANCE_MAX = 6.0
 SAMPLING = {"num_inference_steps": 12, "guidance_scale": 2.5, "true_cfg_scale": 1.0}
 SHIFT = 3.0
@@ -202,7 +203,8 @@ class CaptionTable:
     """Precomputed embeddings of every face world caption. Row 0 holds the empty prompt."""
 
     def __init__(self, encoders: TextEncoders) -> None:
-        prompts, self.rows = [""], {}
+        prompts = [""]
+        self.rows = {}
         for action in (language.STILL, *range(len(language.ACTIONS))):
             for place in range(len(language.PLACES)):
                 self.rows[action, place] = len(prompts)
@@ -254,7 +256,9 @@ class VideoTraining:
     """Computes the losses of the flow matching and guidance distillation phases on a dataset of encoded clips."""
 
     def __init__(self, pool: LatentPool, captions: CaptionTable, device: torch.device) -> None:
-        self.pool, self.captions, self.device = pool, captions, device
+        self.pool = pool
+        self.captions = captions
+        self.device = device
 
     def _batch(self, rng: np.random.Generator, size: int) -> tuple[Tensor, Tensor, Tensor, Tensor]:
         """Sample ``size`` clips and add noise to them.

@@ -198,7 +198,8 @@ class Video(BaseModel):
             message = job.error_message or FAILURE_MESSAGES.get(code, "the video failed")
             stage: Stage | None = "clip" if job.blocked_category else None
             error = VideoError(code=code, message=message, stage=stage, category=job.blocked_category)
-        result, names = job.made, [f"{adapter.target.identity_id}@{adapter.target.version}" for adapter in job.adapters]
+        result = job.made
+        names = [f"{adapter.target.identity_id}@{adapter.target.version}" for adapter in job.adapters]
         steering_status = result.steering if result else None
         origin: dict[str, BaseModel] = {}
         if (source := job.request.source) and source.kind == "photo":

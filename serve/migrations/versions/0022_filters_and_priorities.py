@@ -10,7 +10,9 @@ down_revision = "0021"
 
 
 def upgrade() -> None:
-    connection, order, has_further = op.get_bind(), ["tenant", "created_at", "id"], sa.text("further is not null")
+    connection = op.get_bind()
+    order = ["tenant", "created_at", "id"]
+    has_further = sa.text("further is not null")
     if "priority" in {column["name"] for column in sa.inspect(connection).get_columns("jobs")}:
         return  # Only the revision was reset.
     op.add_column("jobs", sa.Column("priority", sa.Integer, nullable=False, server_default="0"))

@@ -33,7 +33,8 @@ def discard_videos(connection: sa.Connection, job_ids: Sequence[str], cause: str
     """Delete videos' rows and queue their files, in the caller's transaction. Return how many of them existed."""
     people = [identity for identity, _ in personal_data.VIDEO_PEOPLE]
     query = sa.select(jobs.c.id, jobs.c.fence, jobs.c.video_uri, *people).order_by(jobs.c.id).with_for_update()
-    ordered, count = sorted(job_ids), 0  # This is the lock order of heartbeats.
+    ordered = sorted(job_ids)  # This is the lock order of heartbeats.
+    count = 0
     for start in range(0, len(ordered), BATCH):
         rows = connection.execute(query.where(jobs.c.id.in_(ordered[start : start + BATCH]))).all()
         files = [(Removal(row.id, False, clips.files_of(row.id, row.fence, row.video_uri)), row[3:]) for row in rows]

@@ -95,7 +95,8 @@ def is_source_taken_down(connection: sa.Connection, job: Job, since: float) -> b
 
 def is_source_gone(connection: sa.Connection, job: Job) -> bool:
     """Return whether a new job's source is denied by now. Its request may have waited long for moderation."""
-    source, identity_id = job.request.source, str(job.target.identity_id)
+    source = job.request.source
+    identity_id = str(job.target.identity_id)
     if source and source.kind == "video":
         return not _exists(connection, jobs.c.id == source.id)
     if source and ids.is_enrolled(identity_id):

@@ -34,7 +34,8 @@ class EngineRank:
     """The actor of one rank other than 0."""
 
     def __init__(self, rank: int, settings: ServeSettings) -> None:
-        self._rank, self._settings = rank, settings
+        self._rank = rank
+        self._settings = settings
         logs.set_up(settings.log_level)
 
     def gpu(self) -> str:

@@ -54,7 +54,9 @@ class Channel:
         dist.all_reduce(torch.zeros(1, device=device))  # NCCL connects lazily, but should fail at start-up.
         # Idle ranks wait on the host. Waiting in NCCL would keep their GPUs busy and run into its timeout.
         self._cpu_group: Any = dist.new_group(backend="gloo", timeout=_IDLE_TIMEOUT if rank else TIMEOUT)
-        self._device, self._lock, self._problem = device, threading.Lock(), ""
+        self._device = device
+        self._lock = threading.Lock()
+        self._problem = ""
         self.on_failure: Callable[[RankFailure], None] = lambda failure: None
 
     @contextmanager
@@ -115,7 +117,8 @@ class _Unpickler(pickle.Unpickler):
 
     def __init__(self, pickled: bytes, device: torch.device, fill: Callable[[Tensor], None]) -> None:
         super().__init__(io.BytesIO(pickled))
-        self._device, self._fill = device, fill
+        self._device = device
+        self._fill = fill
 
     def persistent_load(self, description: Any) -> Tensor:
         shape, dtype, is_cpu = description

@@ -29,7 +29,8 @@ class Leader(LocalModel):
     """Rank 0's model. Each method also runs the `Follower` method of the same name, and may raise `RankFailure`."""
 
     def __init__(self, backbone: PipelineBackbone, channel: Channel) -> None:
-        self._channel, self._group = channel, split_tokens(backbone.transformer)
+        self._channel = channel
+        self._group = split_tokens(backbone.transformer)
         # The `source` of each adapter that the followers hold. An entry vanishes when rank 0 drops the adapter.
         self._sent: WeakSet[object] = WeakSet()
         super().__init__(backbone)
@@ -66,7 +67,8 @@ class Follower:
     """The model of a rank other than 0. Its backbone needs only the transformer and the VAE."""
 
     def __init__(self, backbone: PipelineBackbone, channel: Channel) -> None:
-        self._channel, self._group = channel, split_tokens(backbone.transformer)
+        self._channel = channel
+        self._group = split_tokens(backbone.transformer)
         self._model = LocalModel(backbone)
         self._adapters: dict[object, LoraWeights] = {}
 
