@@ -196,70 +196,119 @@ NAMES = {
 """For each module that became a package: its submodules, with the top-level names that moved into each."""
 
 ALIASES = {
+    "magicid.cli": {"tell_version": "print_version"},
+    "magicid.cli.adapters": {"told_alias": "print_alias"},
+    "magicid.clips.wanted": {"AdapterRef": "AdapterFile"},
+    "magicid.compat.hold": {"guided_target": "magicid.training.losses.reference:guided_target"},
+    "magicid.compat.likeness": {
+        "FaceNetwork": "magicid.rewards.likeness:FaceNetwork",
+        "Look": "magicid.rewards.likeness:Look",
+        "MOST_NOISE": "FACE_MAX_NOISE",
+        "OwnClips": "magicid.training.own_clips:OwnClips",
+        "landmarks_of": "magicid.training.own_clips:landmarks_of",
+        "look": "magicid.rewards.likeness:look",
+        "person_of": "magicid.rewards.likeness:person_of",
+    },
+    "magicid.evaluation.folder": {"Person": "PersonReferences"},
+    "magicid.evaluation.metrics.sample": {"each": "map_samples"},
+    "magicid.evaluation.report.reading": {"Person": "IdentityData"},
+    "magicid.laboratory.people": {"Person": "StudySubject"},
+    "magicid.laboratory.repositories": {"Start": "magicid.laboratory.training:Start"},
+    "magicid.method.selection": {
+        "LOOKED_AT": "magicid.recipe.training:FACE_LOSS_FRAMES",
+        "USED": "magicid.recipe.clips:USED",
+    },
+    "magicid.models.backbones.denoising": {"ForwardPass.of": "ForwardPass.from_clips"},
+    "magicid.models.backbones.people": {
+        "Apart": "TokenAssignment",
+        "People.look": "People.locate",
+        "attending": "separate_attention",
+    },
     "magicid.models.backbones.pipeline": {
         "HunyuanBackbone": "PipelineBackbone",
         "WanBackbone": "PipelineBackbone",
         "part_dtypes": "magicid.models.backbones.loading:part_dtypes",
     },
-    "magicid.cli": {"tell_version": "print_version"},
-    "magicid.cli.adapters": {"told_alias": "print_alias"},
-    "magicid.clips.wanted": {"AdapterRef": "AdapterFile"},
-    "magicid.operations.deletion.paths": {"AT_ONCE": "magicid.utils._threads:AT_ONCE"},
-    "magicid.evaluation.folder": {"Person": "PersonReferences"},
-    "magicid.evaluation.metrics.sample": {"each": "map_samples"},
-    "magicid.laboratory.people": {"Person": "StudySubject"},
-    "magicid.laboratory.repositories": {"Start": "magicid.laboratory.training:Start"},
     "magicid.models.inspection.files": {"Files.told": "Files.display_name"},
-    "magicid.videos.moderation.interface": {"ModerationUnavailable": "magicid.errors:ModerationUnavailable"},
     "magicid.models.locations": {
-        name: f"magicid.operations.planning.needed_models:{name}"
-        for name in ("NO_FOLDER", "model_folders", "model_locations", "optional_locations")
+        "NO_FOLDER": "magicid.operations.planning.needed_models:NO_FOLDER",
+        "model_folders": "magicid.operations.planning.needed_models:model_folders",
+        "model_locations": "magicid.operations.planning.needed_models:model_locations",
+        "optional_locations": "magicid.operations.planning.needed_models:optional_locations",
     },
+    "magicid.models.out_of_memory": {"explained": "explain_out_of_memory"},
+    "magicid.operations.deletion.paths": {"AT_ONCE": "magicid.utils._threads:AT_ONCE"},
     "magicid.operations.deletion.sweep": {
-        **{
-            name: f"magicid.operations.deletion.search:{name}"
-            for name in ["HEX", "files", "mentions", "named", "names_in_path", "row_of"]
-        },
         "AT_ONCE": "magicid.utils._threads:AT_ONCE",
+        "HEX": "magicid.operations.deletion.search:HEX",
         "PERSONAL": "magicid.runs.layout:PERSONAL_FOLDERS",
         "TOMBSTONES": "magicid.runs.tombstones:TOMBSTONES",
         "erased": "magicid.runs.tombstones:erased",
+        "files": "magicid.operations.deletion.search:files",
+        "mentions": "magicid.operations.deletion.search:mentions",
+        "named": "magicid.operations.deletion.search:named",
+        "names_in_path": "magicid.operations.deletion.search:names_in_path",
+        "row_of": "magicid.operations.deletion.search:row_of",
         "tombstone": "magicid.runs.tombstones:id_hash",
     },
-    "magicid.people.lists.columns": {"Columns.tell": "Columns.log_ignored"},
-    "magicid.people.privacy.permission": {"Refusals.said": "Refusals.denial_reason", "told": "format_denial_reason"},
     "magicid.operations.planning.costs": {"sizes": "magicid.operations.planning.sizes:sizes"},
     "magicid.operations.planning.memory": {
         "parameter_count": "magicid.operations.planning.sizes:parameter_count",
         "parameters": "magicid.operations.planning.sizes:parameters",
     },
-    "magicid.recipe.needed": {"USED": "magicid.recipe.clips:USED", "rewarded": "magicid.rewards.registry:rewarded"},
-    "magicid.evaluation.report.reading": {"Person": "IdentityData"},
-    "magicid.method.selection": {
-        "LOOKED_AT": "magicid.recipe.training:FACE_LOSS_FRAMES",
-        "USED": "magicid.recipe.clips:USED",
+    "magicid.people.images.faces": {
+        "one_face": "find_main_face",
+        "turned": "detect_rotation",
+        "unlike": "find_outliers",
     },
+    "magicid.people.lists.columns": {"Columns.tell": "Columns.log_ignored"},
+    "magicid.people.privacy.permission": {"Refusals.said": "Refusals.denial_reason", "told": "format_denial_reason"},
+    "magicid.recipe.needed": {"USED": "magicid.recipe.clips:USED", "rewarded": "magicid.rewards.registry:rewarded"},
     "magicid.runs.tombstones": {"memory": "read", "remember": "update", "tombstone": "id_hash"},
     "magicid.storage": {"T": "magicid.storage.connection:T", "told": "wrap_storage_errors"},
-    "magicid.utils.terminal": {"told_plainly": "exits_on_error"},
     "magicid.training": {"FACE_PIXELS": "magicid.rewards:FACE_PIXELS"},
-    "magicid.compat.hold": {"guided_target": "magicid.training.losses.reference:guided_target"},
+    "magicid.training.engine": {
+        "Engine.discard": "Engine.zero_grad",
+        "Engine.finite": "Engine.has_finite_gradients",
+        "Engine.from_first": "Engine.broadcast_object",
+        "Engine.frozen": "Engine.frozen_adapter",
+        "Engine.gather": "Engine.all_gather_object",
+        "Engine.gradients": "Engine.compute_gradients",
+        "Engine.use": "Engine.activate_adapter",
+    },
     "magicid.training.hpo": {
-        **{name: f"magicid.compat.hpo:{name}" for name in ("FOLLOWED", "train_hpo")},
-        **{
-            name: f"magicid.training.losses.preference:{name}"
-            for name in ("LOGGED", "PairBatch", "load_batch", "pair_gradients", "reference_errors")
-        },
+        "FOLLOWED": "magicid.compat.hpo:FOLLOWED",
+        "LOGGED": "magicid.training.losses.preference:LOGGED",
+        "PairBatch": "magicid.training.losses.preference:PairBatch",
+        "load_batch": "magicid.training.losses.preference:load_batch",
+        "pair_gradients": "magicid.training.losses.preference:accumulate_pair_gradients",
+        "reference_errors": "magicid.training.losses.preference:reference_errors",
+        "train_hpo": "magicid.compat.hpo:train_hpo",
     },
-    "magicid.compat.likeness": {
-        **{name: f"magicid.rewards.likeness:{name}" for name in ("FaceNetwork", "Look", "look", "person_of")},
-        **{name: f"magicid.training.own_clips:{name}" for name in ("OwnClips", "landmarks_of")},
-        "MOST_NOISE": "FACE_MAX_NOISE",
+    "magicid.training.loop": {
+        "Progress.after_step": "Progress.log_and_checkpoint",
+        "Progress.agree": "Progress.all_reduce_metrics",
+        "Progress.begin": "Progress.start_or_resume",
+        "Progress.shares": "Progress.local_micro_batches",
+        "Progress.together": "Progress.run_on_all_ranks",
+        "noise_levels": "hashed_noise_settings",
     },
+    "magicid.training.losses.clip_loss": {"ClipLosses.applicable": "ClipLosses.select_applicable"},
     "magicid.training.losses.face_identity": {"noise_with_faces": "magicid.training.losses.face_loss:noise_with_faces"},
-    "magicid.training.pairs": {"FRAMES_PER_LATENT": "VideoModel.frame_step"},
+    "magicid.training.losses.preference": {
+        "PairBatch.apart": "PairBatch.shapes_differ",
+        "PreferenceLoss.error_level": "PreferenceLoss.mean_reference_error",
+        "pair_gradients": "accumulate_pair_gradients",
+    },
+    "magicid.training.pairs": {
+        "FRAMES_PER_LATENT": "VideoModel.frame_step",
+        "by_shape": "group_by_shape",
+        "draws": "sample_batch_noise",
+    },
     "magicid.training.sft": {"FRAMES_PER_LATENT": "magicid.training.pairs:FRAMES_PER_LATENT"},
+    "magicid.utils.terminal": {"told_plainly": "exits_on_error"},
     "magicid.video_models.external": {"ALLOWED_VARIABLE": "VIDEO_MODELS.variable"},
+    "magicid.videos.moderation.interface": {"ModerationUnavailable": "magicid.errors:ModerationUnavailable"},
 }
 """For each module: its old names, each with the current name in that module, or with `module:name` in another one."""
 

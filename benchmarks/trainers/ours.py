@@ -11,7 +11,7 @@ from magicid.training.checkpoint import ReferenceErrors
 from magicid.training.engines import create_engine
 from magicid.training.lora import LoraState, initial_state
 from magicid.training.loss import velocity_error
-from magicid.training.losses.preference import PairBatch, pair_gradients, reference_errors
+from magicid.training.losses.preference import PairBatch, accumulate_pair_gradients, reference_errors
 from magicid.training.pairs import generator
 
 
@@ -49,8 +49,8 @@ class Magicid:
     def gradients(self, stage: Stage, batch: PairBatch) -> LoraState:
         """Return the LoRA gradients of one step, without updating the weights."""
         self._backward(stage, batch)
-        gradients_by_name = dict(zip(self.engine.shapes, self.engine._sum or []))
-        self.engine.discard()
+        gradients_by_name = dict(zip(self.engine.shapes, self.engine._accumulated or []))
+        self.engine.zero_grad()
         return gradients_by_name
 
     def step(self, stage: Stage, batch: PairBatch) -> None:
@@ -69,4 +69,4 @@ class Magicid:
         else:
             apart = backbone.recipe.trainer.gradient_checkpointing
             errors = reference_errors(engine, backbone, batch, guidance, self.reference_cache, short_of_memory=apart)
-            pair_gradients(engine, backbone, batch, errors, self.hpo, guidance, short_of_memory=apart)
+            accumulate_pair_gradients(engine, backbone, batch, errors, self.hpo, guidance, short_of_memory=apart)

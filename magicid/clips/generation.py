@@ -31,7 +31,7 @@ from magicid.clips.wanted import frames_of, quality_of, sampling_steps, text_set
 from magicid.errors import GenerationError, described
 from magicid.models.backbones import PARTS, load_backbone
 from magicid.models.backbones.base import TextEmbeddings
-from magicid.models.out_of_memory import explained
+from magicid.models.out_of_memory import explain_out_of_memory
 from magicid.recipe import Recipe
 from magicid.runs.attempts import Attempts
 from magicid.runs.directory import CAPTION_SUFFIX, Run, clip_file, clip_uri, text_uri
@@ -171,7 +171,7 @@ class Generator:
         latents = self._latents(clip)
         if not torch.isfinite(latents).all():
             raise GenerationError(f"clip {clip.clip_id} has non-finite latents", "check the adapter and the precision")
-        with explained("decoding", self.recipe):
+        with explain_out_of_memory("decoding", self.recipe):
             frames = self.backbone.decode(latents)[0]
         latents = latents.cpu()
         still = self._still_latents(frames) if clip.still_uri else None
@@ -213,17 +213,17 @@ class Generator:
         backbone = self.backbone.with_quality(quality).with_sampling(
             steps=steps, frames=frames_of(self.recipe, clip.kind)
         )
-        with explained("generation", self.recipe):
+        with explain_out_of_memory("generation", self.recipe):
             self._use_adapter(clip)
             return backbone.sample_text(text, [clip.seed])
 
     def _encode_prompt(self, prompt: str) -> TextEmbeddings:
-        with explained("text encoding", self.recipe):
+        with explain_out_of_memory("text encoding", self.recipe):
             return self.backbone.encode_prompts([prompt])
 
     def _encode_video(self, frames: NDArray[np.uint8]) -> torch.Tensor:
         self.model_lock.acquire()
-        with explained("video encoding", self.recipe):
+        with explain_out_of_memory("video encoding", self.recipe):
             return self.backbone.encode_video(frames[None])
 
     def _photo_latents(self, clip: Clip) -> torch.Tensor:

@@ -134,27 +134,34 @@ def select_pairs(
     """
     pairing = _Pairing(identity_id, settings, tuple(extra))
     names = (*USED[settings.rewards], *pairing.extra_axes)
-    static_names = USED[settings.rewards][:2]
-    clips = pairing.usable(scored)
+    static_names = USED[settings.rewards][:2]  # Static pairs ignore the prompt reward.
+    clips = pairing.drop_unusable(scored)
 
-    def complete(names: Sequence[str], *kinds: str) -> list[ScoredClip]:
-        return pairing.complete([clip for clip in clips if clip.kind in kinds], names)
+    def take_complete(names: Sequence[str], *kinds: str) -> list[ScoredClip]:
+        return pairing.drop_incomplete([clip for clip in clips if clip.kind in kinds], names)
 
-    sampled = complete(names if settings.dynamic_pairs else static_names, BASE_CLIP, TRAINED_CLIP)
-    photos = complete(static_names, STATIC_CLIP) if settings.static_pairs else []
-    pairs = pairing.static_pairs(photos, [clip for clip in sampled if clip.kind == BASE_CLIP])
+    sampled = take_complete(names if settings.dynamic_pairs else static_names, BASE_CLIP, TRAINED_CLIP)
+
+    # In static pairs, photo clips win against the base model's clips.
+    photos = take_complete(static_names, STATIC_CLIP) if settings.static_pairs else []
+    pairs = pairing.select_static_pairs(photos, [clip for clip in sampled if clip.kind == BASE_CLIP])
+
+    # Dynamic pairs come from the Pareto fronts, and from moving clips and their still copies.
     stills = [clip for clip in clips if clip.kind == STILL_CLIP]
     compared = sampled
     own_copy_pairs = []
     if settings.fronts == "prompt" and settings.still_copies == "compete":
-        compared = sampled + complete(names, STILL_CLIP)
+        compared = sampled + take_complete(names, STILL_CLIP)
     elif settings.fronts == "prompt" and settings.dynamic_pairs and "motion" in names:
         trained = [clip for clip in clips if clip.kind == TRAINED_CLIP]
-        own_copy_pairs = pairing.own_copy_pairs(trained, stills, shorter_side)
-    dynamic, upper, lower = pairing.dynamic_pairs(compared, names, own_copy_pairs)
-    pairs += dynamic + pairing.still_pairs([clip for clip in sampled if clip.kind == TRAINED_CLIP], stills)
+        own_copy_pairs = pairing.select_own_copy_pairs(trained, stills, shorter_side)
+    dynamic, upper, lower = pairing.select_dynamic_pairs(compared, names, own_copy_pairs)
+    pairs += dynamic
+
+    # Only some recipes ask for the remaining kinds.
+    pairs += pairing.select_still_pairs([clip for clip in sampled if clip.kind == TRAINED_CLIP], stills)
     for name in extra:
-        pairs += pairing.reward_pairs(name, clips, dynamic, (min_differences or {}).get(name, 0.0))
+        pairs += pairing.select_reward_pairs(name, clips, dynamic, (min_differences or {}).get(name, 0.0))
     return Selection(pairs, pairing.dropped, upper, lower, pairing.extra)
 
 
@@ -172,25 +179,26 @@ class _Pairing:
         """The extra rewards that count in the Pareto fronts."""
         return () if self.settings.reward_pairs else self.extra
 
-    def usable(self, scored: Iterable[ScoredClip]) -> list[ScoredClip]:
+    def drop_unusable(self, scored: Iterable[ScoredClip]) -> list[ScoredClip]:
         """Return the identity's clips and the base clips that have latents, deduplicated and sorted by id."""
         by_id = {c.clip_id: c for c in scored if c.kind == BASE_CLIP or c.identity_id == self.identity_id}
         usable = []
         for clip in (by_id[key] for key in sorted(by_id)):
             if clip.error is not None or clip.latents_uri is None:
-                self._drop(clip, clip.error or "it has no latents", "run again to generate it")
+                self._record_dropped(clip, clip.error or "it has no latents", "run again to generate it")
             else:
                 usable.append(clip)
-                if flaw := _flaw(clip):
-                    self._drop(clip, f"it cannot win a pair, because {flaw}", "nothing to do")
-        if len(definitions := {clip.definition for clip in usable}) > 1:
+                if flaw := _reason_it_cannot_win(clip):
+                    self._record_dropped(clip, f"it cannot win a pair, because {flaw}", "nothing to do")
+        definitions = {clip.definition for clip in usable}
+        if len(definitions) > 1:
             raise SelectionError(
                 f"the clips were scored by different reward definitions ({' and '.join(sorted(definitions))})",
                 "score all clips with one value of rewards.definition, in a new run directory",
             )
         return usable
 
-    def complete(self, clips: Sequence[ScoredClip], names: Sequence[str]) -> list[ScoredClip]:
+    def drop_incomplete(self, clips: Sequence[ScoredClip], names: Sequence[str]) -> list[ScoredClip]:
         """Return the clips that have all of the named rewards, and record the others as dropped."""
         complete = []
         for clip in clips:
@@ -198,12 +206,12 @@ class _Pairing:
             missing = [name for name, value in values.items() if value is None or not np.isfinite(value)]
             if missing:
                 reasons = [f"no {name} reward: {clip.reward_error(name) or 'not computed'}" for name in missing]
-                self._drop(clip, "; ".join(reasons), "it is excluded from pair selection")
+                self._record_dropped(clip, "; ".join(reasons), "it is excluded from pair selection")
             else:
                 complete.append(clip)
         return complete
 
-    def static_pairs(self, winners: Sequence[ScoredClip], losers: Sequence[ScoredClip]) -> list[Pair]:
+    def select_static_pairs(self, winners: Sequence[ScoredClip], losers: Sequence[ScoredClip]) -> list[Pair]:
         """Return the static pairs, in which a photo clip from `winners` beats a base model clip from `losers`."""
         settings = self.settings
         if not settings.static_pairs:
@@ -211,32 +219,40 @@ class _Pairing:
         if not winners or not losers:
             self._record_no_pairs(STATIC_PAIR, f"{len(winners)} complete V_id and {len(losers)} complete V_s clips")
             return []
-        gap = _gaps(winners, losers)
+        gap = _identity_gaps(winners, losers)
         moves_enough = np.ones_like(gap, dtype=bool)
         if "motion" in USED[settings.rewards]:
-            won, lost = (np.array([c.motion_reward for c in side], dtype=np.float64) for side in (winners, losers))
-            moves_enough = lost[None, :] - won[:, None] <= settings.motion_tolerance
-        wide = gap > settings.min_identity_gap
-        fits = moves_enough & wide
-        chosen = _ranked(gap, fits, winners, losers)[: settings.static_pairs]
+            winner_motion = np.array([clip.motion_reward for clip in winners], dtype=np.float64)
+            loser_motion = np.array([clip.motion_reward for clip in losers], dtype=np.float64)
+            moves_enough = loser_motion[None, :] - winner_motion[:, None] <= settings.motion_tolerance
+        has_enough_gap = gap > settings.min_identity_gap
+        fits = moves_enough & has_enough_gap
+        chosen = _sort_by_gap(gap, fits, winners, losers)[: settings.static_pairs]
+
+        # Record why the other candidates were left out.
         for i, winner in enumerate(winners):
             if not fits[i].any():
                 reason = f"every V_s clip moves more than {settings.motion_tolerance:g} px per frame more than it"
                 if moves_enough[i].any():
                     reason = _gap_message(settings.min_identity_gap)
-                self._drop(winner, f"no P_id pair: {reason}", "see selection.motion_tolerance and min_identity_gap")
+                self._record_dropped(
+                    winner, f"no P_id pair: {reason}", "see selection.motion_tolerance and min_identity_gap"
+                )
         self._record_excluded(STATIC_PAIR, int((~moves_enough).sum()), "beyond selection.motion_tolerance")
-        self._record_excluded(STATIC_PAIR, int((moves_enough & ~wide).sum()), _gap_message(settings.min_identity_gap))
+        self._record_excluded(
+            STATIC_PAIR, int((moves_enough & ~has_enough_gap).sum()), _gap_message(settings.min_identity_gap)
+        )
         self._record_excluded(STATIC_PAIR, int(fits.sum()) - len(chosen), "beyond selection.static_pairs")
         if not fits.any():
             self._record_no_pairs(STATIC_PAIR, f"none of {gap.size} candidates fits")
+
         use_winner_prompt = settings.static_prompt == "own"
         return [
-            self._pair(STATIC_PAIR, rank, winners[i], losers[j], winners[i] if use_winner_prompt else losers[j])
+            self._build_pair(STATIC_PAIR, rank, winners[i], losers[j], winners[i] if use_winner_prompt else losers[j])
             for rank, (i, j) in enumerate(chosen)
         ]
 
-    def dynamic_pairs(
+    def select_dynamic_pairs(
         self, clips: Sequence[ScoredClip], names: Sequence[str], own_copy_pairs: Sequence[Pair]
     ) -> tuple[list[Pair], list[str], list[str]]:
         """Compare the clips by the rewards in `names`, and pair the best clips with the worst.
@@ -250,9 +266,11 @@ class _Pairing:
         if not clips and not own_copy_pairs:
             self._record_no_pairs(DYNAMIC_PAIR, "no complete V_s or V_t clip")
             return [], [], []
+
+        # Find the two fronts.
         rewards = np.array([[clip.reward(name) for name in names] for clip in clips], dtype=np.float64)
         rewards = rewards.reshape(-1, len(names))  # There may be no clips.
-        can_win = np.array([not _flaw(clip) for clip in clips], dtype=bool)
+        can_win = np.array([not _reason_it_cannot_win(clip) for clip in clips], dtype=bool)
         prompts = np.unique([clip.prompt for clip in clips], return_inverse=True)[1]
         same_prompt = prompts[:, None] == prompts[None, :]
         may_beat = can_win[:, None] & (same_prompt | (settings.fronts == "all"))
@@ -260,31 +278,38 @@ class _Pairing:
         single_reward = len(names) == 1
         upper = (upper_front(rewards, may_beat) | single_reward) & can_win
         lower = lower_front(rewards, may_beat) | single_reward
-        gap = _gaps(clips, clips)
+
+        # Pair the upper front with the lower one, starting with the largest gap in the identity reward.
+        gap = _identity_gaps(clips, clips)
         min_gap = max(0.0, settings.min_identity_gap)
-        wide = gap > min_gap  # The gap must be positive, so a clip is never paired with itself.
+        has_enough_gap = gap > min_gap  # The gap must be positive, so a clip is never paired with itself.
         fronts = upper[:, None] & lower[None, :]
         if settings.fronts == "prompt":
             fronts &= dominance(rewards, may_beat)
-        ranked = _ranked(gap, fronts & wide, clips, clips)
+        ranked = _sort_by_gap(gap, fronts & has_enough_gap, clips, clips)
         # The sort is stable, so the order by gap is preserved.
         chosen = sorted(ranked, key=lambda pair: not same_prompt[pair]) if settings.same_prompt else ranked
-        taken = set(chosen[: settings.dynamic_pairs - min(len(own_copy_pairs), settings.dynamic_pairs // 2)])
+
+        # Share the limit with the still copies' pairs.
+        reserved_for_copies = min(len(own_copy_pairs), settings.dynamic_pairs // 2)
+        taken = set(chosen[: settings.dynamic_pairs - reserved_for_copies])
         copies = own_copy_pairs[: settings.dynamic_pairs - len(taken)]
+
         surplus = len(ranked) - len(taken) + len(own_copy_pairs) - len(copies)
-        self._record_excluded(DYNAMIC_PAIR, int((fronts & ~wide).sum()), _gap_message(min_gap))
+        self._record_excluded(DYNAMIC_PAIR, int((fronts & ~has_enough_gap).sum()), _gap_message(min_gap))
         self._record_excluded(DYNAMIC_PAIR, surplus, "beyond selection.dynamic_pairs")
         if not ranked and not copies:
             self._record_no_pairs(DYNAMIC_PAIR, f"none of {int(fronts.sum())} pairs of the fronts fits")
+
         pairs = [
-            self._pair(DYNAMIC_PAIR, rank, clips[i], clips[j], clips[i])
+            self._build_pair(DYNAMIC_PAIR, rank, clips[i], clips[j], clips[i])
             for rank, (i, j) in enumerate(pair for pair in ranked if pair in taken)
         ]
         pairs += [replace(pair, rank=rank) for rank, pair in enumerate(copies, len(pairs))]
         ids = np.array([clip.clip_id for clip in clips])
         return pairs, ids[upper].tolist(), ids[lower].tolist()
 
-    def own_copy_pairs(
+    def select_own_copy_pairs(
         self, trained: Sequence[ScoredClip], stills: Sequence[ScoredClip], shorter_side: int
     ) -> list[Pair]:
         """Pair each of the SFT adapter's clips that shows the person moving with its own still copy, by motion."""
@@ -292,15 +317,15 @@ class _Pairing:
         pairs: list[Pair] = []
         for clip, still in _with_own_copies(trained, stills):
             if clip.motion_reward is None or None in map(clip.reward, ("identity", *self.extra_axes)):
-                continue  # `complete` has recorded the reason.
+                continue  # `drop_incomplete` has recorded the reason.
             if clip.motion_reward >= least:
-                pairs.append(self._pair(DYNAMIC_PAIR, len(pairs), clip, still, clip))
+                pairs.append(self._build_pair(DYNAMIC_PAIR, len(pairs), clip, still, clip))
             else:
                 problem = f"it does not beat its still copy, because it moves less than {least:.2g} px per frame"
-                self._drop(clip, problem, "nothing to do")
+                self._record_dropped(clip, problem, "nothing to do")
         return pairs
 
-    def still_pairs(self, trained: Sequence[ScoredClip], stills: Sequence[ScoredClip]) -> list[Pair]:
+    def select_still_pairs(self, trained: Sequence[ScoredClip], stills: Sequence[ScoredClip]) -> list[Pair]:
         """Pair the SFT adapter's clips that move most with their own still copies, which are the losers.
 
         A still copy repeats the clip's first frame. Only older recipes use these pairs (`selection.still_pairs`).
@@ -310,14 +335,14 @@ class _Pairing:
         chosen = _with_own_copies(trained, stills)[: self.settings.still_pairs]
         if not chosen:
             self._record_no_pairs(STILL_PAIR, f"{len(trained)} complete V_t and {len(stills)} V_still clips")
-        return [self._pair(STILL_PAIR, rank, clip, still, clip) for rank, (clip, still) in enumerate(chosen)]
+        return [self._build_pair(STILL_PAIR, rank, clip, still, clip) for rank, (clip, still) in enumerate(chosen)]
 
-    def reward_pairs(
+    def select_reward_pairs(
         self, name: str, clips: Sequence[ScoredClip], dynamic: Sequence[Pair], min_difference: float
     ) -> list[Pair]:
         """Return the pairs that one extra reward ranks by itself, and record a warning if it decides almost nothing."""
         trained = [clip for clip in clips if clip.kind == TRAINED_CLIP]
-        may_win = {clip.clip_id for clip in trained if not _flaw(clip)}
+        may_win = {clip.clip_id for clip in trained if not _reason_it_cannot_win(clip)}
         pareto = [pair for pair in dynamic if pair.loser_kind != STILL_CLIP]
         ranked = ranking.rank(name, trained, may_win, min_difference)
         kind = REWARD_PAIR + name
@@ -329,9 +354,9 @@ class _Pairing:
             for (cause, _), count in ranked.obstacles.items():
                 self._record_excluded(kind, count, cause)
             self._record_excluded(kind, len(ranked.pairs) - len(chosen), "beyond selection.reward_pairs")
-        return [self._pair(kind, rank, winner, loser, winner) for rank, (winner, loser) in enumerate(chosen)]
+        return [self._build_pair(kind, rank, winner, loser, winner) for rank, (winner, loser) in enumerate(chosen)]
 
-    def _pair(self, kind: str, rank: int, winner: ScoredClip, loser: ScoredClip, prompted: ScoredClip) -> Pair:
+    def _build_pair(self, kind: str, rank: int, winner: ScoredClip, loser: ScoredClip, prompted: ScoredClip) -> Pair:
         """Build a pair that trains with the prompt of the clip `prompted`. Its id is a hash of its content."""
         key = ["pair", self.identity_id, kind, winner.clip_id, loser.clip_id, prompted.prompt]
         names = (*REWARD_NAMES, *self.extra)
@@ -352,7 +377,7 @@ class _Pairing:
             loser_rewards=[loser.reward(name) for name in names],
         )
 
-    def _drop(self, clip: ScoredClip, problem: str, action: str) -> None:
+    def _record_dropped(self, clip: ScoredClip, problem: str, action: str) -> None:
         self.dropped.append(Rejected("clip", clip.clip_id, f"{clip.kind}: {problem}", action))
 
     def _record_excluded(self, kind: str, count: int, problem: str) -> None:
@@ -365,7 +390,7 @@ class _Pairing:
         self.dropped.append(Rejected("pair", self.identity_id, f"no {kind} pair: {problem}", action))
 
 
-def _flaw(clip: ScoredClip) -> str:
+def _reason_it_cannot_win(clip: ScoredClip) -> str:
     """Return the reason why a clip must not win any pair, or "" if it may win."""
     if clip.has_cut:
         return "it has a cut"
@@ -377,12 +402,12 @@ def _flaw(clip: ScoredClip) -> str:
 def _with_own_copies(clips: Sequence[ScoredClip], stills: Sequence[ScoredClip]) -> list[tuple[ScoredClip, ScoredClip]]:
     """Return each clip that may win and has a still copy, together with that copy, sorted by descending motion."""
     still_by_source = {still.source_id: still for still in stills}
-    winners = [clip for clip in clips if clip.clip_id in still_by_source and not _flaw(clip)]
+    winners = [clip for clip in clips if clip.clip_id in still_by_source and not _reason_it_cannot_win(clip)]
     winners.sort(key=lambda clip: (-(clip.motion_reward or 0.0), clip.clip_id))
     return [(clip, still_by_source[clip.clip_id]) for clip in winners]
 
 
-def _gaps(winners: Sequence[ScoredClip], losers: Sequence[ScoredClip]) -> NDArray[np.float64]:
+def _identity_gaps(winners: Sequence[ScoredClip], losers: Sequence[ScoredClip]) -> NDArray[np.float64]:
     """Return a matrix whose entry (i, j) is the identity reward of `winners[i]` minus that of `losers[j]`."""
     first = np.array([c.identity_reward for c in winners], dtype=np.float64)
     return first[:, None] - np.array([c.identity_reward for c in losers], dtype=np.float64)[None, :]
@@ -392,7 +417,7 @@ def _gap_message(min_gap: float) -> str:
     return f"the gap in R_id is not above {min_gap:g}"
 
 
-def _ranked(
+def _sort_by_gap(
     gap: NDArray[np.float64], fits: NDArray[np.bool_], winners: Sequence[ScoredClip], losers: Sequence[ScoredClip]
 ) -> list[tuple[int, int]]:
     """Return the (winner, loser) indices where `fits` is True, sorted by descending `gap` and then by clip id."""

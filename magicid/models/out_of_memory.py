@@ -34,7 +34,7 @@ _SETTINGS: dict[str, tuple[tuple[str, object], ...]] = {  # lossless settings fi
 
 
 @contextmanager
-def explained(stage: Stage | str, recipe: Recipe) -> Iterator[None]:
+def explain_out_of_memory(stage: Stage | str, recipe: Recipe) -> Iterator[None]:
     """Convert a library's out-of-memory error into `GpuMemoryError`, and free the tensors of the failed attempt.
 
     `stage` is a `Stage` or the name of a reward.
@@ -63,7 +63,7 @@ def is_out_of_memory(error: BaseException) -> bool:
 
 
 def training_stage(stage: str, recipe: Recipe) -> str:
-    """Return the stage for `explained` and `helpful_settings` of a training whose `stage` is "sft" or "hpo"."""
+    """Return the stage for `explain_out_of_memory` and `helpful_settings` of an "sft" or "hpo" training."""
     return _UNCHECKPOINTED_SFT if stage == "sft" and recipe.sft_skips_checkpointing else "training"
 
 

@@ -72,17 +72,11 @@ def check_identity(
             message lists every reason.
         StorageError: A photo's storage is unavailable, or the copies cannot be written.
     """
-    try:
-        identity_recipe = recipe.for_identity(row.overrides)
-    except RecipeError as error:
-        raise IdentityError(f"{row.id}: {error.problem}", error.action) from error
-    if row.overrides and (missing := rewarded(identity_recipe).keys() - rewarded(recipe).keys()):
-        raise IdentityError(
-            f"{row.id}: its overrides need the reward {' and '.join(sorted(missing))}, which the run does not have",
-            "remove the selection and hpo overrides, or start a run whose recipe uses that reward",
-        )
+    identity_recipe = _apply_overrides(row, recipe)
     limits = identity_recipe.identities
     check_consent(row, limits)
+
+    # Choose the photos.
     try:
         row = expand_archives(row)  # An archive may have been unavailable when the manifest was read.
     except ManifestError as error:
@@ -97,12 +91,16 @@ def check_identity(
             "replace these photos, or lower identities.min_photos",
             choice.skipped,
         )
+
+    # Embed them for the evaluation, and check their captions.
     metric_references, metric_warnings = _metric_references(usable, metric_faces)
     uncaptioned = [photo.location for photo in usable if not photo.caption]
     usable, caption_warnings = _check_captions(usable, row.class_word, recipe)
     warnings += metric_warnings + caption_warnings
     if identity_recipe.sft.captions and (unused := unused_caption_warning(uncaptioned)):
         warnings.append(unused)
+
+    # Store their copies and masks.
     numbered = (photo_uri(row.id, number) for number in itertools.count(1))
     uris = list(itertools.islice((uri for uri in numbered if uri not in copies_in_use), len(usable)))
     for uri, photo in zip(uris, usable):
@@ -112,6 +110,7 @@ def check_identity(
     # The mask files are hashed before their use, so that a file that is replaced meanwhile counts as a change.
     checked_sha256 = row_sha256(row, choice.originals, masked=identity_recipe.sft.masked)
     masks, mask_warnings = store_masks(usable, uris, identity_recipe, run)
+
     return Identity(
         identity_id=row.id,
         owner=row.owner,
@@ -133,6 +132,20 @@ def check_identity(
 def is_about_captions(warning: str) -> bool:
     """Return whether one of `Identity.warnings` concerns the user's captions."""
     return warning.startswith(_CAPTION_OF)
+
+
+def _apply_overrides(row: ManifestRow, recipe: Recipe) -> Recipe:
+    """Return the person's own recipe. Raises IdentityError if the run cannot follow the row's overrides."""
+    try:
+        identity_recipe = recipe.for_identity(row.overrides)
+    except RecipeError as error:
+        raise IdentityError(f"{row.id}: {error.problem}", error.action) from error
+    if row.overrides and (missing := rewarded(identity_recipe).keys() - rewarded(recipe).keys()):
+        raise IdentityError(
+            f"{row.id}: its overrides need the reward {' and '.join(sorted(missing))}, which the run does not have",
+            "remove the selection and hpo overrides, or start a run whose recipe uses that reward",
+        )
+    return identity_recipe
 
 
 def _metric_references(photos: list[ChosenPhoto], faces: FaceReader | None) -> tuple[list[list[float]], list[str]]:

@@ -121,7 +121,7 @@ class StillMaker:
         if self._engine.rank == 0:
             with self._tolerating_failure(step):
                 prompted = read()
-        return list(self._engine.from_first(prompted))
+        return list(self._engine.broadcast_object(prompted))
 
     def _begin(self, step: int) -> Prompted:
         """Record an attempt at this step's stills and return their prompts, or [] if none is left or needed."""

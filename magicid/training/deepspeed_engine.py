@@ -90,7 +90,7 @@ class DeepSpeedEngine(Engine):
         self._deepspeed, *_ = deepspeed.initialize(
             model=model, optimizer=self._optimizer, config=self._config(), dist_init_required=False
         )
-        self._warm_up()
+        self._allocate_optimizer_state()
 
     def _config(self) -> dict[str, Any]:
         largest = max(parameter.numel() for parameter in self._policy.values())

@@ -50,7 +50,7 @@ class AdamState:
 class Engine:
     """Trains a LoRA (the "policy") with AdamW in plain PyTorch, averaging gradients over the default process group.
 
-    All workers must call the same methods in the same order. `step` communicates between workers. `gradients`,
+    All workers must call the same methods in the same order. `step` communicates between workers. `compute_gradients`,
     `accumulate` and `backward` do not, apart from the parameter gathering of ZeRO-3 and the exchange of tokens.
 
     Attributes:
@@ -72,8 +72,8 @@ class Engine:
         self._reference = lora.parameters(transformer, REFERENCE)
         self.shapes = {name: tuple(parameter.shape) for name, parameter in self._policy.items()}
         self.on_update: Callable[[], None] = lambda: None
-        self._sum: list[Tensor] | None = None
-        self._has_gradient = False  # whether any gradient in `_sum` was non-zero before it was weighted
+        self._accumulated: list[Tensor] | None = None
+        self._has_gradient = False  # whether any gradient in `_accumulated` was non-zero before it was weighted
         self._max_grad_norm = 1.0
         self._learning_rate = 0.0
         self._weight_decay = 0.0
@@ -86,23 +86,23 @@ class Engine:
     def _build(self) -> None:
         """Move the model to the device and prepare the optimizer."""
         self.transformer.to(self.device)
-        self._warm_up()
+        self._allocate_optimizer_state()
 
     # --- forward -----------------------------------------------------------------------------------------------
 
-    def use(self, adapter: lora.AdapterName) -> None:
+    def activate_adapter(self, adapter: lora.AdapterName) -> None:
         """Activate the trainable adapter ("policy"), the frozen adapter ("reference") or neither ("base")."""
         lora.activate(self.transformer, adapter)
 
     @contextmanager
-    def frozen(self, adapter: lora.AdapterName) -> Iterator[None]:
+    def frozen_adapter(self, adapter: lora.AdapterName) -> Iterator[None]:
         """Run the reference or the base model without gradients, and activate the policy again afterwards."""
-        self.use(adapter)
+        self.activate_adapter(adapter)
         try:
             with torch.no_grad():
                 yield
         finally:
-            self.use(POLICY)
+            self.activate_adapter(POLICY)
 
     @contextmanager
     def without_checkpointing(self) -> Iterator[None]:
@@ -121,7 +121,7 @@ class Engine:
 
     # --- gradients ---------------------------------------------------------------------------------------------
 
-    def gradients(self, value: Tensor) -> list[Tensor]:
+    def compute_gradients(self, value: Tensor) -> list[Tensor]:
         """Return this worker's gradient of a scalar for each LoRA tensor, and free the graph.
 
         The gradient is zero for a tensor that the scalar does not depend on. If all gradients of a step are zero,
@@ -139,32 +139,32 @@ class Engine:
     def accumulate(self, gradients: Sequence[Tensor], weight: float = 1.0) -> None:
         """Add `weight` * `gradients` to this worker's accumulated gradients, which `step` averages over the workers."""
         self._has_gradient = self._has_gradient or _max_abs(gradients) != 0
-        if self._sum is None:
-            self._sum = [gradient * weight for gradient in gradients]
+        if self._accumulated is None:
+            self._accumulated = [gradient * weight for gradient in gradients]
         else:
-            for total, gradient in zip(self._sum, gradients):
+            for total, gradient in zip(self._accumulated, gradients):
                 total.add_(gradient, alpha=weight)
 
     def backward(self, loss: Tensor, weight: float = 1.0) -> None:
         """Differentiate a scalar loss, and add `weight` times its gradient to this worker's accumulated gradients."""
-        self.accumulate(self.gradients(loss), weight)
+        self.accumulate(self.compute_gradients(loss), weight)
 
     def mean_gradient(self, device: torch.device | str = "cpu") -> Tensor:
         """Return the gradient accumulated so far, averaged over the workers, as one float32 vector on `device`."""
-        flat = torch.cat([total.flatten() for total in self._sum or [torch.zeros(1, device=self.device)]])
+        flat = torch.cat([total.flatten() for total in self._accumulated or [torch.zeros(1, device=self.device)]])
         if self.world_size > 1:
             dist.all_reduce(flat)
             flat /= self.world_size
         return flat.to(device)
 
-    def discard(self) -> None:
+    def zero_grad(self) -> None:
         """Discard the gradients accumulated in this step."""
-        self._sum = None
+        self._accumulated = None
         self._has_gradient = False
 
-    def finite(self) -> bool:
+    def has_finite_gradients(self) -> bool:
         """Return whether all of this worker's accumulated gradients are finite."""
-        return math.isfinite(_max_abs(self._sum or []))
+        return math.isfinite(_max_abs(self._accumulated or []))
 
     # --- update ------------------------------------------------------------------------------------------------
 
@@ -181,11 +181,11 @@ class Engine:
                 and nothing is updated. Individual tensors may have a zero gradient, as `lora_A` does while `lora_B` is
                 still zero.
         """
-        if self._sum is None:
+        if self._accumulated is None:
             raise TrainingError("step was called without gradients", "call backward first")
-        gradients = self._sum
+        gradients = self._accumulated
         workers_with_gradient = self.sum_over_workers(torch.tensor([float(self._has_gradient)]))
-        self.discard()
+        self.zero_grad()
         if not workers_with_gradient and not saturated:
             raise TrainingError(
                 "no gradient reached the adapter, so training would not change it",
@@ -230,15 +230,15 @@ class Engine:
         Raises:
             TrainingError: the tensors' names or shapes do not match this LoRA.
         """
-        self.discard()
+        self.zero_grad()
         state = lora_state if lora_state is not None else lora.initial_state(self.shapes, seed)
-        self._check(state)
+        self._check_shapes(state)
         self._max_grad_norm = max_grad_norm
         self._write_policy(state)
         self._write_adam(adam_state or AdamState.zero(state))
         self._learning_rate = learning_rate
         self._weight_decay = weight_decay
-        self.use(POLICY)
+        self.activate_adapter(POLICY)
 
     def lora_state(self) -> LoraState:
         """Return a full copy of the trained LoRA's weights, in float32 on the CPU, for any number of workers."""
@@ -256,7 +256,7 @@ class Engine:
 
     def set_reference(self, lora_state: LoraState) -> None:
         """Copy LoRA tensors into the frozen reference adapter."""
-        self._check(lora_state)
+        self._check_shapes(lora_state)
         with torch.no_grad():
             for name, parameter in self._reference.items():
                 parameter.copy_(lora_state[name])
@@ -278,12 +278,12 @@ class Engine:
             group["lr"] = learning_rate
             group["weight_decay"] = weight_decay
 
-    def _warm_up(self) -> None:
+    def _allocate_optimizer_state(self) -> None:
         """Make AdamW allocate its state by taking a step with zero gradient and zero learning rate."""
         self._set_hyperparameters(0.0, 0.0)
         self._update([torch.zeros(shape, device=self.device) for shape in self.shapes.values()])
 
-    def _check(self, state: LoraState) -> None:
+    def _check_shapes(self, state: LoraState) -> None:
         shapes = {name: tuple(tensor.shape) for name, tensor in state.items()}
         if shapes != self.shapes:
             names = sorted(set(shapes.items()) ^ set(self.shapes.items()))
@@ -310,7 +310,7 @@ class Engine:
             dist.all_reduce(values)
         return values.cpu()
 
-    def gather(self, value: Any) -> list[Any]:
+    def all_gather_object(self, value: Any) -> list[Any]:
         """All-gather a small Python object, and return the workers' values in rank order."""
         if self.world_size == 1:
             return [value]
@@ -318,7 +318,7 @@ class Engine:
         dist.all_gather_object(values, value)
         return values
 
-    def from_first(self, value: Any) -> Any:
+    def broadcast_object(self, value: Any) -> Any:
         """Broadcast a Python object from rank 0."""
         if self.world_size == 1:
             return value

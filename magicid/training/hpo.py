@@ -19,7 +19,7 @@ from magicid.method.pair_kinds import REWARD_PAIR
 from magicid.recipe.hashing import Hash
 from magicid.storage import sha256_json
 from magicid.training.checkpoint import CheckpointStore
-from magicid.training.loop import SPEED_COLUMN, LogRow, Progress, TrainingResult, noise_levels
+from magicid.training.loop import SPEED_COLUMN, LogRow, Progress, TrainingResult, hashed_noise_settings
 from magicid.training.lora import LoraState, state_sha256
 from magicid.training.losses.base import LossTerm, TrainingContext
 from magicid.training.losses.preference import Pairs, PreferenceLoss
@@ -62,35 +62,43 @@ def optimize(
     """
     engine = context.engine
     settings = context.settings
+
+    # Resume from the newest checkpoint, or start from the reference.
     order, reward_order = _pair_orders(objective.pairs.kinds, settings)
     settings_sha256 = _settings_sha256(
         settings, context.trainer, context.guidance_scale, objective.pairs, objective.hashed_inputs
     )
     progress = Progress(engine, checkpoints, context.trainer, settings.seed, settings_sha256, state_sha256(reference))
     engine.set_reference(reference)
-    start = progress.begin(
+    first_step = progress.start_or_resume(
         reference,
         learning_rate=settings.learning_rate,
         weight_decay=settings.weight_decay,
         max_grad_norm=settings.max_grad_norm,
     )
-    clip_losses = progress.together(objective.clip_losses.applicable)
+
+    # Choose the loss terms. Without a loss on single clips, the pairs train in every step.
+    clip_losses = progress.run_on_all_ranks(objective.clip_losses.select_applicable)
     preference = PreferenceLoss(objective.pairs, order, every=settings.pair_every if clip_losses else 1)
     terms: list[LossTerm] = [preference, clip_losses] if clip_losses else [preference]
     if reward_order:
         terms.append(RewardPreferenceLoss(objective.pairs, reward_order, settings.reward_every, settings.reward_weight))
-    rate = settings.pairs_only_rate_factor if settings.likeness and not clip_losses else 1.0
-    if settings.error_level:
-        context = replace(context, error_scale=settings.error_level / preference.error_level(context, progress))
+    lacks_planned_clip_losses = settings.likeness and not clip_losses
+    base_rate_factor = settings.pairs_only_rate_factor if lacks_planned_clip_losses else 1.0
 
-    for step in range(start, settings.steps):
-        row = _take_step(context, progress, terms, step, rate * rate_factor(settings, step))
+    # Models differ in the size of their errors, so the losses are scaled to the level that the settings assume.
+    if settings.error_level:
+        reference_error = preference.mean_reference_error(context, progress)
+        context = replace(context, error_scale=settings.error_level / reference_error)
+
+    for step in range(first_step, settings.steps):
+        row = _take_step(context, progress, terms, step, base_rate_factor * rate_factor(settings, step))
         # Validate before checkpointing, so that a checkpoint implies a finished validation. Every training draw has its
         # own generator, so random numbers used in validation do not affect the training.
         if settings.validate_every and (step + 1) % settings.validate_every == 0:
             with torch.no_grad():
-                progress.together(partial(validate, step + 1))
-        progress.after_step(step + 1, settings.steps, row, on_log)
+                progress.run_on_all_ranks(partial(validate, step + 1))
+        progress.log_and_checkpoint(step + 1, settings.steps, row, on_log)
         on_step(step + 1)
     return progress.result(settings.steps)
 
@@ -100,7 +108,9 @@ def _pair_orders(kinds: dict[str, str], settings: recipe.Hpo) -> tuple[PairOrder
     order = PairOrder(kinds, settings.batch_size, settings.static_share, settings.seed)
     rewarded = {pair_id: kind for pair_id, kind in kinds.items() if kind.startswith(REWARD_PAIR)}
     built_in = {pair_id: kind for pair_id, kind in kinds.items() if pair_id not in rewarded}
-    return (replace(order, kinds=built_in), replace(order, kinds=rewarded)) if built_in and rewarded else (order, None)
+    if built_in and rewarded:
+        return replace(order, kinds=built_in), replace(order, kinds=rewarded)
+    return order, None
 
 
 def _take_step(
@@ -109,20 +119,26 @@ def _take_step(
     """Update the LoRA with the terms that are due, at `rate` times the learning rate, and return the log row."""
     engine = context.engine
     started = time.perf_counter()
-    due = [term for term in terms if step % term.every == 0]
-    sums: LogRow = {}
-    norms = {}
-    for term in due:
-        before = engine.mean_gradient(engine.device)
-        sums |= term.accumulate(context, progress, step // term.every)
-        norms[term.norm_column] = float(torch.dist(engine.mean_gradient(engine.device), before))
-        del before  # The memory estimate has no room for this copy during the update.
-    means = progress.agree(torch.tensor(list(sums.values()), dtype=torch.float64) / context.settings.batch_size, step)
-    row = dict(zip(sums, means.tolist())) | norms
-    for term in due:
+    due_terms = [term for term in terms if step % term.every == 0]
+
+    # Accumulate each term's gradient, and measure the norm of what it added.
+    metric_sums: LogRow = {}
+    term_norms = {}
+    for term in due_terms:
+        gradient_before = engine.mean_gradient(engine.device)
+        metric_sums |= term.accumulate(context, progress, step // term.every)
+        term_norms[term.norm_column] = float(torch.dist(engine.mean_gradient(engine.device), gradient_before))
+        del gradient_before  # The memory estimate has no room for this copy during the update.
+
+    # Average the metrics over the global batch. This raises an error if a loss or a gradient is not finite.
+    local_sums = torch.tensor(list(metric_sums.values()), dtype=torch.float64)
+    means = progress.all_reduce_metrics(local_sums / context.settings.batch_size, step)
+    row = dict(zip(metric_sums, means.tolist())) | term_norms
+    for term in due_terms:
         row |= term.derived_metrics(row)
-    norm = engine.step(rate, saturated=all(term.may_be_flat(row) for term in due))
-    return row | {"gradient_norm": norm, SPEED_COLUMN: 1 / (time.perf_counter() - started)}
+
+    gradient_norm = engine.step(rate, saturated=all(term.may_be_flat(row) for term in due_terms))
+    return row | {"gradient_norm": gradient_norm, SPEED_COLUMN: 1 / (time.perf_counter() - started)}
 
 
 def rate_factor(settings: recipe.Hpo, step: int) -> float:
@@ -140,7 +156,7 @@ def _settings_sha256(
     return sha256_json(
         {
             "hpo": settings.hashed(Hash.CHECKPOINT),
-            **noise_levels(trainer),
+            **hashed_noise_settings(trainer),
             "guidance_scale": guidance_scale,
             "pairs": pairs.sha256,
             **inputs,

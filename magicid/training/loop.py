@@ -20,7 +20,7 @@ from magicid.training.checkpoint import Checkpoint, CheckpointStore, ReferenceEr
 from magicid.training.engine import Engine
 from magicid.training.lora import LoraState
 from magicid.training.loss import velocity_error
-from magicid.training.pairs import Visit, by_shape, rank_slice
+from magicid.training.pairs import Visit, group_by_shape, rank_slice
 
 LogRow = dict[str, float]
 T = TypeVar("T")
@@ -36,7 +36,7 @@ class TrainingResult:
     history: list[LogRow]
 
 
-def noise_levels(trainer: recipe.Trainer) -> dict[str, object]:
+def hashed_noise_settings(trainer: recipe.Trainer) -> dict[str, object]:
     """Return the noise settings that go into a checkpoint's settings hash."""
     return trainer.hashed(Hash.CHECKPOINT)
 
@@ -55,7 +55,9 @@ class Progress:
     history: list[LogRow] = field(default_factory=list)
     unlogged: list[LogRow] = field(default_factory=list)  # One row for each step since the last log row.
 
-    def begin(self, start: LoraState | None, *, learning_rate: float, weight_decay: float, max_grad_norm: float) -> int:
+    def start_or_resume(
+        self, start: LoraState | None, *, learning_rate: float, weight_decay: float, max_grad_norm: float
+    ) -> int:
         """Load the newest checkpoint into the engine, and return the number of completed steps.
 
         Without a checkpoint, training starts from `start`, or from a new LoRA if that is None.
@@ -63,7 +65,8 @@ class Progress:
         Raises:
             ReferenceMovedError, TrainingError: see `CheckpointStore.resume`. All workers raise the error.
         """
-        checkpoint: Checkpoint | None = self.engine.from_first(self.together(self._resume))
+        checkpoint_of_rank_0 = self.run_on_all_ranks(self._load_checkpoint)
+        checkpoint: Checkpoint | None = self.engine.broadcast_object(checkpoint_of_rank_0)
         self.engine.reset(
             checkpoint.lora if checkpoint else start,
             checkpoint.adam if checkpoint else None,
@@ -78,12 +81,12 @@ class Progress:
             self.unlogged = list(checkpoint.unlogged)
         return checkpoint.step if checkpoint else 0
 
-    def _resume(self) -> Checkpoint | None:
+    def _load_checkpoint(self) -> Checkpoint | None:
         if self.engine.rank != 0 or self.checkpoints is None:
             return None
         return self.checkpoints.resume(self.reference_sha256, self.settings_sha256)
 
-    def together(self, call: Callable[[], T]) -> T:
+    def run_on_all_ranks(self, call: Callable[[], T]) -> T:
         """Run `call` on every worker. If it fails on any worker, raise the error on all, so that none hangs.
 
         `call` must not wait for other workers before it fails. With one worker, this is a plain call.
@@ -101,16 +104,17 @@ class Progress:
         except Exception as error:
             local_error = error
         try:
-            for worker_error in self.engine.gather(local_error and _picklable(local_error)):
+            for worker_error in self.engine.all_gather_object(local_error and _make_picklable(local_error)):
                 if worker_error is not None:
                     raise worker_error from local_error
         finally:
-            worker_error = local_error = (
-                None  # Otherwise the error and this frame form a cycle that keeps the call's tensors.
-            )
+            # Otherwise the error and this frame form a cycle that keeps the call's tensors.
+            worker_error = local_error = None
         return value  # type: ignore[return-value]  # no worker has a problem, so there is a value
 
-    def shares(self, visits: Sequence[Visit], shape: Callable[[Visit], object]) -> list[list[tuple[Visit, float]]]:
+    def local_micro_batches(
+        self, visits: Sequence[Visit], shape: Callable[[Visit], object]
+    ) -> list[list[tuple[Visit, float]]]:
         """Split a step's global batch over the workers, and return this worker's micro-batches.
 
         A micro-batch is a list of (visit, loss weight). A visit names one pair or clip, and `shape` returns the shape
@@ -120,12 +124,14 @@ class Progress:
         the same number of micro-batches. With gradient checkpointing, each micro-batch holds one visit, to save memory.
         Workers that split the tokens all get the whole batch.
         """
-        rank, workers = (0, 1) if self.engine.token_ranks > 1 else (self.engine.rank, self.engine.world_size)
+        splits_tokens = self.engine.token_ranks > 1
+        rank = 0 if splits_tokens else self.engine.rank
+        workers = 1 if splits_tokens else self.engine.world_size
         if self.trainer.gradient_checkpointing:
             return [[visit] for visit in rank_slice(visits, rank, workers)]
-        return [rank_slice(group, rank, workers) for group in by_shape(visits, shape)]
+        return [rank_slice(group, rank, workers) for group in group_by_shape(visits, shape)]
 
-    def agree(self, means: Tensor, step: int) -> Tensor:
+    def all_reduce_metrics(self, means: Tensor, step: int) -> Tensor:
         """Sum a step's metrics over all workers, and check that the metrics and the gradients are finite.
 
         `means` is this worker's contribution to each metric's mean over the global batch. The result holds the means.
@@ -133,34 +139,35 @@ class Progress:
         Raises:
             NonFiniteLossError: a loss or gradient is NaN or infinite. All workers raise it and discard the step.
         """
-        totals = torch.cat([means, torch.tensor([0.0 if self.engine.finite() else math.nan], dtype=means.dtype)])
-        totals = self.engine.sum_over_examples(totals)
+        # The last entry carries a non-finite gradient to all workers, which saves a second all-reduce.
+        gradient_flag = torch.tensor([0.0 if self.engine.has_finite_gradients() else math.nan], dtype=means.dtype)
+        totals = self.engine.sum_over_examples(torch.cat([means, gradient_flag]))
         if not bool(torch.isfinite(totals).all()):
-            self.engine.discard()
+            self.engine.zero_grad()
             raise NonFiniteLossError(
                 f"the loss or its gradient is not finite at step {step}",
                 "lower the learning rate or beta of this stage; the last checkpoint before it is kept",
             )
         return totals[:-1]
 
-    def after_step(self, done: int, total: int, row: LogRow, on_log: Callable[[LogRow], None]) -> None:
+    def log_and_checkpoint(self, done: int, total: int, row: LogRow, on_log: Callable[[LogRow], None]) -> None:
         """Record a step's `row`, and log and save a checkpoint when they are due and after the last step.
 
         A log row holds the means over all steps since the previous one.
         """
-        last = done == total
+        is_last = done == total
         self.unlogged.append(row)
-        if done % self.trainer.log_every == 0 or last:
-            means = {"step": float(done), **_averaged(self.unlogged)}
+        if done % self.trainer.log_every == 0 or is_last:
+            means = {"step": float(done), **_average_rows(self.unlogged)}
             self.history.append(means)
             self.unlogged = []
-            self.together(lambda: on_log(means) if self.engine.rank == 0 else None)
-        if self.checkpoints is not None and (done % self.trainer.checkpoint_every == 0 or last):
-            self._save(self.checkpoints, done)
+            self.run_on_all_ranks(lambda: on_log(means) if self.engine.rank == 0 else None)
+        if self.checkpoints is not None and (done % self.trainer.checkpoint_every == 0 or is_last):
+            self._save_checkpoint(self.checkpoints, done)
 
-    def _save(self, checkpoints: CheckpointStore, step: int) -> None:
+    def _save_checkpoint(self, checkpoints: CheckpointStore, step: int) -> None:
         # Each worker has cached only the errors of its own pairs.
-        for worker_errors in self.engine.gather(self.reference_errors):
+        for worker_errors in self.engine.all_gather_object(self.reference_errors):
             self.reference_errors = {**worker_errors, **self.reference_errors}
         checkpoint = Checkpoint(
             step=step,
@@ -173,14 +180,14 @@ class Progress:
             history=self.history,
             unlogged=self.unlogged,
         )
-        self.together(lambda: checkpoints.save(checkpoint) if self.engine.rank == 0 else None)
+        self.run_on_all_ranks(lambda: checkpoints.save(checkpoint) if self.engine.rank == 0 else None)
 
     def result(self, steps: int) -> TrainingResult:
         """Return the trained LoRA with its step count and log history."""
         return TrainingResult(self.engine.lora_state(), steps, self.history)
 
 
-def _averaged(rows: Sequence[LogRow]) -> LogRow:
+def _average_rows(rows: Sequence[LogRow]) -> LogRow:
     """Average each column over the steps that have it. The speed is their number divided by their total time."""
     return {
         name: (harmonic_mean if name == SPEED_COLUMN else fmean)([row[name] for row in rows if name in row])
@@ -188,7 +195,7 @@ def _averaged(rows: Sequence[LogRow]) -> LogRow:
     }
 
 
-def _picklable(error: Exception) -> Exception:
+def _make_picklable(error: Exception) -> Exception:
     """Return the error if it survives pickling, and otherwise a TrainingError with its text."""
     try:
         pickle.loads(pickle.dumps(error))

@@ -190,7 +190,7 @@ def rank_slice(visits: Sequence[Visit], rank: int, world_size: int) -> list[tupl
     return [(visits[i % len(visits)], 1.0 if i < len(visits) else 0.0) for i in positions]
 
 
-def by_shape(visits: Sequence[Visit], shape: Callable[[Visit], object]) -> list[list[Visit]]:
+def group_by_shape(visits: Sequence[Visit], shape: Callable[[Visit], object]) -> list[list[Visit]]:
     """Group a batch's pairs or clips by their latents' shape, so that each group can be stacked. Order is preserved."""
     groups: dict[object, list[Visit]] = {}
     for visit in visits:
@@ -216,7 +216,7 @@ def draw(
     return Draw(shifted_sigma(uniform, shift, noise_range).float(), torch.randn(tuple(shape), generator=random))
 
 
-def draws(
+def sample_batch_noise(
     seed: int,
     keys: Iterable[tuple[str, int]],
     shape: Sequence[int],

@@ -31,12 +31,12 @@ from magicid.training.loop import (
     LogRow,
     Progress,
     TrainingResult,
-    noise_levels,
+    hashed_noise_settings,
     to_device,
     velocity_errors,
 )
 from magicid.training.losses.masked_reconstruction import masked_errors
-from magicid.training.pairs import Visit, draws, first_frames, read_latents, read_text, visits_of_step
+from magicid.training.pairs import Visit, first_frames, read_latents, read_text, sample_batch_noise, visits_of_step
 from magicid.video_models.base import VideoModel
 
 K = TypeVar("K")
@@ -81,7 +81,7 @@ def train_sft(
     masks = {name: _latent_mask(masks.get(name), latents) for name, latents in clips.items()} if masks else {}
     settings_sha256 = _settings_sha256(settings, trainer, clips, texts, masks)
     progress = Progress(engine, checkpoints, trainer, settings.seed, settings_sha256)
-    start = progress.begin(
+    start = progress.start_or_resume(
         None, learning_rate=settings.learning_rate, weight_decay=settings.weight_decay, max_grad_norm=1.0
     )
     if start == 0:
@@ -99,10 +99,10 @@ def train_sft(
             unsplit(engine.transformer) if single_frames else nullcontext(),
             engine.without_checkpointing() if single_frames and skip_checkpointing else nullcontext(),
         ):
-            for micro_batch in progress.shares(batch, lambda visit: clips[visit.pair_id].shape):
+            for micro_batch in progress.local_micro_batches(batch, lambda visit: clips[visit.pair_id].shape):
                 clean = torch.stack([step_latents[visit.pair_id].float() for visit, _ in micro_batch]).to(device)
                 keys = [(visit.pair_id, visit.number) for visit, _ in micro_batch]
-                drawn = draws(settings.seed, keys, clean.shape[1:], shift, trainer.noise_range)
+                drawn = sample_batch_noise(settings.seed, keys, clean.shape[1:], shift, trainer.noise_range)
                 noise = drawn.noise.to(device)
                 sigma = drawn.sigma.to(device)
                 captions = to_device(stack_text([texts[visit.pair_id] for visit, _ in micro_batch]), device)
@@ -114,10 +114,10 @@ def train_sft(
                 weights = torch.tensor([weight for _, weight in micro_batch], device=device)
                 engine.backward((loss * weights).sum(), engine.world_size / settings.batch_size)
                 sums[0] += float((loss.detach() * weights).sum())
-            (mean,) = progress.agree(sums / settings.batch_size, step).tolist()
+            (mean,) = progress.all_reduce_metrics(sums / settings.batch_size, step).tolist()
         norm = engine.step()
         row = {"loss": mean, "gradient_norm": norm, SPEED_COLUMN: 1 / (time.perf_counter() - started)}
-        progress.after_step(step + 1, settings.steps, row, on_log)
+        progress.log_and_checkpoint(step + 1, settings.steps, row, on_log)
         on_step(step + 1)
     return progress.result(settings.steps)
 
@@ -198,7 +198,7 @@ def _settings_sha256(
     return sha256_json(
         {
             "sft": settings.hashed(Hash.CHECKPOINT),
-            **noise_levels(trainer),
+            **hashed_noise_settings(trainer),
             "data": {name: sha256_bytes(t.float().cpu().contiguous().numpy().tobytes()) for name, t in content.items()},
         }
     )

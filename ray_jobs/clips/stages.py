@@ -115,7 +115,7 @@ class ClipStage:
 
     def on_gpu(self) -> AbstractContextManager[None]:
         """Return a context that turns torch's out-of-memory error into a `GpuMemoryError` about this stage."""
-        return out_of_memory.explained(self.gpu_stage, self.recipe) if self.gpu_stage else nullcontext()
+        return out_of_memory.explain_out_of_memory(self.gpu_stage, self.recipe) if self.gpu_stage else nullcontext()
 
     @contextmanager
     def timed(self, seconds: dict[str, float]) -> Iterator[None]:

@@ -75,7 +75,7 @@ class PhotoCaptioner:
         process_limits.limit_threads(recipe.resources.threads)
         self.model: SemanticsReward | RewardError | GpuMemoryError
         try:
-            with out_of_memory.explained("semantics", recipe):
+            with out_of_memory.explain_out_of_memory("semantics", recipe):
                 self.model = captions.load_model(recipe, device)
         except GpuMemoryError as error:  # Ray reports a constructor's error only as text.
             self.model = error
@@ -98,7 +98,7 @@ class PhotoCaptioner:
             with (
                 self.attempts.trying(f"PhotoChecker-{person.identity_id}-photos"),
                 process_limits.time_limit(self.recipe.fleet.clip_limit_s * len(person.photos)),
-                out_of_memory.explained("semantics", self.recipe),
+                out_of_memory.explain_out_of_memory("semantics", self.recipe),
             ):
                 return captions.caption_identity(person, self.run, self.model, self.recipe)
         except MagicIDError as error:

@@ -20,7 +20,7 @@ from magicid.models.backbones.pipeline import PipelineBackbone
 from magicid.models.backbones.shared_reading import move_together
 from magicid.models.backbones.token_parallel import split_tokens
 from magicid.models.locations import resolve
-from magicid.models.out_of_memory import explained, training_stage
+from magicid.models.out_of_memory import explain_out_of_memory, training_stage
 from magicid.people.images.heads import read_heads
 from magicid.recipe import Fleet, Recipe
 from magicid.rewards.identity import IdentityReward
@@ -71,7 +71,7 @@ class TrainingWorker:
         self.run = run
         unsharded = recipe.trainer.zero_stage < 3  # with ZeRO-3, the engine moves only this rank's shard to the GPU
         loading_device = device if unsharded and not token_group else CPU
-        with explained("training", recipe):
+        with explain_out_of_memory("training", recipe):
             self.backbone = load_backbone(recipe, parts=("transformer",), device=loading_device, expert=0)
             self.backbone.device = device
             if token_group:
@@ -159,7 +159,7 @@ class TrainingWorker:
             trainer = recipe.trainer.model_copy(update={"noise_range": self.backbone.noise_range})
             recipe = recipe.model_copy(update={"trainer": trainer})
         checkpoints = CheckpointStore(self._path(task, _name("checkpoints", expert)), task.stage)
-        with explained(training_stage(task.stage, recipe), recipe):
+        with explain_out_of_memory(training_stage(task.stage, recipe), recipe):
             return train(task, recipe, checkpoints, monitor)
 
     def _curves(self, task: Training) -> Curves:

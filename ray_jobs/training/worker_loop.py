@@ -102,7 +102,7 @@ def take_turns(config: dict[str, Any]) -> None:
         if is_leader and time.monotonic() - last_report > PROGRESS_INTERVAL_S:
             last_report = time.monotonic()
             must_stop = ray.get(turns.report_progress.remote(name, step, metrics))
-        if worker.engine.from_first(must_stop):
+        if worker.engine.broadcast_object(must_stop):
             raise _StoppedError
 
     @mentioning_node(StorageError)

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from magicid.people.images.faces import unlike
+from magicid.people.images.faces import find_outliers
 from serve.enrolment.fingerprints import Fingerprint
 
 MIXED_PEOPLE = "mixed_people"
@@ -32,8 +32,8 @@ def warning_codes(fingerprints: Sequence[Fingerprint], min_similarity: float) ->
     if not compared:
         return codes
     embeddings = np.stack([fingerprints[index].embedding for index in compared])
-    outliers = list(unlike(embeddings, min_similarity))
-    runner_up_photos = len(outliers) - len(unlike(embeddings[outliers], min_similarity))
+    outliers = list(find_outliers(embeddings, min_similarity))
+    runner_up_photos = len(outliers) - len(find_outliers(embeddings[outliers], min_similarity))
     is_tie = len(compared) - len(outliers) == runner_up_photos
     for position in range(len(compared)) if is_tie else outliers:
         codes[compared[position]] = MIXED_PEOPLE if is_tie else ODD_PHOTO

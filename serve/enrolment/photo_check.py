@@ -107,7 +107,7 @@ class PhotoChecker:
         """
         import numpy as np
 
-        from magicid.people.images.faces import turned, unlike
+        from magicid.people.images.faces import detect_rotation, find_outliers
         from magicid.people.images.monochrome import is_monochrome
         from magicid.people.images.photo_rules import check_photo
         from magicid.people.images.photos import Copies
@@ -126,10 +126,10 @@ class PhotoChecker:
         new = Fingerprint(self._recipe.rewards.identity, copies.seen[-1][1], photo.face.embedding, monochrome)
         # Embeddings from different recognisers cannot be compared, and an operator may have changed the recipe.
         embeddings = np.stack([each.embedding for each in (*earlier, new) if each.recogniser == new.recogniser])
-        outliers = unlike(embeddings, limits.outlier_similarity)
+        outliers = find_outliers(embeddings, limits.outlier_similarity)
         person = np.delete(embeddings, list(outliers), axis=0)
         new_index = len(embeddings) - 1
-        if new_index in outliers and turned(photo.pixels, limits, self._faces, person):
+        if new_index in outliers and detect_rotation(photo.pixels, limits, self._faces, person):
             return rejection("rotated", data)
         if new_index in outliers and len(person) > 1:
             return rejection("different_person", data)

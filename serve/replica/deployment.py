@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 import ray
 
 from magicid.errors import AdapterError, BackboneError, GpuMemoryError, MagicIDError, StorageError
-from magicid.models.out_of_memory import explained
+from magicid.models.out_of_memory import explain_out_of_memory
 from magicid.utils.devices import cuda_error, device_name
 from serve import logs
 from serve.nodes.registry import is_actor_alive
@@ -75,7 +75,7 @@ def _load_steerer(backbone: PipelineBackbone) -> Steerer | None:
     from magicid.clips.steering import Steerer
 
     try:
-        with explained("steering", backbone.recipe):
+        with explain_out_of_memory("steering", backbone.recipe):
             return Steerer(backbone)
     except (StorageError, GpuMemoryError):
         raise
@@ -138,7 +138,7 @@ class EngineReplica:
         if self._ranks:
             self._ranks.load(recipe, device)
         metrics = EngineMetrics()
-        with explained("generation", recipe):
+        with explain_out_of_memory("generation", recipe):
             backbone = load_backbone(recipe, device=device, only_clips=True, compiler=self.settings.compiler)
             distillation = _load_distillation(backbone)
         channel = self._ranks.connect(device) if self._ranks else None

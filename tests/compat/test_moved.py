@@ -44,7 +44,7 @@ def test_a_moved_module_can_be_imported_from_its_old_package(earlier: str, monke
 def test_an_old_name_is_the_current_object(module: str) -> None:
     for old, current in ALIASES[module].items():
         expected = pkgutil.resolve_name(current if ":" in current else f"{module}:{current}")
-        assert pkgutil.resolve_name(f"{module}:{old}") is expected
+        assert pkgutil.resolve_name(f"{module}:{old}") == expected
 
 
 def test_a_star_import_includes_old_names() -> None:

@@ -8,13 +8,13 @@ import torch
 
 from magicid import recipe
 from magicid.errors import GpuMemoryError, RewardError
-from magicid.models.out_of_memory import Stage, explained, is_out_of_memory
+from magicid.models.out_of_memory import Stage, explain_out_of_memory, is_out_of_memory
 
 CUDA_MESSAGE = "CUDA out of memory. Tried to allocate 2.00 GiB. GPU 0 has a total capacity of 22.05 GiB."
 
 
 def error_of(stage, settings=None) -> GpuMemoryError:
-    with pytest.raises(GpuMemoryError) as caught, explained(stage, recipe.load("wan22-5b", settings)):
+    with pytest.raises(GpuMemoryError) as caught, explain_out_of_memory(stage, recipe.load("wan22-5b", settings)):
         raise torch.OutOfMemoryError(CUDA_MESSAGE)
     return caught.value
 
@@ -51,20 +51,20 @@ def test_a_wrapped_error_is_explained_and_its_tensors_are_freed():
         except RuntimeError as error:
             raise RewardError("RAFT failed", "check the folder") from error
 
-    with pytest.raises(GpuMemoryError) as caught, explained("motion", recipe.load("wan22-5b")):
+    with pytest.raises(GpuMemoryError) as caught, explain_out_of_memory("motion", recipe.load("wan22-5b")):
         score()
     assert "during motion" in caught.value.problem
     assert references[0]() is None
 
 
 def test_other_errors_pass_unchanged():
-    with pytest.raises(RuntimeError, match="shape"), explained("training", recipe.load("wan22-5b")):
+    with pytest.raises(RuntimeError, match="shape"), explain_out_of_memory("training", recipe.load("wan22-5b")):
         raise RuntimeError("wrong shape")
 
 
 @pytest.mark.parametrize("message", ["CUDA error: out of memory\nmore", "CUDA error: CUBLAS_STATUS_ALLOC_FAILED"])
 def test_an_allocation_of_a_cuda_library_counts_too(message):
-    with pytest.raises(GpuMemoryError) as caught, explained("decoding", recipe.load("wan22-5b")):
+    with pytest.raises(GpuMemoryError) as caught, explain_out_of_memory("decoding", recipe.load("wan22-5b")):
         raise RuntimeError(message)
     assert caught.value.stage == "decoding"
 

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from magicid import recipe
-from magicid.models.out_of_memory import SFT_CHECKPOINTING, explained, training_stage
+from magicid.models.out_of_memory import SFT_CHECKPOINTING, explain_out_of_memory, training_stage
 from magicid.runs import layout
 from magicid.runs.directory import Run
 from magicid.schema import TRAINED_CLIP, Clip
@@ -71,7 +71,7 @@ def test_a_scorer_gets_its_own_phase_for_the_unfinished_clips(run, monkeypatch):
         started.append((pools, len(clips)))
         yield clips[:1]
         if "semantics" in pools[1:]:
-            with explained("semantics", phase.recipe):
+            with explain_out_of_memory("semantics", phase.recipe):
                 raise torch.OutOfMemoryError
         yield clips[1:]
 

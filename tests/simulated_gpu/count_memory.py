@@ -23,7 +23,7 @@ from magicid.clips.steering import Steering
 from magicid.errors import RewardError
 from magicid.models.backbones import offload
 from magicid.models.backbones.mixed_lora import LoraWeights
-from magicid.models.backbones.people import Apart
+from magicid.models.backbones.people import TokenAssignment
 from magicid.operations.planning.memory import Replica
 from magicid.operations.planning.rehearsal_parts import largest_face
 from magicid.recipe import Recipe
@@ -170,7 +170,7 @@ def replica(recipe: Recipe, settings: Replica) -> Peaks:
     """
     recipe = settings.with_longest_video(recipe)
     # `Apart.of` loops over values that `ShapesOnly` leaves undefined in a long clip.
-    with _counting() as peaks, mock.patch.object(Apart, "of", partial(_with_real_values, Apart.of)):
+    with _counting() as peaks, mock.patch.object(TokenAssignment, "of", partial(_with_real_values, TokenAssignment.of)):
         backbone = _backbone(recipe.with_overrides({"rewards.identity": "world:identity"}), only_clips=True)
         sampler = BatchSampler(backbone, max_batch=settings.max_batch, distillation=_distillation(backbone))
         state = _adapter(backbone)
@@ -189,7 +189,7 @@ def replica(recipe: Recipe, settings: Replica) -> Peaks:
             people = sampler._rows[str(row)].people
             # A quarter of the tokens belongs to each person, as if both had been found already.
             owners = np.arange(len(backbone.token_grid())) % 4 % 3
-            people.apart = Apart.of(owners, 2, DEVICE)
+            people.apart = TokenAssignment.of(owners, 2, DEVICE)
             people.is_due = lambda sigma: False
         peaks.count("denoising", lambda: _succeed(sampler.step()))
         if recipe.fast.lora:  # The distillation LoRA of a fast video enlarges the batch's buffers.

@@ -54,7 +54,7 @@ def test_the_base_model_runs_without_either_adapter():
     engine.set_reference(reference_of(engine))
     engine.reset(reference_of(engine), learning_rate=0, weight_decay=0)
     inputs = (followed().clips["own0"].latents[None], torch.tensor([0.5]), tiny_text("a"), 6.0)
-    with engine.frozen("base"):
+    with engine.frozen_adapter("base"):
         base = backbone.predict_velocity(*inputs)
     torch.testing.assert_close(base, TinyBackbone().predict_velocity(*inputs))
     policy = backbone.predict_velocity(*inputs)

@@ -55,4 +55,4 @@ def test_one_value_decides_whether_the_gradients_are_finite(value):
     gradients = [torch.ones(shape) for shape in engine.shapes.values()]
     gradients[1][0, 1] = value
     engine.accumulate(gradients)
-    assert engine.finite() == math.isfinite(value)
+    assert engine.has_finite_gradients() == math.isfinite(value)

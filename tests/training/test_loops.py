@@ -193,7 +193,7 @@ def test_switching_adapters_keeps_only_the_policy_trainable() -> None:
     outputs = {}
     with torch.no_grad():
         for name in ("policy", "reference", "policy"):
-            engine.use(name)  # type: ignore[arg-type]
+            engine.activate_adapter(name)  # type: ignore[arg-type]
             outputs.setdefault(name, backbone.predict_velocity(latents, torch.tensor([0.5]), text, 6.0))
         base = TinyBackbone().predict_velocity(latents, torch.tensor([0.5]), text, 6.0)
     assert torch.allclose(outputs["reference"], base, atol=1e-6)
@@ -293,7 +293,7 @@ class ThreadEngine:
     def __init__(self, rank: int) -> None:
         self.rank = rank
 
-    def gather(self, value: object) -> list[object]:
+    def all_gather_object(self, value: object) -> list[object]:
         self.board[self.rank] = value
         self.barrier.wait()
         values = list(self.board)
@@ -306,7 +306,7 @@ class ThreadEngine:
 def test_an_error_of_one_worker_is_raised_on_all(error: Exception) -> None:
     def work(rank: int) -> object:
         progress = Progress(ThreadEngine(rank), None, trainer_settings(), 0, settings_sha256="")  # type: ignore[arg-type]
-        assert progress.together(lambda: rank * 10) == rank * 10
+        assert progress.run_on_all_ranks(lambda: rank * 10) == rank * 10
 
         def fails_on_the_second() -> int:
             if rank == 1:
@@ -314,7 +314,7 @@ def test_an_error_of_one_worker_is_raised_on_all(error: Exception) -> None:
             return 0
 
         with pytest.raises((StorageError, TrainingError), match="cannot read x") as caught:
-            progress.together(fails_on_the_second)
+            progress.run_on_all_ranks(fails_on_the_second)
         return caught.type
 
     with ThreadPoolExecutor(2) as workers:

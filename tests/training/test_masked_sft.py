@@ -42,13 +42,13 @@ def test_a_mask_fits_any_compression_and_a_photo_without_one_is_learned_whole():
 
 
 def test_all_steps_show_single_frames_and_keep_their_noise_levels(monkeypatch):
-    draws, seen = sft.draws, []
+    draws, seen = sft.sample_batch_noise, []
 
     def watched(seed, keys, shape, shift, noise_range):
         seen.append((shape[1], shift))
         return draws(seed, keys, shape, shift, noise_range)
 
-    monkeypatch.setattr(sft, "draws", watched)
+    monkeypatch.setattr(sft, "sample_batch_noise", watched)
     train({"photo0": LEFT_HALF}, MASKED.model_copy(update={"pictures": 0.75, "picture_shift": 1.0}))
     assert seen == [(1, 3.0), (1, 1.0), (1, 1.0), (1, 1.0)]
 

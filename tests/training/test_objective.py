@@ -59,4 +59,4 @@ def test_a_further_loss_is_trained_and_logged_without_a_further_pass():
 
 @pytest.mark.parametrize(("changes", "highest"), [({}, 0.9), ({"face_max_noise": 1.0}, 1.0)])
 def test_the_recipe_limits_the_noise_of_the_face_loss(changes, highest):
-    assert prepared(**GUIDED, **changes)[1].clip_losses.applicable().noise_range == (0.0, highest)
+    assert prepared(**GUIDED, **changes)[1].clip_losses.select_applicable().noise_range == (0.0, highest)

@@ -161,7 +161,7 @@ class Metrics:
         If the batch raises an error, each clip is measured separately, so that only the faulty clips lose their values.
         """
         try:
-            with out_of_memory.explained("evaluation", self._recipe) if self._recipe else nullcontext():
+            with out_of_memory.explain_out_of_memory("evaluation", self._recipe) if self._recipe else nullcontext():
                 return [dict(values) for values in part.measure(samples)]
         except Exception as error:
             if len(samples) > 1:

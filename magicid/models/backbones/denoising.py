@@ -18,9 +18,9 @@ from torch import Tensor
 
 from magicid.models.backbones.base import Steers, TextEmbeddings, stack_text
 from magicid.models.backbones.mixed_lora import LoraWeights, MixedLora
-from magicid.models.backbones.people import Apart, People, attending
+from magicid.models.backbones.people import People, TokenAssignment, separate_attention
 from magicid.models.backbones.scheduler import EvenStepsScheduler
-from magicid.models.out_of_memory import explained
+from magicid.models.out_of_memory import explain_out_of_memory
 from magicid.recipe import Recipe
 
 _NO_LOCK = nullcontext()
@@ -53,6 +53,7 @@ class ClipState:
         first_frame: the clean latent frame (1, C, 1, H, W) with which the clip begins.
         loras: the LoRAs that a `MixedLora` applies to this clip. Their updates are summed.
         people: the positions of the people, in a clip that shows several.
+        steering: moves the latents toward the person's face at some steps.
         done: the number of finished steps.
     """
 
@@ -111,15 +112,16 @@ class ClipState:
         timestep = self.scheduler.timesteps[self.done]
         self.latents = self.scheduler.step(velocity, timestep, self.latents, return_dict=False)[0]
         self.done += 1
+
         sigma = self.sigma
-        clean = self.scheduler.clean
+        predicted_clean = self.scheduler.clean
         if self.people is not None and self.people.is_due(sigma):
-            with vae_lock, explained("decoding", backbone.recipe):
-                frames = (decode or backbone.decode)(clean)[0]
-            self.people.look(frames, sigma)
+            with vae_lock, explain_out_of_memory("decoding", backbone.recipe):
+                frames = (decode or backbone.decode)(predicted_clean)[0]
+            self.people.locate(frames, sigma)
         if self.steering is not None and self.steering.is_due(sigma):
-            with vae_lock, explained("steering", backbone.recipe):
-                self.latents = self.steering.move(self.latents, clean, sigma)
+            with vae_lock, explain_out_of_memory("steering", backbone.recipe):
+                self.latents = self.steering.move(self.latents, predicted_clean, sigma)
 
 
 @dataclass(frozen=True)
@@ -129,7 +131,8 @@ class ForwardPass:
     Attributes:
         latents: float32 (B, C, F, H, W).
         sigma, guidance_scale: (B,), on the CPU.
-        loras, apart, first_frames: one entry per clip.
+        loras, first_frames: those of each clip's `ClipState`.
+        apart: for each clip, the assignment of tokens to people that keeps them apart, or None if it has none.
         is_negative: whether `text` holds the negative prompts.
     """
 
@@ -138,12 +141,12 @@ class ForwardPass:
     text: TextEmbeddings
     guidance_scale: Tensor
     loras: Sequence[Sequence[LoraWeights]]
-    apart: Sequence[Apart | None]
+    apart: Sequence[TokenAssignment | None]
     first_frames: Sequence[Tensor | None]
     is_negative: bool = False
 
     @classmethod
-    def of(cls, clips: Sequence[ClipState], *, is_negative: bool = False) -> ForwardPass:
+    def from_clips(cls, clips: Sequence[ClipState], *, is_negative: bool = False) -> ForwardPass:
         """Collect the inputs for the next step of clips that have the same shape and need the same expert."""
         return cls(
             torch.cat([clip.latents for clip in clips]),
@@ -159,9 +162,12 @@ class ForwardPass:
     def run(self, backbone: Denoiser, lora: MixedLora | None = None) -> Tensor:
         """Return the float32 velocity (B, C, F, H, W). `lora` applies `loras`, and is needed only if there are any."""
         if lora is not None:
-            rows = zip(self.apart, self.loras)
-            lora.set_rows(self.loras, [None if apart is None else apart.shares_of(len(loras)) for apart, loras in rows])
-        with attending(backbone.transformer, self.apart) if any(self.apart) else nullcontext():
+            token_weights = [
+                None if assignment is None else assignment.shares_of(len(loras))
+                for assignment, loras in zip(self.apart, self.loras)
+            ]
+            lora.set_rows(self.loras, token_weights)
+        with separate_attention(backbone.transformer, self.apart) if any(self.apart) else nullcontext():
             return backbone.predict_velocity(
                 self.latents, self.sigma, self.text, self.guidance_scale, self.first_frames
             )
@@ -176,10 +182,10 @@ def guided_velocity(clips: Sequence[ClipState], forward: Forward) -> Tensor:
 
     The clips that use classifier-free guidance take a second forward pass, with their negative prompts.
     """
-    velocity = forward(ForwardPass.of(clips))
+    velocity = forward(ForwardPass.from_clips(clips))
     guided = {row: clip for row, clip in enumerate(clips) if clip.true_guidance[clip.done] > 1}
     if guided:
-        negatives = forward(ForwardPass.of(list(guided.values()), is_negative=True))
+        negatives = forward(ForwardPass.from_clips(list(guided.values()), is_negative=True))
         for (row, clip), negative in zip(guided.items(), negatives):
             velocity[row] = negative + clip.true_guidance[clip.done] * (velocity[row] - negative)
     return velocity

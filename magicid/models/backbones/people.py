@@ -64,7 +64,7 @@ class Call(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Apart:
+class TokenAssignment:
     """The assignment of video tokens to people, as per-token LoRA weights and attention groups.
 
     Attributes:
@@ -87,7 +87,9 @@ class Apart:
         return torch.nn.functional.pad(self.shares, (0, loras - self.shares.shape[1]), value=1)
 
     @classmethod
-    def of(cls, whose: NDArray[np.int64], count: int, device: torch.device, origins: Origins | None = None) -> Apart:
+    def of(
+        cls, whose: NDArray[np.int64], count: int, device: torch.device, origins: Origins | None = None
+    ) -> TokenAssignment:
         """Build the LoRA multipliers and attention groups for a clip with `count` people.
 
         `whose` gives the owner of each video token: 0 for the background, and 1 to `count` for the people.
@@ -159,7 +161,7 @@ class People:
         self._find = find
         self._device = device
         self._origins = origins
-        self.apart = Apart.of(np.zeros(len(grid), np.int64), count, device, origins)
+        self.apart = TokenAssignment.of(np.zeros(len(grid), np.int64), count, device, origins)
         self._tracks: NDArray[np.floating[Any]] | None = None
         self._pending_levels = list(LOOKS)
 
@@ -167,7 +169,7 @@ class People:
         """Return whether to detect faces before the step that starts at this noise level."""
         return bool(self._pending_levels) and sigma <= self._pending_levels[0]
 
-    def look(self, frames: NDArray[np.uint8], sigma: float) -> None:
+    def locate(self, frames: NDArray[np.uint8], sigma: float) -> None:
         """Detect the faces in the predicted clip, and update the assignment of tokens to people (`apart`).
 
         `frames` is uint8 RGB (F, H, W, 3), and `sigma` is the current noise level.
@@ -180,7 +182,7 @@ class People:
         face_indices = follow(detections, self.count, self._tracks)
         if face_indices is not None:
             self._tracks = boxes_of(detections, face_indices)
-            self.apart = Apart.of(regions(self._tracks, self._grid), self.count, self._device, self._origins)
+            self.apart = TokenAssignment.of(regions(self._tracks, self._grid), self.count, self._device, self._origins)
         elif self._tracks is None and not self._pending_levels:
             max_faces = max(map(len, detections))
             raise PeopleNotFound(
@@ -190,7 +192,7 @@ class People:
 
 
 @contextmanager
-def attending(transformer: Any, rows: Sequence[Apart | None]) -> Iterator[None]:
+def separate_attention(transformer: Any, rows: Sequence[TokenAssignment | None]) -> Iterator[None]:
     """Return a context in which different people's tokens do not attend to each other.
 
     `rows` holds the token assignment for each row of the batch, or None for ordinary attention.
@@ -211,7 +213,7 @@ def attending(transformer: Any, rows: Sequence[Apart | None]) -> Iterator[None]:
 
 def _attend(
     plain: Any,
-    rows: Sequence[Apart | None],
+    rows: Sequence[TokenAssignment | None],
     query: Tensor,
     key: Tensor,
     value: Tensor,

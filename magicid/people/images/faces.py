@@ -52,7 +52,7 @@ class FaceReader(Protocol):
         """Return all faces in an RGB photo, the largest first."""
 
 
-def one_face(pixels_HWC: NDArray[np.uint8], name: str, limits: recipe.Identities, faces: FaceReader) -> Face:
+def find_main_face(pixels_HWC: NDArray[np.uint8], name: str, limits: recipe.Identities, faces: FaceReader) -> Face:
     """Return a photo's main face, which must be at least `limits.min_face_px` pixels wide and high.
 
     Faces of less than half its size are in the background and are ignored, whatever the photo's resolution.
@@ -65,7 +65,7 @@ def one_face(pixels_HWC: NDArray[np.uint8], name: str, limits: recipe.Identities
     """
     detected = _detect(pixels_HWC, limits, faces)
     if not detected:
-        if problem := turned(pixels_HWC, limits, faces):
+        if problem := detect_rotation(pixels_HWC, limits, faces):
             raise PhotoError(f"{name} {problem}", _ROTATE_ACTION, "rotated")
         raise PhotoError(f"{name} shows no face", "use a photo in which the face is clearly visible", "no_face")
     size = max(shorter_side(face) for face in detected)
@@ -102,7 +102,7 @@ def has_second_person(groups: Sequence[Sequence[int]]) -> bool:
     return len(groups) > 1 and len(groups[1]) >= max(2, _SECOND_PERSON_FRACTION * len(groups[0]))
 
 
-def unlike(embeddings: NDArray[np.float32], threshold: float) -> dict[int, float]:
+def find_outliers(embeddings: NDArray[np.float32], threshold: float) -> dict[int, float]:
     """Find the outliers among N face embeddings of shape (N, D), meaning the faces that belong to other people.
 
     The embeddings are clustered, and the largest cluster is taken to be the person. In a tie, the first cluster wins.
@@ -120,7 +120,7 @@ def unlike(embeddings: NDArray[np.float32], threshold: float) -> dict[int, float
     return {index: float((faces[person] @ faces[index]).mean()) for index in sorted(chain.from_iterable(others))}
 
 
-def turned(
+def detect_rotation(
     pixels_HWC: NDArray[np.uint8],
     limits: recipe.Identities,
     faces: FaceReader,

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from magicid import recipe as recipes
 from magicid.errors import IdentityError, MagicIDError, PhotoError, StorageError, described
-from magicid.people.images.faces import FaceReader, group_by_person, has_second_person, turned
+from magicid.people.images.faces import FaceReader, detect_rotation, group_by_person, has_second_person
 from magicid.people.images.monochrome import is_monochrome
 from magicid.people.images.photo_formats import VIDEO
 from magicid.people.images.photo_rules import UsablePhoto, check_photo
@@ -191,7 +191,7 @@ class _Collection:
             similarity = (references @ self.embeddings[index]).mean()
             reason = f"does not look like the same person as the others (similarity {similarity:.2f})"
             if photo := self._decoded.get(index):
-                reason = turned(photo.pixels, self._limits, self._faces, references) or reason
+                reason = detect_rotation(photo.pixels, self._limits, self._faces, references) or reason
             warnings[index] = f"{self.names[index]} {reason}"
         return warnings
 

@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 from magicid import video_models
 from magicid.clips.framing import Framed, frame
 from magicid.errors import PhotoError
-from magicid.people.images.faces import Face, FaceReader, one_face, shorter_side
+from magicid.people.images.faces import Face, FaceReader, find_main_face, shorter_side
 from magicid.people.images.photos import MAX_CHECKED_PIXELS, Copies, decode_photo
 from magicid.recipe import Recipe
 
@@ -43,7 +43,7 @@ def check_photo(data: bytes, name: str, recipe: Recipe, faces: FaceReader, copie
     pixels = decode_photo(data, name, limits, MAX_CHECKED_PIXELS)
     if max(pixels.shape[:2]) > _MAX_ASPECT * min(pixels.shape[:2]):
         raise PhotoError(f"{name} is a narrow strip that shows no face", "give a portrait photo", "no_face")
-    face = one_face(pixels, name, limits, faces)
+    face = find_main_face(pixels, name, limits, faces)
     step = video_models.get(recipe.backbone.kind).pixel_step
     framed = frame(pixels, face.box, recipe.sampling.height, recipe.sampling.width, step)
     size = shorter_side(face) * framed.scale

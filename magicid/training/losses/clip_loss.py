@@ -15,7 +15,7 @@ from magicid.training.lora import REFERENCE
 from magicid.training.losses.base import TrainingContext
 from magicid.training.losses.interface import ClipBatch, ClipLoss, NoiseRange, Prediction
 from magicid.training.own_clips import OwnClip
-from magicid.training.pairs import Visit, draws, first_frames, visits_of_step
+from magicid.training.pairs import Visit, first_frames, sample_batch_noise, visits_of_step
 
 __all__ = ["ClipBatch", "ClipLoss", "ClipLosses", "NoiseRange", "Prediction"]
 
@@ -39,7 +39,7 @@ class ClipLosses:
     every = 1
     norm_column = "face_gradient_norm"
 
-    def applicable(self) -> ClipLosses | None:
+    def select_applicable(self) -> ClipLosses | None:
         """Load the clips, drop the losses that cannot apply, and keep the clips and noise levels that suit the others.
 
         Returns:
@@ -60,7 +60,7 @@ class ClipLosses:
         """Add the gradient of batch `number` to the engine, and return this worker's sums of the losses' metrics."""
         visits = visits_of_step(list(self.clips), context.settings.batch_size, context.settings.seed, number)
         sums: LogRow = defaultdict(float)
-        for micro_batch in progress.shares(visits, lambda visit: self.clips[visit.pair_id].latents.shape):
+        for micro_batch in progress.local_micro_batches(visits, lambda visit: self.clips[visit.pair_id].latents.shape):
             for name, value in self.backward(context, micro_batch).items():
                 sums[name] += value
         return sums
@@ -88,7 +88,7 @@ class ClipLosses:
         clips = [self.clips[visit.pair_id] for visit in visits]
         clean = torch.stack([first_frames(clip.latents, settings.face_frames, self.frame_step) for clip in clips])
         keys = [(visit.pair_id, visit.number) for visit in visits]
-        drawn = draws(settings.seed, keys, clean.shape[1:], context.trainer.shift, self.noise_range)
+        drawn = sample_batch_noise(settings.seed, keys, clean.shape[1:], context.trainer.shift, self.noise_range)
         sigma = drawn.sigma.to(device)
         noisy = add_noise(clean.to(device), drawn.noise.to(device), sigma)
         inputs = (noisy, sigma, to_device(stack_text([clip.text for clip in clips]), device), context.guidance_scale)
@@ -97,11 +97,11 @@ class ClipLosses:
         with engine.autocast():
             # The frozen models run first, while the trained adapter's activations take no memory.
             for name in dict.fromkeys(name for loss in self.losses for name in loss.frozen_models):
-                with engine.frozen(name):
+                with engine.frozen_adapter(name):
                     frozen[name] = context.backbone.predict_velocity(*inputs)
             if self.neutral_text is not None:
                 text = to_device(stack_text([self.neutral_text] * len(clips)), device)
-                with engine.frozen(REFERENCE):
+                with engine.frozen_adapter(REFERENCE):
                     neutral = context.backbone.predict_velocity(noisy, sigma, text, context.guidance_scale)
             velocity = context.backbone.predict_velocity(*inputs)
         prediction = Prediction(velocity, noisy - sigma.view(-1, 1, 1, 1, 1) * velocity, frozen, neutral)

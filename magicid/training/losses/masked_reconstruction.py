@@ -36,7 +36,7 @@ def masked_errors(
     """
     inputs = (add_noise(clean, noise, sigma), sigma, text, guidance_scale)
     with engine.autocast():
-        with engine.frozen(BASE):
+        with engine.frozen_adapter(BASE):
             base = backbone.predict_velocity(*inputs).float()
         velocity = backbone.predict_velocity(*inputs).float()
     on_person = masks * (velocity - velocity_target(clean, noise)).square()

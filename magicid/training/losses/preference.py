@@ -25,7 +25,8 @@ from magicid.training.loop import LogRow, Progress, to_device, velocity_errors
 from magicid.training.lora import REFERENCE
 from magicid.training.loss import HpoLoss, hpo_loss_from_errors
 from magicid.training.losses.base import TrainingContext
-from magicid.training.pairs import PairOrder, PairTensors, Visit, draw_number, draws
+from magicid.training.pairs import PairOrder, PairTensors, Visit, draw_number, sample_batch_noise
+from magicid.utils._renamed_argument import renamed_argument
 
 LOGGED = (
     "loss",
@@ -71,7 +72,7 @@ class PairBatch:
     loser_noise: Tensor | None = None  # Set if the loser's shape differs from the winner's.
 
     @property
-    def apart(self) -> bool:
+    def shapes_differ(self) -> bool:
         """Whether winners and losers differ in shape and need separate forward passes."""
         return self.loser_noise is not None
 
@@ -92,7 +93,7 @@ class PreferenceLoss:
         settings = context.settings.model_copy(update={"beta": context.settings.beta * context.error_scale})
         sums = torch.zeros(len(LOGGED), dtype=torch.float64)
         for batch, errors in self._micro_batches(context, progress, number):
-            loss = pair_gradients(
+            loss = accumulate_pair_gradients(
                 context.engine,
                 context.backbone,
                 batch,
@@ -115,7 +116,7 @@ class PreferenceLoss:
         """Return whether the step's pairs are learned so well that their gradient may underflow."""
         return means["gradient_factor"] < _UNDERFLOW
 
-    def error_level(self, context: TrainingContext, progress: Progress) -> float:
+    def mean_reference_error(self, context: TrainingContext, progress: Progress) -> float:
         """Return the reference's mean error on the winners of the first batches, which reuse these errors later."""
         batches = math.ceil(_MEASURED_PAIRS / self.order.batch_size)
         total = torch.zeros(1, dtype=torch.float64)
@@ -130,8 +131,11 @@ class PreferenceLoss:
         """Yield this worker's part of a batch of pairs, with the reference's errors on the winners and losers."""
         engine = context.engine
         trainer = context.trainer
-        for visits in progress.together(partial(progress.shares, self.order.batch(number), self._shapes)):
-            batch = progress.together(partial(load_batch, engine, self.pairs, visits, context.settings, trainer))
+        split_batch = partial(progress.local_micro_batches, self.order.batch(number), self._shapes)
+        for visits in progress.run_on_all_ranks(split_batch):
+            batch = progress.run_on_all_ranks(
+                partial(load_batch, engine, self.pairs, visits, context.settings, trainer)
+            )
             errors = reference_errors(
                 engine,
                 context.backbone,
@@ -158,10 +162,10 @@ def load_batch(
     device = engine.device
     keys = [(visit.pair_id, draw_number(visit.number, settings.noise_draws)) for visit, _ in part]
     levels = (trainer.shift, trainer.noise_range)
-    drawn = draws(settings.seed, keys, loaded[0].winner.shape, *levels)
+    drawn = sample_batch_noise(settings.seed, keys, loaded[0].winner.shape, *levels)
     loser_noise = None
     if loaded[0].loser.shape != loaded[0].winner.shape:
-        loser_noise = draws(settings.seed, keys, loaded[0].loser.shape, *levels).noise.to(device)
+        loser_noise = sample_batch_noise(settings.seed, keys, loaded[0].loser.shape, *levels).noise.to(device)
     return PairBatch(
         keys=[f"{pair_id}/{number}" for pair_id, number in keys],
         winner=torch.stack([pair.winner for pair in loaded]).to(device),
@@ -174,42 +178,48 @@ def load_batch(
     )
 
 
+@renamed_argument("kept", "reference_cache")
 def reference_errors(
     engine: Engine,
     backbone: VideoBackbone,
     batch: PairBatch,
     guidance_scale: float,
-    kept: ReferenceErrors,
+    reference_cache: ReferenceErrors,
     *,
     short_of_memory: bool = False,
 ) -> tuple[Tensor, Tensor]:
     """Return the frozen reference model's velocity errors on a batch's winners (B,) and losers (B,).
 
-    `kept` is the cache of these errors. Errors that it lacks are computed and added to it.
+    Errors that `reference_cache` lacks are computed and added to it.
 
     If any worker has a cache miss, all workers run the same number of forward passes, as ZeRO-3 requires.
 
     Args:
         short_of_memory: whether winners and losers run in separate forward passes. Pass the same value as to
-            `pair_gradients`. Rounding errors depend on how clips are batched, and the loss's large beta would amplify
-            any difference between reference and policy into a random preference.
+            `accumulate_pair_gradients`. Rounding errors depend on how clips are batched, and the loss's large beta
+            would amplify any difference between reference and policy into a random preference.
     """
     # Errors from one batch layout, such as those in an older checkpoint, are not valid for the other layout.
     keys = [f"{key}/alone" for key in batch.keys] if short_of_memory else batch.keys
     if engine.token_ranks > 1:  # Each way of splitting the tokens also rounds differently.
         keys = [f"{key}/{engine.token_ranks} ranks" for key in keys]
-    flags = [float(any(key not in kept for key in keys)), float(short_of_memory or batch.apart)]
-    missing, apart = (engine.sum_over_workers(torch.tensor(flags)) > 0).tolist()
-    if missing:
-        with engine.frozen(REFERENCE):
-            winner, loser = _both_errors(engine, backbone, batch, guidance_scale, apart=apart)
-        for key, *both in zip(keys, winner.tolist(), loser.tolist()):
-            kept.setdefault(key, (both[0], both[1]))
-    values = torch.tensor([kept[key] for key in keys], device=engine.device)
+
+    has_cache_miss = any(key not in reference_cache for key in keys)
+    local_flags = torch.tensor([float(has_cache_miss), float(short_of_memory or batch.shapes_differ)])
+    any_worker_misses, separate_passes = (engine.sum_over_workers(local_flags) > 0).tolist()
+    if any_worker_misses:
+        with engine.frozen_adapter(REFERENCE):
+            winner, loser = _errors_of_both_sides(
+                engine, backbone, batch, guidance_scale, separate_passes=separate_passes
+            )
+        for key, winner_error, loser_error in zip(keys, winner.tolist(), loser.tolist()):
+            reference_cache.setdefault(key, (winner_error, loser_error))
+
+    values = torch.tensor([reference_cache[key] for key in keys], device=engine.device)
     return values[:, 0], values[:, 1]
 
 
-def pair_gradients(
+def accumulate_pair_gradients(
     engine: Engine,
     backbone: VideoBackbone,
     batch: PairBatch,
@@ -236,14 +246,17 @@ def pair_gradients(
         return ((loss.per_pair + settings.anchor * settings.beta * winner) * batch.weights).sum(), loss
 
     if not short_of_memory:
-        total, loss = objective(*_both_errors(engine, backbone, batch, guidance_scale, apart=batch.apart))
+        total, loss = objective(
+            *_errors_of_both_sides(engine, backbone, batch, guidance_scale, separate_passes=batch.shapes_differ)
+        )
         engine.backward(total, scale)
         return loss
+
     errors = []
     gradients = []
     for is_winner in (True, False):
-        error = _error(engine, backbone, batch, guidance_scale, winner=is_winner)
-        gradients.append(engine.gradients(error.sum()))
+        error = _errors_of_one_side(engine, backbone, batch, guidance_scale, winner=is_winner)
+        gradients.append(engine.compute_gradients(error.sum()))
         errors.append(error.detach().requires_grad_())
     total, loss = objective(*errors)
     slopes = torch.cat(torch.autograd.grad(total, errors, materialize_grads=True)).tolist()
@@ -252,7 +265,9 @@ def pair_gradients(
     return loss
 
 
-def _error(engine: Engine, backbone: VideoBackbone, batch: PairBatch, guidance_scale: float, *, winner: bool) -> Tensor:
+def _errors_of_one_side(
+    engine: Engine, backbone: VideoBackbone, batch: PairBatch, guidance_scale: float, *, winner: bool
+) -> Tensor:
     """Return the velocity errors (B,) of the winners or of the losers under the active adapter."""
     clean = batch.winner
     noise = batch.noise
@@ -262,15 +277,17 @@ def _error(engine: Engine, backbone: VideoBackbone, batch: PairBatch, guidance_s
     return velocity_errors(engine, backbone, clean, noise, batch.sigma, batch.text, guidance_scale)
 
 
-def _both_errors(
-    engine: Engine, backbone: VideoBackbone, batch: PairBatch, guidance_scale: float, *, apart: bool
+def _errors_of_both_sides(
+    engine: Engine, backbone: VideoBackbone, batch: PairBatch, guidance_scale: float, *, separate_passes: bool
 ) -> tuple[Tensor, Tensor]:
     """Return the velocity errors (B,) of the winners and of the losers under the active adapter.
 
-    Winners and losers run together in one forward pass, or in two separate passes if `apart` is set.
+    Winners and losers run together in one forward pass, or in two separate passes if `separate_passes` is set.
     """
-    if apart:
-        winner, loser = (_error(engine, backbone, batch, guidance_scale, winner=side) for side in (True, False))
+    if separate_passes:
+        winner, loser = (
+            _errors_of_one_side(engine, backbone, batch, guidance_scale, winner=side) for side in (True, False)
+        )
         return winner, loser
     clean = torch.cat([batch.winner, batch.loser])
     noise = torch.cat([batch.noise, batch.noise])

@@ -18,7 +18,7 @@ from magicid.clips.steering import Steerer
 from magicid.errors import MagicIDError, RewardError
 from magicid.models.backbones import load_backbone
 from magicid.models.backbones.mixed_lora import LoraWeights
-from magicid.models.out_of_memory import explained
+from magicid.models.out_of_memory import explain_out_of_memory
 from magicid.recipe import Recipe
 from magicid.videos._generation.adapter_loading import load_adapter
 from magicid.videos._generation.candidates import Candidates
@@ -66,7 +66,7 @@ class VideoMaker:
         self._recipe = recipe
         self._safeguards = safeguards
         self._step_cache = step_cache
-        with explained("generation", recipe):
+        with explain_out_of_memory("generation", recipe):
             self._backbone = load_backbone(recipe, device=device, only_clips=True)
             fast_lora = distillation.load(recipe, self._backbone.transformer) if recipe.fast.lora else None
         self._sampler = BatchSampler(self._backbone, max_batch=1, distillation=fast_lora)
@@ -149,7 +149,7 @@ class VideoMaker:
         transformer = self._backbone.transformer
         for adapter in adapters:
             if adapter not in self._loras:
-                with explained("generation", self._recipe):
+                with explain_out_of_memory("generation", self._recipe):
                     self._loras[adapter] = load_adapter(adapter.location(self._run), base_sha256, transformer)
         return tuple(self._loras[adapter] for adapter in adapters)
 
@@ -169,5 +169,5 @@ class VideoMaker:
 
     @cached_property
     def _steerer(self) -> Steerer:
-        with explained("steering", self._recipe):
+        with explain_out_of_memory("steering", self._recipe):
             return Steerer(self._backbone)

@@ -26,7 +26,7 @@ from magicid.models.backbones.denoising import ClipState, denoise, guided_veloci
 from magicid.models.backbones.mixed_lora import LoraWeights
 from magicid.models.backbones.people import averaged
 from magicid.models.backbones.pipeline import PipelineBackbone
-from magicid.models.out_of_memory import explained
+from magicid.models.out_of_memory import explain_out_of_memory
 from magicid.videos._generation.model import LocalModel
 from magicid.videos._generation.request import VideoRequest
 
@@ -141,7 +141,7 @@ class BatchSampler:
         row = self._new_row(request, loras, steering, first_frame)
         may_cache = not (request.people or request.is_fast or steering)
         with (
-            explained("generation", self._backbone.recipe),
+            explain_out_of_memory("generation", self._backbone.recipe),
             self._backbone.step_cache(cache if may_cache else "", self._model.forward) as forward,
         ):
             return denoise([row], self._backbone, forward)
@@ -170,11 +170,11 @@ class BatchSampler:
     def _start(self, request: VideoRequest, first_frame: np.ndarray | None) -> ClipState:
         # Each row gets a copy of the backbone, so that prompts are not cached without bound.
         backbone = self._backbone.with_quality(request.quality).with_sampling(**_sampling(request))
-        with explained("text encoding", self._backbone.recipe):
+        with explain_out_of_memory("text encoding", self._backbone.recipe):
             row = backbone.start_clip(backbone.encode_prompts([request.prompt]), request.seed)
             row.people = backbone.people(request.people + len(request.strangers)) if request.people else None
         if first_frame is not None:
-            with self._decoding, explained("video encoding", self._backbone.recipe):
+            with self._decoding, explain_out_of_memory("video encoding", self._backbone.recipe):
                 row.first_frame = backbone.encode_first_frame(first_frame)
         return row
 
@@ -192,7 +192,7 @@ class BatchSampler:
 
     def _step(self, rows: dict[str, ClipState]) -> list[Sample]:
         try:
-            with explained("generation", self._backbone.recipe):
+            with explain_out_of_memory("generation", self._backbone.recipe):
                 velocities = guided_velocity(list(rows.values()), self._model.forward).split(1)
         except GpuMemoryError as error:
             if len(rows) == 1:
@@ -208,7 +208,7 @@ class BatchSampler:
     def _advance(self, key: str, row: ClipState, velocity: Tensor) -> list[Sample]:
         """Apply one step to a video. Return `[sample]` if it finished or failed, and otherwise an empty list."""
         try:
-            with explained("generation", self._backbone.recipe):
+            with explain_out_of_memory("generation", self._backbone.recipe):
                 if not velocity.isfinite().all():
                     raise GenerationError(
                         f"video {key} became NaN or infinite at step {row.done + 1} of {row.steps}",
@@ -272,7 +272,7 @@ class BatchSampler:
             groups[tuple(latents.shape) if latents.device.type == "cpu" else (number,)].append(number)
         videos: dict[int, np.ndarray] = {}
         for numbers in groups.values():
-            with self._decoding, explained("decoding", self._backbone.recipe):
+            with self._decoding, explain_out_of_memory("decoding", self._backbone.recipe):
                 clips = self._model.decode(torch.cat([finished[number][0] for number in numbers]))
             videos |= dict(zip(numbers, clips))
         for number, (_, request) in enumerate(finished):

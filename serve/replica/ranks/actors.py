@@ -16,7 +16,7 @@ import ray
 from ray.exceptions import RayError, RayTaskError
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
-from magicid.models.out_of_memory import explained
+from magicid.models.out_of_memory import explain_out_of_memory
 from magicid.recipe import Recipe
 from magicid.utils.devices import device_name
 from serve import logs
@@ -58,7 +58,7 @@ class EngineRank:
         if device == "cuda":
             device = device_name(f"cuda:{self._rank}")
             torch.cuda.set_device(device)
-        with explained("generation", recipe):
+        with explain_out_of_memory("generation", recipe):
             self._backbone = load_backbone(
                 recipe, parts=("transformer", "vae"), device=device, only_clips=True, compiler=self._settings.compiler
             )

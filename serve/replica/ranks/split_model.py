@@ -20,7 +20,7 @@ from magicid.models.backbones.encoding import to_frames
 from magicid.models.backbones.mixed_lora import LoraWeights
 from magicid.models.backbones.pipeline import PipelineBackbone
 from magicid.models.backbones.token_parallel import split_tokens
-from magicid.models.out_of_memory import explained
+from magicid.models.out_of_memory import explain_out_of_memory
 from magicid.videos._generation.model import LocalModel
 from serve.replica.ranks.channel import Channel
 
@@ -41,7 +41,7 @@ class Leader(LocalModel):
         references = [tuple(LoraWeights({}, lora.scale, lora.source) for lora in row) for row in batch.loras]
         with (
             self._channel.command("forward", replace(batch, loras=references), list(self._sent), new),
-            explained("generation", self.backbone.recipe),
+            explain_out_of_memory("generation", self.backbone.recipe),
         ):
             self._sent.update(new)
             return super().forward(batch)
@@ -50,7 +50,10 @@ class Leader(LocalModel):
     def decode(self, latents_BCFHW: Tensor) -> np.ndarray:
         """Decode in strips if the VAE allows it, and otherwise on rank 0 alone."""
         if strips.can_decode(self.backbone, latents_BCFHW, self._group.size):
-            with self._channel.command("decode", latents_BCFHW), explained("decoding", self.backbone.recipe):
+            with (
+                self._channel.command("decode", latents_BCFHW),
+                explain_out_of_memory("decoding", self.backbone.recipe),
+            ):
                 pixels = strips.decode(self.backbone, latents_BCFHW, self._group)
             if pixels.sum().isfinite():
                 return to_frames(pixels)
@@ -76,7 +79,7 @@ class Follower:
     def follow(self) -> NoReturn:
         """Run rank 0's commands until one raises an error, or rank 0 disconnects."""
         while True:
-            with explained("generation", self._model.backbone.recipe):
+            with explain_out_of_memory("generation", self._model.backbone.recipe):
                 name, arguments = self._channel.receive()
                 getattr(self, name)(*arguments)
 
@@ -88,7 +91,7 @@ class Follower:
 
     def decode(self, latents_BCFHW: Tensor) -> None:
         """Compute this rank's strip."""
-        with explained("decoding", self._model.backbone.recipe):
+        with explain_out_of_memory("decoding", self._model.backbone.recipe):
             strips.decode(self._model.backbone, latents_BCFHW, self._group)
 
     def clear_adapters(self) -> None:

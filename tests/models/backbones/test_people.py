@@ -18,7 +18,7 @@ from magicid import recipe as recipes
 from magicid.errors import BackboneError, RewardError
 from magicid.models.backbones import load_backbone, people, pipeline
 from magicid.models.backbones.mixed_lora import LoraWeights, MixedLora
-from magicid.models.backbones.people import Apart, Origins, People, PeopleNotFound, attending
+from magicid.models.backbones.people import Origins, People, PeopleNotFound, TokenAssignment, separate_attention
 from magicid.models.backbones.regions import Grid, boxes_of, follow, regions
 from magicid.models.face_detector import FaceDetector
 from magicid.models.locations import resolve
@@ -76,7 +76,7 @@ class Case:
         self.mixed = MixedLora(transformer, ".*", text_layers=self.backbone.model.text_layers)
         self.grid = self.backbone.token_grid()
         whose = np.random.default_rng(0).integers(0, 3, (2, len(self.grid)))
-        first, last = (Apart.of(row, 2, DEVICE) for row in whose)
+        first, last = (TokenAssignment.of(row, 2, DEVICE) for row in whose)
         self.whose, self.apart = whose, [first, None, last]
         random = torch.Generator().manual_seed(0)
         self.latents = torch.randn((3, *self.backbone.latent_shape()), generator=random).to(DEVICE)
@@ -92,7 +92,7 @@ class Case:
         )
         text = {key: value[rows] for key, value in self.text.items()}
         sigma = torch.full((len(rows),), 0.95, device=DEVICE)
-        with torch.no_grad(), attending(self.backbone.transformer, apart):
+        with torch.no_grad(), separate_attention(self.backbone.transformer, apart):
             return self.backbone.predict_velocity(self.latents[rows], sigma, text, 6.0)
 
 
@@ -188,7 +188,7 @@ def test_detections_are_scheduled_by_noise_level_rather_than_by_step() -> None:
 
 
 def _look(clip: People, sigma: float) -> bool:
-    clip.look(np.zeros((5, 64, 128, 3), np.uint8), sigma)
+    clip.locate(np.zeros((5, 64, 128, 3), np.uint8), sigma)
     return True
 
 

@@ -16,7 +16,7 @@ from magicid.errors import BackboneError
 from magicid.models.backbones import differences, faster, offload
 from magicid.models.backbones.experts import Experts
 from magicid.models.backbones.mixed_lora import LoraWeights, MixedLora
-from magicid.models.backbones.people import Apart, attending
+from magicid.models.backbones.people import TokenAssignment, separate_attention
 from magicid.models.backbones.shared_reading import move_together
 from magicid.models.backbones.token_parallel import TokenGroup, split_tokens
 from magicid.operations.planning.splitting import gpu_counts, why_not_split
@@ -61,10 +61,10 @@ def mixed_batch(model, grid=(3, 3, 3), **options):
     """The rows are a standard video, a fast one, and one of two people."""
     first, second, fast = random_lora(model), random_lora(model), random_lora(model, extracted=True)
     owners = np.random.default_rng(0).integers(3, size=np.prod(grid))
-    apart = Apart.of(owners, 2, next(model.parameters()).device)
+    apart = TokenAssignment.of(owners, 2, next(model.parameters()).device)
     mixed = MixedLora(model, ".*", text_layers=video_models.get("wan").text_layers)
     mixed.set_rows([[first], [second, fast], [first, second]], [None, None, apart.shares])
-    with attending(model, [None, None, apart]):
+    with separate_attention(model, [None, None, apart]):
         return velocity(model, grid, **options)
 
 

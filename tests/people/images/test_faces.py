@@ -14,7 +14,7 @@ from PIL import Image
 from magicid import recipe as recipes
 from magicid.errors import IdentityError, PhotoError
 from magicid.people.identities import ManifestRow, check_identity
-from magicid.people.images.faces import one_face, shorter_side, unlike
+from magicid.people.images.faces import find_main_face, find_outliers, shorter_side
 from magicid.rewards.identity import IdentityReward
 from tests import real_faces
 
@@ -35,7 +35,7 @@ LIMITS = recipes.load("hunyuan-480p").identities
 def test_the_largest_group_that_looks_alike_is_the_person(degrees: list[int], others: list[int]) -> None:
     turns = np.deg2rad(degrees)
     faces = np.stack([np.cos(turns), np.sin(turns)], -1).astype(np.float32)
-    outliers = unlike(faces, 0.3)
+    outliers = find_outliers(faces, 0.3)
     assert sorted(outliers) == others
     assert all(similarity < 0.3 for similarity in outliers.values())
 
@@ -72,12 +72,12 @@ class TiltedFaceReader:
 )
 def test_landmarks_reveal_a_rotated_photo_even_if_its_face_is_detected(degrees: int, turn: str) -> None:
     with pytest.raises(PhotoError, match=f"^1.jpg is rotated: its face is upright after .*{turn} — rotate the photo"):
-        one_face(np.zeros((100, 100, 3), np.uint8), "1.jpg", LIMITS, TiltedFaceReader(degrees))
+        find_main_face(np.zeros((100, 100, 3), np.uint8), "1.jpg", LIMITS, TiltedFaceReader(degrees))
 
 
 @pytest.mark.parametrize("degrees", [0, 40, -45])
 def test_a_tilted_head_is_not_a_rotated_photo(degrees: int) -> None:
-    assert one_face(np.zeros((100, 100, 3), np.uint8), "1.jpg", LIMITS, TiltedFaceReader(degrees)).score == 0.9
+    assert find_main_face(np.zeros((100, 100, 3), np.uint8), "1.jpg", LIMITS, TiltedFaceReader(degrees)).score == 0.9
 
 
 @pytest.fixture(scope="module")
@@ -110,9 +110,9 @@ def test_a_second_face_counts_by_its_size_beside_the_main_face_at_any_resolution
             canvas.paste(image, (round(corner[0] * scale), round(corner[1] * scale)))
         return np.asarray(canvas)
 
-    assert shorter_side(one_face(scene(220), "1.jpg", LIMITS, faces)) > size[0] / 4
+    assert shorter_side(find_main_face(scene(220), "1.jpg", LIMITS, faces)) > size[0] / 4
     with pytest.raises(PhotoError, match="shows 2 faces"):
-        one_face(scene(1500), "1.jpg", LIMITS, faces)
+        find_main_face(scene(1500), "1.jpg", LIMITS, faces)
 
 
 def test_face_size_is_also_checked_at_clip_size(tmp_path: Path, faces: IdentityReward) -> None:

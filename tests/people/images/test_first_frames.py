@@ -11,7 +11,7 @@ from magicid import recipe
 from magicid.clips.label import with_label
 from magicid.clips.mp4 import inflate_photo
 from magicid.errors import PhotoError
-from magicid.people.images.faces import one_face
+from magicid.people.images.faces import find_main_face
 from magicid.people.images.first_frames import first_frame
 from magicid.rewards.identity import IdentityReward, references_of
 from tests.real_faces import identity_folder, photo
@@ -32,6 +32,6 @@ def test_a_stranger_and_a_bystander_that_enrolment_ignores_are_rejected(tmp_path
     with pytest.raises(PhotoError, match="does not pass face verification"):
         first_frame(photo("b1"), *check)
     frame[-200:, :200] = inflate_photo(photo("b1"), 1, 200, 200)[0]
-    one_face(frame, "the photo", real.identities, faces)
+    find_main_face(frame, "the photo", real.identities, faces)
     with pytest.raises(PhotoError, match="shows 2 faces"):
         first_frame(frame, *check)

@@ -11,7 +11,7 @@ import torch
 
 from magicid import adapters, storage
 from magicid.models.backbones import load_backbone
-from magicid.models.out_of_memory import explained
+from magicid.models.out_of_memory import explain_out_of_memory
 from magicid.recipe import Stills
 from magicid.runs import layout, stills
 from magicid.runs.directory import Run
@@ -157,7 +157,7 @@ def test_a_failed_forward_pass_on_a_sharded_model_ends_the_worker_until_the_stil
     backbone.recipe = bench.recipe.with_overrides({"trainer.zero_stage": 3})
 
     def make_last_stills():
-        with explained("training", backbone.recipe):
+        with explain_out_of_memory("training", backbone.recipe):
             still_making.StillMaker(engine, backbone, bench.run, "ada", 2, None, None).after_expert()
 
     for _ in range(still_making.MAX_ATTEMPTS):

@@ -15,7 +15,7 @@ from torch._dynamo.testing import CompileCounter
 from magicid import adapters
 from magicid.errors import GenerationError
 from magicid.models.backbones import load_backbone, strips
-from magicid.models.backbones.people import Apart
+from magicid.models.backbones.people import TokenAssignment
 from magicid.models.backbones.token_parallel import TokenGroup
 from magicid.storage import join, remove
 from magicid.videos._generation.adapter_loading import load_adapter
@@ -51,7 +51,9 @@ def mixed_batch(recipe, channel=None):
     sampler.step()
     sampler.admit("fast", replace(request, quality="fast"), bruno)
     sampler.admit("two people", request, ada, bruno)
-    apart = Apart.of(random.integers(3, size=27), 2, backbone.device)  # Random weights draw no faces to detect.
+    apart = TokenAssignment.of(
+        random.integers(3, size=27), 2, backbone.device
+    )  # Random weights draw no faces to detect.
     sampler._rows["two people"].people = SimpleNamespace(apart=apart, is_due=lambda _: True, look=lambda *_: None)
     if not recipe.backbone.why_no_first_frame():
         photo = random.integers(256, size=(side, side, 3), dtype=np.uint8)
