@@ -111,7 +111,7 @@ def main() -> None:
     ray.init(address="local", num_cpus=2, num_gpus=1, include_dashboard=False)
     ends: list[float] = []
     with tempfile.TemporaryDirectory() as folder, mock.patch.object(stages, "STAGES", (Generate, Motion, Semantics)):
-        made = passes.make(settings, Run(folder), "job", clips, lambda _: ends.append(time.time()))
+        made = passes.generate_and_score(settings, Run(folder), "job", clips, lambda _: ends.append(time.time()))
         starts = np.loadtxt(Path(folder, "starts.txt"), ndmin=1)
     ray.shutdown()
     assert not any(row.again for row in made.values()), made

@@ -4,7 +4,7 @@ Start with `method.py`, which lists the stages. It calls `Job` in `job.py`, whic
 
     Ray Data:   Job.generate_and_score -> clips/passes.py -> runtime/ray_data.py (Dataset.map_batches)
     Ray Train:  Job.train              -> training/trainers.py (TorchTrainer.fit)
-    Ray tasks:  Job.call               -> steps/short_tasks.py, for example to select the preference pairs
+    Ray tasks:  Job.run_task           -> steps/short_tasks.py, for example to select the preference pairs
 
 Photo checks, captions and `evaluate.py` each need a single actor pool, which `runtime/ray_data.py` runs.
 """

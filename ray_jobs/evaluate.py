@@ -26,7 +26,7 @@ from ray_jobs.runtime import job_models
 from ray_jobs.runtime.cluster import connect, own_device
 from ray_jobs.runtime.node_check import NodeCheck, checking_nodes
 from ray_jobs.runtime.process_limits import limit_threads
-from ray_jobs.runtime.ray_data import packed, through, unpacked
+from ray_jobs.runtime.ray_data import map_in_pool, pack_block, unpack_block
 
 
 class MeasureForeign:
@@ -40,9 +40,9 @@ class MeasureForeign:
         self.check = check
 
     def __call__(self, batch: pa.Table) -> pa.Table:
-        clips: list[folder.ForeignClip] = unpacked(batch)
+        clips: list[folder.ForeignClip] = unpack_block(batch)
         self.check.require_files([clip.location for clip in clips])  # A stored error would never be measured again.
-        return packed([folder.measure_one(clip, self.people, self.metrics, self.method) for clip in clips])
+        return pack_block([folder.measure_one(clip, self.people, self.metrics, self.method) for clip in clips])
 
 
 def evaluate(settings: Recipe, clips: str, identities: str, name: str, out: str) -> int:
@@ -55,7 +55,9 @@ def evaluate(settings: Recipe, clips: str, identities: str, name: str, out: str)
     gpus = MeasureClips.gpu_share(settings)
     with checking_nodes(Requirements(settings, job_models.of_evaluation(settings))) as check:  # Only the driver writes.
         arguments = {"settings": settings, "people": ray.put(people), "method": name, "check": check}
-        for rows in through(MeasureForeign, arguments, list(resumable.parts(waiting)), pool, gpus=gpus, check=check):
+        for rows in map_in_pool(
+            MeasureForeign, arguments, list(resumable.parts(waiting)), pool, gpus=gpus, check=check
+        ):
             resumable.save(out, rows)
     return len(waiting)
 

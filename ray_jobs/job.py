@@ -1,11 +1,16 @@
-"""Runs the stages of the MagicID method on the connected Ray cluster, for one group of people (a wave) at a time."""
+"""Runs the stages of the MagicID method on the connected Ray cluster, for one group of people (a wave) at a time.
+
+`method.py` decides the order of the stages. `check_photos` and `generate_and_score` use Ray Data, `train` uses Ray
+Train, and `for_each_person` uses the driver's threads, which pass their computations to `run_task`. Each stage skips
+stored results, and returns only the people who have not failed, been cancelled or withdrawn their consent.
+"""
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from queue import SimpleQueue
 from threading import Lock
@@ -23,10 +28,12 @@ from magicid.runs.lease import Lease
 from magicid.schema import Clip, Identity, Made, Prompt
 from ray_jobs.clips import passes
 from ray_jobs.monitoring.accounts import Accounts
+from ray_jobs.monitoring.job_rows import TrainingRows
+from ray_jobs.monitoring.progress import Row
 from ray_jobs.people import checks, starting
 from ray_jobs.runtime.memory_fallback import MemoryFallback
 from ray_jobs.runtime.node_check import check_for
-from ray_jobs.runtime.ray_data import until_done
+from ray_jobs.runtime.ray_data import retry_until_done
 from ray_jobs.runtime.tasks import run_task
 from ray_jobs.scheduling import spreading
 from ray_jobs.scheduling.arrivals import Arrivals
@@ -51,10 +58,14 @@ class Job:
         base_sha256: the hash of the base video model.
         prompts: all prompts. They are split into the attributes `prompts` (training) and `heldout` (evaluation).
         lease: the driver's exclusive lease on the run, which is checked before every stage.
+        accounts: records progress, failures and device time in the run's ledger, and shows them in the terminal.
+        arrivals: follows the manifest and the run, and so knows which people are still to be trained.
         name: the id of this driver process, under which attempts are counted.
         explicit: dotted recipe keys that the user set, which are not changed when a GPU runs out of memory.
 
     Attributes:
+        fallback: enables further memory settings after a GPU has run out of memory.
+        idle_gpus: lends a wave the GPUs that no other work needs.
         dropped: receives the id of each person who drops out between two stages, when no worker has work for them.
     """
 
@@ -85,54 +96,19 @@ class Job:
         self.dropped: SimpleQueue[str] = SimpleQueue()
         self._shared_clips_locks = {stage: Lock() for stage in ledger.STAGES}
 
-    def check(self, rows: Sequence[ManifestRow]) -> list[WaveMember]:
+    def log(self, text: str, style: str = "") -> None:
+        """Print a message above the progress bars, in a Rich style such as "yellow"."""
+        self.accounts.display.say(text, style)
+
+    def check_photos(self, rows: Sequence[ManifestRow]) -> list[WaveMember]:
         """Check the photos that have not been checked yet, and return the people whose photos are usable."""
-        starts: dict[str, starting.Start] = {}
-        problems: dict[str, MagicIDError | None] = {}
+        check = _PhotoCheck(self, rows)
+        rows = self._map_isolating_failures(self._drop_inactive(rows), check.prepare)
+        check.check_missing(rows)
+        people = self._map_isolating_failures(rows, check.admit)
 
-        def prepare(row: ManifestRow) -> ManifestRow:
-            self.accounts.progress(row.id, "check", 0, 1)
-            starts[row.id] = starting.before_check(self.recipe, self.run, self.accounts.ledger, row)
-            return row
-
-        attempted = self.recipe
-        rows_by_id = {row.id: row for row in rows}
-        reported: dict[str, list[str]] = {}
-
-        def report_warnings(person: Identity) -> None:
-            self.accounts.photos(rows_by_id[person.identity_id], person, reported.get(person.identity_id, ()))
-            reported[person.identity_id] = person.warnings
-
-        def check_photos(missing: Sequence[ManifestRow]) -> None:
-            nonlocal attempted
-            attempted = self.fallback.apply(self.recipe)
-            for name, error in checks.check(attempted, self.run, self.name, missing, report_warnings):
-                problems[name] = error
-                shown.count({name: error.problem if error else ""})
-
-        rows = self._map_isolating_failures(self._still_active(rows), prepare)
-        unchecked = [row.id for row in rows if starts[row.id].stamp_to_check]
-        with self.accounts.rows.pool("check", unchecked, len(unchecked)) as shown:
-            until_done(
-                lambda: [rows_by_id[name] for name in unchecked if name not in problems],
-                check_photos,
-                "photos cannot be checked",
-                lambda stage: self.fallback.recover(attempted, stage),  # captioning uses a GPU
-            )
-
-        def to_member(row: ManifestRow) -> WaveMember:
-            revision = starting.after_check(self.run, self.accounts.ledger, row, starts[row.id], problems.get(row.id))
-            identity = self.run.identity(row.id)
-            report_warnings(identity)
-            recipe = self.recipe.for_identity(identity.overrides)
-            if recipe.sft.tokens:
-                raise TrainingError(
-                    f"sft.tokens = {recipe.sft.tokens} trains no adapter", "set it to 0; the laboratory measures them"
-                )
-            return WaveMember(row, identity, recipe, revision)
-
-        people = self._map_isolating_failures(rows, to_member)
-        self.trainers.prepare(sum(not (person.revision.continues or self._has_sft(person)) for person in people))
+        needing_sft = [person for person in people if not (person.revision.continues or self._has_sft(person))]
+        self.trainers.prepare(len(needing_sft))
         return people
 
     def generate_and_score(
@@ -142,75 +118,69 @@ class Job:
         wanted: Callable[[Job, WaveMember], Sequence[Clip]],
         max_processes: int | None = None,
         *,
+        prepare: Callable[[Job, WaveMember], None] | None = None,
         next_training: str = "",
     ) -> list[WaveMember]:
-        """Generate and score the clips that `wanted` lists for each person, and store them in `person.made[stage]`.
+        """Generate and score the clips that `wanted` lists for each person, and add them to `person.clips_by_stage`.
 
         All people's clips go through one Ray Data pipeline, whose pools `max_processes` limits. Returns the people who
         continue to the next stage. The remaining clips of a person who is cancelled or deleted meanwhile are skipped.
 
         Args:
+            prepare: updates each person before their clips are listed.
             next_training: the training stage that follows. If enough GPUs are idle, it loads its model meanwhile.
         """
-        needed = dict(
-            self._map_isolating_failures(self._still_active(people), lambda person: (person.id, wanted(self, person)))
-        )
-        people = [person for person in people if person.id in needed]
-        all_clips = {passes.key(clip): clip for clips in needed.values() for clip in clips}
-        made = passes.made_earlier(self.run, list(all_clips.values()))
-        # Several waves may need the same clips of the base model, which only one of them should generate.
-        shared = [clip for key, clip in all_clips.items() if clip.identity_id is None and key not in made]
+
+        def prepare_and_list(person: WaveMember) -> tuple[str, Sequence[Clip]]:
+            if prepare:
+                prepare(self, person)
+            return person.id, wanted(self, person)
+
+        # List everyone's clips, and look up those that are already stored.
+        clips_by_person = dict(self._map_isolating_failures(self._drop_inactive(people), prepare_and_list))
+        people = [person for person in people if person.id in clips_by_person]
+        all_clips = {passes.result_key(clip): clip for clips in clips_by_person.values() for clip in clips}
+        results = passes.read_stored_results(self.run, list(all_clips.values()))
+
+        # Generate the others. Several waves may need the same clips of the base model, which only one should generate.
+        shared = [clip for key, clip in all_clips.items() if clip.identity_id is None and key not in results]
         with self._shared_clips_locks[stage] if shared else nullcontext():
-            made |= passes.made_earlier(self.run, shared)
-            # shared clips count under None
-            done, total = (Counter(name for name, _ in keys) for keys in (made, all_clips))
-            for name in needed:
-                self.accounts.progress(name, stage, done[name], total[name])
-
-            def generated(block: Sequence[Clip | Made]) -> None:
-                shown.count({passes.key(clip): _problem(clip) for clip in block})
-                if (name := str(block[0].identity_id)) in needed:
-                    done[name] += len(block)
-                    self.accounts.progress(name, stage, done[name], total[name])
-
-            def finished(block: list[Made]) -> None:
-                shown.count({passes.key(clip): _problem(clip) for clip in block})  # Scoring may have failed since.
-                self.accounts.add_clips(block)
-
-            missing = [clip for key, clip in all_clips.items() if key not in made]
+            results |= passes.read_stored_results(self.run, shared)  # Another wave may have just stored them.
+            missing = [clip for key, clip in all_clips.items() if key not in results]
+            progress = _ClipProgress(self.accounts, stage, clips_by_person, wanted=all_clips, stored=results)
+            progress.record_start()
             if next_training:
-                tasks = [
-                    _training(person, next_training) for person in people if self._takes_part(person, next_training)
-                ]
-                self.idle_gpus.prepare(next_training, sum(not self.run.has(task.uri()) for task in tasks), missing)
-            is_awaited = stage != "evaluation"
-            involved = [person for person in people if needed[person.id]]
-            row = self.accounts.rows.pool(
-                stage,
-                [person.id for person in involved],
-                len(all_clips),
-                gpus=self.recipe.resources.generator.gpus,
-                done=len(made),
-                hpo_round=min((person.hpo_round for person in involved), default=1) if stage in _ROUND_STAGES else 1,
-            )
-            with self.idle_gpus.releasing_on_error(), row as shown:
-                made |= passes.make(
+                self._preload_trainers(next_training, people, missing)
+            with_clips = [person for person in people if clips_by_person[person.id]]
+            showing_bar = progress.showing_bar(with_clips, self.recipe.resources.generator.gpus)
+            with self.idle_gpus.releasing_on_error(), showing_bar as bar:
+                delays_publication = stage != "evaluation"
+                results |= passes.generate_and_score(
                     self.recipe,
                     self.run,
                     self.name,
                     missing,
-                    finished,
-                    generated,
+                    partial(progress.on_stored, bar),
+                    partial(progress.on_generated, bar),
                     max_processes=max_processes,
                     is_wanted=self.arrivals.is_wanted,
-                    idle_gpus=self.idle_gpus.for_clips(len(people), len(missing)) if is_awaited else 0,
+                    idle_gpus=self.idle_gpus.for_clips(len(people), len(missing)) if delays_publication else 0,
                     fallback=self.fallback,
                 )
-        self.accounts.reject_clips(clip for clip in made.values() if clip.again is not None)
+
+        # Report the clips that the next run must retry, and give each person their generated clips.
+        self.accounts.reject_clips(clip for clip in results.values() if clip.again is not None)
         for person in people:
-            results = [made[passes.key(clip)] for clip in needed[person.id] if passes.key(clip) in made]
-            person.made[stage] = [clip for clip in results if clip.error is None]
+            keys = map(passes.result_key, clips_by_person[person.id])
+            own_results = [results[key] for key in keys if key in results]
+            person.clips_by_stage[stage] = [clip for clip in own_results if clip.error is None]
         return people
+
+    def _preload_trainers(self, stage: str, people: list[WaveMember], missing_clips: list[Clip]) -> None:
+        """Let a training stage load its model on the idle GPUs that the missing clips leave free."""
+        trainings = [_describe_training(person, stage) for person in people if self._needs_adapter(person, stage)]
+        unfinished = sum(not self.run.has(training.uri()) for training in trainings)
+        self.idle_gpus.prepare(stage, unfinished, missing_clips)
 
     def train(
         self,
@@ -230,69 +200,62 @@ class Job:
             examples: returns a person's SFT examples. HPO reads its pairs from the run directory instead.
             clips_ahead: lists shared clips of the stage "trained clips", which spare GPUs may generate meanwhile.
         """
-        people = self._still_active(people)
-        tasks = {person.id: _training(person, stage, examples) for person in people if self._takes_part(person, stage)}
-        trainings = [task for task in tasks.values() if not self.run.has(task.uri())]
-        reported_steps: dict[str, int] = {}
-
-        def on_progress(turn: Turn) -> None:
-            name = turn.training.identity_id
-            if reported_steps.get(name) != turn.step:  # this is called every second, and a step may take minutes
-                reported_steps[name] = turn.step
-                self.accounts.progress(name, stage, turn.step, turn.training.steps)
-            shown.advance(name, turn.step, turn.metrics)
-            self.accounts.add_training_time(name, stage, turn.slots * PROGRESS_INTERVAL_S)
-
-        ended: dict[str, Ended] = {}
-
-        def on_end(name: str, outcome: Ended) -> None:
-            ended[name] = outcome
-            shown.end(name, outcome.error, was_cancelled=outcome.error == STOPPED)
-            self.accounts.add_training(name, stage, outcome.tries, outcome.seconds)
-            if not outcome.error:  # show completion now, because the rest of the wave may take long
-                self.accounts.progress(name, stage, tasks[name].steps, tasks[name].steps)
-
-        def train_missing(missing: Sequence[Training]) -> None:
-            attempted = self.fallback.apply(self.recipe)
-
-            def end_or_retry(name: str, outcome: Ended) -> None:
-                if outcome.out_of_memory and not outcome.tries:
-                    return  # It was handed back before it started.
-                if outcome.out_of_memory and self.fallback.recover(attempted, training_stage(stage, attempted)):
-                    self.accounts.add_training(name, stage, outcome.tries, outcome.seconds)
-                else:
-                    on_end(name, outcome)
-
-            for training in missing:
-                shown.requeue(training.identity_id)
-            self.trainers.train(missing, on_progress, end_or_retry)
-
-        for training in trainings:
-            self.accounts.progress(training.identity_id, stage, 0, training.steps)
-        use_spare_gpus = partial(self._make_ahead, people, clips_ahead) if clips_ahead else None
-        slot_gpus = self.recipe.resources.worker_gpus * self.recipe.resources.workers_per_slot
-        counts = [(training.identity_id, training.hpo_round, training.steps) for training in trainings]
-        with self.accounts.rows.trainings(stage, counts, slot_gpus) as shown:
-            self.idle_gpus.train(stage, trainings, on_progress, on_end, use_spare_gpus)
-            with self.idle_gpus.beside(stage, len(trainings) - len(ended), slot_gpus, use_spare_gpus, are_placed=False):
-                until_done(
-                    lambda: [training for training in trainings if training.identity_id not in ended],
-                    train_missing,
-                    "training cannot continue",
-                )
+        people = self._drop_inactive(people)
+        trainings = {
+            person.id: _describe_training(person, stage, examples)
+            for person in people
+            if self._needs_adapter(person, stage)
+        }
+        missing = [training for training in trainings.values() if not self.run.has(training.uri())]
+        use_spare_gpus = partial(self._generate_ahead, people, clips_ahead) if clips_ahead else None
+        outcomes = self._run_trainings(stage, missing, use_spare_gpus)
 
         def attach_adapter(person: WaveMember) -> WaveMember:
-            if task := tasks.get(person.id):
-                if not self.run.has(task.uri()):
-                    raise TrainingError(
-                        f"{stage} failed: {ended[person.id].error}", "its last good checkpoint is kept; run again"
-                    )
-                person.trained[stage] = self.call(short_tasks.adapter_file, task.uri())
+            training = trainings.get(person.id)
+            if training:
+                if not self.run.has(training.uri()):
+                    problem = f"{stage} failed: {outcomes[person.id].error}"
+                    raise TrainingError(problem, "its last good checkpoint is kept; run again")
+                person.trained[stage] = self.run_task(short_tasks.adapter_file, training.uri())
             return person
 
         return self._map_isolating_failures(people, attach_adapter)
 
-    def _make_ahead(
+    def _run_trainings(
+        self, stage: str, trainings: Sequence[Training], use_spare_gpus: Callable[[int], None] | None
+    ) -> dict[str, Ended]:
+        """Run the trainings until each has succeeded or failed, and return their outcomes by identity id."""
+        for training in trainings:
+            self.accounts.progress(training.identity_id, stage, 0, training.steps)
+        slot_gpus = self.recipe.resources.worker_gpus * self.recipe.resources.workers_per_slot
+        totals = [(training.identity_id, training.hpo_round, training.steps) for training in trainings]
+        with self.accounts.rows.trainings(stage, totals, slot_gpus) as bars:
+            progress = _TrainingProgress(self.accounts, stage, trainings, bars)
+            # If enough GPUs are idle, each training is first split across several of them.
+            self.idle_gpus.train(stage, trainings, progress.on_progress, progress.on_end, use_spare_gpus)
+            # Ordinary trainers run the rest, while the GPUs that they leave idle go to `use_spare_gpus`.
+            with self.idle_gpus.beside(stage, len(progress.unfinished()), slot_gpus, use_spare_gpus, are_placed=False):
+                attempt = partial(self._attempt_trainings, stage, progress)
+                retry_until_done(progress.unfinished, attempt, "training cannot continue")
+        return progress.outcomes
+
+    def _attempt_trainings(self, stage: str, progress: _TrainingProgress, trainings: Sequence[Training]) -> None:
+        """Run the trainings. One that runs out of GPU memory stays unfinished if a further setting saves memory."""
+        attempted = self.fallback.apply(self.recipe)
+
+        def end_or_retry(identity_id: str, outcome: Ended) -> None:
+            if outcome.out_of_memory and not outcome.tries:
+                return  # It was handed back before it started.
+            if outcome.out_of_memory and self.fallback.recover(attempted, training_stage(stage, attempted)):
+                self.accounts.add_training(identity_id, stage, outcome.tries, outcome.seconds)
+            else:
+                progress.on_end(identity_id, outcome)
+
+        for training in trainings:
+            progress.bars.requeue(training.identity_id)
+        self.trainers.train(trainings, progress.on_progress, end_or_retry)
+
+    def _generate_ahead(
         self, people: list[WaveMember], wanted: Callable[[Job, WaveMember], Sequence[Clip]], spare_gpus: int
     ) -> None:
         """Generate the missing shared clips, unless the spare GPUs are too few or another wave is generating some."""
@@ -300,17 +263,17 @@ class Job:
         if not lock.acquire(blocking=False):
             return
         try:
-            clips = {passes.key(clip): clip for person in people for clip in wanted(self, person)}
-            made = passes.made_earlier(self.run, list(clips.values()))
-            missing = [clip for key, clip in clips.items() if key not in made]
-            if gpus := spreading.generators_ahead(self.recipe, len(missing), spare_gpus):
-                finished = self.accounts.add_clips
-                passes.make(
+            clips = {passes.result_key(clip): clip for person in people for clip in wanted(self, person)}
+            stored = passes.read_stored_results(self.run, list(clips.values()))
+            missing = [clip for key, clip in clips.items() if key not in stored]
+            gpus = spreading.generators_ahead(self.recipe, len(missing), spare_gpus)
+            if gpus:
+                passes.generate_and_score(
                     self.recipe,
                     self.run,
                     self.name,
                     missing,
-                    finished,
+                    self.accounts.add_clips,
                     max_processes=gpus,
                     idle_gpus=gpus,
                     fallback=self.fallback,
@@ -318,9 +281,9 @@ class Job:
         finally:
             lock.release()
 
-    def _takes_part(self, person: WaveMember, stage: str) -> bool:
+    def _needs_adapter(self, person: WaveMember, stage: str) -> bool:
         if stage != "sft":
-            return person.in_hpo
+            return not person.skips_hpo
         # A restored run has no SFT adapters, and a training that continues a published version does not need one.
         return not person.revision.continues or self._has_sft(person)
 
@@ -331,15 +294,20 @@ class Job:
         self, stage: str, people: list[WaveMember], work: Callable[[Job, WaveMember], None]
     ) -> list[WaveMember]:
         """Run `work` for all people concurrently, and return those for whom it succeeded."""
+        return [person for person, _ in self.map_people(stage, people, work)]
 
-        def run_for(person: WaveMember) -> WaveMember:
+    def map_people(
+        self, stage: str, people: list[WaveMember], work: Callable[[Job, WaveMember], T]
+    ) -> list[tuple[WaveMember, T]]:
+        """Run `work` for all people concurrently, and return each person for whom it succeeded with its result."""
+
+        def run_for(person: WaveMember) -> tuple[WaveMember, T]:
             self.accounts.progress(person.id, stage, 0, 1)
-            work(self, person)
-            return person
+            return person, work(self, person)
 
-        return self._map_isolating_failures(self._still_active(people), run_for)
+        return self._map_isolating_failures(self._drop_inactive(people), run_for)
 
-    def call(self, function: Callable[Concatenate[Run, P], T], *arguments: P.args, **keywords: P.kwargs) -> T:
+    def run_task(self, function: Callable[Concatenate[Run, P], T], *arguments: P.args, **keywords: P.kwargs) -> T:
         """Run a function of `steps/short_tasks.py` as a Ray task, with the run as its first argument.
 
         Returns the function's result, or raises its original exception.
@@ -347,8 +315,12 @@ class Job:
         options = {"num_cpus": short_tasks.CPUS}
         return run_task(options, check_for(self.run), function, self.run, *arguments, **keywords)
 
-    def _still_active(self, people: Sequence[MemberOrRow]) -> list[MemberOrRow]:
-        """Return the people who may start the next stage. Raises LeaseError if this driver no longer owns the run."""
+    def _drop_inactive(self, people: Sequence[MemberOrRow]) -> list[MemberOrRow]:
+        """Return the people who may start the next stage, and add the others to `dropped`.
+
+        Raises:
+            LeaseError: this driver no longer owns the run.
+        """
         self.lease.check()
         if not people:
             return []
@@ -381,12 +353,154 @@ class Job:
             return [result for result in threads.map(attempt, people) if result is not None]
 
 
-def _problem(clip: Clip | Made) -> str:
+class _PhotoCheck:
+    """The three steps of one wave's photo check: `prepare` each person, `check_missing`, and `admit` each person."""
+
+    def __init__(self, job: Job, rows: Sequence[ManifestRow]) -> None:
+        self._job = job
+        self._rows = {row.id: row for row in rows}
+        self._starts: dict[str, starting.Start] = {}
+        self._problems: dict[str, checks.Problem] = {}
+        self._reported_warnings: dict[str, list[str]] = {}
+
+    def prepare(self, row: ManifestRow) -> ManifestRow:
+        """Start a person's stage, and note whether their photos need a check."""
+        job = self._job
+        job.accounts.progress(row.id, "check", 0, 1)
+        self._starts[row.id] = starting.before_check(job.recipe, job.run, job.accounts.ledger, row)
+        return row
+
+    def check_missing(self, rows: Sequence[ManifestRow]) -> None:
+        """Run the needed checks on Ray Data, and note each person's problem."""
+        job = self._job
+        unchecked = [row.id for row in rows if self._starts[row.id].stamp_to_check]
+        attempted = job.recipe
+
+        def attempt(bar: Row, missing: Sequence[ManifestRow]) -> None:
+            nonlocal attempted
+            attempted = job.fallback.apply(job.recipe)
+            for identity_id, error in checks.check_photos(attempted, job.run, job.name, missing, self._report_warnings):
+                self._problems[identity_id] = error
+                bar.count({identity_id: error.problem if error else ""})
+
+        with job.accounts.rows.pool("check", unchecked, len(unchecked)) as bar:
+            retry_until_done(
+                lambda: [self._rows[identity_id] for identity_id in unchecked if identity_id not in self._problems],
+                partial(attempt, bar),
+                "photos cannot be checked",
+                lambda stage: job.fallback.recover(attempted, stage),  # Captioning uses a GPU.
+            )
+
+    def admit(self, row: ManifestRow) -> WaveMember:
+        """Return a checked person as a member of the wave. Raises MagicIDError if they cannot be trained."""
+        job = self._job
+        problem = self._problems.get(row.id)
+        revision = starting.after_check(job.run, job.accounts.ledger, row, self._starts[row.id], problem)
+        identity = job.run.identity(row.id)
+        self._report_warnings(identity)
+        recipe = job.recipe.for_identity(identity.overrides)
+        if recipe.sft.tokens:
+            raise TrainingError(
+                f"sft.tokens = {recipe.sft.tokens} trains no adapter", "set it to 0; the laboratory measures them"
+            )
+        return WaveMember(row, identity, recipe, revision)
+
+    def _report_warnings(self, person: Identity) -> None:
+        already_reported = self._reported_warnings.get(person.identity_id, ())
+        self._job.accounts.photos(self._rows[person.identity_id], person, already_reported)
+        self._reported_warnings[person.identity_id] = person.warnings
+
+
+class _ClipProgress:
+    """Counts a stage's clips for each person in the ledger, and for the whole wave on a progress bar."""
+
+    def __init__(
+        self,
+        accounts: Accounts,
+        stage: str,
+        identity_ids: Collection[str],
+        wanted: Collection[passes.Key],
+        stored: Collection[passes.Key],
+    ) -> None:
+        self._accounts = accounts
+        self._stage = stage
+        self._identity_ids = identity_ids
+        # The base model's shared clips count under None.
+        self._wanted = Counter(identity_id for identity_id, _ in wanted)
+        self._done = Counter(identity_id for identity_id, _ in stored)
+
+    def record_start(self) -> None:
+        """Record that everyone has reached the stage."""
+        for identity_id in self._identity_ids:
+            self._record(identity_id)
+
+    def showing_bar(self, people: Sequence[WaveMember], gpus: float) -> AbstractContextManager[Row]:
+        """Return a context that shows these people's progress bar, for actors that each need `gpus`."""
+        hpo_round = 1
+        if self._stage in _ROUND_STAGES:
+            hpo_round = min((person.hpo_round for person in people), default=1)
+        identity_ids = [person.id for person in people]
+        return self._accounts.rows.pool(
+            self._stage, identity_ids, self._wanted.total(), gpus=gpus, done=self._done.total(), hpo_round=hpo_round
+        )
+
+    def on_generated(self, bar: Row, block: Sequence[Clip | Made]) -> None:
+        """Count a block of generated clips, which all have the same person."""
+        bar.count({passes.result_key(clip): _failure_reason(clip) for clip in block})
+        identity_id = str(block[0].identity_id)
+        if identity_id in self._identity_ids:
+            self._done[identity_id] += len(block)
+            self._record(identity_id)
+
+    def on_stored(self, bar: Row, block: list[Made]) -> None:
+        """Charge a block's device time, and show the clips whose scoring has failed since they were counted."""
+        bar.count({passes.result_key(clip): _failure_reason(clip) for clip in block})
+        self._accounts.add_clips(block)
+
+    def _record(self, identity_id: str) -> None:
+        self._accounts.progress(identity_id, self._stage, self._done[identity_id], self._wanted[identity_id])
+
+
+class _TrainingProgress:
+    """Records the steps, device time and outcomes of a stage's trainings, and shows them on one bar per person."""
+
+    def __init__(self, accounts: Accounts, stage: str, trainings: Sequence[Training], bars: TrainingRows) -> None:
+        self.bars = bars
+        self.outcomes: dict[str, Ended] = {}
+        self._accounts = accounts
+        self._stage = stage
+        self._trainings = {training.identity_id: training for training in trainings}
+        self._recorded_steps: dict[str, int] = {}
+
+    def unfinished(self) -> list[Training]:
+        """List the trainings that have no outcome yet."""
+        return [training for identity_id, training in self._trainings.items() if identity_id not in self.outcomes]
+
+    def on_progress(self, turn: Turn) -> None:
+        """Record a running training's current step. This is called every second, although a step may take minutes."""
+        identity_id = turn.training.identity_id
+        if self._recorded_steps.get(identity_id) != turn.step:
+            self._recorded_steps[identity_id] = turn.step
+            self._accounts.progress(identity_id, self._stage, turn.step, turn.training.steps)
+        self.bars.advance(identity_id, turn.step, turn.metrics)
+        self._accounts.add_training_time(identity_id, self._stage, turn.slots * PROGRESS_INTERVAL_S)
+
+    def on_end(self, identity_id: str, outcome: Ended) -> None:
+        """Record a training's final outcome."""
+        self.outcomes[identity_id] = outcome
+        self.bars.end(identity_id, outcome.error, was_cancelled=outcome.error == STOPPED)
+        self._accounts.add_training(identity_id, self._stage, outcome.tries, outcome.seconds)
+        if not outcome.error:  # Show the completion now, because the rest of the wave may take long.
+            steps = self._trainings[identity_id].steps
+            self._accounts.progress(identity_id, self._stage, steps, steps)
+
+
+def _failure_reason(clip: Clip | Made) -> str:
     """Return why a clip could not be generated or scored, or "" if it has not failed."""
     return (clip.again if isinstance(clip, Made) else clip.error) or ""
 
 
-def _training(
+def _describe_training(
     person: WaveMember, stage: str, examples: Callable[[WaveMember], Sequence[dict[str, Any]]] = lambda _: ()
 ) -> Training:
     """Return the task that trains a person's SFT adapter or their current HPO round."""

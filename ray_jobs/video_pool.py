@@ -111,7 +111,7 @@ class VideoPool:
                 row.count({index: outcome.problem for index, outcome in outcomes})
 
         with display.stage("videos", len(batch.missing()), gpus=recipe.resources.generator.gpus) as row:
-            ray_data.until_done(
+            ray_data.retry_until_done(
                 missing,
                 work,
                 "no video can be generated",
@@ -139,8 +139,10 @@ class GenerateVideos:
         process_limits.limit_memory(recipe.fleet.memory_limit_gib)
 
     def __call__(self, block: pa.Table) -> pa.Table:
-        tasks = ray_data.unpacked(block)
-        return ray_data.packed(self._overlap.map(tasks) if self._overlap else [self._deliver(task) for task in tasks])
+        tasks = ray_data.unpack_block(block)
+        return ray_data.pack_block(
+            self._overlap.map(tasks) if self._overlap else [self._deliver(task) for task in tasks]
+        )
 
     def _deliver(self, task: Task, on_turn: Callable[[], None] = lambda: None) -> tuple[int, Outcome]:
         outcome = self._worker.deliver(task, on_turn)

@@ -13,7 +13,7 @@ import math
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 import ray
@@ -30,21 +30,21 @@ from ray_jobs.runtime.cluster import WAITING_TRAINERS
 from ray_jobs.runtime.memory_fallback import MemoryFallback
 from ray_jobs.runtime.node_check import check_for
 from ray_jobs.runtime.placement import wait_for_free_gpus
-from ray_jobs.runtime.ray_data import ActorPool, gpu_pool_sizes, process_blocks, until_done
+from ray_jobs.runtime.ray_data import ActorPool, gpu_pool_sizes, process_blocks, retry_until_done
 
-Key = tuple[str | None, str]
+Key = tuple[str | None, str]  # the identity id, which is None for a shared clip, and the clip id
 EXPECTED_GPUS = 16  # the size to which an autoscaled cluster is assumed to grow, unless `fleet.window` implies more
 READERS = 16  # threads that read folders of rows
 CLIPS_PER_CPU_PROCESS = 12  # without a GPU, fewer clips do not repay loading the models in another process
 
 
-def make(
+def generate_and_score(
     recipe: Recipe,
     run: Run,
     job: str,
     wanted: Sequence[Clip],
-    finished: Callable[[list[Made]], None],
-    generated: Callable[[Sequence[Clip | Made]], None] = lambda _: None,
+    on_stored: Callable[[list[Made]], None],
+    on_generated: Callable[[Sequence[Clip | Made]], None] = lambda _: None,
     *,
     max_processes: int | None = None,
     is_wanted: Callable[[str], bool] = lambda _: True,
@@ -57,8 +57,8 @@ def make(
 
     Args:
         job: the id of this driver process, under which attempts are counted.
-        finished: called with each block of clips once its results are stored.
-        generated: called with each block of clips once it has been generated, which takes most of the time.
+        on_stored: called with each block of clips once its results are stored.
+        on_generated: called with each block of clips once it has been generated, which takes most of the time.
         max_processes: a limit for the size of each actor pool.
         is_wanted: whether a person's clips are still needed. It must stay False for the `StoppedPeople`, whose skipped
             clips are absent from the result.
@@ -71,93 +71,136 @@ def make(
     """
     if not wanted:
         return {}
-    needed = stages.with_work(recipe, wanted)
+    needed_stages = stages.with_work(recipe, wanted)
     if stored_prompts.are_stored(recipe, run, wanted):
-        needed[0] = stored_prompts.GenerateFromStoredPrompts
+        needed_stages[0] = stored_prompts.GenerateFromStoredPrompts
     phases = [
-        replace(phase, max_processes=max_processes, idle_gpus=idle_gpus) for phase in layout.phases(recipe, needed)
+        replace(phase, max_processes=max_processes, idle_gpus=idle_gpus)
+        for phase in layout.phases(recipe, needed_stages)
     ]
 
-    def is_needed(clip: Clip) -> bool:
-        return clip.identity_id is None or is_wanted(clip.identity_id)
-
-    def current_recipe() -> Recipe:
-        return fallback.apply(recipe) if fallback else recipe
-
-    def complete_all(consecutive: Sequence[layout.Phase], rows: Sequence[Any]) -> dict[Key, Any]:
-        for phase in consecutive:
-            rows = complete(phase, rows)
-        return {key(row): row for row in rows}
-
-    def complete(phase: layout.Phase, clips: Sequence[Clip]) -> list[Any]:
-        done: dict[Key, Any] = {}
-        generates = phase.processes[0].stages[0] is needed[0]
-
-        def missing() -> list[Clip]:
-            if phase.recipe != current_recipe():  # the regrouped phases take over
-                return []
-            todo = [clip for clip in clips if key(clip) not in done]
-            if not generates:  # a clip that has been generated is always scored
-                return todo
-            is_paused = _is_evaluation(clips) and Pause(run, job).is_requested()
-            return [] if is_paused else list(filter(is_needed, todo))
-
-        def work(todo: Sequence[Clip]) -> None:
-            for block in filter(None, _pass(phase, run, job, todo)):  # skipped clips leave blocks empty
-                done.update({key(clip): clip for clip in block})
-                if generates:
-                    generated(block)
-                if phase.last:
-                    finished(block)
-
-        def recover(stage: str) -> bool:
-            return fallback is not None and fallback.recover(phase.recipe, stage)
-
-        until_done(missing, work, "the pools cannot work", recover)
-        if phase.recipe != (changed := current_recipe()):
-            done.update(complete_all(phase.regrouped(changed), [clip for clip in clips if key(clip) not in done]))
-        return [done[key(clip)] for clip in clips if key(clip) in done]
-
-    made: dict[Key, Made] = complete_all(phases, wanted)
-    if any(is_needed(clip) for clip in wanted if key(clip) not in made):
+    runner = _PhaseRunner(recipe, run, job, needed_stages[0], on_stored, on_generated, is_wanted, fallback)
+    results: dict[Key, Made] = runner.run_phases(phases, wanted)
+    if any(runner.is_needed(clip) for clip in wanted if result_key(clip) not in results):
         raise PausedError
-    return made
+    return results
+
+
+@dataclass(frozen=True)
+class _PhaseRunner:
+    """Runs and restarts the phases of one pass. `generate_and_score` documents the other attributes.
+
+    Attributes:
+        generating_stage: the pass's first stage, which creates the clips that the others score.
+    """
+
+    recipe: Recipe
+    run: Run
+    job: str
+    generating_stage: type
+    on_stored: Callable[[list[Made]], None]
+    on_generated: Callable[[Sequence[Clip | Made]], None]
+    is_wanted: Callable[[str], bool]
+    fallback: MemoryFallback | None
+
+    def run_phases(self, phases: Sequence[layout.Phase], clips: Sequence[Any]) -> dict[Key, Any]:
+        """Give each phase the results of the previous one, and return those of the last."""
+        for phase in phases:
+            clips = self._run_phase(phase, clips)
+        return {result_key(clip): clip for clip in clips}
+
+    def is_needed(self, clip: Clip) -> bool:
+        """Return whether a clip is shared, or belongs to a person who still needs it."""
+        return clip.identity_id is None or self.is_wanted(clip.identity_id)
+
+    def _run_phase(self, phase: layout.Phase, clips: Sequence[Clip]) -> list[Any]:
+        """Return a phase's results in the order of `clips`, without the clips that it skipped."""
+        results: dict[Key, Any] = {}
+        retry_until_done(
+            lambda: self._pending_clips(phase, clips, results),
+            lambda pending: self._attempt_phase(phase, pending, results),
+            "the pools cannot work",
+            lambda stage: self.fallback is not None and self.fallback.recover(phase.recipe, stage),
+        )
+
+        # New memory settings can change which stages fit on a GPU together, so regrouped phases finish the rest.
+        current_recipe = self._current_recipe()
+        if phase.recipe != current_recipe:
+            unfinished = [clip for clip in clips if result_key(clip) not in results]
+            results.update(self.run_phases(phase.regrouped(current_recipe), unfinished))
+        return [results[key] for key in map(result_key, clips) if key in results]
+
+    def _pending_clips(self, phase: layout.Phase, clips: Sequence[Clip], results: dict[Key, Any]) -> list[Clip]:
+        """List the clips for a phase's next attempt. An empty list ends the phase."""
+        if phase.recipe != self._current_recipe():
+            return []
+        unfinished = [clip for clip in clips if result_key(clip) not in results]
+        if not self._generates(phase):  # A clip that has been generated is always scored.
+            return unfinished
+        if _is_evaluation(clips) and Pause(self.run, self.job).is_requested():
+            return []
+        return [clip for clip in unfinished if self.is_needed(clip)]
+
+    def _attempt_phase(self, phase: layout.Phase, clips: Sequence[Clip], results: dict[Key, Any]) -> None:
+        """Add each block to `results` as it finishes, so that a later error does not lose it."""
+        for block in _stream_through_pools(phase, self.run, self.job, clips):
+            if not block:  # All of its clips were skipped.
+                continue
+            results.update({result_key(clip): clip for clip in block})
+            if self._generates(phase):
+                self.on_generated(block)
+            if phase.last:
+                self.on_stored(block)
+
+    def _generates(self, phase: layout.Phase) -> bool:
+        return phase.processes[0].stages[0] is self.generating_stage
+
+    def _current_recipe(self) -> Recipe:
+        return self.fallback.apply(self.recipe) if self.fallback else self.recipe
 
 
 def _is_evaluation(clips: Sequence[Clip]) -> bool:
     return all(clip.kind in (EVALUATION_CLIP, CURVE_CLIP) for clip in clips)
 
 
-def _pass(phase: layout.Phase, run: Run, job: str, clips: Sequence[Clip]) -> Iterator[list[Any]]:
+def _stream_through_pools(phase: layout.Phase, run: Run, job: str, clips: Sequence[Clip]) -> Iterator[list[Any]]:
     """Run the clips through one phase's actor pools, and yield each block of results as it finishes.
 
     The last phase stores the results and yields `Made` summaries. Earlier phases yield `ScoredClip` objects.
     """
     size = block_size(len(clips), phase.idle_gpus)
-    recipe = phase.recipe
-    parts = blocks(clips, size)
-    main = phase.processes[0]
+    main = phase.processes[0]  # Only this pool may use GPUs.
     if main.gpus:
         WAITING_TRAINERS.wait_for_earlier()
-    group = PausableGroup if _is_evaluation(clips) else StoppableStageGroup
+
     # A GPU process takes two half blocks at once, so that it starts the next while it finishes the first. If there is a
     # GPU for every clip, the first process to load its model must not take a second clip.
-    calls = CLIPS_AT_ONCE if overlaps(recipe, main.gpus) and len(clips) > phase.idle_gpus else 1
-    pools = []
-    for process in phase.processes:
-        with_work = [
-            part for part in parts if any(stage.concerns(recipe, clip) for stage in process.stages for clip in part)
-        ]
-        first, most = _pool_sizes(phase, process, phase.pool_size(process, len(with_work), size), len(clips))
-        last = phase.last and process is phase.processes[-1]
-        arguments = {"recipe": recipe, "run": run, "job": job, "of": process.stages, "last": last}
-        check = check_for(run, (key for stage in process.stages for key in stage.model_keys(recipe)))
-        pools.append(
-            ActorPool(group, arguments, check, first, most, process.cpus, process.gpus, calls if process is main else 1)
-        )
-    yield from process_blocks(blocks(clips, max(1, size // calls)), pools)
+    calls = CLIPS_AT_ONCE if overlaps(phase.recipe, main.gpus) and len(clips) > phase.idle_gpus else 1
+    pools = [_describe_pool(phase, process, run, job, clips, size) for process in phase.processes]
+    pools[0] = replace(pools[0], calls=calls)
+    yield from process_blocks(split_into_blocks(clips, max(1, size // calls)), pools)
+
     if phase.idle_gpus:  # until the actors have exited, the next request would make an autoscaler add a node
         wait_for_free_gpus(phase.idle_gpus)
+
+
+def _describe_pool(
+    phase: layout.Phase, process: layout.Process, run: Run, job: str, clips: Sequence[Clip], clips_per_block: int
+) -> ActorPool:
+    """Return the pool whose actors run the stages of `process`, sized for the blocks that need those stages."""
+    recipe = phase.recipe
+    blocks_with_work = sum(
+        any(stage.concerns(recipe, clip) for stage in process.stages for clip in block)
+        for block in split_into_blocks(clips, clips_per_block)
+    )
+    useful_actors = phase.pool_size(process, blocks_with_work, clips_per_block)
+    actors, max_actors = _pool_sizes(phase, process, useful_actors, len(clips))
+
+    actor_class = PausableGroup if _is_evaluation(clips) else StoppableStageGroup
+    stores_results = phase.last and process is phase.processes[-1]
+    arguments = {"recipe": recipe, "run": run, "job": job, "of": process.stages, "last": stores_results}
+    node_check = check_for(run, (key for stage in process.stages for key in stage.model_keys(recipe)))
+    return ActorPool(actor_class, arguments, node_check, actors, max_actors, process.cpus, process.gpus)
 
 
 def _pool_sizes(phase: layout.Phase, process: layout.Process, wanted: int, clips: int) -> tuple[int, int]:
@@ -172,7 +215,7 @@ def _pool_sizes(phase: layout.Phase, process: layout.Process, wanted: int, clips
     return size, size
 
 
-def key(clip: Clip | Made) -> Key:
+def result_key(clip: Clip | Made) -> Key:
     """Return (identity id, clip id).
 
     The clip id alone is not unique, as a base-model clip is scored for many people.
@@ -180,7 +223,7 @@ def key(clip: Clip | Made) -> Key:
     return clip.identity_id, clip.clip_id
 
 
-def made_earlier(run: Run, wanted: Sequence[Clip]) -> dict[Key, Made]:
+def read_stored_results(run: Run, wanted: Sequence[Clip]) -> dict[Key, Made]:
     """Return the summaries of those clips in `wanted` that are already generated, scored and stored.
 
     Clips that failed are omitted, so that they are retried.
@@ -189,28 +232,30 @@ def made_earlier(run: Run, wanted: Sequence[Clip]) -> dict[Key, Made]:
     def read_folder(folder: str, clips: Sequence[Clip]) -> dict[Key, Made]:
         row_class: type[ScoredClip | MetricRow] = MetricRow if is_measured(clips[0]) else ScoredClip
         rows = run.read_parts(folder, row_class, without=("embeddings", "other_embeddings", "video_features"))
-        good = {name: to_row(row) for name, row in best(rows).items() if not failure(row)}
-        known = [clip for clip in clips if clip.clip_id in good]
-        known = [clip for clip in known if not clip.still_uri or good[clip.clip_id]["still_uri"]]
-        return {key(clip): from_row(Made, {**to_row(clip), **good[clip.clip_id]}) for clip in known}
+        succeeded = {clip_id: to_row(row) for clip_id, row in best(rows).items() if not failure(row)}
+        stored = [clip for clip in clips if clip.clip_id in succeeded]
+        # A clip that needs a still copy is complete only if it was stored with one.
+        complete = [clip for clip in stored if not clip.still_uri or succeeded[clip.clip_id]["still_uri"]]
+        return {result_key(clip): from_row(Made, {**to_row(clip), **succeeded[clip.clip_id]}) for clip in complete}
 
-    folders = _by_folder(wanted)
+    folders = _group_by_folder(wanted)
+    results: dict[Key, Made] = {}
     with ThreadPoolExecutor(READERS) as readers:
-        return {
-            name: made for done in readers.map(read_folder, folders, folders.values()) for name, made in done.items()
-        }
+        for folder_results in readers.map(read_folder, folders, folders.values()):
+            results.update(folder_results)
+    return results
 
 
-def blocks(clips: Sequence[Clip], size: int = CLIPS_PER_BLOCK) -> list[list[Clip]]:
+def split_into_blocks(clips: Sequence[Clip], size: int = CLIPS_PER_BLOCK) -> list[list[Clip]]:
     """Split the clips into small blocks. The results of all clips in a block are stored in the same folder."""
     return [
         folder_clips[first : first + size]
-        for folder_clips in _by_folder(clips).values()
+        for folder_clips in _group_by_folder(clips).values()
         for first in range(0, len(folder_clips), size)
     ]
 
 
-def _by_folder(clips: Sequence[Clip]) -> dict[str, list[Clip]]:
+def _group_by_folder(clips: Sequence[Clip]) -> dict[str, list[Clip]]:
     folders: defaultdict[str, list[Clip]] = defaultdict(list)
     for clip in clips:
         folders[rows_folder(clip)].append(clip)

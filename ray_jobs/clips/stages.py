@@ -53,7 +53,7 @@ from ray_jobs.clips.rows import MeasuredClip, best, is_measured, keep, metric_ro
 from ray_jobs.runtime import process_limits, worker_activity
 from ray_jobs.runtime.cluster import own_device
 from ray_jobs.runtime.imports import preload
-from ray_jobs.runtime.ray_data import packed, unpacked
+from ray_jobs.runtime.ray_data import pack_block, unpack_block
 
 _log = logging.getLogger(__name__)
 _last_decoded = threading.local()
@@ -138,8 +138,8 @@ class ClipStage:
         raise NotImplementedError(f"{self.name} must map its clips")
 
     def __call__(self, batch: pa.Table) -> pa.Table:
-        results = list(self.process(unpacked(batch)))
-        return packed(retry_outages(lambda: keep(self.run, results)) if self.last and results else results)
+        results = list(self.process(unpack_block(batch)))
+        return pack_block(retry_outages(lambda: keep(self.run, results)) if self.last and results else results)
 
 
 class Scorer(ClipStage):

@@ -20,7 +20,7 @@ from ray_jobs.runtime import job_models, process_limits, worker_activity
 from ray_jobs.runtime.cluster import WAITING_TRAINERS, own_device
 from ray_jobs.runtime.network import this_node
 from ray_jobs.runtime.node_check import check_for
-from ray_jobs.runtime.ray_data import packed, through, unpacked
+from ray_jobs.runtime.ray_data import map_in_pool, pack_block, unpack_block
 
 if TYPE_CHECKING:
     from magicid.rewards.semantics import SemanticsReward
@@ -57,7 +57,9 @@ def caption(recipe: Recipe, run: Run, job: str, people: Sequence[Identity]) -> I
     pool = recipe.resources.semantics.model_copy(update={"max_size": pool_size(recipe, photos)})
     arguments = {"recipe": recipe, "run": run, "job": job}
     check = check_for(run, [job_models.CAPTION_MODEL])
-    for outcomes in through(PhotoCaptioner, arguments, [[person] for person in people], pool, gpus=gpus, check=check):
+    for outcomes in map_in_pool(
+        PhotoCaptioner, arguments, [[person] for person in people], pool, gpus=gpus, check=check
+    ):
         yield from outcomes
 
 
@@ -86,8 +88,8 @@ class PhotoCaptioner:
         process_limits.limit_memory(recipe.fleet.memory_limit_gib)
 
     def __call__(self, batch: pa.Table) -> pa.Table:
-        (person,) = unpacked(batch)
-        return packed([(person.identity_id, self._caption(person))])
+        (person,) = unpack_block(batch)
+        return pack_block([(person.identity_id, self._caption(person))])
 
     def _caption(self, person: Identity) -> Outcome:
         if isinstance(self.model, GpuMemoryError):

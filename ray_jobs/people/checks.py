@@ -26,13 +26,13 @@ from ray_jobs.runtime import job_models, process_limits
 from ray_jobs.runtime.cluster import own_device
 from ray_jobs.runtime.imports import preload
 from ray_jobs.runtime.node_check import check_for, mentioning_node
-from ray_jobs.runtime.ray_data import packed, through, unpacked
+from ray_jobs.runtime.ray_data import map_in_pool, pack_block, unpack_block
 
 Problem = MagicIDError | None
 _MASK_LIMIT_S = 60  # added to the time limit per photo; SAM 2.1 tiny needs about 8 s on one slow core
 
 
-def face_reader(recipe: Recipe, folder: str, detection_size: int) -> IdentityReward:
+def load_face_recogniser(recipe: Recipe, folder: str, detection_size: int) -> IdentityReward:
     """Load the face recogniser in `folder` onto this process's device."""
     return IdentityReward.from_pretrained(
         resolve(folder),
@@ -43,7 +43,7 @@ def face_reader(recipe: Recipe, folder: str, detection_size: int) -> IdentityRew
     )
 
 
-def check(
+def check_photos(
     recipe: Recipe,
     run: Run,
     job: str,
@@ -61,23 +61,31 @@ def check(
         before_captioning: receives each checked person who needs captions, before a GPU is requested.
     """
     arguments = {"recipe": recipe, "run": run, "job": job}
-    uncaptioned: list[Identity] = []
-    parts = [[row] for row in rows]
-    pool = recipe.resources.identity
+    blocks = [[row] for row in rows]
     node_check = check_for(run, job_models.PHOTO_MODELS)
-    for ((name, outcome),) in through(PhotoChecker, arguments, parts, pool, gpus=0.0, check=node_check):
+    results = map_in_pool(PhotoChecker, arguments, blocks, recipe.resources.identity, gpus=0.0, check=node_check)
+
+    uncaptioned: list[Identity] = []
+    for [(identity_id, outcome)] in results:
         if isinstance(outcome, Identity):
             before_captioning(outcome)
             uncaptioned.append(outcome)
         else:
-            yield name, outcome
-    for name, outcome in captioning.caption(recipe, run, job, uncaptioned) if uncaptioned else ():
+            yield identity_id, outcome
+    if uncaptioned:
+        yield from _caption_and_store(recipe, run, job, uncaptioned)
+
+
+def _caption_and_store(recipe: Recipe, run: Run, job: str, people: list[Identity]) -> Iterator[tuple[str, Problem]]:
+    for identity_id, outcome in captioning.caption(recipe, run, job, people):
         if isinstance(outcome, Identity):
-            _store(run, outcome)
-        yield name, None if isinstance(outcome, Identity) else outcome
+            _store_identity(run, outcome)
+            yield identity_id, None
+        else:
+            yield identity_id, outcome
 
 
-def _store(run: Run, person: Identity) -> None:
+def _store_identity(run: Run, person: Identity) -> None:
     run.write(identity_uri(person.identity_id), [person], Identity)
     _remove_if_deleted(run, person.identity_id)
 
@@ -99,13 +107,19 @@ def _load_segmenter(recipe: Recipe) -> None:
 def _time_limit_s(recipe: Recipe) -> float:
     """Return the seconds that one person's check may take, or 0 for no limit."""
     limit = recipe.fleet.clip_limit_s
-    return limit + _MASK_LIMIT_S * recipe.identities.max_photos if limit and recipe.sft.segmenter else limit
+    if limit and recipe.sft.segmenter:
+        return limit + _MASK_LIMIT_S * recipe.identities.max_photos
+    return limit
 
 
 class PhotoChecker:
     """A Ray Data actor that checks photos.
 
     Each task covers only one person, because a bad photo can crash the actor.
+
+    Attributes:
+        faces: the face recogniser of the identity reward.
+        metric_faces: the evaluation's own face recogniser, if the recipe has one.
     """
 
     def __init__(self, recipe: Recipe, run: Run, job: str) -> None:
@@ -113,15 +127,16 @@ class PhotoChecker:
         self.run = run
         self.attempts = Attempts(run, job, recipe.repository.attempts)
         rewards = recipe.rewards
-        metric = recipe.evaluation
-        self.faces = face_reader(recipe, rewards.identity, rewards.detection_size)
-        size = metric.detection_size or rewards.detection_size
-        self.metric_faces = face_reader(recipe, metric.identity, size) if metric.identity else None
+        evaluation = recipe.evaluation
+        self.faces = load_face_recogniser(recipe, rewards.identity, rewards.detection_size)
+        size = evaluation.detection_size or rewards.detection_size
+        self.metric_faces = load_face_recogniser(recipe, evaluation.identity, size) if evaluation.identity else None
         _load_segmenter(recipe)
         process_limits.limit_memory(recipe.fleet.memory_limit_gib)
 
     def __call__(self, batch: pa.Table) -> pa.Table:
-        (row,) = unpacked(batch)
+        """Return the person's id with their error, with an `Identity` that needs captions, or with None if stored."""
+        (row,) = unpack_block(batch)
         try:
             with mentioning_node(StorageError):
                 uncaptioned = self.check(row)
@@ -129,8 +144,8 @@ class PhotoChecker:
             raise
         except Exception as error:
             problem = error if isinstance(error, MagicIDError) else IdentityError(described(error), "check its photos")
-            return packed([(row.id, problem)])
-        return packed([(row.id, uncaptioned)])
+            return pack_block([(row.id, problem)])
+        return pack_block([(row.id, uncaptioned)])
 
     def check(self, row: ManifestRow) -> Identity | None:
         """Check one person's photos, and store the resulting `Identity`. If it needs captions, return it instead.
@@ -142,14 +157,14 @@ class PhotoChecker:
             _load_segmenter(self.recipe.for_identity(row.overrides))
         limit = process_limits.time_limit(_time_limit_s(self.recipe))
         # The stored identity stays valid until the new one replaces it, which may never happen if captioning fails.
-        in_use = self.run.identity(row.id).photos if self.run.has(identity_uri(row.id)) else []
+        photos_in_use = self.run.identity(row.id).photos if self.run.has(identity_uri(row.id)) else []
         with self.attempts.trying(f"PhotoChecker-{row.id}-photos"), limit:
             check_for(self.run).require_files(row.photos)
             person = identities.check_identity(
-                row, self.recipe, self.faces, self.metric_faces, self.run.location, in_use
+                row, self.recipe, self.faces, self.metric_faces, self.run.location, photos_in_use
             )
         if needs_captions(person, self.recipe):
             _remove_if_deleted(self.run, row.id)
             return person
-        _store(self.run, person)
+        _store_identity(self.run, person)
         return None

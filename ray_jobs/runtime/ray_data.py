@@ -1,4 +1,9 @@
-"""Configures and runs Ray Data pipelines whose rows take minutes each, on nodes that may be preempted."""
+"""Configures and runs Ray Data pipelines whose rows take minutes each, on nodes that may be preempted.
+
+A block is a short list of items, such as clips, that travels as one pickled row. `process_blocks` streams blocks
+through a chain of actor pools, which is called a pass. `retry_until_done` repeats a failed pass with its missing items.
+On GPUs, the job's supervisor actor handles dead actors instead of Ray Data, and may end an execution early.
+"""
 
 from __future__ import annotations
 
@@ -34,11 +39,11 @@ Row = dict[str, Any]  # `pool_actor.py` describes the columns.
 DEFAULT_POOL_SIZE = 8  # processes of a pool for which the recipe sets no limit
 GROWTH_STEP = 8  # the most actors that a pool adds once all of its actors are busy
 _MAX_FAILED_STARTS = 100  # in a row. The supervisor stops a job far earlier, unless Ray cannot even create the actors.
-PAUSE_S = 5  # after the first broken pass, and longer after each further one, so that an outage can end
-BROKEN_PASSES = 3  # consecutive passes that fail without a result before the run stops
+PAUSE_S = 5  # after the first failed pass, and longer after each further one, so that an outage can end
+MAX_FAILED_PASSES = 3  # consecutive passes that fail without a result before the run stops
 
 
-def until_done(
+def retry_until_done(
     missing: Callable[[], Sequence[T]],
     work: Callable[[Sequence[T]], object],
     problem: str,
@@ -54,28 +59,29 @@ def until_done(
         MagicIDError: several consecutive calls failed without finishing an item. The message starts with `problem`.
         NodeError: a node failed its check.
     """
-    broken = 0
-    while todo := missing():
+    failed_passes = 0
+    while pending := missing():
         try:
-            work(todo)
+            work(pending)
             continue
         except NodeError:  # The next pass would use the same node.
             raise
         except EveryItemFails as error:
-            raise _explained(problem, error) from None
+            raise _explain_failure(problem, error) from None
         except Exception as error:
-            failure = _explained(problem, error)
+            failure = _explain_failure(problem, error)
             exhausted_stage = _out_of_memory_stage(error)
         # Ray Data ends an actor when its last handle is gone, and the error's traceback holds handles in reference
         # cycles. Until they are collected, the actors keep the GPUs that the next pass needs.
         gc.collect()
         if exhausted_stage and recover(exhausted_stage):
-            broken = 0
+            failed_passes = 0
             continue
-        broken = broken + 1 if len(missing()) == len(todo) else 1
-        if broken == BROKEN_PASSES:
+        made_progress = len(missing()) != len(pending)
+        failed_passes = 1 if made_progress else failed_passes + 1
+        if failed_passes == MAX_FAILED_PASSES:
             raise failure
-        time.sleep(PAUSE_S * broken)
+        time.sleep(PAUSE_S * failed_passes)
 
 
 def _out_of_memory_stage(error: Exception) -> str:
@@ -83,7 +89,7 @@ def _out_of_memory_stage(error: Exception) -> str:
     return raised.stage if isinstance(raised, GpuMemoryError) else ""
 
 
-def _explained(problem: str, error: Exception) -> MagicIDError:
+def _explain_failure(problem: str, error: Exception) -> MagicIDError:
     """Build the error for a failed pipeline. If a worker raised a MagicIDError, reuse that error's advice."""
     raised = original_error(error)
     action = raised.action if isinstance(raised, MagicIDError) else "see the worker's log and `magicid check`"
@@ -95,6 +101,7 @@ class ActorPool:
     """A pool whose actors each apply `stage(**arguments)` to one block per call.
 
     Attributes:
+        check: verifies that an actor's node has the job's models and folders.
         actors: the actors that are requested at once, so that an autoscaler sees their demand.
         max_actors: a larger size, up to which Ray Data grows the pool while all actors are busy.
         cpus, gpus: the resources of each actor.
@@ -134,16 +141,19 @@ def process_blocks(blocks: Sequence[Sequence[Any]], pools: Sequence[ActorPool]) 
     """
     prefix = uuid.uuid4().hex
     missing = {f"{prefix}-{number}": pickle.dumps(block) for number, block in enumerate(blocks)}
-    execute = _execute_on_gpus if pools[0].gpus else _execute
+    execute = _execute_supervised if pools[0].gpus else _execute
     while missing:
-        for row in execute([{"name": name, "rows": rows, "error": b""} for name, rows in missing.items()], pools):
+        rows: list[Row] = [{"name": name, "rows": pickled, "error": b""} for name, pickled in missing.items()]
+        for row in execute(rows, pools):
             if row["error"]:
                 raise original_error(pickle.loads(row["error"]))
-            if missing.pop(row["name"], None):
+            if row["name"] in missing:  # A block that was taken over can arrive twice.
+                del missing[row["name"]]
                 yield pickle.loads(row["rows"])
 
 
-def _execute_on_gpus(rows: list[Row], pools: Sequence[ActorPool]) -> Iterator[Row]:
+def _execute_supervised(rows: list[Row], pools: Sequence[ActorPool]) -> Iterator[Row]:
+    """Run `_execute` under the supervisor, and log the worker faults that it reports."""
     supervisor = start_supervisor()
     execution = uuid.uuid4().hex
     ray.get(supervisor.open_execution.remote(execution, len(rows)))
@@ -159,11 +169,13 @@ def _execute_on_gpus(rows: list[Row], pools: Sequence[ActorPool]) -> Iterator[Ro
 
 
 def _execute(rows: list[Row], pools: Sequence[ActorPool], execution: str = "") -> Iterator[Row]:
-    configure()
+    """Run one dataset with a `map_batches` step per pool. `execution` is its id at the supervisor, if it has one."""
+    _configure_ray_data()
     dataset: Dataset = ray.data.from_items(rows, override_num_blocks=len(rows))
     if pools[0].gpus:  # The supervisor deals with dead actors.
         dataset.context.max_errored_blocks = -1
         dataset.context.max_consecutive_actor_init_deaths = _MAX_FAILED_STARTS
+
     for pool in pools:
         strategy = ActorPoolStrategy(
             min_size=min(pool.actors, len(rows)),
@@ -182,20 +194,22 @@ def _execute(rows: list[Row], pools: Sequence[ActorPool], execution: str = "") -
             max_restarts=0 if pool.gpus else -1,  # A restarting actor would keep its blocks while it waits for a GPU.
             max_task_retries=-1,  # An unreachable actor would otherwise fail block after block.
         )
+
     batch: pa.Table
     for batch in dataset.iter_batches(batch_size=None, batch_format="pyarrow", prefetch_batches=0):
         yield from batch.to_pylist()
 
 
-def configure() -> None:
+def _configure_ray_data() -> None:
     """Configure Ray Data for long-running rows, and turn off its progress output in favour of the job's own."""
     logger = logging.getLogger("ray.data")
     logger.setLevel(logging.ERROR)  # its import sets another level
     for handler in logger.handlers:
         if isinstance(handler, logging.StreamHandler):
-            handler.addFilter(_is_unexplained)
+            handler.addFilter(_should_log)
     # `map_batches` has no other way to take `max_restarts`. Ray plans to remove this one in version 2.64.
     warnings.filterwarnings("ignore", "`ray_remote_args` is deprecated", module=__name__)
+
     context = DataContext.get_current()
     context.enable_progress_bars = False
     context.print_on_execution_start = False
@@ -208,16 +222,22 @@ def configure() -> None:
     context.op_resource_reservation_enabled = False
 
 
-def _is_unexplained(record: logging.LogRecord) -> bool:
+def _should_log(record: logging.LogRecord) -> bool:
     """Return False for Ray Data's console messages about a dead actor, which the job reports in one line."""
     error = record.exc_info[1] if record.exc_info else sys.exception()
     return not isinstance(error, ray.exceptions.RayActorError)
 
 
-def through(
-    stage: type, arguments: dict[str, Any], parts: Sequence[Sequence[Any]], pool: Pool, *, gpus: float, check: NodeCheck
+def map_in_pool(
+    stage: type,
+    arguments: dict[str, Any],
+    blocks: Sequence[Sequence[Any]],
+    pool: Pool,
+    *,
+    gpus: float,
+    check: NodeCheck,
 ) -> Iterator[Any]:
-    """Process each list in `parts` with an actor of the class `stage`, and yield the results as they finish.
+    """Process each list in `blocks` with an actor of the class `stage`, and yield the results as they finish.
 
     Args:
         arguments: keyword arguments of the actor's constructor.
@@ -225,14 +245,14 @@ def through(
         gpus: the GPUs that each actor requests.
     """
     actors = pool.max_size or DEFAULT_POOL_SIZE
-    return process_blocks(parts, [ActorPool(stage, arguments, check, actors, cpus=pool.cpus, gpus=gpus)])
+    return process_blocks(blocks, [ActorPool(stage, arguments, check, actors, cpus=pool.cpus, gpus=gpus)])
 
 
-def packed(rows: Sequence[Any]) -> pa.Table:
+def pack_block(rows: Sequence[Any]) -> pa.Table:
     """Pickle a list of values into a one-row table, so that Ray Data never splits them."""
     return pa.table({"rows": [pickle.dumps(rows)]})
 
 
-def unpacked(row: pa.Table) -> Any:
-    """Return the values that `packed` stored in a one-row table."""
+def unpack_block(row: pa.Table) -> Any:
+    """Return the values that `pack_block` stored in a one-row table."""
     return pickle.loads(row.column("rows")[0].as_py())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from magicid.adapters.revisions import Revision
 from magicid.clips.wanted import AdapterFile
@@ -13,6 +14,13 @@ from magicid.schema import Candidate, Clip, Identity, Made
 PROMOTION_CLIPS = 6  # the fewest validation clips per adapter that may decide which version is served
 
 
+class Checkpoint(NamedTuple):
+    """An adapter that an HPO round saved, and the clips on which it is validated."""
+
+    adapter: AdapterFile
+    validation_clips: list[Clip]
+
+
 @dataclass
 class WaveMember:
     """One person who is being processed, with the clips and adapters produced for them so far.
@@ -20,17 +28,18 @@ class WaveMember:
     Attributes:
         recipe: the run's recipe with this person's overrides.
         revision: the plan of this training, which may be a further version of the identity.
-        made: the successfully generated clips of each stage's latest pass.
+        clips_by_stage: the successfully generated clips of each stage's latest pass.
         trained: the adapter that the latest training of each stage ("sft", "hpo") ended with.
-        in_hpo: whether the HPO round `hpo_round` is still to be finished.
-        candidates: the adapter saved at each step of the current round, with its validation clips.
+        skips_hpo: whether the HPO stages have no work for this person. The recipe may have no HPO steps, a pilot may
+            reuse a published version, or a further round may have found no preference pairs.
+        candidates: the checkpoints of the current round that are validated, by step.
         steps: the optimizer steps that `adapter` was trained for.
         reference: the adapter from which the last accepted round started; None before the first.
         scores: the validation scores of `adapter`, if it has any.
         sft_fallback: why `adapter` is still the SFT adapter after HPO; empty if it is not.
         loss_to_sft: the rewards that the first round lost on too few clips for a fallback; empty if it lost none.
         is_worse: whether continuing made the served adapter worse.
-        comparison: the ids of the served version's and of the new version's clips that decide the promotion.
+        comparison: the served version's and the new version's clips that decide the promotion.
         variant: the name of the pilot's variant that is being trained; empty in an ordinary training.
         held_out_clips: the number of clips per adapter that the evaluation has asked for so far.
     """
@@ -39,20 +48,20 @@ class WaveMember:
     identity: Identity
     recipe: Recipe
     revision: Revision = field(default_factory=Revision)
-    made: dict[str, list[Made]] = field(default_factory=dict)
+    clips_by_stage: dict[str, list[Made]] = field(default_factory=dict)
     trained: dict[str, AdapterFile] = field(default_factory=dict)
-    candidates: dict[int, tuple[AdapterFile, list[Clip]]] = field(default_factory=dict)
+    candidates: dict[int, Checkpoint] = field(default_factory=dict)
     reference: AdapterFile | None = None
     scores: Candidate | None = None
     sft_fallback: str = ""
     loss_to_sft: str = ""
     is_worse: bool = False
-    comparison: tuple[list[str], list[str]] | None = None
+    comparison: tuple[list[Clip], list[Clip]] | None = None
     variant: str = ""
     held_out_clips: int = 0
 
     def __post_init__(self) -> None:
-        self.in_hpo = bool(self.recipe.hpo.steps)
+        self.skips_hpo = not self.recipe.hpo.steps
         self.hpo_round = self.revision.first_round
         self.last_accepted_round = 0
         self.steps = self.revision.steps or self.recipe.sft.steps
@@ -93,5 +102,5 @@ class WaveMember:
         self.reference = self.adapter
         self._adapter = checkpoint
         self.scores = scores
-        self.steps = self.steps + step
+        self.steps += step
         self.last_accepted_round = self.hpo_round

@@ -30,12 +30,12 @@ def stop_if_not_learned(job: Job, person: WaveMember) -> None:
     try:
         sets = stills.read(job.run, person.id)
     except StorageError as error:
-        job.accounts.display.say(f"the stills of {person.id} are not checked: {error.problem}", "yellow")
+        job.log(f"the stills of {person.id} are not checked: {error.problem}", "yellow")
         return
     if not sets:
         return
-    job.accounts.display.say(f"face similarity in the stills of {person.id}: {stills.describe(sets)}")
+    job.log(f"face similarity in the stills of {person.id}: {stills.describe(sets)}")
     # The manifest row may have changed this key since the photo check stored the person's overrides.
     minimum = job.recipe.for_identity(person.row.overrides).sft.min_likeness
     if warning := check_stills(person.id, sets, person.recipe, minimum):
-        job.accounts.display.say(warning, "yellow")
+        job.log(warning, "yellow")

@@ -64,7 +64,9 @@ def measured_clips(job: Job, person: WaveMember) -> list[Clip]:
     if person.reference:
         clips += _heldout_clips(job, person, "hpo", identity, person.adapter, person.steps)
     for stage, steps_before in (("sft", 0), ("hpo", sft_steps)) if job.recipe.evaluation.every else ():
-        for step, adapter in job.call(short_tasks.kept_adapters, person.id, stage, job.recipe.evaluation.every).items():
+        for step, adapter in job.run_task(
+            short_tasks.kept_adapters, person.id, stage, job.recipe.evaluation.every
+        ).items():
             if adapter != person.adapter:  # the published adapter is already listed
                 clips += _heldout_clips(job, person, stage, identity, adapter, steps_before + step, CURVE_CLIP)
     return [clip for clip in clips if clip.seed < job.recipe.evaluation.seed + person.held_out_clips]
@@ -72,11 +74,11 @@ def measured_clips(job: Job, person: WaveMember) -> list[Clip]:
 
 def add_metrics(job: Job, person: WaveMember) -> None:
     """Add the evaluation's results to the published adapter's manifest, and mark the person as done."""
-    if clip_ids := [clip.clip_id for clip in person.made["evaluation"] if clip.kind == EVALUATION_CLIP]:
-        job.call(short_tasks.add_metrics, person.id, person.adapter, "hpo" if person.reference else "sft", clip_ids)
+    if clip_ids := [clip.clip_id for clip in person.clips_by_stage["evaluation"] if clip.kind == EVALUATION_CLIP]:
+        job.run_task(short_tasks.add_metrics, person.id, person.adapter, "hpo" if person.reference else "sft", clip_ids)
         if job.recipe.rewards.extra:
-            for change in job.call(short_tasks.reward_changes, person.id, clip_ids):
-                job.accounts.display.say(f"held-out clips of {person.id}: {change}")
+            for change in job.run_task(short_tasks.reward_changes, person.id, clip_ids):
+                job.log(f"held-out clips of {person.id}: {change}")
     job.accounts.done(person.id)
 
 

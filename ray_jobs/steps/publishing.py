@@ -26,32 +26,39 @@ from ray_jobs.steps import short_tasks
 
 def publish_preview(job: Job, person: WaveMember) -> None:
     """Publish the SFT adapter as a preview if the recipe asks for one and the person has no finished version."""
-    if person.recipe.sft.preview and person.in_hpo:
+    if person.recipe.sft.preview and not person.skips_hpo:
         manifest = _manifest(job, person, adapters.PREVIEW)
-        if version := job.call(short_tasks.publish_preview, person.id, person.adapter, manifest):
+        if version := job.run_task(short_tasks.publish_preview, person.id, person.adapter, manifest):
             job.accounts.previewed(person.id, version)
 
 
-def comparison_clips(job: Job, person: WaveMember) -> list[Clip]:
-    """List the clips that compare a further version with the served one, and store their ids in `person.comparison`.
+def plan_comparison(job: Job, person: WaveMember) -> None:
+    """Store the clips that compare a further version with the served one in `person.comparison`.
 
     None are needed if the last accepted HPO round started from the served version, because its validation clips have
     made that comparison. Without HPO, the run has no reward models for a comparison.
     """
     is_published = person.revision.published == person.adapter.sha256[:VERSION_LENGTH]
     if person.revision.number == 1 or is_published or person.variant or not person.recipe.hpo.steps:
-        return []
-    served = job.call(short_tasks.served_adapter, person.id)
+        return
+    served = job.run_task(short_tasks.served_adapter, person.id)
     if served is None or served.sha256 == person.adapter.sha256:
-        return []
+        return
     if person.scores and person.reference and person.reference.sha256 == served.sha256:
-        return []
+        return
     recipe = person.validation_recipe(decides_promotion=True)
     old, new = (
         wanted.candidate_clips(recipe, job.base_sha256, job.prompts, person.identity, adapter, 0)
         for adapter in (served, person.adapter)
     )
-    person.comparison = [clip.clip_id for clip in old], [clip.clip_id for clip in new]
+    person.comparison = (old, new)
+
+
+def comparison_clips(job: Job, person: WaveMember) -> list[Clip]:
+    """List the clips that `plan_comparison` chose, if any."""
+    if person.comparison is None:
+        return []
+    old, new = person.comparison
     return old + new
 
 
@@ -72,7 +79,7 @@ def publish(job: Job, person: WaveMember) -> None:
         start=start,
         is_held=manifest.release == adapters.HELD,
     )
-    revision = job.call(short_tasks.publish, person.id, person.adapter, manifest, rounds, warnings)
+    revision = job.run_task(short_tasks.publish, person.id, person.adapter, manifest, rounds, warnings)
     job.accounts.published(
         person.id, revision.published, revision.number, promoted=revision.promoted, sft_fallback=person.sft_fallback
     )
@@ -86,11 +93,12 @@ def _is_worse(job: Job, person: WaveMember) -> bool:
     """Return whether the person's adapter validates worse than the served one. Raises MagicIDError if clips failed."""
     if person.comparison is None:
         return person.is_worse
-    generated = {clip.clip_id for clip in person.made["publish"]}
-    if any(generated.isdisjoint(clip_ids) for clip_ids in person.comparison):
+    old_ids, new_ids = ([clip.clip_id for clip in clips] for clips in person.comparison)
+    generated = {clip.clip_id for clip in person.clips_by_stage["publish"]}
+    if generated.isdisjoint(old_ids) or generated.isdisjoint(new_ids):
         problem = "the new version cannot be compared with the served one, because the clips of one of them failed"
         raise MagicIDError(problem, "see the clips' errors, and run again")
-    return job.call(short_tasks.is_worse, person.id, *person.comparison, person.recipe)
+    return job.run_task(short_tasks.is_worse, person.id, old_ids, new_ids, person.recipe)
 
 
 def _retention(job: Job, person: WaveMember) -> dict[str, float]:

@@ -17,7 +17,16 @@ from magicid.runs.directory import Run
 from ray_jobs.runtime.cluster import WAITING_TRAINERS
 from ray_jobs.runtime.placement import count_placeable
 from ray_jobs.training.slots import per_worker
-from ray_jobs.training.trainers import LEAVE_S, IsWanted, OnEnd, OnProgress, failure_of, poller, remote_fit, start_queue
+from ray_jobs.training.trainers import (
+    EXIT_TIMEOUT_S,
+    IsWanted,
+    OnEnd,
+    OnProgress,
+    check_exited_trainer,
+    make_poller,
+    remote_fit,
+    start_queue,
+)
 from ray_jobs.training.turns import Training
 from ray_jobs.training.worker_loop import PROGRESS_INTERVAL_S
 
@@ -71,14 +80,14 @@ class TokenParallelTrainers:
 
     def train(self, trainings: Sequence[Training], on_progress: OnProgress, on_end: OnEnd, is_wanted: IsWanted) -> None:
         """Run the trainings as `trainers.train` does. Those that the groups cannot finish end with an error."""
-        poll = poller(self._turns, trainings, on_progress, on_end, is_wanted)
+        poll = make_poller(self._turns, trainings, on_progress, on_end, is_wanted)
         has_started = ray.get(self._turns.view.remote()).started
         ray.get(self._turns.add.remote(trainings))
         self.close()
         problem = "its workers did not start"
         while not (view := poll()).is_finished:
             for fit in self._exited():
-                failure = failure_of(fit, self._turns, trainings)
+                failure = check_exited_trainer(fit, self._turns, trainings)
                 problem = view.problem or failure or problem
                 ray.get(self._turns.abandon.remote(self._fits.pop(fit), problem))
             if not (self._fits and has_started):
@@ -92,4 +101,4 @@ class TokenParallelTrainers:
     def join(self) -> None:
         """Close the groups, and wait until they have released their GPUs."""
         self.close()
-        futures.wait(self._fits, LEAVE_S)
+        futures.wait(self._fits, EXIT_TIMEOUT_S)

@@ -4,6 +4,9 @@ A slot is the group of workers that trains one identity. With GPUs, or with seve
 own Ray Train trainer, whose processes run on worker nodes. Losing a node therefore costs only the latest steps of one
 identity. Otherwise, all workers belong to a single trainer. `JobTrainers` keeps that trainer between stages.
 
+Workers take their trainings from a queue, the actor `Turns`, and report their steps to it. A `Turn` is a training that
+a worker has taken. The driver polls a `View` of that queue, in which `held` has the running trainings.
+
 `fit` calls Ray Train. It imports the library itself, so that the driver starts without torch.
 """
 
@@ -40,9 +43,9 @@ from ray_jobs.training.turns import Ended, Training, Turn, Turns, View, slots_wi
 from ray_jobs.training.worker_loop import PROGRESS_INTERVAL_S, take_turns
 
 CONTROLLER_BYTES = 900 << 20  # memory of a Ray Train controller, in addition to its workers
-ALL = "all"  # the name of the single trainer that holds all workers in a run without GPUs
+SINGLE_TRAINER = "all"  # the name of the single trainer that holds all workers in a run without GPUs
 PLACEMENT_RETRIES = 10  # one-minute waits for all its workers; after a lost node, it then restarts with fewer
-LEAVE_S = 120.0  # the longest wait for trainers to exit after the last training has ended
+EXIT_TIMEOUT_S = 120.0  # the longest wait for trainers to exit after the last training has ended
 
 OnProgress = Callable[[Turn], None]
 OnEnd = Callable[[str, Ended], None]
@@ -52,8 +55,9 @@ IsWanted = Callable[[str], bool]
 def fit(recipe: Recipe, run: Run, turns: Turns, name: str, workers: int) -> None:
     """Run one Ray Train trainer until the queue `turns` has no more work for it.
 
-    A trainer other than `ALL` that has more workers than a slot is a token group. Its workers are on one existing
-    node, and it raises Ray Train's error instead of waiting if they cannot be placed.
+    A trainer other than `SINGLE_TRAINER` that has more workers than a slot is a token group, which splits each clip's
+    tokens across its GPUs. Its workers are on one existing node, and it raises Ray Train's error instead of waiting if
+    they cannot be placed.
 
     Raises:
         NodeError: a worker's node failed its check.
@@ -63,10 +67,16 @@ def fit(recipe: Recipe, run: Run, turns: Turns, name: str, workers: int) -> None
 
     set_environment(recipe)  # Ray Train reads it in this process, which need not be the driver's
     resources = recipe.resources
-    token_group = name != ALL and workers > resources.workers_per_slot
+    token_group = name != SINGLE_TRAINER and workers > resources.workers_per_slot
     distributed = token_group or resources.workers_per_slot > 1
-    placement_retries = PLACEMENT_RETRIES if name == ALL else 0 if token_group else -1
-    arrow, path = arrow_storage(run.path("ray_train"))
+    if name == SINGLE_TRAINER:
+        placement_retries = PLACEMENT_RETRIES
+    elif token_group:
+        placement_retries = 0
+    else:
+        placement_retries = -1  # A slot waits for its workers without a limit.
+
+    filesystem, path = arrow_storage(run.path("ray_train"))
     config = {
         "recipe": recipe,
         "run": run,
@@ -77,7 +87,7 @@ def fit(recipe: Recipe, run: Run, turns: Turns, name: str, workers: int) -> None
     }
     trainer = TorchTrainer(
         lambda: take_turns(config),  # A worker would unpickle `train_loop_config` before its release is checked.
-        torch_config=torch_config(_backend(recipe) if distributed else "gloo", check_for(run, TRAINING_MODELS)),
+        torch_config=torch_config(_choose_backend(recipe) if distributed else "gloo", check_for(run, TRAINING_MODELS)),
         scaling_config=ScalingConfig(  # type: ignore[call-arg]  # Type checkers see Ray's older class.
             num_workers=workers,
             use_gpu=resources.worker_gpus > 0,
@@ -88,7 +98,7 @@ def fit(recipe: Recipe, run: Run, turns: Turns, name: str, workers: int) -> None
         run_config=RunConfig(
             name=f"{name}-{time.time_ns()}",
             storage_path=path,
-            storage_filesystem=arrow,
+            storage_filesystem=filesystem,
             # `Turns` limits the attempts per identity.
             failure_config=FailureConfig(  # type: ignore[call-arg]  # Type checkers see Ray's older class.
                 max_failures=-1, controller_failure_limit=placement_retries
@@ -98,7 +108,8 @@ def fit(recipe: Recipe, run: Run, turns: Turns, name: str, workers: int) -> None
     try:
         trainer.fit()
     except ControllerError as error:
-        if isinstance(failure := original_error(error.controller_failure), MagicIDError):
+        failure = original_error(error.controller_failure)
+        if isinstance(failure, MagicIDError):
             raise failure from None
         raise
 
@@ -112,17 +123,19 @@ def remote_fit(recipe: Recipe, run: Run, turns: Turns, name: str, workers: int) 
     return start_task(options, check_for(run), fit, recipe, run, turns, name, workers)
 
 
-def failure_of(trainer: Future[Any], turns: Turns, trainings: Sequence[Training]) -> str:
+def check_exited_trainer(trainer: Future[Any], turns: Turns, trainings: Sequence[Training]) -> str:
     """Return why an ended trainer failed, or "". If a node failed its check, stop all trainings and raise NodeError."""
-    if not (error := trainer.exception()):
+    wrapped = trainer.exception()
+    if not wrapped:
         return ""
-    if isinstance(error := original_error(error), NodeError):
+    error = original_error(wrapped)
+    if isinstance(error, NodeError):
         turns.stop.remote([training.identity_id for training in trainings])
         raise error
     return cause(error)
 
 
-def _backend(recipe: Recipe) -> str:
+def _choose_backend(recipe: Recipe) -> str:
     """Return the backend for workers that train together: "nccl" on whole physical GPUs, or else "gloo".
 
     Physical GPUs are detected by their accelerator type, which Ray does not report for merely logical GPUs.
@@ -153,25 +166,26 @@ class JobTrainers:
         self._run = run
         self._is_wanted = is_wanted
         self._resident: SingleTrainer | None = None
-        self._in_use = Lock()  # concurrent waves take turns with the resident trainer
+        self._resident_lock = Lock()  # concurrent waves take turns with the resident trainer
         self._is_closed = False
 
     def prepare(self, people: int) -> None:
         """Start the resident trainer for this many people in the background, if the recipe allows one."""
         if people:
-            with self._in_use:
-                self._trainer_for(people)
+            with self._resident_lock:
+                self._ensure_resident(people)
 
     def train(self, trainings: Sequence[Training], on_progress: OnProgress, on_end: OnEnd) -> None:
         """Run the trainings and block until they have ended. The function `train` documents the callbacks."""
-        with self._in_use:
-            if resident := self._trainer_for(len(trainings)):
+        with self._resident_lock:
+            resident = self._ensure_resident(len(trainings))
+            if resident:
                 resident.train(trainings, on_progress, on_end, self._is_wanted)
                 return
         train(self._adjust(self._recipe), self._run, trainings, on_progress, on_end, self._is_wanted)
 
-    def _trainer_for(self, people: int) -> SingleTrainer | None:
-        """Return a resident trainer with enough workers for these people, or None if it could not stay."""
+    def _ensure_resident(self, people: int) -> SingleTrainer | None:
+        """Start or replace the resident trainer as these people need, and return it, or None if none may stay."""
         resources = self._recipe.resources
         workers = at_once(resources, people, ray.cluster_resources().get("CPU", 1.0))
         if self._resident and not (self._resident.workers >= workers and self._resident.is_usable()):
@@ -186,7 +200,8 @@ class JobTrainers:
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: TracebackType | None) -> None:
         self._is_closed = True
-        if resident := self._resident:
+        resident = self._resident
+        if resident:
             resident.close()
             if error is None:  # an interrupted job must not wait for a running training
                 resident.join()
@@ -230,7 +245,7 @@ class SingleTrainer:
     def __init__(self, recipe: Recipe, run: Run, workers: int) -> None:
         self.workers = workers
         self._turns = start_queue(recipe, [], is_open=True)
-        self._fit = ThreadPoolExecutor(1).submit(fit, recipe, run, self._turns, ALL, workers)
+        self._fit = ThreadPoolExecutor(1).submit(fit, recipe, run, self._turns, SINGLE_TRAINER, workers)
 
     def is_usable(self) -> bool:
         """Return whether the workers still accept trainings."""
@@ -243,13 +258,14 @@ class SingleTrainer:
         """Run the trainings as the function `train` does. After an error, the trainer is closed."""
         try:
             ray.get(self._turns.add.remote(trainings))
-            poll = poller(self._turns, trainings, on_progress, on_end, is_wanted)
+            poll = make_poller(self._turns, trainings, on_progress, on_end, is_wanted)
             while True:
                 has_exited = bool(futures.wait([self._fit], PROGRESS_INTERVAL_S).done)
-                if (view := poll()).is_finished:
+                view = poll()
+                if view.is_finished:
                     return
                 if has_exited:
-                    raise _unfinished(view, failure_of(self._fit, self._turns, trainings))
+                    raise _unfinished_error(view, check_exited_trainer(self._fit, self._turns, trainings))
         except BaseException:
             self.close()
             raise
@@ -261,7 +277,7 @@ class SingleTrainer:
     def join(self) -> None:
         """Close the trainer, and wait until its workers have released their resources."""
         self.close()
-        futures.wait([self._fit], LEAVE_S)
+        futures.wait([self._fit], EXIT_TIMEOUT_S)
 
 
 def _train_in_slots(
@@ -276,43 +292,80 @@ def _train_in_slots(
     """Run the trainings on up to `slots` trainers, each of which starts once Ray has room for its workers."""
     resources = recipe.resources
     turns = start_queue(recipe, trainings, is_open=False)
-    poll = poller(turns, trainings, on_progress, on_end, is_wanted)
-    reservations = dict[Future[Any], PlacementGroup]()
-    trainers = set[Future[Any]]()
-    problem = ""
+    poll = make_poller(turns, trainings, on_progress, on_end, is_wanted)
+    slot_trainers = _SlotTrainers(recipe, run, turns, trainings, slots)
 
-    def cancel_reservations() -> None:
-        while reservations:
-            remove_placement_group(reservations.popitem()[1])
+    with ExitStack() as cleanup, ExitStack() as gpu_priority:
+        cleanup.callback(slot_trainers.cancel_reservations)
+        if resources.worker_gpus:  # Later clip generators wait, or they would take the GPUs of starting trainers.
+            gpu_priority.enter_context(WAITING_TRAINERS.waiting())
+        slot_trainers.reserve()
 
-    with ExitStack() as cleanup, ExitStack() as first_in_line:
-        cleanup.callback(cancel_reservations)
-        if resources.worker_gpus:
-            first_in_line.enter_context(WAITING_TRAINERS.waiting())
-        for _ in range(slots):  # an autoscaler sees a pending group as demand, and no process has to wait for it
-            reservation = placement_group([per_worker(recipe)] * resources.workers_per_slot)
-            reservations[reservation.ready().future()] = reservation
-        while reservations or trainers:
-            completed, _ = futures.wait({*reservations, *trainers}, PROGRESS_INTERVAL_S, futures.FIRST_COMPLETED)
+        while slot_trainers.pending():
+            completed, _ = futures.wait(slot_trainers.pending(), PROGRESS_INTERVAL_S, futures.FIRST_COMPLETED)
             view = poll()
             gpus = ray.cluster_resources().get("GPU", 0.0)
             if not view.waiting or view.started >= slots_with_room(resources, slots, gpus):
-                first_in_line.close()
+                gpu_priority.close()
             for future in completed:
-                if future in reservations:
-                    remove_placement_group(reservations.pop(future))
-                    name = f"slot-{slots - len(reservations)}"
-                    trainers.add(remote_fit(recipe, run, turns, name, resources.workers_per_slot).future())
-                else:
-                    trainers.remove(future)
-                    problem = failure_of(future, turns, trainings) or problem  # the other trainers continue
+                slot_trainers.on_completed(future)
             if not view.waiting:
-                cancel_reservations()
-                if not view.held:  # a pending trainer would wait for other waves and then find no work
-                    futures.wait(trainers, LEAVE_S)
-                    break
-    if not (view := poll()).is_finished:
-        raise _unfinished(view, problem)
+                slot_trainers.cancel_reservations()
+            if view.is_finished:  # A trainer that is still starting would wait for other waves and then find no work.
+                futures.wait(slot_trainers.running, EXIT_TIMEOUT_S)
+                break
+
+    view = poll()
+    if not view.is_finished:
+        raise _unfinished_error(view, slot_trainers.problem)
+
+
+class _SlotTrainers:
+    """Reserves the resources of each slot, and replaces each granted reservation with a trainer.
+
+    Attributes:
+        running: the trainers that have been started and have not exited.
+        problem: why the latest failed trainer failed, or "". The other trainers continue.
+    """
+
+    def __init__(self, recipe: Recipe, run: Run, turns: Turns, trainings: Sequence[Training], slots: int) -> None:
+        self.running: set[Future[Any]] = set()
+        self.problem = ""
+        self._recipe = recipe
+        self._run = run
+        self._turns = turns
+        self._trainings = trainings
+        self._slots = slots
+        self._workers = recipe.resources.workers_per_slot
+        self._reservations: dict[Future[Any], PlacementGroup] = {}
+
+    def reserve(self) -> None:
+        """Request a placement group per slot. An autoscaler sees it as demand, and no process has to wait for it."""
+        for _ in range(self._slots):
+            reservation = placement_group([per_worker(self._recipe)] * self._workers)
+            self._reservations[reservation.ready().future()] = reservation
+
+    def pending(self) -> set[Future[Any]]:
+        """Return the futures that complete when a reservation is granted or a trainer exits."""
+        return {*self._reservations, *self.running}
+
+    def on_completed(self, future: Future[Any]) -> None:
+        """Start the trainer of a granted reservation, or note why a trainer has exited."""
+        if future in self._reservations:
+            reservation = self._reservations.pop(future)
+            remove_placement_group(reservation)  # Ray Train requests the resources itself.
+            name = f"slot-{self._slots - len(self._reservations)}"
+            trainer = remote_fit(self._recipe, self._run, self._turns, name, self._workers)
+            self.running.add(trainer.future())
+        else:
+            self.running.remove(future)
+            self.problem = check_exited_trainer(future, self._turns, self._trainings) or self.problem
+
+    def cancel_reservations(self) -> None:
+        """Withdraw the requests of the slots that have no trainer yet."""
+        while self._reservations:
+            _, reservation = self._reservations.popitem()
+            remove_placement_group(reservation)
 
 
 def start_queue(recipe: Recipe, trainings: Sequence[Training], *, is_open: bool) -> Turns:
@@ -324,7 +377,7 @@ def start_queue(recipe: Recipe, trainings: Sequence[Training], *, is_open: bool)
     )
 
 
-def poller(
+def make_poller(
     turns: Turns, trainings: Sequence[Training], on_progress: OnProgress, on_end: OnEnd, is_wanted: IsWanted
 ) -> Callable[[], View]:
     """Return a function that stops unwanted trainings, reports running and newly ended ones, and returns the state."""
@@ -332,7 +385,8 @@ def poller(
     supervisor = find_supervisor()
 
     def poll() -> View:
-        if unwanted := [name for name in unfinished if not is_wanted(name)]:
+        unwanted = [name for name in unfinished if not is_wanted(name)]
+        if unwanted:
             ray.get(turns.stop.remote(unwanted))
         view: View = ray.get(turns.view.remote())
         worker_activity.count_trainers(view.started, len(view.held))
@@ -350,5 +404,5 @@ def poller(
     return poll
 
 
-def _unfinished(view: View, trainer_error: str) -> TrainingError:
+def _unfinished_error(view: View, trainer_error: str) -> TrainingError:
     return TrainingError(view.problem or trainer_error, "see the worker's log and `magicid check`")

@@ -37,8 +37,8 @@ class VariantJob(Job):
         self._baseline = baseline
         self._plain_run = Run(self.run.location)
 
-    def check(self, rows: Sequence[ManifestRow]) -> list[WaveMember]:
-        return self._map_isolating_failures(self._still_active(rows), self._start)
+    def check_photos(self, rows: Sequence[ManifestRow]) -> list[WaveMember]:
+        return self._map_isolating_failures(self._drop_inactive(rows), self._start)
 
     def _start(self, row: ManifestRow) -> WaveMember:
         run = self._plain_run
@@ -69,17 +69,17 @@ class VariantJob(Job):
         version = sha256[:VERSION_LENGTH]
         steps = manifest.get("steps") or recipe.sft.steps + recipe.hpo.steps  # earlier releases did not store them
         person = replace(person, revision=replace(person.revision, continues=sha256, steps=steps, published=version))
-        person.in_hpo = False
+        person.skips_hpo = True
         if manifest.get("reference_sha256") in ("", None, sha256):
             person.trained["sft"] = person.adapter
         else:
             person.reference = person.adapter  # Any reference marks the adapter as HPO's.
         self.accounts.ledger.apply(person.id, lifecycle.Published(version, person.revision.number, promoted=False))
-        self.accounts.display.say(f"reused {person.id}: {version}")
+        self.log(f"reused {person.id}: {version}")
         return person
 
     def generate_and_score(
-        self, stage: str, people: list[WaveMember], wanted: Wanted, max_processes: int | None = None, **options: str
+        self, stage: str, people: list[WaveMember], wanted: Wanted, max_processes: int | None = None, **options: Any
     ) -> list[WaveMember]:
         if stage == "evaluation":
             wanted = partial(self._compared_clips, wanted)

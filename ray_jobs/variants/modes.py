@@ -40,11 +40,11 @@ class ModeJob(VariantJob):
         return [*super()._stored_rows(person), *kept]
 
     def generate_and_score(
-        self, stage: str, people: list[WaveMember], wanted: Wanted, max_processes: int | None = None, **options: str
+        self, stage: str, people: list[WaveMember], wanted: Wanted, max_processes: int | None = None, **options: Any
     ) -> list[WaveMember]:
         people = super().generate_and_score(stage, people, wanted, max_processes, **options)
         for person in people:
-            person.made["evaluation"] = []  # Their metrics would replace those in the version's manifest.
+            person.clips_by_stage["evaluation"] = []  # Their metrics would replace those in the version's manifest.
         return people
 
 

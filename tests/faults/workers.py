@@ -20,7 +20,7 @@ from magicid.videos._batch.worker import Task
 from magicid.videos._delivery.destination import Destination
 from magicid.videos._generation.request import GenerationResult
 from ray_jobs.clips import stages
-from ray_jobs.runtime.ray_data import packed, unpacked
+from ray_jobs.runtime.ray_data import pack_block, unpack_block
 from ray_jobs.training import trainers, worker_loop
 from ray_jobs.training.turns import Training, Turns
 from ray_jobs.video_pool import GenerateVideos
@@ -113,7 +113,7 @@ def trainer(trial, people):
         for number, person in enumerate(people):
             turns.add([Training(person, "hpo", 1, hpo_round=number)])
             worker_loop.take_turns({**config, "turns": LocalActor(turns)})
-            yield trainers.poller(LocalActor(turns), [], print, print, bool)().ended[person].error
+            yield trainers.make_poller(LocalActor(turns), [], print, print, bool)().ended[person].error
 
 
 def batch_actor(trial, people):
@@ -130,7 +130,7 @@ def batch_actor(trial, people):
     pool = mock.Mock(destination=destination, maker=lambda *_: SimpleNamespace(make=make))
     actor = GenerateVideos(pool, RECIPE, Attempts(destination.state, trial.job, 3))
     with mock.patch.object(Destination, "deliver", trial.with_outages(Destination.deliver)):
-        outcomes = unpacked(actor(packed([task(number, person) for number, person in enumerate(people)])))
+        outcomes = unpack_block(actor(pack_block([task(number, person) for number, person in enumerate(people)])))
     yield from [outcome.problem for _, outcome in outcomes]
 
 

@@ -41,7 +41,9 @@ def main(folder, asked):
         (hold := Path(run.path("Generate-waits"))).parent.mkdir(parents=True)
         hold.touch()
         idle = borrowed[step] = lender.for_clips(people, len(clips))
-        running = ThreadPoolExecutor().submit(passes.make, settings, run, "job", clips, len, idle_gpus=idle)
+        running = ThreadPoolExecutor().submit(
+            passes.generate_and_score, settings, run, "job", clips, len, idle_gpus=idle
+        )
         while len({(load["host"], load["pid"]) for load in probes.loads(run)}) < max(1, idle) and not running.done():
             time.sleep(0.2)
         time.sleep(SETTLED_S)

@@ -76,7 +76,7 @@ def main(folder: str, asked: str) -> None:
                 now, changed = after, time.monotonic()
         return now.split()[-1]
 
-    print(nodes_requested_after(passes.make, settings, run, "job", clips, print), flush=True)
+    print(nodes_requested_after(passes.generate_and_score, settings, run, "job", clips, print), flush=True)
     print(nodes_requested_after(trainers.train, settings, run, people, print, print), flush=True)
 
 

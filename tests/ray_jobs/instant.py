@@ -138,7 +138,7 @@ def start(
             yield row.id, None
 
     def clips(_: Recipe, run: Run, job: str, wanted: Sequence[Any]) -> Iterator[list[Any]]:
-        for block in passes.blocks(wanted):
+        for block in passes.split_into_blocks(wanted):
             outcome.made += [clip.clip_id for clip in block]
             outcome.events += [clip.kind for clip in block]
             yield keep(run, [measured(replace(clip, video_uri="v", latents_uri="l")) for clip in block])
@@ -187,7 +187,8 @@ def start(
     try:
         with ExitStack() as stack:
             for owner, name, stand_in in (
-                (Accounts, "progress", hooked), (checks, "check", check), (passes, "_pass", clips), (Job, "call", call),
+                (Accounts, "progress", hooked), (checks, "check_photos", check),
+                (passes, "_stream_through_pools", clips), (Job, "run_task", call),
                 (trainers, "can_stay", lambda *_: False), (trainers, "train", train),
                 (customize, "FleetMetrics", NoMetrics), (customize, "summarise", end),
                 (customize, "write_report", lambda accounts, **_: report(accounts)),

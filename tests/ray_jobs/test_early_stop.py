@@ -41,7 +41,7 @@ def likeness(clip):
 def test_only_unclear_verdicts_get_further_clips_in_shared_passes(tmp_path, interrupted):
     people = instant.manifest(tmp_path, list(map(instant.person, PEOPLE)))
     settings = instant.settings(evaluation__clips=12, evaluation__stop_early_after=1, evaluation__sft_identities=1)
-    make, made, run = passes.make, [], Run(str(tmp_path / "run"))
+    make, made, run = passes.generate_and_score, [], Run(str(tmp_path / "run"))
 
     def recording(settings, run, job, clips, *arguments, **keywords):
         result = make(settings, run, job, clips, *arguments, **keywords)
@@ -51,7 +51,7 @@ def test_only_unclear_verdicts_get_further_clips_in_shared_passes(tmp_path, inte
                 instant.stop(None, "ada")
         return result
 
-    with patch.object(passes, "make", recording):
+    with patch.object(passes, "generate_and_score", recording):
         if interrupted:
             with pytest.raises(LeaseError):
                 instant.start(people, tmp_path / "run", settings, likeness=likeness)

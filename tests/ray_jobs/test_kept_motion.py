@@ -32,7 +32,7 @@ def test_the_summary_the_report_and_the_manifest_show_the_kept_motion(tmp_path, 
         )
 
     def choose_pairs(job, member, plain=method.choose_pairs):
-        clip_ids = [clip.clip_id for clip in member.made["trained clips"]]
+        clip_ids = [clip.clip_id for clip in member.clips_by_stage["trained clips"]]
         short_tasks.choose_pairs(job.run, member.recipe, member.id, clip_ids)  # `instant` skips this task.
         plain(job, member)
 

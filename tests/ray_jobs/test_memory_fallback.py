@@ -75,9 +75,9 @@ def test_a_scorer_gets_its_own_phase_for_the_unfinished_clips(run, monkeypatch):
                 raise torch.OutOfMemoryError
         yield clips[1:]
 
-    monkeypatch.setattr(passes, "_pass", run_phase)
+    monkeypatch.setattr(passes, "_stream_through_pools", run_phase)
     clips = [Clip(f"clip{number}", TRAINED_CLIP, "ada", "sft", "", "", 0) for number in range(3)]
-    made = passes.make(
+    made = passes.generate_and_score(
         SETTINGS, run, "job", clips, finished.extend, generated.extend, fallback=MemoryFallback(run, print)
     )
     assert started == [(["generator", "motion", "semantics"], 3), (["generator", "motion"], 2), (["semantics"], 2)]

@@ -21,7 +21,7 @@ from ray_jobs.clips import stages
 from ray_jobs.runtime import job_models, network
 from ray_jobs.runtime.node_check import RELEASE_ONLY, NodeCheck
 from ray_jobs.runtime.pool_actor import checked_actor
-from ray_jobs.runtime.ray_data import until_done
+from ray_jobs.runtime.ray_data import retry_until_done
 from ray_jobs.training import trainers
 from ray_jobs.training.backend import arrow_storage, torch_config
 from ray_jobs.training.turns import Training
@@ -69,12 +69,12 @@ def test_a_bad_node_stops_the_job_without_failing_a_person_and_the_job_resumes(t
 
 def test_neither_a_pass_nor_the_other_trainers_continue_after_a_failed_check():
     with pytest.raises(NodeError):
-        until_done(lambda: [1], fail_check, "the pools cannot work")
+        retry_until_done(lambda: [1], fail_check, "the pools cannot work")
     stopped, trainer = [], Future()
     trainer.set_exception(NodeError("node a has another model", "copy it"))
     turns = SimpleNamespace(stop=SimpleNamespace(remote=stopped.extend))
     with pytest.raises(NodeError):
-        trainers.failure_of(trainer, turns, [Training("ada", "sft", 1)])
+        trainers.check_exited_trainer(trainer, turns, [Training("ada", "sft", 1)])
     assert stopped == ["ada"]
 
 

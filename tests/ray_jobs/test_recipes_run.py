@@ -30,7 +30,7 @@ from magicid.recipe import Recipe
 from magicid.runs.directory import Run, retention_uri, training_uri
 from magicid.schema import Clip, FaceClip, Identity, Pair, Retention, ScoredClip
 from ray_jobs.clips.stages import ClipStage, EncodePhotos, GenerateClips, ScoreIdentity, ScoreMotion, ScoreSemantics
-from ray_jobs.runtime.ray_data import packed, unpacked
+from ray_jobs.runtime.ray_data import pack_block, unpack_block
 from ray_jobs.steps.short_tasks import kept_adapters
 from ray_jobs.training.turns import Training
 from ray_jobs.training.worker import WEIGHTS_FILE, TrainingWorker
@@ -42,7 +42,7 @@ PHOTO = Path(__file__).parent.parent.parent / "examples" / "identities" / "ada" 
 
 def through(stage: ClipStage, clips: list[ScoredClip] | list[Clip]) -> list[ScoredClip]:
     """Pass clips through one stage, as Ray Data would."""
-    return unpacked(stage(packed(clips)))  # type: ignore[no-any-return]
+    return unpack_block(stage(pack_block(clips)))  # type: ignore[no-any-return]
 
 
 @pytest.mark.slow

@@ -111,7 +111,7 @@ def test_spare_gpus_generate_the_base_models_clips_during_sft(
 ):
     if not has_group:  # as with masks
         monkeypatch.setattr(idle_gpus, "group_sizes", lambda *_: [])
-    make, limits = passes.make, []
+    make, limits = passes.generate_and_score, []
 
     def watched(*arguments, **options):
         if {clip.kind for clip in arguments[3]} == {BASE_CLIP}:
@@ -120,7 +120,7 @@ def test_spare_gpus_generate_the_base_models_clips_during_sft(
                 raise RuntimeError("the node is gone")
         return make(*arguments, **options)
 
-    monkeypatch.setattr(passes, "make", watched)
+    monkeypatch.setattr(passes, "generate_and_score", watched)
     run_recipe = settings(
         resources__worker_gpus=1, resources__slots=0, resources__generator__gpus=1, resources__generator__max_size=0,
         repository__base_clips=10, hpo__motion_guidance=1,

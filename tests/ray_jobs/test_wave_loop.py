@@ -117,7 +117,7 @@ def test_a_new_person_starts_during_an_evaluation_which_makes_way_and_resumes(ru
 
 @pytest.mark.parametrize(("serve_gpus", "limit"), [(None, 4), (4, 2)])
 def test_an_evaluation_leaves_a_wave_half_of_the_gpus_that_serve_does_not_hold(run, monkeypatch, serve_gpus, limit):
-    make, limits, second_trains = passes.make, [], Event()
+    make, limits, second_trains = passes.generate_and_score, [], Event()
 
     def noting_the_limit(recipe, run, job, wanted, finished, generated, max_processes, **options):
         limits.extend({(clip.identity_id, max_processes) for clip in wanted if clip.kind == "evaluation"})
@@ -131,7 +131,7 @@ def test_an_evaluation_leaves_a_wave_half_of_the_gpus_that_serve_does_not_hold(r
         second_trains.set()
         wait_until(lambda: accounts.ledger.records[FIRST].state == ledger.DONE)
 
-    monkeypatch.setattr(passes, "make", noting_the_limit)
+    monkeypatch.setattr(passes, "generate_and_score", noting_the_limit)
     enrol(run, FIRST)
     start("", Path(run.location), at={f"{FIRST}/sft": first, f"{SECOND}/sft": second}, gpus=8, serve_gpus=serve_gpus)
     assert limits[0] == (FIRST, limit)

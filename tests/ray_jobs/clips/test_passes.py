@@ -11,11 +11,11 @@ from magicid import recipe
 from magicid.errors import MagicIDError
 from magicid.runs.directory import Run
 from magicid.schema import Clip, ScoredClip
-from ray_jobs.clips.passes import CLIPS_PER_BLOCK, blocks, key, made_earlier
+from ray_jobs.clips.passes import CLIPS_PER_BLOCK, read_stored_results, result_key, split_into_blocks
 from ray_jobs.clips.rows import best
 from ray_jobs.clips.stages import with_work
 from ray_jobs.runtime import ray_data
-from ray_jobs.runtime.ray_data import packed, unpacked, until_done
+from ray_jobs.runtime.ray_data import pack_block, retry_until_done, unpack_block
 
 
 def clip(name: str, **values: object) -> ScoredClip:
@@ -24,15 +24,15 @@ def clip(name: str, **values: object) -> ScoredClip:
 
 def test_blocks_keep_the_order_are_small_and_have_rows_of_one_folder() -> None:
     wanted = [clip(f"c{i}", identity_id="ab"[i % 2]) for i in range(2 * CLIPS_PER_BLOCK + 2)]
-    made = blocks(wanted)
+    made = split_into_blocks(wanted)
     assert [[c.clip_id for c in block] for block in made] == [
         ["c0", "c2", "c4", "c6"],
         ["c8"],
         ["c1", "c3", "c5", "c7"],
         ["c9"],
     ]
-    assert packed(made[0]).num_rows == 1
-    assert unpacked(packed(made[0])) == made[0]
+    assert pack_block(made[0]).num_rows == 1
+    assert unpack_block(pack_block(made[0])) == made[0]
 
 
 def test_a_good_row_counts_and_one_that_failed_is_tried_again(tmp_path: Path) -> None:
@@ -41,10 +41,10 @@ def test_a_good_row_counts_and_one_that_failed_is_tried_again(tmp_path: Path) ->
     run.append("scored/ada", [clip("b"), clip("a", error="late")], ScoredClip)
     run.append("scored/_shared", [base], ScoredClip)
     wanted: list[Clip] = [clip(name) for name in "abcd"]
-    assert {name for _, name in made_earlier(run, [*wanted, base])} == {"a", "b", "base"}
-    assert key(base) == (None, "base")
+    assert {name for _, name in read_stored_results(run, [*wanted, base])} == {"a", "b", "base"}
+    assert result_key(base) == (None, "base")
     held = clip("a", still_uri="its first frame")  # regenerated, because rows of older versions lack the still
-    assert made_earlier(run, [held]) == {}
+    assert read_stored_results(run, [held]) == {}
     assert best([clip("a"), held]) == {"a": held}
     rows = best(run.read_parts("scored/ada", ScoredClip))
     assert {name: row.error or row.motion_error for name, row in rows.items()} == {"a": None, "b": None, "c": "no card"}
@@ -78,6 +78,6 @@ def test_a_failing_pass_is_restarted_until_it_stops_making_progress(monkeypatch:
         raise OSError("no space left")
 
     with pytest.raises(MagicIDError, match=r"the pools cannot work: .*no space left"):
-        until_done(lambda: [*todo], work, "the pools cannot work")
+        retry_until_done(lambda: [*todo], work, "the pools cannot work")
     assert passes == [8, 7, 6, 5, 4, 3, 2, 2]
-    until_done(lambda: [*todo], lambda missing: todo.clear(), "never")
+    retry_until_done(lambda: [*todo], lambda missing: todo.clear(), "never")

@@ -9,7 +9,7 @@ from magicid.runs.directory import Run
 from magicid.schema import EVALUATION_CLIP, TRAINED_CLIP, Clip
 from ray_jobs.clips import passes, stages
 from ray_jobs.clips.pause import Pause, PausedError, StoppedPeople
-from ray_jobs.runtime.ray_data import packed, unpacked
+from ray_jobs.runtime.ray_data import pack_block, unpack_block
 from tests.ray_jobs.clips import probes
 
 
@@ -19,11 +19,11 @@ def pools(monkeypatch):
     sizes = []
 
     def process_blocks(blocks, actor_pools):
-        batches = map(packed, blocks)
+        batches = map(pack_block, blocks)
         for pool in actor_pools:
             sizes.append(pool.max_actors)
             batches = map(pool.stage(**pool.arguments), batches)
-        return map(unpacked, batches)
+        return map(unpack_block, batches)
 
     monkeypatch.setattr(passes, "process_blocks", process_blocks)
     monkeypatch.setattr(passes, "gpu_pool_sizes", lambda wanted, *_: (wanted, wanted))
@@ -50,12 +50,12 @@ def test_a_pause_ends_the_pass_after_the_current_clip(pools, tmp_path, monkeypat
 
     monkeypatch.setattr(probes.Generate, "process", generate)
     with pytest.raises(PausedError):
-        passes.make(settings, run, "job", wanted, finished.extend)
+        passes.generate_and_score(settings, run, "job", wanted, finished.extend)
     assert [clip.clip_id for clip in finished] == [clip.clip_id for clip in wanted[:6]]
     assert all({"Generate", "Identity"} <= set(clip.seconds) for clip in finished), "they are scored and charged"
 
     pause.withdraw()
-    assert len(passes.make(settings, run, "job", wanted[6:], finished.extend)) == 6
+    assert len(passes.generate_and_score(settings, run, "job", wanted[6:], finished.extend)) == 6
     assert generated == wanted
 
 
@@ -75,11 +75,13 @@ def test_a_stopped_person_gets_no_clip_after_the_current_one(pools, tmp_path, mo
         return probes.Probe.process(stage, block)
 
     monkeypatch.setattr(probes.Generate, "process", generate)
-    made = passes.make(
+    made = passes.generate_and_score(
         settings, run, "job", ada + bo, finished.extend, is_wanted=lambda name: name != "ada" or not generated
     )
     assert generated == ada[:1] + bo
-    assert list(made) == list(map(passes.key, finished)) == list(map(passes.key, generated)), "all are charged"
+    assert list(made) == list(map(passes.result_key, finished)) == list(map(passes.result_key, generated)), (
+        "all are charged"
+    )
 
     stopped.replace([])
     assert stopped.without_theirs(ada) == ada
@@ -88,10 +90,14 @@ def test_a_stopped_person_gets_no_clip_after_the_current_one(pools, tmp_path, mo
 def test_a_pause_leaves_other_passes_alone(pools, tmp_path):
     run = Run(str(tmp_path))
     Pause(run, "job").request()
-    assert len(passes.make(recipe.load("wan-480p"), run, "job", clips(TRAINED_CLIP), lambda _: None)) == 12
+    assert (
+        len(passes.generate_and_score(recipe.load("wan-480p"), run, "job", clips(TRAINED_CLIP), lambda _: None)) == 12
+    )
 
 
 @pytest.mark.parametrize(("limit", "generators"), [(None, 3), (2, 2)])
 def test_a_limit_reduces_the_number_of_generators(pools, tmp_path, limit, generators):
-    passes.make(recipe.load("wan-480p"), Run(str(tmp_path)), "job", clips(EVALUATION_CLIP), print, max_processes=limit)
+    passes.generate_and_score(
+        recipe.load("wan-480p"), Run(str(tmp_path)), "job", clips(EVALUATION_CLIP), print, max_processes=limit
+    )
     assert pools[0] == generators

@@ -19,7 +19,7 @@ from magicid.schema import ScoredClip
 from ray_jobs.clips import passes
 from ray_jobs.clips.stages import StageGroup
 from ray_jobs.runtime import ray_data
-from ray_jobs.runtime.ray_data import packed, unpacked
+from ray_jobs.runtime.ray_data import pack_block, unpack_block
 
 SETTINGS = {
     "repository.base_clips": 2, "sampling.steps": 1, "repository.sampling_steps": 1, "selection.rewards": "id+dy",
@@ -37,9 +37,9 @@ def started(monkeypatch):
         names.append(phase.processes[0].stages[0].name)
         of = [stage for process in phase.processes for stage in process.stages]
         pool = StageGroup(of=of, recipe=phase.recipe, run=run, job=job, last=phase.last)
-        return (unpacked(pool(packed(block))) for block in passes.blocks(clips))
+        return (unpack_block(pool(pack_block(block))) for block in passes.split_into_blocks(clips))
 
-    monkeypatch.setattr(passes, "_pass", in_process)
+    monkeypatch.setattr(passes, "_stream_through_pools", in_process)
     monkeypatch.setattr(ray_data, "PAUSE_S", 0)
     monkeypatch.setattr(ray_data.gc, "collect", lambda: 0)  # There are no actors to free, and it takes a second.
     return names
@@ -57,15 +57,15 @@ def test_a_scorer_out_of_memory_stops_the_job_and_the_next_start_generates_nothi
         mock.patch.object(MotionReward, "measure", side_effect=torch.OutOfMemoryError()),
         pytest.raises(MagicIDError) as raised,
     ):
-        passes.make(settings, run, "first", wanted, finished.extend, generated.extend)
+        passes.generate_and_score(settings, run, "first", wanted, finished.extend, generated.extend)
     assert "the GPU ran out of memory during motion" in raised.value.problem
     assert "--resources.motion.gpus=1" in raised.value.action
-    assert started == ["GenerateClips", *["ScoreMotion"] * ray_data.BROKEN_PASSES], "only the broken phase restarts"
+    assert started == ["GenerateClips", *["ScoreMotion"] * ray_data.MAX_FAILED_PASSES], "only the broken phase restarts"
     assert (len(generated), finished) == (2, [])
     assert run.read_parts("scored", ScoredClip) == [], "no row blames the clip"
 
     monkeypatch.setattr(Generator, "_try", lambda *_: pytest.fail("a finished clip was generated again"))
-    made = passes.make(settings, run, "second", wanted, finished.extend)
+    made = passes.generate_and_score(settings, run, "second", wanted, finished.extend)
     assert [clip.again for clip in made.values()] == [None, None]
     rows = run.read_parts("scored", ScoredClip)
     assert {row.video_sha256 for row in rows} == {clip.video_sha256 for clip in generated}

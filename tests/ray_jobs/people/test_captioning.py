@@ -12,7 +12,7 @@ from magicid import recipe
 from magicid.people import manifests, originals
 from magicid.runs.directory import Run, identity_uri
 from ray_jobs.people import captioning, checks
-from ray_jobs.runtime.ray_data import packed, unpacked
+from ray_jobs.runtime.ray_data import pack_block, unpack_block
 from tests.clips.test_distillation import STORED_RECIPE
 from tests.ray_jobs.people.test_checks import PEOPLE
 
@@ -30,16 +30,18 @@ def pools(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, float]]:
     def through(stage, arguments, parts, pool, *, gpus, check):
         started.append((stage.__name__, gpus))
         actor = stage(**arguments)
-        return (unpacked(actor(packed(part))) for part in parts)
+        return (unpack_block(actor(pack_block(part))) for part in parts)
 
     for module in (checks, captioning):
-        monkeypatch.setattr(module, "through", through)
+        monkeypatch.setattr(module, "map_in_pool", through)
     return started
 
 
 def test_only_missing_captions_of_people_who_ask_for_them_are_generated(tmp_path: Path, pools: list) -> None:
     run, on_gpu = Run(str(tmp_path)), RECIPE.with_overrides({"resources.semantics.gpus": 0.25})
-    outcomes = checks.check(on_gpu, run, "job", [ENROLLED, ORDINARY], lambda person: pools.append(person.identity_id))
+    outcomes = checks.check_photos(
+        on_gpu, run, "job", [ENROLLED, ORDINARY], lambda person: pools.append(person.identity_id)
+    )
     assert next(outcomes) == ("bruno", None)
     assert not run.has(identity_uri("ada")), "a driver that dies now must caption ada when it resumes"
     assert list(outcomes) == [("ada", None)]
@@ -56,20 +58,20 @@ def test_a_refusal_is_discarded_unless_the_run_started_earlier(
 ) -> None:
     monkeypatch.setattr(captioning.captions, "load_model", lambda *_: SimpleNamespace(answer=lambda *_: "Sorry."))
     run, settings = Run(str(tmp_path)), RECIPE.with_overrides({"identities.correct_captions": correct})
-    assert dict(checks.check(settings, run, "job", [ENROLLED])) == {"ada": None}
+    assert dict(checks.check_photos(settings, run, "job", [ENROLLED])) == {"ada": None}
     assert run.identity("ada").captions[1] == ("" if correct else "A {class_word}: Sorry")
     assert ("no usable answer" in str(run.identity("ada").warnings)) == correct
 
 
 def test_the_model_is_not_loaded_if_every_photo_has_a_caption(tmp_path: Path, pools: list) -> None:
     row = dataclasses.replace(ENROLLED, captions=ADA.captions)
-    assert dict(checks.check(RECIPE, Run(str(tmp_path)), "job", [row])) == {"ada": None}
+    assert dict(checks.check_photos(RECIPE, Run(str(tmp_path)), "job", [row])) == {"ada": None}
     assert pools == [("PhotoChecker", 0)]
 
 
 def test_a_missing_model_fails_only_the_people_who_need_it(tmp_path: Path, pools: list) -> None:
     run, broken = Run(str(tmp_path)), RECIPE.with_overrides({"rewards.semantics": "models/none"})
-    problems = dict(checks.check(broken, run, "job", [ENROLLED, ORDINARY]))
+    problems = dict(checks.check_photos(broken, run, "job", [ENROLLED, ORDINARY]))
     assert problems["bruno"] is None
     assert "photos cannot be captioned" in str(problems["ada"])
     assert not run.has(identity_uri("ada"))
@@ -77,10 +79,10 @@ def test_a_missing_model_fails_only_the_people_who_need_it(tmp_path: Path, pools
 
 def test_new_photos_that_cannot_be_captioned_leave_the_earlier_copies_unchanged(tmp_path: Path, pools: list) -> None:
     run, broken = Run(str(tmp_path)), RECIPE.with_overrides({"rewards.semantics": "models/none"})
-    assert dict(checks.check(RECIPE, run, "job", [ADA])) == {"ada": None}
+    assert dict(checks.check_photos(RECIPE, run, "job", [ADA])) == {"ada": None}
     before = {uri: (tmp_path / uri).read_bytes() for uri in run.identity("ada").photos}
     replaced = dataclasses.replace(ENROLLED, photos=ADA.photos[::-1])
-    assert "cannot be captioned" in str(dict(checks.check(broken, run, "job", [replaced]))["ada"])
+    assert "cannot be captioned" in str(dict(checks.check_photos(broken, run, "job", [replaced]))["ada"])
     assert {uri: (tmp_path / uri).read_bytes() for uri in run.identity("ada").photos} == before
 
 

@@ -14,7 +14,7 @@ from magicid.runs import tombstones
 from magicid.runs.attempts import Attempts
 from magicid.runs.directory import Run
 from ray_jobs.people.checks import PhotoChecker, Problem
-from ray_jobs.runtime.ray_data import packed, unpacked
+from ray_jobs.runtime.ray_data import pack_block, unpack_block
 
 PEOPLE = Path(__file__).parents[3] / "examples" / "identities"
 
@@ -26,7 +26,7 @@ def checker(tmp_path: Path) -> PhotoChecker:
 
 def problem(checker: PhotoChecker, row: ManifestRow) -> Problem:
     """Check a row, and return the error that the driver would receive, or None."""
-    ((name, found),) = unpacked(checker(packed([row])))
+    ((name, found),) = unpack_block(checker(pack_block([row])))
     assert name == row.id
     return found  # type: ignore[no-any-return]
 

@@ -43,7 +43,7 @@ def with_probes(driver):
 
 def make(settings, run, owner="ada", clips=8, fallback=None):
     wanted = [Clip(f"{owner}{number}", "V_t", owner, "sft", "", "", 0) for number in range(clips)]
-    return list(passes.make(settings, run, "job", wanted, lambda made: None, fallback=fallback).values())
+    return list(passes.generate_and_score(settings, run, "job", wanted, lambda made: None, fallback=fallback).values())
 
 
 def wait_until(condition):
@@ -82,7 +82,7 @@ def test_a_pass_that_starts_without_gpus_finishes_on_one_without_overfilling_it(
 @in_driver
 def test_a_model_that_does_not_fit_stops_the_pass_with_advice_and_frees_the_gpu(cluster, tmp_path, monkeypatch):
     cluster.grow_to(1)
-    monkeypatch.setattr(ray_data, "BROKEN_PASSES", 1)
+    monkeypatch.setattr(ray_data, "MAX_FAILED_PASSES", 1)
     # pytest keeps log records, and the traceback in Ray's record of the error would keep the actors alive.
     monkeypatch.setattr(logging.root.manager, "disable", logging.CRITICAL)
     run = Run(str(tmp_path))

@@ -206,7 +206,7 @@ def test_a_trainer_that_never_gets_resources_does_not_block_the_stage(
     monkeypatch.setattr(trainers, "placement_group", lambda _: SimpleNamespace(ready=lambda: as_object_ref(int)))
     monkeypatch.setattr(trainers, "remove_placement_group", lambda _: None)
     monkeypatch.setattr(trainers, "remote_fit", lambda *arguments: as_object_ref(fit, *arguments))
-    monkeypatch.setattr(trainers, "LEAVE_S", 0.1)
+    monkeypatch.setattr(trainers, "EXIT_TIMEOUT_S", 0.1)
     people = [Training(name, "sft", 4) for name in ("ada", "bo")]
     trainers.train(
         recipe.load("hunyuan-480p"), Run(str(tmp_path)), people, lambda _: None, lambda name, _: ended.append(name)

@@ -50,7 +50,7 @@ class Campaign:
 def campaign(tmp_path, monkeypatch):
     def process(blocks, arguments, pool, check):
         actor = video_pool.GenerateVideos(**arguments)
-        return (ray_data.unpacked(actor(ray_data.packed(block))) for block in blocks)
+        return (ray_data.unpack_block(actor(ray_data.pack_block(block))) for block in blocks)
 
     for name in ("connect", "fit_generator", "with_shared_gpus"):
         monkeypatch.setattr(video_pool, name, lambda settings, *_: settings)

@@ -89,7 +89,7 @@ def test_the_next_clip_is_sampled_while_a_failed_check_is_repeated(moderated):
 
 
 def test_a_wrong_moderation_key_is_not_waited_out(moderated, monkeypatch):
-    monkeypatch.setattr(video_pool.ray_data, "BROKEN_PASSES", 1)
+    monkeypatch.setattr(video_pool.ray_data, "MAX_FAILED_PASSES", 1)
     with pytest.raises(MagicIDError, match="status 401"):
         moderated(ROWS[:1], status_of := mock.Mock(return_value=401))
     assert status_of.call_count == 1
