@@ -29,11 +29,11 @@ from magicid.utils.outcomes import BatchResult
 from magicid.utils.terminal import OVERRIDES, escape_controls
 from magicid.videos._batch import table
 from magicid.videos._batch.checking import Batch, check_rows, fill_rows
-from magicid.videos._batch.keys import Keys
+from magicid.videos._batch.keys import RowKeys
 from magicid.videos._batch.placeholders import Placeholders
 from magicid.videos._batch.reporting import Reporter
 from magicid.videos._batch.settings import FixedSettings
-from magicid.videos._batch.versions import Pins, readiness
+from magicid.videos._batch.versions import VersionPins, find_readiness_problems
 from magicid.videos._delivery import opening
 from magicid.videos._delivery.destination import CSV, GALLERY, Destination
 from magicid.videos._delivery.inventory import Inventory
@@ -45,7 +45,8 @@ from ray_jobs.monitoring.progress import Display
 from ray_jobs.runtime.cluster import run_location, submission
 from ray_jobs.video_pool import MakerFactory, VideoPool, load_maker
 
-_NO_VIDEO, _SOME_FAILED = 1, 4  # exit codes
+_EXIT_NO_VIDEO = 1
+_EXIT_SOME_FAILED = 4
 
 
 def generate(
@@ -73,66 +74,78 @@ def generate(
     overrides = dict(overrides or {})
     recipe = Run(run).recipe().without_extra_rewards().with_overrides(overrides)
     safeguards = Safeguards(signer_from(certificate, private_key), moderation, visible_label)
-    settings = FixedSettings.of(overrides, safeguards, has_certificate=bool(certificate))
+    settings = FixedSettings.from_options(overrides, safeguards, has_certificate=bool(certificate))
     opening.check_destination(run, destination)
+
     with Display() as display:
 
         def warn(lines: list[str]) -> None:
-            _say(display, lines if dry_run else summary.shortened(lines, "--dry-run"), "yellow")
+            _print_lines(display, lines if dry_run else summary.truncate_lines(lines, "--dry-run"), "yellow")
 
+        # Read the table, and look up the adapter versions that its names stand for.
         rows = _read_rows(Run(run), destination, requests, prompts, warn)
         people = {person for row in rows for person in row.identity_ids}
-        pins = Pins(destination, people)
+        pins = VersionPins(destination, people)
         checker = RequestChecker(run, recipe, max_frames)
-        checker.preload({pins.apply(name) for row in rows for name in row.people if name})
+        checker.preload({pins.resolve(name) for row in rows for name in row.people if name})
 
-        holding = opening.delivering(run, destination, people, recipe.fleet.lease_s, display.say)
-        with nullcontext() if dry_run else holding as lease:
+        holding_lease = opening.delivering(run, destination, people, recipe.fleet.lease_s, display.say)
+        with nullcontext() if dry_run else holding_lease as lease:
+            # Check the rows, and compare them with the videos that earlier jobs delivered.
             inventory = Inventory(destination, destination.receipts())
             warn(settings.check(destination, inventory))
             placeholders = Placeholders(rows)
             rows, warnings = fill_rows(rows, placeholders, checker, pins, inventory)
             warn(warnings)
-            keys = Keys(destination, inventory)
+            keys = RowKeys(destination, inventory)
             batch = check_rows(rows, checker, pins, keys, inventory)
+
+            # Print the plan. A dry run, which holds no lease, ends here.
             results = batch.results(inventory)
-            warn(summary.problems(results))
-            hours, cost = summary.estimate(batch, recipe)
-            notes = summary.notes(batch, recipe, inventory, placeholders.used)
-            _say(display, [*notes, summary.counts(results), summary.plan(batch), cost])
-            if lease:
-                settings.store(destination)
-                pins.store()
-                keys.store()
-                in_parallel(destination.confirm, inventory.unconfirmed())
-                reporter = Reporter(run, destination, batch, inventory, lease)
-                results = reporter.write_first()
-                if batch.missing():
-                    pool = VideoPool(run, destination, safeguards, {*overrides}, maker)
-                    results = _complete(batch, pool, recipe, display, lease, reporter)
-                display.say(f"Gallery: {storage.public_name(destination.path(GALLERY))}")
+            warn(summary.list_problems(results))
+            hours, cost_line = summary.estimate_cost(batch, recipe)
+            notes = summary.list_notes(batch, recipe, inventory, placeholders.used)
+            _print_lines(display, [*notes, summary.format_counts(results), summary.format_plan(batch), cost_line])
+            if lease is None:
+                return summary.to_result(results, destination, hours)
+
+            # Store the decisions that a resumed job must repeat.
+            settings.store(destination)
+            pins.store()
+            keys.store()
+            in_parallel(destination.confirm, inventory.unconfirmed())
+
+            # Write the results and the gallery, and keep them current while the pending videos are generated.
+            reporter = Reporter(run, destination, batch, inventory, lease)
+            results = reporter.write_initial_results()
+            if batch.pending_tasks():
+                pool = VideoPool(run, destination, safeguards, explicit=set(overrides), maker=maker)
+                results = _generate_pending(batch, pool, recipe, display, lease, reporter)
+            display.say(f"Gallery: {storage.public_name(destination.path(GALLERY))}")
     return summary.to_result(results, destination, hours)
 
 
 def _read_rows(
     run: Run, destination: Destination, requests: str, prompts: str, warn: Callable[[list[str]], None]
 ) -> list[table.Row]:
+    """Read the table `requests`, or else give each of the `prompts` to every person whose adapter is ready."""
     if bool(requests) == bool(prompts):
         raise MagicIDError("a batch needs exactly one input", "give either --requests or --prompts")
-    if submission() and "://" not in (file := requests or prompts) and not os.path.exists(file):
+    file = requests or prompts
+    if submission() and "://" not in file and not os.path.exists(file):
         action = "give `magicid submit batch` its relative path, which uploads it, or give a URL"
         raise ManifestError(f"{file} does not exist on the cluster", action)
     if requests:
         return table.read_requests(requests)
     rows = table.read_prompts(prompts)
-    problems = readiness(run, destination)
+    problems = find_readiness_problems(run, destination)
     warn([f"{person} is not ready and gets no video: {problem}" for person, problem in problems.items() if problem])
     if all(problems.values()):
         raise MagicIDError("no person of the run is ready", "see `magicid status`, or name the people in --requests")
-    return table.for_everyone(rows, [person for person, problem in problems.items() if not problem])
+    return table.expand_prompts(rows, [person for person, problem in problems.items() if not problem])
 
 
-def _complete(
+def _generate_pending(
     batch: Batch, pool: VideoPool, recipe: Recipe, display: Display, lease: Lease, reporter: Reporter
 ) -> list[Result]:
     """Generate the missing videos and rewrite the results, also after an error or an interruption."""
@@ -147,14 +160,15 @@ def _complete(
             raise MagicIDError(cause(error), "run the same command again to resume") from error
         raise
     results = reporter.refresh()
-    problems = summary.problems([result for index, result in enumerate(results) if index not in reported])
-    _say(display, summary.shortened(problems, CSV), "yellow")
-    display.say(summary.counts(results))
+    problems = summary.list_problems([result for index, result in enumerate(results) if index not in reported])
+    _print_lines(display, summary.truncate_lines(problems, CSV), "yellow")
+    display.say(summary.format_counts(results))
     return results
 
 
-def _say(display: Display, lines: Iterable[str], style: str = "") -> None:
-    if text := "\n".join(map(escape_controls, lines)):
+def _print_lines(display: Display, lines: Iterable[str], style: str = "") -> None:
+    text = "\n".join(map(escape_controls, lines))
+    if text:
         display.say(text, style)
 
 
@@ -195,7 +209,9 @@ def main(
             private_key=private_key,
         )
     succeeded = [video.status in ("completed", "pending") for video in result.videos]
-    sys.exit(_NO_VIDEO if not any(succeeded) else _SOME_FAILED if strict and not all(succeeded) else 0)
+    if not any(succeeded):
+        sys.exit(_EXIT_NO_VIDEO)
+    sys.exit(_EXIT_SOME_FAILED if strict and not all(succeeded) else 0)
 
 
 if __name__ == "__main__":

@@ -76,51 +76,61 @@ class VideoPool:
         Raises:
             MagicIDError: A node fails its check, the lease is lost, or the pool fails repeatedly without a result.
         """
-        requests = [task.video.request for task in batch.missing()]
+        requests = [task.video.request for task in batch.pending_tasks()]
         state = self.destination.state
         is_fast = any(request.is_fast for request in requests)
         recipe = recipe if is_fast else recipe.without_fast_mode()
         models = job_models.of_videos(recipe, steers=any(request.steering for request in requests))
+
         connect(recipe)
         with BatchMetrics().exporting(batch, self.destination.location):
+            # Choose memory settings with which the longest video fits on the cluster's GPUs.
             replica = Replica(cache_bytes=0, max_frames=max(request.frames for request in requests))
             recipe = with_shared_gpus(fit_generator(recipe, replica, self.explicit, display.say))
+            # Each node must have the models, and must see the same run and destination as the driver.
             folders = (SharedFolder.mark("--run", self.run), SharedFolder.mark("--out", state.location, role="driver"))
             with checking_nodes(Requirements(recipe, models, folders)) as check:
-                self._until_done(batch, recipe, check, display, lease)
-        with suppress(StorageError):
+                self._generate_with_retries(batch, recipe, check, display, lease)
+
+        with suppress(StorageError):  # The counts of attempts matter only while the job runs.
             storage.remove(state.path("attempts"))
 
-    def _until_done(self, batch: Batch, recipe: Recipe, check: NodeCheck, display: Display, lease: Lease) -> None:
+    def _generate_with_retries(
+        self, batch: Batch, recipe: Recipe, check: NodeCheck, display: Display, lease: Lease
+    ) -> None:
+        """Start the pool, and restart it after a failure, with further memory settings if a GPU was full."""
         fallback = MemoryFallback(self.destination.state, display.say, self.explicit)
         attempts = Attempts(self.destination.state, uuid.uuid4().hex, recipe.repository.attempts)
 
-        def missing() -> list[Task]:
+        def pending_tasks() -> list[Task]:
             lease.check()
-            return batch.missing()
+            return batch.pending_tasks()
 
-        def work(tasks: Sequence[Task]) -> None:
+        def attempt(tasks: Sequence[Task]) -> None:
             # Rows that failed before go last, so that they cannot keep the others from running.
             failed = KnownFailures(self.destination.state.location).among(task.key for task in tasks)
             tasks = sorted(tasks, key=lambda task: task.key in failed)
             current = fallback.apply(recipe)
             arguments = {"pool": self, "recipe": current, "attempts": attempts}
-            for outcomes in _process(_blocks(tasks), arguments, current.resources.generator, check):
+            for outcomes in _process_in_pool(_split_into_blocks(tasks), arguments, current.resources.generator, check):
                 batch.outcomes.update(outcomes)
                 lease.check()
-                row.count({index: outcome.problem for index, outcome in outcomes})
+                bar.count({index: outcome.problem for index, outcome in outcomes})
 
-        with display.stage("videos", len(batch.missing()), gpus=recipe.resources.generator.gpus) as row:
+        with display.stage("videos", len(batch.pending_tasks()), gpus=recipe.resources.generator.gpus) as bar:
             ray_data.retry_until_done(
-                missing,
-                work,
+                pending_tasks,
+                attempt,
                 "no video can be generated",
                 lambda stage: fallback.recover(fallback.apply(recipe), stage),
             )
 
 
 class GenerateVideos:
-    """A Ray Data actor that turns a block of tasks into (index, outcome) pairs."""
+    """A Ray Data actor that turns a block of tasks into (index, outcome) pairs.
+
+    On a GPU, `Overlap` lets it start sampling the next video while it finishes and stores the previous one.
+    """
 
     def __init__(self, pool: VideoPool, recipe: Recipe, attempts: Attempts) -> None:
         device = own_device()
@@ -140,9 +150,8 @@ class GenerateVideos:
 
     def __call__(self, block: pa.Table) -> pa.Table:
         tasks = ray_data.unpack_block(block)
-        return ray_data.pack_block(
-            self._overlap.map(tasks) if self._overlap else [self._deliver(task) for task in tasks]
-        )
+        outcomes = self._overlap.map(tasks) if self._overlap else [self._deliver(task) for task in tasks]
+        return ray_data.pack_block(outcomes)
 
     def _deliver(self, task: Task, on_turn: Callable[[], None] = lambda: None) -> tuple[int, Outcome]:
         outcome = self._worker.deliver(task, on_turn)
@@ -150,13 +159,13 @@ class GenerateVideos:
         return task.index, outcome
 
 
-def _process(
+def _process_in_pool(
     blocks: Sequence[Sequence[Task]], arguments: dict[str, Any], pool: Pool, check: NodeCheck
 ) -> Iterator[list[tuple[int, Outcome]]]:
-    first, most = pool_sizes(pool, len(blocks))
-    is_long = len(blocks) >= _MIN_BLOCKS_TO_OVERLAP * first
-    calls = CLIPS_AT_ONCE if is_long and overlaps(arguments["recipe"], pool.gpus) else 1
-    actors = ray_data.ActorPool(GenerateVideos, arguments, check, first, most, pool.cpus, pool.gpus, calls)
+    initial_size, max_size = pool_sizes(pool, len(blocks))
+    has_many_blocks = len(blocks) >= _MIN_BLOCKS_TO_OVERLAP * initial_size
+    calls = CLIPS_AT_ONCE if has_many_blocks and overlaps(arguments["recipe"], pool.gpus) else 1
+    actors = ray_data.ActorPool(GenerateVideos, arguments, check, initial_size, max_size, pool.cpus, pool.gpus, calls)
     return ray_data.process_blocks(blocks, [actors])
 
 
@@ -170,6 +179,6 @@ def pool_sizes(pool: Pool, blocks: int) -> tuple[int, int]:
     return size, size
 
 
-def _blocks(tasks: Sequence[Task]) -> list[Sequence[Task]]:
+def _split_into_blocks(tasks: Sequence[Task]) -> list[Sequence[Task]]:
     size = min(math.ceil(len(tasks) / _WANTED_BLOCKS), _MAX_BLOCK_SIZE)
     return [tasks[first : first + size] for first in range(0, len(tasks), size)]

@@ -2,5 +2,5 @@
 
 `table` reads the rows, `placeholders` fills them in, and `versions` chooses each person's adapter. `checking` turns
 rows into tasks, to which `keys` assigns the earlier videos. `worker` delivers a task's video, `reporting` writes the
-results, and `summary` formats the outcome.
+results, and `magicid.operations._batch_summary` formats the outcome. `settings` keeps the options fixed between jobs.
 """

@@ -1,4 +1,8 @@
-"""Checks every row of a batch, and decides which videos are kept, new or replaced."""
+"""Checks every row of a batch, and decides which videos are kept, new or replaced.
+
+A valid row gets a `Task`, whose key identifies its video across jobs. A row that needs no further work gets an
+`Outcome`. The `Inventory` lists the destination's earlier videos, each with the receipt that records its delivery.
+"""
 
 from __future__ import annotations
 
@@ -8,10 +12,10 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from magicid.errors import AdapterError, BackboneError, IdentityError, MagicIDError, ManifestError, StorageError
-from magicid.videos._batch.keys import CheckedRow, Keys
-from magicid.videos._batch.placeholders import Placeholders, shown, with_braces
+from magicid.videos._batch.keys import CheckedRow, RowKeys
+from magicid.videos._batch.placeholders import Placeholders, restore_braces, restore_request_braces
 from magicid.videos._batch.table import Row
-from magicid.videos._batch.versions import Pins
+from magicid.videos._batch.versions import VersionPins
 from magicid.videos._batch.worker import Outcome, Task
 from magicid.videos._delivery.inventory import Inventory, Video
 from magicid.videos._delivery.names import checked_file_name, file_key
@@ -36,19 +40,19 @@ class Batch:
     tasks: dict[int, Task]
     outcomes: dict[int, Outcome]
 
-    def resume(self, inventory: Inventory) -> None:
+    def adopt_earlier_results(self, inventory: Inventory) -> None:
         """Finish the rows whose video or rejection the destination holds, and note which videos the others replace."""
         row_files = inventory.compare({task.key: task.file for task in self.tasks.values()})
         for index, task in self.tasks.items():
             kept, replaces, is_occupied = row_files[task.key]
             if kept:
-                self.outcomes[index] = Outcome.of(kept.receipt)
+                self.outcomes[index] = Outcome.from_receipt(kept.receipt)
             elif is_occupied:
                 self.outcomes[index] = _OCCUPIED
             elif replaces:
                 self.tasks[index] = replace(task, replaces=replaces)
 
-    def missing(self) -> list[Task]:
+    def pending_tasks(self) -> list[Task]:
         """Return the unfinished tasks. They are sorted by person, so that a worker seldom changes its adapters."""
         tasks = (task for index, task in self.tasks.items() if index not in self.outcomes)
         return sorted(tasks, key=lambda task: (task.people, task.index))
@@ -63,28 +67,31 @@ class Batch:
                 row.line,
                 outcome.status,
                 people=task.people if task else row.identity_ids,
-                prompt=task.video.request.prompt if task else shown(row.prompt),
+                prompt=task.video.request.prompt if task else restore_braces(row.prompt),
                 versions=[adapter.version for adapter in task.video.adapters] if task else [],
                 problem=outcome.problem,
                 columns=row.columns,
                 requested_file=row.file or None,
                 video_seconds=float(task.video.request.seconds) if task else None,
             )
-            results.append(_with_video(result, inventory.videos[outcome.receipt.key]) if outcome.receipt else result)
+            if outcome.receipt:
+                result = _with_video(result, inventory.videos[outcome.receipt.key])
+            results.append(result)
         return results
 
 
 def _with_video(result: Result, video: Video) -> Result:
+    """Return a result with the current state of its file, which a user may have removed, moved or changed."""
     if video.path is None:
         return replace(result, status="pending", problem=_LOST)
     path = video.path.encode(errors="replace").decode()  # A user's own file name need not be valid Unicode.
-    if video.copies:
+    if video.copies:  # An unchanged file exists.
         return replace(result, receipt=video.receipt, path=path)
     return replace(result, receipt=replace(video.receipt, sha256=video.changed_sha256), path=path, problem=_CHANGED)
 
 
 def fill_rows(
-    rows: Sequence[Row], placeholders: Placeholders, checker: RequestChecker, pins: Pins, inventory: Inventory
+    rows: Sequence[Row], placeholders: Placeholders, checker: RequestChecker, pins: VersionPins, inventory: Inventory
 ) -> tuple[list[Row], list[str]]:
     """Return the rows with their placeholders filled in, and the warnings. Raises like `check_rows`.
 
@@ -94,9 +101,15 @@ def fill_rows(
     warnings = [
         f"line {line}: {text} names no column, and stays as typed" for text, line in placeholders.unknown.items()
     ]
+
+    # The receipts of 0.6.0 have no size.
     old_keys = {key for key, video in inventory.videos.items() if video.receipt.size is None and video.path}
-    for index, row in enumerate(rows if old_keys else ()):
-        typed = _check_row(index, row, checker, pins)[0] if row != filled[index] else None
+    if not old_keys:
+        return filled, warnings
+    for index, row in enumerate(rows):
+        if row == filled[index]:
+            continue
+        typed, _ = _check_row(index, row, checker, pins)
         if typed and typed.key(typed.label) in old_keys:
             filled[index] = row
             warnings.append(
@@ -105,13 +118,15 @@ def fill_rows(
     return filled, warnings
 
 
-def check_rows(rows: Sequence[Row], checker: RequestChecker, pins: Pins, keys: Keys, inventory: Inventory) -> Batch:
+def check_rows(
+    rows: Sequence[Row], checker: RequestChecker, pins: VersionPins, keys: RowKeys, inventory: Inventory
+) -> Batch:
     """Check all rows, and compare them with the destination. A bad row gets its outcome. Nothing is written.
 
     Raises:
         StorageError, BackboneError: The run, the destination or the model's description cannot be read.
     """
-    batch = Batch(rows, {}, {})
+    batch = Batch(rows, tasks={}, outcomes={})
     readable = []
     for index, row in enumerate(rows):
         checked, error = _check_row(index, row, checker, pins)
@@ -123,43 +138,56 @@ def check_rows(rows: Sequence[Row], checker: RequestChecker, pins: Pins, keys: K
             pins.add(row.people, checked.video)
         if checked:  # A row that a filter hides takes part too, or a new row could receive its video.
             readable.append(checked)
+
+    # Rows without a problem come first, so that they are preferred for an earlier video.
     for task in keys.assign(sorted(readable, key=lambda each: bool(each.row.problem))):
-        if not rows[task.index].problem and (task.index not in batch.outcomes or inventory.has(task.key)):
+        if rows[task.index].problem:
+            continue
+        is_valid = task.index not in batch.outcomes
+        if is_valid or inventory.has(task.key):  # A delivered video outlives its adapter version.
             batch.tasks[task.index] = task
+
     _reject_shared_names(batch)
-    batch.resume(inventory)
+    batch.adopt_earlier_results(inventory)
     return batch
 
 
 def _check_row(
-    index: int, row: Row, checker: RequestChecker, pins: Pins
+    index: int, row: Row, checker: RequestChecker, pins: VersionPins
 ) -> tuple[CheckedRow | None, MagicIDError | None]:
-    """Return a row's request and its fault. It has both if only its version is gone, which a stored video outlives."""
-    fault = None
+    """Return the checked row, or else the error that makes it invalid.
+
+    Both are returned if only the adapter version is missing, because the row may already have its video.
+    """
+    version_error = None
     try:
         try:
             video = _check_request(row, checker, pins)
         except AdapterError as error:
-            fault = error
+            version_error = error
             video = _with_removed_versions(row, checker, pins)
-        return CheckedRow(index, row, with_braces(video), row.file and checked_file_name(row.file)), fault
+        return CheckedRow(
+            index, row, restore_request_braces(video), row.file and checked_file_name(row.file)
+        ), version_error
     except (StorageError, BackboneError):
         raise
     except MagicIDError as error:
-        return None, error if isinstance(error, IdentityError) else fault or error
+        if isinstance(error, IdentityError):
+            return None, error
+        return None, version_error or error
 
 
-def _with_removed_versions(row: Row, checker: RequestChecker, pins: Pins) -> PinnedVideo:
+def _with_removed_versions(row: Row, checker: RequestChecker, pins: VersionPins) -> PinnedVideo:
     """Check a row with its people's served adapters, and return its video with the pinned versions."""
     video = checker.check([name and name.partition("@")[0] for name in row.people], row.prompt, row.options)
-    versions = [pins.apply(name).partition("@")[2] for name in row.people if name]
+    versions = [pins.resolve(name).partition("@")[2] for name in row.people if name]
     return replace(video, adapters=tuple(replace(each, version=pin) for each, pin in zip(video.adapters, versions)))
 
 
-def _check_request(row: Row, checker: RequestChecker, pins: Pins) -> PinnedVideo:
+def _check_request(row: Row, checker: RequestChecker, pins: VersionPins) -> PinnedVideo:
     if not row.identity_ids:
         raise ManifestError("the row names no person", "write an id into the column `person`")
-    people = [name and pins.apply(name) for name in row.people]
+    people = [name and pins.resolve(name) for name in row.people]
     try:
         return checker.check(people, row.prompt, row.options)
     except AdapterError as error:
@@ -171,15 +199,19 @@ def _check_request(row: Row, checker: RequestChecker, pins: Pins) -> PinnedVideo
 
 def _reject_shared_names(batch: Batch) -> None:
     """Reject all rows that share a file name. If the first one won, reordering them would overwrite its video."""
-    users = defaultdict(list)
+    rows_by_file = defaultdict(list)
     for index, row in enumerate(batch.rows):
         if index in batch.tasks:
-            users[file_key(batch.tasks[index].file)].append(index)
+            rows_by_file[file_key(batch.tasks[index].file)].append(index)
         elif row.file and not row.problem:  # This row may have received its video before it became invalid.
             with suppress(ManifestError):
-                users[file_key(checked_file_name(row.file))].append(index)
-    for first, *others in users.values():
-        for index in (first, *others) if others else ():
-            if batch.tasks.pop(index, None):
+                rows_by_file[file_key(checked_file_name(row.file))].append(index)
+
+    for first, *others in rows_by_file.values():
+        if not others:
+            continue
+        for index in (first, *others):
+            if index in batch.tasks:
+                del batch.tasks[index]
                 line = batch.rows[others[0] if index == first else first].line
                 batch.outcomes[index] = Outcome("invalid", f"line {line} has the same file name — change one of them")

@@ -24,7 +24,8 @@ from magicid.videos._delivery.names import SUFFIX
 from magicid.videos._generation.request import PinnedVideo
 
 _SEEDS = 10**9  # A spreadsheet shows such a number with all its digits.
-_NAME_CHARS, _NAME_DIGITS = 100, 12  # of the people and of the hash in a default file name
+_NAME_CHARS = 100  # the most characters of the people's ids in a default file name
+_NAME_DIGITS = 12  # the characters of the key in a default file name
 
 Label = str | Mapping[str, str]
 People = tuple[str, ...]
@@ -46,7 +47,7 @@ class CheckedRow:
 
     @property
     def label(self) -> Label:
-        """What tells a new row from others with the same request."""
+        """The file name, or else the further cells, which distinguish a new row from others with the same request."""
         return self.file or {name: cell for name, cell in self.row.columns.items() if cell}
 
     def request_hash(self, label: Label = "") -> str:
@@ -70,13 +71,15 @@ class CheckedRow:
 
 
 class _KnownRow(NamedTuple):
+    """The stored record of a row without a file name. Its request and its cells are hashes."""
+
     request: str
     key: str
     seed: int
     cells: matching.Cells
 
 
-class Keys:
+class RowKeys:
     """Turns the rows of one job into tasks. Its methods can raise StorageError."""
 
     def __init__(self, destination: Destination, inventory: Inventory) -> None:
@@ -86,23 +89,9 @@ class Keys:
 
     def assign(self, rows: Sequence[CheckedRow]) -> list[Task]:
         """Return the rows' tasks. If several rows fit an earlier video equally well, the first one gets it."""
-        tasks = list(self._named_tasks([row for row in rows if row.file]))
-        unnamed = defaultdict(list)
-        for row in rows:
-            if not row.file:
-                unnamed[row.people].append(row)
-        stored = dict(zip(unnamed, in_parallel(self._destination.known_rows, unnamed)))
-        migrated = self._from_first_format([row for people in unnamed if not stored[people] for row in unnamed[people]])
-        for people, theirs in unnamed.items():
-            before = [_KnownRow(**record) for record in stored[people]]
-            earlier = before or migrated[people]
-            known = _recognise(theirs, earlier)
-            tasks += [row.to_task(each.key, each.seed) for row, each in zip(theirs, known)]
-            listed = {each.key for each in known}
-            known += [each for each in earlier if each.key not in listed and each.key in self._inventory.videos]
-            if known != before:
-                self._changed[people] = known
-        return tasks
+        named = [row for row in rows if row.file]
+        unnamed = [row for row in rows if not row.file]
+        return [*self._assign_by_file_name(named), *self._assign_by_cells(unnamed)]
 
     def store(self) -> None:
         """Write the rows' current cells to the destination."""
@@ -112,7 +101,31 @@ class Keys:
 
         in_parallel(write, self._changed)
 
-    def _named_tasks(self, rows: Sequence[CheckedRow]) -> Iterator[Task]:
+    def _assign_by_cells(self, rows: Sequence[CheckedRow]) -> list[Task]:
+        """Match rows with the destination's records of the same people, and note the changed records for `store`."""
+        rows_by_people = defaultdict(list)
+        for row in rows:
+            rows_by_people[row.people].append(row)
+        stored = dict(zip(rows_by_people, in_parallel(self._destination.known_rows, rows_by_people)))
+        unrecorded = [row for people in rows_by_people if not stored[people] for row in rows_by_people[people]]
+        migrated = self._migrate_records(unrecorded)
+
+        tasks = []
+        for people, their_rows in rows_by_people.items():
+            stored_records = [_KnownRow(**record) for record in stored[people]]
+            earlier = stored_records or migrated[people]
+            records = _match_records(their_rows, earlier)
+            tasks += [row.to_task(record.key, record.seed) for row, record in zip(their_rows, records)]
+
+            # A row that has left the table keeps its record as long as the destination knows its video.
+            current_keys = {record.key for record in records}
+            removed = [record for record in earlier if record.key not in current_keys]
+            records += [record for record in removed if record.key in self._inventory.videos]
+            if records != stored_records:
+                self._changed[people] = records
+        return tasks
+
+    def _assign_by_file_name(self, rows: Sequence[CheckedRow]) -> Iterator[Task]:
         names = {row.file for row in rows}
         for row in rows:
             label = row.file
@@ -122,18 +135,22 @@ class Keys:
                 names.add(label)
             yield row.to_task(row.key(label), row.seed(label))
 
-    def _from_first_format(self, rows: Sequence[CheckedRow]) -> dict[People, list[_KnownRow]]:
+    def _migrate_records(self, rows: Sequence[CheckedRow]) -> dict[People, list[_KnownRow]]:
         """Recover the known rows of a destination of 0.6.0, whose keys follow from the cells in its results."""
         known: dict[People, list[_KnownRow]] = defaultdict(list)
         table = self._destination.path(TABLE)
         if not rows or self._destination.batch_id() != "" or not storage.exists(table):
             return known
+
+        # Index the rows by the people, prompt and seed that the results show. None stands for any seed.
         requests: dict[tuple[str, str, int | None], dict[str, CheckedRow]] = defaultdict(dict)
         for row in rows:
             request = row.video.request
             seeds = [request.candidate(number).seed for number in range(request.candidates)]
             for seed in seeds if "seed" in row.row.options else [None]:
                 requests["+".join(row.people), request.prompt, seed][row.request_hash()] = row
+
+        # Compute the key that each old result would have had, and keep it if the destination has that video.
         copies: Counter[str] = Counter()
         for result in filter(results.is_first_format, storage.iter_table(table)):
             cells = results.copied_cells(result)
@@ -142,39 +159,43 @@ class Keys:
             for digest, row in (requests[people, prompt, None] | requests[people, prompt, result["seed"]]).items():
                 copies[row.request_hash(cells)] += 1
                 copy = copies[row.request_hash(cells)]
-                if (key := row.key(cells, copy)) in self._inventory.videos:
-                    known[row.people].append(_KnownRow(digest, key, row.seed(cells, copy), matching.hashed(cells)))
+                key = row.key(cells, copy)
+                if key in self._inventory.videos:
+                    known[row.people].append(_KnownRow(digest, key, row.seed(cells, copy), matching.hash_cells(cells)))
         return known
 
 
-def _recognise(rows: Sequence[CheckedRow], earlier: Sequence[_KnownRow]) -> list[_KnownRow]:
-    """Return each row's current record, with the key and seed of its earlier self if it has one."""
-    rows_of = defaultdict(list)
-    earlier_of = defaultdict(list)
+def _match_records(rows: Sequence[CheckedRow], earlier: Sequence[_KnownRow]) -> list[_KnownRow]:
+    """Return each row's current record, with the key and seed of the earlier record that matches it, if any."""
+    rows_by_request = defaultdict(list)
+    earlier_by_request = defaultdict(list)
     for row in rows:
-        rows_of[row.request_hash()].append(row)
+        rows_by_request[row.request_hash()].append(row)
     for each in earlier:
-        earlier_of[each.request].append(each)
+        earlier_by_request[each.request].append(each)
+
     taken = {each.key for each in earlier}
     copies: Counter[str] = Counter()
     known = {}
-    for request, equal in rows_of.items():
-        cells = [matching.hashed(row.row.columns) for row in equal]
-        before = earlier_of[request]
-        pairs = matching.pair(cells, [each.cells for each in before]) if before else {}
+    for request, equal in rows_by_request.items():
+        cells = [matching.hash_cells(row.row.columns) for row in equal]
+        before = earlier_by_request[request]
+        pairs = matching.match_rows(cells, [each.cells for each in before]) if before else {}
         for place, row in enumerate(equal):
             if place in pairs:
                 known[row.index] = before[pairs[place]]._replace(cells=cells[place])
             else:
-                known[row.index] = _KnownRow(request, *_new_key_and_seed(row, copies, taken), cells[place])
+                known[row.index] = _KnownRow(request, *_allocate_key_and_seed(row, copies, taken), cells[place])
     return [known[row.index] for row in rows]
 
 
-def _new_key_and_seed(row: CheckedRow, copies: Counter[str], taken: Collection[str]) -> tuple[str, int]:
+def _allocate_key_and_seed(row: CheckedRow, copies: Counter[str], taken: Collection[str]) -> tuple[str, int]:
+    """Return an unused key and its seed. `copies` counts identical rows, so that each gets its own video."""
     labelled = row.request_hash(row.label)
     while True:
         copies[labelled] += 1
-        if (key := row.key(row.label, copies[labelled])) not in taken:
+        key = row.key(row.label, copies[labelled])
+        if key not in taken:
             return key, row.seed(row.label, copies[labelled])
 
 

@@ -1,4 +1,4 @@
-"""Pairs rows that request the same video with their earlier selves, although their further cells were edited."""
+"""Matches rows that request the same video with the rows of an earlier job, even if their other cells were edited."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ _HASH_LENGTH = 12
 _DROPPED_ON_SAVING = re.compile(r"^[+0]+(?=\d)|(?<=\d)[.,]0+$")  # A spreadsheet turns 007 and 7.0 into 7.
 
 
-def hashed(cells: Mapping[str, str | None]) -> Cells:
-    """Return the cells that are not empty, in the form that a destination stores and `pair` compares."""
+def hash_cells(cells: Mapping[str, str | None]) -> Cells:
+    """Return the cells that are not empty, in the form that a destination stores and `match_rows` compares."""
     return {
         plain_name(header): storage.sha256_bytes(_DROPPED_ON_SAVING.sub("", cell.casefold()).encode())[:_HASH_LENGTH]
         for header, cell in cells.items()
@@ -23,31 +23,40 @@ def hashed(cells: Mapping[str, str | None]) -> Cells:
     }
 
 
-def pair(rows: Sequence[Cells], earlier: Sequence[Cells]) -> dict[int, int]:
+def match_rows(rows: Sequence[Cells], earlier: Sequence[Cells]) -> dict[int, int]:
     """Map as many indices of `rows` as possible to distinct indices of `earlier`.
 
     A column identifies rows the better, the more distinct values it has kept. Rows are compared by all columns, then
     by fewer and fewer of the best ones, and then by each single column. The rest are paired in their order.
     """
     earlier = _with_current_headers(earlier, rows)
+    pairs: dict[int, int] = {}
+    unmatched = dict(enumerate(earlier))
+    for columns in _columns_to_compare(rows, earlier):
+        unmatched_by_values: dict[tuple[str | None, ...], deque[int]] = defaultdict(deque)
+        for index, cells in unmatched.items():
+            unmatched_by_values[tuple(map(cells.get, columns))].append(index)
+        for index, cells in enumerate(rows):
+            if index in pairs:
+                continue
+            equal = unmatched_by_values.get(tuple(map(cells.get, columns)))
+            if equal:
+                pairs[index] = equal.popleft()
+                del unmatched[pairs[index]]
+    return pairs
+
+
+def _columns_to_compare(rows: Sequence[Cells], earlier: Sequence[Cells]) -> list[list[str]]:
+    """List the sets of columns on which rows must agree, from all columns to none."""
     values = _values_by_column(rows)
     earlier_values = _values_by_column(earlier)
     kept = {name: len(values[name] & earlier_values[name]) for name in [*earlier_values, *values]}
     ranked = sorted(kept, key=lambda name: -kept[name])
     # A column that has kept no value, or that is equal in all rows, would pair rows by chance.
     useful = [name for name in ranked if kept[name] and len(values[name] | earlier_values[name]) > 1]
-    comparisons = [ranked, *(useful[:count] for count in range(len(useful), 1, -1)), *([name] for name in useful), []]
-    pairs: dict[int, int] = {}
-    free = dict(enumerate(earlier))
-    for columns in comparisons:
-        waiting: dict[tuple[str | None, ...], deque[int]] = defaultdict(deque)
-        for index, cells in free.items():
-            waiting[tuple(map(cells.get, columns))].append(index)
-        for index, cells in enumerate(rows):
-            if index not in pairs and (equal := waiting.get(tuple(map(cells.get, columns)))):
-                pairs[index] = equal.popleft()
-                del free[pairs[index]]
-    return pairs
+    best_columns = [useful[:count] for count in range(len(useful), 1, -1)]
+    single_columns = [[name] for name in useful]
+    return [ranked, *best_columns, *single_columns, []]
 
 
 def _with_current_headers(earlier: Sequence[Cells], rows: Sequence[Cells]) -> Sequence[Cells]:

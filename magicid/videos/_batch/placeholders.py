@@ -35,14 +35,18 @@ class Placeholders:
         self.unknown: dict[str, int] = {}
         self._headers = defaultdict(list)
         for header in dict.fromkeys(header for row in rows for header in row.cells):
-            self._headers[_comparable(header)].append(header)
+            self._headers[_normalize_name(header)].append(header)
 
     def fill(self, row: Row) -> Row:
-        """Return the row with its values in place, or with a `problem`. Pass its checked video to `with_braces`."""
+        """Return the row with its values in place, or with a `problem`, and update `used` and `unknown`.
+
+        Braces within the values stay hidden until the row's checked video is passed to `restore_request_braces`.
+        """
         try:
             row = replace(row, file=self._fill_text(row.file, row, is_file=True))
             row = replace(row, prompt=self._fill_text(row.prompt, row))
-            if negative := row.options.get("negative_prompt"):
+            negative = row.options.get("negative_prompt")
+            if negative:
                 row = replace(row, options={**row.options, "negative_prompt": self._fill_text(negative, row)})
         except ManifestError as error:
             return replace(row, problem=row.problem or str(error))
@@ -52,9 +56,10 @@ class Placeholders:
         def value_of(match: re.Match[str]) -> str:
             placeholder = match[0]
             name = _WORD_FIELD.sub("", next(filter(None, match.groups()))).strip()
-            if _comparable(name) == TOKEN.strip("{}") and not is_file:
+            if _normalize_name(name) == TOKEN.strip("{}") and not is_file:
                 return TOKEN
-            if (header := self._header_for(name)) is None:
+            header = self._header_for(name)
+            if header is None:
                 self.unknown.setdefault(placeholder, row.line)
                 return placeholder
             self.used.add(header)
@@ -69,7 +74,7 @@ class Placeholders:
         return _PLACEHOLDER.sub(value_of, text)
 
     def _header_for(self, name: str) -> str | None:
-        headers = self._headers.get(_comparable(name), [])
+        headers = self._headers.get(_normalize_name(name), [])
         if name in headers:
             return name
         if len(headers) > 1:
@@ -77,20 +82,22 @@ class Placeholders:
         return headers[0] if headers else None
 
 
-def shown(prompt: str) -> str:
+def restore_braces(prompt: str) -> str:
     """Return a filled prompt with the braces of its values."""
     return prompt.replace(_HIDDEN_BRACE, "{")
 
 
-def with_braces(video: PinnedVideo) -> PinnedVideo:
+def restore_request_braces(video: PinnedVideo) -> PinnedVideo:
     """Return the video of a filled row with the braces of its values."""
     prompt = video.request.prompt
     negative = video.request.negative_prompt
     if _HIDDEN_BRACE not in f"{prompt}{negative}":
         return video
-    request = replace(video.request, prompt=shown(prompt), negative_prompt=negative and shown(negative))
+    request = replace(
+        video.request, prompt=restore_braces(prompt), negative_prompt=negative and restore_braces(negative)
+    )
     return replace(video, request=request)
 
 
-def _comparable(name: str) -> str:
+def _normalize_name(name: str) -> str:
     return column_name(unicodedata.normalize("NFC", name))

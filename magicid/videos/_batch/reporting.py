@@ -38,13 +38,14 @@ class Reporter:
         self._batch = batch
         self._lease = lease
         self._inventory = inventory
-        self._first_refusals = permission.read(run)
+        self._denials_at_start = permission.read(run)
         self._duration_s = 0.0
 
-    def write_first(self) -> list[Result]:
+    def write_initial_results(self) -> list[Result]:
         """Replace the results of the previous job, and return the rows."""
         with self._timed():
-            return opening.write_results(self._run, self._destination, self._results(self._batch, self._inventory))
+            results = self._results_with_consent(self._batch, self._inventory)
+            return opening.write_results(self._run, self._destination, results)
 
     def refresh(self) -> list[Result]:
         """Look at the files and the consent again, rewrite the results, and return the rows."""
@@ -54,9 +55,10 @@ class Reporter:
             for index, outcome in batch.outcomes.items():
                 if outcome.receipt:
                     receipts[outcome.receipt.key] = outcome.receipt
-                    if replaced := batch.tasks[index].replaces:  # A search for it would read its successor.
+                    replaced = batch.tasks[index].replaces
+                    if replaced:  # A search for it would read its successor.
                         receipts.pop(replaced.key, None)
-            results = self._results(batch, Inventory(self._destination, receipts.values()))
+            results = self._results_with_consent(batch, Inventory(self._destination, receipts.values()))
             self._lease.check()
             return opening.write_results(self._run, self._destination, results, adds_rows=False)
 
@@ -86,8 +88,9 @@ class Reporter:
         yield
         self._duration_s = time.monotonic() - started
 
-    def _results(self, batch: Batch, inventory: Inventory) -> list[Result]:
-        denial_of = cache(permission.read(self._run, self._first_refusals).why)
+    def _results_with_consent(self, batch: Batch, inventory: Inventory) -> list[Result]:
+        """Return the rows' results, corrected for the people who have been denied or allowed again in the meantime."""
+        denial_of = cache(permission.read(self._run, self._denials_at_start).why)
         results = batch.results(inventory)
         for index, result in enumerate(results):
             denial = next(filter(None, map(denial_of, result.people)), None)
@@ -95,7 +98,7 @@ class Reporter:
                 results[index] = replace(result, status="denied", problem=str(denial), receipt=None, path=None)
             elif result.status == "denied":
                 # An adapter's own consent reference can deny a row too, and that has not changed.
-                was_recorded = index in batch.tasks or any(map(self._first_refusals.why, result.people))
+                was_recorded = index in batch.tasks or any(map(self._denials_at_start.why, result.people))
                 if was_recorded:
                     results[index] = replace(result, status="pending", problem=_ALLOWED_AGAIN)
         return results

@@ -19,7 +19,7 @@ from magicid.videos.moderation import policy
 
 _OPTIONS_FILE = "options.json"
 _SAFEGUARDS_FILE = "safeguards.json"
-_NOT_DECISIVE: dict[str, Any] = {
+_UNHASHED_POLICY_KEYS: dict[str, Any] = {
     "service": {"timeout_s", "max_parallel"},
     "text": {"__all__": {"source"}},
     "image": {"__all__": {"source"}},
@@ -28,9 +28,10 @@ _NOT_DECISIVE: dict[str, Any] = {
 
 @dataclass(frozen=True)
 class FixedSettings:
-    """What a resumed job must repeat. Other options, such as those that save memory, may change.
+    """The settings that a resumed job must repeat. Other options, such as those that save memory, may change.
 
     Attributes:
+        options: The command-line options that change every video.
         policy: A hash of the moderation policy's rules. It is empty without moderation.
         signer: The names in the certificate, which a renewal keeps. It is empty for a throwaway certificate.
     """
@@ -40,14 +41,16 @@ class FixedSettings:
     signer: str
 
     @classmethod
-    def of(cls, overrides: Mapping[str, Any], safeguards: Safeguards, *, has_certificate: bool) -> FixedSettings:
+    def from_options(
+        cls, overrides: Mapping[str, Any], safeguards: Safeguards, *, has_certificate: bool
+    ) -> FixedSettings:
         """Return a job's settings. Raises MagicIDError if its policy cannot be loaded."""
         switches = {"--moderation": safeguards.moderation, "--visible-label": safeguards.visible_label}
         sampling = [f"--{key}={value}" for key, value in overrides.items() if key.startswith(("sampling.", "fast."))]
         return cls(
             sorted([*map(storage.public_text, sampling), *(name for name, is_on in switches.items() if is_on)]),
             _policy_hash(safeguards.moderation) if safeguards.moderation else "",
-            _names_in(safeguards.signer.chain) if has_certificate else "",
+            _certificate_names(safeguards.signer.chain) if has_certificate else "",
         )
 
     def check(self, destination: Destination, inventory: Inventory) -> list[str]:
@@ -55,12 +58,13 @@ class FixedSettings:
         if not inventory.videos:
             return []
         started = f"{storage.public_name(destination.location)} was started with"
-        options = _read(destination, _OPTIONS_FILE)
+        options = _read_state(destination, _OPTIONS_FILE)
         if options not in (None, self.options):
             before, now = (" ".join(each) or "the default options" for each in (options, self.options))
             action = "repeat the earlier options, or choose another --out"
             raise MagicIDError(f"{started} {before}, but this job has {now}", action)
-        stored = _read(destination, _SAFEGUARDS_FILE) or {"signer": _signer_of_a_video(destination, inventory)}
+
+        stored = _read_state(destination, _SAFEGUARDS_FILE) or {"signer": _signer_of_a_video(destination, inventory)}
         if stored.get("policy", self.policy) != self.policy:
             action = "give the earlier policy as --moderation, or choose another --out"
             raise MagicIDError(f"{started} another moderation policy", action)
@@ -68,6 +72,7 @@ class FixedSettings:
             now = f"one of {self.signer}" if self.signer else "none"
             action = "give that certificate or its renewal as --certificate, or choose another --out"
             raise MagicIDError(f"{started} a certificate of {stored['signer']}, but this job has {now}", action)
+
         warnings = []
         if self.policy and "policy" not in stored:
             warnings.append("The earlier videos' moderation policy was not recorded, and they are not checked again.")
@@ -81,16 +86,16 @@ class FixedSettings:
         storage.write_json(destination.state.path(_SAFEGUARDS_FILE), {"policy": self.policy, "signer": self.signer})
 
 
-def _read(destination: Destination, name: str) -> Any:
+def _read_state(destination: Destination, name: str) -> Any:
     file = destination.state.path(name)
     return storage.read_json(file) if storage.exists(file) else None
 
 
 def _policy_hash(location: str) -> str:
-    return storage.sha256_json(policy.load(location).model_dump(exclude=_NOT_DECISIVE, exclude_defaults=True))
+    return storage.sha256_json(policy.load(location).model_dump(exclude=_UNHASHED_POLICY_KEYS, exclude_defaults=True))
 
 
-def _names_in(chain: bytes) -> str:
+def _certificate_names(chain: bytes) -> str:
     """Return a certificate's organisation and common name, in the form of `Provenance.signed_by`."""
     subject = x509.load_pem_x509_certificates(chain)[0].subject
     fields = (NameOID.ORGANIZATION_NAME, NameOID.COMMON_NAME)

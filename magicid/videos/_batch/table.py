@@ -33,7 +33,9 @@ _HIDDEN = "(hidden) "  # `Columns.hide` puts it before a header.
 _RESULT_COLUMNS = frozenset({"status", "versions", "verified", "likeness", "sha256", "problem", "compute_seconds"})
 _MIN_RESULT_COLUMNS = 5  # A team's own table may well have a few of these names.
 _BETWEEN_PEOPLE = re.compile(r"[,;+&|\n]| and ")
-_FURTHER, _HIDDEN_CELLS = "further columns", "hidden columns"  # their keys in a record
+# The keys under which a parsed record holds the cells of its other columns.
+_FURTHER = "further columns"
+_HIDDEN_CELLS = "hidden columns"
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,22 +73,22 @@ class Row:
 
 def read_requests(location: str) -> list[Row]:
     """Read a table in which each row names its people. Raises ManifestError or StorageError."""
-    return _parse(_read(location), _RequestColumns(storage.public_name(location)))
+    return _parse_rows(_read_file(location), _RequestColumns(storage.public_name(location)))
 
 
 def read_prompts(location: str) -> list[Row]:
     """Read a text file or a table of prompts, as rows without people. Raises ManifestError or StorageError."""
-    content = _read(location)
+    content = _read_file(location)
     columns = _PromptColumns(storage.public_name(location))
     lines = prompt_lines(content, columns)
-    rows = _parse(content, columns) if lines is None else [Row(line, (), prompt) for line, prompt in lines]
+    rows = _parse_rows(content, columns) if lines is None else [Row(line, (), prompt) for line, prompt in lines]
     if any(row.people for row in rows):
         raise ManifestError(f"{columns.shown} names people", "give it as --requests, or remove that column")
     _check_count(len(rows), columns.shown)
     return rows
 
 
-def for_everyone(prompts: Sequence[Row], people: Sequence[str]) -> list[Row]:
+def expand_prompts(prompts: Sequence[Row], people: Sequence[str]) -> list[Row]:
     """Give each person every prompt. A named file goes into the person's folder. Raises ManifestError."""
     _check_count(len(prompts) * len(people), f"a batch of {len(prompts):,} prompts for {len(people):,} people")
     return [
@@ -96,7 +98,8 @@ def for_everyone(prompts: Sequence[Row], people: Sequence[str]) -> list[Row]:
 
 def column_name(header: str) -> str:
     """Return a name that is equal for all spellings of a header."""
-    return _NAMES.get(plain := plain_name(header), plain)
+    plain = plain_name(header)
+    return _NAMES.get(plain, plain)
 
 
 class _RequestColumns(Columns):
@@ -106,15 +109,20 @@ class _RequestColumns(Columns):
     row_noun = "video"
     needed: tuple[str, ...] = ("prompt", "person")
     help = "a table of requests needs the columns `person` and `prompt`; give prompts for everyone as --prompts"
-    _reads_unknown_columns = _keeps_overlong_rows = True
+    _reads_unknown_columns = True
+    _keeps_overlong_rows = True
 
     def known(self, given: str) -> str | None:
-        return _known(given)
+        return _known_column(given)
 
     def hide(self, given: str) -> str:
         return given if self.known(given) else super().hide(given)
 
     def record(self, cells: Iterable[tuple[str, Any]]) -> dict[str, Any]:
+        """Sort a row's (header, value) pairs into people, known options, hidden cells and further cells.
+
+        If the row must not be used, for example because it is struck through, the key `UNSEEN` holds the reason.
+        """
         options = []
         people = []
         is_struck = False
@@ -122,31 +130,34 @@ class _RequestColumns(Columns):
         further: dict[str, str | None] = {}
         hidden = {}
         for given, value in cells:
-            self._header_names[given] = name = self.known(given)
+            name = self.known(given)
+            self._header_names[given] = name
             if name == "person":
                 if not given.rstrip()[-1].isdigit():  # Only numbered columns list several people.
                     if person_header:
                         problem = f"{self.shown} names people in both {person_header!r} and {given!r}"
                         raise ManifestError(problem, "rename one, or number them as `person 1` and `person 2`")
                     person_header = given
-                people += _people(value)
-                is_struck |= STROKE in _text(value)
+                people += _parse_people(value)
+                is_struck |= STROKE in _cell_text(value)
             elif name:
                 options.append((given, value))
             elif given.startswith(_HIDDEN):
-                hidden[_text(given.removeprefix(_HIDDEN))] = _text(value)
-            elif not _NOT_COPIED.fullmatch(header := _text(given)):
-                while header in further:
-                    header += "_"
-                further[header] = _text(value) or None
-        if len(_RESULT_COLUMNS & further.keys()) >= _MIN_RESULT_COLUMNS:
-            problem = f"{self.shown} holds the results of a batch, in which `seconds` and `file` have other meanings"
-            raise ManifestError(problem, "edit the original table of requests, and repeat the command with that table")
+                hidden[_cell_text(given.removeprefix(_HIDDEN))] = _cell_text(value)
+            else:
+                _add_further_cell(further, _cell_text(given), value)
+        self._reject_results_table(further)
+
         record = super().record(options) | {"person": people, _FURTHER: further, _HIDDEN_CELLS: hidden}
         for given, value in options:  # The base class blanks a formula's error, which would select the default.
             if record[str(self.known(given))] is None and str(value).startswith(("#", "Err:")):
                 record[UNSEEN] = f"has {value} in the column {given} — correct the formula"
         return record | {UNSEEN: STRUCK_ROW} if is_struck else record
+
+    def _reject_results_table(self, further: dict[str, str | None]) -> None:
+        if len(_RESULT_COLUMNS & further.keys()) >= _MIN_RESULT_COLUMNS:
+            problem = f"{self.shown} holds the results of a batch, in which `seconds` and `file` have other meanings"
+            raise ManifestError(problem, "edit the original table of requests, and repeat the command with that table")
 
     def log_ignored(self) -> None:
         """Log nothing, because each row reports its own problem."""
@@ -159,22 +170,31 @@ class _PromptColumns(_RequestColumns):
     help = "a table of prompts needs the column `prompt`"
 
 
+def _add_further_cell(further: dict[str, str | None], header: str, value: Any) -> None:
+    """Add a cell under a unique header, unless its column has no name or is an index that pandas wrote."""
+    if _NOT_COPIED.fullmatch(header):
+        return
+    while header in further:
+        header += "_"
+    further[header] = _cell_text(value) or None
+
+
 @lru_cache(maxsize=1024)
-def _known(header: str) -> str | None:
+def _known_column(header: str) -> str | None:
     plain = plain_name(header)
     return "person" if _NUMBERED_PERSON.fullmatch(plain) else _NAMES.get(plain)
 
 
-def _read(location: str) -> bytes:
+def _read_file(location: str) -> bytes:
     is_table(location)  # This raises the error for an archive or an unsupported document.
     check_bytes(storage.file_size(location), storage.public_name(location))
     return storage.read_bytes(location)
 
 
-def _parse(content: bytes, columns: Columns) -> list[Row]:
+def _parse_rows(content: bytes, columns: Columns) -> list[Row]:
     rows = []
     for number, record in parse_table(content, columns):
-        rows.append(_row(columns._line or number, record))
+        rows.append(_row_from_record(columns._line or number, record))
         if len(rows) > MAX_VIDEOS:
             break
     _check_count(len(rows), columns.shown)
@@ -189,27 +209,30 @@ def _check_count(videos: int, source: str) -> None:
         raise ManifestError(f"{source} asks for more than {MAX_VIDEOS:,} videos", action)
 
 
-def _row(line: int, record: Mapping[str, Any]) -> Row:
+def _row_from_record(line: int, record: Mapping[str, Any]) -> Row:
     problem = f"the row {record[UNSEEN]}" if UNSEEN in record else ""
     if isinstance(record.get("prompt"), list | dict):
         problem = "the prompt is not a text — write one prompt per row"
-    options = {name: _option(name, text) for name in OPTIONS if name in record and (text := _text(record[name]))}
-    prompt = normalized(_text(record.get("prompt")))
-    uncopied = record[_HIDDEN_CELLS] | {name: options.get(name) for name in OPTIONS if name in record}
-    return Row(line, record["person"], prompt, _text(record.get("file")), options, record[_FURTHER], problem, uncopied)
+    option_cells = {name: _cell_text(record[name]) for name in OPTIONS if name in record}
+    options = {name: _normalize_option(name, text) for name, text in option_cells.items() if text}
+    prompt = normalized(_cell_text(record.get("prompt")))
+    uncopied = record[_HIDDEN_CELLS] | {name: options.get(name) for name in option_cells}
+    return Row(
+        line, record["person"], prompt, _cell_text(record.get("file")), options, record[_FURTHER], problem, uncopied
+    )
 
 
-def _people(cell: Any) -> list[str | None]:
+def _parse_people(cell: Any) -> list[str | None]:
     """Return the entries of a list, of a text such as `ada; bruno`, or of a list that was saved as text."""
     if isinstance(cell, list):
-        return [name for entry in cell for name in ([None] if entry is None else _people(entry))]
-    text = unicodedata.normalize("NFKC", _text(cell)).replace(STROKE, "")
+        return [name for entry in cell for name in ([None] if entry is None else _parse_people(entry))]
+    text = unicodedata.normalize("NFKC", _cell_text(cell)).replace(STROKE, "")
     nulls = ("null", "None") if text.startswith("[") else ()
     names = filter(None, (normalized(part).strip("[]'\" ") for part in _BETWEEN_PEOPLE.split(text)))
     return [None if is_stranger(name) or name in nulls else name for name in names]
 
 
-def _option(name: str, text: str) -> str:
+def _normalize_option(name: str, text: str) -> str:
     """Return an option as the endpoint spells it, for cells such as `Fast`, `832 x 480` and `2,5`."""
     if name == "negative_prompt":
         return text
@@ -217,7 +240,7 @@ def _option(name: str, text: str) -> str:
     return re.sub(r"^(\d+),(\d\d?)$", r"\1.\2", text)  # Three digits after a comma could be thousands.
 
 
-def _text(cell: Any) -> str:
+def _cell_text(cell: Any) -> str:
     """Return a cell as valid Unicode text. Workbooks store whole numbers as floats, and pandas blanks as NaN."""
     if cell is None or cell != cell:
         return ""

@@ -16,7 +16,7 @@ from magicid.videos._delivery.destination import Destination
 from magicid.videos._generation.request import PinnedVideo
 
 
-class Pins:
+class VersionPins:
     """The versions that names such as `ada` and `ada@prod` meant when a job first delivered them to a destination."""
 
     def __init__(self, destination: Destination, identity_ids: Iterable[str]) -> None:
@@ -25,7 +25,7 @@ class Pins:
         self._stored = dict(zip(people, in_parallel(destination.pinned_versions, people)))
         self._added: dict[str, dict[str, str]] = {}
 
-    def apply(self, name: str) -> str:
+    def resolve(self, name: str) -> str:
         """Return `ID@VERSION` for a name that an earlier job has pinned, and otherwise the name."""
         identity_id, _, alias = name.partition("@")
         version = self._stored.get(ids.key(identity_id), {}).get(alias)
@@ -34,8 +34,10 @@ class Pins:
     def add(self, people: Sequence[str | None], video: PinnedVideo) -> None:
         """Note the versions that a row's names have received."""
         for name, adapter in zip(filter(None, people), video.adapters):
-            if self.apply(name) == name:
-                self._added.setdefault(ids.key(adapter.identity_id), {})[name.partition("@")[2]] = adapter.version
+            if self.resolve(name) == name:
+                alias = name.partition("@")[2]
+                versions_by_alias = self._added.setdefault(ids.key(adapter.identity_id), {})
+                versions_by_alias[alias] = adapter.version
 
     def store(self) -> None:
         """Write the added versions to the destination. Raises StorageError."""
@@ -43,19 +45,19 @@ class Pins:
         in_parallel(lambda person: self._destination.pin_versions(person, merged[person]), merged)
 
 
-def readiness(run: Run, destination: Destination) -> dict[str, str]:
+def find_readiness_problems(run: Run, destination: Destination) -> dict[str, str]:
     """Map everyone with an adapter to the worst problem of their pinned or served version, or to "" if it is ready.
 
     Raises:
         StorageError: The run or the destination cannot be read.
     """
     people = adapters.list_identities(run.location)
-    pins = Pins(destination, people)
+    pins = VersionPins(destination, people)
     assessor = Assessor(run, ledger.read(run), permission.read(run.location))
 
     def worst_problem(person: str) -> str:
         try:
-            problems = assessor.assess(person, adapters.resolve(run.location, pins.apply(person)).version).problems
+            problems = assessor.assess(person, adapters.resolve(run.location, pins.resolve(person)).version).problems
         except AdapterError as error:
             return error.problem
         return problems[0].problem if problems else ""

@@ -1,4 +1,7 @@
-"""Generates a batch's videos, and writes each only while its people consent."""
+"""Generates a batch's videos, and writes each only while its people consent.
+
+A receipt in the destination records each delivered or rejected video, so that no task is generated twice.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,8 @@ class Task:
 
     Attributes:
         index: The row's position in its batch.
-        key, file: As in `Receipt`.
+        key: The hash that identifies the row's video across jobs.
+        file: The video's file name in the destination.
         replaces: The earlier video whose file this one takes over.
     """
 
@@ -56,7 +60,7 @@ class Outcome(NamedTuple):
     receipt: Receipt | None = None
 
     @classmethod
-    def of(cls, receipt: Receipt) -> Outcome:
+    def from_receipt(cls, receipt: Receipt) -> Outcome:
         """Return the outcome that a stored receipt records."""
         return cls("failed", receipt.rejection) if receipt.rejection else cls("completed", receipt=receipt)
 
@@ -82,7 +86,7 @@ class Worker:
         self._maker = maker
         self._time_limit = time_limit
         self._model_lock = getattr(maker, "model_lock", ModelLock())  # Another maker needs only `make`.
-        self._rule = FaultRule(destination.state.location)
+        self._fault_rule = FaultRule(destination.state.location)
 
     def deliver(self, task: Task, on_turn: Callable[[], None] = lambda: None) -> Outcome:
         """Generate and write a video unless it exists. A fault of the row becomes its outcome.
@@ -96,34 +100,34 @@ class Worker:
         receipt = Receipt(task.key, task.file, task.people)
         try:
             receipt = retry_outages(
-                lambda: self._destination.delivered(receipt) or self._generate(task, receipt, on_turn)
+                lambda: self._destination.delivered(receipt) or self._generate_and_store(task, receipt, on_turn)
             )
             # A deletion during the write may have missed the file.
             retry_outages(lambda: task.video.check_permission(self._run))
         except Exception as error:
             if isinstance(error, IdentityError | AdapterError):
                 retry_outages(lambda: self._destination.discard(receipt))
-            self._rule.failed(error, task.key, task.people)
+            self._fault_rule.failed(error, task.key, task.people)  # This raises unless the row is at fault.
             advice = "" if isinstance(error, MagicIDError) else " — repeat the command to try again"
             return Outcome("denied" if isinstance(error, IdentityError) else "failed", described(error) + advice)
         finally:
             self._model_lock.release()
-        return Outcome.of(receipt)
+        return Outcome.from_receipt(receipt)
 
-    def _generate(self, task: Task, receipt: Receipt, on_turn: Callable[[], None]) -> Receipt:
+    def _generate_and_store(self, task: Task, receipt: Receipt, on_turn: Callable[[], None]) -> Receipt:
         self._model_lock.acquire()
-        self._rule.check()
+        self._fault_rule.check()
         on_turn()
         with self._attempts.trying(task.key), self._time_limit(task.video.request):
-            receipt, mp4 = self._make(task, receipt)
-            self._model_lock.release()
-            receipt = self._store(task, receipt, mp4)
+            receipt, mp4 = self._generate_mp4(task, receipt)
+            self._model_lock.release()  # The other thread may use the model during the write.
+            receipt = self._store_if_permitted(task, receipt, mp4)
         if not receipt.rejection:
-            self._rule.succeeded()
+            self._fault_rule.succeeded()
         return receipt
 
-    def _make(self, task: Task, receipt: Receipt) -> tuple[Receipt, bytes]:
-        began = time.perf_counter()
+    def _generate_mp4(self, task: Task, receipt: Receipt) -> tuple[Receipt, bytes]:
+        started = time.perf_counter()
         try:
             made = self._maker.make(task.video)
         except VideoRejected as error:
@@ -132,10 +136,10 @@ class Worker:
             return replace(receipt, rejection=str(error)), b""
         result = made.result
         receipt = replace(receipt, seed=result.seed, verified=result.verified, likeness=result.likeness)
-        seconds = round(time.perf_counter() - began, 2)
+        seconds = round(time.perf_counter() - started, 2)
         return replace(receipt, seconds=seconds, duplicate_face=result.duplicate_face), made.mp4
 
-    def _store(self, task: Task, receipt: Receipt, mp4: bytes) -> Receipt:
+    def _store_if_permitted(self, task: Task, receipt: Receipt, mp4: bytes) -> Receipt:
         def check_and_write() -> Receipt:
             task.video.check_permission(self._run)
             return self._destination.deliver(receipt, mp4, task.replaces)

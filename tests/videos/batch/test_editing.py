@@ -86,9 +86,9 @@ def test_a_review_column_repeats_nothing_and_each_customer_keeps_their_video(cam
 )
 def test_equal_requests_are_recognised_by_their_most_distinctive_columns(earlier, rows, pairs):
     def cells(lines):
-        return [matching.hashed(dict(zip("abc", line.split(",")))) for line in lines]
+        return [matching.hash_cells(dict(zip("abc", line.split(",")))) for line in lines]
 
-    assert matching.pair(cells(rows), cells(earlier)) == pairs
+    assert matching.match_rows(cells(rows), cells(earlier)) == pairs
 
 
 def test_a_new_row_does_not_get_the_video_of_a_row_that_a_filter_hides(campaign, tmp_path):

@@ -95,7 +95,7 @@ def test_an_unusable_table_names_its_cause(read, monkeypatch, content, message):
 
 
 def test_a_table_of_prompts_gives_each_person_a_folder_and_may_not_name_people(read):
-    rows = table.for_everyone(read("prompt,file\nnods,hello\n", reader=table.read_prompts), ["ada", "bruno"])
+    rows = table.expand_prompts(read("prompt,file\nnods,hello\n", reader=table.read_prompts), ["ada", "bruno"])
     assert [row.file for row in rows] == ["ada/hello", "bruno/hello"]
     with pytest.raises(ManifestError, match="give it as --requests"):
         read(CSV, reader=table.read_prompts)
