@@ -23,7 +23,8 @@ RESULTS = Path(__file__).parent.parent / "docs" / "results"
 DEFAULTS = RESULTS / "sft-lengths.parquet"  # The test people, trained with the default settings.
 GPU = recipe.load("wan-480p").evaluation
 FACE_WORLD = recipe.load("demo", {"evaluation.stop_early_after": GPU.stop_early_after}).evaluation
-SIMILARITY, SPREAD = 0.60, 0.10  # The paper's mean, and SFace's standard deviation on published clips.
+SIMILARITY = 0.60  # The paper's mean.
+SPREAD = 0.10  # SFace's standard deviation on published clips.
 # The standard deviation between people of the logarithm of one scene's motion, in 30 clips of the paper's project page:
 # in its three steadiest scenes, and in all five.
 MOTION_SPREADS = (0.20, 0.42)

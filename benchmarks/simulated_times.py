@@ -20,16 +20,21 @@ from magicid.schema import STATIC_CLIP, Clip
 from ray_jobs.clips import layout
 
 # Assumed, not measured. Names that end in _S are seconds.
-START_S, READ_GIB_S = 30.0, 0.25  # a process starts, and then reads its weights at so many GiB per second
-HASH_GIB_S, BROADCAST_GIB_S = 1.3, 10.0  # to hash what has been read, and to send it to a token group's other GPUs
-DECODED_S, PHOTO_CLIP_S, STORED_S = 10.0, 5.0, 2.0  # to decode a clip, to encode a photo's clip, to store either
+START_S = 30.0  # to start a process
+READ_GIB_S = 0.25  # GiB per second at which a process reads its weights
+HASH_GIB_S = 1.3  # to hash the weights
+BROADCAST_GIB_S = 10.0  # to send the weights to a token group's other GPUs
+DECODED_S = 10.0  # to decode a clip
+PHOTO_CLIP_S = 5.0  # to encode a photo's clip
+STORED_S = 2.0  # to store a clip
 SCORED_S = {"ScoreMotion": 4.0, "ScoreSemantics": 4.0, "ScoreIdentity": 12.0, "MeasureClips": 12.0}  # for one clip
 SCORER_GIB = {"ScoreSemantics": 16.0}  # weights; those of the other scorers are negligible
 STAGE_S = 40.0  # overhead of a training stage or of a phase of a pass
 SPREAD = 0.1  # each piece of work takes up to this fraction more or less
 CAPTION_S = SCORED_S["ScoreSemantics"]  # for one photo, by that scorer's model
 
-MASK_S, SEGMENTER_GIB = 7.5, 0.15  # SAM 2.1 tiny: the measured CPU time for one photo, and its weights
+MASK_S = 7.5  # the measured CPU time of SAM 2.1 tiny for one photo
+SEGMENTER_GIB = 0.15  # the weights of SAM 2.1 tiny
 SHARD_GIB = 4.6  # the size of Wan's published weight files
 FLOAT32_PARTS = {"wan": ("transformer", "text"), "wan2.2": ("transformer",), "wan2.2-5b": ("transformer",)}
 """The parts that are published in float32 but run in 16 bits, by `backbone.kind`."""

@@ -66,7 +66,11 @@ from ray_jobs.runtime.tasks import run_task
 from ray_jobs.scheduling.arrivals import READERS, Arrivals
 from ray_jobs.scheduling.wave_loop import WaveLoop
 
-_NONE_PUBLISHED, _ERROR, _INTERRUPTED, _SOME_FAILED = 1, 2, 3, 4  # exit codes
+# Exit codes
+_NONE_PUBLISHED = 1
+_ERROR = 2
+_INTERRUPTED = 3
+_SOME_FAILED = 4
 _NAMED_FAILURES = 5
 
 A = TypeVar("A", bound=Arrivals)

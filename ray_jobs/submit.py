@@ -34,7 +34,11 @@ from magicid.utils.terminal import OVERRIDES
 from ray_jobs.submitting import inputs, job_server
 from ray_jobs.submitting.job_server import SOME_FAILED, connect, submission_id
 
-JOB_FAILED, ERROR, DETACHED = 1, 2, 3  # exit codes: the job failed; it could not be submitted; it continues unwatched
+# Exit codes
+JOB_FAILED = 1
+ERROR = 2  # The job could not be submitted.
+DETACHED = 3  # The job continues unwatched.
+
 _RUN = "ray_jobs.customize"
 _PILOT = "ray_jobs.pilot"
 _BATCH = "ray_jobs.generate"

@@ -17,7 +17,8 @@ from magicid.recipe import Recipe
 from magicid.utils.devices import cuda_error, device_name
 from ray_jobs.runtime.ray_start import start_ray
 
-KEPT_BYTES, MAPPED_BYTES = 1 << 28, 1 << 25  # glibc's malloc trim and mmap thresholds
+KEPT_BYTES = 1 << 28  # glibc's malloc trim threshold
+MAPPED_BYTES = 1 << 25  # glibc's malloc mmap threshold
 
 
 class WaitingTrainers:

@@ -8,7 +8,8 @@ import ray
 from ray.util.placement_group import placement_group, remove_placement_group
 
 PLACEMENT_S = 2.0  # Ray places a group within milliseconds if a node has room
-RELEASE_S, POLL_S = 5.0, 0.25  # the longest wait for the previous stage's processes to release their GPUs
+RELEASE_S = 5.0  # the longest wait for the previous stage's processes to release their GPUs
+POLL_S = 0.25
 
 
 def existing_nodes() -> dict[str, str]:

@@ -26,7 +26,8 @@ from ray_jobs.runtime.native_output import without_lines
 
 TRIES = 4
 _STARTED_BY = "magicid-started-by"  # a node label that holds a process id
-_OBJECT_STORE_SHARE, _OBJECT_STORE_BYTES = 0.3, 4 << 30  # Ray's default share, and a cap: rows hold no pixels
+_OBJECT_STORE_SHARE = 0.3  # Ray's default share of the memory
+_OBJECT_STORE_BYTES = 4 << 30  # This cap suffices, because rows hold no pixels.
 _WARM_UP_TIMEOUT_S = 300
 _LOG_LEVEL_NOTICE = b"Set ray log level from environment variable"  # Ray prints it before it applies that level
 _TOKEN_ERROR = re.compile(r"Failed to create /|authentication token|home directory")  # they have no own type

@@ -110,8 +110,8 @@ def next_wave(
     running = Counter(record.owner for record in records.values() if is_training(record))
     cost = _cost_estimator(records.values())
     virtual_time: defaultdict[str, float] = defaultdict(float)  # the start tag of each owner's next identity
-    start_times = list[float]()
-    clock = [0.0]  # real start times, and the highest start tag until each
+    start_times = list[float]()  # in real time
+    clock = [0.0]  # the highest start tag until each of those times
 
     def virtual_start(record: Record) -> float:
         return max(virtual_time[record.owner], clock[bisect_left(start_times, record.arrived)])
