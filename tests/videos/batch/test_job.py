@@ -78,6 +78,25 @@ def test_equal_rows_get_different_videos_and_keep_them_when_reordered(campaign):
     assert len(campaign.loaded) == 1
 
 
+def test_identical_rows_each_get_their_own_video(campaign):
+    campaign.generate("ada,nods", "ada,nods")
+    assert campaign.column("status") == ["completed"] * 2
+    assert len({*campaign.column("file")}) == len({*campaign.column("seed")}) == 2
+
+
+def test_the_log_names_a_failure_while_the_batch_still_runs(campaign, capsys):
+    output_before = {}
+
+    def reject_nods(request):
+        output_before[request.prompt] = capsys.readouterr().out
+        if request.prompt == "nods":
+            raise VideoRejected("no clip passed", "change the seed", NOT_VERIFIED)
+
+    campaign.while_making = reject_nods
+    campaign.generate("ada,nods", "ada,talks")
+    assert "no clip passed" in output_before["talks"]
+
+
 def test_a_removed_row_does_not_pass_its_video_to_an_equal_request(campaign):
     _, second = campaign.generate("ada,nods,,,first", "ada,nods,,,second")
     assert campaign.generate("ada,nods,,,second")[0].location == second.location
