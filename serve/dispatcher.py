@@ -155,7 +155,7 @@ class Dispatcher:
 
         A job is requeued at once if its worker's process is known to be dead, and otherwise when its lease expires.
         """
-        for job in self.jobs.reclaim(self._dead_workers()):
+        for job in self.jobs.leases.reclaim(self._dead_workers()):
             context = {"job": job.id, "status": job.status, "attempt": job.attempt}
             _log.warning(
                 "job %s lost its worker: now %s, attempt %d",
@@ -188,7 +188,7 @@ class Dispatcher:
         the database are never visible from here, so they are not mistaken for dead ones. An idle worker is remembered,
         because it may claim a job and die between two checks.
         """
-        holders = self.jobs.workers()
+        holders = self.jobs.leases.workers()
         alive = {worker for worker in holders | self.seen_alive if self.is_alive(worker)}
         self.seen_alive = alive | (self.seen_alive & holders)
         return self.seen_alive - alive

@@ -43,14 +43,14 @@ def _find_owners(run: Run, jobs: JobStore, requested_id: str, sender: Sender) ->
     folders = adapters.list_folders(run.location)
     identity_id = ids.known_as(requested_id, folders)
     if identity_id not in folders:  # A person who was deleted from the run first still has rows in the database.
-        stored = jobs.stored_ids(identity_id) if permission.is_deleted(run.location, identity_id) else set()
-        owners = {owner for spelling in stored for owner in jobs.owners_of(spelling)}
+        stored = jobs.cleanup.stored_ids(identity_id) if permission.is_deleted(run.location, identity_id) else set()
+        owners = {owner for spelling in stored for owner in jobs.cleanup.owners_of(spelling)}
         return Ownership(ids.known_as(identity_id, sorted(stored)), owners) if stored else None
     refs = adapters.list_versions(run.location, identity_id)
     published = {str(adapters.read_manifest(ref.location).get("owner") or "") for ref in refs}
     owners = published or recorded_owners(run, identity_id)
     if sender.admin and not owners:  # Videos may name an earlier owner of the id, so they give no tenant authority.
-        owners = jobs.owners_of(identity_id)
+        owners = jobs.cleanup.owners_of(identity_id)
     return Ownership(identity_id, owners, bool(published))
 
 

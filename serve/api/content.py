@@ -12,7 +12,7 @@ from serve.api.call import Bearer, Context, VideoId, authorize, enforce_rate_lim
 from serve.api.errors import ApiError
 from serve.api.file_schemas import file_content
 from serve.clips import MEDIA_TYPES
-from serve.records.jobs import NotFound
+from serve.records.job_lookup import NotFound
 from serve.schema import FAILED, Job
 from serve.slow_work import IMAGE_DEADLINE_S
 

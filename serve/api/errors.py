@@ -25,7 +25,7 @@ from serve.logs import describe
 from serve.readiness import NODE_FAILURES
 from serve.records.enrolment_rows import EnrolmentError
 from serve.records.job_limits import CapacityError
-from serve.records.jobs import NotFound
+from serve.records.job_lookup import NotFound
 from serve.slow_work import Overloaded
 
 _log = logging.getLogger("magicid.serve")

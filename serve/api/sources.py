@@ -27,7 +27,7 @@ from serve.deletion.service import Deleter
 from serve.enrolment import verification
 from serve.enrolment.fingerprints import Fingerprint
 from serve.records.enrolment_rows import Enrolment
-from serve.records.jobs import NotFound
+from serve.records.job_lookup import NotFound
 from serve.schema import COMPLETED, FAILED, Job, ScaledTarget, Source, Target
 
 _PHOTO, _VIDEO = "input_reference", "video"  # the request's fields

@@ -43,7 +43,7 @@ from serve.api.video_validation import validate
 from serve.catalog import UnknownModel
 from serve.records.free_polls import SHORTEST_PAUSE_MS
 from serve.records.job_limits import CapacityError
-from serve.records.jobs import NotFound
+from serve.records.job_lookup import NotFound
 from serve.schema import FAILED, OPEN, Job, ScaledTarget, VideoRequest
 
 _log = logging.getLogger("magicid.serve")

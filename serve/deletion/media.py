@@ -21,7 +21,8 @@ from serve.records.deletion.sender import Sender
 from serve.records.enrolment_photos import PhotoStore
 from serve.records.enrolment_rows import CANCELLED, TrainingInProgress
 from serve.records.enrolments import EnrolmentStore
-from serve.records.jobs import JobStore, NotFound
+from serve.records.job_lookup import NotFound
+from serve.records.jobs import JobStore
 from serve.run_people import Ownership, photo_hashes
 from serve.schema import Job
 

@@ -244,8 +244,8 @@ class PersonDeletion:
         return same_photos.kept_with(self.run, identity_id, candidates)
 
     def _discard_videos(self, request: DeletionRequest, removed: Removed) -> None:
-        for spelling, owner in product(self.jobs.stored_ids(request.identity_id), request.owners or [""]):
-            for count in self.jobs.discard_videos_of(spelling, owner):
+        for spelling, owner in product(self.jobs.cleanup.stored_ids(request.identity_id), request.owners or [""]):
+            for count in self.jobs.cleanup.discard_videos_of(spelling, owner):
                 removed.videos += count
                 self.jobs.take_downs.people.add_removed(request.identity_id, videos=count)
 

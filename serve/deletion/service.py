@@ -280,6 +280,6 @@ class Deleter:
 
 def remove_expired(settings: ServeSettings, jobs: JobStore) -> None:
     """Remove the videos whose retention time is over. They need no take-down."""
-    if expired := jobs.expired():
-        jobs.forget([job.id for job in expired])
+    if expired := jobs.cleanup.expired():
+        jobs.cleanup.forget([job.id for job in expired])
         remove_files(settings, jobs, Failures(), EXPIRED)

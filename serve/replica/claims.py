@@ -199,8 +199,8 @@ class Claims:
                 claim.advance(progress.get(job_id, 0))
             report = {job_id: (claim.job.fence, claim.percent) for job_id, claim in held.items()}
             try:
-                for job_id in self._jobs.heartbeat(self._worker, report):
-                    was_cancelled = self._jobs.fail(job_id, held[job_id].job.fence, CANCELLED)
+                for job_id in self._jobs.leases.heartbeat(self._worker, report):
+                    was_cancelled = self._jobs.leases.fail(job_id, held[job_id].job.fence, CANCELLED)
                     if was_cancelled or not held[job_id].is_ending:  # A job that this worker just ended is not lost.
                         self.close(held[job_id], CANCELLED if was_cancelled else LOST)
             except OUTAGE as error:  # the database may be back before the leases lapse
@@ -218,7 +218,7 @@ class Claims:
         _log.warning("job %s failed: %s", claim.job.id, code, extra=claim.log_context(error) | {"code": code})
         claim.is_ending = True
         try:
-            self._jobs.fail(claim.job.id, claim.job.fence, code, made=made, blocked_category=blocked_category)
+            self._jobs.leases.fail(claim.job.id, claim.job.fence, code, made=made, blocked_category=blocked_category)
         except OUTAGE as outage:  # the lease lapses, and the job is retried
             _log.warning("the failure of job %s could not be recorded", claim.job.id, extra=claim.log_context(outage))
         self.close(claim, code)
@@ -265,7 +265,7 @@ class Claims:
         Pass `broken=True` if the worker failed. A job that has already had `max_attempts` attempts then fails instead.
         """
         try:
-            self._jobs.release(claim.job.id, claim.job.fence, broken=broken)
+            self._jobs.leases.release(claim.job.id, claim.job.fence, broken=broken)
         except OUTAGE as outage:  # the lease lapses instead
             _log.warning("job %s could not be requeued", claim.job.id, extra=claim.log_context(outage))
         self.close(claim, LOST)

@@ -306,7 +306,7 @@ class Finisher:
         assert claim.waiting_since is not None
         waited_s = time.monotonic() - claim.waiting_since
         with suppress(*OUTAGE):  # The next failed check stores it again.
-            self._jobs.record_moderation_wait(claim.job.id, claim.job.fence, waited_s)
+            self._jobs.leases.record_moderation_wait(claim.job.id, claim.job.fence, waited_s)
         return waited_s
 
     def _store(self, claim: Claim, frames: np.ndarray, made: GenerationResult) -> None:
@@ -333,7 +333,7 @@ class Finisher:
         uri, digest = self._retry_outages(claim, write)
         self._gpu_time.save()  # a client that sees the completed video also sees its usage
         claim.is_ending = True
-        is_wanted = self._jobs.complete(job.id, job.fence, video_uri=uri, video_sha256=digest, made=made)
+        is_wanted = self._jobs.leases.complete(job.id, job.fence, video_uri=uri, video_sha256=digest, made=made)
         if not is_wanted:
             self._clips.remove(uri)
         self._claims.close(claim, COMPLETED if is_wanted else LOST)

@@ -64,7 +64,7 @@ class GpuTime:
             if not seconds:
                 return
             try:
-                self._jobs.record_gpu_time(seconds)
+                self._jobs.leases.record_gpu_time(seconds)
             except (StorageError, SQLAlchemyError) as error:
                 _log.warning("GPU time could not be recorded and is kept for later", extra={"error": describe(error)})
                 self._add(seconds)

@@ -215,7 +215,7 @@ class Worker:
                 return None
             can_rate = not self._judge.is_retrying
             can_steer = not self._steerer.is_retrying
-            job = self._jobs.claim(
+            job = self._jobs.leases.claim(
                 self.name,
                 resident=self.cache.resident(),
                 can_rate=can_rate,

@@ -135,7 +135,7 @@ class Endpoint:
 
     def claim(self) -> Job:
         """Claim the next job, as a replica does."""
-        job = self.jobs.claim("worker")
+        job = self.jobs.leases.claim("worker")
         assert job is not None
         return job
 
@@ -145,7 +145,7 @@ class Endpoint:
         claim = Claim(BASE, BASE_SHA256, job.target.version, "2030-01-01T00:00:00+00:00")
         video = sign(colour_clip(job.request.seed % 6), claim, self.signer)
         digest = storage.write_bytes(storage.join(self.settings.clips_location, uri), video)
-        assert self.jobs.complete(job.id, job.fence, video_uri=uri, video_sha256=digest, made=made)
+        assert self.jobs.leases.complete(job.id, job.fence, video_uri=uri, video_sha256=digest, made=made)
         return self.jobs.get(job.id, None)
 
     @contextlib.contextmanager
@@ -155,8 +155,8 @@ class Endpoint:
 
         def work() -> None:
             while not stop.wait(0.02):
-                if job := self.jobs.claim("worker"):
-                    self.jobs.heartbeat("worker", {job.id: (job.fence, 50)})
+                if job := self.jobs.leases.claim("worker"):
+                    self.jobs.leases.heartbeat("worker", {job.id: (job.fence, 50)})
                     self.finish(job)
 
         thread = threading.Thread(target=work)

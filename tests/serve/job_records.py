@@ -61,6 +61,6 @@ def make_job(
 
 
 def claim(store: JobStore, worker: str = "w") -> Job:
-    job = store.claim(worker)
+    job = store.leases.claim(worker)
     assert job is not None
     return job

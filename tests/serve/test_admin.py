@@ -99,7 +99,7 @@ def test_remove_finishes_or_cancels_the_tenants_queue_as_chosen(
         done = run(app, ["remove", "team-a", setting, *arguments], **options)
         videos = [jobs.get(job.id, None) for job in (running, waiting)]
         run(app, ["remove", "team-a", setting, "--queue", "finish"])
-        jobs.forget([job.id for job in videos])
+        jobs.cleanup.forget([job.id for job in videos])
         return done.exit_code, " ".join(f"{job.status}{' to stop' * job.cancel_requested}" for job in videos)
 
     assert left("--queue", "finish") == (0, "in_progress queued")

@@ -304,7 +304,7 @@ def test_these_requests_are_deduplicated_audited_and_budgeted_like_others(bench)
     assert (details[video_id]["extended_from"], details[animated.id]["photo_sha256"]) == (first, sha256)
     assert bench.endpoint.jobs.get(video_id, None).request.work == animated.request.work, "only the new clip costs"
     bench.endpoint.tenants.change("team-a", gpu_seconds_per_month=1)
-    bench.endpoint.jobs.record_gpu_time({(first, "team-a"): 2})
+    bench.endpoint.jobs.leases.record_gpu_time({(first, "team-a"): 2})
     assert {error_of(each, 429)["code"] for each in (extend(bench.a, first), animate(bench.a))} == {"budget_spent"}
 
 

@@ -23,7 +23,7 @@ NEW_YEARS_EVE = datetime(2029, 12, 31, 23, 59, 0, tzinfo=UTC).timestamp()
 
 def finish(store: JobStore, gpu_seconds: float) -> None:
     job = claim(store)
-    assert store.complete(job.id, job.fence, video_uri="v", video_sha256="0", gpu_seconds=gpu_seconds)
+    assert store.leases.complete(job.id, job.fence, video_uri="v", video_sha256="0", gpu_seconds=gpu_seconds)
 
 
 def test_the_budget_counts_finished_and_open_videos_of_the_month(
@@ -79,14 +79,16 @@ def fits(store, videos=1, **changes):
     except BudgetSpent:
         return False
     for job_id in (*store.sibling_takes(first), first.id):
-        store.forget([job_id])
+        store.cleanup.forget([job_id])
     return True
 
 
 def test_the_estimate_covers_all_candidates_and_the_size_of_each_clip(store):
     make_job(store, candidates=4)
     job = claim(store)  # two clips of 4.9 s each, so 100.2 s are left
-    store.complete(job.id, job.fence, video_uri="v", video_sha256="0", made=GenerationResult(7, 2, ()), gpu_seconds=9.8)
+    store.leases.complete(
+        job.id, job.fence, video_uri="v", video_sha256="0", made=GenerationResult(7, 2, ()), gpu_seconds=9.8
+    )
     assert [fits(store, videos) for videos in (20, 21)] == [True, False]
     assert [fits(store, videos, candidates=5) for videos in (4, 5)] == [True, False]
     for size in ("steps", "frames", "height", "width"):
@@ -96,8 +98,8 @@ def test_the_estimate_covers_all_candidates_and_the_size_of_each_clip(store):
     make_job(store, candidates=8)
     assert [fits(store, videos) for videos in (12, 13)] == [True, False], "an open video reserves its candidates"
     running = claim(store)
-    store.heartbeat("w", {running.id: (running.fence, 50)})
-    store.record_gpu_time({(running.id, "t"): 0.1})
+    store.leases.heartbeat("w", {running.id: (running.fence, 50)})
+    store.leases.record_gpu_time({(running.id, "t"): 0.1})
     assert [fits(store, videos) for videos in (16, 17)] == [True, False], "half of them are no longer reserved"
 
 
@@ -123,7 +125,7 @@ def test_gpu_time_stays_with_a_removed_tenant_when_its_name_is_reused(database, 
     job = claim(store)
     tenants.remove("t")
     tenants.add("t")
-    store.record_gpu_time({(job.id, job.tenant): 3.0})
+    store.leases.record_gpu_time({(job.id, job.tenant): 3.0})
     (total,) = usage.read(database, date.min, date.max, None)
     assert (total.tenant[:2], total.gpu_seconds) == ("t~", 3.0)
 

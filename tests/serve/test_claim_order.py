@@ -73,13 +73,13 @@ def test_videos_are_claimed_in_the_fair_order(
     for operation in operations:
         clock.now += 1
         if operation is None:
-            assert (job.id if (job := weighted.claim("w")) else None) == rule.next()
+            assert (job.id if (job := weighted.leases.claim("w")) else None) == rule.next()
         else:
             tenant, steps = operation
             rule.create(tenant, clock.now, steps, make_job(weighted, tenant, steps=steps).id)
     while (expected := rule.next()) is not None:
         assert claim(weighted).id == expected
-    assert weighted.claim("w") is None
+    assert weighted.leases.claim("w") is None
 
 
 @once_per_test
@@ -94,10 +94,10 @@ def test_queue_positions_match_the_order_of_claims(
         if isinstance(operation, tuple):
             created.append(make_job(weighted, operation[0], steps=operation[1]))
         elif operation == "claim":
-            held += [job] if (job := weighted.claim("w")) else []
+            held += [job] if (job := weighted.leases.claim("w")) else []
         elif operation == "release" and held:
             job = held.pop()
-            assert weighted.release(job.id, job.fence)
+            assert weighted.leases.release(job.id, job.fence)
         elif operation == "cancel" and created:
             weighted.cancel(created[len(created) // 2].id, None)
             held = [job for job in held if job.id != created[len(created) // 2].id]
@@ -110,7 +110,7 @@ def test_queue_positions_match_the_order_of_claims(
     )
     assert [positions[job_id] for job_id in waiting] == list(range(len(waiting)))
     claimed: list[str] = []
-    while job := weighted.claim("w"):
+    while job := weighted.leases.claim("w"):
         claimed.append(job.id)
     assert claimed == waiting
 
@@ -142,7 +142,7 @@ def test_a_cached_adapter_wins_a_tie(store: JobStore, clock: Clock) -> None:
     for tenant, place in (("a", "far"), ("b", "near"), ("c", "near"), ("a", "near")):
         created.append(make_job(store, tenant, target=replace(ADA, location=place)).id)
         clock.now += 1
-    claimed = [store.claim("w", resident={"near"}).id for _ in created]
+    claimed = [store.leases.claim("w", resident={"near"}).id for _ in created]
     assert claimed == [created[1], created[2], created[0], created[3]]
 
 
@@ -151,7 +151,7 @@ def test_a_cached_adapter_moves_ahead_by_at_most_one_video(store: JobStore, cloc
     clock.now += 1
     near = [make_job(store, "b", target=replace(ADA, location="near")).id for _ in range(3)]
     # Start tags: far 0, 10; near 0, 10, 20. The cache bonus makes near -10, 0, 10; the lower start tag wins a tie.
-    claimed = [store.claim("w", resident={"near"}).id for _ in range(5)]
+    claimed = [store.leases.claim("w", resident={"near"}).id for _ in range(5)]
     assert claimed == [near[0], far[0], near[1], far[1], near[2]]
 
 
@@ -170,7 +170,7 @@ def test_the_order_holds_among_thousands_of_open_videos(tmp_path: Path) -> None:
         connection.execute(sa.insert(jobs), copies)
 
     assert store.queue_position(last) == 4000
-    first = [store.claim("w") for _ in range(4)]
+    first = [store.leases.claim("w") for _ in range(4)]
     assert [job.id for job in first] == [f"video_{number:032x}" for number in (996, 1993, 2990, 3987)]  # tag -996
     assert store.queue_position(last) == 3996
     assert store.open_work().queued == 3997

@@ -88,7 +88,7 @@ def test_missing_content_returns_409_with_the_reason(endpoint: Endpoint, client:
     url = f"/v1/videos/{video['id']}/content"
     assert error_of(client.get(url), 409)["code"] == "video_not_ready"
     job = endpoint.claim()
-    assert endpoint.jobs.fail(job.id, job.fence, "generation_failed")
+    assert endpoint.jobs.leases.fail(job.id, job.fence, "generation_failed")
     assert error_of(client.get(url), 409)["code"] == "video_failed"
     failed = client.get(f"/v1/videos/{video['id']}").json()
     assert failed["error"] == {"code": "generation_failed", "message": FAILURE_MESSAGES["generation_failed"]}

@@ -118,8 +118,8 @@ def test_a_database_of_the_first_release_is_migrated_without_loss(database_url: 
     store = JobStore(opened, lease_s=30, max_attempts=3, retention_s=600, max_queued=10)
     job = store.get(row["id"], "t")
     assert (job.request, job.takes) == (VideoRequest(**request), 1)
-    assert store.claim("w").id == job.id
-    assert store.complete(job.id, 1, video_uri="v", video_sha256="0")
+    assert store.leases.claim("w").id == job.id
+    assert store.leases.complete(job.id, 1, video_uri="v", video_sha256="0")
     _check_tenant(opened)
     opened.close()
 
@@ -194,7 +194,7 @@ def test_the_upgrade_keeps_steered_videos_that_are_already_open_from_old_replica
             connection.execute(sa.text(f"alter table jobs drop column {column}"))
     opened.migrate()
     assert [_is_claimable_before_0008(opened, job.id) for job in (steered, plain)] == [False, True]
-    assert store.complete(running.id, 1, video_uri="v", video_sha256="0")
+    assert store.leases.complete(running.id, 1, video_uri="v", video_sha256="0")
     assert claim(store).id == steered.id
     opened.close()
 
@@ -334,7 +334,7 @@ def test_leases_and_expiry_times_use_the_databases_clock(
     query = Links(here).query(job.id, tenants.authenticate(new))
     monkeypatch.setattr(time, "time", lambda: real() + 7200)  # another machine, whose clock is two hours ahead
     there = Database(url)
-    assert open_store(there).reclaim() == []
+    assert open_store(there).leases.reclaim() == []
     assert open_store(there).get(job.id, None).attempt == 1
     known = TenantStore(there)
     assert known.authenticate(old).name == "t"

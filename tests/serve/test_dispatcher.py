@@ -95,8 +95,8 @@ def test_the_calls_in_flight_match_the_target_concurrency(bench: Bench) -> None:
             await bench.dispatcher.dispatch()
             await asyncio.sleep(0)
             assert len(bench.calls) == 3
-        job = bench.jobs.claim("w")
-        bench.jobs.complete(job.id, job.fence, video_uri="v", video_sha256="0")
+        job = bench.jobs.leases.claim("w")
+        bench.jobs.leases.complete(job.id, job.fence, video_uri="v", video_sha256="0")
         bench.calls[0].set_result(None)
         bench.calls[1].set_exception(ConnectionError("the replica died"))
         await asyncio.sleep(0)
@@ -105,7 +105,7 @@ def test_the_calls_in_flight_match_the_target_concurrency(bench: Bench) -> None:
         assert len(bench.calls) == 4, "two videos are open and one call is in flight"
         for call in bench.calls[2:]:
             call.set_result(None)
-        while bench.jobs.claim("w"):
+        while bench.jobs.leases.claim("w"):
             continue
         await asyncio.sleep(0)
         await bench.dispatcher.dispatch()
@@ -124,12 +124,12 @@ def test_a_restarted_dispatcher_scales_up_at_once(tmp_path: Path) -> None:
         make_job(bench.jobs)
     bench.dispatcher.update_job_duration()
     assert bench.dispatcher.job_s == 0
-    first = bench.jobs.claim("w")
+    first = bench.jobs.leases.claim("w")
     bench.clock.now += 30
     bench.dispatcher.update_job_duration()
     assert bench.dispatcher.job_s == 30, "before any video ends, the elapsed time is the estimate"
     bench.clock.now += 30
-    bench.jobs.complete(first.id, first.fence, video_uri="v", video_sha256="0")
+    bench.jobs.leases.complete(first.id, first.fence, video_uri="v", video_sha256="0")
 
     async def scenario() -> None:
         again = Dispatcher(bench.settings, bench.jobs, bench.call, bench.deliver)
@@ -161,7 +161,7 @@ def test_dispatching_pauses_while_clips_cannot_be_stored(bench: Bench) -> None:
 
 def test_a_lost_workers_video_is_queued_again(bench: Bench) -> None:
     job = make_job(bench.jobs)
-    bench.jobs.claim("w")
+    bench.jobs.leases.claim("w")
     bench.dispatcher.reclaim()
     assert bench.jobs.get(job.id, None).status == IN_PROGRESS
     bench.clock.now += 31
@@ -173,11 +173,11 @@ def test_a_lost_workers_video_is_queued_again(bench: Bench) -> None:
 def test_an_idle_worker_that_claims_a_video_and_dies_between_two_checks_is_noticed(bench: Bench) -> None:
     bench.alive = {"worker"}
     job = make_job(bench.jobs)
-    claimed = bench.jobs.claim("worker")
+    claimed = bench.jobs.leases.claim("worker")
     bench.dispatcher.reclaim()
-    assert bench.jobs.release(job.id, claimed.fence)
+    assert bench.jobs.leases.release(job.id, claimed.fence)
     bench.dispatcher.reclaim()
-    assert bench.jobs.claim("worker").id == job.id
+    assert bench.jobs.leases.claim("worker").id == job.id
     bench.alive = set()
     bench.dispatcher.reclaim()
     assert bench.jobs.get(job.id, None).status == QUEUED
@@ -186,7 +186,7 @@ def test_an_idle_worker_that_claims_a_video_and_dies_between_two_checks_is_notic
 @pytest.mark.process_timing
 def test_a_dead_workers_videos_are_queued_before_their_leases_lapse(bench: Bench) -> None:
     jobs = [make_job(bench.jobs) for _ in range(4)]
-    held = {worker: bench.jobs.claim(worker) for worker in ("here", "other", "elsewhere")}
+    held = {worker: bench.jobs.leases.claim(worker) for worker in ("here", "other", "elsewhere")}
     bench.alive = {"here", "other"}
     bench.dispatcher.reclaim()
     assert [bench.jobs.get(job.id, None).status for job in jobs] == [IN_PROGRESS] * 3 + [QUEUED]
@@ -210,21 +210,23 @@ def test_a_dead_workers_videos_are_queued_before_their_leases_lapse(bench: Bench
     }
     assert current["here"].attempt == 2
     late = held["here"]
-    assert not bench.jobs.complete(late.id, late.fence, video_uri="v", video_sha256="0"), "the job was requeued"
-    again = bench.jobs.claim("other")
+    assert not bench.jobs.leases.complete(late.id, late.fence, video_uri="v", video_sha256="0"), "the job was requeued"
+    again = bench.jobs.leases.claim("other")
     assert again.id == late.id
-    assert not bench.jobs.complete(late.id, late.fence, video_uri="v", video_sha256="0"), "another worker holds the job"
-    assert bench.jobs.complete(again.id, again.fence, video_uri="v", video_sha256="0")
+    assert not bench.jobs.leases.complete(late.id, late.fence, video_uri="v", video_sha256="0"), (
+        "another worker holds the job"
+    )
+    assert bench.jobs.leases.complete(again.id, again.fence, video_uri="v", video_sha256="0")
 
 
 def test_an_expired_videos_file_stays_queued_until_it_is_removed(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     done = []
     for number in range(2):
         make_job(bench.jobs)
-        job = bench.jobs.claim("w")
+        job = bench.jobs.leases.claim("w")
         uri = f"{number}/{job.id}.mp4"
         storage.write_bytes(storage.join(bench.settings.clips_location, uri), b"clip")
-        bench.jobs.complete(job.id, job.fence, video_uri=uri, video_sha256="0")
+        bench.jobs.leases.complete(job.id, job.fence, video_uri=uri, video_sha256="0")
         done.append(bench.jobs.get(job.id, None))
     bench.dispatcher.expire()
     assert all(storage.exists(bench.clip(job)) for job in done)
@@ -249,15 +251,15 @@ def test_clips_left_by_a_dead_worker_are_removed_when_the_video_expires(bench: B
     job = make_job(bench.jobs)
     folder = Path(bench.settings.clips_location, job.id[-2:])
     folder.mkdir(parents=True)
-    bench.jobs.claim("w")
+    bench.jobs.leases.claim("w")
     for name in (f"{job.id}-1.mp4", f".{job.id}-1.mp4.01234567.partial", f"{job.id}0-1.mp4"):
         (folder / name).write_bytes(b"clip")  # the worker died here
     bench.clock.now += 31
     bench.dispatcher.reclaim()
-    again = bench.jobs.claim("w")
+    again = bench.jobs.leases.claim("w")
     uri = clip_uri(job.id, again.fence)
     storage.write_bytes(storage.join(bench.settings.clips_location, uri), b"clip")
-    bench.jobs.complete(job.id, again.fence, video_uri=uri, video_sha256="0")
+    bench.jobs.leases.complete(job.id, again.fence, video_uri=uri, video_sha256="0")
     bench.clock.now += 601
     bench.dispatcher.expire()
     assert [path.name for path in folder.iterdir()] == [f"{job.id}0-1.mp4"], "another job's clip stays"
@@ -274,7 +276,7 @@ async def _until(condition: Callable[[], Any]) -> None:
 def test_a_failing_periodic_task_does_not_stop_the_others(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dispatcher, "MAINTENANCE_S", 0.02)
     lost = make_job(bench.jobs, "a")
-    bench.jobs.claim("w")
+    bench.jobs.leases.claim("w")
     waiting = make_job(bench.jobs, "b")
 
     async def scenario() -> None:
@@ -320,10 +322,10 @@ def test_deletions_and_the_reconciler_do_not_wait_for_each_other(tmp_path: Path)
 
 def test_a_wait_for_moderation_does_not_count_as_run_time(store: JobStore, clock: Clock) -> None:
     make_job(store)
-    job = store.claim("w")
+    job = store.leases.claim("w")
     clock.now += 630
     assert store.mean_duration_s() == 630
-    store.record_moderation_wait(job.id, job.fence, 600)
+    store.leases.record_moderation_wait(job.id, job.fence, 600)
     assert store.mean_duration_s() == 30
-    assert store.complete(job.id, job.fence, video_uri="v", video_sha256="0")
+    assert store.leases.complete(job.id, job.fence, video_uri="v", video_sha256="0")
     assert store.mean_duration_s() == 30

@@ -196,7 +196,7 @@ def queue(wan, store):
 def complete(store, clock, seconds):
     job = claim(store)
     clock.now += seconds
-    assert store.complete(job.id, job.fence, video_uri="v", video_sha256="0", gpu_seconds=seconds)
+    assert store.leases.complete(job.id, job.fence, video_uri="v", video_sha256="0", gpu_seconds=seconds)
 
 
 def test_a_budget_reserves_the_passes_and_the_decoding_of_fast_videos(store, clock, queue):

@@ -82,7 +82,7 @@ def finished_video(endpoint: Endpoint) -> str:
     created, _ = endpoint.jobs.create("fuzz", Target(BASE), request, request_id="r", dedupe_key="k", dedupe_s=0)
     while (job := endpoint.claim()).id != created.id:
         endpoint.jobs.cancel(job.id, None)
-        endpoint.jobs.fail(job.id, job.fence, "cancelled")
+        endpoint.jobs.leases.fail(job.id, job.fence, "cancelled")
     return endpoint.finish(job).id
 
 

@@ -59,7 +59,7 @@ def test_deleting_a_person_removes_all_their_data(tmp_path: Path) -> None:
         assert not storage.exists(endpoint.file(guest_job))
         assert storage.exists(endpoint.file(other))
         assert owner.get(f"/v1/videos/{queued}").status_code == 404
-        assert endpoint.jobs.heartbeat("worker", {running: (job.fence, 50)}) == {running}
+        assert endpoint.jobs.leases.heartbeat("worker", {running: (job.fence, 50)}) == {running}
         assert error_of(owner.post("/v1/videos", json={"prompt": "a", "model": f"{BASE}:ada"}), 404)
         assert error_of(owner.delete("/v1/identities/ada"), 404) == unknown
         assert not any(tenant.grants for tenant in endpoint.tenants.list()), "a future ada must inherit no grant"
@@ -158,7 +158,7 @@ def test_an_admin_purges_a_person_who_was_deleted_from_the_run_after_their_video
         for name in ("ada", "bruno"):
             post(guest, model=f"{BASE}:{name}")
             job = endpoint.finish(endpoint.claim(), GenerationResult(1, 1, (Likeness(0.1, False),)))
-            endpoint.jobs.forget([job.id])  # as the dispatcher does after `retention_s`
+            endpoint.jobs.cleanup.forget([job.id])  # as the dispatcher does after `retention_s`
         sweep.delete(endpoint.run, "ada")
         error_of(guest.delete(f"/v1/identities/{spelling}"), 404)
         assert admin.delete(f"/v1/identities/{spelling}").status_code == 200

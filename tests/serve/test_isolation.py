@@ -48,7 +48,7 @@ def foreign_videos(endpoint: Endpoint, clients: dict[str, httpx.Client]) -> dict
             if state == COMPLETED:
                 endpoint.finish(job)
             elif state == FAILED:
-                endpoint.jobs.fail(job.id, job.fence, "generation_failed")
+                endpoint.jobs.leases.fail(job.id, job.fence, "generation_failed")
     return ids
 
 

@@ -17,7 +17,8 @@ import sqlalchemy as sa
 
 from serve.database import Database
 from serve.records.job_limits import QueueFull, QuotaExceeded
-from serve.records.jobs import JobStore, NotFound
+from serve.records.job_lookup import NotFound
+from serve.records.jobs import JobStore
 from serve.records.queue_statistics import OpenWork
 from serve.schema import (
     ATTEMPTS_EXHAUSTED,
@@ -150,7 +151,7 @@ def test_too_many_open_videos_are_rejected_with_a_retry_delay(database: Database
     clock.now += 10
     claimed = claim(store)
     assert claimed.id == first.id
-    assert store.complete(first.id, claimed.fence, video_uri="u", video_sha256="s")
+    assert store.leases.complete(first.id, claimed.fence, video_uri="u", video_sha256="s")
     make_job(store, "c", limit=2)
     clock.now += 8
     with pytest.raises(QueueFull) as full:
@@ -165,7 +166,7 @@ def _claim_all(start: Any, index: int, url: str, folder: Path) -> None:
     store = open_store(Database(url))
     start.wait(60)
     claimed = []
-    while job := store.claim(f"w{index}"):
+    while job := store.leases.claim(f"w{index}"):
         claimed.append((job.id, job.fence, job.worker))
     (folder / str(index)).write_text(json.dumps(claimed))
 
@@ -192,13 +193,13 @@ def test_a_claim_is_held_by_heartbeats_and_ends_with_its_video(store: JobStore, 
         created, status=IN_PROGRESS, worker="w", fence=1, started_at=1010.0, lease_until=1040.0
     ) == store.get(job.id, None)  # fmt: skip
     clock.now = 1039
-    assert store.heartbeat("w", {job.id: (1, 40)}) == set()
-    assert store.heartbeat("w", {job.id: (1, 30)}) == set()
+    assert store.leases.heartbeat("w", {job.id: (1, 40)}) == set()
+    assert store.leases.heartbeat("w", {job.id: (1, 30)}) == set()
     job = store.get(job.id, None)
     assert (job.progress, job.lease_until) == (40, 1069.0)
     clock.now = 1069
-    assert store.reclaim() == []
-    assert store.complete(job.id, 1, video_uri="a/b.mp4", video_sha256="abc")
+    assert store.leases.reclaim() == []
+    assert store.leases.complete(job.id, 1, video_uri="a/b.mp4", video_sha256="abc")
     assert store.get(job.id, None) == replace(
         job, status=COMPLETED, progress=100, completed_at=1069.0, expires_at=1669.0, worker=None, lease_until=None,
         video_uri="a/b.mp4", video_sha256="abc",
@@ -208,23 +209,25 @@ def test_a_claim_is_held_by_heartbeats_and_ends_with_its_video(store: JobStore, 
 def test_an_expired_lease_requeues_the_job_and_fences_out_its_old_worker(store: JobStore, clock: Clock) -> None:
     created = make_job(store)
     old = claim(store, "old")
-    store.heartbeat("old", {old.id: (1, 70)})
+    store.leases.heartbeat("old", {old.id: (1, 70)})
     clock.now += 31
-    (lost,) = store.reclaim()
+    (lost,) = store.leases.reclaim()
     assert lost == replace(created, attempt=2, fence=1) == store.get(created.id, None)
-    assert store.reclaim() == []
+    assert store.leases.reclaim() == []
 
     new = claim(store, "new")
     assert (new.id, new.fence, new.attempt, new.progress) == (created.id, 2, 2, 0)
     before = store.get(created.id, None)
-    assert store.heartbeat("old", {created.id: (1, 90)}) == {created.id}
-    assert store.heartbeat("old", {created.id: (2, 90)}) == {created.id}  # The fence is right, but the worker is not.
-    assert not store.complete(created.id, 1, video_uri="u", video_sha256="s")
-    assert not store.fail(created.id, 1, "boom")
-    assert not store.release(created.id, 1)
+    assert store.leases.heartbeat("old", {created.id: (1, 90)}) == {created.id}
+    assert store.leases.heartbeat("old", {created.id: (2, 90)}) == {
+        created.id
+    }  # The fence is right, but the worker is not.
+    assert not store.leases.complete(created.id, 1, video_uri="u", video_sha256="s")
+    assert not store.leases.fail(created.id, 1, "boom")
+    assert not store.leases.release(created.id, 1)
     assert store.get(created.id, None) == before
-    assert store.complete(created.id, 2, video_uri="v", video_sha256="s")
-    assert not store.complete(created.id, 2, video_uri="w", video_sha256="s")
+    assert store.leases.complete(created.id, 2, video_uri="v", video_sha256="s")
+    assert not store.leases.complete(created.id, 2, video_uri="w", video_sha256="s")
     assert store.get(created.id, None).video_uri == "v"
 
 
@@ -233,17 +236,17 @@ def test_a_video_fails_after_max_attempts_lost_workers(store: JobStore, clock: C
     for attempt in (1, 2, 3):
         assert claim(store).attempt == attempt
         clock.now += 31
-        (lost,) = store.reclaim()
+        (lost,) = store.leases.reclaim()
     assert (lost.id, lost.status, lost.error_code, lost.attempt) == (job.id, FAILED, ATTEMPTS_EXHAUSTED, 3)
     assert lost.error_message == "this video was interrupted 3 times: request it again"
-    assert store.claim("w") is None
+    assert store.leases.claim("w") is None
 
 
 def test_a_released_video_is_first_in_line_again(store: JobStore) -> None:
     first, second = make_job(store), make_job(store)
     held = claim(store)
-    store.heartbeat("w", {held.id: (1, 50)})
-    assert store.release(held.id, held.fence)
+    store.leases.heartbeat("w", {held.id: (1, 50)})
+    assert store.leases.release(held.id, held.fence)
     assert store.get(first.id, None) == replace(first, attempt=2, fence=1)
     assert [store.queue_position(job) for job in (first, second)] == [0, 1]
     assert [claim(store).id, claim(store).id] == [first.id, second.id]
@@ -257,12 +260,12 @@ def test_cancelling_fails_a_queued_job_and_flags_a_running_job(store: JobStore, 
     held = claim(store)
     stopped = store.cancel(waiting.id, "t")
     assert (stopped.status, stopped.error_code, stopped.completed_at) == (FAILED, CANCELLED, 1000.0)
-    assert store.claim("w") is None
+    assert store.leases.claim("w") is None
 
     flagged = store.cancel(running.id, None)
     assert (flagged.status, flagged.cancel_requested) == (IN_PROGRESS, True)
-    assert store.heartbeat("w", {running.id: (1, 10)}) == {running.id}
-    assert store.fail(running.id, held.fence, "cancelled")
+    assert store.leases.heartbeat("w", {running.id: (1, 10)}) == {running.id}
+    assert store.leases.fail(running.id, held.fence, "cancelled")
     ended = store.get(running.id, None)
     assert (ended.status, ended.error_code) == (FAILED, CANCELLED)
     assert store.cancel(running.id, "t") == ended
@@ -274,34 +277,34 @@ def test_a_flagged_video_ends_cancelled_whatever_its_worker_does(store: JobStore
     held = claim(store)
     store.cancel(job_id, "t")
     if end == "complete":
-        assert not store.complete(job_id, held.fence, video_uri="u", video_sha256="s")
+        assert not store.leases.complete(job_id, held.fence, video_uri="u", video_sha256="s")
     elif end == "fail":
-        assert store.fail(job_id, held.fence, "boom")
+        assert store.leases.fail(job_id, held.fence, "boom")
     elif end == "release":
-        assert store.release(job_id, held.fence)
+        assert store.leases.release(job_id, held.fence)
     else:
         clock.now += 31
-        assert [job.id for job in store.reclaim()] == [job_id]
+        assert [job.id for job in store.leases.reclaim()] == [job_id]
     ended = store.get(job_id, None)
     assert (ended.status, ended.error_code, ended.video_uri, ended.attempt) == (FAILED, CANCELLED, None, 1)
-    assert store.claim("w") is None
+    assert store.leases.claim("w") is None
 
 
 def test_a_finished_job_cannot_be_changed(store: JobStore, clock: Clock) -> None:
     for finish in (
-        lambda held: store.complete(held.id, 1, video_uri="u", video_sha256="s"),
-        lambda held: store.fail(held.id, 1, "boom"),
+        lambda held: store.leases.complete(held.id, 1, video_uri="u", video_sha256="s"),
+        lambda held: store.leases.fail(held.id, 1, "boom"),
     ):
         make_job(store)
         held = claim(store)
         assert finish(held)
         ended = store.get(held.id, None)
         clock.now += 100
-        assert store.heartbeat("w", {held.id: (1, 99)}) == {held.id}
-        assert not store.complete(held.id, 1, video_uri="u2", video_sha256="s2")
-        assert not store.fail(held.id, 1, "b")
-        assert not store.release(held.id, 1)
-        assert (store.reclaim(), store.claim("w")) == ([], None)
+        assert store.leases.heartbeat("w", {held.id: (1, 99)}) == {held.id}
+        assert not store.leases.complete(held.id, 1, video_uri="u2", video_sha256="s2")
+        assert not store.leases.fail(held.id, 1, "b")
+        assert not store.leases.release(held.id, 1)
+        assert (store.leases.reclaim(), store.leases.claim("w")) == ([], None)
         assert store.queue_position(ended) is None
         assert store.cancel(held.id, "t") == ended == store.get(held.id, None)
 
@@ -316,19 +319,19 @@ def test_cancel_and_delete_race_with_the_worker(database: Database) -> None:
 
     def work() -> None:
         start.wait(10)
-        while job := store.claim("w"):
-            if not store.heartbeat("w", {job.id: (job.fence, 50)}) and store.release(job.id, 1):
-                job = store.claim("w")
+        while job := store.leases.claim("w"):
+            if not store.leases.heartbeat("w", {job.id: (job.fence, 50)}) and store.leases.release(job.id, 1):
+                job = store.leases.claim("w")
             if job is None:
                 continue
-            if store.complete(job.id, job.fence, video_uri="u", video_sha256="s"):
+            if store.leases.complete(job.id, job.fence, video_uri="u", video_sha256="s"):
                 outcomes[job.id] = COMPLETED
             else:
-                store.fail(job.id, job.fence, "cancelled")
+                store.leases.fail(job.id, job.fence, "cancelled")
 
     def delete(job_id: str, tenant: None) -> Job:
         job = store.get(job_id, tenant)
-        store.forget([job_id])
+        store.cleanup.forget([job_id])
         return job
 
     def stop(call: Callable[[str, None], Job], ids: list[str], outcome: str) -> None:
@@ -366,30 +369,30 @@ def test_a_finished_job_queues_one_webhook_in_the_same_transaction(store: JobSto
     job = make_job(store, webhook_url="https://example.com/hook")
     make_job(store)  # This job has no webhook.
     held = claim(store)
-    store.release(held.id, held.fence)
+    store.leases.release(held.id, held.fence)
     claim(store)
     assert messages() == []
-    store.complete(job.id, 2, video_uri="u", video_sha256="s")
-    store.complete(job.id, 2, video_uri="u", video_sha256="s")
+    store.leases.complete(job.id, 2, video_uri="u", video_sha256="s")
+    store.leases.complete(job.id, 2, video_uri="u", video_sha256="s")
     (message,) = messages()
     event_id = message.pop("id")
     assert event_id.startswith("evt_")
     assert message == {"object": "event", "type": "video.completed", "created_at": 1000, "data": {"id": job.id}}
-    store.forget([job.id])
+    store.cleanup.forget([job.id])
     assert messages() == []
 
 
 def test_finished_jobs_expire_after_the_retention_time(store: JobStore, clock: Clock) -> None:
     done, waiting = make_job(store), make_job(store)
-    store.complete(claim(store).id, 1, video_uri="clips/1.mp4", video_sha256="s")
+    store.leases.complete(claim(store).id, 1, video_uri="clips/1.mp4", video_sha256="s")
     clock.now += 600
-    assert store.expired() == []
+    assert store.cleanup.expired() == []
     clock.now += 1
-    over = store.expired()
+    over = store.cleanup.expired()
     assert [(job.id, job.video_uri) for job in over] == [(done.id, "clips/1.mp4")]
-    assert store.expired() == over  # They stay listed until `forget` is called.
-    store.forget([done.id])
-    assert store.expired() == []
+    assert store.cleanup.expired() == over  # They stay listed until `forget` is called.
+    store.cleanup.forget([done.id])
+    assert store.cleanup.expired() == []
     assert store.list(None) == ([waiting], False)
 
 
@@ -400,8 +403,8 @@ def test_purging_an_identity_deletes_all_its_jobs(store: JobStore, clock: Clock)
         created.append(make_job(store, tenant, target=target))
         clock.now += 1
     claim(store, "w")
-    assert [sum(store.discard_videos_of("ada", "team-a")) for _ in range(2)] == [2, 0]
-    assert store.heartbeat("w", {created[0].id: (1, 10)}) == {created[0].id}
+    assert [sum(store.cleanup.discard_videos_of("ada", "team-a")) for _ in range(2)] == [2, 0]
+    assert store.leases.heartbeat("w", {created[0].id: (1, 10)}) == {created[0].id}
     assert store.list(None) == ([created[2]], False)
 
 
@@ -415,12 +418,12 @@ def test_purging_an_identity_deletes_jobs_where_it_is_one_of_several_adapters(st
     assert both.further == store.get(both.id, None).further == tuple(beside)
     assert both.adapters == (ScaledTarget(replace(ADA, identity_id="eve"), REQUEST.lora_scale), *beside)
     foreign = make_job(store, target=style, further=[ScaledTarget(other, 1.0)])
-    assert (store.owners_of("ada"), store.owners_of("ink"), store.owners_of("nobody")) == (
+    assert (store.cleanup.owners_of("ada"), store.cleanup.owners_of("ink"), store.cleanup.owners_of("nobody")) == (
         {"team-a", "team-b"},
         {"team-b"},
         set(),
     )
-    assert sum(store.discard_videos_of("ada", "team-a")) == 1
+    assert sum(store.cleanup.discard_videos_of("ada", "team-a")) == 1
     assert [job.id for job in store.list(None)[0]] == [foreign.id]
 
 
@@ -444,11 +447,11 @@ def test_an_old_replica_cannot_claim_a_video_that_needs_newer_features(
             claim_as_before(several)
         assert store.get(several.id, None).status == QUEUED
         held = claim(store)
-        assert store.heartbeat("w", {held.id: (held.fence, 50)}) == set()
-        assert store.release(held.id, held.fence)
+        assert store.leases.heartbeat("w", {held.id: (held.fence, 50)}) == set()
+        assert store.leases.release(held.id, held.fence)
     held = claim(store)
     assert (held.further, held.request) == (several.further, several.request)
-    assert store.complete(held.id, held.fence, video_uri="v", video_sha256="0")
+    assert store.leases.complete(held.id, held.fence, video_uri="v", video_sha256="0")
 
 
 def test_open_work_counts_what_is_not_finished(store: JobStore, clock: Clock) -> None:
@@ -457,7 +460,7 @@ def test_open_work_counts_what_is_not_finished(store: JobStore, clock: Clock) ->
         make_job(store, steps=steps)
         clock.now += 5
     claim(store)
-    store.fail(claim(store).id, 1, "boom")
+    store.leases.fail(claim(store).id, 1, "boom")
     assert store.open_work() == OpenWork(queued=2, in_progress=1, queued_steps=70, oldest_s=10.0)
 
 

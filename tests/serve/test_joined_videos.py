@@ -40,7 +40,7 @@ class Studio(Site):
         ok(response)
         job = self.endpoint.claim()
         uri, digest = self.writer.write(job, GREY)
-        self.endpoint.jobs.complete(job.id, job.fence, video_uri=uri, video_sha256=digest, made=VERIFIED)
+        self.endpoint.jobs.leases.complete(job.id, job.fence, video_uri=uri, video_sha256=digest, made=VERIFIED)
         return job.id
 
     def chain(self, *photo):

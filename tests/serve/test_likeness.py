@@ -220,7 +220,7 @@ def test_a_requeued_video_restarts_with_its_first_candidate(bench: Bench) -> Non
         bench.sampler.step_permits.release()
     until(lambda: bench.job_row(job).progress > 50)
     bench.reassign(job)
-    bench.jobs.release(job.id, bench.job_row(job).fence)
+    bench.jobs.leases.release(job.id, bench.job_row(job).fence)
     bench.sampler.unpaused.set()
     judge.left = [0.6]
     assert bench.take().result(30) == "completed"
@@ -241,7 +241,7 @@ def test_extra_candidates_are_charged_to_the_tenants_share(store: JobStore, data
     job = claim(store)
     before = tag()
     made = GenerationResult(7, 3, (Likeness(0.6, True),))
-    assert store.complete(job.id, job.fence, video_uri="v", video_sha256="0", made=made)
+    assert store.leases.complete(job.id, job.fence, video_uri="v", video_sha256="0", made=made)
     assert tag() - before == 2 * job.request.steps
     assert store.get(job.id, None).made == made
 
@@ -253,7 +253,7 @@ def test_candidates_do_not_give_a_tenant_more_than_its_share(store: JobStore, cl
             job = claim(store)
             clips_by_tenant[job.tenant] += job.request.candidates
             made = GenerationResult(7, job.request.candidates, (Likeness(0.1, False),))
-            store.complete(job.id, job.fence, video_uri="v", video_sha256="0", made=made)
+            store.leases.complete(job.id, job.fence, video_uri="v", video_sha256="0", made=made)
         return clips_by_tenant
 
     for tenant, candidates in (("a", 4), ("a", 4), ("a", 4), ("b", 1), ("b", 1), ("b", 1), ("b", 1)):
@@ -275,7 +275,7 @@ def test_a_blend_of_people_does_not_count_for_any_of_them(
     call: dict[str, Any] = {"request_id": "r", "dedupe_key": "k", "dedupe_s": 0.0}
     store.create("t", ADA, replace(REQUEST, people=side_by_side), further=[bruno], **call)
     job, made = claim(store), GenerationResult(7, 1, (Likeness(0.3, False), Likeness(0.2, False)))
-    store.complete(job.id, job.fence, video_uri="v", video_sha256="0", made=made)
+    store.leases.complete(job.id, job.fence, video_uri="v", video_sha256="0", made=made)
     assert [item.identity_id for item in store.verified(None)] == counted
 
 
@@ -288,7 +288,7 @@ def test_people_who_are_rarely_verified_are_logged_once(
             make_job(store, target=replace(ADA, identity_id=name))
             job = claim(store)
             made = GenerationResult(7, 1, (Likeness(0.4, number < good),))
-            store.complete(job.id, job.fence, video_uri="v", video_sha256="0", made=made)
+            store.leases.complete(job.id, job.fence, video_uri="v", video_sha256="0", made=made)
     with caplog.at_level(logging.WARNING):
         dispatcher.warn_of_low_likeness()
         dispatcher.warn_of_low_likeness()
@@ -335,7 +335,7 @@ def test_the_webhook_reports_the_lowest_likeness(store: JobStore, database: Data
     make_job(store, webhook_url="https://example.com")
     job = claim(store)
     made = GenerationResult(7, 1, (Likeness(0.61, True, True), None, Likeness(0.5, False, False)))
-    store.complete(job.id, job.fence, video_uri="v", video_sha256="0", made=made)
+    store.leases.complete(job.id, job.fence, video_uri="v", video_sha256="0", made=made)
     with database.reading() as connection:
         body = json.loads(connection.execute(sa.select(outbox.c.body)).scalar_one())
     assert body["data"] == {"id": job.id, "likeness": 0.5, "verified": False, "duplicate_face": True}

@@ -29,7 +29,7 @@ def test_every_take_and_its_webhook_return_the_metadata_and_the_user(bench):
     post(bench.a, n=2, user="user-7", metadata=METADATA, webhook_url=HOOK)
     bench.endpoint.finish(bench.endpoint.claim())
     blocked = bench.endpoint.claim()
-    bench.endpoint.jobs.fail(blocked.id, blocked.fence, "moderation_blocked", blocked_category="cats")
+    bench.endpoint.jobs.leases.fail(blocked.id, blocked.fence, "moderation_blocked", blocked_category="cats")
     returned = [*ok(bench.a.get("/v1/videos"))["data"], *(event["data"] for event in bench.events())]
     assert [(item["user"], item["metadata"]) for item in returned] == [("user-7", METADATA)] * 4
     assert ok(bench.b.get("/v1/videos"))["data"] == []
@@ -45,9 +45,9 @@ def test_metadata_is_deleted_with_its_video_and_never_logged(bench, caplog, endi
     if ending == "video":
         ok(bench.a.delete(f"/v1/videos/{video['id']}"))
     elif ending == "person":
-        sum(bench.endpoint.jobs.discard_videos_of("ada", "team-a"))
+        sum(bench.endpoint.jobs.cleanup.discard_videos_of("ada", "team-a"))
     else:
-        bench.endpoint.jobs.forget([video["id"]])
+        bench.endpoint.jobs.cleanup.forget([video["id"]])
     assert tables_that_hold(bench, "order-9917") == set()
     assert "order-9917" not in caplog.text
 

@@ -51,7 +51,7 @@ def test_video_is_generated_played_and_downloaded(endpoint: Endpoint, page: Page
     expect(page.locator("#load")).to_have_text("1 queued")
     job = endpoint.claim()
     assert (job.request.prompt, job.target.identity_id) == ("a person <b>nods</b>", "ada")
-    endpoint.jobs.heartbeat("worker", {job.id: (job.fence, 42)})
+    endpoint.jobs.leases.heartbeat("worker", {job.id: (job.fence, 42)})
     expect(page.locator("#state-note")).to_have_text("42 %")
     assert page.locator("#progress").evaluate("bar => bar.value") == 42
     requested: list[str] = []
@@ -420,7 +420,7 @@ def test_remaining_budget_is_shown(endpoint: Endpoint, page: Page) -> None:
     page.get_by_role("button", name="Generate video").click()
     expect(page.locator("#state")).to_have_text("Queued")
     job = endpoint.claim()
-    assert endpoint.jobs.fail(job.id, job.fence, "generation_failed", gpu_seconds=8500)
+    assert endpoint.jobs.leases.fail(job.id, job.fence, "generation_failed", gpu_seconds=8500)
     expect(budget.locator(".low")).to_contain_text("500 of 9,000")
     screenshot(page, "budget")
 

@@ -163,7 +163,7 @@ def test_another_take_of_a_continuation_has_its_own_seed_and_thumbnail(bench, pa
         seeds.add(job.request.seed)
         uri, digest = writer.write(job, inflate_photo(face, job.request.frames, SIDE, SIDE))
         made = replace(VERIFIED, seed=job.request.seed)
-        endpoint.jobs.complete(job.id, job.fence, video_uri=uri, video_sha256=digest, made=made)
+        endpoint.jobs.leases.complete(job.id, job.fence, video_uri=uri, video_sha256=digest, made=made)
         expect(button(page, "Download")).to_be_visible()
     expect(page.locator(".card img")).to_have_count(3)
     screenshot(page, "two-takes")

@@ -131,7 +131,7 @@ def test_prompts_name_the_people_in_turn(endpoint: Endpoint, client: httpx.Clien
 
 def test_people_not_found_has_a_readable_message(endpoint: Endpoint, client: httpx.Client) -> None:
     made, job = post(client, people=["ada", "eve"]), endpoint.claim()
-    assert endpoint.jobs.fail(job.id, job.fence, PEOPLE_NOT_FOUND)
+    assert endpoint.jobs.leases.fail(job.id, job.fence, PEOPLE_NOT_FOUND)
     error = client.get(f"/v1/videos/{made['id']}").json()["error"]
     assert error["code"] == "people_not_found"
     assert "did not show as many people as were asked for" in error["message"]
@@ -147,4 +147,4 @@ def test_a_replica_that_would_blend_the_people_claims_no_such_video(store: JobSt
     assert store.get(video.id, None).status == QUEUED
     held = claim(store)
     assert held.request.people == 2
-    assert store.complete(held.id, held.fence, video_uri="v", video_sha256="0")
+    assert store.leases.complete(held.id, held.fence, video_uri="v", video_sha256="0")

@@ -57,7 +57,7 @@ def test_an_interrupted_deletion_removes_the_videos_and_rows_too(bench, name, st
         assert ok(bench.a.delete(url))["status"] == "complete"
     assert not storage.exists(video)
     assert not bench.run.has(f"adapters/{identity}")
-    assert (endpoint.jobs.stored_ids(identity), endpoint.jobs.take_downs.people.unfinished()) == (set(), [])
+    assert (endpoint.jobs.cleanup.stored_ids(identity), endpoint.jobs.take_downs.people.unfinished()) == (set(), [])
     (entry,) = [entry for entry in endpoint.audit.read(subject=identity) if entry.action == "identity.delete"]
     assert (entry.tenant, entry.detail["status"]) == ("team-a", "complete")
     assert (len(entry.detail["adapters"]), entry.detail["videos"]) == (1, 1), "both attempts count"

@@ -34,13 +34,13 @@ def test_the_last_release_claims_all_jobs_of_an_upgraded_database_except_those_w
     store = open_store(database)
     claim_as_last_release(database, create(store, people=2, steering=0.4, quality="fast"))
     animated = create(store, source=Source("photo", "1.jpg", "uploads/ada/1", "0"))
-    assert store.claim("w", can_rate=False) is None
+    assert store.leases.claim("w", can_rate=False) is None
     for _ in range(2):  # A new replica's earlier claim must not let an old one through.
         with pytest.raises(sa.exc.IntegrityError):
             claim_as_last_release(database, animated)
         held = claim(store)
         assert held.request == animated.request
-        store.release(held.id, held.fence)
+        store.leases.release(held.id, held.fence)
     database.close()
 
 
@@ -48,7 +48,7 @@ def test_a_job_that_the_last_release_created_can_be_claimed(database, store):
     job = make_job(store)
     with database.session() as connection:
         connection.execute(sa.update(jobs).values(dict.fromkeys(RELEASED_GUARDS, 0)))
-    assert store.claim("w", can_rate=False).id == job.id
+    assert store.leases.claim("w", can_rate=False).id == job.id
 
 
 def test_a_job_of_a_later_version_needs_no_migration_and_does_not_hold_up_the_queue(database, store, monkeypatch):
@@ -57,7 +57,7 @@ def test_a_job_of_a_later_version_needs_no_migration_and_does_not_hold_up_the_qu
         too_new = make_job(store)
     behind = make_job(store)
     assert claim(store).id == behind.id
-    assert store.claim("w") is None
+    assert store.leases.claim("w") is None
     with pytest.raises(sa.exc.IntegrityError):
         claim_as_last_release(database, too_new)
 
@@ -66,5 +66,5 @@ def test_a_replica_that_would_ignore_strangers_claims_no_such_job(store, monkeyp
     job = create(store, people=1, strangers=(0,))
     with monkeypatch.context() as older:
         older.setattr(replica_versions, "IS_SUPPORTED", jobs.c.replica_version <= 6)
-        assert store.claim("w") is None
+        assert store.leases.claim("w") is None
     assert claim(store).request == job.request

@@ -139,7 +139,7 @@ def test_a_cascade_works_after_its_source_is_gone(tmp_path, database_url, source
     site = Studio(tmp_path, database=database_url)
     enrol(site, new=ADA[0])
     first, *later = site.chain("new", "42")
-    site.endpoint.jobs.forget([first])
+    site.endpoint.jobs.cleanup.forget([first])
     path = f"/v1/videos/{first}"
     if source == "deleted photo":
         ok(site.a.delete(path := PHOTO))

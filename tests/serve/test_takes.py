@@ -72,9 +72,9 @@ def test_a_retried_request_returns_the_same_takes(endpoint: Endpoint, client: ht
     assert endpoint.jobs.open_work().queued == 4
     assert error_of(send({"Idempotency-Key": "k"}, n=1), 422)["code"] == "idempotency_key_reused"
     for job in endpoint.jobs.list("small")[0]:
-        endpoint.jobs.forget([job.id])
+        endpoint.jobs.cleanup.forget([job.id])
     first = send({"Idempotency-Key": "seeded"}, seed=5).json()
-    endpoint.jobs.forget([first["id"]])
+    endpoint.jobs.cleanup.forget([first["id"]])
     left = send({"Idempotency-Key": "seeded"}, seed=5).json()
     assert (left["id"], left["other_takes"]) == (first["other_takes"][0], [])
     assert error_of(send({"Idempotency-Key": "seeded"}, seed=9), 422)["code"] == "idempotency_key_reused"

@@ -185,7 +185,7 @@ def test_a_reused_name_inherits_nothing_from_the_removed_tenant(
     for _ in range(2):
         made, waiting = make_job(jobs, "ada"), make_job(jobs, "ada")
         job = claim(jobs)
-        jobs.complete(job.id, job.fence, video_uri="v", video_sha256="0", gpu_seconds=2.5)
+        jobs.leases.complete(job.id, job.fence, video_uri="v", video_sha256="0", gpu_seconds=2.5)
         store.remove("ada")
         assert jobs.get(waiting.id, "ada").status == "queued"
         clock.now += 1

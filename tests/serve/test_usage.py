@@ -23,18 +23,18 @@ def test_usage_is_counted_on_the_day_a_video_ends(database: Database) -> None:
         clock.now = 1000.0 + day * DAY
         make_job(store, tenant)
         job = claim(store)
-        assert store.complete(job.id, job.fence, video_uri="v", video_sha256="0", gpu_seconds=2.5)
-        assert not store.complete(job.id, job.fence, video_uri="v", video_sha256="0", gpu_seconds=2.5)
+        assert store.leases.complete(job.id, job.fence, video_uri="v", video_sha256="0", gpu_seconds=2.5)
+        assert not store.leases.complete(job.id, job.fence, video_uri="v", video_sha256="0", gpu_seconds=2.5)
     make_job(store, "a")
     job = claim(store)
-    store.fail(job.id, job.fence, "generation_failed", gpu_seconds=1.0)  # counts GPU time but no video
+    store.leases.fail(job.id, job.fence, "generation_failed", gpu_seconds=1.0)  # counts GPU time but no video
     make_job(store, "a")
     job = claim(store)
     store.cancel(job.id, "a")
-    assert not store.complete(job.id, job.fence, video_uri="v", video_sha256="0", gpu_seconds=4.0)
+    assert not store.leases.complete(job.id, job.fence, video_uri="v", video_sha256="0", gpu_seconds=4.0)
     store.cancel(make_job(store, "c").id, "c")  # used no GPU time
     for job in store.list(None)[0]:
-        store.forget([job.id])
+        store.cleanup.forget([job.id])
     first, second = date(1970, 1, 1), date(1970, 1, 2)
     assert usage.read(database, first, second, None) == [
         TenantUsage(tenant="a", videos=3, gpu_seconds=12.5),

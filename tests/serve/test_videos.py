@@ -189,12 +189,12 @@ def test_polling_follows_a_video_to_completion(endpoint: Endpoint, client: httpx
     assert client.get(url).json()["queue_position"] == 1
     endpoint.finish(endpoint.claim())
     job = endpoint.claim()
-    endpoint.jobs.heartbeat("worker", {job.id: (job.fence, 42)})
+    endpoint.jobs.leases.heartbeat("worker", {job.id: (job.fence, 42)})
     response = client.get(url)
     assert (response.json()["status"], response.json()["progress"]) == ("in_progress", 42)
     assert response.json()["queue_position"] is None
     assert "openai-poll-after-ms" in response.headers
-    assert endpoint.jobs.release(job.id, job.fence)
+    assert endpoint.jobs.leases.release(job.id, job.fence)
     requeued = client.get(url).json()
     assert (requeued["status"], requeued["attempt"], requeued["progress"]) == ("queued", 2, 0)
     endpoint.finish(endpoint.claim())
@@ -230,8 +230,8 @@ def test_cancel_and_delete(endpoint: Endpoint, client: httpx.Client) -> None:
     running = post(client, seed=2)["id"]
     job = endpoint.claim()
     assert client.post(f"/v1/videos/{running}/cancel").json()["status"] == "in_progress"
-    assert endpoint.jobs.heartbeat("worker", {job.id: (job.fence, 10)}) == {job.id}
-    assert endpoint.jobs.fail(job.id, job.fence, "cancelled")
+    assert endpoint.jobs.leases.heartbeat("worker", {job.id: (job.fence, 10)}) == {job.id}
+    assert endpoint.jobs.leases.fail(job.id, job.fence, "cancelled")
     job = finished_job(endpoint, client, seed=3)
     assert client.post(f"/v1/videos/{job.id}/cancel").json()["status"] == "completed"
     response = client.delete(f"/v1/videos/{job.id}")

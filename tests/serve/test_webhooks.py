@@ -101,8 +101,8 @@ def finish(database: Database, clock: Clock) -> Callable[[str], str]:
     def complete_job(url: str, tenant: str = "t") -> str:
         options: dict[str, Any] = {"request_id": "r", "dedupe_key": "k", "dedupe_s": 0, "webhook_url": url}
         job, _ = store.create(tenant, Target("base"), REQUEST, **options)
-        store.claim("w")
-        assert store.complete(job.id, 1, video_uri="u", video_sha256="s")
+        store.leases.claim("w")
+        assert store.leases.complete(job.id, 1, video_uri="u", video_sha256="s")
         return job.id
 
     return complete_job

@@ -128,7 +128,7 @@ def test_leases_are_renewed_while_a_step_takes_longer_than_one(bench: Bench) -> 
     future = bench.take()
     end = time.monotonic() + 2 * LEASE_S
     while time.monotonic() < end:
-        assert bench.jobs.reclaim() == []
+        assert bench.jobs.leases.reclaim() == []
         time.sleep(0.05)
     bench.sampler.unpaused.set()
     assert future.result(30) == "completed"
@@ -223,7 +223,7 @@ def test_the_clip_of_a_stale_claim_is_removed(bench: Bench, monkeypatch: pytest.
     bench.clips.gate.set()
     assert future.result(30) == "lost"
     assert bench.clips.kept == {}
-    assert bench.jobs.complete(job.id, theirs.fence, video_uri="theirs", video_sha256="0")
+    assert bench.jobs.leases.complete(job.id, theirs.fence, video_uri="theirs", video_sha256="0")
     assert bench.job_row(job).video_uri == "theirs"
 
 
@@ -237,7 +237,7 @@ def test_a_worker_can_reclaim_a_video_whose_lease_it_lost(
     job = bench.create_job(1)
     first = bench.take()
     until(lambda: bool(bench.sampler.progress()) != until_written)
-    assert [lost.id for lost in bench.store(lambda: time.time() + 1000).reclaim()] == [job.id]
+    assert [lost.id for lost in bench.store(lambda: time.time() + 1000).leases.reclaim()] == [job.id]
     second = bench.take()
     assert first.result(30) == "lost"
     bench.clips.gate.set()
@@ -425,8 +425,8 @@ def test_a_clip_that_cannot_be_stored_is_retried(bench: Bench) -> None:
     assert [bench.take().result(30) for _ in range(2)] == ["storage_failed"] * 2
     assert [bench.job_row(item).status for item in (job, other)] == [IN_PROGRESS] * 2, "until the leases lapse"
     bench.clips.outage = None
-    until(lambda: bench.jobs.reclaim() or bench.job_row(job).status == QUEUED)
-    until(lambda: bench.jobs.reclaim() or bench.job_row(other).status == QUEUED)
+    until(lambda: bench.jobs.leases.reclaim() or bench.job_row(job).status == QUEUED)
+    until(lambda: bench.jobs.leases.reclaim() or bench.job_row(other).status == QUEUED)
     assert [bench.take().result(30) for _ in range(2)] == ["completed"] * 2
     assert [bench.job_row(item).attempt for item in (job, other)] == [2, 2]
 
@@ -443,26 +443,26 @@ def test_a_short_database_outage_does_not_break_the_worker(
         def outage(*_: object, **__: object) -> None:
             raise OperationalError("select", {}, Exception("server closed the connection"))
 
-        patch.setattr(bench.jobs, call, outage)
+        patch.setattr(bench.jobs.leases, call, outage)
         job = bench.create_job(1)
         outcome = bench.take().result(30)
     expected = {"heartbeat": "completed", "complete": "storage_failed", "fail": "adapter_unusable"}
     assert outcome == expected[call]
     assert bench.worker.failure is None
     if call != "heartbeat":
-        until(lambda: bench.jobs.reclaim() or bench.job_row(job).status == QUEUED)
+        until(lambda: bench.jobs.leases.reclaim() or bench.job_row(job).status == QUEUED)
         assert bench.take().result(30) == ("completed" if call == "complete" else "adapter_unusable")
 
 
 @pytest.mark.process_timing
 def test_a_lease_renewal_just_after_completion_does_not_report_the_video_as_lost(bench, monkeypatch):
-    complete = bench.jobs.complete
+    complete = bench.jobs.leases.complete
 
     def complete_and_wait_for_a_renewal(*args, **kwargs):
         is_wanted = complete(*args, **kwargs)
         time.sleep(LEASE_S)
         return is_wanted
 
-    monkeypatch.setattr(bench.jobs, "complete", complete_and_wait_for_a_renewal)
+    monkeypatch.setattr(bench.jobs.leases, "complete", complete_and_wait_for_a_renewal)
     bench.create_job(steps=2)
     assert bench.take().result(30) == "completed"

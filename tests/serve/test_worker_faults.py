@@ -107,7 +107,7 @@ class Replica:
     def lapse_leases(self):
         self.worker._claims.renew_leases()  # This waits for a running renewal, which would read the advanced clock.
         self.clock.now += 60
-        return [job.status for job in self.jobs.reclaim()]
+        return [job.status for job in self.jobs.leases.reclaim()]
 
     def gpu_seconds(self):
         return sum(total.gpu_seconds for total in usage.read(self.database, date.min, date.max, "t"))
@@ -145,9 +145,9 @@ def test_the_gpu_time_of_an_interrupted_video_is_counted(replica, interruption):
     job = replica.queue(steps=100)
     interrupt = {
         "cancel": lambda: replica.jobs.cancel(job.id, "t"),
-        "delete": lambda: replica.jobs.forget([job.id]),
-        "erase": lambda: sum(replica.jobs.discard_videos_of("ada", None)),
-        "lost lease": lambda: replica.jobs.reclaim(dead=["one"]),
+        "delete": lambda: replica.jobs.cleanup.forget([job.id]),
+        "erase": lambda: sum(replica.jobs.cleanup.discard_videos_of("ada", None)),
+        "lost lease": lambda: replica.jobs.leases.reclaim(dead=["one"]),
         "broken device": raising(RuntimeError("the device is gone")),
     }[interruption]
 
@@ -162,8 +162,8 @@ def test_the_gpu_time_of_an_interrupted_video_is_counted(replica, interruption):
 
 
 def test_every_attempt_and_candidate_is_counted_once_even_if_the_database_fails(replica, monkeypatch):
-    record, fail_once = replica.jobs.record_gpu_time, raising(OUTAGE)
-    monkeypatch.setattr(replica.jobs, "record_gpu_time", lambda seconds: fail_once() or record(seconds))
+    record, fail_once = replica.jobs.leases.record_gpu_time, raising(OUTAGE)
+    monkeypatch.setattr(replica.jobs.leases, "record_gpu_time", lambda seconds: fail_once() or record(seconds))
     replica.queue(candidates=2)
     replica.clips.outage = OUTAGE
     assert replica.outcomes(judge=judge_of(verified=False)) == ["storage_failed"]

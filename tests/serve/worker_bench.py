@@ -194,8 +194,8 @@ class Bench:
     def reassign(self, job: Job) -> Job:
         """Let the job's lease expire, as if this worker's process were paused, and claim it for another worker."""
         future = self.store(lambda: time.time() + 1000)
-        assert [lost.id for lost in future.reclaim()] == [job.id]
-        theirs = future.claim("another")
+        assert [lost.id for lost in future.leases.reclaim()] == [job.id]
+        theirs = future.leases.claim("another")
         return theirs
 
 

@@ -49,7 +49,7 @@ def test_denials_since_the_backup_stay_in_force_wherever_they_survive(site: Site
     assert site.get("withdrawn")["consent_status"] == "withdrawn"
     assert site.a.get("/v1/identities/deleted").status_code == 404
     assert [path for text in (deleted, "/ada/", *videos) for path in site.traces(text)] == []
-    assert site.endpoint.jobs.stored_ids(deleted) == site.endpoint.jobs.stored_ids("ada") == set()
+    assert site.endpoint.jobs.cleanup.stored_ids(deleted) == site.endpoint.jobs.cleanup.stored_ids("ada") == set()
     assert sorted(ledger.read(site.run)) == sorted([withdrawn, blocked])
     ok(site.a.put("/v1/identities/withdrawn/consent", json={"consent_status": "granted", "consent": "form 18"}))
     assert site.get("withdrawn")["consent_status"] == "granted"

@@ -207,7 +207,7 @@ def test_retried_jobs_do_not_share_a_batch_again(replica):
     replica.sampler.unpaused.clear()
     for key in ("too large", "innocent"):
         replica.jobs.create("t", replica.target, REQUEST, request_id=key, dedupe_key=key, dedupe_s=0)
-        replica.worker._claims.add(replica.jobs.claim("one"))
+        replica.worker._claims.add(replica.jobs.leases.claim("one"))
     replica.worker._claims.requeue_all(broken=True)
     first = replica.worker.take()
     assert replica.worker.take() is None

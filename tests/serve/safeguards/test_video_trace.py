@@ -26,7 +26,7 @@ def generate(bench, *, visible_label=False, **fields):
     job = endpoint.claim()
     writer = ClipWriter(endpoint.settings.clips_location, BASE_SHA256, endpoint.signer, visible_label=visible_label)
     uri, digest = writer.write(job, GREY)
-    endpoint.jobs.complete(job.id, job.fence, video_uri=uri, video_sha256=digest)
+    endpoint.jobs.leases.complete(job.id, job.fence, video_uri=uri, video_sha256=digest)
     return video["id"], bench.a.get(f"/v1/videos/{job.id}/content").content
 
 
