@@ -153,7 +153,8 @@ def test_the_recipes_size_limit_applies() -> None:
 
 
 def test_every_rule_names_a_code_that_has_a_sentence() -> None:
-    sources = [(Path(people.__file__).parent / f"{name}.py").read_text() for name in ("photos", "faces", "photo_rules")]
+    folder = Path(people.__file__).parent / "images"
+    sources = [(folder / f"{name}.py").read_text() for name in ("photos", "faces", "photo_rules")]
     calls = [node for source in sources for node in ast.walk(ast.parse(source)) if isinstance(node, ast.Call)]
     codes = [call.args[2] for call in calls if ast.unparse(call.func) == "PhotoError"]
     assert {"no_face"} < {code.value for code in codes if isinstance(code, ast.Constant)} <= MESSAGES.keys()
