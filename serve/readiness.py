@@ -60,7 +60,9 @@ _PROBE_LIMIT_S = 150.0  # Moderation has its own limit of two minutes, whose err
 # The free disk space that the database and the clips need. A disk is full for clips once the next clip does not fit.
 _DATABASE_FREE_BYTES = 1 << 20
 _CLIP_FREE_BYTES = 64 << 20
-_LOCAL_S, _REMOTE_S = 5.0, 60.0  # Seconds for which a result is cached. Object stores charge for each request.
+# Seconds for which a result is cached. Object stores charge for each request.
+_LOCAL_S = 5.0
+_REMOTE_S = 60.0
 # Seconds between probes of moderation, normally and after a failure. A service counts them against its quota.
 _PROBE_S = 300.0
 _PROBE_AFTER_FAILURE_S = 30.0

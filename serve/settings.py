@@ -19,7 +19,9 @@ from serve.middleware.cross_origin import check_origin
 from serve.middleware.proxy import MAX_BODY_BYTES
 
 SECRET_VARIABLE = "MAGICID_WEBHOOK_SECRET"
-API_CPUS, DISPATCHER_CPUS = 0.2, 0.1  # The CPUs that each of these actors reserves in Ray.
+# The CPUs that each of these actors reserves in Ray.
+API_CPUS = 0.2
+DISPATCHER_CPUS = 0.1
 MODERATION_CPUS = 0.2
 
 

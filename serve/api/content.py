@@ -111,7 +111,7 @@ async def download_content(
             416, "invalid_range", message, param="range", headers={"Content-Range": f"bytes */{size}"}
         ) from None
     if byte_range is not None:
-        (start, stop) = byte_range
+        start, stop = byte_range
         status = 206
         headers["Content-Range"] = f"bytes {start}-{stop - 1}/{size}"
     headers["Content-Length"] = str(stop - start)

@@ -11,7 +11,9 @@ from fastapi.dependencies.models import Dependant
 
 METADATA_ENTRY = re.compile(r"metadata\[(.*)\]", re.DOTALL)
 _CACHE_KEY = "v"  # The endpoint adds this parameter to the URLs of images, only for browsers' caches.
-_MAX_NAMES, _MAX_NAME_LENGTH = 10, 60  # Proxies reject large response headers.
+# Proxies reject large response headers.
+_MAX_NAMES = 10
+_MAX_NAME_LENGTH = 60
 
 
 def warn(request: Request, message: str) -> None:

@@ -30,7 +30,9 @@ from serve.records.enrolment_rows import Enrolment
 from serve.records.job_lookup import NotFound
 from serve.schema import COMPLETED, FAILED, Job, ScaledTarget, Source, Target
 
-_PHOTO, _VIDEO = "input_reference", "video"  # the request's fields
+# The names of the request's fields.
+_PHOTO = "input_reference"
+_VIDEO = "video"
 
 Resolved = tuple[CreateVideo, list[ScaledTarget], Source | None]
 
@@ -116,7 +118,8 @@ def _continuation(call: Call, body: CreateVideo, video: Job) -> Resolved:
     if not (video.made and video.made.verified):
         raise _invalid(_VIDEO, "it did not pass face verification: generate it again with several candidates")
     settings = call.context.settings
-    made = video.made  # Copied frames are not moderated or labelled again.
+    made = video.made
+    # Copied frames are not moderated or labelled again.
     if settings.moderation and not made.moderated:
         raise _invalid(_VIDEO, "it has no record of moderation, which this endpoint requires: generate it again")
     if settings.visible_label and not made.labelled:

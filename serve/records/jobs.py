@@ -283,7 +283,8 @@ class JobStore:
         if identity_id is not None:
             query = query.where(has_identity(identity_id))
         with self._database.session() as connection:
-            rows = fetch_rows(connection, query.order_by(jobs.c.id).with_for_update())  # The lock order of `heartbeat`.
+            # `JobLeases.heartbeat` locks the rows in the same order.
+            rows = fetch_rows(connection, query.order_by(jobs.c.id).with_for_update())
             for row in rows:
                 note(connection, to_job(self._transitions.cancel(connection, row)))
             return len(rows)

@@ -88,8 +88,8 @@ def mean_duration_s(connection: sa.Connection, now: float) -> float:
         count, cost = connection.execute(totals).one()
         if count:
             measured = _recent_totals(connection, is_quality) or recent
-            videos = videos + count
-            seconds = seconds + cost * measured.seconds / measured.cost
+            videos += count
+            seconds += cost * measured.seconds / measured.cost
     return seconds / videos if videos else recent.seconds / recent.videos
 
 

@@ -383,7 +383,7 @@ class TenantStore:
         limit = tenant.requests_per_minute
         with self._lock:
             prepaid = self._prepaid.get(tenant.name, 0)
-            (tokens, at) = self._bucket_levels.get(tenant.name, (limit, 0.0))
+            tokens, at = self._bucket_levels.get(tenant.name, (limit, 0.0))
         return min(limit, int(prepaid + tokens + max(0.0, self._clock() - at) * limit / 60))
 
 
