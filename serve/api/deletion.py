@@ -60,7 +60,7 @@ def allow_photo(call: Authorized, identity_id: IdentityId, name: StoredName) -> 
     Deleted uploads and videos do not return.
     """
     with deleting(call) as deleter:
-        return PhotoAllowed(sha256=deleter.lift(call.sender, identity_id, name))
+        return PhotoAllowed(sha256=deleter.lift_take_down(call.sender, identity_id, name))
 
 
 @contextmanager

@@ -56,7 +56,7 @@ def find(call: Call, requested_id: str) -> Enrolment:
 def with_current_consent(call: Call, enrolment: Enrolment) -> Enrolment:
     """Return the enrolment with the consent that the run holds now, which an operator may just have changed."""
     refusals = permission.read(call.context.settings.adapters, only=[enrolment.identity_id])
-    return consent.refreshed(call.context.parts.enrolments, enrolment, refusals)
+    return consent.sync_from_run(call.context.parts.enrolments, enrolment, refusals)
 
 
 def published(call: Call, enrolment: Enrolment) -> PublishedIdentity:

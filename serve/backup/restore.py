@@ -211,7 +211,7 @@ def _copy_permissions(restored: Database, run: Run, settings: ServeSettings) -> 
     store = EnrolmentStore(restored, settings.base, EnrolmentLimits(settings.max_identities, settings.max_trainings))
     refusals = permission.read(run.location)
     for enrolment in store.of_all_tenants(only_in_queue=False):
-        consent.refreshed(store, enrolment, refusals)
+        consent.sync_from_run(store, enrolment, refusals)
 
 
 def _restore_certificate(backup: Backup, folder: Path) -> None:

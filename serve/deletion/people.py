@@ -1,8 +1,13 @@
 """Carries out the deletion of a person at the endpoint: their files in the run, their videos and their database rows.
 
-It follows the rule of `serve.deletion`. The stored request is removed last. If the API process fails or
-dies in between, a repeated request or the dispatcher carries it out again. The run has its own request
-(`magicid.runs.deletions`), which stays pending for as long as a job can write for the person.
+`take_down` stores a request in the database, which makes the API reject the person. `carry_out` then removes their
+data, and removes the request last. If the API process fails or dies in between, a repeated request or the dispatcher
+carries it out again. The run directory has its own request (`magicid.runs.deletions`), which stays pending for as long
+as a job can write for the person.
+
+A *tombstone* is the file in the run that marks a person as deleted. A *receipt* is a hash by which a tenant can ask
+about a deletion when no row names the person any more. A person was either *enrolled* over HTTP, or listed in an
+identity manifest.
 """
 
 from __future__ import annotations
@@ -25,9 +30,9 @@ from magicid.runs.ledger import Record
 from magicid.utils import ids
 from magicid.videos._delivery.records import destinations_of, left_by_deletion
 from serve.database import Database
-from serve.deletion.removal import Failures, remove_files
+from serve.deletion.removal import Failures, remove_queued_files
 from serve.enrolment import progress
-from serve.enrolment.consent import refreshed
+from serve.enrolment.consent import sync_from_run
 from serve.records.audit import AuditLog
 from serve.records.deletion import personal_data
 from serve.records.deletion.deletion_requests import DeletionRequest, receipt
@@ -69,8 +74,8 @@ class PersonDeletion:
     """The steps of deleting a person.
 
     Attributes:
-        catalog_s: The seconds for which API processes may not see a tombstone. The request denies the person
-            meanwhile.
+        catalog_s: The seconds for which API processes cache the catalog, and so may not see a new tombstone. The stored
+            request must deny the person for at least this long.
     """
 
     run: Run
@@ -84,18 +89,25 @@ class PersonDeletion:
     def take_down(
         self, sender: Sender, person: Ownership, key_receipt: str | None, age_s: float = 0.0
     ) -> DeletionRequest:
-        """Store the receipt of the idempotency key, if there is one, and then the request, which denies the person."""
+        """Store and return the deletion request, which denies the person.
+
+        Args:
+            key_receipt: The receipt for the request's idempotency key, if it has one. It is stored first.
+            age_s: The request is backdated by this many seconds, so that the dispatcher resumes it sooner.
+        """
         if key_receipt:
             self.enrolments.hashes.add(person.identity_id, [key_receipt])
         name = person.enrolled_as or person.identity_id
-        at = self.enrolments.clock() - age_s
-        request = DeletionRequest(person.identity_id, name, sorted(person.owners), sender.tenant, sender.request_id, at)
+        requested_at = self.enrolments.clock() - age_s
+        request = DeletionRequest(
+            person.identity_id, name, sorted(person.owners), sender.tenant, sender.request_id, requested_at
+        )
         return self.jobs.take_downs.people.add(request)
 
-    def record(self, request: DeletionRequest) -> None:
+    def mark_deleted(self, request: DeletionRequest) -> None:
         """Mark the person's enrolment as deleted, even if the run is unavailable, and write their tombstone."""
         try:
-            self._store_hashes(request)
+            self._store_reenrolment_hashes(request)
         finally:
             with suppress(UnknownIdentity):
                 self.enrolments.mark_deleted(request.identity_id)
@@ -108,42 +120,128 @@ class PersonDeletion:
             is_resumed: Whether the request's first attempt has failed, so that its client may ask again.
         """
         identity_id = request.identity_id
-        failures = Failures()
-        with failures.logged():
-            self.record(request)
-        is_recorded = failures.first is None
-        with failures.logged():
-            self._discard_videos(request, removed)
-        records: dict[str, Record] = {}
-        with suppress(StorageError):  # A damaged ledger must not keep the person's photos in the run.
-            records = ledger.read(self.run)
-        if ids.is_enrolled(identity_id) and (record := records.get(identity_id)):
-            with suppress(MagicIDError):  # This charges the GPU time that the reconciler has not seen yet.
-                progress.apply(self.enrolments, self.run, record, [])
-        if is_recorded:  # The sweep removes the sources of the person's hashes.
-            with failures.logged():
-                self._sweep(identity_id, removed)
-        file_failures = Failures()
-        person = blocks.id_hash(identity_id)
-        are_files_gone = remove_files(self.settings, self.jobs, file_failures, person)
+        id_hash = blocks.id_hash(identity_id)
+        step_failures = Failures()
+        file_failures = Failures()  # These are raised later, so that a stuck file does not keep the person's rows.
+
+        # Deny the person, and remove as much as possible even if a step fails.
+        is_denied = self._deny(request, step_failures)
+        ledger_records = self._remove_data(request, removed, step_failures, is_denied=is_denied)
+        are_files_gone = remove_queued_files(self.settings, self.jobs, file_failures, id_hash)
         self._revoke_grants(identity_id)
-        failures.raise_first()  # The enrolment's row stays, so that the reconciler stops the person's training.
-        with ThreadPoolExecutor(1) as pool:  # Comparing photos may be slow, so it runs during the wait.
-            comparison = pool.submit(self._with_same_photos, identity_id, records)
-            sleep(self.catalog_s)
-            removed.photos_kept_with |= comparison.result()
-        removed.pushed_to += sweep.pushed_to(self.run.location, identity_id)
-        self._discard_videos(request, removed)  # An earlier version's API process may have accepted some meanwhile.
-        are_files_gone = are_files_gone and remove_files(self.settings, self.jobs, file_failures, person)
+        step_failures.raise_first()  # The enrolment's row stays, so that the reconciler stops the person's training.
+
+        self._wait_for_caches_and_note_copies(identity_id, ledger_records, removed)
+
+        # Remove the remaining rows. An earlier version's API process may have accepted videos during the wait.
+        self._discard_videos(request, removed)
+        if are_files_gone:
+            are_files_gone = remove_queued_files(self.settings, self.jobs, file_failures, id_hash)
         with self.database.session() as connection:
             personal_data.remove_person(connection, identity_id)
         file_failures.raise_first()
-        self._lift_photos(request)
-        is_removed = self.database.erase_deleted_rows() and are_files_gone
-        status: Status = self._status_in_run(identity_id) if is_removed else "pending"
-        if status == "pending" or is_resumed:
-            self.enrolments.hashes.add(identity_id, request.receipts())
-        if is_removed:
+
+        self._lift_photo_take_downs(request)
+        return self._complete(request, removed, are_files_gone=are_files_gone, is_resumed=is_resumed)
+
+    def find_earlier_deletions(self, sender: Sender, requested_id: str) -> set[str]:
+        """Return the id hashes of the deleted people who had this id, if the sender may ask about their deletion."""
+        own_receipt = receipt(sender.tenant, requested_id)
+        requests = self.jobs.take_downs.people.unfinished()
+        id_hashes = {blocks.id_hash(request.identity_id) for request in requests if own_receipt in request.receipts()}
+        id_hashes |= self.enrolments.hashes.holders([own_receipt])
+        if sender.admin:  # An admin may ask about every pending deletion.
+            pending_ids = [request.identity_id for request in requests]
+            pending_ids.extend(deletions.pending(self.run))
+            requested_hash = blocks.id_hash(requested_id)
+            if requested_hash in map(blocks.id_hash, pending_ids):
+                id_hashes.add(requested_hash)
+        return id_hashes
+
+    def resume(self, sender: Sender, id_hashes: set[str], removed: Removed) -> Status:
+        """Continue these people's deletions for a repeated request. Add the results to `removed`, and return a status.
+
+        An id from an identity manifest can pass to another tenant's person. That person's deletion is skipped, although
+        the sender's receipt matches it.
+        """
+        # Carry out the requests that are still in the database.
+        other_tenants_hashes = set()
+        statuses = set()
+        for request in self.jobs.take_downs.people.unfinished():
+            id_hash = blocks.id_hash(request.identity_id)
+            if not sender.acts_for(request.tenant, *request.owners):
+                other_tenants_hashes.add(id_hash)
+            elif id_hash in id_hashes:
+                status = self.carry_out(request, removed, is_resumed=True)
+                statuses.add(status)
+        own_hashes = id_hashes - other_tenants_hashes
+
+        # Repeat the deletions that are still pending in the run.
+        pending_ids = [name for name in deletions.pending(self.run) if blocks.id_hash(name) in own_hashes]
+        resumable_ids = [name for name in pending_ids if self._may_resume(sender, name)]
+        for identity_id in resumable_ids:
+            self._delete_from_run(identity_id, removed)
+
+        # For the other deletions, report the destinations of batches that may still hold videos.
+        pending_hashes = {blocks.id_hash(name) for name in pending_ids}
+        for id_hash in own_hashes - pending_hashes:
+            removed.destinations_not_cleared += left_by_deletion(self.run.location, id_hash)
+        return "pending" if "pending" in statuses else self._status_in_run(*resumable_ids)
+
+    def _deny(self, request: DeletionRequest, failures: Failures) -> bool:
+        """Try to mark the person as deleted, and return whether that succeeded."""
+        is_denied = False
+        with failures.log_and_continue():
+            self.mark_deleted(request)
+            is_denied = True
+        return is_denied
+
+    def _remove_data(
+        self, request: DeletionRequest, removed: Removed, failures: Failures, *, is_denied: bool
+    ) -> dict[str, Record]:
+        """Discard the person's videos, charge their remaining training time, and delete them from the run.
+
+        Returns:
+            The run's ledger from before the deletion, which has each person's training state by identity id. It is
+            empty if the ledger cannot be read.
+        """
+        identity_id = request.identity_id
+        with failures.log_and_continue():
+            self._discard_videos(request, removed)
+
+        ledger_records: dict[str, Record] = {}
+        with suppress(StorageError):  # A damaged ledger must not keep the person's photos in the run.
+            ledger_records = ledger.read(self.run)
+        record = ledger_records.get(identity_id)
+        if ids.is_enrolled(identity_id) and record:
+            with suppress(MagicIDError):  # This charges the GPU time that the reconciler has not seen yet.
+                progress.apply(self.enrolments, self.run, record, [])
+
+        if is_denied:  # Otherwise the next attempt needs the run's files for `_store_reenrolment_hashes`.
+            with failures.log_and_continue():
+                self._delete_from_run(identity_id, removed)
+        return ledger_records
+
+    def _wait_for_caches_and_note_copies(
+        self, identity_id: str, ledger_records: Mapping[str, Record], removed: Removed
+    ) -> None:
+        """Wait until every API process sees the tombstone. Add the copies that the deletion leaves to `removed`."""
+        with ThreadPoolExecutor(1) as pool:  # Comparing photos may be slow, so it runs during the wait.
+            comparison = pool.submit(self._count_shared_photos, identity_id, ledger_records)
+            sleep(self.catalog_s)
+            removed.photos_kept_with |= comparison.result()
+        removed.pushed_to += sweep.pushed_to(self.run.location, identity_id)
+
+    def _complete(
+        self, request: DeletionRequest, removed: Removed, *, are_files_gone: bool, is_resumed: bool
+    ) -> Status:
+        """Return the deletion's status. If the endpoint holds no more data, replace the request with an audit entry."""
+        are_rows_erased = self.database.erase_deleted_rows()  # SQLite's write-ahead log keeps copies of deleted rows.
+        is_endpoint_clear = are_rows_erased and are_files_gone
+        status: Status = self._status_in_run(request.identity_id) if is_endpoint_clear else "pending"
+        if status == "pending" or is_resumed:  # The client may ask again.
+            self.enrolments.hashes.add(request.identity_id, request.receipts())
+        if is_endpoint_clear:
             copies = {
                 "photos_kept_with": removed.photos_kept_with,
                 "pushed_to": removed.pushed_to,
@@ -153,45 +251,13 @@ class PersonDeletion:
             self.jobs.take_downs.people.complete(request, status=status, **copies)
         return status
 
-    def find_earlier(self, sender: Sender, requested_id: str) -> set[str]:
-        """Return the id hashes of the people with this id about whose deletion the sender may ask."""
-        own_receipt = receipt(sender.tenant, requested_id)
-        requests = self.jobs.take_downs.people.unfinished()
-        people = {blocks.id_hash(request.identity_id) for request in requests if own_receipt in request.receipts()}
-        people |= self.enrolments.hashes.holders([own_receipt])
-        if sender.admin:  # An admin may ask about every pending deletion.
-            pending = [*(request.identity_id for request in requests), *deletions.pending(self.run)]
-            people |= {blocks.id_hash(requested_id)} & {*map(blocks.id_hash, pending)}
-        return people
-
-    def resume(self, sender: Sender, id_hashes: set[str], removed: Removed) -> Status:
-        """Continue these people's deletions for a repeated request, with the results of `carry_out`.
-
-        A manifest's id can pass to another tenant's person. Their deletion is left out, although the receipt matches.
-        """
-        of_others = set()
-        statuses = set()
-        for request in self.jobs.take_downs.people.unfinished():
-            person = blocks.id_hash(request.identity_id)
-            if not sender.acts_for(request.tenant, *request.owners):
-                of_others.add(person)
-            elif person in id_hashes:
-                statuses.add(self.carry_out(request, removed, is_resumed=True))
-        own = [name for name in deletions.pending(self.run) if blocks.id_hash(name) in id_hashes - of_others]
-        pending = [name for name in own if self._may_resume(sender, name)]
-        for identity_id in pending:
-            self._sweep(identity_id, removed)
-        for person in id_hashes - of_others - {*map(blocks.id_hash, own)}:
-            removed.destinations_not_cleared += left_by_deletion(self.run.location, person)
-        return "pending" if "pending" in statuses else self._status_in_run(*pending)
-
     def _may_resume(self, sender: Sender, identity_id: str) -> bool:
-        """Return whether the sender was party to the last deletion of this id in the audit log, or there is none."""
+        """Return whether the sender acts for the requester or an owner in this id's last audited deletion, if any."""
         log = AuditLog(self.database).read(subject=identity_id)
         last = next((entry for entry in reversed(log) if entry.action == "identity.delete"), None)
         return last is None or sender.acts_for(last.tenant, *last.detail.get("owners", []))
 
-    def _sweep(self, identity_id: str, removed: Removed) -> None:
+    def _delete_from_run(self, identity_id: str, removed: Removed) -> None:
         """Delete the person from the run, and add the results to `removed`."""
         paths = sweep.delete(self.run.location, identity_id)
         versions = [path.rpartition("/")[2] for path in paths if path.startswith("adapters/")]
@@ -202,18 +268,20 @@ class PersonDeletion:
         removed.destinations_not_cleared += destinations_of(self.run.location, identity_id)
 
     def _status_in_run(self, *identity_ids: str) -> Status:
-        """Return whether the run's deletion of any of these people is still pending."""
+        """Return `pending` if the run's deletion of any of these people is unfinished, and otherwise `complete`."""
         return "pending" if any(deletions.is_pending(self.run, name) for name in identity_ids) else "complete"
 
-    def _store_hashes(self, request: DeletionRequest) -> None:
+    def _store_reenrolment_hashes(self, request: DeletionRequest) -> None:
         """Record the hashes that keep the operator's block or withdrawal in force if the person enrols again."""
         run = self.run.location
         identity_id = request.identity_id
         name = request.name
         owners = request.owners
-        if enrolment := self.enrolments.find(identity_id, "", admin=True):  # This notices a withdrawal by command.
+        enrolment = self.enrolments.find(identity_id, "", admin=True)
+        if enrolment:  # The database may not know yet of a withdrawal from the command line.
             with suppress(UnknownIdentity):
-                refreshed(self.enrolments, enrolment, permission.read(run, only=[identity_id]))
+                sync_from_run(self.enrolments, enrolment, permission.read(run, only=[identity_id]))
+
         photos = same_photos.photos_of(self.run, identity_id)
         references = consent.revoked_references(run, identity_id)
         hashes = {blocks.name_hash(owner, name) for owner in owners}
@@ -221,30 +289,36 @@ class PersonDeletion:
         hashes |= {blocks.reference_hash(owner, name, reference) for owner in owners for reference in references}
         self.enrolments.hashes.add(identity_id, hashes)
 
-    def _lift_photos(self, request: DeletionRequest) -> None:
+    def _lift_photo_take_downs(self, request: DeletionRequest) -> None:
         """Let a later person with this id start without the take-downs that the request's sender may lift."""
         if ids.is_enrolled(request.identity_id):  # Such an id is never used again.
             return
         store = self.jobs.take_downs
-        for holder in (person_key(owner, request.identity_id) for owner in request.owners):
-            for take_down in store.find(holder=holder, lifted=False):
+        for owner in request.owners:
+            person_hash = person_key(owner, request.identity_id)
+            for take_down in store.find(holder=person_hash, lifted=False):
                 with suppress(AdminsTakeDown):
                     store.lift(request.sender, request.identity_id, take_down.item)
-            store.copy_to_run(self.run.location, holder=holder)
+            store.copy_to_run(self.run.location, holder=person_hash)
 
-    def _with_same_photos(self, identity_id: str, records: Mapping[str, Record]) -> dict[str, int]:
-        """Return `same_photos.kept_with`, without reading the records of enrolled people who never had these photos."""
+    def _count_shared_photos(self, identity_id: str, records: Mapping[str, Record]) -> dict[str, int]:
+        """Return, for each other person who has some of this person's photos, the number of those photos.
+
+        The hashes in the database show which enrolled people never had these photos, so their files are not read.
+        """
         if identity_id not in records:  # The ledger does not describe the run.
             return same_photos.kept_with(self.run, identity_id)
         tenants = {record.owner for name, record in records.items() if ids.is_enrolled(name)}
-        holders: set[str] = set()
+        uploader_hashes: set[str] = set()
         for photo in same_photos.photos_of(self.run, identity_id):
-            holders |= self.enrolments.hashes.holders([blocks.photo_hash(each, photo) for each in tenants])
-        candidates = [name for name in records if not ids.is_enrolled(name) or blocks.id_hash(name) in holders]
+            uploader_hashes |= self.enrolments.hashes.holders([blocks.photo_hash(tenant, photo) for tenant in tenants])
+        candidates = [name for name in records if not ids.is_enrolled(name) or blocks.id_hash(name) in uploader_hashes]
         return same_photos.kept_with(self.run, identity_id, candidates)
 
     def _discard_videos(self, request: DeletionRequest, removed: Removed) -> None:
-        for spelling, owner in product(self.jobs.cleanup.stored_ids(request.identity_id), request.owners or [""]):
+        """Delete the rows of all tenants' videos of the person, queue their files, and count them in `removed`."""
+        spellings = self.jobs.cleanup.stored_ids(request.identity_id)  # Stored ids may differ in case.
+        for spelling, owner in product(spellings, request.owners or [""]):
             for count in self.jobs.cleanup.discard_videos_of(spelling, owner):
                 removed.videos += count
                 self.jobs.take_downs.people.add_removed(request.identity_id, videos=count)

@@ -1,4 +1,8 @@
-"""Removes the queued files of deleted and expired items. Several processes may do this at once."""
+"""Removes the queued files of deleted and expired items. Several processes may do this at once.
+
+The transaction that deletes the row of a video or an upload also queues a `Removal` in the database, which lists the
+item's files. A removal stays in that queue until all of its files are gone, so a later pass retries a failed one.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +11,7 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import partial
 
 from magicid import storage
 from serve.logs import describe
@@ -14,7 +19,8 @@ from serve.records.deletion.removals import Removal
 from serve.records.jobs import JobStore
 from serve.settings import ServeSettings
 
-PASS_S = 15.0  # No batch starts after this time, so that a large removal delays neither its response nor the others.
+# A pass starts no batch after this many seconds, so that a large deletion delays neither its response nor other work.
+PASS_S = 15.0
 _BATCH = 64
 _THREADS = 8
 _log = logging.getLogger("magicid.serve")
@@ -24,45 +30,52 @@ class Failures:
     """Lets the independent steps of a deletion continue after one of them has failed."""
 
     def __init__(self) -> None:
-        self.first: Exception | None = None
+        self.first_error: Exception | None = None
 
     @contextmanager
-    def logged(self) -> Iterator[None]:
+    def log_and_continue(self) -> Iterator[None]:
         """Log any error of the block, and continue after it."""
         try:
             yield
         except Exception as error:
             details = describe(error)  # A library's own message may quote personal data.
             _log.error("a deletion stays pending: %s", details["problem"] or details["type"], extra={"error": details})
-            self.first = self.first or error
+            self.first_error = self.first_error or error
 
     def raise_first(self) -> None:
         """Raise the first error, if a step has failed."""
-        if self.first:
-            raise self.first
+        if self.first_error:
+            raise self.first_error
 
 
-def remove_files(settings: ServeSettings, jobs: JobStore, failures: Failures, cause: str = "") -> bool:
+def remove_queued_files(settings: ServeSettings, jobs: JobStore, failures: Failures, cause: str = "") -> bool:
     """Try each queued removal once, for about `PASS_S` seconds at most, and return whether none is left.
 
     Args:
-        cause: If given, only the removals with this cause count.
+        failures: Collects the errors of single files, which this function does not raise.
+        cause: If given, only the removals that were queued for this reason are tried and counted. It is the key of a
+            take-down, the hash of a person's id, or `EXPIRED`.
     """
-
-    def remove(removal: Removal) -> bool:
-        removed = 0
-        for uri in removal.uris:
-            with failures.logged():
-                location = storage.join(settings.adapters if removal.in_run else settings.clips_location, uri)
-                storage.remove(location)
-                storage.remove_partials(location)
-                removed += 1
-        return removed == len(removal.uris)
-
+    try_removal = partial(_try_removal, settings, failures)
     deadline = time.monotonic() + PASS_S
     with ThreadPoolExecutor(_THREADS) as pool:
-        for batch in jobs.removals.batches(cause, _BATCH):
-            jobs.removals.finish([removal for removal, is_gone in zip(batch, pool.map(remove, batch)) if is_gone])
+        for batch in jobs.removals.claim_batches(cause, _BATCH):
+            results = pool.map(try_removal, batch)
+            finished = [removal for removal, is_gone in zip(batch, results) if is_gone]
+            jobs.removals.finish(finished)
             if time.monotonic() >= deadline:
                 break
     return not jobs.removals.has(cause)
+
+
+def _try_removal(settings: ServeSettings, failures: Failures, removal: Removal) -> bool:
+    """Remove one item's files and their partly written copies, and return whether all of them are gone."""
+    removed_count = 0
+    for uri in removal.uris:
+        with failures.log_and_continue():
+            folder = settings.adapters if removal.in_run else settings.clips_location
+            location = storage.join(folder, uri)
+            storage.remove(location)
+            storage.remove_partials(location)
+            removed_count += 1
+    return removed_count == len(removal.uris)

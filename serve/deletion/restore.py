@@ -1,9 +1,14 @@
-"""Applies the recorded take-downs to a restored database and run, so that no deleted item returns."""
+"""Applies the recorded take-downs to a restored database and run, so that no deleted item returns.
+
+A take-down records that a photo or a video was deleted. It is stored twice: as a row in the database, and as a file in
+the run directory. After the restore of a backup, either side may lack the newer ones. A take-down with a *cascade* also
+covers the videos that contain its item. A *lifted* take-down allows its photo again, but brings nothing back.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from functools import partial
 from typing import Any
 
@@ -28,51 +33,46 @@ from serve.tables import removals as removals_table
 _RECORD = TypeAdapter(TakeDown)
 
 
+@dataclass(frozen=True)
+class _History:
+    """The take-downs of the database and the run together.
+
+    Attributes:
+        latest: The newest take-down of each item, by the item's key.
+        latest_cascades: The newest take-down with a cascade, for each item that has one.
+        recovered: The take-downs that only the run had. The restored audit log lacks their entries.
+    """
+
+    latest: dict[str, TakeDown]
+    latest_cascades: dict[str, TakeDown]
+    recovered: set[TakeDown]
+
+    def audit_if_recovered(
+        self, connection: sa.Connection, take_down: TakeDown, action: str, subject: str, **detail: Any
+    ) -> None:
+        """Write the missing audit entry of a recovered take-down, with its original time and sender."""
+        if take_down in self.recovered:
+            request = {"at": take_down.at, "tenant": take_down.tenant, "request_id": take_down.request_id}
+            connection.execute(sa.insert(audit).values(**request, action=action, subject=subject, detail=detail))
+
+
 def reapply_after_restore(connection: sa.Connection, run: str, report: Callable[[str], None]) -> set[str]:
     """Remove the rows of the photos and videos that the run or the database records as taken down. Raises StorageError.
+
+    Args:
+        run: The location of the run directory.
+        report: Receives a warning for each damaged record.
 
     Returns:
         The paths in the run of the uploads that must not return.
     """
-    known = {each.uri(): each for each in (TakeDown(*row) for row in connection.execute(SELECT))}
-    stored = {f"{taken_down.FOLDER}/{name}" for name in storage.list_relative(storage.join(run, taken_down.FOLDER))}
-    unmarked = {uri for uri, each in known.items() if each.lifted and each.uri("lifted") not in stored}
-    unknown = [uri for uri in stored - known.keys() if uri.endswith(".json")]
-    in_parallel(lambda uri: record.write(run, known[uri]), (known.keys() - stored) | unmarked)
-    lost = set(filter(None, in_parallel(partial(_read, run, report), unknown)))
-    for take_down in lost:
-        connection.execute(sa.insert(take_downs).values(**asdict(take_down), in_run=True))
-    for take_down in (*known.values(), *lost):
-        if take_down.uri("lifted") in stored:
-            connection.execute(update_row(take_down).values(lifted=True))
+    history = _synchronise_records(connection, run, report)
+    _remove_taken_down_videos(connection, history)
+    _remove_taken_down_photos(connection, history)
 
-    def audit_if_lost(take_down: TakeDown, action: str, subject: str, **detail: Any) -> None:
-        if take_down in lost:
-            request = {"at": take_down.at, "tenant": take_down.tenant, "request_id": take_down.request_id}
-            connection.execute(sa.insert(audit).values(**request, action=action, subject=subject, detail=detail))
-
-    oldest_first = sorted([*known.values(), *lost], key=lambda each: each.at)
-    latest = {each.item: each for each in oldest_first}
-    cascades = {each.item: each for each in oldest_first if each.cascade}
-    cascade_times = {item: each.at for item, each in cascades.items()}
-    videos = []
-    for job in map(to_job, connection.execute(sa.select(jobs)).mappings()):
-        contained = cascade.cause_of(connection, job, cascade_times)
-        if cause := latest.get(record.video_key(job.id)) or (cascades[contained] if contained else None):
-            audit_if_lost(cause, "video.delete", job.id, model=job.target.model, status=job.status)
-            videos.append(job.id)
-    for video_id in videos:  # The restore removes every clip that has no row.
-        personal_data.remove_videos(connection, [video_id])
-
-    photos = enrolment_photos.c
-    uploads = sa.select(photos.identity_id, photos.sha256, photos.created_at, enrolments.c.tenant).join(enrolments)
-    for identity_id, sha256, created_at, owner in connection.execute(uploads).all():
-        cause = latest.get(taken_down.photo_key(taken_down.person_key(owner, identity_id), sha256))
-        if cause and created_at <= cause.at:
-            audit_if_lost(cause, "photo.delete", identity_id, photo_sha256=sha256, cascade=cause.cascade)
-            removals.discard_upload(connection, identity_id, sha256, cause.item)
-    # A photo that was only replaced since the backup returns, so its queued file has to stay.
-    connection.execute(sa.delete(removals_table).where(removals_table.c.id.in_(sa.select(photos.uri))))
+    # A photo that was only replaced since the backup returns, so its file must leave the queue of removals.
+    current_uploads = sa.select(enrolment_photos.c.uri)
+    connection.execute(sa.delete(removals_table).where(removals_table.c.id.in_(current_uploads)))
     return set(connection.scalars(sa.select(removals_table.c.id).where(removals_table.c.in_run)))
 
 
@@ -88,12 +88,79 @@ def finish_after_restore(run: Run) -> None:
     """Carry out the run's pending deletions of people. The caller must hold its lease. Raises StorageError."""
     failures = Failures()
     for identity_id in deletions.pending(run):
-        with failures.logged():
+        with failures.log_and_continue():
             sweep.finish_as_driver(run.location, identity_id)
     failures.raise_first()
 
 
-def _read(run: str, report: Callable[[str], None], uri: str) -> TakeDown | None:
+def _synchronise_records(connection: sa.Connection, run: str, report: Callable[[str], None]) -> _History:
+    """Give the database and the run the take-downs and lifts that only the other has, and return all take-downs."""
+    rows = [TakeDown(*row) for row in connection.execute(SELECT)]
+    in_database = {take_down.uri(): take_down for take_down in rows}
+    file_names = storage.list_relative(storage.join(run, taken_down.FOLDER))
+    in_run = {f"{taken_down.FOLDER}/{name}" for name in file_names}
+
+    # Copy from the database to the run, where a second file marks a take-down as lifted.
+    missing_files = in_database.keys() - in_run
+    missing_lifts = {
+        uri for uri, take_down in in_database.items() if take_down.lifted and take_down.uri("lifted") not in in_run
+    }
+    in_parallel(lambda uri: record.write(run, in_database[uri]), missing_files | missing_lifts)
+
+    # Copy from the run to the database.
+    only_in_run = [uri for uri in in_run - in_database.keys() if uri.endswith(".json")]
+    run_records = in_parallel(partial(_read_record, run, report), only_in_run)
+    recovered = {take_down for take_down in run_records if take_down is not None}
+    for take_down in recovered:
+        connection.execute(sa.insert(take_downs).values(**asdict(take_down), in_run=True))
+    all_take_downs = [*in_database.values(), *recovered]
+    for take_down in all_take_downs:
+        if take_down.uri("lifted") in in_run:
+            connection.execute(update_row(take_down).values(lifted=True))
+
+    oldest_first = sorted(all_take_downs, key=lambda take_down: take_down.at)
+    return _History(
+        latest={take_down.item: take_down for take_down in oldest_first},
+        latest_cascades={take_down.item: take_down for take_down in oldest_first if take_down.cascade},
+        recovered=recovered,
+    )
+
+
+def _remove_taken_down_videos(connection: sa.Connection, history: _History) -> None:
+    """Delete the rows of the videos that were taken down, directly or by a cascade."""
+    cascade_times = {key: take_down.at for key, take_down in history.latest_cascades.items()}
+    video_ids = []
+    for row in connection.execute(sa.select(jobs)).mappings():
+        job = to_job(row)
+        cascade_key = cascade.cause_of(connection, job, cascade_times)
+        cause = history.latest.get(record.video_key(job.id))
+        if cause is None and cascade_key:
+            cause = history.latest_cascades[cascade_key]
+        if cause:
+            history.audit_if_recovered(
+                connection, cause, "video.delete", job.id, model=job.target.model, status=job.status
+            )
+            video_ids.append(job.id)
+    for video_id in video_ids:  # No file is queued, because the restore removes every clip that has no row.
+        personal_data.remove_videos(connection, [video_id])
+
+
+def _remove_taken_down_photos(connection: sa.Connection, history: _History) -> None:
+    """Delete the rows of the photos that were uploaded before their latest take-down, and queue their files."""
+    photos = enrolment_photos.c
+    uploads = sa.select(photos.identity_id, photos.sha256, photos.created_at, enrolments.c.tenant).join(enrolments)
+    for identity_id, sha256, created_at, owner in connection.execute(uploads).all():
+        person_hash = taken_down.person_key(owner, identity_id)
+        cause = history.latest.get(taken_down.photo_key(person_hash, sha256))
+        if cause and created_at <= cause.at:
+            history.audit_if_recovered(
+                connection, cause, "photo.delete", identity_id, photo_sha256=sha256, cascade=cause.cascade
+            )
+            removals.discard_upload(connection, identity_id, sha256, cause.item)
+
+
+def _read_record(run: str, report: Callable[[str], None], uri: str) -> TakeDown | None:
+    """Read a take-down's file from the run. If it is damaged, report that and return None."""
     try:
         return _RECORD.validate_json(storage.read_bytes(storage.join(run, uri)))
     except ValidationError:

@@ -10,8 +10,8 @@ from serve.records.enrolment_rows import Enrolment
 from serve.records.enrolments import DELETED, EnrolmentStore
 
 
-def refreshed(store: EnrolmentStore, enrolment: Enrolment, refusals: Refusals) -> Enrolment:
-    """Return the enrolment after applying the person's deletion, block or newer consent event in `refusals`, if any."""
+def sync_from_run(store: EnrolmentStore, enrolment: Enrolment, refusals: Refusals) -> Enrolment:
+    """Store the person's deletion, block or newer consent event from `refusals`, and return the updated enrolment."""
     identity_id = enrolment.identity_id
     event = refusals.latest_event(identity_id)
     tenant = actor_of_key(enrolment.tenant, admin=False)

@@ -32,7 +32,9 @@ from serve.records.enrolment_rows import Enrolment, UnknownIdentity
 from serve.records.enrolments import DELETED, EnrolmentStore
 
 FULL_PASS_S = 60.0  # Seconds between checks of all enrolments for late costs and changed consent.
-FIRST_PAUSE_S, LONGEST_PAUSE_S = 5.0, 600.0  # The pause between submissions of a job that makes no progress.
+# The pause between submissions of a job that makes no progress.
+FIRST_PAUSE_S = 5.0
+LONGEST_PAUSE_S = 600.0
 _JOB_FAILED = "The training job could not be started, or it kept stopping. Train again later; the photos are kept."
 _log = logging.getLogger("magicid.serve")
 
@@ -93,7 +95,7 @@ class Reconciler:
             with suppress(UnknownIdentity):  # The person was deleted during this pass.
                 record = records.get(before.identity_id)
                 row = queued.get(before.identity_id)
-                current = consent.refreshed(self._store, before, refusals)
+                current = consent.sync_from_run(self._store, before, refusals)
                 if is_full_pass:
                     current = self._cancel_if_blocked_copy(current)
                     if before.error_code == DELETED and not refusals.is_deleted(before.identity_id):

@@ -15,7 +15,7 @@ from magicid import storage
 from magicid.errors import StorageError
 from serve import dispatcher
 from serve.clips import clip_uri
-from serve.deletion.removal import Failures, remove_files
+from serve.deletion.removal import Failures, remove_queued_files
 from serve.dispatcher import Dispatcher, target_concurrency
 from serve.readiness import CLIPS
 from serve.records.jobs import JobStore
@@ -243,7 +243,7 @@ def test_an_expired_videos_file_stays_queued_until_it_is_removed(bench: Bench, m
     assert bench.jobs.list(None) == ([], False)
     assert [storage.exists(bench.clip(job)) for job in done] == [True, False]
     monkeypatch.setattr(storage, "remove", remove)
-    assert remove_files(bench.settings, bench.jobs, Failures())
+    assert remove_queued_files(bench.settings, bench.jobs, Failures())
     assert not storage.exists(bench.clip(done[0]))
 
 

@@ -41,6 +41,11 @@ class TakeDown:
     label: str | None = None
     lifted: bool = False
 
+    @property
+    def is_photo(self) -> bool:
+        """Whether the item is a photo. Otherwise it is a video."""
+        return bool(self.holder)
+
     def uri(self, suffix: str = "json") -> str:
         """Return the path of the record's file, relative to the run."""
         kind = CASCADE if self.cascade else ""

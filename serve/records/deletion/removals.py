@@ -73,7 +73,7 @@ class RemovalQueue:
         with self._database.reading() as connection:
             return bool(connection.scalar(sa.select(sa.exists().where(removals.c.causes.contains(cause)))))
 
-    def batches(self, cause: str, size: int) -> Iterator[list[Removal]]:
+    def claim_batches(self, cause: str, size: int) -> Iterator[list[Removal]]:
         """Yield each removal once. It then moves to the end of the queue, so that failing ones never block the rest."""
         now = self._database.clock()
         query = sa.select(removals.c.id, removals.c.in_run, removals.c.uris).order_by(removals.c.attempted_at)
