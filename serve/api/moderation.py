@@ -19,7 +19,7 @@ from magicid.videos._generation.policy_checks import PhotoFinding
 from magicid.videos.moderation.turns import on_behalf_of
 from serve.api.call import Call
 from serve.api.errors import ApiError
-from serve.enrolment.photo_check import Verdict, rejection
+from serve.enrolment.photo_check import Verdict, build_rejection
 from serve.moderation.checks import Moderation
 from serve.records.rejections import Stage
 from serve.schema import MODERATION_BLOCKED
@@ -63,7 +63,7 @@ async def moderate_upload(call: Call, identity_id: str, data: bytes, caption: st
     if not category:
         finding = await _run(call, moderation.checks.check_photo, data)
         if finding.decoding_error:
-            return rejection(finding.decoding_error, data)
+            return build_rejection(finding.decoding_error, data)
         stage = "photo"
         category = finding.category
     if not category:

@@ -1,5 +1,8 @@
 """Accept or reject one uploaded photo, by the same rules that the training job applies later.
 
+A photo is first checked alone: it must be readable, show one large enough face and not duplicate another photo. Its
+face embedding is then compared with those of the person's other photos, which are stored as *fingerprints*.
+
 The API process imports this module, so the image decoders and face models are imported only by `PhotoChecker`.
 """
 
@@ -18,7 +21,11 @@ from magicid.recipe import Recipe
 from serve.records.rejections import Stage
 
 if TYPE_CHECKING:
+    import numpy as np
+    from numpy.typing import NDArray
+
     from magicid.rewards.identity import IdentityReward
+    from serve.enrolment.fingerprints import Fingerprint
 
 MESSAGES = {
     "empty_file": "This file is empty. Upload the photo again.",
@@ -89,7 +96,7 @@ class PhotoChecker:
         from magicid.models.locations import resolve
 
         self._recipe = recipe
-        self._faces = load_faces(recipe, str(resolve(recipe.rewards.identity)))
+        self._face_models = load_face_models(recipe, str(resolve(recipe.rewards.identity)))
 
     def check(self, data: bytes, others: Sequence[str]) -> Verdict:
         """Check one photo, alone and against the identity's other photos.
@@ -105,9 +112,6 @@ class PhotoChecker:
         Raises:
             RewardError: A face model failed.
         """
-        import numpy as np
-
-        from magicid.people.images.faces import detect_rotation, find_outliers
         from magicid.people.images.monochrome import is_monochrome
         from magicid.people.images.photo_rules import check_photo
         from magicid.people.images.photos import Copies
@@ -115,49 +119,80 @@ class PhotoChecker:
         from serve.enrolment.odd_photos import warning_codes
         from serve.enrolment.thumbnails import encode_thumbnail
 
-        limits = self._recipe.identities
+        # Apply the training job's rules for a single photo, which include the search for duplicates.
         earlier = [Fingerprint.decode(text) for text in others]
-        copies = Copies(("another photo", fingerprint.thumbnail) for fingerprint in earlier)
+        duplicate_finder = Copies(("another photo", fingerprint.thumbnail) for fingerprint in earlier)
         try:
-            photo = check_photo(data, "the photo", self._recipe, self._faces, copies)
+            photo = check_photo(data, "the photo", self._recipe, self._face_models, duplicate_finder)
         except PhotoError as error:
-            return rejection(error.code, data)
-        monochrome = is_monochrome(photo.pixels, photo.face.box)
-        new = Fingerprint(self._recipe.rewards.identity, copies.seen[-1][1], photo.face.embedding, monochrome)
+            return build_rejection(error.code, data)
+
+        # Compare the face with the faces in the earlier photos.
+        _, comparison_thumbnail = duplicate_finder.seen[-1]  # `check_photo` has appended this photo.
+        fingerprint = Fingerprint(
+            recogniser=self._recipe.rewards.identity,
+            thumbnail=comparison_thumbnail,
+            embedding=photo.face.embedding,
+            is_monochrome=is_monochrome(photo.pixels, photo.face.box),
+        )
+        mismatch_code = self._detect_face_mismatch(photo.pixels, fingerprint, earlier)
+        if mismatch_code:
+            return build_rejection(mismatch_code, data)
+
+        # Accept the photo, possibly with a warning.
+        code_per_photo = warning_codes([*earlier, fingerprint], self._recipe.identities.outlier_similarity)
+        warning_code = code_per_photo[-1]
+        return Verdict(
+            accepted=True,
+            code=warning_code,
+            message=MESSAGES.get(warning_code, ""),
+            fingerprint=fingerprint.encode(),
+            thumbnail=encode_thumbnail(photo.pixels, photo.face.box),
+        )
+
+    def _detect_face_mismatch(self, pixels: NDArray[np.uint8], new: Fingerprint, earlier: Sequence[Fingerprint]) -> str:
+        """Return `rotated` or `different_person` if the new photo must be rejected as an outlier, and otherwise ""."""
+        import numpy as np
+
+        from magicid.people.images.faces import detect_rotation, find_outliers
+
+        limits = self._recipe.identities
         # Embeddings from different recognisers cannot be compared, and an operator may have changed the recipe.
-        embeddings = np.stack([each.embedding for each in (*earlier, new) if each.recogniser == new.recogniser])
+        comparable = [fingerprint for fingerprint in (*earlier, new) if fingerprint.recogniser == new.recogniser]
+        embeddings = np.stack([fingerprint.embedding for fingerprint in comparable])
         outliers = find_outliers(embeddings, limits.outlier_similarity)
-        person = np.delete(embeddings, list(outliers), axis=0)
         new_index = len(embeddings) - 1
-        if new_index in outliers and detect_rotation(photo.pixels, limits, self._faces, person):
-            return rejection("rotated", data)
-        if new_index in outliers and len(person) > 1:
-            return rejection("different_person", data)
-        warning = warning_codes([*earlier, new], limits.outlier_similarity)[-1]
-        thumbnail = encode_thumbnail(photo.pixels, photo.face.box)
-        return Verdict(True, warning, MESSAGES.get(warning, ""), new.encode(), thumbnail=thumbnail)
+        if new_index not in outliers:
+            return ""
+
+        person_embeddings = np.delete(embeddings, list(outliers), axis=0)
+        if detect_rotation(
+            pixels, limits, self._face_models, person_embeddings
+        ):  # The face matches once it is upright.
+            return "rotated"
+        return "different_person" if len(person_embeddings) > 1 else ""
 
 
 class InProcessPhotoChecks:
     """Checks photos in a thread of the calling process, for an API that runs without Ray Serve."""
 
     def __init__(self, recipe: Recipe) -> None:
-        self._checker = functools.cache(lambda: PhotoChecker(recipe))
+        self._get_checker = functools.cache(lambda: PhotoChecker(recipe))
         self._lock = threading.Lock()  # A decoded photo can take hundreds of megabytes, so only one is checked at once.
 
     async def check(self, data: bytes, others: Sequence[str]) -> Verdict:
         """Check a photo as `PhotoChecker.check` does."""
-        return await asyncio.to_thread(self._check, data, others)
+        return await asyncio.to_thread(self._check_with_lock, data, others)
 
     def warm_up(self) -> None:
         """Do nothing, so that a process that never receives a photo never loads the face models."""
 
-    def _check(self, data: bytes, others: Sequence[str]) -> Verdict:
+    def _check_with_lock(self, data: bytes, others: Sequence[str]) -> Verdict:
         with self._lock:
-            return self._checker().check(data, others)
+            return self._get_checker().check(data, others)
 
 
-def load_faces(recipe: Recipe, folder: str) -> IdentityReward:
+def load_face_models(recipe: Recipe, folder: str) -> IdentityReward:
     """Load the recipe's face models from their local folder, for one CPU core. Raises RewardError."""
     from magicid.rewards.identity import IdentityReward
 
@@ -169,9 +204,13 @@ def load_faces(recipe: Recipe, folder: str) -> IdentityReward:
     )
 
 
-def rejection(code: str, data: bytes) -> Verdict:
+def build_rejection(code: str, data: bytes) -> Verdict:
     """Return the verdict that rejects a file. A known format, such as a zip archive or a video, gets its own advice."""
-    if code == "unsupported_format" and (known := format_of(data)) and not known.decoder:
-        action = "upload a photo here" if known is VIDEO else known.action  # An app's user has no command line.
-        return Verdict(False, code, f"This file is {known.is_a}. {action[0].upper()}{action[1:]}.")
-    return Verdict(False, code, MESSAGES[code])
+    file_format = format_of(data) if code == "unsupported_format" else None
+    if file_format and not file_format.decoder:
+        # The usual advice for a video names a command, but an app's user has no command line.
+        action = "upload a photo here" if file_format is VIDEO else file_format.action
+        message = f"This file is {file_format.is_a}. {action[0].upper()}{action[1:]}."
+    else:
+        message = MESSAGES[code]
+    return Verdict(accepted=False, code=code, message=message)

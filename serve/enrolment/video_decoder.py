@@ -77,12 +77,14 @@ def _broken_rule(source: video_files._Source) -> str:
 def _choose_stills(frames: dict[float, NDArray[np.uint8]], recipe: Recipe, face_models: str) -> Extraction:
     # These imports take longer than the rejection of a file.
     from magicid.people.video_stills.video_photos import _MAX_STILLS, _select_frames
-    from serve.enrolment.photo_check import load_faces
+    from serve.enrolment.photo_check import load_face_models
 
     limits = recipe.identities
     is_dark = np.median([np.quantile(each[::8, ::8], _BRIGHTEST_QUANTILE) for each in frames.values()]) < _DARK_LEVEL
     try:
-        selection = _select_frames(frames, min(_MAX_STILLS, limits.max_photos), recipe, load_faces(recipe, face_models))
+        selection = _select_frames(
+            frames, min(_MAX_STILLS, limits.max_photos), recipe, load_face_models(recipe, face_models)
+        )
     except PhotoError as error:
         code = error.code if error.code in MESSAGES else "video_too_complex"
         return Extraction(code="too_dark" if is_dark else code)

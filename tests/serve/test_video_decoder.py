@@ -19,7 +19,7 @@ from magicid.models.locations import resolve
 from magicid.people.video_stills import video_files
 from magicid.world.renderer import sample_people
 from serve.enrolment import video_decoder, video_process
-from serve.enrolment.photo_check import PhotoCheckUnavailable, load_faces
+from serve.enrolment.photo_check import PhotoCheckUnavailable, load_face_models
 from tests import real_faces
 from tests.selfie_videos import encode, render_selfie, selfie
 
@@ -127,7 +127,7 @@ def test_the_advice_names_what_to_change(code, has_stills, film):
 def test_lookalikes_who_would_pass_as_photos_are_not_mixed():
     people = sample_people(30, seed=3)
     first, second = (render_selfie(people[number], 4) for number in (25, 26))
-    faces = load_faces(RECIPE, str(resolve(RECIPE.rewards.identity)))
+    faces = load_face_models(RECIPE, str(resolve(RECIPE.rewards.identity)))
     similarity = faces.detect(first[0])[0].embedding @ faces.detect(second[0])[0].embedding
     assert similarity > RECIPE.identities.outlier_similarity
     assert extract(encode([*first, *second])).code == "mixed_people"
