@@ -186,7 +186,7 @@ class EngineReplica:
         stored. While only further candidates or moderation remain, the call stays open, so that Ray Serve does not stop
         the replica as idle.
         """
-        ending = await asyncio.to_thread(self.worker.take)
+        ending = await asyncio.to_thread(self.worker.claim_next_job)
         if ending is not None:
             await asyncio.wrap_future(ending.slot_freed)
         while await asyncio.to_thread(self.worker.is_only_waiting):

@@ -3,6 +3,10 @@
 The work is split across threads, so that they do not wait for each other. `DenoisingLoop` runs the denoising
 steps, `Finisher` decodes and stores the clips, and another thread renews the leases. They share the jobs' state through
 `Claims`.
+
+A *claim* is this worker's attempt at one job. It holds a *lease* in the database, and the job returns to the queue if
+that is not renewed. Several videos are denoised in one batch, in which each has a *slot*. A video may generate several
+*candidate* clips, of which the best is delivered.
 """
 
 from __future__ import annotations
@@ -47,10 +51,12 @@ _log = logging.getLogger("magicid.serve")
 
 
 class Worker:
-    """Generates videos. Call `start`, then `take` once for each video, then `stop`.
+    """Generates videos. Call `start`, then `claim_next_job` once for each video, then `stop`.
 
     Args:
         name: The worker's name, which must be unique among all workers that share the database.
+        sampler: Runs the video model on the batch.
+        cache: Holds the loaded LoRA adapters.
         clips: Stores the finished videos.
         lease_s: A claim lapses if it is not renewed for this many seconds.
         gpus: The number of GPUs that the tenants are charged for; a replica without a GPU counts as one.
@@ -87,15 +93,18 @@ class Worker:
         self._run = run
         self._lease_s = lease_s
         self._clips = clips
-        self._max_waiting = moderation.max_waiting if moderation else None
+        self._max_waiting_clips = moderation.max_waiting if moderation else None
         self._judge: OptionalModel[Judge] = OptionalModel.wrap(judge)
         self._steerer: OptionalModel[Steerer] = OptionalModel.wrap(steerer)
-        self._is_split = gpus > 1
-        self._claiming = threading.Lock()
-        self._failing = threading.Lock()
+        self._is_multi_gpu = gpus > 1
+
+        self._claim_lock = threading.Lock()
+        self._failure_lock = threading.Lock()
         self._gpu_time = GpuTime(jobs, gpus)
         self._adapters = JobAdapters(run, cache, metrics, wait_s=lease_s)
         self._claims = Claims(name, jobs, sampler, self._adapters, self._gpu_time, metrics, self.fail)
+
+        # Prepared claims wait here for the denoising loop. None only wakes the loop, so that it can stop.
         self._arrivals: queue.Queue[Claim | None] = queue.Queue()
         self._finisher = Finisher(
             run=run,
@@ -120,18 +129,35 @@ class Worker:
             gpu_time=self._gpu_time,
             metrics=metrics,
         )
-        self._stopping = threading.Event()
-        self._stopped = threading.Event()
+
+        self._stopping = threading.Event()  # Ends the claiming and denoising of jobs.
+        self._stopped = threading.Event()  # Ends the renewal of leases, once the last clip is stored.
         self._renewing_since: float | None = None
-        self._loop_thread = threading.Thread(target=self._denoise, daemon=True)
-        self._lease_thread = threading.Thread(target=self._keep_leases, daemon=True)
+        self._loop_thread = threading.Thread(target=self._run_denoising_loop, daemon=True)
+        self._lease_thread = threading.Thread(target=self._run_lease_renewal, daemon=True)
 
     def start(self) -> None:
         """Start the threads that denoise, renew leases and evict the data of deleted people."""
         self._loop_thread.start()
         self._lease_thread.start()
-        evicting = (self.cache, self.sampler, self._judge, self._finisher.gpu_turn, self._stopping)
-        threading.Thread(target=keep_evicting, args=evicting, daemon=True).start()
+        eviction_args = (self.cache, self.sampler, self._judge, self._finisher.gpu_turn, self._stopping)
+        threading.Thread(target=keep_evicting, args=eviction_args, daemon=True).start()
+
+    def claim_next_job(self) -> ClaimOutcome | None:
+        """Claim the next job, load its adapters and queue it for the batch. Blocks until the adapters have loaded.
+
+        Returns:
+            A future for the outcome of the attempt. None if the batch is full, if too many clips wait for moderation,
+            or if this replica cannot run any of the queued jobs now.
+        """
+        claim = self._claim_from_queue()
+        if claim is None:
+            return None
+        try:
+            self._prepare_and_enqueue(claim)
+        except Exception as error:
+            self._handle_preparation_error(claim, error)
+        return claim.ending
 
     def stop(self) -> None:
         """Stop after the current step. Denoised clips are still stored, and unfinished jobs return to the queue."""
@@ -150,69 +176,45 @@ class Worker:
         A video that ran out of memory while it was alone fails instead, because it would also end the next replica.
         Any thread may call this. It does not wait for a running step, which may be stuck on a dead rank.
         """
-        with self._failing:  # Several ranks can fail at once.
+        with self._failure_lock:  # Several ranks can fail at once.
             is_first = self.failure is None
             self.failure = self.failure or error
             self._stopping.set()
             if is_first:
-                if isinstance(error, RankFailure) and error.memory_error and (claim := self._alone_on_gpu()):
-                    self._claims.fail(claim, GENERATION_FAILED, error.memory_error)
+                self._fail_oversized_video(error)
                 _log.error("the sampler failed on %s; its jobs return to the queue", this_gpu(), exc_info=error)
             self._claims.requeue_all(broken=True)
 
     def check_health(self) -> None:
         """Raise `failure`, if it is set. A renewal of the leases that hangs also counts as a failure."""
-        since = self._renewing_since
-        if self.failure is None and since is not None and time.monotonic() > since + STALLED_S:
+        renewing_since = self._renewing_since
+        if self.failure is None and renewing_since is not None and time.monotonic() > renewing_since + STALLED_S:
             # `fail` would hang on the database too. The jobs return to the queue when their leases expire.
             self.failure = TimeoutError(f"the renewal of this replica's leases has hung for {STALLED_S:g} s")
             self._stopping.set()
         if self.failure is not None:
             raise self.failure
 
-    def _alone_on_gpu(self) -> Claim | None:
-        """Return the claim of the only video that is being denoised or decoded, or None if there is not exactly one."""
-        job_ids = self._gpu_time.running() | self.sampler.progress().keys()
-        return self._claims.held().get(job_ids.pop()) if len(job_ids) == 1 else None
-
     def wait_for_finishing_videos(self) -> None:
         """Block until each video that may need another candidate or moderation is delivered, blocked or given up."""
         wait(self._finishing_videos())
 
     def is_only_waiting(self) -> bool:
-        """Return whether videos may need another candidate or moderation, and this worker can start no other video."""
+        """Return whether videos may need another candidate or moderation, and this worker can start no other video.
+
+        Such a replica looks idle to Ray Serve, but must not be stopped. An unreadable queue counts as empty.
+        """
         try:
             return bool(self._finishing_videos()) and (self._is_full() or not self._jobs.open_work().queued)
         except OUTAGE:
             return True
 
-    def _finishing_videos(self) -> list[ClaimOutcome]:
-        """Return the outcomes of the videos that have given up their place in the batch, but may still take long."""
-        return [
-            claim.ending
-            for claim in self._claims.held().values()
-            if claim.ending.slot_freed.done() and (self._max_waiting is not None or claim.job.request.candidates > 1)
-        ]
-
-    def _is_full(self) -> bool:
-        held = self._claims.held().values()
-        # On several GPUs, running out of memory costs every held job an attempt, so retried jobs must not meet again.
-        if self._is_split and any(claim.job.attempt > 1 for claim in held):
-            return True
-        needs_slot = [claim.needs_slot for claim in held]
-        too_many_wait = self._max_waiting is not None and needs_slot.count(False) > self._max_waiting
-        return too_many_wait or sum(needs_slot) >= self.sampler.max_batch
-
-    def take(self) -> ClaimOutcome | None:
-        """Claim the next job, load its adapters and queue it for the batch. Blocks until the adapters have loaded.
-
-        Returns:
-            A future for the outcome of the attempt. None if the batch is full, if too many clips wait for moderation,
-            or if this replica cannot run any of the queued jobs now.
-        """
-        with self._claiming:
+    def _claim_from_queue(self) -> Claim | None:
+        """Claim a queued job that this worker has the room and the models for, if there is one."""
+        with self._claim_lock:
             if self._is_full() or self._stopping.is_set():
                 return None
+            # A model is retrying if it has failed to load. Jobs that need it are left for other replicas meanwhile.
             can_rate = not self._judge.is_retrying
             can_steer = not self._steerer.is_retrying
             job = self._jobs.leases.claim(
@@ -224,48 +226,75 @@ class Worker:
             )
             if job is None:
                 return None
-            claim = self._claims.add(job)
-        try:
-            self._prepare(claim)
-        except (CacheFull, ModelUnavailable):  # another replica may be able to run the job now
-            self._claims.requeue(claim, broken=self.failure is not None)
-        except Exception as error:
-            if isinstance(error, MagicIDError) and not is_out_of_memory(error):
-                self._claims.end_after_error(claim, error, default_code="adapter_unusable")
-            elif fault_of(error) is Fault.PROCESS:
-                self.fail(error)
-            else:  # the job may succeed later or elsewhere, so it is retried up to `max_attempts`
-                _log.exception("job %s could not be prepared", job.id, extra=claim.log_context(error))
-                self._claims.requeue(claim, broken=True)
-        return claim.ending
+            return self._claims.add(job)
 
-    def _prepare(self, claim: Claim) -> None:
+    def _finishing_videos(self) -> list[ClaimOutcome]:
+        """Return the outcomes of the videos that have given up their place in the batch, but may still take long."""
+        is_moderated = self._max_waiting_clips is not None
+        return [
+            claim.ending
+            for claim in self._claims.held().values()
+            if claim.ending.slot_freed.done() and (is_moderated or claim.job.request.candidates > 1)
+        ]
+
+    def _is_full(self) -> bool:
+        """Return whether the batch is full, too many clips wait for moderation, or a retried job must run alone."""
+        held = self._claims.held().values()
+        # On several GPUs, running out of memory costs every held job an attempt, so retried jobs must not meet again.
+        if self._is_multi_gpu and any(claim.job.attempt > 1 for claim in held):
+            return True
+        needs_slot = [claim.needs_slot for claim in held]
+        waiting_clips = needs_slot.count(False)
+        if self._max_waiting_clips is not None and waiting_clips > self._max_waiting_clips:
+            return True
+        return sum(needs_slot) >= self.sampler.max_batch
+
+    def _prepare_and_enqueue(self, claim: Claim) -> None:
+        """Load the job's first frame, steering targets and adapters, and pass its claim to the denoising loop."""
         job = claim.job
         if job.request.require_verified:
-            self._required_judge()
+            self._require_judge()  # A video that cannot be verified should fail before it uses the GPU.
         if job.request.source:
-            claim.first_frame = self._first_frame(job, job.request.source)
-        claim.steering_targets = self._steering_targets(job)
+            claim.first_frame = self._load_first_frame(job, job.request.source)
+        claim.steering_targets = self._load_steering_targets(job)
+
         loras = self._adapters.acquire(job, should_give_up=lambda: self._stopping.is_set() or claim.ending.done())
         self._claims.attach_adapters(claim, loras)
         self._finisher.prepare(claim)  # `acquire` has checked the people's consent.
+
         self._arrivals.put(claim)
-        if self._stopping.is_set():  # the loop will not admit it any more
-            with self._failing:
+        if self._stopping.is_set():  # The loop will not admit the claim any more.
+            with self._failure_lock:
                 self._claims.requeue_all(broken=self.failure is not None)
 
-    def _required_judge(self) -> Judge:
-        if (judge := self._judge.get()) is None:
+    def _handle_preparation_error(self, claim: Claim, error: Exception) -> None:
+        """Requeue the job, end its claim or stop the worker, depending on where the fault lies."""
+        if isinstance(error, CacheFull | ModelUnavailable):  # Another replica may be able to run the job now.
+            self._claims.requeue(claim, broken=self.failure is not None)
+        elif isinstance(error, MagicIDError) and not is_out_of_memory(error):
+            self._claims.end_after_error(claim, error, default_code="adapter_unusable")
+        elif fault_of(error) is Fault.PROCESS:
+            self.fail(error)
+        else:  # The job may succeed later or elsewhere. With `broken`, it fails once it has no attempts left.
+            _log.error("job %s could not be prepared", claim.job.id, exc_info=error, extra=claim.log_context(error))
+            self._claims.requeue(claim, broken=True)
+
+    def _require_judge(self) -> Judge:
+        """Return the face similarity scorer. Raises RewardError if this replica has none."""
+        judge = self._judge.get()
+        if judge is None:
             raise RewardError("this replica has no recogniser", "see the log of its start")
         return judge
 
-    def _first_frame(self, job: Job, source: Source) -> np.ndarray:
+    def _load_first_frame(self, job: Job, source: Source) -> np.ndarray:
+        """Return the frame with which the clip begins: the source video's last frame, or the prepared source photo."""
         self._adapters.check_permission(job)  # No picture of a person is read after their withdrawal.
         if source.kind == "video":
             return self._clips.last_frame(source)
-        return self._required_judge().first_frame(job, read_source(self._run, source))
+        return self._require_judge().first_frame(job, read_source(self._run, source))
 
-    def _steering_targets(self, job: Job) -> SteeringTargets:
+    def _load_steering_targets(self, job: Job) -> SteeringTargets:
+        """Return the face embeddings toward which the job is steered, or the reason why its steering is skipped."""
         if not job.request.steering:
             return SteeringTargets()
         if not job.adapters:
@@ -275,14 +304,26 @@ class Worker:
             return SteeringTargets(skipped="unavailable")
         return steered_toward(self._run, job, steerer.recogniser)
 
-    def _denoise(self) -> None:
+    def _fail_oversized_video(self, error: Exception) -> None:
+        """If a rank ran out of memory while only one video was being denoised or decoded, fail that video."""
+        if not isinstance(error, RankFailure) or not error.memory_error:
+            return
+        job_ids = self._gpu_time.running() | self.sampler.progress().keys()
+        if len(job_ids) != 1:
+            return
+        (job_id,) = job_ids
+        claim = self._claims.held().get(job_id)
+        if claim:
+            self._claims.fail(claim, GENERATION_FAILED, error.memory_error)
+
+    def _run_denoising_loop(self) -> None:
         try:
             while not self._stopping.is_set():
                 self._loop.run_once()
-        except Exception as error:  # for example a broken device
+        except Exception as error:  # For example, the device is broken.
             self.fail(error)
 
-    def _keep_leases(self) -> None:
+    def _run_lease_renewal(self) -> None:
         """Renew the leases and save the GPU time four times per lease period, until the worker stops.
 
         This keeps leases from expiring during a long denoising step. It also limits how much GPU time goes unrecorded

@@ -77,7 +77,9 @@ def replica(bench, models):
     options = {"lease_s": 30, "run": endpoint.run, "judge": judge, "moderation": moderation}
     worker = Worker("w", models[0], cache, endpoint.jobs, clips, metrics, **options)
     worker.start()
-    yield SimpleNamespace(run_next=lambda: worker.take().result(120), judge=judge, metrics=metrics, checks=checks)
+    yield SimpleNamespace(
+        run_next=lambda: worker.claim_next_job().result(120), judge=judge, metrics=metrics, checks=checks
+    )
     worker.stop()
 
 

@@ -82,7 +82,7 @@ def test_a_fast_wan_480p_video_takes_4_transformer_passes_instead_of_100(wan, tm
         for fields, quality, passes in (({"quality": "fast"}, "fast", 4), ({}, "standard", 100)):
             rows.clear()
             video = post(client, **fields)
-            assert worker.take().result(120) == "completed"
+            assert worker.claim_next_job().result(120) == "completed"
             assert (client.get(f"/v1/videos/{video['id']}").json()["quality"], sum(rows)) == (quality, passes)
 
 
@@ -130,7 +130,7 @@ def test_without_its_file_only_fast_mode_is_unavailable(wan, tmp_path, start_rep
         assert (error["param"], "magicid models fetch" in error["message"]) == ("quality", True)
         assert "models/" not in error["message"]
         post(client)
-        assert start_replica(endpoint.settings).take().result(120) == "completed"
+        assert start_replica(endpoint.settings).claim_next_job().result(120) == "completed"
         assert not fit_to_gpu(endpoint.settings)[0].fast.lora, "no GPU memory is planned for it"
     for settings in (missing, recipe.load("face-world")):
         with pytest.raises(RecipeError, match="default_quality"):
@@ -142,10 +142,10 @@ def test_a_lora_of_another_model_fails_only_fast_videos(wan, tmp_path, start_rep
     with serving(wan.with_overrides({"fast.lora": foreign, "sampling.steps": 1}), tmp_path) as (endpoint, client):
         worker, video = start_replica(endpoint.settings), post(client, quality="fast")
         assert "fast videos will fail on this replica" in caplog.text
-        assert worker.take().result(120) == "fast_unavailable"
+        assert worker.claim_next_job().result(120) == "fast_unavailable"
         assert "`standard`" in client.get(f"/v1/videos/{video['id']}").json()["error"]["message"]
         post(client)
-        assert worker.take().result(120) == "completed"
+        assert worker.claim_next_job().result(120) == "completed"
 
 
 def test_the_endpoint_says_that_it_ignores_the_step_cache(wan, tmp_path, caplog):
@@ -172,7 +172,7 @@ def test_a_real_replica_steers_and_verifies_fast_videos(tmp_path, start_replica)
     request = VideoRequest("a person nods in the kitchen", 13, 48, 48, 8, 4, 2.5, 1, quality="fast")
     request = replace(request, steering=0.3, candidates=3, require_verified=True)
     job, _ = store.create("t", Target("m", "ada", adapter.version), request, request_id="r", dedupe_key="k", dedupe_s=0)
-    assert worker.take().result(120) == "completed"
+    assert worker.claim_next_job().result(120) == "completed"
     made = store.get(job.id, "t").made
     assert (made.steering, made.candidates, made.verified) == ("applied", 2, True)
 

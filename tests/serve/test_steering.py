@@ -146,7 +146,7 @@ def test_a_real_replica_reports_steering_only_if_the_clip_was_moved(tmp_path, mo
     def generate(steps, steering):
         request = VideoRequest("a person nods in the kitchen", 13, 48, 48, 8, steps, 2.5, 1, steering=steering)
         job, _ = jobs.create("t", Target("m", "ada", ref.version), request, request_id="r", dedupe_key="k", dedupe_s=0)
-        assert replica.worker.take().result(120) == "completed"
+        assert replica.worker.claim_next_job().result(120) == "completed"
         job = jobs.get(job.id, "t")
         return job.made.steering, decode_mp4(storage.read_bytes(f"{replica.settings.clips_location}/{job.video_uri}"))[
             0

@@ -48,7 +48,7 @@ def test_each_claimed_video_uses_its_own_adapter(bench: Bench) -> None:
     bench.sampler.unpaused.clear()
     created = [bench.create_job(person, seed=seed) for seed, person in enumerate((0, 1, 2, 1))]
     taken = [bench.take() for _ in created]
-    assert bench.worker.take() is None, "the queue is empty"
+    assert bench.worker.claim_next_job() is None, "the queue is empty"
     assert [bench.job_row(job).status for job in created] == [IN_PROGRESS] * 4
     bench.sampler.unpaused.set()
     assert [future.result(30) for future in taken] == ["completed"] * 4
@@ -139,7 +139,7 @@ def test_no_more_jobs_are_claimed_than_fit_the_batch(bench: Bench) -> None:
     bench.sampler.unpaused.clear()
     created = [bench.create_job(seed=seed) for seed in range(5)]
     taken = [bench.take() for _ in range(4)]
-    assert bench.worker.take() is None, "the rows are in use even if the callers have disconnected"
+    assert bench.worker.claim_next_job() is None, "the rows are in use even if the callers have disconnected"
     assert (bench.job_row(created[4]).status, bench.job_row(created[4]).attempt) == (QUEUED, 1)
     bench.sampler.unpaused.set()
     assert [future.result(30) for future in taken] == ["completed"] * 4
@@ -157,7 +157,7 @@ def test_the_next_video_begins_while_a_clip_is_written(bench: Bench) -> None:
     waits = bench.take()
     until(lambda: bench.job_row(second).progress == 99)
     assert not waits.slot_freed.done(), "no third video starts until the first clip is stored"
-    assert bench.worker.take() is None
+    assert bench.worker.claim_next_job() is None
     bench.clips.gate.set()
     assert [written.result(30), waits.result(30)] == ["completed"] * 2
     assert bench.job_row(first).status == COMPLETED
@@ -176,11 +176,11 @@ def test_the_next_video_is_denoised_and_decoded_while_a_candidate_is_rated(bench
     assert not bench.worker.is_only_waiting()
     second = bench.take()
     until(lambda: len(decoded) == 2)
-    assert bench.worker.take() is None, "the clips in memory are limited"
+    assert bench.worker.claim_next_job() is None, "the clips in memory are limited"
     bench.sampler.unpaused.clear()
     may_rate.set()
     until(lambda: bench.worker._arrivals.qsize() == 1 and bench.sampler.progress())
-    assert bench.worker.take() is None, "further candidates come before new videos"
+    assert bench.worker.claim_next_job() is None, "further candidates come before new videos"
     bench.sampler.unpaused.set()
     assert [first.result(30), second.result(30)] == ["completed"] * 2
     assert (len(decoded), [bench.job_row(job).attempt for job in jobs]) == (4, [1, 1, 1])
@@ -364,7 +364,9 @@ def test_a_decoding_error_fails_only_its_own_video(bench: Bench) -> None:
     bench.worker.stop()
     worker = bench.new_worker("two", bench.jobs)
     created = [bench.create_job(seed=seed) for seed in (1, 2, 3)]
-    taken = [worker.take() for _ in created]  # Claimed before the start, they share a batch and finish in one step.
+    taken = [
+        worker.claim_next_job() for _ in created
+    ]  # Claimed before the start, they share a batch and finish in one step.
     bench.sampler.undecodable = 2
     worker.start()
     try:
@@ -382,11 +384,11 @@ def test_a_broken_sampler_requeues_its_videos_up_to_max_attempts(bench: Bench) -
     for attempt in (1, 2, 3):
         worker = bench.new_worker(f"number {attempt}", bench.jobs)
         worker.start()
-        future = worker.take()
+        future = worker.claim_next_job()
         assert future is not None
         assert future.result(30) == "lost"
         assert worker.failure is bench.sampler.break_with, "so that the replica is replaced"
-        assert worker.take() is None, "a broken worker claims no more jobs"
+        assert worker.claim_next_job() is None, "a broken worker claims no more jobs"
         worker.stop()
         bench.sampler.drop(job.id)
         record = bench.job_row(job)
@@ -409,7 +411,7 @@ def test_a_stopped_worker_requeues_its_unfinished_videos(bench: Bench) -> None:
     assert future.result(1) == "lost"
     record = bench.job_row(job)
     assert (record.status, record.progress, record.attempt) == (QUEUED, 0, 2)
-    assert bench.worker.take() is None
+    assert bench.worker.claim_next_job() is None
     bench.sampler.drop(job.id)
     bench.sampler.unpaused.set()
     bench.worker = bench.new_worker("two", bench.jobs)

@@ -97,7 +97,7 @@ class Replica:
         )
         parts = self.sampler, cache, self.jobs, self.clips, FakeMetrics()
         self.worker = Worker("one", *parts, lease_s=0.2, run=self.run, **models)
-        endings = [self.worker.take() for _ in range(take)]
+        endings = [self.worker.claim_next_job() for _ in range(take)]
         self.worker.start()
         return endings
 
@@ -169,7 +169,7 @@ def test_every_attempt_and_candidate_is_counted_once_even_if_the_database_fails(
     assert replica.outcomes(judge=judge_of(verified=False)) == ["storage_failed"]
     replica.clips.outage = None
     replica.lapse_leases()
-    assert replica.worker.take().result(30) == "completed"
+    assert replica.worker.claim_next_job().result(30) == "completed"
     assert replica.gpu_seconds() == 2 * 2 * 4, "attempts x candidates x (prompt, two steps and decoding)"
 
 
@@ -191,7 +191,7 @@ def test_an_outage_during_the_rating_delays_a_video_that_depends_on_it(replica, 
     job = replica.queue(**request_fields)
     assert replica.outcomes(judge=judge_of(raising(OUTAGE))) == ["storage_failed"]
     assert replica.lapse_leases() == [QUEUED]
-    assert replica.worker.take().result(30) == "completed"
+    assert replica.worker.claim_next_job().result(30) == "completed"
     assert replica.jobs.get(job.id, "t").made.verified
 
 
@@ -231,11 +231,11 @@ def test_a_replica_leaves_videos_that_need_the_recogniser_to_others_until_it_is_
     waiting = [replica.queue(require_verified=True), replica.queue(candidates=2)]
     replica.queue()
     assert replica.outcomes(judge=judge) == ["completed"]
-    assert replica.worker.take() is None
+    assert replica.worker.claim_next_job() is None
     assert [replica.jobs.get(job.id, "t") for job in waiting] == waiting
     is_back.set()
     until(lambda: not judge.is_retrying)
-    assert [replica.worker.take().result(30) for _ in waiting] == ["completed"] * 2
+    assert [replica.worker.claim_next_job().result(30) for _ in waiting] == ["completed"] * 2
 
 
 @pytest.mark.process_timing
@@ -251,10 +251,10 @@ def test_an_outage_at_the_first_steered_video_does_not_switch_steering_off(repli
     steered = replica.queue(steering=0.3)
     replica.queue()
     assert replica.outcomes(take=2, steerer=steerer) == ["lost", "completed"]
-    assert (replica.jobs.get(steered.id, "t").status, replica.worker.take()) == (QUEUED, None)
+    assert (replica.jobs.get(steered.id, "t").status, replica.worker.claim_next_job()) == (QUEUED, None)
     is_back.set()
     until(lambda: not steerer.is_retrying)
-    assert replica.worker.take().result(30) == "completed"
+    assert replica.worker.claim_next_job().result(30) == "completed"
     assert replica.jobs.get(steered.id, "t").made.steering == "no_photos", "not `unavailable`"
 
 
@@ -345,4 +345,4 @@ def test_a_worker_whose_lease_renewal_hangs_fails_its_health_check(replica, monk
         replica.worker.check_health()
     may_respond.set()
     replica.queue()
-    assert replica.worker.take() is None
+    assert replica.worker.claim_next_job() is None

@@ -184,7 +184,7 @@ class Bench:
         return self.jobs.create("t", self.targets[person], request, **call, dedupe_s=1, further=further)[0]
 
     def take(self) -> ClaimOutcome:
-        future = self.worker.take()
+        future = self.worker.claim_next_job()
         assert future is not None
         return future
 

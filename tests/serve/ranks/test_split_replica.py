@@ -135,7 +135,7 @@ class Replica:
         """Queue and claim a video. Return its id and the future of its outcome."""
         request = replace(REQUEST, **changes)
         job, _ = self.jobs.create("t", self.target, request, request_id=key, dedupe_key=key, dedupe_s=0)
-        return job.id, self.worker.take()
+        return job.id, self.worker.claim_next_job()
 
 
 @pytest.fixture
@@ -184,7 +184,7 @@ def test_a_failing_rank_returns_all_jobs_to_the_queue(replica, rank, fault, part
     for job_id, outcome in taken:
         assert (outcome.result(60), replica.jobs.get(job_id, "t").status) == ("lost", QUEUED)
     assert isinstance(replica.worker.failure, RankFailure)
-    assert replica.worker.take() is None
+    assert replica.worker.claim_next_job() is None
 
 
 @pytest.mark.parametrize(("part", "stage"), [("transformer", "generation"), ("decoder", "decoding")])
@@ -209,11 +209,11 @@ def test_retried_jobs_do_not_share_a_batch_again(replica):
         replica.jobs.create("t", replica.target, REQUEST, request_id=key, dedupe_key=key, dedupe_s=0)
         replica.worker._claims.add(replica.jobs.leases.claim("one"))
     replica.worker._claims.requeue_all(broken=True)
-    first = replica.worker.take()
-    assert replica.worker.take() is None
+    first = replica.worker.claim_next_job()
+    assert replica.worker.claim_next_job() is None
     replica.sampler.unpaused.set()
     assert first.result(60) == COMPLETED
-    assert replica.worker.take().result(60) == COMPLETED
+    assert replica.worker.claim_next_job().result(60) == COMPLETED
 
 
 def test_jobs_return_to_the_queue_while_rank_0_is_stuck_as_with_nccl(replica):

@@ -139,7 +139,7 @@ class Moderated(Bench):
             moderation=ClipModeration(self.moderation, 2, retry_s=0.02, **clip_options),
         )  # fmt: skip
         self.worker.start()
-        return self.worker.take()
+        return self.worker.claim_next_job()
 
     def post(self, **fields):
         return self.a.post("/v1/videos", json={"prompt": CHEERFUL, "num_frames": 5, "steering": 0, **fields})
@@ -386,9 +386,9 @@ def test_waiting_clips_leave_the_gpu_to_other_videos_and_are_reported(moderated,
     first = moderated.generate([False] * 3, max_waiting=1)
     first.slot_freed.result(60)
     assert not moderated.worker.is_only_waiting()
-    second = moderated.worker.take()
+    second = moderated.worker.claim_next_job()
     second.slot_freed.result(60)
-    assert moderated.worker.take() is None, "the clips in memory are limited"
+    assert moderated.worker.claim_next_job() is None, "the clips in memory are limited"
     assert moderated.worker.is_only_waiting()
     until(lambda: ok(moderated.a.get("/readyz"))["detail"].endswith("wait for moderation: 2"))
 
@@ -397,7 +397,7 @@ def test_waiting_clips_leave_the_gpu_to_other_videos_and_are_reported(moderated,
     expected = {"magicid_moderation_clips 2.0", 'magicid_trouble{reason="moderation_backlog"} 1.0'}
     assert expected <= set(moderated.a.get("/metrics").text.splitlines())
     service.gate.set()
-    assert [first.result(60), second.result(60), moderated.worker.take().result(60)] == ["completed"] * 3
+    assert [first.result(60), second.result(60), moderated.worker.claim_next_job().result(60)] == ["completed"] * 3
     ok(moderated.a.get("/readyz"))
 
 
