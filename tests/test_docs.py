@@ -18,7 +18,7 @@ import ray_jobs.pilot
 import ray_jobs.submit
 import serve.admin
 import serve.local
-from docs import generate
+from docs import formatting, generate, settings_reference
 from magicid import recipe
 from magicid.runs.layout import RUN_FILES
 
@@ -141,10 +141,10 @@ def test_every_row_of_the_reference_has_a_description(name: str) -> None:
 
 def test_the_recipe_reference_describes_every_key_beside_its_shipped_values() -> None:
     page = PAGES["docs/reference/recipe.md"]
-    pool = rf"(?<=^resources\.)({'|'.join(generate.POOLS)})\b"
+    pool = rf"(?<=^resources\.)({'|'.join(settings_reference.POOLS)})\b"
     keys = {re.sub(pool, "POOL", key) for key in recipe.known_keys() if "." in key}
     assert [key for key in keys if f"\n| `{key}" not in page] == []
-    assert set(generate.COMMON_KEYS) <= keys
+    assert set(settings_reference.COMMON_KEYS) <= keys
     assert not re.search(r"\| Values:|\|  \|$", page, re.M), "a key has no description"
     wan, demo = (recipe.load(name).sft.steps for name in ("wan-480p", "demo"))
     assert f"| `sft.steps` | `1000` | `{wan}` | `{demo}` |" in page
@@ -162,7 +162,7 @@ def test_the_request_fields_are_described_once() -> None:
 
 def test_a_shared_argument_has_one_meaning() -> None:
     rows = [("--out", "a file")] * 2 + [("--out", "a run")] * 3 + [("--seed", "the seed")]
-    assert generate.shared_rows(rows) == [("--out", "a run")]
+    assert formatting.shared_rows(rows) == [("--out", "a run")]
 
 
 def test_every_page_that_the_source_names_exists() -> None:

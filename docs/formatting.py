@@ -1,0 +1,41 @@
+"""Formats the pages, tables and descriptions of the generated reference as Markdown."""
+
+from __future__ import annotations
+
+import inspect
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+from magicid.utils import markdown
+
+NOTICE = "<!-- Generated from the code by `make docs`. Do not edit. -->"
+
+
+def table(heads: Sequence[str], rows: Iterable[Sequence[object]], left: int | None = None) -> str:
+    cells = ([" ".join(str(cell).split()).replace("|", "\\|") for cell in row] for row in rows)
+    return markdown.table(heads, cells, len(heads) if left is None else left)
+
+
+def prose(text: str | None) -> str:
+    """Return a description as Markdown, with angle brackets outside code spans escaped."""
+    parts = inspect.cleandoc(text or "").replace("\b\n", "").split("`")
+    return "`".join(part if number % 2 else part.replace("<", "\\<") for number, part in enumerate(parts))
+
+
+def page(title: str, *blocks: str) -> str:
+    return "\n\n".join(block.strip() for block in (f"# {title}", NOTICE, *blocks) if block) + "\n"
+
+
+def shared_rows(rows: Iterable[tuple[str, ...]]) -> list[tuple[str, ...]]:
+    """Return the rows that several tables have. Of those with the same first cell, only the most frequent counts."""
+    by_name: dict[str, tuple[str, ...]] = {}
+    for row, count in Counter(rows).most_common():
+        if count > 1:
+            by_name.setdefault(row[0], row)
+    return sorted(by_name.values())
+
+
+def code_list(values: Any) -> str:
+    """Return the values as code spans, separated by commas."""
+    return ", ".join(f"`{value}`" if value != "" else '`""`' for value in values)

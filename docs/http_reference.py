@@ -1,0 +1,104 @@
+"""Generates the reference of the HTTP API from the endpoint's OpenAPI document."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+from unittest import mock
+
+from docs.formatting import code_list, page, prose, shared_rows, table
+
+
+def http_page() -> str:
+    from serve.api import create_api
+    from serve.api.errors import ERROR_CODES
+    from serve.schema import VIDEO_ERRORS
+    from serve.settings import ServeSettings
+
+    with mock.patch("serve.api.Context"):  # the OpenAPI document needs no database or model
+        document = create_api(ServeSettings(), mock.Mock()).openapi()
+    blocks = [*_routes(document["paths"])]
+    errors = [[status, f"`{code}`", prose(meaning)] for code, (status, meaning) in ERROR_CODES.items()]
+    blocks += ["## Error codes", "A failed request returns one of these codes in `error.code`."]
+    blocks += [table(["Status", "Code", "Meaning"], sorted(errors))]
+    blocks += [
+        "A video that fails after it was accepted has the status `failed` and one of these codes in `error.code`."
+    ]
+    blocks += [table(["Code", "Meaning"], [[f"`{code}`", prose(text)] for code, text in VIDEO_ERRORS.items()])]
+    blocks += _objects(document["components"]["schemas"])
+    introduction = (
+        "Send the API key as `Authorization: Bearer KEY`. The endpoint serves the same description at `/openapi.json`. "
+        "[Serving](../serving.md) has examples."
+    )
+    return page("HTTP API", introduction, *blocks)
+
+
+def _routes(paths: Mapping[str, Any]) -> Iterator[str]:
+    routes = {f"{method.upper()} {path}": route for path, own in paths.items() for method, route in own.items()}
+    heads = ["Parameter", "In", "Type", "Meaning"]
+    shared = shared_rows(row for route in routes.values() for row in _parameters(route))
+    yield from ("## Common parameters", "These descriptions apply unless a route has its own.", table(heads, shared))
+    yield "## Routes"
+    for title, route in routes.items():
+        rows = _parameters(route)
+        yield from (f"### {title}", prose(route.get("description")), _bodies(route))
+        # The title already names the parameters in the path.
+        if names := [row[0] for row in rows if row in shared and row[1] != "path"]:
+            yield f"[Common parameters](#common-parameters): {', '.join(names)}."
+        if own_rows := [row for row in rows if row not in shared]:
+            yield table(heads, own_rows)
+
+
+def _parameters(route: Mapping[str, Any]) -> list[tuple[str, ...]]:
+    return [
+        (f"`{item['name']}`", item["in"], _schema_type(item["schema"]), prose(item.get("description")))
+        for item in route.get("parameters", ())
+    ]
+
+
+def _objects(schemas: Mapping[str, Any]) -> Iterator[str]:
+    """Describe each object, and refer to an earlier one for the fields that both have."""
+    yield "## Objects"
+    earlier: dict[str, dict[str, Any]] = {}
+    for name, schema in sorted(schemas.items()):
+        yield from (f"### {name}", prose(schema.get("description")))
+        if name.removesuffix("Form") in earlier:  # A form's description names the object whose fields it has.
+            continue
+        fields = dict(schema.get("properties", {}))
+        for other, other_fields in earlier.items():
+            same = [key for key in fields if fields[key] == other_fields.get(key) and "const" not in fields[key]]
+            if len(same) > 1:
+                yield f"These fields are as in [{other}](#{other.lower()}): {code_list(same)}."
+                fields = {key: field for key, field in fields.items() if key not in same}
+        earlier[name] = fields
+        if "const" in fields.get("object", {}):
+            yield f"`object` is always `{fields.pop('object')['const']}`."
+        if fields:
+            rows = [[f"`{key}`", _schema_type(field), prose(field.get("description"))] for key, field in fields.items()]
+            yield table(["Field", "Type", "Meaning"], rows)
+
+
+def _bodies(operation: dict[str, Any]) -> str:
+    """Name the objects in an operation's JSON request and successful response."""
+    successes = [response for status, response in operation["responses"].items() if status.startswith("2")]
+    sentences = []
+    for label, message in (("Request body", operation.get("requestBody", {})), ("Response", next(iter(successes), {}))):
+        if schema := message.get("content", {}).get("application/json", {}).get("schema"):
+            sentences.append(f"{label}: {_schema_type(schema)}.")
+    return " ".join(sentences)
+
+
+def _schema_type(schema: dict[str, Any]) -> str:
+    if "$ref" in schema:
+        name = schema["$ref"].rpartition("/")[2]
+        return f"[{name}](#{name.lower()})"
+    if "anyOf" in schema or "oneOf" in schema:
+        return " or ".join(dict.fromkeys(map(_schema_type, schema.get("anyOf") or schema["oneOf"])))
+    if "enum" in schema or "const" in schema:
+        return code_list(schema.get("enum") or [schema["const"]])
+    if schema.get("type") == "array":
+        items = _schema_type(schema["items"])
+        return f"list of ({items})" if "anyOf" in schema["items"] else f"list of {items}"
+    if "minimum" in schema and "maximum" in schema:
+        return f"{schema['type']} from {schema['minimum']:.16g} to {schema['maximum']:.16g}"
+    return str(schema.get("type", "any"))

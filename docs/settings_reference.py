@@ -1,0 +1,167 @@
+"""Generates the references of the recipe keys and the server settings from their Pydantic models."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from typing import Annotated, Any, Literal, Union, get_args, get_origin
+
+from pydantic import BaseModel
+from pydantic.fields import FieldInfo
+
+from docs.formatting import code_list, page, prose, table
+from magicid import recipe as recipes
+from magicid.cli.recipes import keys
+from magicid.operations.planning.sizes import published_sizes
+from magicid.recipe import recognisers
+
+COMMON_KEYS = (
+    "backbone.path",
+    "sampling.frames",
+    "sampling.height",
+    "sampling.width",
+    "prompts.file",
+    "identities.min_photos",
+    "lora.rank",
+    "lora.alpha",
+    "sft.steps",
+    "sft.learning_rate",
+    "sft.masked",
+    "sft.preview",
+    "hpo.steps",
+    "hpo.learning_rate",
+    "hpo.likeness",
+    "hpo.motion_guidance",
+    "hpo.head_colour",
+    "hpo.rounds",
+    "evaluation.clips",
+    "memory.gpu_gib",
+    "fleet.spread",
+    "training.loggers",
+)
+SHOWN_RECIPES = ("wan-480p", "demo")
+LONGEST_VALUE = 50  # characters; a longer value, such as a list of prompts, would fill its narrow column
+POOLS = ("generator", "identity", "motion", "semantics")  # the sections of `resources` that have the same keys
+
+
+def _recipe_rows() -> dict[str, list[str]]:
+    """Return the cells of each recipe key: its name, default, shipped values and description."""
+    video_model_defaults = {"backbone.max_sequence_length", "backbone.licence", "trainer.shift"}
+    video_model_defaults |= {f"sampling.{key}" for key in published_sizes(recipes.load("wan-480p")).model.sampling}
+    video_model_defaults |= {
+        "sampling.true_cfg_scale",
+        "fast.lora",
+        "fast.noise_levels",
+        "fast.shift",
+        "fast.fresh_noise",
+    }
+    shipped = [{key: value for key, value, _ in keys(recipes.load(name))} for name in SHOWN_RECIPES]
+    rows = {}
+    for key, field in _fields(recipes.Recipe):
+        default = "the model's" if key in video_model_defaults else _default(field)
+        values = [_shipped_value(recipe[key], default) for recipe in shipped]
+        meaning = prose(field.description)
+        if field.annotation not in (str, bool) or field.json_schema_extra:  # Otherwise the default shows the type.
+            meaning += f" Values: {_values(field)}."
+        rows[key] = [f"`{key}`", default, *values, meaning]
+    return _with_merged_pools(rows)
+
+
+def _shipped_value(as_json: str, default: str) -> str:
+    cell = "not given" if as_json == "null" else f"`{as_json}`"
+    if cell == default:
+        return ""
+    return "a long value" if len(as_json) > LONGEST_VALUE else cell
+
+
+def _with_merged_pools(rows: dict[str, list[str]]) -> dict[str, list[str]]:
+    """Replace the pools' rows with one row for each of their keys, which lists the pools' shipped values in order."""
+    merged = dict(rows)
+    prefix = f"resources.{POOLS[0]}."
+    for name in [key.removeprefix(prefix) for key in rows if key.startswith(prefix)]:
+        _, defaults, *shipped, meanings = zip(*(merged.pop(f"resources.{pool}.{name}") for pool in POOLS))
+        values = [", ".join(cell or defaults[0] for cell in cells) if any(cells) else "" for cells in shipped]
+        merged[f"resources.POOL.{name}"] = [f"`resources.POOL.{name}`", defaults[0], *values, meanings[0]]
+    return merged
+
+
+def recipe_page() -> str:
+    rows = _recipe_rows()
+    heads = ["Key", "Default", *SHOWN_RECIPES, "Meaning"]
+    blocks = ["## Common keys", ", ".join(f"[`{key}`](#{key.partition('.')[0]})" for key in COMMON_KEYS)]
+    for section, field in recipes.Recipe.model_fields.items():
+        if _is_model(field.annotation):
+            own_rows = [row for key, row in rows.items() if key.startswith(f"{section}.")]
+            blocks += [f"## {section}", prose(field.annotation.__doc__), table(heads, own_rows)]
+            if section == "resources":
+                blocks.append(f"`POOL` is one of {code_list(POOLS)}. The shipped values are listed in that order.")
+    introduction = (
+        "A default applies only if neither your recipe nor one that it extends sets the key, so the tables also show "
+        "where two [shipped recipes](../recipes.md) differ from it. `magicid recipes wan22-5b` prints any recipe's "
+        "values, including long ones. At the top level, `name` names the recipe in messages and results, and `extends` "
+        "names a shipped recipe to start from."
+    )
+    return page("Recipe keys", introduction, *blocks)
+
+
+def server_settings_page() -> str:
+    from serve.settings import ServeSettings
+
+    rows = [
+        [f"`{key}`", _values(field), _default(field), prose(field.description)] for key, field in _fields(ServeSettings)
+    ]
+    introduction = (
+        "Pass these settings to `magicid serve` as `key=value`, or put them under `args` in `serve/config.yaml`. "
+        "A location is a local path or an fsspec URL. An unknown key is rejected."
+    )
+    return page("Server settings", introduction, table(["Setting", "Values", "Default", "Meaning"], rows))
+
+
+def thresholds_table() -> str:
+    """Return the table of each face recogniser's default thresholds."""
+    known = {f"`{name}`": row for name, row in recognisers.BY_FOLDER.items()} | {"Others": recognisers.Thresholds()}
+    rows = [[name, row.verified or "–", row.photo, row.stranger, row.source] for name, row in known.items()]
+    return table(["Recogniser", "Verified clip", "Odd photo and selfie", "Stranger", "Source"], rows)
+
+
+def _is_model(annotation: Any) -> bool:
+    return isinstance(annotation, type) and issubclass(annotation, BaseModel)
+
+
+def _fields(model: Any, prefix: str = "") -> Iterator[tuple[str, FieldInfo]]:
+    for name, field in model.model_fields.items():
+        yield from (
+            _fields(field.annotation, f"{prefix}{name}.") if _is_model(field.annotation) else [(prefix + name, field)]
+        )
+
+
+def _default(field: FieldInfo) -> str:
+    if field.is_required():
+        return "required"
+    return "not given" if field.default is None else f"`{json.dumps(field.default, ensure_ascii=False)}`"
+
+
+def _values(field: FieldInfo) -> str:
+    extra = field.json_schema_extra
+    if isinstance(extra, dict) and "enum" in extra:
+        return code_list(extra["enum"])
+    signs = {"ge": "≥", "gt": "above", "le": "≤", "lt": "below"}
+    bounds = [
+        f"{sign} {getattr(rule, key)}" for rule in field.metadata for key, sign in signs.items() if hasattr(rule, key)
+    ]
+    return ", ".join([_type_name(field.annotation), *bounds])
+
+
+def _type_name(annotation: Any) -> str:
+    origin = get_origin(annotation)
+    arguments = get_args(annotation)
+    if origin is Literal:
+        return code_list(arguments)
+    if origin is list or ... in arguments:
+        return f"list of {_type_name(arguments[0])}"
+    if origin is Annotated or type(None) in arguments:
+        return _type_name(arguments[0])
+    if origin is Union:
+        return " or ".join(map(_type_name, arguments))
+    names = {int: "integer", float: "number", str: "string", bool: "boolean", tuple: "two numbers", dict: "table"}
+    return names[origin or annotation]
