@@ -20,7 +20,15 @@ release = __version__
 extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon"]
 
 root_doc = "README"
-include_patterns = ["README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "docs/**.md", "magicid/**.md"]
+include_patterns = [
+    "README.md",
+    "CHANGELOG.md",
+    "CONTRIBUTING.md",
+    "SECURITY.md",
+    "benchmarks/README.md",
+    "docs/**.md",
+    "magicid/**.md",
+]
 exclude_patterns = [".*", "build", "models", "runs"]  # Sphinx would otherwise list all files in these large folders.
 
 myst_enable_extensions = ["html_image"]

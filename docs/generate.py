@@ -14,6 +14,7 @@ from docs.settings_reference import recipe_page, server_settings_page, threshold
 ROOT = Path(__file__).parent.parent
 PAGES_WITH_TABLES = (
     "README.md",
+    "benchmarks/README.md",
     "docs/gpus.md",
     "docs/benchmarks.md",
     "docs/method.md",

@@ -18,13 +18,21 @@ import ray_jobs.pilot
 import ray_jobs.submit
 import serve.admin
 import serve.local
-from docs import formatting, generate, settings_reference
-from magicid import recipe
+from docs import formatting, generate, gpu_tables, settings_reference
+from magicid import moved, recipe
+from magicid.operations.planning import plan
 from magicid.runs.layout import RUN_FILES
 
 ROOT = Path(__file__).parent.parent
-FILES = (*ROOT.glob("*.md"), ROOT / "magicid/world/README.md", *ROOT.glob("docs/**/*.md"))
+FILES = (
+    *ROOT.glob("*.md"),
+    ROOT / "benchmarks/README.md",
+    ROOT / "magicid/world/README.md",
+    *ROOT.glob("docs/**/*.md"),
+)
 PAGES = {file.relative_to(ROOT).as_posix(): file.read_text() for file in sorted(FILES)}
+EXAMPLES = {f"examples/{file.name}": file.read_text() for file in sorted(ROOT.glob("examples/*.*"))}
+SOURCE_FOLDERS = ("magicid", "ray_jobs", "serve", "tests", "benchmarks", "docs", "examples", "cluster")
 FENCED_BLOCK = re.compile(r"^ *```(\w*)\n(.*?)^ *```$", re.M | re.S)
 PROGRAMS = {  # Longer names come first: `magicid` passes the arguments of these commands on without parsing them.
     "magicid run": typer.main.get_command(ray_jobs.customize.app),
@@ -171,6 +179,53 @@ def test_every_page_that_the_source_names_exists() -> None:
     named = {name for file in files for name in re.findall(r"(?<![\w/])docs/[\w/-]+\.\w+", file.read_text())}
     assert "docs/runbook.md" in named
     assert [name for name in named if not (ROOT / name).exists()] == []
+
+
+def old_module_paths(text: str) -> list[str]:
+    """Return the moved modules that a text names by their old import path or file path."""
+    names = [name.replace("/", ".") for name in re.findall(r"\bmagicid(?:[./]\w+)+", text)]
+    for package, members in re.findall(r"from (magicid[\w.]*) import (\([^)]*\)|[\w, ]+)", text):
+        names += [f"{package}.{member}" for member in re.findall(r"\w+", members)]
+    return [name for name in names if moved.place(name)]
+
+
+def test_old_module_paths_are_recognised() -> None:
+    text = "`magicid.planning.plan`, `magicid/backbones/` and `from magicid.people import consent, manifests`"
+    assert old_module_paths(text) == ["magicid.planning.plan", "magicid.backbones", "magicid.people.consent"]
+
+
+def test_no_page_or_example_uses_an_old_module_path() -> None:
+    assert [(name, path) for name, text in (PAGES | EXAMPLES).items() for path in old_module_paths(text)] == []
+
+
+def test_every_source_file_that_a_page_or_example_names_exists() -> None:
+    """A Python file may be named by the end of its path, such as `losses/registry.py`."""
+    sources = [file.as_posix() for folder in SOURCE_FOLDERS for file in (ROOT / folder).rglob("*.py")]
+    sources.append("/my_rewards.py")  # The reader of docs/extending.md writes this file.
+    missing = []
+    for name, text in (PAGES | EXAMPLES).items():
+        for path in re.findall(r"\w[\w/]*\.py\b", text):
+            if not any(source.endswith(f"/{path}") for source in sources):
+                missing.append((name, path))
+        for path in re.findall(r"`((?:magicid|ray_jobs|serve|tests|cluster)/[\w./-]*)`", text):
+            if not (ROOT / path).exists():
+                missing.append((name, path))
+    assert missing == []
+
+
+def test_the_map_of_the_code_lists_every_package() -> None:
+    section = PAGES["docs/development.md"].partition("## Where the code is")[2]
+    first_cells = " ".join(re.findall(r"^\| (.+?) \|", section, re.M))
+    packages = {file.parent.name for file in ROOT.glob("magicid/*/__init__.py")}
+    assert set(re.findall(r"`(\w+)/`", first_cells)) == packages
+
+
+@pytest.mark.parametrize("name", ["README.md", "docs/benchmarks.md"])
+def test_the_cost_to_plan_with_is_the_plans_estimate(name: str) -> None:
+    (planned,) = (plan.plan(shipped) for shipped in gpu_tables.gpu_recipes() if shipped.name == "wan-480p")
+    hours = planned.totals_with_early_stop(500)["typical"] / 500
+    assert f"**Plan with {hours:.1f} H100-hours per person**" in PAGES[name]
+    assert f"{planned.hours(plan.PERSON):.1f} for training" in PAGES[name]
 
 
 def test_every_shipped_recipe_is_listed_with_its_clip_size() -> None:
