@@ -2,35 +2,61 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator, Mapping
 from typing import Any
 from unittest import mock
 
 from docs.formatting import code_list, page, prose, shared_rows, table
 
+_READINESS_PREFIX = "From `/readyz` only: "
+_NODE_PREFIX = "a node takes no work, because "
+
 
 def http_page() -> str:
     from serve.api import create_api
-    from serve.api.errors import ERROR_CODES
-    from serve.schema import VIDEO_ERRORS
     from serve.settings import ServeSettings
 
     with mock.patch("serve.api.Context"):  # the OpenAPI document needs no database or model
         document = create_api(ServeSettings(), mock.Mock()).openapi()
     blocks = [*_routes(document["paths"])]
-    errors = [[status, f"`{code}`", prose(meaning)] for code, (status, meaning) in ERROR_CODES.items()]
-    blocks += ["## Error codes", "A failed request returns one of these codes in `error.code`."]
-    blocks += [table(["Status", "Code", "Meaning"], sorted(errors))]
-    blocks += [
-        "A video that fails after it was accepted has the status `failed` and one of these codes in `error.code`."
-    ]
-    blocks += [table(["Code", "Meaning"], [[f"`{code}`", prose(text)] for code, text in VIDEO_ERRORS.items()])]
+    blocks += _error_codes()
     blocks += _objects(document["components"]["schemas"])
     introduction = (
         "Send the API key as `Authorization: Bearer KEY`. The endpoint serves the same description at `/openapi.json`. "
         "[Serving](../serving.md) has examples."
     )
     return page("HTTP API", introduction, *blocks)
+
+
+def _error_codes() -> Iterator[str]:
+    """Describe the error codes in groups, and state once what the descriptions of a group share."""
+    from serve.api.errors import ERROR_CODES
+    from serve.schema import VIDEO_ERRORS
+
+    request_rows = []
+    readiness_errors = {}
+    node_errors = {}
+    for code, (status, meaning) in sorted(ERROR_CODES.items()):
+        if meaning.startswith(_READINESS_PREFIX + _NODE_PREFIX):
+            node_errors[code] = meaning.removeprefix(_READINESS_PREFIX + _NODE_PREFIX)
+        elif meaning.startswith(_READINESS_PREFIX):
+            readiness_errors[code] = meaning.removeprefix(_READINESS_PREFIX)
+        else:
+            request_rows.append([status, f"`{code}`", prose(meaning)])
+
+    yield "## Error codes"
+    yield "A failed request returns one of these codes in `error.code`."
+    yield table(["Status", "Code", "Meaning"], sorted(request_rows))
+    yield "Only `/readyz` returns the codes of the next two tables, with the status 503."
+    yield _code_table("The endpoint is not ready, because", readiness_errors)
+    yield _code_table("A node takes no work, because", node_errors)
+    yield "A video that fails after it was accepted has the status `failed` and one of these codes in `error.code`."
+    yield _code_table("Meaning", VIDEO_ERRORS)
+
+
+def _code_table(heading: str, meanings: Mapping[str, str]) -> str:
+    return table(["Code", heading], [[f"`{code}`", prose(meaning)] for code, meaning in meanings.items()])
 
 
 def _routes(paths: Mapping[str, Any]) -> Iterator[str]:
@@ -71,8 +97,11 @@ def _objects(schemas: Mapping[str, Any]) -> Iterator[str]:
                 yield f"These fields are as in [{other}](#{other.lower()}): {code_list(same)}."
                 fields = {key: field for key, field in fields.items() if key not in same}
         earlier[name] = fields
-        if "const" in fields.get("object", {}):
-            yield f"`object` is always `{fields.pop('object')['const']}`."
+        for key, field in list(fields.items()):
+            # The row of such a field would give its value twice, as its type and as its meaning.
+            if "const" in field and (key == "object" or field.get("description", "").startswith("Always ")):
+                value = json.dumps(fields.pop(key)["const"]).strip('"')
+                yield f"`{key}` is always `{value}`."
         if fields:
             rows = [[f"`{key}`", _schema_type(field), prose(field.get("description"))] for key, field in fields.items()]
             yield table(["Field", "Type", "Meaning"], rows)

@@ -41,6 +41,10 @@ COMMON_KEYS = (
 )
 SHOWN_RECIPES = ("wan-480p", "demo")
 LONGEST_VALUE = 50  # characters; a longer value, such as a list of prompts, would fill its narrow column
+NUMBER_RULES = (
+    "A key whose default is an integer, such as `1` but not `1.0`, takes only integers. "
+    "A number must be at least 0, unless its row says otherwise."
+)
 POOLS = ("generator", "identity", "motion", "semantics")  # the sections of `resources` that have the same keys
 
 
@@ -61,15 +65,27 @@ def _recipe_rows() -> dict[str, list[str]]:
         default = "the model's" if key in video_model_defaults else _default(field)
         values = [_shipped_value(recipe[key], default) for recipe in shipped]
         meaning = prose(field.description)
-        if field.annotation not in (str, bool) or field.json_schema_extra:  # Otherwise the default shows the type.
-            meaning += f" Values: {_values(field)}."
+        if values_note := _values_beyond_the_default(field, default):
+            meaning += f" Values: {values_note}."
         rows[key] = [f"`{key}`", default, *values, meaning]
     return _with_merged_pools(rows)
 
 
+def _values_beyond_the_default(field: FieldInfo, default: str) -> str:
+    """Return a key's type and bounds, without those that its shown default and `NUMBER_RULES` already state."""
+    if field.annotation in (str, bool) and not field.json_schema_extra:
+        return ""
+    if field.annotation not in (int, float) or not default.startswith("`"):
+        return _values(field)
+    _, *bounds = _values(field).split(", ")
+    if not any(bound.startswith(("≥", "above")) for bound in bounds):
+        bounds.append("also negative")
+    return ", ".join(bound for bound in bounds if bound != "≥ 0")
+
+
 def _shipped_value(as_json: str, default: str) -> str:
     cell = "not given" if as_json == "null" else f"`{as_json}`"
-    if cell == default:
+    if default in (cell, f"`{as_json}.0`"):  # Pydantic leaves a float key's default of 1 an integer.
         return ""
     return "a long value" if len(as_json) > LONGEST_VALUE else cell
 
@@ -101,7 +117,7 @@ def recipe_page() -> str:
         "values, including long ones. At the top level, `name` names the recipe in messages and results, and `extends` "
         "names a shipped recipe to start from."
     )
-    return page("Recipe keys", introduction, *blocks)
+    return page("Recipe keys", introduction, NUMBER_RULES, *blocks)
 
 
 def server_settings_page() -> str:
@@ -138,7 +154,10 @@ def _fields(model: Any, prefix: str = "") -> Iterator[tuple[str, FieldInfo]]:
 def _default(field: FieldInfo) -> str:
     if field.is_required():
         return "required"
-    return "not given" if field.default is None else f"`{json.dumps(field.default, ensure_ascii=False)}`"
+    if field.default is None:
+        return "not given"
+    default = float(field.default) if field.annotation is float else field.default
+    return f"`{json.dumps(default, ensure_ascii=False)}`"
 
 
 def _values(field: FieldInfo) -> str:

@@ -22,6 +22,7 @@ from docs import formatting, generate, gpu_tables, settings_reference
 from magicid import moved, recipe
 from magicid.operations.planning import plan
 from magicid.runs.layout import RUN_FILES
+from serve.api.errors import ERROR_CODES
 
 ROOT = Path(__file__).parent.parent
 FILES = (
@@ -168,6 +169,11 @@ def test_the_request_fields_are_described_once() -> None:
     assert "`input_reference`" not in extension
 
 
+def test_the_reference_lists_every_error_code() -> None:
+    page = PAGES["docs/reference/http-api.md"].partition("## Error codes")[2].partition("## Objects")[0]
+    assert [code for code in ERROR_CODES if f"| `{code}` |" not in page] == []
+
+
 def test_a_shared_argument_has_one_meaning() -> None:
     rows = [("--out", "a file")] * 2 + [("--out", "a run")] * 3 + [("--seed", "the seed")]
     assert formatting.shared_rows(rows) == [("--out", "a run")]
@@ -183,7 +189,7 @@ def test_every_page_that_the_source_names_exists() -> None:
 
 def old_module_paths(text: str) -> list[str]:
     """Return the moved modules that a text names by their old import path or file path."""
-    names = [name.replace("/", ".") for name in re.findall(r"\bmagicid(?:[./]\w+)+", text)]
+    names = [name.replace("/", ".") for name in re.findall(r"(?<![\w.])magicid(?:[./]\w+)+", text)]
     for package, members in re.findall(r"from (magicid[\w.]*) import (\([^)]*\)|[\w, ]+)", text):
         names += [f"{package}.{member}" for member in re.findall(r"\w+", members)]
     return [name for name in names if moved.place(name)]
