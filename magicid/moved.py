@@ -1,20 +1,28 @@
 """The one list of import paths and names from earlier releases, and the import hook that keeps all of them working.
 
 `PLACES` has the modules that moved, `NAMES` the modules that became packages, and `ALIASES` the functions, classes and
-constants that were renamed or moved. Add an entry here instead of leaving an alias in the module. New code uses the
-current names, which are the only ones that type checkers see.
+constants that were renamed or moved. `_OLD_SIGNATURES` has the functions whose parameters changed. An alias's target
+or a wrapper is imported only when a program uses it.
+
+Add an entry here instead of leaving an alias in the module. New code uses the current names, which are the only ones
+that type checkers see.
 """
 
 from __future__ import annotations
 
+import functools
 import importlib.util
 import pkgutil
 import sys
 from collections.abc import Callable, Sequence
 from importlib.abc import InspectLoader, MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from operator import attrgetter
 from types import CodeType, ModuleType
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
+
+if TYPE_CHECKING:
+    from inspect import Signature
 
 PLACES = {
     "magicid.adapters.candidates": "magicid.method.candidates",
@@ -53,6 +61,7 @@ PLACES = {
     "magicid.evaluation.commands": "magicid.cli.evaluation",
     "magicid.evaluation.consisid": "magicid.laboratory.consisid",
     "magicid.evaluation.report.readiness": "magicid.compat.readiness",
+    "magicid.evaluation.report.svg": "magicid.compat._svg",
     "magicid.evaluation.user_study.commands": "magicid.cli.study",
     "magicid.external": "magicid.utils.external",
     "magicid.extras": "magicid.utils.extras",
@@ -63,6 +72,7 @@ PLACES = {
     "magicid.identities": "magicid.people.identities",
     "magicid.ids": "magicid.utils.ids",
     "magicid.inspection": "magicid.models.inspection",
+    "magicid.inspection.onnx_shapes": "magicid.compat._onnx_shapes",
     "magicid.lease": "magicid.runs.lease",
     "magicid.ledger": "magicid.runs.ledger",
     "magicid.lora_files": "magicid.adapters.lora_files",
@@ -76,6 +86,7 @@ PLACES = {
     "magicid.models.backbones.wan": "magicid.models.backbones.pipeline",
     "magicid.models.backbones.whole_text": "magicid.video_models.whole_text",
     "magicid.models.download.plan": "magicid.operations.planning.downloads",
+    "magicid.models.inspection.onnx_shapes": "magicid.compat._onnx_shapes",
     "magicid.moderation": "magicid.videos.moderation",
     "magicid.operations.erasure": "magicid.operations.deletion.sweep",
     "magicid.operations.erasure_paths": "magicid.operations.deletion.paths",
@@ -133,6 +144,7 @@ PLACES = {
     "magicid.rehearsal_parts": "magicid.operations.planning.rehearsal_parts",
     "magicid.report": "magicid.evaluation.report",
     "magicid.report.readiness": "magicid.compat.readiness",
+    "magicid.report.svg": "magicid.compat._svg",
     "magicid.repository": "magicid.clips.wanted",
     "magicid.rewards.fronts": "magicid.method.fronts",
     "magicid.rewards.pair_kinds": "magicid.method.pair_kinds",
@@ -196,29 +208,82 @@ NAMES = {
 """For each module that became a package: its submodules, with the top-level names that moved into each."""
 
 ALIASES = {
-    "magicid.cli": {"tell_version": "print_version"},
+    "magicid.cli": {
+        "ADAPTER": "magicid.cli.adapters:_ADAPTER",
+        "Adapter": "magicid.cli.adapters:Adapter",
+        "EXTRA": "magicid.utils.terminal:OVERRIDES",
+        "IDENTITY": "magicid.cli.adapters:_IDENTITY",
+        "NOT_VALID": "magicid.cli.provenance:NOT_VALID",
+        "NO_PROVENANCE": "magicid.cli.provenance:NO_PROVENANCE",
+        "RECIPE": "magicid.cli.options:RECIPE",
+        "RUN": "magicid.cli.options:RUN",
+        "RUNS": "magicid.cli.identities:_RUNS",
+        "adapters_app": "magicid.cli.adapters:app",
+        "identities_app": "people",
+        "now": "magicid.cli._compat:now",
+        "tell_version": "print_version",
+    },
     "magicid.cli.adapters": {"told_alias": "print_alias"},
-    "magicid.clips.wanted": {"AdapterRef": "AdapterFile"},
+    "magicid.cli.evaluation": {"EXTRA": "OVERRIDES", "PART": "magicid.evaluation.resumable:PART"},
+    "magicid.cli.options": {"OVERRIDES": "magicid.utils.terminal:OVERRIDES"},
+    "magicid.clips.wanted": {"AdapterRef": "AdapterFile", "moving_seed": "magicid.laboratory.clips:_moving_seed"},
     "magicid.compat.hold": {"guided_target": "magicid.training.losses.reference:guided_target"},
     "magicid.compat.likeness": {
         "FaceNetwork": "magicid.rewards.likeness:FaceNetwork",
         "Look": "magicid.rewards.likeness:Look",
+        "MARGIN": "magicid.rewards:FACE_MARGIN",
         "MOST_NOISE": "FACE_MAX_NOISE",
         "OwnClips": "magicid.training.own_clips:OwnClips",
         "landmarks_of": "magicid.training.own_clips:landmarks_of",
         "look": "magicid.rewards.likeness:look",
         "person_of": "magicid.rewards.likeness:person_of",
     },
+    "magicid.evaluation.cells": {"DIGITS": "magicid.compat._estimates:DIGITS"},
     "magicid.evaluation.folder": {"Person": "PersonReferences"},
-    "magicid.evaluation.metrics.sample": {"each": "map_samples"},
+    "magicid.evaluation.intervals": {"bootstrap": "magicid.compat._estimates:bootstrap"},
+    "magicid.evaluation.metrics.motion": {"dynamic_magnitude": "magicid.compat._metrics:dynamic_magnitude"},
+    "magicid.evaluation.metrics.pose": {"LENGTHS": "magicid.world.head_motion:LENGTHS"},
+    "magicid.evaluation.metrics.sample": {"by_shape": "magicid.compat._metrics:by_shape", "each": "map_samples"},
+    "magicid.evaluation.report.build": {"PROMPTS_SHOWN": "ROWS_SHOWN"},
+    "magicid.evaluation.report.comparison": {
+        "METHOD_NAMES": "magicid.compat._estimates:NAMES",
+        "METRIC_NAMES": "magicid.compat._estimates:TITLES",
+    },
+    "magicid.evaluation.report.pareto": {"fronts": "magicid.compat._report:fronts"},
     "magicid.evaluation.report.reading": {"Person": "IdentityData"},
-    "magicid.laboratory.people": {"Person": "StudySubject"},
-    "magicid.laboratory.repositories": {"Start": "magicid.laboratory.training:Start"},
+    "magicid.evaluation.table": {
+        "DIGITS": "magicid.compat._estimates:DIGITS",
+        "Estimate": "magicid.compat._estimates:PersonEstimate",
+        "METHODS": "magicid.compat._estimates:METHODS",
+        "METRICS": "magicid.compat._estimates:METRICS",
+        "NAMES": "magicid.compat._estimates:NAMES",
+        "PersonEstimate": "magicid.compat._estimates:PersonEstimate",
+        "TITLES": "magicid.compat._estimates:TITLES",
+        "markdown": "magicid.compat._estimates:markdown",
+        "measured": "magicid.compat._estimates:measured",
+        "table": "magicid.compat._estimates:table",
+    },
+    "magicid.laboratory.clips": {"TextBank": "magicid.laboratory._compat:TextBank"},
+    "magicid.laboratory.methods": {"TEST_CHEAPER": "CHEAPER"},
+    "magicid.laboratory.people": {
+        "Person": "StudySubject",
+        "heldout_actions": "magicid.laboratory._compat:heldout_actions",
+    },
+    "magicid.laboratory.repositories": {
+        "Start": "magicid.laboratory.training:Start",
+        "sft_method": "magicid.laboratory._compat:sft_method",
+    },
+    "magicid.method.retention": {"FULLY_GUIDED_MOTION": "magicid.compat._training:FULLY_GUIDED_MOTION"},
     "magicid.method.selection": {
         "LOOKED_AT": "magicid.recipe.training:FACE_LOSS_FRAMES",
         "USED": "magicid.recipe.clips:USED",
+        "needs_base": "magicid.recipe.needed:needs_base",
     },
     "magicid.models.backbones.denoising": {"ForwardPass.of": "ForwardPass.from_clips"},
+    "magicid.models.backbones.faster": {
+        "set_attention": "magicid.compat._training:set_attention",
+        "store_in_8_bits": "magicid.compat._training:store_in_8_bits",
+    },
     "magicid.models.backbones.people": {
         "Apart": "TokenAssignment",
         "People.look": "People.locate",
@@ -229,6 +294,12 @@ ALIASES = {
         "WanBackbone": "PipelineBackbone",
         "part_dtypes": "magicid.models.backbones.loading:part_dtypes",
     },
+    "magicid.models.download.fetch": {
+        "is_whole": "magicid.compat._models:is_whole",
+        "size": "magicid.compat._models:size",
+    },
+    "magicid.models.download.packs": {"sha256": "magicid.storage.hashes:sha256_file"},
+    "magicid.models.download.sources": {"repository": "hub_id"},
     "magicid.models.inspection.files": {"Files.told": "Files.display_name"},
     "magicid.models.locations": {
         "NO_FOLDER": "magicid.operations.planning.needed_models:NO_FOLDER",
@@ -237,6 +308,10 @@ ALIASES = {
         "optional_locations": "magicid.operations.planning.needed_models:optional_locations",
     },
     "magicid.models.out_of_memory": {"explained": "explain_out_of_memory"},
+    "magicid.models.prepared": {
+        "hashes": "magicid.compat._prepared:hashes",
+        "weights_folder": "magicid.compat._prepared:weights_folder",
+    },
     "magicid.operations.deletion.paths": {"AT_ONCE": "magicid.utils._threads:AT_ONCE"},
     "magicid.operations.deletion.sweep": {
         "AT_ONCE": "magicid.utils._threads:AT_ONCE",
@@ -251,6 +326,7 @@ ALIASES = {
         "row_of": "magicid.operations.deletion.search:row_of",
         "tombstone": "magicid.runs.tombstones:id_hash",
     },
+    "magicid.operations.deletion.traces": {"AT_ONCE": "magicid.utils._threads:AT_ONCE"},
     "magicid.operations.planning.costs": {"sizes": "magicid.operations.planning.sizes:sizes"},
     "magicid.operations.planning.memory": {
         "parameter_count": "magicid.operations.planning.sizes:parameter_count",
@@ -261,7 +337,15 @@ ALIASES = {
         "turned": "detect_rotation",
         "unlike": "find_outliers",
     },
-    "magicid.people.lists.columns": {"Columns.tell": "Columns.log_ignored"},
+    "magicid.people.lists.columns": {
+        "Columns.tell": "Columns.log_ignored",
+        "is_header": "magicid.compat._lists:is_header",
+    },
+    "magicid.people.lists.consent": {"check_consent": "magicid.people.privacy.permission:check_consent"},
+    "magicid.people.lists.limits": {"SPLIT": "_SPLIT", "check_lines": "magicid.compat._lists:check_lines"},
+    "magicid.people.lists.rows": {"LONGEST_CAPTION": "LONGEST_TEXT", "RowError": "magicid.errors:ManifestError"},
+    "magicid.people.lists.tables": {"ENDINGS": "_ENDINGS"},
+    "magicid.people.lists.text": {"decode": "magicid.compat._lists:decode"},
     "magicid.people.privacy.permission": {"Refusals.said": "Refusals.denial_reason", "told": "format_denial_reason"},
     "magicid.recipe.needed": {"USED": "magicid.recipe.clips:USED", "rewarded": "magicid.rewards.registry:rewarded"},
     "magicid.runs.tombstones": {"memory": "read", "remember": "update", "tombstone": "id_hash"},
@@ -275,6 +359,7 @@ ALIASES = {
         "Engine.gather": "Engine.all_gather_object",
         "Engine.gradients": "Engine.compute_gradients",
         "Engine.use": "Engine.activate_adapter",
+        "create_engine": "magicid.training.engines:create_engine",
     },
     "magicid.training.hpo": {
         "FOLLOWED": "magicid.compat.hpo:FOLLOWED",
@@ -289,6 +374,7 @@ ALIASES = {
         "Progress.after_step": "Progress.log_and_checkpoint",
         "Progress.agree": "Progress.all_reduce_metrics",
         "Progress.begin": "Progress.start_or_resume",
+        "Progress.micro_batches": "magicid.compat._training:micro_batches",
         "Progress.shares": "Progress.local_micro_batches",
         "Progress.together": "Progress.run_on_all_ranks",
         "noise_levels": "hashed_noise_settings",
@@ -309,8 +395,108 @@ ALIASES = {
     "magicid.utils.terminal": {"told_plainly": "exits_on_error"},
     "magicid.video_models.external": {"ALLOWED_VARIABLE": "VIDEO_MODELS.variable"},
     "magicid.videos.moderation.interface": {"ModerationUnavailable": "magicid.errors:ModerationUnavailable"},
+    "magicid.world.build": {
+        "ChecksumError": "magicid.compat._world:ChecksumError",
+        "verify_checksums": "magicid.compat._world:verify_checksums",
+    },
+    "magicid.world.people": {"Looks.rows": "magicid.compat._world:select_looks"},
+    "magicid.world.pose": {"to_input": "magicid.compat._world:to_input"},
+    "magicid.world.text_encoders": {
+        "TextEncoders.save": "magicid.compat._world:save_text_encoders",
+        "sample_caption": "magicid.compat._world:sample_caption",
+    },
+    "magicid.world.training.face_pool": {"FacePictures.groups": "magicid.compat._world:picture_groups"},
+    "magicid.world.training.loop": {"Ema": "magicid.compat._world_training:Ema"},
+    "magicid.world.training.motion": {"export": "_export"},
+    "magicid.world.training.vae": {
+        "refine": "magicid.compat._world_training:refine",
+        "to_video": "magicid.compat._world:to_video",
+    },
+    "magicid.world.training.video": {"export_checkpoint": "magicid.compat._world_training:export_checkpoint"},
 }
 """For each module: its old names, each with the current name in that module, or with `module:name` in another one."""
+
+
+class _OldSignature(NamedTuple):
+    """An earlier signature of a function that still has its name.
+
+    Attributes:
+        wrapper: The path of a function with that signature. It gets the calls that do not fit the current one.
+        parameter: If an old positional call can fit both, the current parameter whose value distinguishes them.
+        is_old: Returns whether that value belongs to an old call.
+    """
+
+    wrapper: str
+    parameter: str = ""
+    is_old: Callable[[Any], bool] = bool
+
+
+def _has_type(*class_names: str) -> Callable[[Any], bool]:
+    """Return a test like `isinstance` that compares the classes' names, so that they need not be imported."""
+    return lambda value: any(base.__name__ in class_names for base in type(value).__mro__)
+
+
+def _has_items(class_name: str) -> Callable[[Any], bool]:
+    """Return a test for a sequence whose first item has the named class."""
+    return lambda value: isinstance(value, Sequence) and len(value) > 0 and _has_type(class_name)(value[0])
+
+
+_OLD_SIGNATURES = {
+    "magicid.cli.evaluation": {"register": _OldSignature("magicid.cli._compat:register_evaluation")},
+    "magicid.cli.study": {"register": _OldSignature("magicid.cli._compat:register_study")},
+    "magicid.evaluation.figures": {
+        "by_setting": _OldSignature("magicid.compat._figures:by_setting", "lines", _has_items("MetricRow")),
+        "identity_against_motion": _OldSignature("magicid.compat._figures:identity_against_motion"),
+    },
+    "magicid.evaluation.report.build": {
+        "PersonView.__init__": _OldSignature("magicid.compat._report:init_person_view", "prompts", _has_type("list")),
+        "RowView.__init__": _OldSignature("magicid.compat._report:init_row_view"),
+    },
+    "magicid.evaluation.report.comparison": {
+        "shown": _OldSignature("magicid.compat._report:shown", "table", _has_items("PersonEstimate"))
+    },
+    "magicid.evaluation.report.reading": {
+        "Contents.__init__": _OldSignature("magicid.compat._report:init_contents", "by_prompt", _has_type("str"))
+    },
+    "magicid.evaluation.table": {
+        "render": _OldSignature("magicid.compat._estimates:render", "rows", _has_items("PersonEstimate"))
+    },
+    "magicid.laboratory.methods": {
+        "Plan.__init__": _OldSignature("magicid.laboratory._compat:init_plan", "steered", _has_type("tuple"))
+    },
+    "magicid.laboratory.repositories": {"captions_of": _OldSignature("magicid.laboratory._compat:captions_of")},
+    "magicid.models.download.fetch": {
+        "from_hub": _OldSignature("magicid.compat._models:from_hub", "licence", _has_type("Path"))
+    },
+    "magicid.models.download.sources": {
+        "Source.__init__": _OldSignature("magicid.compat._models:init_source", "faces", _has_type("str"))
+    },
+    "magicid.models.prepared": {
+        "current_manifest": _OldSignature("magicid.compat._prepared:current_manifest", "contents", _has_type("Files")),
+        "load_part": _OldSignature("magicid.compat._prepared:load_part", "contents", _has_type("Path")),
+        "model_files": _OldSignature("magicid.compat._prepared:model_files", "contents", _has_type("Files")),
+        "part_class": _OldSignature("magicid.compat._prepared:part_class", "contents", _has_type("Files")),
+    },
+    "magicid.people.lists.sidecars": {
+        "captions": _OldSignature("magicid.compat._lists:captions"),
+        "metadata": _OldSignature("magicid.compat._lists:metadata"),
+    },
+    "magicid.people.lists.text": {
+        "open_text": _OldSignature("magicid.compat._lists:open_text", "data", lambda data: hasattr(data, "seek"))
+    },
+    "magicid.people.lists.workbooks": {
+        "read_sheet": _OldSignature("magicid.compat._lists:read_sheet", "columns", _has_type("str"))
+    },
+    "magicid.video_models": {
+        "check_folder": _OldSignature(
+            "magicid.compat._models:check_folder", "kind", lambda kind: kind in ("HunyuanVideoPipeline", "WanPipeline")
+        )
+    },
+    "magicid.world.training.video": {
+        "measure": _OldSignature("magicid.compat._world_training:measure", "clips", _has_type("Path", "NoneType"))
+    },
+}
+"""For each module: the functions and constructors that also accept the arguments of an earlier release."""
 
 
 def place(name: str) -> str | None:
@@ -326,42 +512,101 @@ def place(name: str) -> str | None:
 
 
 def names(package: str) -> Callable[[str], Any]:
-    """Return a module-level `__getattr__` for a package that was released as a single module.
-
-    It finds the old module's names in the submodules to which they moved, so that old imports still work.
-    """
-    modules = {
-        name: f"{package}.{module}" for module, moved_names in NAMES[package].items() for name in moved_names.split()
-    }
+    """Return a module-level `__getattr__` that imports a module's old names from other modules on first use."""
+    paths = _lazy_names(package)
 
     def get(name: str) -> Any:
-        if name not in modules:
+        if name == "__all__":  # Without it, `import *` would see only the module's own names.
+            return [*(own for own in vars(sys.modules[package]) if not own.startswith("_")), *paths]
+        if name not in paths:
             raise AttributeError(f"module {package!r} has no attribute {name!r}")
-        return getattr(importlib.import_module(modules[name]), name)
+        return pkgutil.resolve_name(paths[name])
 
     return get
 
 
+def _lazy_names(module: str) -> dict[str, str]:
+    """Return the path of each old top-level name of a module that is now defined in another module."""
+    paths = {old: current for old, current in ALIASES.get(module, {}).items() if ":" in current and "." not in old}
+    for submodule, moved_names in NAMES.get(module, {}).items():
+        paths |= {name: f"{module}.{submodule}:{name}" for name in moved_names.split()}
+    return paths
+
+
+class _LazyMethod:
+    """A descriptor that imports an old method's function on first use."""
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+
+    def __get__(self, instance: object, owner: type | None = None) -> Any:
+        return pkgutil.resolve_name(self._path).__get__(instance, owner)
+
+
+def _bind(function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, Any]) -> dict[str, Any] | None:
+    """Return a call's arguments by parameter name, or None if they do not fit the function's signature."""
+    try:
+        return _signature(function).bind(*args, **kwargs).arguments
+    except TypeError:
+        return None
+
+
+@functools.cache
+def _signature(function: Callable[..., Any]) -> Signature:
+    import inspect  # At the top of the file, it would slow down `import magicid`.
+
+    return inspect.signature(function)
+
+
+def _with_old_signature(function: Callable[..., Any], old: _OldSignature) -> Callable[..., Any]:
+    """Return a function that passes old calls to their wrapper, and all other calls to `function`."""
+
+    @functools.wraps(function)
+    def dispatch(*args: Any, **kwargs: Any) -> Any:
+        arguments = _bind(function, args, kwargs)
+        if arguments is None or (old.parameter in arguments and old.is_old(arguments[old.parameter])):
+            wrapper = pkgutil.resolve_name(old.wrapper)
+            if _bind(wrapper, args, kwargs) is not None:
+                return wrapper(*args, **kwargs)
+        return function(*args, **kwargs)
+
+    vars(dispatch)["_old_signature"] = old.wrapper  # The test of the released names reads it.
+    return dispatch
+
+
+def _owner_and_name(module: ModuleType, path: str) -> tuple[Any, str]:
+    """Return the module or class that holds `name` or `Class.name`, and the name."""
+    class_name, _, name = path.rpartition(".")
+    return getattr(module, class_name) if class_name else module, name
+
+
 class _LoaderWithOldNames(SourceFileLoader):
-    """Runs a module, and then adds its old names from `NAMES` and `ALIASES`."""
+    """Runs a module, and then adds its old names and signatures without importing any other module."""
 
     def exec_module(self, module: ModuleType) -> None:
         super().exec_module(module)
-        if self.name in NAMES:
-            vars(module)["__getattr__"] = names(self.name)
-        for old, current in ALIASES.get(self.name, {}).items():
-            class_name, _, name = old.rpartition(".")
-            value = pkgutil.resolve_name(current if ":" in current else f"{self.name}:{current}")
-            setattr(getattr(module, class_name) if class_name else module, name, value)
-            if not class_name and "__all__" in vars(module):
+        for path, old_signature in _OLD_SIGNATURES.get(self.name, {}).items():
+            owner, name = _owner_and_name(module, path)
+            setattr(owner, name, _with_old_signature(getattr(owner, name), old_signature))
+
+        for path, current in ALIASES.get(self.name, {}).items():
+            owner, name = _owner_and_name(module, path)
+            if ":" not in current:
+                setattr(owner, name, attrgetter(current)(module))
+            elif owner is not module:
+                setattr(owner, name, _LazyMethod(current))
+            if owner is module and "__all__" in vars(module):
                 module.__all__.append(name)
+
+        if _lazy_names(self.name):
+            vars(module)["__getattr__"] = names(self.name)
 
 
 class _Moved(MetaPathFinder, InspectLoader):
     def find_spec(
         self, fullname: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        if fullname in NAMES or fullname in ALIASES:
+        if fullname in NAMES or fullname in ALIASES or fullname in _OLD_SIGNATURES:
             spec = PathFinder.find_spec(fullname, path)
             if spec and isinstance(spec.loader, SourceFileLoader):
                 spec.loader = _LoaderWithOldNames(fullname, spec.loader.path)

@@ -75,8 +75,15 @@ class Sampler:
         """
         sampling = self.backbone.recipe.sampling
         clips = [
-            pan_photo(photo, sampling.frames, sampling.height, sampling.width, seed=1000 * photo_index + copy_index)
+            pan_photo(
+                photo, sampling.frames, sampling.height, sampling.width, seed=_moving_seed(photo_index, copy_index)
+            )
             for photo_index, photo in enumerate(photos)
             for copy_index in range(copies)
         ]
         return self.backbone.encode_video(np.stack(clips))
+
+
+def _moving_seed(photo: int, copy: int) -> int:
+    """Return the seed of the camera path for one moving copy of a photo."""
+    return 1000 * photo + copy

@@ -20,6 +20,8 @@ def renamed_argument(old: str, current: str) -> Callable[[Callable[P, T]], Calla
                 kwargs[current] = kwargs.pop(old)
             return function(*args, **kwargs)
 
+        # The test of the released names reads this attribute.
+        vars(call)["_renamed_arguments"] = {**getattr(function, "_renamed_arguments", {}), old: current}
         return call
 
     return decorate

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import importlib
+import pickle
 import pkgutil
 import runpy
 import subprocess
 import sys
 
 import pytest
+from ray import cloudpickle
 
-from magicid.moved import ALIASES, NAMES, PLACES
+from magicid.moved import _OLD_SIGNATURES, ALIASES, NAMES, PLACES
 from tests.interface import snapshot
 
 
@@ -44,13 +46,44 @@ def test_a_moved_module_can_be_imported_from_its_old_package(earlier: str, monke
 def test_an_old_name_is_the_current_object(module: str) -> None:
     for old, current in ALIASES[module].items():
         expected = pkgutil.resolve_name(current if ":" in current else f"{module}:{current}")
-        assert pkgutil.resolve_name(f"{module}:{old}") == expected
+        actual = pkgutil.resolve_name(f"{module}:{old}")
+        assert actual is expected or actual == expected  # Bound methods are only equal.
 
 
 def test_a_star_import_includes_old_names() -> None:
     imported = {}
     exec("from magicid.storage import *", imported)
     assert imported["told"] is imported["wrap_storage_errors"]
+
+
+def test_a_star_import_includes_old_names_from_other_modules() -> None:
+    imported = {}
+    exec("from magicid.people.lists.text import *", imported)
+    assert {"decode", "open_text"} <= imported.keys()
+
+
+def test_a_wrapper_is_imported_only_on_first_use() -> None:
+    program = """
+import sys
+from magicid.people.lists import text
+text.open_text(b"id", "people.csv")
+assert "magicid.compat" not in sys.modules
+assert text.decode(b"id", "people.csv") == "id"
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)
+
+
+@pytest.mark.parametrize("path", [f"{module}:{name}" for module, names in _OLD_SIGNATURES.items() for name in names])
+def test_a_function_with_an_old_signature_is_pickled_by_name(path: str) -> None:
+    value = pkgutil.resolve_name(path.removesuffix(".__init__"))
+    assert pickle.loads(cloudpickle.dumps(value)) is value
+
+
+def test_a_call_that_fits_no_signature_is_reported_with_the_current_one() -> None:
+    from magicid.models.prepared import part_class
+
+    with pytest.raises(TypeError, match="'contents'"):
+        part_class(part="vae")
 
 
 def test_a_moved_package_s_submodule_is_loaded_once(monkeypatch: pytest.MonkeyPatch) -> None:

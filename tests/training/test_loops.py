@@ -357,6 +357,7 @@ def test_reference_errors_of_another_batch_layout_are_not_reused() -> None:
     batch = load_batch(engine, MemoryPairs(), [(Visit("dy0", 0), 1.0)], hpo_settings(), trainer)
     kept = {"dy0/0": (-1.0, -1.0)}
     assert reference_errors(engine, backbone, batch, 6.0, kept)[0] == -1
+    assert reference_errors(engine, backbone, batch, 6.0, kept=kept)[0] == -1  # the keyword up to version 0.6.0
     for _ in range(2):
         assert reference_errors(engine, backbone, batch, 6.0, kept, short_of_memory=True)[0] > 0
     assert backbone.calls == 2  # once for each clip, and then from the cache

@@ -128,13 +128,18 @@ def _names_beside(photo: str) -> list[str]:
 
 def _table_rows(file: str, read: Read | None) -> Iterator[tuple[str, str]]:
     """Yield the normalised location and the caption of each photo in a `metadata` table."""
+    for photo, caption in _table_rows_as_written(file, read):
+        yield alike(photo), caption
+
+
+def _table_rows_as_written(file: str, read: Read | None) -> Iterator[tuple[str, str]]:
     if _describes_album(file, read):
         return
     rows = parse_table(read(file), _MetadataColumns(file)) if read else read_table(file, _MetadataColumns)
     for _, row in rows:
         name = next((row[key] for key in _FILE_KEYS if row.get(key)), None)
         if isinstance(name, str | int) and UNSEEN not in row:  # A column `image` may hold the image itself.
-            photo = alike(storage.join(posixpath.dirname(file), str(name)))
+            photo = storage.join(posixpath.dirname(file), str(name))
             yield photo, str(next((row[key] for key in _KEYS if row.get(key)), ""))
 
 

@@ -47,11 +47,12 @@ def measure(folder: Path, clips: int = 512, seed: int = 930_000) -> dict[str, fl
     return metrics | {"still": float(model.predict(frozen)[0].max(1).mean())}
 
 
-def train(out: Path, work: Path, device: str, steps: int) -> dict[str, Any]:
+def train(out: Path, work: Path, device: str = "auto", steps: int | None = None) -> dict[str, Any]:
     """Train the action and place classifier, save it to ``out`` and return its evaluation metrics.
 
     A batch has 32 clips. See `magicid.world.build.Train` for the arguments.
     """
+    steps = STEPS if steps is None else steps
     torch.manual_seed(0)
     torch_device = choose_device(device)
     # torch's annotations of `to` omit `memory_format`.

@@ -256,11 +256,12 @@ def measure(path: Path, seed: int = 910_000, people: int = 150) -> dict[str, flo
     return metrics | {"landmark_error": float(np.mean(errors))}
 
 
-def train(out: Path, work: Path, device: str, steps: int) -> dict[str, Any]:
+def train(out: Path, work: Path, device: str = "auto", steps: int | None = None) -> dict[str, Any]:
     """Train the face detector, write ``out/detector.onnx`` and return its evaluation metrics.
 
     A batch has 32 images. See `magicid.world.build.Train` for the arguments.
     """
+    steps = STEPS if steps is None else steps
     torch.manual_seed(0)
     torch_device = choose_device(device)
     # torch's annotations of `to` omit `memory_format`.

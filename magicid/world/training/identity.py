@@ -298,20 +298,22 @@ def _train(recipe: Recipe, out: Path, work: Path, device: str, steps: int) -> di
     return measure(out)
 
 
-def train(out: Path, work: Path, device: str, steps: int) -> dict[str, Any]:
+def train(out: Path, work: Path, device: str = "auto", steps: int | None = None) -> dict[str, Any]:
     """Train the face recogniser that provides the identity reward, and return its evaluation metrics.
 
     The network is written to ``out/recognizer.onnx``, and ``out`` must already contain the face detector. A batch has
     128 face crops. See `magicid.world.build.Train` for the arguments.
     """
+    steps = REWARD.steps if steps is None else steps
     return _train(REWARD, out, work, device, steps)
 
 
-def train_metric(out: Path, work: Path, device: str, steps: int) -> dict[str, Any]:
+def train_metric(out: Path, work: Path, device: str = "auto", steps: int | None = None) -> dict[str, Any]:
     """Train the face recogniser that is used only for evaluation, save it to ``out`` and return its metrics.
 
     The face detector is copied into ``out`` from the sibling folder ``identity``.
     """
+    steps = METRIC.steps if steps is None else steps
     out.mkdir(parents=True, exist_ok=True)
     shutil.copyfile(out.parent / "identity" / "detector.onnx", out / "detector.onnx")
     return _train(METRIC, out, work, device, steps)

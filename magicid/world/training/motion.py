@@ -129,11 +129,12 @@ def dis_flow(first: NDArray[np.uint8], second: NDArray[np.uint8]) -> NDArray[np.
     return np.stack(flows)
 
 
-def train(out: Path, work: Path, device: str, steps: int) -> dict[str, Any]:
+def train(out: Path, work: Path, device: str = "auto", steps: int | None = None) -> dict[str, Any]:
     """Train the optical flow network, save it to ``out`` and return its evaluation metrics.
 
     A batch has 6 pairs of frames. See `magicid.world.build.Train` for the arguments.
     """
+    steps = STEPS if steps is None else steps
     torch.manual_seed(0)
     torch_device = choose_device(device)
     model = raft_small(weights=None).to(torch_device)
@@ -154,6 +155,11 @@ def train(out: Path, work: Path, device: str, steps: int) -> dict[str, Any]:
 
     optimizer = torch.optim.AdamW(model.parameters(), lr=5e-4, weight_decay=1e-5)
     train_loop("motion", model, optimizer, step_function, steps=steps, folder=work, average=0.99)
+    _export(model, out)
+    return measure(out)
+
+
+def _export(model: torch.nn.Module, out: Path) -> None:
+    """Write the folder that the motion reward loads."""
     with written_whole(out) as temporary:
         save_network(model, {"architecture": "raft_small", "num_flow_updates": UPDATES}, temporary)
-    return measure(out)

@@ -63,11 +63,12 @@ def measure(folder: Path, clips: int = 256, seed: int = 950_000) -> dict[str, fl
     }
 
 
-def train(out: Path, work: Path, device: str, steps: int) -> dict[str, Any]:
+def train(out: Path, work: Path, device: str = "auto", steps: int | None = None) -> dict[str, Any]:
     """Train the head pose regressor, save it to ``out`` and return its evaluation metrics.
 
     A batch has 130 frames. See `magicid.world.build.Train` for the arguments.
     """
+    steps = STEPS if steps is None else steps
     torch.manual_seed(0)
     torch_device = choose_device(device)
     # torch's annotations of `to` omit `memory_format`.

@@ -220,12 +220,13 @@ def measure(folder: Path, clips: int = 240, seed: int = 950_000) -> dict[str, fl
     return metrics | {name: float(values.mean()) for name, values in ratings.items()}
 
 
-def train(out: Path, work: Path, device: str, steps: int) -> dict[str, Any]:
+def train(out: Path, work: Path, device: str = "auto", steps: int | None = None) -> dict[str, Any]:
     """Train the model that rates how well a clip matches its prompt, save it to ``out`` and return its metrics.
 
     AutoProcessor and AutoModelForImageTextToText can load the saved folder. A batch has 20 clips with three questions
     each. See `magicid.world.build.Train` for the arguments.
     """
+    steps = STEPS if steps is None else steps
     torch.manual_seed(0)
     torch_device = choose_device(device)
     processor = make_processor(RATING_QUESTION)

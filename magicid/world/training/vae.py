@@ -236,12 +236,13 @@ def train_decoder(vae: AutoencoderKLHunyuanVideo, pieces: Pieces, work: Path, st
     train_loop("decoder", decoder, optimizer, step_function, steps=steps, folder=folder, seed=3, average=0.998)
 
 
-def train(out: Path, work: Path, device: str, steps: int) -> None:
+def train(out: Path, work: Path, device: str = "auto", steps: int | None = None) -> None:
     """Train the VAE and save it to ``out``.
 
     The encoder and decoder are first trained together for ``steps`` steps. The decoder alone is then trained for
     another ``steps`` steps.
     """
+    steps = STEPS if steps is None else steps
     torch_device = choose_device(device)
     torch.manual_seed(0)
     vae = make_vae().to(torch_device)

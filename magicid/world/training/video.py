@@ -350,30 +350,36 @@ def measure(folder: Path, clips: int = 128) -> dict[str, float]:
     ``motion`` is the mean absolute difference between consecutive frames, relative to rendered clips. The ``action``
     and ``place`` accuracies are included only if the sibling folder ``classifier`` exists.
     """
+    return _measure(folder, folder.parent / "classifier", clips)
+
+
+def _measure(folder: Path, classifier: Path | None, clips: int, **sampling: Any) -> dict[str, float]:
     pipeline = HunyuanVideoPipeline.from_pretrained(folder)
     pipeline.set_progress_bar_config(disable=True)
     metrics = train_vae.measure(pipeline.vae)
     actions = np.arange(clips) % len(language.ACTIONS)
     places = np.arange(clips) // len(language.ACTIONS) % len(language.PLACES)
     prompts = [language.caption(int(a), int(p)) for a, p in zip(actions, places)]
-    generated = np.concatenate([sample_clips(pipeline, prompts[i : i + 16], seed=i) for i in range(0, clips, 16)])
+    generated = np.concatenate(
+        [sample_clips(pipeline, prompts[i : i + 16], seed=i, **sampling) for i in range(0, clips, 16)]
+    )
     rendered = render_clips(sample_people(clips, train_vae.TEST_SEED), actions, places, np.arange(clips)).frames
     change = [np.abs(np.diff(frames.astype(np.float32), axis=1)).mean() for frames in (generated, rendered)]
     metrics["motion"] = float(change[0] / change[1])
-    classifier = folder.parent / "classifier"
-    if classifier.exists():
+    if classifier and classifier.exists():
         action, place = ActionPlaceClassifier.from_pretrained(classifier).predict(generated)
         metrics["action"] = float((action.argmax(1) == actions).mean())
         metrics["place"] = float((place.argmax(1) == places).mean())
     return metrics
 
 
-def train(out: Path, work: Path, device: str, steps: int) -> dict[str, Any]:
+def train(out: Path, work: Path, device: str = "auto", steps: int | None = None) -> dict[str, Any]:
     """Train the VAE, text encoders and transformer, and save them to ``out`` as a HunyuanVideoPipeline.
 
     ``steps`` is the number of flow matching steps. If it is below STEPS, the VAE training and the distillation are
     shortened in proportion. See `magicid.world.build.Train` for the other arguments.
     """
+    steps = STEPS if steps is None else steps
     steps_scale = min(1.0, steps / STEPS)
     torch_device = choose_device(device)
     vae_folder = work / "vae_out"
