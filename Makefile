@@ -132,13 +132,23 @@ site: $(READY)  ## Build the manual as a searchable site in build/site. Any warn
 bench: $(READY)  ## Run the benchmarks.
 	@for file in benchmarks/bench_*.py; do echo "== $$file"; PYTHONPATH=. $(BIN)/python $$file || exit 1; done
 
-lab: $(READY)  ## Run the small study on two people, and write its tables and figures.
-	@$(BIN)/python -m magicid.laboratory runs/lab --plan small
-	@$(BIN)/magicid results runs/lab/small --threshold $(VERIFIED) --out runs/lab/small/results
+# $(call study,PLAN,OPTIONS) runs a plan of the laboratory, and writes its tables and figures.
+study = $(BIN)/python -m magicid.laboratory runs/lab --plan $(1) $(2) && \
+  $(BIN)/magicid results runs/lab/$(1) --threshold $(VERIFIED) --out runs/lab/$(1)/results
 
-lab-full: $(READY)  ## Run the whole study (hours): tuning on four people, results on eight others.
-	@for plan in dev dev-cheaper dev-likeness dev-rounds dev-base-clips dev-pictures dev-robustness likeness pairs full recipe; do $(BIN)/python -m magicid.laboratory runs/lab --plan $$plan && \
-	  $(BIN)/magicid results runs/lab/$$plan --threshold $(VERIFIED) --out runs/lab/$$plan/results || exit 1; done
+lab: $(READY)  ## Run the small study on two people, and write its tables and figures.
+	@$(call study,small)
+
+lab-full: $(READY)  ## Repeat the studies behind the manual's tables of results (hours).
+	@$(call study,dev-parts,--recipe demo)
+	@$(call study,sft-lengths,--recipe demo --methods hpo_after_50 hpo_after_150)
+	@$(call study,recipe)
+	@$(call study,dev-adapters,--recipe demo)
+	@$(BIN)/python -m magicid.laboratory.together runs/together --recipe demo --group dev --clips 6 \
+	  --adapters 'runs/lab/dev-adapters/hpo-0200-seed0-{person}.safetensors'
+	@$(call study,full)
+	@$(call study,pairs)
+	@$(call study,dev)
 
 world: $(READY)  ## Train the face world's models from scratch (hours on a CPU).
 	@$(BIN)/python -m magicid.world.build

@@ -8,8 +8,14 @@ gives verdicts with the code of a production run, so that
 a `validated` variant gives the same adapter and metrics as a job without fast mode.
 
     people.py        creates cartoon people and photos that no shipped network was trained on
-    methods.py       the study plans: which methods, settings and training steps are compared
-    study.py         runs a study: SFT, clip generation, pair selection, preference training, evaluation
+    methods.py       the manual's study plans: which methods, settings and training steps are compared
+    _other_plans.py  the plans that the manual does not use
+    plans.py         all plans by name
+    study.py         runs a study's stages in order
+    _sft_stage.py    trains the SFT adapters and the baselines
+    _hpo_stage.py    trains the variants and writes their verdicts
+    _evaluator.py    generates the held-out clips and submits them for measuring
+    _study_folder.py names the result files and finds those that exist
     _overrides.py    rejects a variant's overrides that would not take effect
     _preparation.py  a job's photo check, masks and automatic captions
     _stills.py       a job's check of the likeness after SFT

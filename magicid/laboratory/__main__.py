@@ -11,7 +11,8 @@ from magicid.errors import RecipeError
 from magicid.laboratory._overrides import check_overrides
 from magicid.laboratory._verdicts import summary
 from magicid.laboratory.measuring import measuring
-from magicid.laboratory.methods import PLANS, only
+from magicid.laboratory.methods import only
+from magicid.laboratory.plans import PLANS
 from magicid.laboratory.study import SEEDED, Study, clock
 from magicid.utils.devices import device_name
 

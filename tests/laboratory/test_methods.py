@@ -6,8 +6,10 @@ import pytest
 
 from magicid import recipe
 from magicid.errors import RecipeError
+from magicid.laboratory._other_plans import DEV_CAPTIONS
 from magicid.laboratory._overrides import check_overrides
-from magicid.laboratory.methods import DEV_CAPTIONS, FULL, PLANS, Plan, Variant, only
+from magicid.laboratory.methods import FULL, Plan, Variant, only
+from magicid.laboratory.plans import PLANS
 from magicid.laboratory.study import Study, settings_sha256
 
 
