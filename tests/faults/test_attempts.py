@@ -77,11 +77,11 @@ def test_a_trainings_crashes_on_suspect_gpus_are_excused_up_to_a_limit():
 def test_a_new_replica_leaves_a_videos_last_attempt_to_a_working_one(tmp_path):
     replica = Replica(tmp_path)
     replica.queue(seed=1)
-    elsewhere = replica.jobs.claim("healthy")
+    elsewhere = replica.jobs.leases.claim("healthy")
     job = replica.queue()
-    while claimed := replica.jobs.claim("broken", is_proven=False):
-        replica.jobs.release(claimed.id, claimed.fence, broken=True)
+    while claimed := replica.jobs.leases.claim("broken", is_proven=False):
+        replica.jobs.leases.release(claimed.id, claimed.fence, broken=True)
     assert replica.jobs.get(job.id, "t").status == "queued"
-    replica.jobs.fail(elsewhere.id, elsewhere.fence, "generation_failed")
-    assert replica.jobs.claim("broken", is_proven=False).id == job.id, "no other replica works now"
+    replica.jobs.leases.fail(elsewhere.id, elsewhere.fence, "generation_failed")
+    assert replica.jobs.leases.claim("broken", is_proven=False).id == job.id, "no other replica works now"
     replica.database.close()

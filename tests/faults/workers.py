@@ -143,9 +143,9 @@ def replica(trial, people):
     with closing(replica.database), closing(SimpleNamespace(close=replica.worker.stop)), mock.patch("gc.collect"):
         for number in range(len(people)):
             job = replica.queue(seed=number)
-            outcome = replica.worker.take().result(30)
+            outcome = replica.worker.claim_next_job().result(30)
             if replica.worker.failure:
-                assert (replica.jobs.get(job.id, "t").status, replica.worker.take()) == ("queued", None)
+                assert (replica.jobs.get(job.id, "t").status, replica.worker.claim_next_job()) == ("queued", None)
             replica.worker.check_health()
             # A client sees only the code, and the reason is logged.
             yield "" if outcome == "completed" else outcome

@@ -31,7 +31,7 @@ from ray_jobs import method
 from ray_jobs.clips import passes, stages
 from ray_jobs.job import Job
 from ray_jobs.people import captioning, checks
-from ray_jobs.runtime.ray_data import packed, unpacked
+from ray_jobs.runtime.ray_data import pack_block, unpack_block
 from ray_jobs.scheduling.wave_member import WaveMember
 from ray_jobs.training.turns import Ended
 from ray_jobs.training.worker import TrainingWorker
@@ -64,13 +64,13 @@ class JobWithoutRay(Job):
         self.worker = TrainingWorker(settings, run, engine="torch")
         self.stages = stages.StageGroup(of=stages.STAGES, recipe=settings, run=run, job="test", last=True)
 
-    def check(self, rows):
+    def check_photos(self, rows):
         (row,) = rows
-        assert list(checks.check(self.recipe, self.run, self.name, rows)) == [(row.id, None)]
+        assert list(checks.check_photos(self.recipe, self.run, self.name, rows)) == [(row.id, None)]
         self.person = WaveMember(row, self.run.identity(row.id), self.recipe)
         return [self.person]
 
-    def call(self, function, *arguments, **keywords):
+    def run_task(self, function, *arguments, **keywords):
         return function(self.run, *arguments, **keywords)
 
     def train_here(self, trainings, on_progress, on_end):
@@ -80,15 +80,15 @@ class JobWithoutRay(Job):
 
     def pass_here(self, phase, run, job, clips):
         if photos := [clip for clip in clips if clip.photo_uri]:  # Their stage also encodes the stills' prompts.
-            stages.EncodePhotos(self.recipe, run, job)(packed(photos))
-        return (unpacked(self.stages(packed(block))) for block in passes.blocks(clips))
+            stages.EncodePhotos(self.recipe, run, job)(pack_block(photos))
+        return (unpack_block(self.stages(pack_block(block))) for block in passes.split_into_blocks(clips))
 
     def _map_isolating_failures(self, people, work):
         return [work(person) for person in people]
 
 
 def through_here(actor, arguments, parts, *_, **__):
-    return [unpacked(actor(**arguments)(packed(part))) for part in parts]
+    return [unpack_block(actor(**arguments)(pack_block(part))) for part in parts]
 
 
 def finished_run(settings, person, folder):
@@ -97,9 +97,9 @@ def finished_run(settings, person, folder):
         Image.fromarray(pixels).save(file)
     job = JobWithoutRay(settings, Run(str(folder / "run")))
     with (
-        mock.patch.object(passes, "_pass", job.pass_here),
-        mock.patch.object(checks, "through", through_here),
-        mock.patch.object(captioning, "through", through_here),
+        mock.patch.object(passes, "_stream_through_pools", job.pass_here),
+        mock.patch.object(checks, "map_in_pool", through_here),
+        mock.patch.object(captioning, "map_in_pool", through_here),
     ):
         method.customize(
             job,

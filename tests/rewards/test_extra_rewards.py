@@ -160,7 +160,7 @@ def test_a_failure_costs_only_its_clip_which_a_resumed_run_scores_again(run, set
     for summary in rows.keep(run, scored)[:-1]:
         assert f"the reward {NAME} {problems[summary.clip_id]}" in summary.again
     assert scored[-1].reward(NAME) == pytest.approx(100, abs=2), "the shared frames were not overwritten"
-    assert list(passes.made_earlier(run, clips)) == [("ann", "p")]
+    assert list(passes.read_stored_results(run, clips)) == [("ann", "p")]
 
 
 @pytest.mark.parametrize("built_in", ["id", "id+dy", "all"])

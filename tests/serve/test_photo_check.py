@@ -19,7 +19,7 @@ from magicid.people.identities import ManifestRow, check_identity
 from magicid.people.images.photo_rules import check_photo
 from magicid.people.images.photos import Copies, decode_photo
 from magicid.world.renderer import render_crowd, render_photos, render_scene, sample_people
-from ray_jobs.people.checks import face_reader
+from ray_jobs.people.checks import load_face_recogniser
 from serve.enrolment.fingerprints import Fingerprint
 from serve.enrolment.photo_check import MESSAGES, InProcessPhotoChecks, PhotoChecker
 from tests.people.images.test_photo_formats import EXAMPLES, encoded, heic
@@ -77,7 +77,7 @@ def test_the_job_uses_exactly_the_photos_that_the_upload_check_accepts(checker: 
         (tmp_path / str(number)).write_bytes(photo)
     numbers = [str(number) for number in range(len(photos))]
     row = ManifestRow("ada", [str(tmp_path / number) for number in numbers], captions=numbers, consent="form-1")
-    faces = face_reader(RECIPE, RECIPE.rewards.identity, RECIPE.rewards.detection_size)
+    faces = load_face_recogniser(RECIPE, RECIPE.rewards.identity, RECIPE.rewards.detection_size)
     used_by_job = check_identity(row, RECIPE, faces, None, str(tmp_path / "run")).captions
     assert [number for number, (accepted, _) in zip(numbers, upload(checker, photos)) if accepted] == used_by_job
 

@@ -67,11 +67,13 @@ def test_generation_continues_with_the_same_clips(tmp_path, monkeypatch):
 
     def generate(name):
         run = Run(str(tmp_path / name))
-        made = passes.make(settings, run, "job", wanted, len, fallback=MemoryFallback(run, lines.append)).values()
+        made = passes.generate_and_score(
+            settings, run, "job", wanted, len, fallback=MemoryFallback(run, lines.append)
+        ).values()
         assert [clip.error for clip in made] == [None, None]
         return [(clip.video_sha256, clip.latents_sha256) for clip in made]
 
-    monkeypatch.setattr(passes, "_pass", run_phase)
+    monkeypatch.setattr(passes, "_stream_through_pools", run_phase)
     monkeypatch.setattr(stages, "STAGES", (stages.GenerateClips,))
     monkeypatch.setattr(stages, "own_device", lambda: DEVICE)
     monkeypatch.setattr(stages, "overlaps", lambda *_: False)  # The simulated device serves one thread.
@@ -97,7 +99,7 @@ def test_training_continues_with_the_same_adapters_or_fails_with_advice(folders,
         alone = {"name": "slot", "distributed": False, "token_group": False}
         with card:
             worker_loop.take_turns({"recipe": recipe, "run": run, "turns": turns, **alone})
-        view = trainers.poller(turns, trainings, *callbacks)()
+        view = trainers.make_poller(turns, trainings, *callbacks)()
         assert view.is_finished, view.problem
 
     def train(folder, *names):
@@ -105,7 +107,7 @@ def test_training_continues_with_the_same_adapters_or_fails_with_advice(folders,
         for name, arrays in files.items():
             storage.write_arrays(run.path(name), arrays)
         job = Job(settings, run, "base", [], mock.Mock(), accounts, mock.Mock(still_wanted=set), "job")
-        job.call = lambda _, uri: storage.read_bytes(run.path(uri))
+        job.run_task = lambda _, uri: storage.read_bytes(run.path(uri))
         common = {"recipe": settings, "identity.overrides": {}, "revision.continues": False}
         people = [mock.Mock(id=name, trained={}, **common) for name in names]
         examples = [{"clip_id": "photo", "latents_uri": "latents", "text_uri": "text"}]

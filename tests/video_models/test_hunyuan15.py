@@ -128,7 +128,7 @@ def test_a_person_is_trained_and_served(recipe, folder, tmp_path, monkeypatch, s
         adapters.publish(endpoint.run, "cleo", storage.read_bytes(hpo), manifest)
         worker = start_replica(endpoint.settings)
         video = post(client, model=f"{BASE}:cleo", prompt=PROMPT, seed=SEED, steering=0)
-        assert worker.take().result(120) == "completed"
+        assert worker.claim_next_job().result(120) == "completed"
         frames, _ = decode_mp4(client.get(f"/v1/videos/{video['id']}/content").content)
 
     [(latents, _)] = served

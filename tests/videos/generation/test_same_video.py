@@ -43,7 +43,7 @@ def test_all_three_make_the_same_videos(run, campaign, tmp_path, start_replica, 
         for row, (names, options) in enumerate(REQUESTS):
             side_by_side = {"people": names} if len(names) > 1 else {}
             video = post(client, prompt=PROMPT, **options, **side_by_side or {"model": f"{BASE}:{names[0]}"})
-            assert worker.take().result(120) == "completed"
+            assert worker.claim_next_job().result(120) == "completed"
             job = endpoint.jobs.get(video["id"], None)
             assert (job.made.steering == "applied") == ("steering" in options)
             assert job.made.candidates == options.get("candidates", 1)
