@@ -102,7 +102,7 @@ spec:
             seccompProfile: {type: RuntimeDefault}
           containers:
             - name: ray-head
-              image: registry.example.com/magicid:0.6.0
+              image: registry.example.com/magicid:0.7.0
               securityContext: *unprivileged
               ports:
                 - {name: gcs-server, containerPort: 6379}
@@ -157,7 +157,7 @@ spec:
             securityContext: *non-root
             containers:
               - name: ray-worker
-                image: registry.example.com/magicid:0.6.0
+                image: registry.example.com/magicid:0.7.0
                 securityContext: *unprivileged
                 ports: &worker-ports
                   - {name: metrics, containerPort: 8080}
@@ -192,7 +192,7 @@ spec:
             containers:
               - &worker
                 name: ray-worker
-                image: registry.example.com/magicid:0.6.0
+                image: registry.example.com/magicid:0.7.0
                 securityContext: *unprivileged
                 ports: *worker-ports
                 envFrom: *storage
@@ -246,7 +246,7 @@ spec:
             securityContext: *non-root
             containers:
               - name: ray-worker
-                image: registry.example.com/magicid:0.6.0
+                image: registry.example.com/magicid:0.7.0
                 securityContext: *unprivileged
                 ports: *worker-ports
                 envFrom: *storage
