@@ -14,7 +14,7 @@ def kill_rank_one_in_its_second_step(preference):
     """Rank 0 is then waiting for its tokens. The file $MAGICID_TEST_KILLED records the group's size and backend."""
     import torch.distributed as dist
 
-    mark, plain, steps = Path(os.environ["MAGICID_TEST_KILLED"]), preference.pair_gradients, []
+    mark, plain, steps = Path(os.environ["MAGICID_TEST_KILLED"]), preference.accumulate_pair_gradients, []
 
     def pair_gradients(engine, *args, **kwargs):
         if steps and engine.rank == 1 and not mark.exists():
@@ -23,7 +23,7 @@ def kill_rank_one_in_its_second_step(preference):
         steps.append(None)
         return plain(engine, *args, **kwargs)
 
-    preference.pair_gradients = pair_gradients
+    preference.accumulate_pair_gradients = pair_gradients
 
 
 @wrapt.when_imported("magicid.models.backbones.pipeline")
