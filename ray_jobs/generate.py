@@ -97,7 +97,7 @@ def generate(
             placeholders = Placeholders(rows)
             rows, warnings = fill_rows(rows, placeholders, checker, pins, inventory)
             warn(warnings)
-            keys = RowKeys(destination, inventory)
+            keys = RowKeys(destination, inventory)  # Matches each row with its video from an earlier job, if any.
             batch = check_rows(rows, checker, pins, keys, inventory)
 
             # Print the plan. A dry run, which holds no lease, ends here.

@@ -168,7 +168,7 @@ class Job:
                     fallback=self.fallback,
                 )
 
-        # Report the clips that the next run must retry, and give each person their generated clips.
+        # Report the clips that a resumed job must retry (`again` holds the reason), and give each person their clips.
         self.accounts.reject_clips(clip for clip in results.values() if clip.again is not None)
         for person in people:
             keys = map(passes.result_key, clips_by_person[person.id])
@@ -245,7 +245,7 @@ class Job:
 
         def end_or_retry(identity_id: str, outcome: Ended) -> None:
             if outcome.out_of_memory and not outcome.tries:
-                return  # It was handed back before it started.
+                return  # Another training ran out of memory before this one started, so this one stays unfinished.
             if outcome.out_of_memory and self.fallback.recover(attempted, training_stage(stage, attempted)):
                 self.accounts.add_training(identity_id, stage, outcome.tries, outcome.seconds)
             else:

@@ -5,8 +5,8 @@ directory, computes them, and writes them there. Resuming therefore needs no ext
 the clips. Ray Train runs SFT and HPO, which is a variant of Diffusion-DPO. If a person fails, the reason is recorded
 and the others continue. `magicid.clips.wanted` lists the clips, and `magicid.method.rounds` decides each round.
 
-Each call of `job` runs one stage for the whole wave, and returns the people who continue. The functions that it
-receives handle a single person. Those that list clips only describe the clips to generate, and change nothing.
+Each `people = job...` line runs one stage for the whole wave, and keeps the people who continue. The functions passed
+to it handle a single person. Those that list clips only describe the clips to generate, and change nothing.
 """
 
 from __future__ import annotations
@@ -200,7 +200,8 @@ def finish_round(job: Job, person: WaveMember) -> bool:
     """Make the round's best checkpoint the person's adapter, and return whether they need another round.
 
     A round that made the adapter worse is discarded. If that is the first round, the person keeps their SFT adapter,
-    unless the recipe has too few validation clips for that decision.
+    unless the recipe has too few validation clips for that decision. If the training continues a served version
+    (`revision.continues` holds its hash), a worse first round is published but not served (`is_worse`).
     """
     if person.skips_hpo:
         return False

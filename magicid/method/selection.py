@@ -1,6 +1,6 @@
 """Selects preference pairs from scored clips, following section 3.4 of the MagicID paper.
 
-Each clip has three rewards: identity (face similarity), motion and prompt following. There are two kinds of pair:
+Each clip has three rewards: identity (face similarity), motion and prompt following. The paper has two kinds of pair:
 
 1. In a static pair, a clip that only repeats one of the person's photos wins against a base model clip with a lower
    identity reward. The loser's motion reward may exceed the winner's by at most `selection.motion_tolerance`.
@@ -15,10 +15,12 @@ The paper compares clips across all prompts, but the prompt determines how much 
 about motion. With `selection.fronts = "prompt"`, only clips of the same prompt are compared. Each clip of the SFT
 adapter then also gets a still copy, which repeats its first frame. With `selection.still_copies = "own"`, a clip that
 moves wins against its own copy, so that winner and loser differ in nothing but motion. With "compete", the copies
-compete in the Pareto fronts like any other clip.
+compete in the Pareto fronts like any other clip. Most shipped recipes use "prompt" and "own", and no static pairs.
 
 A clip that has a cut or loses the person never wins a pair. Each of the recipe's `rewards.extra` ranks its own pairs
 (`magicid.method.ranking`). With `selection.reward_pairs = 0`, it is a further axis of the fronts instead.
+
+In a further round, "the SFT adapter" stands for the adapter from which that round starts.
 
 Stored tables and messages use these symbols:
 

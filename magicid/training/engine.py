@@ -8,7 +8,7 @@ per step. A step can therefore have any number of backward passes, and each grad
 computed. The optimizer runs only after every worker has confirmed that its losses are finite.
 
 The workers divide either a batch's examples (data parallelism) or each example's tokens (`token_parallel`). In both
-cases the step needs the sum of their gradients. DeepSpeed averages them, so the losses are weighted by `world_size`.
+cases the step needs the sum of their gradients. Both engines average them, so callers weight losses by `world_size`.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """The training loop of Hybrid Preference Optimization (HPO), a variant of Diffusion-DPO.
 
 Each step adds up the gradients of the loss terms that are due (`magicid.training.losses`), and updates the trained LoRA
-(the policy). The paper has only the preference loss, and uses AdamW for 5000 steps. The losses on single clips use only
-a clip's first frames, so they cost much less than the pairs, which then train on one of `hpo.pair_every` steps.
+(the policy). The paper has only the preference loss, and uses AdamW for 5000 steps. magicid adds losses on single clips
+(`losses/registry.py`), which use only a clip's first frames and so cost much less than the pairs. If any of them
+applies, the pairs train only once every `hpo.pair_every` steps.
 """
 
 from __future__ import annotations
@@ -40,14 +41,14 @@ def optimize(
     on_step: Callable[[int], None] = lambda step: None,
     validate: Callable[[int], None] = lambda step: None,
 ) -> TrainingResult:
-    """Train a LoRA with HPO. The SFT LoRA is both its starting point and the frozen reference.
+    """Train a LoRA for one HPO round. `reference` is both its starting point and the frozen reference.
 
     All workers must call this function with the same arguments. Up to rounding, the result does not depend on the
     number of workers.
 
     Args:
         objective: the result of `build_objective`.
-        reference: the SFT LoRA. Checkpoints record its hash.
+        reference: the SFT LoRA, the previous round's LoRA or a published one. Checkpoints record its hash.
         on_log: called on rank 0 with a log row every `trainer.log_every` steps.
         on_step: called on every worker after each step, with the number of steps done.
         validate: called on every worker every `settings.validate_every` steps, before that step's checkpoint is saved.
@@ -83,6 +84,7 @@ def optimize(
     terms: list[LossTerm] = [preference, clip_losses] if clip_losses else [preference]
     if reward_order:
         terms.append(RewardPreferenceLoss(objective.pairs, reward_order, settings.reward_every, settings.reward_weight))
+    # The face-identity loss (`likeness`) cannot apply to a high-noise expert, or if no clip shows a usable face.
     lacks_planned_clip_losses = settings.likeness and not clip_losses
     base_rate_factor = settings.pairs_only_rate_factor if lacks_planned_clip_losses else 1.0
 

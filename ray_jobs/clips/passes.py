@@ -2,9 +2,9 @@
 
     missing clips ─ GenerateClips ─ ScoreMotion ─ ScoreSemantics ─ MeasureClips ─ ScoreIdentity ─▶ scored/ evaluation/
 
-Stages without work are skipped. `layout.py` groups the others into consecutive phases that each fit on one GPU. If a
-phase fails, it is restarted with its unfinished clips. Each clip is stored as soon as it is generated, so an
-interrupted job never generates it again.
+Here, a stage is one of these classes, not a stage of the method. Stages without work are skipped. `layout.py` groups
+the others into consecutive phases that each fit on one GPU. If a phase fails, it is restarted with its unfinished
+clips. Each clip is stored as soon as it is generated, so an interrupted job never generates it again.
 """
 
 from __future__ import annotations
@@ -60,8 +60,8 @@ def generate_and_score(
         on_stored: called with each block of clips once its results are stored.
         on_generated: called with each block of clips once it has been generated, which takes most of the time.
         max_processes: a limit for the size of each actor pool.
-        is_wanted: whether a person's clips are still needed. It must stay False for the `StoppedPeople`, whose skipped
-            clips are absent from the result.
+        is_wanted: whether a person's clips are still needed. It must stay False for people whose clips the actors skip
+            (`pause.StoppedPeople`), or those clips are retried. Skipped clips are absent from the result.
         idle_gpus: the number of idle GPUs over which to spread the clips.
         fallback: supplies further memory settings, with which a phase continues after it ran out of GPU memory.
 

@@ -86,7 +86,8 @@ def fit(recipe: Recipe, run: Run, turns: Turns, name: str, workers: int) -> None
         "token_group": token_group,
     }
     trainer = TorchTrainer(
-        lambda: take_turns(config),  # A worker would unpickle `train_loop_config` before its release is checked.
+        # With `train_loop_config`, a worker would unpickle `config` before its magicid version is checked.
+        lambda: take_turns(config),
         torch_config=torch_config(_choose_backend(recipe) if distributed else "gloo", check_for(run, TRAINING_MODELS)),
         scaling_config=ScalingConfig(  # type: ignore[call-arg]  # Type checkers see Ray's older class.
             num_workers=workers,

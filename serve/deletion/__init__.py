@@ -3,6 +3,7 @@
 A *take-down* is the stored decision that an item must no longer be used. With a *cascade*, it also deletes the videos
 that contain the item. The *run* is the directory in which the training job keeps the people's photos and adapters.
 
+The *dispatcher* is the endpoint's background process. Its *reconciler* keeps enrolments and the training job in step.
 Routes and the dispatcher call only `service`, which orders the steps:
 
 1. Record. One transaction stores the take-down with its audit entry (`serve.records.deletion`). Only then does a record

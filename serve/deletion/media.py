@@ -227,7 +227,7 @@ class MediaDeletion:
             return
         enrolment = enrolment_rows.lock(connection, identity_id)
         was_discarded = removals.discard_upload(connection, identity_id, sha256, record.item)
-        if was_discarded and enrolment.is_open:
+        if was_discarded and enrolment.is_open:  # A training is queued or running.
             if not self.cascade:
                 problem = f"the photos cannot change while the identity is {enrolment.status}"
                 action = (

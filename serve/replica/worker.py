@@ -4,9 +4,9 @@ The work is split across threads, so that they do not wait for each other. `Deno
 steps, `Finisher` decodes and stores the clips, and another thread renews the leases. They share the jobs' state through
 `Claims`.
 
-A *claim* is this worker's attempt at one job. It holds a *lease* in the database, and the job returns to the queue if
-that is not renewed. Several videos are denoised in one batch, in which each has a *slot*. A video may generate several
-*candidate* clips, of which the best is delivered.
+A *job* is one requested video, not a Ray job. A *claim* is this worker's attempt at one job. It holds a *lease* in the
+database, and the job returns to the queue if that is not renewed. Several videos are denoised in one batch, in which
+each has a *slot*. A video may generate several *candidate* clips, of which the best is delivered.
 """
 
 from __future__ import annotations
@@ -222,7 +222,7 @@ class Worker:
                 resident=self.cache.resident(),
                 can_rate=can_rate,
                 can_steer=can_steer,
-                is_proven=self._claims.has_completed,
+                is_proven=self._claims.has_completed,  # A job's last attempt prefers a GPU that has delivered a video.
             )
             if job is None:
                 return None

@@ -3,6 +3,8 @@
 Each clip has its own `ClipState`, so clips with different prompts, adapters, schedules and progress can share a forward
 pass. A step consists of `guided_velocity` for the batch and `ClipState.advance` for each clip. `denoise` repeats that
 for a fixed batch, whereas the endpoint lets clips join and leave between steps.
+
+An expert is a whole transformer for a range of noise levels. Wan 2.2 A14B has two, and the other models have one.
 """
 
 from __future__ import annotations

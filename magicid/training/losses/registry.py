@@ -9,7 +9,11 @@ from magicid.training.losses.head_colour import HeadColourLoss
 from magicid.training.losses.interface import ClipLoss
 from magicid.training.losses.reference import ReferenceLoss
 
-CLIP_LOSSES: list[type[ClipLoss]] = [FaceIdentityLoss, HeadColourLoss, ReferenceLoss]
+CLIP_LOSSES: list[type[ClipLoss]] = [
+    FaceIdentityLoss,  # `hpo.likeness`: backpropagates a face recogniser's similarity to the photos
+    HeadColourLoss,  # `hpo.head_colour`: keeps the skin and hair colours within the photos' range
+    ReferenceLoss,  # `hpo.hold`: ties the adapter to its reference, and applies motion guidance
+]
 
 
 def enabled_losses(hpo: Hpo) -> list[type[ClipLoss]]:

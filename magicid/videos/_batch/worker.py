@@ -111,7 +111,7 @@ class Worker:
             advice = "" if isinstance(error, MagicIDError) else " — repeat the command to try again"
             return Outcome("denied" if isinstance(error, IdentityError) else "failed", described(error) + advice)
         finally:
-            self._model_lock.release()
+            self._model_lock.release()  # This does nothing unless this thread still holds the lock.
         return Outcome.from_receipt(receipt)
 
     def _generate_and_store(self, task: Task, receipt: Receipt, on_turn: Callable[[], None]) -> Receipt:
