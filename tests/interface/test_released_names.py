@@ -96,7 +96,7 @@ def test_a_renamed_argument_accepts_either_keyword_but_not_both():
 
 
 SOURCE = """
-from package._base import Base
+from magicid._base import Base
 LIMIT, _hidden = 1, 2
 T = TypeVar("T")
 def load(path, /, mode="r", *parts, strict, **options): ...
@@ -117,15 +117,15 @@ class Row(Base):
 
 
 def test_the_generator_lists_public_names_with_their_parameters():
-    sources = {"package": SOURCE, "package._base": "@dataclass\nclass Base:\n    name: str"}
+    sources = {"magicid": SOURCE, "magicid._base": "@dataclass\nclass Base:\n    name: str"}
     assert list(released_names.public_lines(sources)) == [
-        "package:",
-        "package:LIMIT",
-        "package:load(path / mode= *parts strict **options)",
-        "package:Row(name tags size= * note=)",
-        "package:Row.read(file)",
-        "package:Row.label",
-        "package:Row.__call__(self value)",
+        "magicid:",
+        "magicid:LIMIT",
+        "magicid:load(path / mode= *parts strict **options)",
+        "magicid:Row(name tags size= * note=)",
+        "magicid:Row.read(file)",
+        "magicid:Row.label",
+        "magicid:Row.__call__(self value)",
     ]
 
 

@@ -152,7 +152,7 @@ def test_stills_that_keep_killing_the_worker_are_given_up(bench, monkeypatch) ->
 
 def test_a_failed_forward_pass_on_a_sharded_model_ends_the_worker_until_the_stills_are_given_up(bench, monkeypatch):
     monkeypatch.setattr(still_making, "denoise", raising(torch.OutOfMemoryError("CUDA out of memory")))
-    engine = SimpleNamespace(rank=0, world_size=2, from_first=lambda value: value)
+    engine = SimpleNamespace(rank=0, world_size=2, broadcast_object=lambda value: value)
     backbone = copy.copy(bench.worker.backbone)
     backbone.recipe = bench.recipe.with_overrides({"trainer.zero_stage": 3})
 
