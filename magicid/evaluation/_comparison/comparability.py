@@ -71,6 +71,10 @@ def notes_on(side: Side) -> Iterator[str]:
 def notes_between(baseline: Side, side: Side) -> Iterator[str]:
     """Yield the notes on how a side differs from the baseline."""
     paired = pairs(baseline, side)
+    no_longer_ready = (side.problems.keys() - side.missing.keys()) & (baseline.ready or set())
+    if no_longer_ready:
+        reasons = _listed(no_longer_ready, side.problems)
+        yield f"these people are not ready, although they are with {baseline.name}: {reasons}"
     if one_sided := baseline.people ^ side.people:
         yield f"these people are left out, because only one side has them: {_listed(one_sided)}"
     shared = {row.identity_id for row in baseline.rows} & {row.identity_id for row in side.rows}

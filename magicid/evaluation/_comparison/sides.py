@@ -12,7 +12,7 @@ from magicid.adapters.versions import folder_of
 from magicid.errors import AdapterError, MagicIDError, StorageError
 from magicid.evaluation import _published, _setup, results, verified
 from magicid.evaluation._setup import Setup
-from magicid.evaluation.verdict import Assessor, State
+from magicid.evaluation.verdict import Assessor, State, Verdict
 from magicid.runs import ledger
 from magicid.runs.directory import Run
 from magicid.schema import MetricRow
@@ -47,6 +47,7 @@ class Side:
         untried: The people in `missing` who have not failed, for example because they are still waiting.
         photos: The hashes of the photos against which each person was scored, where they are known.
         changes, cost: A pilot variant's overrides as `key=value`, and its cost in a full run.
+        problems: The first problem in the verdict of each person who is not ready.
     """
 
     name: str
@@ -63,6 +64,7 @@ class Side:
     photos: dict[str, set[str]] = field(default_factory=dict)
     changes: list[str] = field(default_factory=list)
     cost: PersonCost | None = None
+    problems: dict[str, str] = field(default_factory=dict)
 
     @property
     def people(self) -> set[str]:
@@ -98,6 +100,7 @@ class Side:
             ready=None if self.ready is None else self.ready - people,
             untried=self.untried - people,
             photos={name: hashes for name, hashes in self.photos.items() if name not in people},
+            problems={name: problem for name, problem in self.problems.items() if name not in people},
         )
 
 
@@ -115,12 +118,12 @@ def of_versions(
     """
     assessor = Assessor(run, ledger.read(run))
 
-    def read_person(person: str) -> tuple[list[MetricRow], State]:
+    def read_person(person: str) -> tuple[list[MetricRow], Verdict]:
         verdict = assessor.assess(person, versions[person])
         rows = verified.of_version(verified.read_held_out(run, person, versions[person]), versions[person])
         # Rows of early releases name no adapter, so only the verdict knows whether they measure this version.
         own = [row for row in rows if row.adapter_sha256 or verdict.clip_uri]
-        return [replace(row, video_uri=row.video_uri and run.path(row.video_uri)) for row in own], verdict.state
+        return [replace(row, video_uri=row.video_uri and run.path(row.video_uri)) for row in own], verdict
 
     found = dict(zip(versions, in_parallel(read_person, versions)))
     side = Side(
@@ -129,7 +132,8 @@ def of_versions(
         run,
         dict(versions),
         missing={person: "not measured" for person, (rows, _) in found.items() if not rows} | dict(failed or {}),
-        ready={person for person, (_, state) in found.items() if state == State.READY},
+        ready={person for person, (_, verdict) in found.items() if verdict.state == State.READY},
+        problems={person: verdict.problems[0].problem for person, (_, verdict) in found.items() if verdict.problems},
         hours=gpu_hours,
         photos=dict(zip(versions, in_parallel(lambda person: _photo_hashes(run, person, versions[person]), versions))),
     )

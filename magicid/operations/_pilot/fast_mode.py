@@ -45,6 +45,7 @@ def read_side(run: Run, recipe: Recipe, default: Side, mode: Quality, failed: Ma
     missing = dict(failed) if is_added else {}
     rows = []
     ready = set()
+    problems = {}
     for person, version in default.versions.items():
         if person in missing:
             continue
@@ -54,11 +55,22 @@ def read_side(run: Run, recipe: Recipe, default: Side, mode: Quality, failed: Ma
             stored = verified.read_held_out(run, person, version)
         own = verified.of_version(stored, version)
         rows += [replace(row, video_uri=row.video_uri and run.path(row.video_uri)) for row in own]
-        if not _criteria.measure(recipe.evaluation, own, [row for row in stored if row.method == "base"]).problems:
+        measured = _criteria.measure(recipe.evaluation, own, [row for row in stored if row.method == "base"])
+        if measured.problems:
+            problems[person] = measured.problems[0].problem
+        else:
             ready.add(person)
     notes = ['"ready" judges only the clips here, and ignores the training\'s warnings']
     return Side(
-        f"{mode} mode", rows, run, missing=missing, ready=ready, setup=default.setup, notes=notes, photos=default.photos
+        f"{mode} mode",
+        rows,
+        run,
+        missing=missing,
+        ready=ready,
+        setup=default.setup,
+        notes=notes,
+        photos=default.photos,
+        problems=problems,
     )
 
 

@@ -66,6 +66,17 @@ def test_two_runs_get_a_table_with_their_ready_people_and_costs(run, tmp_path):
     assert (html.count("<video "), html.count("<img "), html.count("<i>")) == (24, 3, 0)
 
 
+def test_a_person_who_is_no_longer_ready_is_named_with_the_reason(run, tmp_path):
+    better = trained(tmp_path / "b", 0.1)
+    result = json.loads(command(better.location, run.location, "--json").stdout)
+    before, after = (set(side["ready"]) for side in result["sides"])
+    (person,) = before - after
+    (note,) = [note for note in result["notes"] if "not ready" in note]
+    assert note.startswith(f"a: these people are not ready, although they are with b: {person} (")
+    assert "verified" in note
+    assert "not ready" not in command(run.location, better.location).stdout
+
+
 def test_versions_of_one_run_are_compared_and_a_person_without_one_is_named(run):
     versions = []
     for person in ("ada", "bruno"):
