@@ -607,6 +607,21 @@ def _owner_and_name(module: ModuleType, path: str) -> tuple[Any, str]:
     return getattr(module, class_name) if class_name else module, name
 
 
+def _forward_overrides(base: Any, old: str, current: str) -> None:
+    """Let a subclass that overrides a method by its old name also override the current name, which magicid calls."""
+    earlier_hook = vars(base).get("__init_subclass__")
+
+    def init_subclass(subclass: Any, **kwargs: Any) -> None:
+        if earlier_hook:
+            earlier_hook.__func__(subclass, **kwargs)
+        else:
+            super(base, subclass).__init_subclass__(**kwargs)
+        if old in vars(subclass) and current not in vars(subclass):
+            setattr(subclass, current, vars(subclass)[old])
+
+    base.__init_subclass__ = classmethod(init_subclass)
+
+
 class _LoaderWithOldNames(SourceFileLoader):
     """Runs a module, and then adds its old names and signatures without importing any other module."""
 
@@ -620,6 +635,8 @@ class _LoaderWithOldNames(SourceFileLoader):
             owner, name = _owner_and_name(module, path)
             if ":" not in current:
                 setattr(owner, name, attrgetter(current)(module))
+                if owner is not module:
+                    _forward_overrides(owner, name, current.rpartition(".")[2])
             elif owner is not module:
                 setattr(owner, name, _LazyMethod(current))
             if owner is module and "__all__" in vars(module):

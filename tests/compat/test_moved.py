@@ -50,6 +50,23 @@ def test_an_old_name_is_the_current_object(module: str) -> None:
         assert actual is expected or actual == expected  # Bound methods are only equal.
 
 
+def test_a_subclass_can_override_methods_by_their_old_names() -> None:
+    from magicid.training.engine import Engine
+
+    class OldEngine(Engine):
+        def __init__(self):
+            self.world_size = 1
+
+        def gather(self, value):
+            return [*super().gather(value), "added"]
+
+        def finite(self):
+            return False
+
+    assert OldEngine().all_gather_object("own") == ["own", "added"]
+    assert not OldEngine().has_finite_gradients()
+
+
 def test_a_star_import_includes_old_names() -> None:
     imported = {}
     exec("from magicid.storage import *", imported)

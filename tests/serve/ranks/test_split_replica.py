@@ -54,7 +54,7 @@ def mixed_batch(recipe, channel=None):
     apart = TokenAssignment.of(
         random.integers(3, size=27), 2, backbone.device
     )  # Random weights draw no faces to detect.
-    sampler._rows["two people"].people = SimpleNamespace(apart=apart, is_due=lambda _: True, look=lambda *_: None)
+    sampler._rows["two people"].people = SimpleNamespace(apart=apart, is_due=lambda _: True, locate=lambda *_: None)
     if not recipe.backbone.why_no_first_frame():
         photo = random.integers(256, size=(side, side, 3), dtype=np.uint8)
         sampler.admit("photo", request, ada, first_frame=photo)
