@@ -29,7 +29,7 @@ def cli_page() -> str:
 
     commands = []
     # Typer returns a group of commands here, but annotates it as a single command.
-    for name, command in sorted(typer.main.get_command(app).commands.items()):  # type: ignore[attr-defined]
+    for name, command in sorted(typer.main.get_command(app).commands.items()):  # type: ignore[attr-defined]  # a group
         if name in programs.PROGRAMS:  # these pass their arguments on to a program with its own parser
             command = typer.main.get_command(import_module(programs.PROGRAMS[name][0]).app)
         commands += _commands(f"magicid {name}", command)
