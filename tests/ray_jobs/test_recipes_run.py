@@ -42,7 +42,7 @@ PHOTO = Path(__file__).parent.parent.parent / "examples" / "identities" / "ada" 
 
 def through(stage: ClipStage, clips: list[ScoredClip] | list[Clip]) -> list[ScoredClip]:
     """Pass clips through one stage, as Ray Data would."""
-    return unpack_block(stage(pack_block(clips)))  # type: ignore[no-any-return]
+    return unpack_block(stage(pack_block(clips)))
 
 
 @pytest.mark.slow

@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from tests import tiny_models
-from tests.models.backbones.conftest import folders  # noqa: F401
+from tests.models.backbones.conftest import folders  # noqa: F401 (pytest finds fixtures by name)
 from tests.simulated_gpu.device import DEVICE, allocated_bytes, set_memory_limit
 
 tiny_models.DEVICE, tiny_models.ROUNDING = DEVICE, tiny_models.GPU_ROUNDING

@@ -193,7 +193,7 @@ def test_switching_adapters_keeps_only_the_policy_trainable() -> None:
     outputs = {}
     with torch.no_grad():
         for name in ("policy", "reference", "policy"):
-            engine.activate_adapter(name)  # type: ignore[arg-type]
+            engine.activate_adapter(name)
             outputs.setdefault(name, backbone.predict_velocity(latents, torch.tensor([0.5]), text, 6.0))
         base = TinyBackbone().predict_velocity(latents, torch.tensor([0.5]), text, 6.0)
     assert torch.allclose(outputs["reference"], base, atol=1e-6)
