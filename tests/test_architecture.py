@@ -15,8 +15,8 @@ ROOT = Path(__file__).parent.parent
 
 ORDER = {
     "magicid": """
-        version moved errors schema utils storage _faults video_models recipe recipes models runs rewards method clips
-        world training people adapters evaluation videos compat operations laboratory
+        version errors schema utils storage _faults video_models recipe recipes models runs rewards method clips
+        world training people adapters evaluation videos compat moved operations laboratory
     """,
     "ray_jobs": """
         runtime people clips steps.short_tasks monitoring training scheduling job steps method scheduling.wave_loop
@@ -43,8 +43,6 @@ MODULES = {
     for file in sorted((ROOT / package).rglob("*.py"))
 }
 IMPORT_FUNCTIONS = {"import_module", "__import__", "preload"}
-OLD_NAMES = ROOT / "magicid" / "moved.py"
-"""It imports modules by name only on behalf of other people's programs, so these are no dependencies of its own."""
 
 
 @cache
@@ -55,7 +53,7 @@ def nodes_of(file: Path) -> list[ast.AST]:
 @cache
 def imported(file: Path) -> set[str]:
     """Return everything that a file imports, also inside functions, for type checking and by name."""
-    names = set() if file == OLD_NAMES else imported_by_name(file)
+    names = imported_by_name(file)
     for node in nodes_of(file):
         if isinstance(node, ast.Import):
             names |= {alias.name for alias in node.names}

@@ -1,1 +1,1 @@
-"""Wrappers that keep released functions working. The job uses none of them, and `magicid.moved` maps their paths."""
+"""Aliases and wrappers that keep released names working. The job uses none of them."""

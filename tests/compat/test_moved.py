@@ -12,12 +12,12 @@ import sys
 import pytest
 from ray import cloudpickle
 
-from magicid.moved import _OLD_SIGNATURES, ALIASES, NAMES, PLACES
+from magicid.compat._old_names import ALIASES, NAMES, OLD_SIGNATURES, PLACES
 from tests.interface import snapshot
 
 
 def test_every_alias_in_the_snapshot_still_resolves() -> None:
-    """The other tests read the tables of `magicid.moved`, so they cannot notice a deleted entry."""
+    """The other tests read the tables of old names, so they cannot notice a deleted entry."""
     aliases = [line.removeprefix("alias ") for line in snapshot.read() if line.startswith("alias ")]
     assert "magicid.storage:told" in aliases
     for alias in aliases:
@@ -84,13 +84,14 @@ def test_a_wrapper_is_imported_only_on_first_use() -> None:
 import sys
 from magicid.people.lists import text
 text.open_text(b"id", "people.csv")
-assert "magicid.compat" not in sys.modules
+assert "magicid.compat._lists" not in sys.modules
 assert text.decode(b"id", "people.csv") == "id"
+assert "magicid.compat._lists" in sys.modules
 """
     subprocess.run([sys.executable, "-c", program], check=True)
 
 
-@pytest.mark.parametrize("path", [f"{module}:{name}" for module, names in _OLD_SIGNATURES.items() for name in names])
+@pytest.mark.parametrize("path", [f"{module}:{name}" for module, names in OLD_SIGNATURES.items() for name in names])
 def test_a_function_with_an_old_signature_is_pickled_by_name(path: str) -> None:
     value = pkgutil.resolve_name(path.removesuffix(".__init__"))
     assert pickle.loads(cloudpickle.dumps(value)) is value

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from magicid import moved
+from magicid.compat._old_names import OldSignature
 from magicid.utils._renamed_argument import renamed_argument
 from tests.interface import released_names
 from tests.interface.compatibility import problem_with
@@ -79,7 +80,7 @@ def current(source, width):
     [
         (lambda *args, **kwargs: None, []),
         (renamed_argument("text", "source")(current), ["source width", "text width"]),
-        (moved._with_old_signature(current, moved._OldSignature("textwrap:dedent")), ["source width", "text"]),
+        (moved._with_old_signature(current, OldSignature("textwrap:dedent")), ["source width", "text"]),
     ],
 )
 def test_a_wrapper_counts_only_for_the_parameters_that_it_declares(wrapper, accepted, monkeypatch):
