@@ -7,10 +7,9 @@ stored results, and returns only the people who have not failed, been cancelled 
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import nullcontext
 from functools import partial
 from queue import SimpleQueue
 from threading import Lock
@@ -25,10 +24,9 @@ from magicid.recipe import Recipe
 from magicid.runs import ledger
 from magicid.runs.directory import Run, training_uri
 from magicid.runs.lease import Lease
-from magicid.schema import Clip, Identity, Made, Prompt
+from magicid.schema import Clip, Identity, Prompt
 from ray_jobs.clips import passes
 from ray_jobs.monitoring.accounts import Accounts
-from ray_jobs.monitoring.job_rows import TrainingRows
 from ray_jobs.monitoring.progress import Row
 from ray_jobs.people import checks, starting
 from ray_jobs.runtime.memory_fallback import MemoryFallback
@@ -39,16 +37,15 @@ from ray_jobs.scheduling import spreading
 from ray_jobs.scheduling.arrivals import Arrivals
 from ray_jobs.scheduling.idle_gpus import IdleGpus
 from ray_jobs.scheduling.wave_member import WaveMember
+from ray_jobs.scheduling.wave_progress import ClipProgress, TrainingProgress
 from ray_jobs.steps import short_tasks
 from ray_jobs.training.trainers import JobTrainers
-from ray_jobs.training.turns import STOPPED, Ended, Training, Turn
-from ray_jobs.training.worker_loop import PROGRESS_INTERVAL_S
+from ray_jobs.training.turns import Ended, Training
 
 T = TypeVar("T")
 P = ParamSpec("P")
 MemberOrRow = TypeVar("MemberOrRow", WaveMember, ManifestRow)
 MAX_SHORT_TASKS = 32  # threads that do per-person work at the same time
-_ROUND_STAGES = ("trained clips", "validation clips")  # the clip stages that each HPO round repeats
 
 
 class Job:
@@ -147,7 +144,7 @@ class Job:
         with self._shared_clips_locks[stage] if shared else nullcontext():
             results |= passes.read_stored_results(self.run, shared)  # Another wave may have just stored them.
             missing = [clip for key, clip in all_clips.items() if key not in results]
-            progress = _ClipProgress(self.accounts, stage, clips_by_person, wanted=all_clips, stored=results)
+            progress = ClipProgress(self.accounts, stage, clips_by_person, wanted=all_clips, stored=results)
             progress.record_start()
             if next_training:
                 self._preload_trainers(next_training, people, missing)
@@ -230,7 +227,7 @@ class Job:
         slot_gpus = self.recipe.resources.worker_gpus * self.recipe.resources.workers_per_slot
         totals = [(training.identity_id, training.hpo_round, training.steps) for training in trainings]
         with self.accounts.rows.trainings(stage, totals, slot_gpus) as bars:
-            progress = _TrainingProgress(self.accounts, stage, trainings, bars)
+            progress = TrainingProgress(self.accounts, stage, trainings, bars)
             # If enough GPUs are idle, each training is first split across several of them.
             self.idle_gpus.train(stage, trainings, progress.on_progress, progress.on_end, use_spare_gpus)
             # Ordinary trainers run the rest, while the GPUs that they leave idle go to `use_spare_gpus`.
@@ -239,7 +236,7 @@ class Job:
                 retry_until_done(progress.unfinished, attempt, "training cannot continue")
         return progress.outcomes
 
-    def _attempt_trainings(self, stage: str, progress: _TrainingProgress, trainings: Sequence[Training]) -> None:
+    def _attempt_trainings(self, stage: str, progress: TrainingProgress, trainings: Sequence[Training]) -> None:
         """Run the trainings. One that runs out of GPU memory stays unfinished if a further setting saves memory."""
         attempted = self.fallback.apply(self.recipe)
 
@@ -409,95 +406,6 @@ class _PhotoCheck:
         already_reported = self._reported_warnings.get(person.identity_id, ())
         self._job.accounts.photos(self._rows[person.identity_id], person, already_reported)
         self._reported_warnings[person.identity_id] = person.warnings
-
-
-class _ClipProgress:
-    """Counts a stage's clips for each person in the ledger, and for the whole wave on a progress bar."""
-
-    def __init__(
-        self,
-        accounts: Accounts,
-        stage: str,
-        identity_ids: Collection[str],
-        wanted: Collection[passes.Key],
-        stored: Collection[passes.Key],
-    ) -> None:
-        self._accounts = accounts
-        self._stage = stage
-        self._identity_ids = identity_ids
-        # The base model's shared clips count under None.
-        self._wanted = Counter(identity_id for identity_id, _ in wanted)
-        self._done = Counter(identity_id for identity_id, _ in stored)
-
-    def record_start(self) -> None:
-        """Record that everyone has reached the stage."""
-        for identity_id in self._identity_ids:
-            self._record(identity_id)
-
-    def showing_bar(self, people: Sequence[WaveMember], gpus: float) -> AbstractContextManager[Row]:
-        """Return a context that shows these people's progress bar, for actors that each need `gpus`."""
-        hpo_round = 1
-        if self._stage in _ROUND_STAGES:
-            hpo_round = min((person.hpo_round for person in people), default=1)
-        identity_ids = [person.id for person in people]
-        return self._accounts.rows.pool(
-            self._stage, identity_ids, self._wanted.total(), gpus=gpus, done=self._done.total(), hpo_round=hpo_round
-        )
-
-    def on_generated(self, bar: Row, block: Sequence[Clip | Made]) -> None:
-        """Count a block of generated clips, which all have the same person."""
-        bar.count({passes.result_key(clip): _failure_reason(clip) for clip in block})
-        identity_id = str(block[0].identity_id)
-        if identity_id in self._identity_ids:
-            self._done[identity_id] += len(block)
-            self._record(identity_id)
-
-    def on_stored(self, bar: Row, block: list[Made]) -> None:
-        """Charge a block's device time, and show the clips whose scoring has failed since they were counted."""
-        bar.count({passes.result_key(clip): _failure_reason(clip) for clip in block})
-        self._accounts.add_clips(block)
-
-    def _record(self, identity_id: str) -> None:
-        self._accounts.progress(identity_id, self._stage, self._done[identity_id], self._wanted[identity_id])
-
-
-class _TrainingProgress:
-    """Records the steps, device time and outcomes of a stage's trainings, and shows them on one bar per person."""
-
-    def __init__(self, accounts: Accounts, stage: str, trainings: Sequence[Training], bars: TrainingRows) -> None:
-        self.bars = bars
-        self.outcomes: dict[str, Ended] = {}
-        self._accounts = accounts
-        self._stage = stage
-        self._trainings = {training.identity_id: training for training in trainings}
-        self._recorded_steps: dict[str, int] = {}
-
-    def unfinished(self) -> list[Training]:
-        """List the trainings that have no outcome yet."""
-        return [training for identity_id, training in self._trainings.items() if identity_id not in self.outcomes]
-
-    def on_progress(self, turn: Turn) -> None:
-        """Record a running training's current step. This is called every second, although a step may take minutes."""
-        identity_id = turn.training.identity_id
-        if self._recorded_steps.get(identity_id) != turn.step:
-            self._recorded_steps[identity_id] = turn.step
-            self._accounts.progress(identity_id, self._stage, turn.step, turn.training.steps)
-        self.bars.advance(identity_id, turn.step, turn.metrics)
-        self._accounts.add_training_time(identity_id, self._stage, turn.slots * PROGRESS_INTERVAL_S)
-
-    def on_end(self, identity_id: str, outcome: Ended) -> None:
-        """Record a training's final outcome."""
-        self.outcomes[identity_id] = outcome
-        self.bars.end(identity_id, outcome.error, was_cancelled=outcome.error == STOPPED)
-        self._accounts.add_training(identity_id, self._stage, outcome.tries, outcome.seconds)
-        if not outcome.error:  # Show the completion now, because the rest of the wave may take long.
-            steps = self._trainings[identity_id].steps
-            self._accounts.progress(identity_id, self._stage, steps, steps)
-
-
-def _failure_reason(clip: Clip | Made) -> str:
-    """Return why a clip could not be generated or scored, or "" if it has not failed."""
-    return (clip.again if isinstance(clip, Made) else clip.error) or ""
 
 
 def _describe_training(
