@@ -86,14 +86,16 @@ class Admission:
         return True
 
     def lead(self) -> None:
-        """Take over from a lost leader. As the leader, replace the markers if that is due."""
+        """Take over from a lost leader. As the leader, forget dead processes and replace the markers when due."""
         age_s = time.monotonic() - self._renewed_at
         if age_s < _RENEW_FOR_WAITING_S or not self._registry.try_to_lead(self._name):
             return
         if age_s < _RENEW_S and all(process.has_passed for process in self._registry.processes()):
             return
+        self._registry.forget_dead_processes()
         previous = self._registry.markers()
-        self._registry.publish(markers := self._checks.write_markers(previous))
+        markers = self._checks.write_markers(previous)
+        self._registry.publish(markers)
         self._renewed_at = time.monotonic()
         for folder in (previous.clips, previous.run) if previous else ():
             if folder and folder not in (markers.clips, markers.run):

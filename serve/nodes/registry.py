@@ -67,15 +67,21 @@ class Registry:
         internal_kv._internal_kv_put(f"{self._prefix}processes/{name}", process.model_dump_json())
 
     def processes(self) -> list[Process]:
-        """Return the states of the live processes, and forget the others."""
-        prefix = f"{self._prefix}processes/"
-        found = []
-        for key in sorted(internal_kv._internal_kv_list(prefix)):
-            if not is_actor_alive(key.decode().removeprefix(prefix)):
+        """Return the states of the live processes."""
+        keys = [key for name, key in self._process_keys().items() if is_actor_alive(name)]
+        values = [internal_kv._internal_kv_get(key) for key in keys]
+        return [Process.model_validate_json(value) for value in values if value]
+
+    def forget_dead_processes(self) -> None:
+        """Remove the entries of the processes that have ended."""
+        for name, key in self._process_keys().items():
+            if not is_actor_alive(name):
                 internal_kv._internal_kv_del(key)
-            elif value := internal_kv._internal_kv_get(key):
-                found.append(Process.model_validate_json(value))
-        return found
+
+    def _process_keys(self) -> dict[str, bytes]:
+        """Return the key of each process's entry, by the name of its actor."""
+        prefix = f"{self._prefix}processes/"
+        return {key.decode().removeprefix(prefix): key for key in sorted(internal_kv._internal_kv_list(prefix))}
 
     def failures(self) -> dict[str, str]:
         """Return the readiness failures that live processes report, with their causes."""

@@ -172,6 +172,20 @@ def test_a_copy_of_the_run_does_not_pass_and_markers_do_not_accumulate(cluster, 
     assert [len(list((tmp_path / name / MARKERS).iterdir())) for name in ("run", "clips")] == [1, 1]
 
 
+def test_the_leader_forgets_dead_processes(cluster):
+    def stored_processes():
+        return registry.internal_kv._internal_kv_list("magicid/old/processes/")
+
+    api = cluster.start_api()
+    assert cluster.process("Engine", "late").attempt()
+    cluster.dead.add("late")
+    assert len(registry.Registry("old").processes()) == 1
+    assert len(stored_processes()) == 2
+    cluster.now += 60
+    api.lead()
+    assert stored_processes() == [b"magicid/old/processes/api"]
+
+
 def test_the_check_outlives_its_leader(cluster):
     cluster.start_api()
     engine = cluster.process("Engine", "gpu")
