@@ -29,8 +29,8 @@ from trainers.plain import Plain
 from trainers.trainer import Stage, Start, Trainer
 
 from magicid import recipe
-from magicid.operations.planning import costs
 from magicid.operations.planning.random_weights import RandomBackbone
+from magicid.operations.planning.sizes import sizes
 from magicid.training.lora import LoraState
 from magicid.training.losses.preference import PairBatch
 from magicid.training.pairs import draw, generator
@@ -56,10 +56,10 @@ SETTINGS = {
 def new_backbone() -> RandomBackbone:
     """Build the video model with random weights and without its VAE and text encoder."""
     settings = recipe.load("wan-480p", SETTINGS)
-    published = costs.sizes(settings)
-    sizes = replace(published, transformer={**published.transformer, "num_layers": LAYERS})
+    published = sizes(settings)
+    reduced = replace(published, transformer={**published.transformer, "num_layers": LAYERS})
     torch.manual_seed(0)
-    return RandomBackbone(settings, sizes, parts=("transformer",), device=torch.device("cpu"))
+    return RandomBackbone(settings, reduced, parts=("transformer",), device=torch.device("cpu"))
 
 
 def random_pair(shape: tuple[int, ...], text_width: int) -> PairBatch:

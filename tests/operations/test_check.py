@@ -13,7 +13,8 @@ from huggingface_hub import constants
 
 from magicid import recipe
 from magicid.operations.check import Finding, check, licences
-from magicid.operations.planning import costs, memory
+from magicid.operations.planning import memory
+from magicid.operations.planning.sizes import sizes
 from tests.fake_gpus import fake_gpus  # noqa: F401
 from tests.real_segmenter import stand_in_folder
 from tests.rewards.folders import identity_folder, motion_folder, semantics_folder
@@ -147,7 +148,7 @@ def test_sizes_are_read_from_the_folder_without_loading_it(folders: dict[str, Pa
     from diffusers import HunyuanVideoTransformer3DModel, WanTransformer3DModel
 
     for name, cls in (("hunyuan-480p", HunyuanVideoTransformer3DModel), ("wan-480p", WanTransformer3DModel)):
-        size = costs.sizes(recipe.load(name, {"backbone.path": str(folders[name])}))
+        size = sizes(recipe.load(name, {"backbone.path": str(folders[name])}))
         model = cls.from_pretrained(folders[name], subfolder="transformer")
         assert size.parameters.transformer == sum(p.numel() for p in model.parameters())
         assert size.width == 24
@@ -161,7 +162,7 @@ def test_the_estimate_is_near_the_authors_figures(height: int, width: int, publi
     """The expected values come from HunyuanVideo's table of peak memory for sampling 129 frames."""
     changes = {"sampling.frames": 129, "sampling.height": height, "sampling.width": width}
     settings = recipe.load("hunyuan-paper", changes)
-    need = memory.sampling_memory(settings, costs.sizes(settings))
+    need = memory.sampling_memory(settings, sizes(settings))
     assert (need.total - need.overhead) * memory.GIB / 1e9 == pytest.approx(published_gb, rel=0.15)
 
 

@@ -122,7 +122,7 @@ def test_the_first_wan_adapter_spends_nearly_all_of_its_time_in_the_transformer(
 
 @pytest.mark.parametrize("name", ["wan-480p", "wan22-5b", "hunyuan-480p"])
 def test_the_plan_and_the_endpoints_prices_agree_on_decoding(name: str) -> None:
-    counted = costs.Costs(settings := recipe.load(name), costs.sizes(settings))
+    counted = costs.Costs(settings := recipe.load(name), sizes(settings))
     assert counted.decoding() / counted.forward().total == pytest.approx(counted.sizes.model.decoding_passes, rel=0.1)
 
 
@@ -167,7 +167,7 @@ def test_stills_are_counted_as_sft_on_every_worker() -> None:
         return (on.person_seconds()["sft"] - off.person_seconds()["sft"]) * on.speed * plan.SINGLE_FRAME_SPEED
 
     settings = recipe.load("wan-480p")
-    picture = costs.Costs(settings, costs.sizes(settings)).forward(1).total
+    picture = costs.Costs(settings, sizes(settings)).forward(1).total
     assert added_flops() == pytest.approx((1 + 4) * 3 * 10 * 2 * picture)  # guidance takes two passes per step
     assert added_flops(workers=2) == pytest.approx(2 * added_flops())
 
@@ -222,7 +222,7 @@ def test_fewer_sampling_steps_and_single_pictures_cost_less() -> None:
 def test_guidance_by_a_second_forward_doubles_a_clip() -> None:
     def clip(**changes: float) -> float:
         settings = recipe.load("wan-480p", {f"sampling.{key}": value for key, value in changes.items()})
-        return costs.Costs(settings, costs.sizes(settings)).clip()
+        return costs.Costs(settings, sizes(settings)).clip()
 
     assert clip(guidance_scale=5.0) == 2 * clip(guidance_scale=1.0)
 
@@ -230,7 +230,7 @@ def test_guidance_by_a_second_forward_doubles_a_clip() -> None:
 def test_sizes_are_those_of_the_weights_that_the_recipe_names() -> None:
     def forward(folder: str) -> float:
         settings = recipe.load("wan-480p", {"backbone.path": folder})
-        return costs.Costs(settings, costs.sizes(settings)).forward().total
+        return costs.Costs(settings, sizes(settings)).forward().total
 
     small, usual = (forward(f"nowhere/Wan2.1-T2V-{size}-Diffusers") for size in ("1.3B", "14B"))
     assert 5 < usual / small < 10

@@ -25,6 +25,7 @@ from magicid.operations.planning.rehearsal_parts import (
     measure,
     other_models_bytes,
 )
+from magicid.operations.planning.sizes import sizes
 from tests import gpu
 from tests.fake_gpus import fake_gpus  # noqa: F401
 
@@ -51,7 +52,7 @@ def test_a_small_model_runs_at_full_size(part: str) -> None:
 @pytest.mark.parametrize("name", ["hunyuan-paper", "wan-480p"])
 def test_a_cpu_runs_a_block_of_each_kind_on_a_short_clip(name: str) -> None:
     settings = recipe.load(name)
-    whole = costs.Costs(settings, costs.sizes(settings))
+    whole = costs.Costs(settings, sizes(settings))
     runs = _for_cpu("hpo", whole)
     assert _part_flops("hpo", runs) < 3e12 < _part_flops("hpo", whole)
     assert runs.sizes.transformer["num_layers"] == 1
@@ -174,5 +175,5 @@ def test_bad_input_is_rejected_at_once(tmp_path: Path) -> None:
 def test_a_part_counts_the_other_models_of_the_jobs_process(fake_gpus, name, mib, part, gib) -> None:  # noqa: F811
     fake_gpus(f"NVIDIA GPU, {mib}, 9.0")
     settings = rehearsal.fit_to_local_gpu(recipe.load(name)).recipe
-    held = other_models_bytes(part, costs.Costs(settings, costs.sizes(settings)))
+    held = other_models_bytes(part, costs.Costs(settings, sizes(settings)))
     assert held / 2**30 == pytest.approx(gib, rel=0.06)
