@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from types import SimpleNamespace
 from unittest import mock
 
 import numpy as np
@@ -94,6 +95,15 @@ def test_a_refined_decoder_replaces_the_stored_one(tmp_path, monkeypatch):
     monkeypatch.setattr(train_vae, "train_decoder", lambda vae, *_: torch.nn.init.ones_(next(vae.decoder.parameters())))
     monkeypatch.setattr(train_vae, "measure", lambda vae: {"weight": next(vae.decoder.parameters()).min().item()})
     assert train_vae.refine(folder, tmp_path / "work", "cpu", steps=1) == {"weight": 1}
+
+
+def test_training_the_vae_returns_the_stored_models_metrics(tmp_path, monkeypatch):
+    monkeypatch.setattr(train_vae, "training_pieces", lambda device: SimpleNamespace(moving=torch.zeros(1)))
+    monkeypatch.setattr(train_vae, "train_whole", lambda *_: None)
+    monkeypatch.setattr(train_vae, "normalise_latents", lambda *_: None)
+    monkeypatch.setattr(train_vae, "train_decoder", lambda vae, *_: torch.nn.init.ones_(next(vae.decoder.parameters())))
+    monkeypatch.setattr(train_vae, "measure", lambda vae: {"weight": next(vae.decoder.parameters()).min().item()})
+    assert train_vae.train(tmp_path / "vae", tmp_path / "work") == {"weight": 1}
 
 
 def test_a_checkpoint_is_exported(tmp_path, monkeypatch):

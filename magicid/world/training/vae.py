@@ -236,8 +236,8 @@ def train_decoder(vae: AutoencoderKLHunyuanVideo, pieces: Pieces, work: Path, st
     train_loop("decoder", decoder, optimizer, step_function, steps=steps, folder=folder, seed=3, average=0.998)
 
 
-def train(out: Path, work: Path, device: str = "auto", steps: int | None = None) -> None:
-    """Train the VAE and save it to ``out``.
+def train(out: Path, work: Path, device: str = "auto", steps: int | None = None) -> dict[str, float]:
+    """Train the VAE, save it to ``out`` and return the metrics of `measure`.
 
     The encoder and decoder are first trained together for ``steps`` steps. The decoder alone is then trained for
     another ``steps`` steps.
@@ -254,6 +254,7 @@ def train(out: Path, work: Path, device: str = "auto", steps: int | None = None)
     with written_whole(out) as temporary:
         vae.half().save_pretrained(temporary)
         forget_origin(temporary)
+    return measure(AutoencoderKLHunyuanVideo.from_pretrained(out))
 
 
 def forget_origin(folder: Path) -> None:
