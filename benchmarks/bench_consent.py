@@ -80,7 +80,7 @@ def operations(folder: str, people: int) -> dict[str, list[Callable[[], object]]
 
     def check_everyone() -> None:
         refusals = permission.read(folder)
-        assert sum(refusals.said(name) is not None for name in names) == len(names[::10])
+        assert sum(refusals.denial_reason(name) is not None for name in names) == len(names[::10])
 
     def delete(name: str) -> None:
         assert len(sweep.delete(folder, name)) > CLIPS_PER_PERSON

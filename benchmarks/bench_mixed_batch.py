@@ -20,8 +20,8 @@ import torch
 from magicid import recipe, video_models
 from magicid.models.backbones.base import stack_text
 from magicid.models.backbones.mixed_lora import LoraWeights, MixedLora
-from magicid.operations.planning.costs import sizes
 from magicid.operations.planning.random_weights import RandomBackbone
+from magicid.operations.planning.sizes import sizes
 from magicid.utils.devices import device_name
 
 SMALL = {"backbone.dtype": "float32", "sampling.frames": 9, "sampling.height": 64, "sampling.width": 64}

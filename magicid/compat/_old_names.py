@@ -407,7 +407,7 @@ ALIASES = {
         "by_shape": "group_by_shape",
         "draws": "sample_batch_noise",
     },
-    "magicid.training.sft": {"FRAMES_PER_LATENT": "magicid.training.pairs:FRAMES_PER_LATENT"},
+    "magicid.training.sft": {"FRAMES_PER_LATENT": "VideoModel.frame_step"},
     "magicid.utils.terminal": {"told_plainly": "exits_on_error"},
     "magicid.video_models.external": {"ALLOWED_VARIABLE": "VIDEO_MODELS.variable"},
     "magicid.videos.moderation.interface": {"ModerationUnavailable": "magicid.errors:ModerationUnavailable"},

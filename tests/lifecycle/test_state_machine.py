@@ -247,7 +247,8 @@ class Lifecycle(RuleBasedStateMachine):
     def every_process_agrees_on_who_is_denied(self) -> None:
         everyone = permission.read(self.run.location)
         for person in self.people:
-            assert (everyone.said(person.id) is not None) == self.is_denied_now(person) == person.is_denied, person
+            has_denial = everyone.denial_reason(person.id) is not None
+            assert has_denial == self.is_denied_now(person) == person.is_denied, person
 
     @invariant()
     def exactly_the_permitted_people_are_served_by_their_last_version(self) -> None:
@@ -300,7 +301,7 @@ class Lifecycle(RuleBasedStateMachine):
 
     def is_denied_now(self, person: Person) -> bool:
         """Ask the product. The model does so only where both outcomes are correct, such as after a kill."""
-        return permission.read(self.run.location, only=[person.id]).said(person.id) is not None
+        return permission.read(self.run.location, only=[person.id]).denial_reason(person.id) is not None
 
     def contents(self) -> set[tuple[str, str]]:
         return {(name, row) for name, data in read_files(self.run.location).items() for row in rows_of(name, data)}
