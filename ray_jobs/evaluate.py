@@ -55,9 +55,8 @@ def evaluate(settings: Recipe, clips: str, identities: str, name: str, out: str)
     gpus = MeasureClips.gpu_share(settings)
     with checking_nodes(Requirements(settings, job_models.of_evaluation(settings))) as check:  # Only the driver writes.
         arguments = {"settings": settings, "people": ray.put(people), "method": name, "check": check}
-        for rows in map_in_pool(
-            MeasureForeign, arguments, list(resumable.parts(waiting)), pool, gpus=gpus, check=check
-        ):
+        blocks = list(resumable.parts(waiting))
+        for rows in map_in_pool(MeasureForeign, arguments, blocks, pool, gpus=gpus, check=check):
             resumable.save(out, rows)
     return len(waiting)
 

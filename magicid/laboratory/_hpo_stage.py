@@ -60,9 +60,8 @@ class HpoStage:
             name = " ".join(filter(None, [variant.method, variant.setting, "of", person.name]))
             rounds = Rounds(name, identity, settings, adapter, self.get_trainer(), repositories)
             try:
-                if (
-                    self.folder.measures_as_a_job
-                ):  # An older folder's other variants include the people who fail this check.
+                # An older folder's other variants include the people who fail this check.
+                if self.folder.measures_as_a_job:
                     check_learned_face(rounds)
                 snapshots, history = self._run_rounds(variant, rounds)
                 if variant.validated:

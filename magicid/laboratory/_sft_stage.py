@@ -150,10 +150,8 @@ class SftStage:
         at = sorted({*at, *starts})
         changes = {"pictures": pictures, "picture_shift": picture_shift}
         setting = sft_setting(**changes)
-        adapter_file = (
-            self.folder.rows.folder
-            / f"{'-'.join(filter(None, [method, setting, self.folder.rows.suffix]))}.safetensors"
-        )
+        file_stem = "-".join(filter(None, [method, setting, self.folder.rows.suffix]))
+        adapter_file = self.folder.rows.folder / f"{file_stem}.safetensors"
         files = [file for step in at for file in self.folder.files(method, setting, step)]
         if all(file.exists() for file in [adapter_file, *files]):
             flat = safetensors.torch.load_file(adapter_file)

@@ -39,8 +39,7 @@ class Identities(Section):
         "Describe this picture in one short sentence.",
         description="Question that `sft.auto_caption` and `magicid identities caption` ask the vision-language model "
         "about each photo. If it is empty, the caption is built from separate answers about the pose, clothes, "
-        "background and light, which keeps the person's appearance out of it. The GPU recipes leave it empty, except "
-        "`hunyuan-paper`, which keeps the default question.",
+        "background and light, which keeps the person's appearance out of it. The GPU recipes leave it empty.",
     )
     correct_captions: Annotated[bool, StoredIfUsed(), NotHashed(Hash.STUDY)] = Field(
         False,

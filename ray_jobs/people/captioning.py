@@ -57,9 +57,8 @@ def caption(recipe: Recipe, run: Run, job: str, people: Sequence[Identity]) -> I
     pool = recipe.resources.semantics.model_copy(update={"max_size": pool_size(recipe, photos)})
     arguments = {"recipe": recipe, "run": run, "job": job}
     check = check_for(run, [job_models.CAPTION_MODEL])
-    for outcomes in map_in_pool(
-        PhotoCaptioner, arguments, [[person] for person in people], pool, gpus=gpus, check=check
-    ):
+    blocks = [[person] for person in people]
+    for outcomes in map_in_pool(PhotoCaptioner, arguments, blocks, pool, gpus=gpus, check=check):
         yield from outcomes
 
 

@@ -64,9 +64,8 @@ def measured_clips(job: Job, person: WaveMember) -> list[Clip]:
     if person.reference:
         clips += _heldout_clips(job, person, "hpo", identity, person.adapter, person.steps)
     for stage, steps_before in (("sft", 0), ("hpo", sft_steps)) if job.recipe.evaluation.every else ():
-        for step, adapter in job.run_task(
-            short_tasks.kept_adapters, person.id, stage, job.recipe.evaluation.every
-        ).items():
+        adapters_by_step = job.run_task(short_tasks.kept_adapters, person.id, stage, job.recipe.evaluation.every)
+        for step, adapter in adapters_by_step.items():
             if adapter != person.adapter:  # the published adapter is already listed
                 clips += _heldout_clips(job, person, stage, identity, adapter, steps_before + step, CURVE_CLIP)
     return [clip for clip in clips if clip.seed < job.recipe.evaluation.seed + person.held_out_clips]

@@ -312,10 +312,8 @@ class _StepMonitor:
         self.limits = limits
         self.steps = steps
         self.metrics: dict[str, float] = {}
-        self.expert_position = (
-            0,
-            1,
-        )  # the current expert's index and the number of experts, which scale the reported step
+        # The current expert's index and the number of experts scale the reported step.
+        self.expert_position = (0, 1)
 
     def first_step(self) -> None:
         """Start the time limit for the first step of a training."""
@@ -328,9 +326,8 @@ class _StepMonitor:
 
     def log(self, row: LogRow) -> None:
         self.metrics = {name: row[name] for name in REPORTED if name in row}
-        self.curves.log(
-            {**row, "step": row["step"] + self.expert_position[0] * self.steps}
-        )  # one expert after the other
+        earlier_experts_steps = self.expert_position[0] * self.steps
+        self.curves.log({**row, "step": earlier_experts_steps + row["step"]})
 
     def step(self, step: int) -> None:
         self.keep(step)

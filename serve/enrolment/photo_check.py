@@ -166,10 +166,8 @@ class PhotoChecker:
             return ""
 
         person_embeddings = np.delete(embeddings, list(outliers), axis=0)
-        if detect_rotation(
-            pixels, limits, self._face_models, person_embeddings
-        ):  # The face matches once it is upright.
-            return "rotated"
+        if detect_rotation(pixels, limits, self._face_models, person_embeddings):
+            return "rotated"  # The face matches once it is upright.
         return "different_person" if len(person_embeddings) > 1 else ""
 
 

@@ -166,9 +166,8 @@ def _check_row(
         except AdapterError as error:
             version_error = error
             video = _with_removed_versions(row, checker, pins)
-        return CheckedRow(
-            index, row, restore_request_braces(video), row.file and checked_file_name(row.file)
-        ), version_error
+        file_name = row.file and checked_file_name(row.file)
+        return CheckedRow(index, row, restore_request_braces(video), file_name), version_error
     except (StorageError, BackboneError):
         raise
     except MagicIDError as error:
