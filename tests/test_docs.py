@@ -249,3 +249,10 @@ def test_every_environment_variable_of_magicid_is_documented() -> None:
 def test_every_folder_of_a_run_is_documented() -> None:
     page = PAGES["docs/reference/run-directory.md"]
     assert [kind.top for kind in RUN_FILES if not kind.top.startswith(".") and f"`{kind.top}" not in page] == []
+
+
+def test_no_two_metrics_share_a_name() -> None:
+    """A job and an endpoint on one cluster share Ray's exporter, which has one type and description per name."""
+    names = re.findall(r"^\| `(\w+)`", PAGES["docs/reference/metrics.md"], re.M)
+    assert {"ray_magicid_batch_rows", "ray_magicid_batch_job_rows"} <= set(names)
+    assert [name for name in names if names.count(name) > 1] == []

@@ -130,12 +130,12 @@ spec:
           # The three parts cover a stalled job, failing rows, and a job that ended with pending rows in the last hour.
           # The subquery's step is shorter than the scrape interval, so that it sees a job's final counts.
           expr: >-
-            max by (batch) (ray_magicid_batch_stalled_seconds) > 3600
-            or (sum by (batch) (ray_magicid_batch_rows{status="failed"}) >= 5)
-            > 0.1 * sum by (batch) (ray_magicid_batch_rows{status=~"completed|failed"})
+            max by (batch) (ray_magicid_batch_job_stalled_seconds) > 3600
+            or (sum by (batch) (ray_magicid_batch_job_rows{status="failed"}) >= 5)
+            > 0.1 * sum by (batch) (ray_magicid_batch_job_rows{status=~"completed|failed"})
             or (
-              last_over_time(max by (batch) (ray_magicid_batch_rows{status="pending"})[1h:5s]) > 0
-              unless on (batch) ray_magicid_batch_rows
+              last_over_time(max by (batch) (ray_magicid_batch_job_rows{status="pending"})[1h:5s]) > 0
+              unless on (batch) ray_magicid_batch_job_rows
             )
           for: 10m  # leaves time to resume a job that was stopped on purpose
           labels: {severity: warning}

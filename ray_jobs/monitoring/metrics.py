@@ -1,14 +1,6 @@
 """Exports the jobs' Prometheus metrics through Ray's exporter on the driver's node, which adds the prefix `ray_`.
 
-| metric                          | labels          | meaning                                                          |
-|---------------------------------|-----------------|------------------------------------------------------------------|
-| magicid_fleet_identities        | state           | identities: waiting, running, done, failed, cancelled            |
-| magicid_fleet_under_way         | stage           | running identities in each stage                                 |
-| magicid_fleet_queue_age_seconds | owner           | seconds that a tenant's oldest waiting identity has waited       |
-| magicid_fleet_attempts          | stage           | a counter: attempts at clips and at training stages              |
-| magicid_fleet_device_seconds    | stage, identity | a counter: GPU-seconds, or worker-seconds without GPUs           |
-| magicid_batch_rows              | batch, status   | a batch's rows: pending, completed, failed, invalid, denied      |
-| magicid_batch_stalled_seconds   | batch           | seconds since a batch started or last finished a row             |
+docs/reference/metrics.md lists them, and is generated from their descriptions below.
 
 Prometheus keeps a series for every label value, so the label `identity` is bounded. The first `IDENTITIES` identities
 of a run get their own value, later ones get `others`, and shared clips get `shared`. The ledger has all figures.
@@ -128,12 +120,14 @@ class BatchMetrics:
 
     def __init__(self) -> None:
         self._rows = ray_metrics.Gauge(
-            "magicid_batch_rows",
+            "magicid_batch_job_rows",
             "Number of a batch's rows with each status: pending, completed, failed, invalid or denied.",
             ("batch", "status"),
         )
         self._stalled_seconds = ray_metrics.Gauge(
-            "magicid_batch_stalled_seconds", "Seconds since a batch's job started or last finished a row.", ("batch",)
+            "magicid_batch_job_stalled_seconds",
+            "Seconds since a batch's job started or last finished a row.",
+            ("batch",),
         )
         self._pending: int | None = None
         self._progress_time = 0.0

@@ -96,9 +96,11 @@ def test_an_alert_fires_only_for_its_fault(tmp_path, alert, series, healthy, fau
 )
 def test_a_running_batch_is_reported_if_it_stalls_or_fails(tmp_path, stalled_seconds, completed, failed, expected):
     rows = {"completed": completed, "failed": failed, "pending": 500, "invalid": 500, "denied": 500}
-    series = {f'ray_magicid_batch_rows{{batch="a", status="{status}"}}': f"{count}+0" for status, count in rows.items()}
-    series['ray_magicid_batch_stalled_seconds{batch="a"}'] = stalled_seconds
-    series['ray_magicid_batch_rows{batch="another", status="completed"}'] = "10000+0"
+    series = {
+        f'ray_magicid_batch_job_rows{{batch="a", status="{status}"}}': f"{count}+0" for status, count in rows.items()
+    }
+    series['ray_magicid_batch_job_stalled_seconds{batch="a"}'] = stalled_seconds
+    series['ray_magicid_batch_job_rows{batch="another", status="completed"}'] = "10000+0"
     assert_fires(tmp_path, "MagicidBatchStalledOrFailing", series, expected)
 
 
@@ -113,7 +115,7 @@ def test_a_running_batch_is_reported_if_it_stalls_or_fails(tmp_path, stalled_sec
 )
 def test_a_batch_that_ended_with_pending_rows_is_reported(tmp_path, pending_rows_of_jobs, expected):
     series = {
-        f'ray_magicid_batch_rows{{batch="a", status="pending", WorkerId="{job}"}}': values
+        f'ray_magicid_batch_job_rows{{batch="a", status="pending", WorkerId="{job}"}}': values
         for job, values in enumerate(pending_rows_of_jobs)
     }
     assert_fires(tmp_path, "MagicidBatchStalledOrFailing", series, expected)

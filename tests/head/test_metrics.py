@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from ray_jobs.monitoring import metrics
 from tests.cluster import scrape
+from tests.ray_jobs.job import ROOT
 
 SCRIPT = """
 import json, sys, time, urllib.error, urllib.request
@@ -92,9 +92,10 @@ def test_prometheus_reads_every_figure(head: dict[str, str], metrics_port: int, 
     with urllib.request.urlopen(request, timeout=30) as response:
         text = response.read().decode()
     rows = re.findall(r'^(\w+)\{.*batch="s3://bucket/ended".*status="(pending|completed)".*\} (\S+)', text, re.M)
-    assert {scrape.kept(name) for name, _, _ in rows} == {"ray_magicid_batch_rows"}
+    assert {scrape.kept(name) for name, _, _ in rows} == {"ray_magicid_batch_job_rows"}
     assert {status: float(count) for _, status, count in rows} == {"pending": 0, "completed": 1}
 
 
 def documented() -> set[str]:
-    return set(re.findall(r"^\| magicid_fleet_(\w+)", str(metrics.__doc__), re.M))
+    reference = (ROOT / "docs/reference/metrics.md").read_text()
+    return {name.removesuffix("_total") for name in re.findall(r"`ray_magicid_fleet_(\w+)`", reference)}
