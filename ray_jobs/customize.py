@@ -313,7 +313,9 @@ def main(
         None, help="A manifest, or a folder with one folder of photos per person, as a path or an fsspec URL."
     ),
     out: str = typer.Option(..., help="The run directory, as a path or an fsspec URL. An existing run is resumed."),
-    recipe_name: str = typer.Option("face-world", "--recipe", help="The name of a shipped recipe, or a .toml file."),
+    recipe_name: str = typer.Option(
+        "face-world", "--recipe", help="The name of a shipped recipe, or the path or URL of a .toml file."
+    ),
     strict: bool = typer.Option(False, "--strict", help="Exit with code 4 if any identity failed or was rejected."),
     enrolled_only: bool = typer.Option(
         False, "--enrolled-only", help="Instead of --identities: train only the people who were enrolled over HTTP."

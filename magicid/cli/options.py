@@ -12,7 +12,9 @@ from magicid.errors import MagicIDError
 if TYPE_CHECKING:
     from magicid.recipe import Recipe
 
-RECIPE = typer.Option("face-world", "--recipe", help="The name of a shipped recipe, or a .toml file.")
+RECIPE = typer.Option(
+    "face-world", "--recipe", help="The name of a shipped recipe, or the path or URL of a .toml file."
+)
 RUN = typer.Argument(..., help="The run directory, as a path or an fsspec URL.")
 
 

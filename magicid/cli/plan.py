@@ -19,7 +19,9 @@ if TYPE_CHECKING:
     from magicid.operations.planning.rehearsal import Row
     from magicid.operations.planning.video_time import VideoTime
 
-_RECIPE = typer.Option("hunyuan-480p", "--recipe", help="The name of a shipped recipe, or a .toml file.")
+_RECIPE = typer.Option(
+    "hunyuan-480p", "--recipe", help="The name of a shipped recipe, or the path or URL of a .toml file."
+)
 _REHEARSAL_FILE = "rehearsal.jsonl"
 _PARTS = typer.Option(
     [], "--part", help="A part to run: transformer, vae, sft, hpo or mp4. May be repeated. The default is all parts."

@@ -34,7 +34,7 @@ class Lora(Section):
 
 
 class Sft(Section):
-    """Stage 1, supervised fine-tuning (SFT) on the photos, each repeated to a still clip."""
+    """Stage 1, supervised fine-tuning (SFT) on the photos, as single frames or as still clips."""
 
     steps: Annotated[int, NotHashed(Hash.CHECKPOINT)] = Field(1000, ge=1, description="Number of optimizer steps.")
     learning_rate: float = Field(1e-4, gt=0, description="AdamW's learning rate.")

@@ -43,7 +43,7 @@ ERROR_CODES: dict[str, tuple[int, str]] = {
     "invalid_link": (403, "The signed link is wrong or has expired, or its video or API key no longer exists."),
     "not_a_verifier": (403, "Only a verifier key may attest a person."),
     "verifier_only": (403, "The key is a verifier's, which may only attest people."),
-    "not_an_admin": (403, "The request names another tenant or changes a block, which requires an admin key."),
+    "not_an_admin": (403, "Only an admin key may name another tenant, change a block or lift an admin's take-down."),
     "not_consented": (
         403,
         "The identity, or a person in the video, was deleted, has not consented or has withdrawn consent.",
