@@ -1,8 +1,8 @@
-"""Makes the README's animation from a finished run: each person's photos beside their evaluation clips.
+"""Makes the README's animation from a finished run: each person's photo above their evaluation clips.
 
-This command writes docs/demo.webp:
+After the run of the test people in docs/results.md, this command writes docs/demo.webp:
 
-    python -m tests.evaluation.report.animation runs/demo
+    python -m tests.evaluation.report.animation runs/test
 
 No clip is picked by its looks. The animation plays the run's first evaluation clips, whose prompts and seeds the recipe
 fixes before training.
@@ -20,20 +20,26 @@ from magicid.evaluation.report.reading import IdentityData, read
 from magicid.runs.directory import Run
 
 METHODS = {"base": "Base model", "sft": "After SFT", "hpo": "After HPO"}
-PEOPLE, PROMPTS = 2, 6
-SIDE, GAP, LINE = 108, 8, 28  # pixels
+PEOPLE = 8
+PROMPTS = 4
+
+# These sizes are in pixels.
+SIDE = 80
+GAP = 4
+LABEL_WIDTH = 96
+PROMPT_HEIGHT = 28
 
 
 def animate(run: Run, out: Path) -> None:
-    """Write a looping animation with one row per person and one column per method."""
+    """Write a looping animation with one column per person and one row per method."""
     people = read(run, PEOPLE).people
     rows = {(row.identity_id, row.method, row.seed): row for person in people for row in person.evaluation}
     pictures = []
     for seed, prompt in sorted({(row.seed, row.prompt) for row in rows.values()})[:PROMPTS]:
         clips = {
             _corner(line, column): read_clip(run.path(rows[person.identity.identity_id, method, seed].video_uri))[0]
-            for line, person in enumerate(people)
-            for column, method in enumerate(METHODS, 1)
+            for column, person in enumerate(people)
+            for line, method in enumerate(METHODS, 1)
         }
         background = _background(run, people, prompt)
         for frames in zip(*clips.values(), strict=True):
@@ -45,22 +51,22 @@ def animate(run: Run, out: Path) -> None:
 
 
 def _corner(line: int, column: int) -> tuple[int, int]:
-    return GAP + column * (SIDE + GAP), LINE + line * (SIDE + GAP)
+    return LABEL_WIDTH + column * (SIDE + GAP), GAP + line * (SIDE + GAP)
 
 
 def _background(run: Run, people: list[IdentityData], prompt: str) -> Image.Image:
-    """Draw the column titles, the prompt and four photos of each person."""
-    width, bottom = _corner(len(people), 1 + len(METHODS))
-    picture = Image.new("RGB", (width, bottom + LINE), "white")
-    draw, font, half = ImageDraw.Draw(picture), ImageFont.load_default(15), SIDE // 2
-    for column, title in enumerate(["Photos", *METHODS.values()]):
-        draw.text((_corner(0, column)[0] + half, LINE / 2), title, "black", font, "mm")
-    draw.text((width / 2, bottom + LINE / 3), f'"{prompt}"', "black", font, "mm")
-    for line, person in enumerate(people):
-        left, top = _corner(line, 0)
-        for number, uri in enumerate(person.identity.photos[:4]):
-            with Image.open(run.path(uri)) as photo:
-                picture.paste(photo.resize((half, half)), (left + number % 2 * half, top + number // 2 * half))
+    """Draw the rows' labels, the prompt and each person's first photo."""
+    width, bottom = _corner(1 + len(METHODS), len(people))
+    picture = Image.new("RGB", (width, bottom + PROMPT_HEIGHT), "white")
+    draw = ImageDraw.Draw(picture)
+    font = ImageFont.load_default(15)
+    for line, label in enumerate(["Photo", *METHODS.values()]):
+        _, top = _corner(line, 0)
+        draw.text((GAP, top + SIDE / 2), label, "black", font, "lm")
+    draw.text(((LABEL_WIDTH + width) / 2, bottom + PROMPT_HEIGHT / 2), f'"{prompt}"', "black", font, "mm")
+    for column, person in enumerate(people):
+        with Image.open(run.path(person.identity.photos[0])) as photo:
+            picture.paste(photo.resize((SIDE, SIDE), Image.Resampling.LANCZOS), _corner(0, column))
     return picture
 
 
