@@ -1,4 +1,7 @@
-"""The import hook that keeps earlier releases' import paths and names working. `compat/_old_names.py` lists them."""
+"""The import hook that keeps earlier releases' import paths and names working. `compat/_old_names.py` lists them.
+
+In an alias, `Class.name` is an attribute of a class, and `module:name` is a name in another module.
+"""
 
 from __future__ import annotations
 
@@ -142,6 +145,11 @@ class _LoaderWithOldNames(SourceFileLoader):
 
 
 class _Moved(MetaPathFinder, InspectLoader):
+    """Returns the current module for an old path, and loads a module that has old names with `_LoaderWithOldNames`."""
+
+    def __init__(self) -> None:
+        self._specs: dict[str, ModuleSpec | None] = {}  # the original specs, which the import system overwrites
+
     def find_spec(
         self, fullname: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
@@ -156,9 +164,6 @@ class _Moved(MetaPathFinder, InspectLoader):
             return None
         is_package = spec.submodule_search_locations is not None
         return ModuleSpec(fullname, self, origin=spec.origin, is_package=is_package)
-
-    def __init__(self) -> None:
-        self._specs: dict[str, ModuleSpec | None] = {}  # the original specs, which the import system overwrites
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
         module = importlib.import_module(cast(str, place(spec.name)))

@@ -1,1 +1,4 @@
-"""Aliases and wrappers that keep released names working. The job uses none of them."""
+"""Aliases and wrappers that keep released names working.
+
+Every `import magicid` loads this file and `_old_names`, so they must not import the rest of the library.
+"""

@@ -1,6 +1,6 @@
 """Exports the jobs' Prometheus metrics through Ray's exporter on the driver's node, which adds the prefix `ray_`.
 
-docs/reference/metrics.md lists them, and is generated from their descriptions below.
+docs/reference/metrics.md lists the metrics and their labels.
 
 Prometheus keeps a series for every label value, so the label `identity` is bounded. The first `IDENTITIES` identities
 of a run get their own value, later ones get `others`, and shared clips get `shared`. The ledger has all figures.

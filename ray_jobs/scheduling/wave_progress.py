@@ -54,8 +54,8 @@ class ClipProgress:
     def on_generated(self, bar: Row, block: Sequence[Clip | Made]) -> None:
         """Count a block of generated clips, which all have the same person."""
         bar.count({passes.result_key(clip): _failure_reason(clip) for clip in block})
-        identity_id = str(block[0].identity_id)
-        if identity_id in self._identity_ids:
+        identity_id = block[0].identity_id
+        if identity_id is not None and identity_id in self._identity_ids:
             self._done[identity_id] += len(block)
             self._record(identity_id)
 

@@ -116,7 +116,8 @@ class IdentityVersion(BaseModel):
     version: str = Field(description="The version's name.")
     model: str = Field(description="The model name that selects exactly this version.")
     release: str = Field(
-        description="`final`, `preview`, `pilot`, or `held` if it validated worse and was not promoted."
+        description="`final`, `preview`, `pilot` for a trial of other settings, or `held` if it validated worse and "
+        "was not promoted."
     )
     created_at: int = Field(description="When it was published, in Unix seconds.")
     default: bool = Field(description="Whether the identity's `model` selects this version.")

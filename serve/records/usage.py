@@ -19,8 +19,8 @@ class TenantUsage(BaseModel):
     tenant: str = Field(description="The tenant's name.")
     videos: int = Field(description="Completed videos, including those that were deleted since.")
     gpu_seconds: float = Field(
-        description="GPU time of all video attempts and trainings, however they ended. Videos in one batch share its "
-        "time."
+        description="GPU time of all video attempts and trainings, however they ended. Videos that are denoised "
+        "together share that time."
     )
     training_gpu_seconds: float = Field(0.0, description="The part of `gpu_seconds` that trained enrolled identities.")
     moderation_blocked: int = Field(0, description="Prompts, captions, photos and clips that moderation rejected.")
