@@ -106,6 +106,13 @@ def test_the_library_has_few_top_level_parts() -> None:
     assert "." not in ORDER["magicid"]  # Only whole packages are ordered.
 
 
+def test_the_import_hook_imports_only_its_tables() -> None:
+    """A module that is loaded before the hook is installed would not get its old names."""
+    for module in ("magicid.moved", "magicid.compat", "magicid.compat._old_names"):
+        own = [name for name in imported(MODULES[module]) if name.partition(".")[0] in ORDER]
+        assert [name for name in own if not name.startswith("magicid.compat._old_names.")] == []
+
+
 def test_there_are_no_import_cycles() -> None:
     needs = {
         module: {name if name in MODULES else name.rpartition(".")[0] for name in imported(file)}

@@ -84,7 +84,7 @@ def test_a_wrapper_is_imported_only_on_first_use() -> None:
 import sys
 from magicid.people.lists import text
 text.open_text(b"id", "people.csv")
-assert "magicid.compat._lists" not in sys.modules
+assert [name for name in sys.modules if name.startswith("magicid.compat.")] == ["magicid.compat._old_names"]
 assert text.decode(b"id", "people.csv") == "id"
 assert "magicid.compat._lists" in sys.modules
 """
