@@ -61,7 +61,7 @@ def film_one_second(pictures: list[np.ndarray], *, is_4k_hdr: bool = False) -> b
         return encode(frames, seconds=seconds, preset="superfast", maxrate="16M", bufsize="4M")
 
     def use_ten_bits(stream: av.VideoStream) -> None:
-        stream.pix_fmt = "yuv420p10le"
+        stream.codec_context.pix_fmt = "yuv420p10le"
 
     options = {"color_trc": "arib-std-b67", "color_primaries": "bt2020", "maxrate": "50M", "bufsize": "12M"}
     return encode(frames, "mov", "libx265", seconds=seconds, prepare=use_ten_bits, **options)

@@ -53,7 +53,7 @@ def encode(
     file = io.BytesIO()
     with av.open(file, "w", container, container_options=muxer) as output:
         stream = output.add_stream(codec, rate=30, time_base=_CLOCK, options=_QUICK.get(codec, {}) | options)
-        stream.height, stream.width = frames[0].shape[:2]
+        stream.codec_context.height, stream.codec_context.width = frames[0].shape[:2]
         prepare(stream)
         if container in ("mp4", "mov"):
             sound = output.add_stream("aac", rate=8000, layout="mono")

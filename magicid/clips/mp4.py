@@ -88,10 +88,10 @@ def _encode(frames: Frames, fps: int, options: dict[str, str]) -> bytes:
     buffer = io.BytesIO()
     with av.open(buffer, "w", format="mp4") as container:
         stream = container.add_stream("libx264", rate=fps, options=options)
-        stream.width = width
-        stream.height = height
-        stream.pix_fmt = "yuv420p"
         context = stream.codec_context
+        context.width = width
+        context.height = height
+        context.pix_fmt = "yuv420p"
         context.thread_count = 1
         context.colorspace = context.color_primaries = context.color_trc = _BT709
         context.color_range = ColorRange.MPEG

@@ -58,7 +58,7 @@ def _broken_rule(source: video_files._Source) -> str:
     with source.open() as (container, stream):
         if stream.codec_context.name not in _DECODERS:
             return "unsupported_format"
-        if max(stream.width, stream.height) > MAX_SIDE_PX:
+        if max(stream.codec_context.width, stream.codec_context.height) > MAX_SIDE_PX:
             return "too_many_pixels"
         # A browser's recording declares no duration, and another file may declare a wrong one.
         first_s = math.inf

@@ -27,7 +27,7 @@ def write_video(path, frames, *, rotation=0, **options):
     """Write a video with one frame per second."""
     with av.open(path, "w") as container:
         stream = container.add_stream("libx264", rate=1, options={"crf": "8", "g": "7", **options})
-        stream.height, stream.width = frames[0].shape[:2]
+        stream.codec_context.height, stream.codec_context.width = frames[0].shape[:2]
         stream.set_display_rotation(rotation)
         for pixels in frames:
             container.mux(stream.encode(av.VideoFrame.from_ndarray(np.ascontiguousarray(pixels), format="rgb24")))

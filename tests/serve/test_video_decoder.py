@@ -41,7 +41,7 @@ def iphone_video():
     """Return a sideways 10-bit HLG video in HEVC, with a variable frame rate and its index at the end."""
 
     def prepare(stream):
-        stream.pix_fmt = "yuv420p10le"
+        stream.codec_context.pix_fmt = "yuv420p10le"
         stream.set_display_rotation(-90)
 
     light = 0.265 * (selfie() / 255) ** (2.2 / 1.2)

@@ -130,7 +130,7 @@ def _list_frames(video: _Source, warn: Callable[[str], object]) -> tuple[dict[in
     numbers = itertools.count()
     seconds = start_s = offset_s = latest_s = end_s = 0.0
     with video.open() as (container, stream):
-        frame_pixels = max(1, stream.width * stream.height)
+        frame_pixels = max(1, stream.codec_context.width * stream.codec_context.height)
         frame_s = float(1 / (stream.guessed_rate or 25))
         for packet in _packets(container):
             ticks = packet.dts if packet.pts is None else packet.pts
@@ -179,7 +179,7 @@ def _decode(
     frames = {}
     damaged: set[int] = set()
     with video.open() as (container, stream):
-        stream.thread_type = thread_type
+        stream.codec_context.thread_type = thread_type
         stream.codec_context.options = dict(video.decoder_options)
         for neighbours in _with_neighbours(_decode_pending(container, stream, pending, damaged)):
             position = positions.get(neighbours[1].pts or 0)

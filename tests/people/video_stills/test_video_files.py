@@ -23,7 +23,7 @@ def write(path, frames=PAN, codec="libx264", *, prepare=lambda stream: None, mux
     with av.open(path, "w", container_options=muxer) as container:
         stream = container.add_stream(codec, rate=RATE, options={"crf": "4", "qmax": "4", "g": "20", **options})
         frames = [av.VideoFrame.from_ndarray(each) if isinstance(each, np.ndarray) else each for each in frames]
-        stream.height, stream.width = frames[0].height, frames[0].width
+        stream.codec_context.height, stream.codec_context.width = frames[0].height, frames[0].width
         prepare(stream)
         for timestamp, frame in enumerate(frames, first):
             frame.pts = timestamp
