@@ -287,6 +287,14 @@ class TinyI3D(torch.nn.Module):
         return x.mean((2, 3, 4)) / 255
 
 
+def test_a_torch_without_torchscript_is_named(tmp_path, monkeypatch) -> None:
+    monkeypatch.delattr(torch.jit, "load", raising=False)
+    (tmp_path / "i3d_torchscript.pt").touch()
+    with pytest.raises(RewardError, match=r"can no longer load TorchScript.*install the locked torch"):
+        I3DEmbedder.from_pretrained(tmp_path)
+
+
+@pytest.mark.skipif(not hasattr(torch.jit, "save"), reason="this torch has no TorchScript")
 @pytest.mark.filterwarnings("ignore:`torch.jit:FutureWarning")
 def test_i3d_loads_from_a_folder(tmp_path) -> None:
     torch.jit.save(torch.jit.script(TinyI3D()), str(tmp_path / "i3d_torchscript.pt"))

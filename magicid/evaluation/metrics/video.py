@@ -70,6 +70,11 @@ class I3DEmbedder:
         action = "put only i3d_torchscript.pt, the feature extractor of the common FVD code, into that folder"
         if len(files) != 1:
             raise RewardError(f"{folder} holds {len(files)} .pt files, not one", action)
+        if not hasattr(torch.jit, "load"):
+            raise RewardError(
+                f"torch {torch.__version__} can no longer load TorchScript files, such as {files[0]}",
+                "install the locked torch (docs/install.md), or leave evaluation.video empty",
+            )
         try:
             return cls(torch.jit.load(str(files[0]), map_location=device).eval(), device)
         except Exception as error:

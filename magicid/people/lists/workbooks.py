@@ -23,13 +23,14 @@ from magicid.people.lists.limits import HEADER_WITHIN, check_bytes
 from magicid.people.lists.looks import Look, look
 
 if TYPE_CHECKING:
-    from python_calamine import CalamineSheet
+    from python_calamine import CalamineSheet, CalamineWorkbook
 
 # The line on which a row ends, its cells, and the reason why it is hidden ("" if it is visible).
 Row = tuple[int, Sequence[Any], str]
 
 _ENCRYPTED = re.compile("EncryptedPackage".encode("utf-16-le") + b"|encryption-data")  # by Excel, by LibreOffice
 _ODS_MANIFEST = "META-INF/manifest.xml"
+_CellRange = tuple[tuple[int, int], tuple[int, int]]  # (top, left), (bottom, right)
 _log = logging.getLogger(__name__)
 
 
@@ -51,11 +52,12 @@ def read_sheet(data: bytes, columns: Columns) -> Iterator[Row]:
         ):
             raise PasswordError
         book = CalamineWorkbook.from_filelike(io.BytesIO(data))
-        sheets = [book.get_sheet_by_name(name) for name in book.sheet_names]
+        loaded = {name: _load_sheet(book, name) for name in book.sheet_names}
     except PasswordError as error:
         raise ManifestError(f"{shown} is protected by a password", "save it without one") from error
     except (CalamineError, OSError, zipfile.BadZipFile) as error:
         raise ManifestError(f"{shown} is not a valid workbook: {error}", "save it again, or as CSV") from error
+    sheets = [sheet for sheet, _ in loaded.values()]
     matching = [
         sheet for sheet in sheets if any(map(columns.is_header, itertools.islice(sheet.iter_rows(), HEADER_WITHIN)))
     ]
@@ -76,12 +78,29 @@ def read_sheet(data: bytes, columns: Columns) -> Iterator[Row]:
             _log.warning("%s: cannot detect hidden or struck-out cells; if it has any, save it as .xlsx", shown)
         first_column = (sheet.start or (0, 0))[1]  # calamine starts at the first non-empty column.
         columns.hidden = {index - first_column for index in formatting.hidden_columns}
-        for row, cells in enumerate(_formatted_rows(sheet, first_column, formatting, columns)):
+        _, merged_ranges = loaded[sheet.name]
+        for row, cells in enumerate(_formatted_rows(sheet, merged_ranges, first_column, formatting, columns)):
             yield row + 1, cells, "is hidden in the sheet" if row in formatting.hidden_rows else ""
 
 
+def _load_sheet(book: CalamineWorkbook, name: str) -> tuple[CalamineSheet, Sequence[_CellRange]]:
+    """Return a sheet and its merged cells, which newer versions of python-calamine load only on request."""
+    import python_calamine
+
+    load: Any = book.get_sheet_by_name
+    not_supported = getattr(python_calamine, "MergedCellsNotSupported", None)
+    if not_supported is None:
+        sheet = load(name)
+    else:
+        try:
+            sheet = load(name, load_merged_cells=True)
+        except not_supported:  # The workbook is an ODS file.
+            return load(name, load_merged_cells=False), ()
+    return sheet, sheet.merged_cell_ranges or ()
+
+
 def _formatted_rows(
-    sheet: CalamineSheet, first_column: int, formatting: Look, columns: Columns
+    sheet: CalamineSheet, merged_ranges: Sequence[_CellRange], first_column: int, formatting: Look, columns: Columns
 ) -> Iterator[Sequence[Any]]:
     """Yield a sheet's rows with formatting applied and merged cells filled in.
 
@@ -89,7 +108,7 @@ def _formatted_rows(
     several columns.
     """
     merged: dict[int, list[tuple[int, int, int]]] = {}  # row -> first column, last column, first row
-    for (top, left), (bottom, right) in sheet.merged_cell_ranges or ():
+    for (top, left), (bottom, right) in merged_ranges:
         if first_column <= left < first_column + sheet.width:  # Ignore ranges outside the columns that hold data.
             for row in range(top, min(bottom, sheet.total_height) + 1):
                 merged.setdefault(row, []).append((left - first_column, right - first_column, top))

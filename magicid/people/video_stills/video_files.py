@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import IO
+from typing import IO, Any
 
 import av
 import numpy as np
@@ -67,12 +67,14 @@ class _Source:
         """Yield the container and its main video stream. Raises MagicIDError, FFmpegError or OSError."""
         if not isinstance(self.file, Path):
             self.file.seek(0)
+        # Without this option, av 18 rejects metadata that is not UTF-8. av 19 accepts it, and has no such option.
+        lenient: dict[str, Any] = {"metadata_errors": "ignore"} if av.__version__.startswith("18.") else {}
         with av.open(
             f"file:{self.file}" if isinstance(self.file, Path) else self.file,
             "r",
             options=dict(self.decoder_options),
             container_options=dict(self.container_options),
-            metadata_errors="ignore",
+            **lenient,
         ) as container:
             stream = container.streams.best("video")  # The first one may be a cover or a preview.
             if not isinstance(stream, av.VideoStream) or not stream.codec_context:

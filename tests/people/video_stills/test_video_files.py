@@ -21,7 +21,8 @@ PAN = np.stack([np.roll(TEXTURE, 2 * index, axis=1)[:, :96] for index in range(1
 def write(path, frames=PAN, codec="libx264", *, prepare=lambda stream: None, muxer=None, first=0, **options):
     """Write RGB arrays or video frames. `prepare` changes the stream, and `first` is the first frame's timestamp."""
     with av.open(path, "w", container_options=muxer) as container:
-        stream = container.add_stream(codec, rate=RATE, options={"crf": "4", "qmax": "4", "g": "20", **options})
+        quality = {"crf": "4"} if codec.startswith("lib") else {}  # FFmpeg's own encoders have no such option.
+        stream = container.add_stream(codec, rate=RATE, options={**quality, "qmax": "4", "g": "20", **options})
         frames = [av.VideoFrame.from_ndarray(each) if isinstance(each, np.ndarray) else each for each in frames]
         stream.codec_context.height, stream.codec_context.width = frames[0].height, frames[0].width
         prepare(stream)
