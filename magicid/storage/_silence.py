@@ -21,6 +21,7 @@ ATTEMPTS = 4
 # After a whole server was silent, requests fail at once for this long. Queued calls then do not wait one after another.
 FAIL_FAST_S = 5.0
 _UNSENT_BYTES = 1 << 17
+_TCP_NOTSENT_LOWAT = 25  # From linux/tcp.h. Pythons built with old headers, such as conda's, lack the constant.
 _last_response: dict[str, float] = {}  # monotonic times, by server
 _fail_until: dict[str, float] = {}
 
@@ -59,7 +60,7 @@ def limit_sending(connection: socket.socket) -> None:
     if hasattr(socket, "TCP_USER_TIMEOUT"):
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, round(1000 * SILENCE_S))
         # On a slow link, the time that megabytes wait in the kernel would count as the server's silence.
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _UNSENT_BYTES)
+        connection.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, _UNSENT_BYTES)
 
 
 def _is_timeout(error: BaseException | None) -> bool:

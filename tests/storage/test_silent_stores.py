@@ -8,6 +8,8 @@ from __future__ import annotations
 import json
 import os
 import pickle
+import socket
+import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -201,3 +203,12 @@ def test_a_missed_lookup_of_the_role_is_repeated(store, monkeypatch, misses):
         with pytest.raises(StorageError, match="give credentials"):
             storage.read_bytes(store.url)
     assert storage.read_bytes(store.url) == b"data"
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux limits a stalled upload")
+def test_uploads_are_limited_with_a_python_that_lacks_a_socket_constant(monkeypatch) -> None:
+    option = getattr(socket, "TCP_NOTSENT_LOWAT", _silence._TCP_NOTSENT_LOWAT)
+    monkeypatch.delattr(socket, "TCP_NOTSENT_LOWAT", raising=False)  # conda's Python 3.14 does not have it.
+    with socket.socket() as connection:
+        _silence.limit_sending(connection)
+        assert connection.getsockopt(socket.IPPROTO_TCP, option) == _silence._UNSENT_BYTES
