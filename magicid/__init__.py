@@ -14,5 +14,10 @@ __version__ = VERSION
 
 moved.install()
 
+from magicid.utils import _notebooks, _proxies  # noqa: E402  # The import hook must come first.
+
+_notebooks.drop_missing_plot_backend()
+_proxies.bypass_for_own_hosts()
+
 # CUDA would number the fastest GPU first, unlike nvidia-smi, from which magicid plans. It reads this only once.
 os.environ.setdefault("CUDA_DEVICE_ORDER", "PCI_BUS_ID")

@@ -10,6 +10,7 @@ from magicid import recipe
 from magicid.errors import BackboneError, RecipeError
 from magicid.models.locations import resolve
 from magicid.models.tokenizers import as_written
+from magicid.utils import _proxies
 from magicid.utils.devices import device_name
 
 Ask = Callable[[str, int], str]  # (request, seed) -> the language model's answer
@@ -30,6 +31,7 @@ def openai_model(settings: recipe.Prompts) -> Ask:
         raise RecipeError("prompts.source = openai needs prompts.url and prompts.model", "set both")
     import openai
 
+    _proxies.require_usable(RecipeError)
     client = openai.OpenAI(
         base_url=settings.url,
         api_key=os.environ.get("OPENAI_API_KEY", "none"),
@@ -43,9 +45,10 @@ def openai_model(settings: recipe.Prompts) -> Ask:
                 model=settings.model, messages=[{"role": "user", "content": request}], temperature=1.0, seed=seed
             )
         except openai.OpenAIError as error:
-            raise RecipeError(
-                f"prompts.url {settings.url} failed: {error}", "check the URL, the model name and OPENAI_API_KEY"
-            ) from error
+            action = "check the URL, the model name and OPENAI_API_KEY"
+            if isinstance(error, openai.APIConnectionError):
+                action = _proxies.with_advice(settings.url, action)
+            raise RecipeError(f"prompts.url {settings.url} failed: {error}", action) from error
         return (answer.choices[0].message.content if answer.choices else None) or ""
 
     return ask

@@ -18,6 +18,7 @@ from huggingface_hub.hf_api import RepoFile
 from magicid.errors import BackboneError, StorageError
 from magicid.models.download.filling import lack_of_space
 from magicid.models.inspection.loaders import check_configuration, configuration_of
+from magicid.utils import _proxies
 
 _LOADED_SUFFIXES = (".json", ".safetensors", ".txt", ".model", ".jinja")
 _OTHER_WEIGHTS = (".onnx", ".onnx_data", ".onnx.data", ".pth", ".pt", ".ckpt", ".bin", ".npz", ".npy", ".tflite")
@@ -227,8 +228,9 @@ def _wrap_hub_errors(
         if _http_status(error) in (401, 403, 404):
             problem = f"{constants.ENDPOINT} has {missing} {repository}, or you do not have access to it"
             raise BackboneError(problem, action) from error
+        _proxies.require_usable(BackboneError)
         reason = str(error).strip().splitlines() or [type(error).__name__]
         raise HubUnavailable(
             f"cannot reach {repository} at {constants.ENDPOINT}: {reason[0]}",
-            "run the same command again; completed files are kept",
+            _proxies.with_advice(constants.ENDPOINT, "run the same command again; completed files are kept"),
         ) from error

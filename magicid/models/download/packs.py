@@ -16,6 +16,7 @@ from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TimeR
 
 from magicid.errors import BackboneError
 from magicid.storage import sha256_file
+from magicid.utils import _proxies
 
 _NAMED_HASH = re.compile(r"-([0-9a-f]{8,64})\.\w+$")  # PyTorch file names end in a prefix of their SHA-256.
 _ATTEMPTS = 5
@@ -111,10 +112,13 @@ def unpack(archive: Path, folder: Path, suffix: str) -> None:
 
 @contextmanager
 def _wrap_http_errors(url: str) -> Iterator[None]:
+    _proxies.require_usable(BackboneError)
     try:
         yield
     except httpx.HTTPError as error:
         reason = str(error).splitlines()[0] if str(error) else type(error).__name__
         rejected = isinstance(error, httpx.HTTPStatusError) and error.response.is_client_error
         action = "check the URL, or set MAGICID_PACKS_URL to a mirror" if rejected else "run the same command again"
+        if isinstance(error, httpx.TransportError):
+            action = _proxies.with_advice(url, action)
         raise BackboneError(f"cannot fetch {url}: {reason}", action) from error

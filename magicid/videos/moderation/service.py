@@ -15,6 +15,7 @@ from PIL import Image
 from pydantic import BaseModel, Field, FiniteFloat, StrictBool, ValidationError
 
 from magicid.errors import _MODERATION_MISCONFIGURED, ModerationUnavailable
+from magicid.utils import _proxies
 from magicid.videos.moderation.policy import Category, Service
 from magicid.videos.moderation.throttle import Throttle
 
@@ -53,6 +54,7 @@ class ServiceModerator:
         self._has_warned = False
         key = os.environ.get(KEY_VARIABLE, "").strip()
         headers = {"Authorization": f"Bearer {key}"} if key else {}
+        _proxies.require_usable()
         self._client = httpx.Client(base_url=service.url, headers=headers, timeout=service.timeout_s)
 
     def check_text(self, text: str) -> str | None:
@@ -94,7 +96,7 @@ class ServiceModerator:
             response = self._throttle.send(lambda: self._client.post("moderations", json=body), self._service.timeout_s)
         except httpx.HTTPError as error:
             problem = f"the moderation service cannot be reached: {type(error).__name__}"
-            raise ModerationUnavailable(problem, _ACTION) from None
+            raise ModerationUnavailable(problem, _proxies.with_advice(self._service.url, _ACTION)) from None
         if not response.is_success:
             problem = f"the moderation service returned the status {response.status_code}"
             failure = ModerationUnavailable(problem, _ACTION)
