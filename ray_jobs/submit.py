@@ -28,6 +28,7 @@ from magicid import recipe, storage
 from magicid.errors import MagicIDError
 from magicid.runs import _sent_tables
 from magicid.runs.directory import Run
+from magicid.storage.locations import _as_argument
 from magicid.utils import _help
 from magicid.utils.outcomes import Submission
 from magicid.utils.terminal import OVERRIDES
@@ -103,7 +104,7 @@ def submit_run(
     run = inputs.location(out)
     options = [*(["--strict"] if strict else []), *recipe.format_overrides(overrides)]
     command = _prepare_training(submitter, _RUN, given, identities, run, options)
-    return submitter.start(_first_id(_RUN, run), command, f", or `magicid status {storage.public_name(run)} --watch`")
+    return submitter.start(_first_id(_RUN, run), command, f", or `magicid status {_as_argument(run)} --watch`")
 
 
 def _prepare_training(

@@ -75,5 +75,6 @@ def _owner(run: str, identities: list[str]) -> str:
 
 
 def _command(verb: str, tenant: str, settings: ServeSettings) -> str:
-    database = "database=..." if settings.database else f"data={settings.data}"  # the URL may hold a password
+    # The database's URL may hold a password.
+    database = "database=..." if settings.database else f"data={shlex.quote(settings.data)}"
     return f"magicid admin {verb} {shlex.quote(tenant)} {database}"

@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from magicid import adapters, storage
 from magicid.errors import AdapterError, IdentityError
 from magicid.people.privacy import permission
+from magicid.storage.locations import _as_argument
 
 _THREADS = 32  # An object store needs tens of milliseconds per manifest.
 
@@ -58,7 +59,7 @@ def errors(run: str, refusals: Mapping[str, str]) -> dict[str, IdentityError]:
             f"{person} {reason}, and an adapter is back"
             if reason == permission.DELETED
             else f"{person} has an adapter and has not consented: {permission.format_denial_reason(reason)}",
-            f"magicid identities delete {person} --run {storage.public_name(run)}",
+            f"magicid identities delete {person} --run {_as_argument(run)}",
         )
         for person, reason in refusals.items()
     }

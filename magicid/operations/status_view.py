@@ -20,6 +20,7 @@ from magicid.operations.status import DRIVING, ENDED, INTERRUPTED, STATES, STOPP
 from magicid.runs import ledger, stills
 from magicid.runs.ledger import Record
 from magicid.storage import public_name
+from magicid.storage.locations import _as_argument
 from magicid.utils.terminal import _build_table, by_reason, escape_controls
 
 EVERY_S = 2.0
@@ -55,7 +56,7 @@ def render(status: Status) -> RenderableType:
         rows: list[list[str | Text]] = [
             [Text(error.problem, style="red"), error.action] for error in list(errors)[:SHOWN_FAILED]
         ]
-        command = f"magicid identities {public_name(status.location)}"
+        command = f"magicid identities {_as_argument(status.location)}"
         more = f"and {len(errors) - len(rows)} more: {command}" if len(errors) > len(rows) else ""
         parts += [Text(), _build_table(["adapters without consent", "what to do"], rows), Text(more)]
     return Group(*parts)
@@ -130,7 +131,7 @@ def _stills(status: Status) -> RenderableType:
     """Return a table of the face similarity of SFT's stills, and where to look at them."""
     rows = [[name, stills.describe(sets)] for name, sets in status.stills.items()]
     run = public_name(status.location)
-    where = f"images: {run}/{stills.folder_uri('ID')}, or `magicid report {run}`"
+    where = f"images: {run}/{stills.folder_uri('ID')}, or `magicid report {_as_argument(status.location)}`"
     return Group(_build_table(["stills", "face similarity during SFT"], rows), Text(where, style="dim"))
 
 
@@ -155,7 +156,7 @@ def _verdicts(status: Status) -> RenderableType:
     table = render_verdicts(status.verdicts.values(), SHOWN_VERIFIED)
     if len(status.done) <= SHOWN_VERIFIED:
         return table
-    command = f"magicid report {public_name(status.location)}"
+    command = f"magicid report {_as_argument(status.location)}"
     return Group(table, Text(f"the worst of the last {len(status.verdicts)} finished; for all: {command}", style="dim"))
 
 
@@ -213,7 +214,7 @@ def render_failed(status: Status, most: int | None = None) -> RenderableType:
     table = _build_table(["failed", "tenant", "stage", "attempts", "reason", "what to do"], rows, ["attempts"])
     if len(shown) == len(status.failed):
         return table
-    command = f"magicid status {public_name(status.location)} --failed"
+    command = f"magicid status {_as_argument(status.location)} --failed"
     return Group(table, Text(f"and {len(status.failed) - len(shown)} more: {command}", style="dim"))
 
 

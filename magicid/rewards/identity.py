@@ -24,6 +24,7 @@ from magicid.errors import RewardError
 from magicid.models.face_detector import FaceDetector, quiet, to_bgr
 from magicid.models.inspection.choice import onnx_folder
 from magicid.rewards.frames import checked_frames
+from magicid.utils._links import glob_safe_folder
 
 FloatArray = NDArray[np.float32]
 
@@ -101,7 +102,7 @@ class IdentityReward:
                 from insightface.app import FaceAnalysis
 
                 analysis = FaceAnalysis(
-                    name=str(folder),
+                    name=glob_safe_folder(folder),
                     allowed_modules=["detection", "recognition"],
                     providers=[_CUDA, _CPU] if device.startswith("cuda") else [_CPU],  # Unavailable ones are skipped.
                     sess_options=_session_options(threads),

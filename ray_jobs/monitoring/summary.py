@@ -15,6 +15,7 @@ from magicid.runs import ledger
 from magicid.runs.directory import Run
 from magicid.runs.lock import rewriting
 from magicid.schema import MetricRow, Rejected
+from magicid.storage.locations import _as_argument
 
 if TYPE_CHECKING:
     from ray_jobs.monitoring.accounts import Accounts
@@ -102,7 +103,7 @@ def summarise(accounts: Accounts, manifest: str, report: str) -> int:
         location = accounts.run.path("adapters", record.identity_id, str(record.adapter))
         console.print(f"adapter  {storage.public_name(location)}", soft_wrap=True, highlight=False)
     if len(done) > len(shown):
-        more = f"and {len(done) - len(shown)} more: magicid adapters list {storage.public_name(accounts.run.location)}"
+        more = f"and {len(done) - len(shown)} more: magicid adapters list {_as_argument(accounts.run.location)}"
         console.print(f"         {more}", soft_wrap=True, highlight=False)
     console.print(f"report   {storage.public_name(report)}", soft_wrap=True, highlight=False)
     return len(done)

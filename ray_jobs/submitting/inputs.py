@@ -15,6 +15,7 @@ from magicid.people import sending
 from magicid.recipe import Recipe
 from magicid.recipe._files import STORED_NAME, is_recipe_file, is_trusted, read_recipe_file
 from magicid.runs.directory import Run
+from magicid.storage.locations import _as_argument
 from magicid.utils import external
 from ray_jobs.submitting.job_server import Report
 
@@ -173,7 +174,7 @@ def upload_people(people: str, run: str, settings: Recipe, report: Report) -> st
     for row in sent.rejected[:_LISTED_ROWS]:
         report(f"skipped {row.kind} {row.name}: {MagicIDError(row.problem, row.action)}")
     if more := len(sent.rejected[_LISTED_ROWS:]):
-        report(f"skipped {more} more rows: `magicid identities {people}` lists them")
+        report(f"skipped {more} more rows: `magicid identities {_as_argument(people)}` lists them")
     for names, message in (
         (sent.missing, "photos are not on this machine: correct the manifest and submit it again"),
         (sent.held_back, "people have not consented, so their photos are not uploaded"),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 from pathlib import Path
 
 import pytest
@@ -35,11 +36,17 @@ def test_the_cli_reports_adapters_without_consent(run: str) -> None:
     status = CliRunner().invoke(app, ["status", run], env={"COLUMNS": "300"}).output
     for output in (result.output, status):
         assert f"ada has an adapter and has not consented: the manifest said {DENIAL!r}" in output
-        assert f"magicid identities delete ada --run {run}" in output
+        assert "magicid identities delete ada --run" in output
+        assert "".join(run.split()) in "".join(output.split())  # The status wraps a long path.
         assert "bob has" not in output
         assert "ink has" not in output
     (reported,) = json.loads(CliRunner().invoke(app, ["status", run, "--json"]).output)["not_consented"]
     assert reported["identity"] == "ada"
+
+
+def test_the_suggested_command_survives_a_path_with_spaces() -> None:
+    error = refusals.errors("/My Projects/run [1]", {"ada": DENIAL})["ada"]
+    assert shlex.split(error.action) == ["magicid", "identities", "delete", "ada", "--run", "/My Projects/run [1]"]
 
 
 def test_the_endpoint_reports_adapters_without_consent(run: str, caplog: pytest.LogCaptureFixture) -> None:

@@ -110,10 +110,10 @@ def test_base_image_needs_no_newer_driver_than_the_locked_torch() -> None:
 @pytest.mark.parametrize("is_wanted", [True, False])
 def test_a_build_argument_replaces_onnxruntime_with_its_gpu_build_and_curand(is_wanted):
     (step,) = [line.removeprefix("RUN ") for line in INSTRUCTIONS if "$FACES_ON_GPU" in line]
-    script = f'FACES_ON_GPU={str(is_wanted).lower()}; uv() {{ echo "$2 $5"; }}; {step.replace("/tmp", str(CLUSTER))}'
+    script = f'FACES_ON_GPU={str(is_wanted).lower()}; uv() {{ echo "$2 $5"; }}; {step.replace("/tmp", ".")}'
     version = locked("requirements.lock")["onnxruntime"]
     expected = ["uninstall onnxruntime", f"install onnxruntime-gpu[cuda]=={version}"] if is_wanted else []
-    assert subprocess.check_output(["sh", "-c", script], text=True).splitlines() == expected
+    assert subprocess.check_output(["sh", "-c", script], cwd=CLUSTER, text=True).splitlines() == expected
 
 
 def test_copied_paths_exist_and_are_not_ignored() -> None:

@@ -5,18 +5,18 @@ from __future__ import annotations
 import cv2
 import numpy as np
 import pytest
-from skimage import data
 
 from magicid.evaluation.metrics import Sample
 from magicid.evaluation.metrics.flicker import temporal_flickering
 from magicid.evaluation.metrics.motion import MotionMetrics, dis_flow
+from tests.sample_pictures import sample_picture
 
 SIDE = 256
 
 
 def warped(matrices: list[np.ndarray]) -> np.ndarray:
     """Apply each affine matrix (2, 3) to the 512 px photo, and return the central 256 px as the frames of a clip."""
-    photo = data.astronaut()
+    photo = sample_picture("astronaut")
     frames = [
         cv2.warpAffine(photo, m, (512, 512), flags=cv2.INTER_CUBIC, borderMode=cv2.BORDER_REFLECT) for m in matrices
     ]

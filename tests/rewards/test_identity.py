@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import math
+import shutil
 import threading
+from pathlib import Path
 
 import numpy as np
 import onnxruntime
@@ -12,6 +14,7 @@ from insightface.utils import face_align
 
 from magicid.clips.mp4 import inflate_photo
 from magicid.errors import RewardError
+from magicid.models.locations import resolve
 from magicid.rewards.identity import IdentityReward, identity_reward
 from tests import real_faces
 from tests.rewards.folders import LANDMARKS, identity_folder
@@ -187,3 +190,9 @@ def test_frames_are_rated_at_the_same_time_with_the_same_results(tmp_path, monke
 
     monkeypatch.setattr(onnxruntime.InferenceSession, "run", run_together)
     assert np.array_equal(two.embed(frames), expected)
+
+
+def test_the_models_load_from_a_path_with_brackets(tmp_path) -> None:
+    folder = shutil.copytree(resolve("world:identity"), tmp_path / "My Projects [2027]")
+    reward = IdentityReward.from_pretrained(folder)
+    assert Path(reward.recogniser.model_file).resolve().parent == folder

@@ -7,7 +7,6 @@ import io
 import numpy as np
 import pytest
 from PIL import Image
-from skimage import data
 
 from magicid import recipe
 from magicid.errors import IdentityError
@@ -18,6 +17,7 @@ from magicid.people.identities import check_identity
 from magicid.people.manifests import ManifestRow
 from magicid.rewards.identity import IdentityReward, identity_reward
 from tests.real_faces import identity_folder, photo
+from tests.sample_pictures import sample_picture
 
 PEOPLE = {"a1": "a", "a2": "a", "b1": "b", "b2": "b", "c": "c", "d": "d"}
 
@@ -65,7 +65,7 @@ def test_photos_of_the_same_person_years_apart_score_above_all_strangers(embeddi
 
 
 def test_no_face_and_two_faces(model) -> None:
-    astronaut = data.astronaut()
+    astronaut = sample_picture("astronaut")
     assert len(model.detect(astronaut)) == 1
     assert model.detect(astronaut[300:]) == []  # This crop shows only the suit.
     assert np.isnan(model.embed(astronaut[None, 300:])).all()
@@ -100,7 +100,7 @@ def row(tmp_path, **pictures: np.ndarray) -> ManifestRow:
 
 def test_photos_of_strangers_two_faces_or_no_face_are_flagged(model, tmp_path) -> None:
     settings = recipe.load("hunyuan-480p", {"identities.min_photos": 2, "identities.outlier_similarity": 0.3})
-    astronaut, pair = data.astronaut(), np.concatenate([photo("b1"), photo("b1")], axis=1)
+    astronaut, pair = sample_picture("astronaut"), np.concatenate([photo("b1"), photo("b1")], axis=1)
     pictures = {
         "first": photo("b1"),
         "second": photo("b2"),

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from skimage import data
 
 from magicid.rewards.semantics import SemanticsReward
 from tests.real_vision import vision_folder
+from tests.sample_pictures import sample_picture
 
 pytestmark = pytest.mark.slow
 
@@ -21,13 +21,16 @@ def folder() -> Path:
 
 def test_the_matching_prompt_gets_the_highest_score(folder: Path) -> None:
     model = SemanticsReward.from_pretrained(folder, frames=2, question="shows")
-    pictures = {"a cat": data.chelsea(), "a cup of coffee": data.coffee()}
+    pictures = {"a cat": sample_picture("chelsea"), "a cup of coffee": sample_picture("coffee")}
     for shown, picture in pictures.items():
         clip = np.repeat(picture[None], 5, axis=0)
         scores = {prompt: model.score(clip, prompt, 8) for prompt in pictures}
         assert max(scores, key=scores.__getitem__) == shown, scores
         assert 1 <= min(scores.values()) < max(scores.values()) <= 10
-    assert "cat" in model.answer(data.chelsea()[None], "Describe this picture in one short sentence.", 8).lower()
+    assert (
+        "cat"
+        in model.answer(sample_picture("chelsea")[None], "Describe this picture in one short sentence.", 8).lower()
+    )
 
 
 def test_a_rating_depends_on_the_picture(folder: Path) -> None:

@@ -15,6 +15,7 @@ from transformers import AutoModelForImageTextToText, AutoProcessor
 from magicid.rewards.dynamics import MotionReward
 from magicid.rewards.identity import IdentityReward
 from magicid.rewards.semantics import SemanticsReward
+from magicid.utils._links import glob_safe_folder
 from magicid.world.build import WEIGHTS
 from magicid.world.classifier import ActionPlaceClassifier
 from magicid.world.language import ACTIONS, PLACES, caption
@@ -69,7 +70,7 @@ def test_recogniser_distinguishes_unseen_people(folder: str) -> None:
 
 @pytest.mark.parametrize("folder", ["identity", "identity_metric"])
 def test_insightface_loads_the_identity_folder(folder: str) -> None:
-    analysis = FaceAnalysis(name=str(WEIGHTS / folder), providers=["CPUExecutionProvider"])
+    analysis = FaceAnalysis(name=glob_safe_folder(WEIGHTS / folder), providers=["CPUExecutionProvider"])
     recogniser = analysis.models["recognition"]
     assert set(analysis.models) == {"detection", "recognition"}
     assert (recogniser.input_mean, recogniser.input_std, recogniser.input_size) == (127.5, 127.5, (112, 112))

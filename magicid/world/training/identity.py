@@ -23,6 +23,7 @@ from insightface.utils.face_align import arcface_dst
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
+from magicid.utils._links import glob_safe_folder
 from magicid.world.training.degradation import degrade
 from magicid.world.training.face_pool import FaceImages, face_images
 from magicid.world.training.loop import autocast, choose_device, train_loop
@@ -237,7 +238,7 @@ def measure(folder: Path, people: int = 150, seed: int = 920_000) -> dict[str, f
     - `different`, `different_std`: the corresponding values for images of different people.
     - `found`: the fraction of images with a detected face.
     """
-    analysis = FaceAnalysis(name=str(folder.resolve()), providers=["CPUExecutionProvider"])
+    analysis = FaceAnalysis(name=glob_safe_folder(folder), providers=["CPUExecutionProvider"])
     analysis.prepare(-1, det_size=(128, 128))
     scores = []
     detection_rate = 1.0

@@ -5,14 +5,14 @@ from __future__ import annotations
 import base64
 import io
 import threading
-from pathlib import Path
 
 import numpy as np
-import skimage
 from fastapi import FastAPI, Request, Response
 from PIL import Image
 
-CAT = Image.open(Path(skimage.__file__).parent / "data" / "chelsea.png").convert("RGB").crop((75, 0, 375, 300))
+from tests.sample_pictures import sample_picture
+
+CAT = Image.fromarray(sample_picture("chelsea")).crop((75, 0, 375, 300))
 GLOOMY, CHEERFUL = "an awful and boring person nods", "a happy person nods"
 KEY = "key-of-the-local-service"
 
