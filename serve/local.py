@@ -208,7 +208,8 @@ def serve_until_interrupted(values: dict[str, str], port: int, ready: Callable[[
     if not ray_start.cluster_address():  # An existing cluster may autoscale, so it is not checked.
         check_resources(settings)
     session = ray.get_runtime_context()
-    report_progress(f"logs of all processes are in {session.get_temp_dir()}/{session.get_session_name()}/logs")
+    logs = Path(session.get_temp_dir(), session.get_session_name(), "logs").resolve()
+    report_progress(f"logs of all processes are in {logs}")
     report_progress("starting Ray Serve ...")
     variables = {
         proxy.VARIABLE: proxy.CALLBACK,  # This passes the middleware to all nodes of a cluster.

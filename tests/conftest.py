@@ -9,7 +9,8 @@ from collections import Counter
 import pytest
 from hypothesis import settings
 
-from tests import offline_ray
+from ray_jobs.runtime import local_paths
+from tests import offline_ray, proxies
 
 settings.register_profile("same", derandomize=True, deadline=None)  # Every run draws the same examples.
 settings.load_profile("same")
@@ -30,6 +31,8 @@ RAY_SETTINGS = {
 }
 for name, value in RAY_SETTINGS.items():
     os.environ.setdefault(name, value)
+proxies.keep_only_for_downloads()
+local_paths.shorten_temp_folders()  # Browsers, databases and fork servers create sockets there.
 offline_ray.configure_process()
 
 pytest_plugins = ["tests.scheduling", "tests.timing"]

@@ -11,8 +11,8 @@ import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from importlib import import_module
 from typing import Any
@@ -22,6 +22,7 @@ import ray
 
 from magicid.errors import MagicIDError
 from magicid.utils import machine
+from ray_jobs.runtime import local_paths, start_failures
 from ray_jobs.runtime.native_output import without_lines
 
 TRIES = 4
@@ -31,6 +32,7 @@ _OBJECT_STORE_BYTES = 4 << 30  # This cap suffices, because rows hold no pixels.
 _WARM_UP_TIMEOUT_S = 300
 _LOG_LEVEL_NOTICE = b"Set ray log level from environment variable"  # Ray prints it before it applies that level
 _TOKEN_ERROR = re.compile(r"Failed to create /|authentication token|home directory")  # they have no own type
+_VERSIONS = re.compile(r"Ray: (\S+)\s+Python: (\S+)")  # Ray's mismatch error names the cluster's, then ours.
 _DEFAULT_PORT_WARNING = (
     "Ray {version} does not let magicid choose a port for its job agent; if trainings do not start, stop the other Ray "
     "instances on this machine, or set ray_jobs_address to one of them"
@@ -46,7 +48,11 @@ class RayStartError(MagicIDError):
     """Ray did not start on this machine, or the cluster cannot be joined."""
 
 
-def start_ray(*, jobs_api: bool = False) -> None:
+def _print_to_stderr(text: str) -> None:
+    print(text, file=sys.stderr, flush=True)
+
+
+def start_ray(*, jobs_api: bool = False, report: Callable[[str], object] = _print_to_stderr) -> None:
     """Join the cluster at RAY_ADDRESS, or start Ray on this machine. Do nothing if Ray is already initialised.
 
     A Ray node exits if its agents have not imported their code within 15 s, and that limit is not configurable. The
@@ -55,6 +61,7 @@ def start_ray(*, jobs_api: bool = False) -> None:
 
     Args:
         jobs_api: whether a new Ray instance also starts its dashboard on 127.0.0.1, which serves the Jobs API.
+        report: receives Ray's reason whenever a worker cannot start, from another thread.
 
     Raises:
         RayStartError: all attempts failed, a retry cannot help, or the cluster at RAY_ADDRESS does not respond.
@@ -66,6 +73,7 @@ def start_ray(*, jobs_api: bool = False) -> None:
             _join(address)
         else:
             _start_local_instance(jobs_api)
+    start_failures.watch(report)
 
 
 @contextmanager
@@ -80,7 +88,13 @@ def _keeping_sigterm_handler() -> Iterator[None]:
 
 
 def _start_local_instance(jobs_api: bool) -> None:
-    print("starting Ray ...", file=sys.stderr, flush=True)
+    if not local_paths.can_start_workers():
+        raise RayStartError(
+            f"Ray cannot start workers with the interpreter {sys.executable}",
+            "install magicid in a path without quotes and backslashes",
+        )
+    _print_to_stderr("starting Ray ...")
+    local_paths.shorten_temp_folders()
     # A small machine runs more actors than it has cores, about which Ray would otherwise warn.
     os.environ.setdefault("RAY_worker_maximum_startup_concurrency", "8")
     # By default Ray lowers its workers' priority, so that any other busy program would starve them.
@@ -88,13 +102,14 @@ def _start_local_instance(jobs_api: bool) -> None:
     for number in range(1, TRIES + 1):
         others = psutil.Process().children()
         try:
-            with _any_agent_port() if jobs_api else nullcontext(), without_lines(_LOG_LEVEL_NOTICE):
+            with _node_options(jobs_api), without_lines(_LOG_LEVEL_NOTICE):
                 ray.init(
                     address="local",
                     log_to_driver=False,
                     logging_level=logging.ERROR,
                     include_dashboard=jobs_api,
                     labels={_STARTED_BY: str(os.getpid())},
+                    runtime_env=local_paths.runtime_env() or None,
                     **_local_resources(),
                 )
             return
@@ -104,11 +119,11 @@ def _start_local_instance(jobs_api: bool) -> None:
                 raise permanent from error
             reason = _first_sentence(error)
         if number < TRIES:
-            print(f"Ray was not up in time, trying again ({number + 1} of {TRIES}) ...", file=sys.stderr, flush=True)
+            _print_to_stderr(f"Ray was not up in time, trying again ({number + 1} of {TRIES}) ...")
             _warm_up_imports()
     raise RayStartError(
         f"Ray did not start in {TRIES} tries: {reason}",
-        f"stop other programs and run the same command again; logs: {_temp_folder()}/ray/session_latest/logs",
+        f"stop other programs and run the same command again; logs: {local_paths.temp_folder()}/ray/session_*/logs",
     )
 
 
@@ -133,24 +148,31 @@ def cluster_address() -> str:
 
 
 @contextmanager
-def _any_agent_port() -> Iterator[None]:
-    """Let the Ray instance that is started meanwhile choose a free port for the agent that runs submitted jobs.
+def _node_options(jobs_api: bool) -> Iterator[None]:
+    """Pass two options that `ray.init` lacks to the node that is started within the block.
 
-    `ray start` has an option for this, but `ray.init` always uses port 52365. If another Ray instance on this machine
-    holds that port, no job can be submitted. The only way to change it is an internal class of Ray, which is why
-    pyproject.toml bounds Ray's version. If that class has changed, Ray starts with its default port.
+    The agent that runs submitted jobs gets a free port. It would otherwise use 52365, and no job could be submitted if
+    another Ray instance on this machine held that port. The raylet logs at the level `error` even if
+    RAY_BACKEND_LOG_LEVEL is `fatal`, because `start_failures` needs its error about a worker that did not register.
+
+    Only an internal class of Ray takes these options, which is why pyproject.toml bounds Ray's version. If that class
+    has changed, Ray starts with its defaults.
     """
+    options: dict[str, Any] = {"dashboard_agent_listen_port": 0} if jobs_api else {}
+    if os.environ.get("RAY_BACKEND_LOG_LEVEL") == "fatal":
+        options["env_vars"] = {"RAY_BACKEND_LOG_LEVEL": "error"}
     try:
         module = import_module("ray._private.parameter")
         original = module.RayParams
-        inspect.signature(original).bind_partial(dashboard_agent_listen_port=0)
+        inspect.signature(original).bind_partial(**options)
     except (ImportError, AttributeError, TypeError):
         module = None
     if module is None:
-        print(_DEFAULT_PORT_WARNING.format(version=ray.__version__), file=sys.stderr, flush=True)
+        if jobs_api:
+            _print_to_stderr(_DEFAULT_PORT_WARNING.format(version=ray.__version__))
         yield
         return
-    vars(module)["RayParams"] = partial(original, dashboard_agent_listen_port=0)
+    vars(module)["RayParams"] = partial(original, **options)
     try:
         yield
     finally:
@@ -160,8 +182,8 @@ def _any_agent_port() -> Iterator[None]:
 def _permanent_error(error: Exception) -> RayStartError | None:
     """Return an error with advice if a retry cannot fix this start failure, and otherwise None."""
     if "AF_UNIX" in str(error):
-        problem = f"Ray cannot start below {_temp_folder()}: the names of its sockets would be too long"
-        return RayStartError(problem, "set RAY_TMPDIR to a folder with a short name, such as /tmp")
+        problem = f"Ray cannot start below {local_paths.temp_folder()}: the names of its sockets would be too long"
+        return RayStartError(problem, "set TMPDIR and RAY_TMPDIR to a folder with a short name, such as /tmp")
     if isinstance(error, PermissionError | FileNotFoundError | NotADirectoryError) or (
         isinstance(error, OSError) and error.errno == errno.EROFS
     ):
@@ -173,16 +195,17 @@ def _permanent_error(error: Exception) -> RayStartError | None:
     return None
 
 
-def _temp_folder() -> str:
-    """Return the folder in which Ray creates its temporary directory."""
-    return os.environ.get("RAY_TMPDIR") or os.environ.get("TMPDIR") or "/tmp"
-
-
 def _join(address: str) -> None:
     try:
         with without_lines(_LOG_LEVEL_NOTICE):
             ray.init(address=address, log_to_driver=False, logging_level=logging.ERROR)
     except (ConnectionError, RuntimeError) as error:
+        if len(versions := _VERSIONS.findall(str(error))) == 2:
+            cluster, own = (f"Python {python} and Ray {release}" for release, python in versions)
+            raise RayStartError(
+                f"the cluster at RAY_ADDRESS={address} runs {cluster}, but this process runs {own}",
+                "use the cluster's versions here, or use `magicid submit`, which runs the driver on the cluster",
+            ) from error
         raise RayStartError(
             f"cannot join the Ray that RAY_ADDRESS={address} names: {_first_sentence(error)}",
             "start it with `ray start --head`, correct RAY_ADDRESS, or unset it to start Ray here",

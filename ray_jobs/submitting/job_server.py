@@ -13,24 +13,24 @@ from __future__ import annotations
 import asyncio
 import os
 import re
-import urllib.request
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any, Literal, cast
-from urllib.parse import urlsplit
 
 import aiohttp
 import tenacity
 from ray.exceptions import AuthenticationError
-from ray.job_submission import JobDetails, JobSubmissionClient
+from ray.job_submission import JobDetails, JobStatus, JobSubmissionClient
 
 from magicid import storage
 from magicid.errors import MagicIDError, cause
 from magicid.operations.status import GO_ON
+from magicid.utils import _proxies
 from magicid.utils.outcomes import Submission
 from magicid.version import COMMIT_VARIABLE, checkout_commit
+from ray_jobs.runtime import start_failures
 
 _ADDRESS_VARIABLE = "RAY_API_SERVER_ADDRESS"
 REQUEST_TIMEOUT_S = 30.0  # the head itself waits up to 10 s for its agent before it responds
@@ -39,7 +39,6 @@ _AGENT_TIMEOUT_S = 300  # a starting head node accepts no job until its agent is
 _FIRST_PAUSE_S = 0.5  # before the log's connection is opened again; it doubles each time
 _MAX_PAUSE_S = 10.0
 _SUBMIT_ATTEMPTS = 5  # how often to retry when another client takes the same submission id
-_LOOPBACK = "localhost,127.0.0.1,::1"
 SOME_FAILED = 4  # exit code of a strict job in which an identity or a row failed
 _NORMAL_EXITS = (0, 1, 2, SOME_FAILED)  # exit codes of a job that exited normally and logged the reason
 
@@ -77,7 +76,14 @@ def submission_id(out: str) -> str:
     return f"{name or 'run'}-{storage.sha256_bytes(out.rstrip('/').encode())[:8]}"
 
 
-def submit(client: JobSubmissionClient, first_id: str, command: str, working_dir: str | None, report: Report) -> str:
+def submit(
+    client: JobSubmissionClient,
+    first_id: str,
+    command: str,
+    working_dir: str | None,
+    report: Report,
+    runtime_env: Mapping[str, str] | None = None,
+) -> str:
     """Submit a job for a run unless it has a pending or running one, and return the id of the run's current job.
 
     Ray does not support reusing an id, even after its job was deleted, so later jobs are `<first_id>-2`, `-3` and so
@@ -98,7 +104,7 @@ def submit(client: JobSubmissionClient, first_id: str, command: str, working_dir
             report(f"{latest.submission_id} has ended ({latest.status.value.lower()}); a new job resumes the run")
             name = f"{first_id}-{max(jobs) + 1}"
         try:
-            _submit(client, name, command, working_dir)
+            _submit(client, name, command, working_dir, runtime_env or {})
         except RuntimeError as error:
             if "already exists" not in str(error):
                 raise MagicIDError(f"the cluster rejected the job: {cause(error)}", "see its dashboard") from error
@@ -119,8 +125,10 @@ def submit(client: JobSubmissionClient, first_id: str, command: str, working_dir
     stop=tenacity.stop_after_delay(_AGENT_TIMEOUT_S),
     reraise=True,
 )
-def _submit(client: JobSubmissionClient, name: str, command: str, working_dir: str | None) -> None:
-    environment: dict[str, Any] = {"working_dir": working_dir} if working_dir else {}
+def _submit(
+    client: JobSubmissionClient, name: str, command: str, working_dir: str | None, runtime_env: Mapping[str, str]
+) -> None:
+    environment: dict[str, Any] = {**runtime_env, "working_dir": working_dir} if working_dir else {**runtime_env}
     if working_dir and (commit := checkout_commit(Path(working_dir))):  # The upload leaves out `.git`.
         environment["env_vars"] = {COMMIT_VARIABLE: commit}
     client.submit_job(entrypoint=command, submission_id=name, runtime_env=environment)
@@ -147,6 +155,7 @@ async def follow(client: JobSubmissionClient, name: str, write: Callable[[str], 
 
     A job may log nothing for hours, so the log has no timeout. Regular requests for the job's status reveal a lost
     cluster instead. If the head or a load balancer ends the log's connection while the job runs, it is opened again.
+    If the job stays pending because the head cannot start a worker, Ray's reason is written too.
 
     Raises:
         MagicIDError, RuntimeError, OSError, aiohttp.ClientError: the cluster no longer responds or rejects the token.
@@ -165,6 +174,7 @@ async def follow(client: JobSubmissionClient, name: str, write: Callable[[str], 
 
     copying = asyncio.create_task(copy_log())
     pause_s = _FIRST_PAUSE_S
+    head_log = start_failures.HeadLog(lambda text: write(f"{text}\n"))
     try:
         while True:
             await asyncio.wait([copying], timeout=REQUEST_TIMEOUT_S)
@@ -172,6 +182,8 @@ async def follow(client: JobSubmissionClient, name: str, write: Callable[[str], 
                 copying.result()
             if (info := client.get_job_info(name)).status.is_terminal():
                 break
+            if info.status == JobStatus.PENDING:
+                head_log.poll(client.get_address())
             if copying.done():
                 await asyncio.sleep(pause_s)
                 pause_s = min(2 * pause_s, _MAX_PAUSE_S)
@@ -196,9 +208,7 @@ def connect(address: str | None) -> JobSubmissionClient:
     if address:
         os.environ[_ADDRESS_VARIABLE] = address  # Ray prefers this variable to RAY_ADDRESS and to the argument
     url = os.environ.get(_ADDRESS_VARIABLE) or os.environ.get("RAY_ADDRESS") or "http://127.0.0.1:8265"
-    direct = os.environ.get("no_proxy") or os.environ.get("NO_PROXY")
-    if urllib.request.getproxies() and direct != "*":
-        os.environ["no_proxy"] = f"{direct},{_LOOPBACK}" if direct else _LOOPBACK
+    _proxies.bypass_for_own_hosts()  # A program may have set the proxy after it imported magicid.
     try:
         return _Client(address)
     except MagicIDError:
@@ -207,12 +217,9 @@ def connect(address: str | None) -> JobSubmissionClient:
         raise _authentication_error(url) from error
     except Exception as error:
         action = "start one with `ray start --head`, or set RAY_ADDRESS and RAY_AUTH_TOKEN to those of a cluster"
-        parts = urlsplit(url if "://" in url else f"http://{url}")
-        if parts.scheme in urllib.request.getproxies() and not urllib.request.proxy_bypass(parts.hostname or ""):
-            proxy = f"the request went through the proxy in {parts.scheme.upper()}_PROXY"
-            action = f"{proxy}: add {parts.hostname} to NO_PROXY if the proxy cannot reach it; otherwise {action}"
         raise MagicIDError(
-            f"no Ray cluster takes jobs at {storage.public_name(url)}: {cause(error)}", action
+            f"no Ray cluster takes jobs at {storage.public_name(url)}: {cause(error)}",
+            _proxies.with_advice(url, action),
         ) from error
 
 

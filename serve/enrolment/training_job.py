@@ -17,10 +17,13 @@ from magicid.recipe import Resources, load, shipped
 from magicid.rewards import registry
 from magicid.runs.directory import Run
 from magicid.runs.handover import ENROLMENT_SUFFIX
+from magicid.utils import _proxies
+from ray_jobs.runtime import local_paths
 from ray_jobs.submitting import job_server
 from serve.catalog.models import absolute
 from serve.settings import ServeSettings
 
+_HEAD_RESOURCE = "node:__internal_head__"
 _log = logging.getLogger("magicid.serve")
 
 
@@ -56,7 +59,11 @@ class RayTrainingJob:
 
     @cached_property
     def _client(self) -> JobSubmissionClient:
-        return job_server.connect(self._address or ray.get_runtime_context().gcs_address)
+        if self._address:
+            return job_server.connect(self._address)
+        heads = (node["NodeManagerAddress"] for node in ray.nodes() if _HEAD_RESOURCE in node["Resources"])
+        _proxies.bypass_for_own_hosts(*heads)
+        return job_server.connect(ray.get_runtime_context().gcs_address)
 
     def is_running(self) -> bool:
         """Return whether a job that was submitted earlier is pending or running."""
@@ -64,7 +71,8 @@ class RayTrainingJob:
 
     def submit(self) -> None:
         """Submit the job, unless it is pending or running. Ray accepts only one of two simultaneous submissions."""
-        job_server.submit(self._client, self._first_id, self.command(), None, _log.info)
+        runtime_env = {} if self._address else local_paths.runtime_env()
+        job_server.submit(self._client, self._first_id, self.command(), None, _log.info, runtime_env)
 
 
 def import_error(settings: ServeSettings) -> MagicIDError | None:

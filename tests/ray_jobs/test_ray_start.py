@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import platform
 import signal
 import subprocess
 import sys
@@ -11,7 +12,7 @@ from typing import Any
 
 import psutil
 import pytest
-from ray._private import parameter
+from ray._private import parameter, utils
 
 from ray_jobs.runtime import ray_start
 from ray_jobs.runtime.ray_start import TRIES, RayStartError, start_ray
@@ -130,7 +131,7 @@ def test_a_start_that_never_succeeds_is_one_sentence_with_the_next_action(fake: 
 @pytest.mark.parametrize(
     ("variable", "value", "problem", "action"),
     [
-        ("RAY_TMPDIR", "long", "the names of its sockets would be too long", "set RAY_TMPDIR to a folder with a short"),
+        ("RAY_TMPDIR", "long", "the names of its sockets would be too long", "to a folder with a short name"),
         ("RAY_TMPDIR", "no-folder", "Ray cannot write its files", "set RAY_TMPDIR to a folder that you can write"),
         ("HOME", "no-folder", "Ray cannot keep its token in HOME=", "set HOME to a folder that you can write"),
     ],
@@ -138,7 +139,7 @@ def test_a_start_that_never_succeeds_is_one_sentence_with_the_next_action(fake: 
 def test_a_permanent_failure_is_reported_without_a_retry(
     variable: str, value: str, problem: str, action: str, tmp_path: Path
 ) -> None:
-    """Ray fails before it starts any process, as with Slurm's long TMPDIR or `docker run --user` without a home."""
+    """Ray fails before it starts any process, as with a read-only /tmp or `docker run --user` without a home."""
     (tmp_path / "no-folder").write_text("")
     environment = {
         **os.environ,
@@ -148,7 +149,8 @@ def test_a_permanent_failure_is_reported_without_a_retry(
     for name in ("RAY_ADDRESS", "RAY_AUTH_TOKEN", "RAY_AUTH_TOKEN_PATH"):
         environment.pop(name, None)
     environment["RAY_AUTH_MODE"] = "token"
-    program = "from ray_jobs.runtime.ray_start import start_ray; start_ray()"
+    without_links = "from magicid.utils import _links; _links.PARENT /= 'missing'"
+    program = f"from ray_jobs.runtime import ray_start; {without_links}; ray_start.start_ray()"
     ended = subprocess.run([sys.executable, "-c", program], env=environment, capture_output=True, text=True)
     assert "trying again" not in ended.stderr
     (error,) = [line for line in ended.stderr.splitlines() if "RayStartError: " in line]
@@ -169,6 +171,16 @@ def test_an_unreachable_cluster_is_reported_without_a_retry(fake: Any, monkeypat
     for process in away.left:
         process.kill()
         process.wait()
+
+
+def test_a_cluster_with_another_python_is_named(fake: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    fake(0, Exception())
+    cluster = {"ray_version": ray_start.ray.__version__, "python_version": "3.10.4"}
+    monkeypatch.setattr(ray_start.ray, "init", lambda **_: utils.check_version_info(cluster, "node 10.0.0.5"))
+    monkeypatch.setenv("RAY_ADDRESS", "10.0.0.1:6379")
+    versions = rf"runs Python 3\.10\.4 .* this process runs Python {platform.python_version()} .*magicid submit"
+    with pytest.raises(RayStartError, match=versions):
+        start_ray()
 
 
 def test_a_local_instance_stays_within_a_slurm_allocation(monkeypatch: pytest.MonkeyPatch) -> None:
