@@ -174,7 +174,7 @@ def open_run(
             folders = (SharedFolder.mark("--out", run.location, role="driver"),)
             with checking_nodes(Requirements(settings, models, folders)) as check:
                 run = CheckedRun(run.location, check)
-                yield Driver(with_shared_gpus(settings), run, people, display, lease, explicit)
+                yield Driver(with_shared_gpus(settings, display.say), run, people, display, lease, explicit)
         finally:
             lease.release()
 

@@ -86,7 +86,7 @@ class VideoPool:
         with BatchMetrics().exporting(batch, self.destination.location):
             # Choose memory settings with which the longest video fits on the cluster's GPUs.
             replica = Replica(cache_bytes=0, max_frames=max(request.frames for request in requests))
-            recipe = with_shared_gpus(fit_generator(recipe, replica, self.explicit, display.say))
+            recipe = with_shared_gpus(fit_generator(recipe, replica, self.explicit, display.say), display.say)
             # Each node must have the models, and must see the same run and destination as the driver.
             folders = (SharedFolder.mark("--run", self.run), SharedFolder.mark("--out", state.location, role="driver"))
             with checking_nodes(Requirements(recipe, models, folders)) as check:

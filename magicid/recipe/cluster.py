@@ -132,7 +132,7 @@ class Fleet(Section):
         0,
         ge=0,
         description="Host memory in GiB that a worker may allocate after it has loaded its models. 0 means no limit. "
-        "With a limit, a GPU waits while each clip is encoded and scored.",
+        "With a limit, a GPU waits while each clip is encoded and scored. A limit requires Linux.",
     )
     shared_clips: str = Field(
         "", description="Folder or fsspec URL in which runs share the base model's clips. Empty disables sharing."

@@ -39,10 +39,14 @@ def device_name(name: str = "auto") -> str:
         raise MagicIDError(error.problem, f"{error.action}; {CPU_ADVICE}")
     if name != "auto":
         return name
-    has_other_gpu = os.path.exists(_AMD_DEVICE_FILE) or torch.backends.mps.is_available()
+    has_other_gpu = _has_amd_device() or torch.backends.mps.is_available()
     if not machine.gpus_are_hidden() and (has_other_gpu or machine.has_nvidia_device() or machine.local_gpus()):
         _log.warning("torch %s cannot use this machine's GPU through CUDA, so the CPU is used", torch.__version__)
     return "cpu"
+
+
+def _has_amd_device() -> bool:
+    return os.path.exists(_AMD_DEVICE_FILE)
 
 
 def cuda_error() -> MagicIDError | None:

@@ -6,15 +6,17 @@ import json
 import math
 import os
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import ray
 
 from magicid.errors import MagicIDError, ManifestError, StorageError
 from magicid.recipe import Recipe
-from magicid.utils.devices import cuda_error, device_name
+from magicid.utils.devices import device_name
+from ray_jobs.runtime import gpu_support, process_limits
 from ray_jobs.runtime.ray_start import start_ray
 
 KEPT_BYTES = 1 << 28  # glibc's malloc trim threshold
@@ -54,8 +56,9 @@ WAITING_TRAINERS = WaitingTrainers()
 
 def connect(settings: Recipe) -> None:
     """Join the cluster this process runs in (`ray job submit`), or start one on this machine."""
+    process_limits.check_memory_limit_supported(settings.fleet.memory_limit_gib)
     set_environment(settings)
-    start_ray()
+    start_ray(report=partial(print, flush=True))  # A job's progress is on standard output too.
 
 
 def set_environment(recipe: Recipe) -> None:
@@ -77,8 +80,8 @@ def set_environment(recipe: Recipe) -> None:
         os.environ.setdefault("OMP_NUM_THREADS", str(recipe.resources.threads))
 
 
-def with_shared_gpus(recipe: Recipe) -> Recipe:
-    """Let a recipe that requests no GPUs use the cluster's GPUs, if there are any.
+def with_shared_gpus(recipe: Recipe, report: Callable[[str], object] = print) -> Recipe:
+    """Let a recipe that requests no GPUs use the cluster's GPUs, if there are any and torch can use them.
 
     A process uses a GPU only if it requests one from Ray. The returned recipe therefore requests an equal fraction of a
     GPU for the clip generator and for each training worker. These fractions affect only scheduling and do not limit
@@ -87,6 +90,9 @@ def with_shared_gpus(recipe: Recipe) -> Recipe:
     resources = recipe.resources
     gpus = ray.cluster_resources().get("GPU", 0.0)
     if not gpus or resources.worker_gpus or resources.generator.gpus:
+        return recipe
+    if error := gpu_support.cluster_error():
+        report(f"warning {error.problem}, so recipe {recipe.name} runs on the CPU — to use a GPU, {error.action}")
         return recipe
     trainers = max(1, resources.slots) * resources.workers_per_slot
     share = int(1000 / math.ceil((1 + trainers) / gpus)) / 1000  # no share spans two GPUs
@@ -120,7 +126,7 @@ def own_device() -> str:
     if not ray.get_gpu_ids():
         hide_gpus()
         return "cpu"
-    if error := cuda_error():
+    if error := gpu_support.worker_error():
         raise MagicIDError(
             f"CUDA does not work on node {ray.util.get_node_ip_address()}: {error.problem}", error.action
         )

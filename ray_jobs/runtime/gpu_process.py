@@ -12,7 +12,7 @@ import ray
 
 from magicid._faults import BrokenProcess, Fault, fault_of
 from magicid.runs.attempts import _ON_TRIAL
-from magicid.utils.devices import cuda_error
+from ray_jobs.runtime import gpu_support
 from ray_jobs.runtime.gpu_health import Admission, GpuId
 from ray_jobs.runtime.network import this_node
 from ray_jobs.runtime.supervisor import Work, find_supervisor
@@ -49,7 +49,7 @@ class GpuProcess:
             os._exit(1)
         if admission is Admission.ON_TRIAL:
             _ON_TRIAL.set()
-        if error := cuda_error():
+        if error := gpu_support.worker_error():
             self.exit_if_broken(BrokenProcess.after(error))
 
     def loading(self, *, is_shared: bool = False) -> AbstractContextManager[object]:

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Collection
 from dataclasses import replace
-from typing import Any
 
 import ray
-from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from magicid.errors import MagicIDError
 from magicid.operations.planning import fitting, requirements
@@ -17,24 +14,17 @@ from magicid.operations.planning.memory import Replica
 from magicid.operations.planning.sizes import sizes
 from magicid.recipe import Memory, Recipe
 from magicid.runs.directory import Run
-from magicid.utils.devices import CPU_ADVICE, cuda_error
 from magicid.utils.machine import Gpu, local_gpus
+from ray_jobs.runtime import gpu_support
 from ray_jobs.runtime.node_check import RELEASE_ONLY
 from ray_jobs.runtime.ray_start import is_own_instance
-from ray_jobs.runtime.tasks import result_of, start_task
-
-_PROBE_S = 60.0  # a node that does not answer within this time is left out
+from ray_jobs.runtime.tasks import run_task
 
 
 def _node_gpus() -> list[Gpu]:
     """Return a cluster node's GPUs as if they were empty, because Ray's other processes will release their memory."""
-    if os.environ.get("CUDA_VISIBLE_DEVICES") == "":  # Ray can be set to hide them from a task that requests none.
-        del os.environ["CUDA_VISIBLE_DEVICES"]
+    gpu_support.reveal_gpus()
     return [replace(gpu, used_gib=0.0) for gpu in local_gpus()]
-
-
-def _start_probe(**options: object) -> Any:
-    return start_task({"num_cpus": 0, "max_calls": 1, **options}, RELEASE_ONLY, _node_gpus)
 
 
 def fit_to_cluster(
@@ -64,6 +54,8 @@ def fit_to_cluster(
         _require_local_gpus(recipe, max(resources.worker_gpus * resources.workers_per_slot, resources.generator.gpus))
         cpus = ray.cluster_resources().get("CPU", 0)
         requirements.enforce(requirements.compare_cpus(recipe, cpus, owner="this machine's "))
+        if not requirements.requests_gpus(recipe) and (host := requirements._cpu_job_memory()).level != "ok":
+            report(host.line())
     gpus = _cluster_gpus(recipe, report)
     if not (fit := _fit(recipe, gpus, explicit, report)):
         return recipe, recipe
@@ -92,12 +84,13 @@ def fit_generator(recipe: Recipe, replica: Replica, explicit: Collection[str], r
 def _cluster_gpus(recipe: Recipe, report: Callable[[str], None]) -> list[Gpu]:
     if is_own_instance():
         return local_gpus()
-    if nodes := [node["NodeID"] for node in ray.nodes() if node["Alive"] and node["Resources"].get("GPU")]:
+    if nodes := gpu_support.gpu_nodes():
         return _gpus_of(nodes)
     if not requirements.requests_gpus(recipe) or recipe.memory.gpu_gib or recipe.backbone.path.startswith("world:"):
         return []
     report("Waiting for a GPU node, to fit the recipe to its memory. Set --memory.gpu_gib to start without it.")
-    return list(result_of(_start_probe(num_gpus=0.01)))  # the request makes an autoscaler add a node
+    options = {"num_cpus": 0, "num_gpus": 0.01, "max_calls": 1}  # The request makes an autoscaler add a node.
+    return run_task(options, RELEASE_ONLY, _node_gpus)
 
 
 def _fit(
@@ -123,11 +116,10 @@ def _fit(
 
 
 def _require_local_gpus(recipe: Recipe, needed: float, submit: str = "magicid submit") -> None:
-    """Raise MagicIDError if this machine's driver does not work, or if the job would wait forever for a GPU."""
+    """Raise MagicIDError if the job needs a GPU, and this machine has too few or torch cannot use them."""
     available = ray.cluster_resources()
-    needs_gpu = requirements.requests_gpus(recipe)
-    if (needs_gpu or available.get("GPU")) and (error := cuda_error()):
-        raise error if needs_gpu else MagicIDError(error.problem, f"{error.action}; {CPU_ADVICE}")
+    if requirements.requests_gpus(recipe) and (error := gpu_support.own_instance_error()):
+        raise error
     if needed > available.get("GPU", 0):
         raise MagicIDError(
             f"recipe {recipe.name} needs {needed:g} of this machine's {available.get('GPU', 0):g} GPUs",
@@ -137,6 +129,4 @@ def _require_local_gpus(recipe: Recipe, needed: float, submit: str = "magicid su
 
 
 def _gpus_of(nodes: list[str]) -> list[Gpu]:
-    probes = [_start_probe(scheduling_strategy=NodeAffinitySchedulingStrategy(node, soft=True)) for node in nodes]
-    answered, _ = ray.wait(probes, num_returns=len(probes), timeout=_PROBE_S)
-    return [gpu for probe in answered for gpu in result_of(probe)]
+    return [gpu for gpus in gpu_support.probe_nodes(nodes, _node_gpus) for gpu in gpus]

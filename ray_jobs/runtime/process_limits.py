@@ -16,6 +16,8 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from magicid.errors import RecipeError
+
 GIB = 2**30
 _deadlines: list[float] = []  # of all open `time_limit` blocks, which share the process's only watchdog
 _deadlines_lock = threading.Lock()
@@ -50,12 +52,22 @@ def start_time_limit(seconds: float) -> None:
         faulthandler.dump_traceback_later(seconds, exit=True, file=sys.__stderr__ or 2)
 
 
+def check_memory_limit_supported(gib: float) -> None:
+    """Raise RecipeError if a memory limit is set, but this system cannot enforce it."""
+    if gib and sys.platform != "linux":
+        raise RecipeError("only Linux can enforce fleet.memory_limit_gib", "set it to 0, or run the job on Linux")
+
+
 def limit_memory(gib: float) -> None:
     """Limit this process to `gib` GiB more than it has allocated so far; 0 means no limit.
 
     An allocation beyond the limit raises MemoryError, which becomes the task's error. Only private memory counts
     (RLIMIT_DATA), which excludes Ray's shared object store and the address space that CUDA reserves.
+
+    Raises:
+        RecipeError: this system cannot enforce the limit.
     """
+    check_memory_limit_supported(gib)
     if gib:
         _, hard = resource.getrlimit(resource.RLIMIT_DATA)
         resource.setrlimit(resource.RLIMIT_DATA, (_private_bytes() + int(gib * GIB), hard))

@@ -1,15 +1,14 @@
-"""The location of a run, the id of a submission, and the device of a worker."""
+"""The location of a run, the id of a submission, and the GPU shares of a CPU recipe."""
 
 from __future__ import annotations
 
 import os
-from types import SimpleNamespace
 
 import pytest
 import ray
 
 from magicid import recipe
-from magicid.errors import MagicIDError, StorageError
+from magicid.errors import StorageError
 from ray_jobs.runtime import cluster
 from ray_jobs.runtime.cluster import run_location, submission
 
@@ -30,25 +29,10 @@ def test_a_job_knows_its_submission(monkeypatch: pytest.MonkeyPatch) -> None:
     assert submission() == "run-1"
 
 
-def test_a_worker_whose_gpu_cuda_cannot_use_does_not_fall_back_to_the_cpu(monkeypatch, tmp_path) -> None:
-    worker = SimpleNamespace(worker=SimpleNamespace(mode=ray.WORKER_MODE))
-    monkeypatch.setattr(ray, "is_initialized", lambda: True)
-    monkeypatch.setattr(ray, "get_runtime_context", lambda: worker)
-    monkeypatch.setattr(ray, "get_gpu_ids", lambda: [0])
-    monkeypatch.setattr(ray.util, "get_node_ip_address", lambda: "127.0.0.1")
-    monkeypatch.setattr(cluster, "device_name", lambda: "cpu")
-    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
-    monkeypatch.setattr("torch.cuda.is_available", lambda: False)
-    monkeypatch.setattr("magicid.utils.machine._DEVICE_FILES", str(tmp_path / "nvidia*"))
-    assert cluster.own_device() == "cpu", "Ray's GPU is only a number on this node"
-    (tmp_path / "nvidia0").touch()
-    with pytest.raises(MagicIDError, match="CUDA does not work on node"):
-        cluster.own_device()
-
-
 @pytest.mark.parametrize(("gpus", "share"), [(0, 0), (1, 0.333), (2, 0.5), (4, 1)])
 def test_a_cpu_recipe_shares_the_gpus_between_its_generator_and_two_trainers(gpus, share, monkeypatch) -> None:
     monkeypatch.setattr(ray, "cluster_resources", lambda: {"GPU": gpus})
+    monkeypatch.setattr(cluster.gpu_support, "cluster_error", lambda: None)
     resources = cluster.with_shared_gpus(recipe.load("face-world")).resources
     assert resources.generator.gpus == resources.worker_gpus == share
     on_gpus = recipe.load("wan22-5b")

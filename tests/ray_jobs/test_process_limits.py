@@ -7,6 +7,10 @@ import sys
 
 import pytest
 
+from magicid import recipe
+from magicid.errors import RecipeError
+from ray_jobs.runtime import cluster, process_limits
+
 pytestmark = pytest.mark.process_timing
 
 
@@ -65,3 +69,11 @@ def test_exceeding_the_memory_limit_raises_and_the_process_survives() -> None:
         "    print(type(error).__name__, int(fits.sum()) == 2**25)\n"
     )
     assert "True" in done.stdout, done.stderr
+
+
+def test_a_memory_limit_that_cannot_be_enforced_is_rejected_before_ray_starts(monkeypatch) -> None:
+    limited = recipe.load("demo", {"fleet.memory_limit_gib": 4})
+    monkeypatch.setattr(sys, "platform", "darwin")
+    process_limits.limit_memory(0)
+    with pytest.raises(RecipeError, match=r"only Linux can enforce fleet\.memory_limit_gib"):
+        cluster.connect(limited)

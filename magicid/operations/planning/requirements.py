@@ -22,6 +22,7 @@ from magicid.utils.machine import Gpu
 
 JOB, ENDPOINT = "memory of the job", "memory of the endpoint"  # subjects of findings
 _LEAST_PROCESS_GIB = 2.0  # Ray, the driver and a worker with torch, before any model is loaded
+_CPU_JOB_GIB = 7  # The processes of the demo, which is the smallest job, peak at 6.4 GiB.
 
 
 def requests_gpus(recipe: Recipe) -> bool:
@@ -81,8 +82,10 @@ def findings(
     """
     gpus = [] if cluster_gpu_gib else machine.local_gpus()
     if not cluster_gpu_gib and (error := devices.cuda_error()):
-        on_cpu = "" if requests_gpus(recipe) else f"; {devices.CPU_ADVICE}"
-        yield Finding("error", "NVIDIA driver", error.problem, error.action + on_cpu)
+        if requests_gpus(recipe):
+            yield Finding("error", "NVIDIA driver", error.problem, error.action)
+        else:
+            yield Finding("warning", "NVIDIA driver", f"{error.problem}, so the job uses the CPU", error.action)
     if gpus and machine.gpu_numbers_may_differ():
         problem = f"CUDA numbers the GPUs differently from nvidia-smi, so it may not use the {gpus[0].name}"
         yield Finding("warning", "GPU", problem, "set CUDA_DEVICE_ORDER=PCI_BUS_ID")
@@ -152,6 +155,16 @@ def _cpu_memory(recipe: Recipe, size: Sizes) -> Iterator[Finding]:
     action = "lower resources.slots, or sampling.frames, height or width"
     yield _compare("memory of the trainers", memory.training_memory(recipe, size), available / workers, action)
     yield _compare("memory of a generator", memory.sampling_memory(recipe, size), available, action)
+    yield _cpu_job_memory()
+
+
+def _cpu_job_memory() -> Finding:
+    """Compare the total memory of a CPU job's processes with this machine's limit."""
+    available = machine.memory_bytes() / memory.GIB
+    problem = f"a job on the CPU needs about {_CPU_JOB_GIB} GiB, and may use {available:.1f} GiB"
+    if available >= _CPU_JOB_GIB:
+        return Finding("ok", "host memory", problem, "")
+    return Finding("warning", "host memory", f"{problem}, so its workers may be killed", machine.more_memory_advice())
 
 
 def _gpu_memory(
