@@ -15,6 +15,7 @@ import io
 import os
 import random
 import statistics
+import sys
 import tempfile
 import time
 from collections.abc import Callable
@@ -177,6 +178,8 @@ def main() -> None:
     parser.add_argument("--only", choices=["decoder", "polls"], help="run only this part")
     parser.add_argument("--rounds", type=int, default=3, help="number of phases with uploads, and of phases without")
     options = parser.parse_args()
+    if options.only != "polls" and sys.platform != "linux":
+        parser.error("only Linux reports the decoder's peak memory; add --only polls")
     random.seed(0)
     with tempfile.TemporaryDirectory() as folder:
         if options.only != "polls":

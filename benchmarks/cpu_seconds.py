@@ -62,6 +62,8 @@ def main() -> None:
     parser.add_argument("--every", type=float, default=0, help="seconds between reports; 0 prints only the total")
     parser.add_argument("command", nargs=argparse.REMAINDER)
     options = parser.parse_args()
+    if sys.platform != "linux":
+        parser.error("only Linux lets this script adopt and measure Ray's processes")
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     started = last_report = time.monotonic()
     command = subprocess.Popen(options.command)

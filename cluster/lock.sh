@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Regenerates the two lock files from pyproject.toml. requirements.lock has the image's packages, and
-# requirements-dev.lock has the additional packages for development. They cover Python 3.11 and 3.12 on Linux, and macOS
+# requirements-dev.lock has the additional packages for development. They cover Python 3.11 to 3.14 on Linux, and macOS
 # where wheels exist.
 #
 #   bash cluster/lock.sh                          keep locked versions, add new packages and drop unused ones
@@ -20,5 +20,5 @@ compile() {
 }
 
 compile --output-file "$image" "$@"
-mapfile -t shared < <(sed -nE 's/^([a-z0-9._-]+)==.*/--no-emit-package=\1/p' "$image")
+read -ra shared <<<"$(sed -nE 's/^([a-z0-9._-]+)==.*/--no-emit-package=\1/p' "$image" | tr '\n' ' ')"
 compile --extra dev --constraint "$image" "${shared[@]}" --output-file "$dev" "$@"

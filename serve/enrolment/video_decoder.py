@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import math
+import os
 import pickle
 import resource
 import signal
 import sys
+import threading
+import time
 from typing import IO
 
 import av
 import numpy as np
+import psutil
 from numpy.typing import NDArray
 
 from magicid.errors import MagicIDError, PhotoError
@@ -29,6 +33,7 @@ _CONTAINER_OPTIONS = {
 _DECODER_OPTIONS = {"max_pixels": str(MAX_SIDE_PX**2), "threads": "1"}  # A stream can outgrow its declared size.
 _MAX_DECODED_PIXELS = 1200 * 1920 * 1080  # Beyond this, the samples are taken nearer to their keyframes.
 _SIGNATURE_BYTES = 256
+_MEMORY_POLL_S = 0.05
 # A frame is dark if even its brightest parts are, whatever the person's skin colour. The level is an estimate.
 _BRIGHTEST_QUANTILE = 0.98
 _DARK_LEVEL = 80  # of 255
@@ -103,13 +108,24 @@ def _limit_resources(task: Task) -> None:
     signal.alarm(task.time_limit_s)
     limits = {
         resource.RLIMIT_CPU: task.cpu_limit_s,
-        resource.RLIMIT_DATA: task.memory_limit_bytes,
         resource.RLIMIT_CORE: 0,  # A core dump would keep parts of the video.
     }
+    if sys.platform == "linux":
+        limits[resource.RLIMIT_DATA] = task.memory_limit_bytes
+    else:  # macOS does not apply that limit to mapped memory, which large allocations use.
+        threading.Thread(target=_watch_memory, args=(task.memory_limit_bytes,), daemon=True).start()
     for kind, limit in limits.items():
         _, inherited = resource.getrlimit(kind)
         lowest = limit if inherited == resource.RLIM_INFINITY else min(limit, inherited)
         resource.setrlimit(kind, (lowest, lowest))
+
+
+def _watch_memory(limit_bytes: int) -> None:
+    """Kill this process once its resident memory exceeds the limit. The API then rejects the video."""
+    process = psutil.Process()
+    while process.memory_info().rss <= limit_bytes:
+        time.sleep(_MEMORY_POLL_S)
+    os.kill(process.pid, signal.SIGKILL)
 
 
 def main() -> None:

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import io
+import signal
+import subprocess
+import sys
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
 
@@ -160,6 +163,20 @@ def test_a_limit_ends_the_decoder_and_rejects_the_video(limit, value, monkeypatc
     monkeypatch.setattr(video_process, limit, value)
     frames = [np.zeros((1920, 1920, 3), np.uint8)] * 30 if "MEMORY" in limit else selfie()
     assert asyncio.run(extract_in_subprocess(encode(frames))).code == "video_too_complex"
+
+
+def test_the_memory_limit_also_holds_on_another_system():
+    program = """
+import sys, time
+from serve.enrolment import video_decoder
+sys.platform = "darwin"
+video_decoder._limit_resources(video_decoder.Task(0, None, "", 60, 60, memory_limit_bytes=500 << 20))
+print("within the limit", flush=True)
+held = b"x" * (500 << 20)
+time.sleep(30)
+"""
+    result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
+    assert (result.stdout, result.returncode) == ("within the limit\n", -signal.SIGKILL)
 
 
 def test_a_decoder_that_runs_out_of_time_is_ended_without_blaming_the_video(monkeypatch):

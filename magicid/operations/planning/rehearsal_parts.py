@@ -7,6 +7,7 @@ extrapolated to the full size in proportion to the FLOPs.
 from __future__ import annotations
 
 import resource
+import sys
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -415,4 +416,5 @@ def _name(device: torch.device) -> str:
 def _peak_gib(on_gpu: bool) -> float:
     if on_gpu:
         return torch.cuda.max_memory_allocated() / GIB
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024 / GIB
+    unit_bytes = 1 if sys.platform == "darwin" else 1024
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit_bytes / GIB

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import os
 import pickle
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -49,7 +50,8 @@ class Channel:
 
     def __init__(self, store: str, rank: int, size: int, device: torch.device) -> None:
         # Neither library authenticates its peers, so they must not listen on the network.
-        os.environ["GLOO_SOCKET_IFNAME"] = os.environ["NCCL_SOCKET_IFNAME"] = "lo"
+        loopback = "lo" if sys.platform == "linux" else "lo0"
+        os.environ["GLOO_SOCKET_IFNAME"] = os.environ["NCCL_SOCKET_IFNAME"] = loopback
         dist.init_process_group("nccl" if device.type == "cuda" else "gloo", f"file://{store}", TIMEOUT, size, rank)
         dist.all_reduce(torch.zeros(1, device=device))  # NCCL connects lazily, but should fail at start-up.
         # Idle ranks wait on the host. Waiting in NCCL would keep their GPUs busy and run into its timeout.

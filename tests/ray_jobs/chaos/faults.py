@@ -8,8 +8,9 @@ import random
 import signal
 import time
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
+
+import psutil
 
 from tests.fault_proxy import RESET
 from tests.hosts.cluster import HEALTH_CHECK_S
@@ -22,7 +23,7 @@ def kill_worker(trial: Trial) -> str:
     """Kill a random Ray worker: a pool's actor, a trainer's worker or controller, or one of Ray's helper actors."""
     pids = trial.workers()
     pid = trial.random.choice(pids)
-    line = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")[0].decode(errors="replace")
+    line = next(iter(psutil.Process(pid).cmdline()), "")
     os.kill(pid, signal.SIGKILL)
     return line.removeprefix("ray::").split("(MapBatches")[-1].strip("() ").split(")")[0]
 
