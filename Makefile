@@ -1,20 +1,11 @@
 # `make demo`, `make serve`, `make test`: each sets up what it needs in .venv and runs. `make help` lists the others.
-PYTHON ?= python3
+# cluster/install.sh chooses the Python of a new .venv, unless PYTHON names one.
 VENV := .venv
 BIN := $(VENV)/bin
-PACKAGES := $(VENV)/lib/python*/site-packages
 RUNTIME_READY := $(VENV)/.runtime-ready
 READY := $(VENV)/.ready
-BUSY := $(VENV)/.installing
-RUNTIME_LOCK := cluster/requirements.lock
-DEV_LOCK := cluster/requirements-dev.lock
-UV := uv==0.13.15
-INSTALL = $(BIN)/uv pip install --python $(BIN)/python --no-deps
-INSTALL_LOCK = $(INSTALL) --require-hashes --build-constraints $(RUNTIME_LOCK) --requirement
 RUN ?= runs/demo
 LOGS := build/logs
-# $(call failed,STEP,FILE) shows the end of a step's log file and keeps the step's exit code.
-failed = { code=$$?; tail -n 30 $(LOGS)/$(2); echo "$(1) did not finish. Details: $(LOGS)/$(2)"; exit $$code; }
 RECIPE ?= wan-480p
 VERIFIED = $$($(BIN)/python -c 'from magicid.world import SAME_PERSON; print(SAME_PERSON)')
 SHARED := -n 2 --dist loadgroup --no-loadscope-reorder  # two workers, see tests/scheduling.py
@@ -32,52 +23,37 @@ export HF_HUB_OFFLINE := 1
 # Jobs and tests start many Python processes, each of which would otherwise compile its imports again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: setup demo serve test test-simulated-gpu test-gpu-memory test-jobs test-slow test-distributed test-studies test-image test-all test-gpu soak lint lint-style lint-types docs interface site bench lab lab-full world clean help
+.PHONY: setup demo serve test test-newest test-simulated-gpu test-gpu-memory test-jobs test-slow test-distributed test-studies test-image test-all test-gpu soak lint lint-style lint-types docs interface site bench lab lab-full world clean help
 
 help:  ## List the targets.
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/' | expand -t 20
 
 setup: $(READY)  ## Create .venv with the locked packages, including those for development.
 
-# Ray exits if its agents start slowly, so their imports are compiled here. Python compiles the rest on first use.
-$(RUNTIME_READY): pyproject.toml $(RUNTIME_LOCK)
-	@$(PYTHON) -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 13))' || \
-	  { echo "magicid needs Python 3.11 or 3.12; run e.g.: make PYTHON=python3.11 $(MAKECMDGOALS)"; exit 1; }
-	@# An interrupted installation can leave incomplete packages, so it starts again.
-	@{ test ! -e $(BUSY) && $(BIN)/python -m pip --version >/dev/null 2>&1; } || { rm -rf $(VENV); $(PYTHON) -m venv $(VENV); } || \
-	  { rm -rf $(VENV); echo "this Python has no venv; on Debian and Ubuntu: apt install python3-venv"; exit 1; }
-	@echo "Installing the locked packages into $(VENV) (once; a few minutes). Details: $(LOGS)/setup.log"
-	@touch $(BUSY) && mkdir -p $(LOGS)
-	@{ $(BIN)/python -m pip install --disable-pip-version-check $(UV) && \
-	  $(INSTALL_LOCK) $(RUNTIME_LOCK) && \
-	  $(INSTALL) --no-build-isolation --editable . && \
-	  $(BIN)/python -m compileall -q $(PACKAGES)/ray/_private && \
-	  $(BIN)/python -c 'from ray_jobs.runtime import ray_start; ray_start._warm_up_imports()'; \
-	  } >$(LOGS)/setup.log 2>&1 || $(call failed,The installation,setup.log)
-	@rm $(BUSY) && touch $@
+$(RUNTIME_READY): pyproject.toml cluster/requirements.lock
+	@bash cluster/install.sh runtime "$(VENV)" "$(LOGS)" && touch $@
 
-$(READY): $(RUNTIME_READY) $(DEV_LOCK)
-	@echo "Installing the development packages into $(VENV) (once). Details: $(LOGS)/setup-dev.log"
-	@mkdir -p $(LOGS)
-	@$(INSTALL_LOCK) $(DEV_LOCK) >$(LOGS)/setup-dev.log 2>&1 || $(call failed,The installation,setup-dev.log)
-	@# The tests' separate hosts cannot write bytecode. Some packages hold files that do not compile, such as templates.
-	@$(BIN)/python -m compileall -qq -j 0 $(PACKAGES) >>$(LOGS)/setup-dev.log 2>&1 || true
-	@touch $@
+$(READY): $(RUNTIME_READY) cluster/requirements-dev.lock
+	@bash cluster/install.sh dev "$(VENV)" "$(LOGS)" && touch $@
 
 demo: $(RUNTIME_READY)  ## Train adapters for two example people on the CPU.
-	@test ! -e $(RUN)/recipe.toml || grep -qx 'name = "demo"' $(RUN)/recipe.toml || \
+	@test ! -e "$(RUN)/recipe.toml" || grep -qx 'name = "demo"' "$(RUN)/recipe.toml" || \
 	  { echo "$(RUN) holds a run of another recipe, which make serve can still serve. To train this demo, run: make demo RUN=$(RUN)-2"; exit 1; }
 	@echo "Training adapters for two example people (several minutes). Ray's messages: $(LOGS)/demo.log"
 	@mkdir -p $(LOGS)
-	@$(BIN)/python -m ray_jobs.customize --recipe demo --identities examples/demo.jsonl --out $(RUN) \
-	  2>$(LOGS)/demo.log || $(call failed,The demo,demo.log)
+	@$(BIN)/python -m ray_jobs.customize --recipe demo --identities examples/demo.jsonl --out "$(RUN)" 2>$(LOGS)/demo.log || \
+	  { code=$$?; tail -n 30 $(LOGS)/demo.log; echo "The demo did not finish. Details: $(LOGS)/demo.log"; exit $$code; }
 	@echo "Next, open $(RUN)/report.html, and generate videos with: make serve$(if $(filter-out runs/demo,$(RUN)), RUN=$(RUN))"
 
 serve: $(RUNTIME_READY)  ## Serve the demo's adapters at http://127.0.0.1:8000.
-	@$(BIN)/python -m serve.local adapters=$(RUN)
+	@$(BIN)/python -m serve.local adapters="$(RUN)"
 
 test: $(READY)  ## Run the quick tests. PYTEST="-k name" selects some, and ALSO="slow distributed" adds those.
 	@$(RUN_PYTEST) -m "$(QUICK) $(ALSO:%=or %)" $(PYTEST)
+
+test-newest:  ## Run the quick tests with the newest packages, which pip installs into build/newest.
+	@bash cluster/install.sh newest build/newest "$(LOGS)"
+	@OMP_NUM_THREADS=1 build/newest/bin/python -m pytest $(SHARED) -m "$(QUICK)" $(PYTEST)
 
 .PHONY: simulated-gpu
 simulated-gpu: $(READY)  # Compile the simulated GPU's library before the tests, which otherwise do it themselves.

@@ -28,6 +28,8 @@ def reported_commit(folder):
 @pytest.fixture
 def checkout(tmp_path, monkeypatch):
     """A repository with the project's build files, and only the modules that they need."""
+    if not shutil.which("git"):
+        pytest.skip("git is not installed")
     monkeypatch.delenv(version.COMMIT_VARIABLE, raising=False)
     monkeypatch.setenv("GIT_CONFIG_GLOBAL", "/dev/null")
     folder = tmp_path / "checkout"

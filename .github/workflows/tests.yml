@@ -5,6 +5,8 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 4 * * 1"  # On Mondays, only the job `newest` runs.
   workflow_dispatch:
     inputs:
       gpu:
@@ -25,21 +27,27 @@ concurrency:
 
 jobs:
   cpu:
-    name: make ${{ matrix.target }}
-    if: ${{ !inputs.gpu }}
+    name: make ${{ matrix.target }}, Python ${{ matrix.python }}
+    if: ${{ !inputs.gpu && github.event_name != 'schedule' }}
     runs-on: ubuntu-24.04  # Its image includes Chrome, PostgreSQL, Node.js and a C++ compiler.
     timeout-minutes: 90
     strategy:
       fail-fast: false
       matrix:
         target: [lint, site, test, test-simulated-gpu, test-gpu-memory, test-jobs, test-distributed, test-studies, test-image]
+        python: ["3.11"]  # The image has this version.
+        include:
+          - {target: test, python: "3.12"}
+          - {target: test, python: "3.13"}
+          - {target: test, python: "3.14"}
+          - {target: test-jobs, python: "3.14"}
     steps:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: ${{ matrix.python }}
       # GitHub promises 14 GB. The environment takes 6 GB, the tests write more, and Ray rejects a nearly full disk.
       - name: Free disk space
         if: startsWith(matrix.target, 'test')
@@ -55,6 +63,23 @@ jobs:
           AS_ROOT: ${{ contains(fromJSON('["test-distributed", "test-image"]'), matrix.target) && 'yes' || '' }}
           TARGET: ${{ matrix.target }}
           STRICT_SKIPS: "1"
+
+  # A plain `pip install .` ignores the locks, so a library's new release reaches users before it reaches the job above.
+  newest:
+    name: make test-newest
+    if: ${{ !inputs.gpu && (github.event_name == 'schedule' || github.event_name == 'workflow_dispatch') }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.14"
+      - run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
+      - run: sudo apt-get update && sudo apt-get install --yes libgl1  # The unlocked OpenCV needs it.
+      - run: make test-newest
 
   gpu:
     name: make test-gpu

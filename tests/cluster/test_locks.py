@@ -73,7 +73,7 @@ def test_no_allowed_deepspeed_version_needs_nvcc() -> None:
     assert list(deepspeed.specifier.filter(["0.18.9", *(f"0.19.{patch}" for patch in range(5))])) == []
 
 
-def test_makefile_and_image_use_the_same_uv_version() -> None:
-    (checkout,) = re.findall(r"uv==([\d.]+)", (ROOT / "Makefile").read_text())
+def test_checkout_and_image_use_the_same_uv_version() -> None:
+    (checkout,) = re.findall(r"uv==([\d.]+)", (CLUSTER / "install.sh").read_text())
     (image,) = re.findall(r"astral-sh/uv:([\d.]+)", (CLUSTER / "Dockerfile").read_text())
     assert checkout == image
