@@ -15,7 +15,7 @@ from magicid.utils import markdown
 from magicid.utils.machine import minimum_driver
 
 SMALL_MODELS = 0.5e9  # the approximate bytes of the face recognisers, RAFT and SAM 2
-PACKAGES_DOWNLOAD, PACKAGES_DISK = 3e9, 6e9  # the approximate bytes of the Python environment
+PACKAGES_DOWNLOAD, PACKAGES_DISK = 3.5e9, 6e9  # the approximate bytes of the Python environment
 
 
 def table(recipe: Recipe) -> str:
