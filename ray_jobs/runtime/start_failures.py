@@ -11,11 +11,14 @@ import threading
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import ray
 
 from magicid.utils.terminal import escape_controls
+
+if TYPE_CHECKING:
+    from ray.job_submission import JobSubmissionClient
 
 _RAYLET_LOG = "raylet.err"  # A process writes its errors there until it has registered as a worker.
 _NOT_REGISTERED = "have not registered within the timeout"
@@ -91,14 +94,18 @@ class HeadLog:
         self._failures = StartFailures(report)
         self._earlier: set[str] | None = None
 
-    def poll(self, address: str) -> None:
+    def poll(self, client: JobSubmissionClient) -> None:
         """Read the end of the log. Failures that it holds at the first call belong to earlier jobs."""
         from ray.util import state
         from ray.util.state.exception import RayStateApiException
 
-        with suppress(RayStateApiException, OSError, RuntimeError):  # The job's own status reports a lost cluster.
-            for node in state.list_nodes(address, filters=[("is_head_node", "=", True), ("state", "=", "ALIVE")]):
-                text = "".join(state.get_log(address, node_id=node.node_id, filename=_RAYLET_LOG, tail=_TAIL_LINES))
+        is_live_head: list[Any] = [("is_head_node", "=", True), ("state", "=", "ALIVE")]
+        # This is only a diagnosis. The job's own status reports a lost cluster.
+        with suppress(RayStateApiException, OSError, RuntimeError, ValueError):
+            for node in state.list_nodes(client.get_address(), filters=is_live_head):
+                # `state.get_log` does not accept the dashboard's URL, so the client requests the same route.
+                query = {"node_id": node.node_id, "filename": _RAYLET_LOG, "lines": _TAIL_LINES}
+                text = client._do_request("GET", "/api/v0/logs/file", params=query).text
                 if self._earlier is None:
                     self._earlier = {line for line in text.splitlines() if _NOT_REGISTERED in line}
                 lines = [line for line in text.splitlines() if line not in self._earlier]

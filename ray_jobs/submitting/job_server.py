@@ -183,7 +183,7 @@ async def follow(client: JobSubmissionClient, name: str, write: Callable[[str], 
             if (info := client.get_job_info(name)).status.is_terminal():
                 break
             if info.status == JobStatus.PENDING:
-                head_log.poll(client.get_address())
+                head_log.poll(client)
             if copying.done():
                 await asyncio.sleep(pause_s)
                 pause_s = min(2 * pause_s, _MAX_PAUSE_S)

@@ -87,8 +87,8 @@ def test_a_pending_job_shows_the_reason_in_the_heads_log(monkeypatch):
     head = SimpleNamespace(node_id="a", node_ip="10.0.0.1")
     monkeypatch.setattr("ray.util.state.list_nodes", lambda *_, **__: [head])
     earlier = f"{timeout_line(1)}\n"
-    logs = iter([[earlier], [earlier, "bash: no python\n", timeout_line(2)]])
-    monkeypatch.setattr("ray.util.state.get_log", lambda *_, **__: next(logs))
+    logs = iter([earlier, f"{earlier}bash: no python\n{timeout_line(2)}"])
+    client._do_request = lambda *_, **__: SimpleNamespace(text=next(logs))
     monkeypatch.setattr(job_server, "_FIRST_PAUSE_S", 0)
     written = []
     asyncio.run(job_server.follow(client, "job", written.append))
