@@ -14,6 +14,9 @@ class Memory(Section):
     """GPU memory. `magicid.operations.planning.fitting` chooses every setting that is not given."""
 
     gpu_gib: float = Field(0, ge=0, description="Usable memory of one GPU in GiB. 0 detects it.")
+    host_gib: Annotated[float, StoredIfUsed()] = Field(
+        0, ge=0, description="Host memory in GiB that each GPU's process may use for streamed weights. 0 detects it."
+    )
     offload_text_encoder: bool | None = Field(
         None,
         description="Keep the text encoders in host memory and copy one layer at a time to the GPU. If not given, "
@@ -27,5 +30,22 @@ class Memory(Section):
     sft_checkpointing: Annotated[bool | None, StoredIfUsed()] = Field(
         None,
         description="Whether `trainer.gradient_checkpointing` also applies to SFT's single-frame steps, as it always "
-        "does with `offload_activations`. If not given, it is turned off when GPU memory allows.",
+        "does with `offload_activations` or streaming. If not given, it is turned off when GPU memory allows.",
     )
+    stream_for_training: Annotated[float | None, StoredIfUsed()] = Field(
+        None,
+        ge=0,
+        le=1,
+        description="Fraction of the transformer's weights that a trainer keeps in host memory, and copies to the GPU "
+        "for each use. 0 forbids it. If not given, the part that does not fit is streamed.",
+    )
+    stream_for_generation: Annotated[float | None, StoredIfUsed()] = Field(
+        None,
+        ge=0,
+        le=1,
+        description="Like `stream_for_training`, but for generators, batches, replicas and `magicid generate`.",
+    )
+
+    def _streamed_share(self, *, trains: bool) -> float:
+        """Return the fraction of the transformer's weights that a trainer, or else a generator, streams."""
+        return (self.stream_for_training if trains else self.stream_for_generation) or 0.0

@@ -160,6 +160,23 @@ class Recipe(Section):
             raise ValueError(f"{key}.quality asks for fast clips, but fast.lora names no distillation LoRA")
         return self
 
+    @pydantic.model_validator(mode="after")
+    def _check_streaming(self) -> Recipe:
+        float8 = {"backbone.storage_dtype = 'float8'": bool(self.backbone.storage_dtype)}
+        conflicts = {
+            "stream_for_generation": float8 | {"backbone.compile = true": self.backbone.compile},
+            "stream_for_training": float8
+            | {
+                "trainer.zero_stage = 3": self.trainer.zero_stage == 3,
+                "trainer.gradient_checkpointing = false": not self.trainer.gradient_checkpointing,
+            },
+        }
+        for key, settings in conflicts.items():
+            for setting, is_used in settings.items():
+                if is_used and getattr(self.memory, key):
+                    raise ValueError(f"memory.{key} cannot be combined with {setting}")
+        return self
+
     @property
     def makes_fast_clips(self) -> bool:
         """Whether a run generates some of its own clips in fast mode, and therefore needs `fast.lora`."""
@@ -177,8 +194,9 @@ class Recipe(Section):
     @property
     def sft_skips_checkpointing(self) -> bool:
         """Whether SFT's single-frame steps are exempt from `trainer.gradient_checkpointing`."""
-        # Copying all activations to the host would take longer than recomputing them.
-        return self.memory.sft_checkpointing is False and not self.memory.offload_activations
+        # Copying all activations to the host would take longer than recomputing them, and streamed weights would stay.
+        memory = self.memory
+        return memory.sft_checkpointing is False and not (memory.offload_activations or memory.stream_for_training)
 
     @property
     def uses_segmenter(self) -> bool:

@@ -160,6 +160,8 @@ class VideoModel(ABC):
         configuration: the default values of the transformer settings that `forward_flops` reads.
         blocks: the transformer's configuration keys that give its number of blocks, one key per block type.
         in_8_bits: the fraction of the transformer's weights that `backbone.storage_dtype = "float8"` stores in 8 bits.
+        streamable: the fraction of the transformer's weights that are matrices of its blocks' linear layers. With 0,
+            weights are never streamed automatically, which suits a model that reads these matrices directly.
         published: the known checkpoints, with the default first.
         licence: the licence of those checkpoints, which a user must accept.
         text_tokens: the maximum text length, in tokens, that the model was trained on.
@@ -191,6 +193,7 @@ class VideoModel(ABC):
     configuration: Mapping[str, Any]
     blocks: tuple[str, ...]
     in_8_bits: float = 0.98
+    streamable: float = 0.0
     published: tuple[Published, ...]
     licence: str
     text_tokens: int

@@ -71,6 +71,7 @@ class HunyuanVideo(VideoModel):
     }
     blocks = ("num_layers", "num_single_layers")
     in_8_bits = 0.71
+    streamable = 0.97
     published: tuple[Published, ...] = (
         Published(
             "HunyuanVideo",

@@ -64,6 +64,7 @@ class Wan21(VideoModel):
         "text_dim": 4096,
     }
     blocks = ("num_layers",)
+    streamable = 0.98
     published: tuple[Published, ...] = (
         Published(
             "Wan 2.1 14B",

@@ -163,7 +163,7 @@ class IdleGpus:
         return self._start(people, options) if options else None
 
     def _group_sizes(self, stage: str, people: int) -> list[int]:
-        recipe = self._recipe
+        recipe = self._adjust(self._recipe)  # A run that has begun to stream its weights forms no more groups.
         resources = self._recipe.resources
         if time.monotonic() < self._paused_until:
             return []

@@ -36,7 +36,7 @@ def load_backbone(
         dtype: the dtype of the weights. None uses the recipe's `backbone.dtype`.
         expert: for a model with several transformers, the index of the only one to load. None loads all of them.
         only_clips: whether the model is used for inference only, in which case the recipe's `backbone.compile` and
-            `backbone.cache` apply.
+            `backbone.cache` apply, and `memory.stream_for_generation` instead of `memory.stream_for_training`.
         compiler: the `torch.compile` backend that `backbone.compile` uses. Empty means `inductor`.
 
     Raises:

@@ -10,6 +10,7 @@ from peft.tuners.tuners_utils import BaseTunerLayer
 from torch import Tensor
 
 from magicid.errors import AdapterError
+from magicid.models.backbones._streaming import real_weights
 from magicid.models.backbones.experts import Experts
 
 _PREFIX = "transformer."
@@ -63,16 +64,17 @@ def merge(transformer: Any, name: str) -> dict[Any, Tensor]:
     """
     before = {}
     layers: list[Any] = [module for module in transformer.modules() if isinstance(module, BaseTunerLayer)]
-    for layer in layers:
-        if name in layer.lora_A:
-            before[layer] = layer.get_base_layer().weight.detach().clone()
-            layer.merge(adapter_names=[name])
+    with real_weights(layers):
+        for layer in layers:
+            if name in layer.lora_A:
+                before[layer] = layer.get_base_layer().weight.detach().clone()
+                layer.merge(adapter_names=[name])
     return before
 
 
 def unmerge(before: dict[Any, Tensor]) -> None:
     """Undo `merge` by restoring the base weights saved in `before`, bit for bit. This empties `before`."""
-    with torch.no_grad():
+    with torch.no_grad(), real_weights(before):
         for layer, weight in before.items():
             layer.get_base_layer().weight.copy_(weight)
             layer.merged_adapters.clear()

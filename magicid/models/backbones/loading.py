@@ -17,6 +17,7 @@ from magicid import video_models
 from magicid.errors import BackboneError
 from magicid.models import prepared
 from magicid.models.backbones import faster, offload
+from magicid.models.backbones._streaming import real_weights, stream_weights
 from magicid.models.backbones.base import TextEmbeddings
 from magicid.models.backbones.experts import Experts
 from magicid.models.backbones.regions import Grid
@@ -37,6 +38,7 @@ class LoadedPipeline:
             transformers that some models use for high and low noise levels.
         boundary: the noise level (0..1) at and above which the first expert is used.
         only_clips: whether the model is used for inference only, which enables `backbone.compile` and `backbone.cache`.
+            `memory.stream_for_generation` then applies instead of `memory.stream_for_training`.
         quality: the mode in which this backbone samples. `with_quality` returns a backbone for the other mode.
     """
 
@@ -133,8 +135,17 @@ class LoadedPipeline:
         if self.recipe.backbone.tile_vae and pipeline.vae is not None:
             pipeline.vae.enable_tiling()
         for transformer in self._transformers(pipeline):
-            faster.apply(transformer, self.recipe.backbone, only_clips=self.only_clips, compiler=self._compiler)
+            self._prepare_transformer(transformer, self._compiler)
         offload.move_to_device(pipeline, self.recipe, self.device)
+
+    def _prepare_transformer(self, transformer: Any, compiler: str = "") -> None:
+        """Apply the recipe's speed and memory settings to a transformer that has not been moved to the device."""
+        faster.apply(transformer, self.recipe.backbone, only_clips=self.only_clips, compiler=compiler)
+        stream_weights(transformer, self._streamed_share, self.device)
+
+    @property
+    def _streamed_share(self) -> float:
+        return self.recipe.memory._streamed_share(trains=not self.only_clips)
 
     def _transformers(self, pipeline: Any) -> list[Any]:
         """Return the pipeline's transformers that are loaded."""
@@ -162,12 +173,16 @@ class LoadedPipeline:
         if expert == self.expert:
             return
         self.expert = None
+        with real_weights([self.transformer]):
+            self._overwrite_weights(self.model.experts[expert])
+        self.expert = expert
+
+    def _overwrite_weights(self, part: str) -> None:
         weights = {
             name.replace(".base_layer.", "."): parameter
             for name, parameter in self.transformer.named_parameters()
             if ".lora_" not in name
         }
-        part = self.model.experts[expert]
         missing = set(weights)
         for file in prepared.weight_files(self._contents, part, self.dtype, weights):
             with safetensors.safe_open(file, framework="pt") as tensors:
@@ -179,7 +194,6 @@ class LoadedPipeline:
                     missing.discard(name)
         if missing:
             raise BackboneError(f"{self.folder / part} lacks {min(missing)}", "download the model again")
-        self.expert = expert
 
     @property
     def noise_range(self) -> tuple[float, float]:

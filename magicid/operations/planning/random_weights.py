@@ -11,7 +11,6 @@ import diffusers
 import torch
 from torch import nn
 
-from magicid.models.backbones import faster
 from magicid.models.backbones.loading import DTYPES, part_dtypes
 from magicid.models.backbones.pipeline import PipelineBackbone
 from magicid.operations.planning.costs import Sizes
@@ -50,14 +49,15 @@ class RandomBackbone(PipelineBackbone):
         if recipe.backbone.tile_vae:
             self.pipeline.vae.enable_tiling()
         if "transformer" in parts:
-            faster.apply(self.pipeline.transformer, recipe.backbone, only_clips=only_clips)
+            self._prepare_transformer(self.pipeline.transformer)
             nn.Module.to(self.pipeline.transformer, device)
 
     def _create(self, part: str, name: str, configuration: Mapping[str, Any], dtype: torch.dtype) -> nn.Module:
         cls = getattr(diffusers, name)
         default_dtype = torch.get_default_dtype()
-        # A GPU that needs float8 may be too small for the weights before their conversion.
-        device = "cpu" if part == "transformer" and self.recipe.backbone.storage_dtype else self.device
+        # A GPU that needs float8 or streaming may be too small for the whole transformer.
+        saves_memory = self.recipe.backbone.storage_dtype or self._streamed_share
+        device = "cpu" if part == "transformer" and saves_memory else self.device
         torch.set_default_dtype(dtype)
         try:
             with torch.device(device if part in self.parts else "meta"):

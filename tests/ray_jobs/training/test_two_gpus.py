@@ -13,9 +13,10 @@ import pytest
 import ray
 import torch
 
-from magicid import storage
-from magicid.runs.directory import Run
-from magicid.schema import CANDIDATE_CLIP, STATIC_CLIP, ScoredClip
+from magicid import adapters, storage
+from magicid.models.backbones import load_backbone
+from magicid.runs.directory import Run, training_uri
+from magicid.schema import CANDIDATE_CLIP, STATIC_CLIP, TRAINED_CLIP, ScoredClip
 from ray_jobs.runtime.cluster import connect
 from ray_jobs.scheduling.idle_gpus import IdleGpus
 from ray_jobs.training.worker import TrainingWorker
@@ -62,6 +63,43 @@ def test_hpo_takes_both_idle_gpus_survives_a_killed_rank_and_equals_one_process(
     assert (lines, killed.read_text()) == (["hpo of ada runs on 2 GPUs"], GROUP)
     assert ended["ada"].error == ""
     assert_same_update(alone, split, HPO.uri())
+
+
+@pytest.mark.distributed
+@pytest.mark.timeout(1800)
+def test_a_whole_job_shards_its_trainers_and_streams_its_generators_weights(tmp_path, monkeypatch):
+    monkeypatch.setenv("RAY_OVERRIDE_RESOURCES", '{"CPU": 8, "GPU": 2}')
+    run = Run(str(tmp_path / "run"))
+    log = tmp_path / "job.log"
+    settings = SETTINGS | {
+        "trainer.zero_stage": 3,
+        "resources.workers_per_slot": 2,
+        "memory.stream_for_generation": 1,
+        "backbone.max_sequence_length": 32,
+        "repository.base_clips": 1,
+        "repository.trained_clips": 2,
+        "repository.sampling_steps": 0,
+        "selection.min_identity_gap": -2,  # Random weights draw no faces, and every pair must count.
+        "hpo.validation_clips": 1,
+        "evaluation.clips": 0,
+        "resources.generator.max_size": 1,
+    }
+    model = tiny_folder("wan-480p", tmp_path / "video")
+    arguments = job.on_gpus("wan-480p", job.write_people(tmp_path, "ada"), Path(run.location), model, **settings)
+    exit_code = job.finish([sys.executable, "-m", "ray_jobs.customize", *arguments], log, timeout_s=1500)
+    assert exit_code == 0, log.read_text()[-3000:]
+    assert job.adapter_sha256(Path(run.location), "ada")
+    assert run.has(training_uri("ada", "hpo", adapters.WEIGHTS_NAME))
+
+    resident = load_backbone(
+        run.recipe().with_overrides({"memory.stream_for_generation": 0}), device=DEVICE, only_clips=True
+    )
+    resident.load_adapter(adapters.load(run.path(training_uri("ada", "sft", adapters.WEIGHTS_NAME))))
+    clips = [clip for clip in run.read_parts("scored", ScoredClip) if clip.kind == TRAINED_CLIP]
+    assert len(clips) == 2
+    for clip in clips:
+        stored = torch.tensor(storage.read_arrays(run.path(clip.latents_uri))["latents"])
+        assert torch.equal(stored, resident.sample([clip.prompt], [clip.seed])[0].cpu().to(stored.dtype))
 
 
 @pytest.mark.soak

@@ -63,11 +63,14 @@ def mixed_batch(recipe, channel=None):
     return latents, np.stack(sampler.decode_all([(clip, request) for clip in latents.values()])).astype(int)
 
 
-@pytest.mark.parametrize(("name", "videos"), [("wan-480p", 3), ("wan22-480p", 3), ("wan22-5b", 5)])
-def test_two_ranks_generate_the_videos_of_one_process(narrow, name, videos):
+@pytest.mark.parametrize(
+    ("name", "videos", "streamed"), [("wan-480p", 3, 0), ("wan22-480p", 3, 0), ("wan22-5b", 5, 0), ("wan-480p", 3, 1)]
+)
+def test_two_ranks_generate_the_videos_of_one_process(narrow, name, videos, streamed):
     expected_latents, expected_frames = mixed_batch(narrow(name))
-    with ranks(follow, narrow(name)) as channel:
-        latents, frames = mixed_batch(narrow(name), channel)
+    recipe = narrow(name).with_overrides({"memory.stream_for_generation": streamed})
+    with ranks(follow, recipe) as channel:
+        latents, frames = mixed_batch(recipe, channel)
         assert report(channel)["received"] == 3, "each adapter is sent once"
     assert len(frames) == videos
     torch.testing.assert_close(latents, expected_latents, atol=1e-4, rtol=1e-4)
