@@ -18,8 +18,9 @@ from functools import partial
 from typing import Any
 
 from benchmarks.simulated_cluster import Clock, Gpus, Pool
-from benchmarks.simulated_times import CAPTION_S, SPREAD, STAGE_S, STORED_S, Nodes, Times
+from benchmarks.simulated_times import CAPTION_S, SPREAD, Nodes, Times
 from magicid.operations.planning import plan
+from magicid.operations.planning._overheads import STAGE_S, STORED_S
 from magicid.operations.planning.scaling import group_sizes
 from magicid.people.manifests import ManifestRow
 from magicid.recipe import Recipe

@@ -1,7 +1,7 @@
 """The durations that `simulated_run.py` gives to loading, clips and training steps.
 
 `magicid plan` estimates the transformer's seconds, and assumes the efficiency of token groups (90% on up to four GPUs,
-80% on up to eight). The other durations are assumed here. No process profits from the page cache.
+80% on up to eight). Most other durations are assumed in `magicid/operations/planning/_overheads.py`.
 """
 
 from __future__ import annotations
@@ -11,6 +11,18 @@ from collections.abc import Collection
 from dataclasses import dataclass, replace
 
 from magicid.operations.planning import plan
+from magicid.operations.planning._overheads import (
+    CPU_SCORE_S,
+    DECODED_S,
+    GPU_SCORE_S,
+    MASK_S,
+    PHOTO_CLIP_S,
+    READ_GIB_S,
+    SEMANTICS_GIB,
+    START_S,
+    weights_gib,
+)
+from magicid.operations.planning._streaming_time import COPY_GB_S, ForwardPasses, streamed_gb
 from magicid.operations.planning.cards import CARDS
 from magicid.operations.planning.costs import Costs
 from magicid.operations.planning.scaling import speedup
@@ -20,20 +32,18 @@ from magicid.schema import STATIC_CLIP, Clip
 from ray_jobs.clips import layout
 
 # Assumed, not measured. Names that end in _S are seconds.
-START_S = 30.0  # to start a process
-READ_GIB_S = 0.25  # GiB per second at which a process reads its weights
 HASH_GIB_S = 1.3  # to hash the weights
 BROADCAST_GIB_S = 10.0  # to send the weights to a token group's other GPUs
-DECODED_S = 10.0  # to decode a clip
-PHOTO_CLIP_S = 5.0  # to encode a photo's clip
-STORED_S = 2.0  # to store a clip
-SCORED_S = {"ScoreMotion": 4.0, "ScoreSemantics": 4.0, "ScoreIdentity": 12.0, "MeasureClips": 12.0}  # for one clip
-SCORER_GIB = {"ScoreSemantics": 16.0}  # weights; those of the other scorers are negligible
-STAGE_S = 40.0  # overhead of a training stage or of a phase of a pass
+SCORED_S = {  # for one clip
+    "ScoreMotion": GPU_SCORE_S,
+    "ScoreSemantics": GPU_SCORE_S,
+    "ScoreIdentity": CPU_SCORE_S,
+    "MeasureClips": CPU_SCORE_S,
+}
+SCORER_GIB = {"ScoreSemantics": SEMANTICS_GIB}
 SPREAD = 0.1  # each piece of work takes up to this fraction more or less
-CAPTION_S = SCORED_S["ScoreSemantics"]  # for one photo, by that scorer's model
+CAPTION_S = GPU_SCORE_S  # for one photo, by the prompt scorer's model
 
-MASK_S = 7.5  # the measured CPU time of SAM 2.1 tiny for one photo
 SEGMENTER_GIB = 0.15  # the weights of SAM 2.1 tiny
 SHARD_GIB = 4.6  # the size of Wan's published weight files
 FLOAT32_PARTS = {"wan": ("transformer", "text"), "wan2.2": ("transformer",), "wan2.2-5b": ("transformer",)}
@@ -60,7 +70,7 @@ class Nodes:
 
 def transformer_plan(settings: Recipe, gpu: str = "h100") -> plan.Plan:
     """Return the plan without its VAE and MP4 work, for which `DECODED_S`, `PHOTO_CLIP_S` and `STORED_S` stand."""
-    planned = plan.plan(settings, CARDS[gpu])
+    planned = plan.plan(settings, CARDS[gpu], share=None)
     return replace(planned, stages=[replace(stage, vae_flops=0.0, mp4_s=0.0) for stage in planned.stages])
 
 
@@ -78,17 +88,15 @@ class Times:
         self._sizes = published_sizes(settings)
         self._speed = planned.speed
         self._costs = Costs(settings, self._sizes)
+        self._passes = ForwardPasses(settings, self._sizes)
+        self._copy_s = streamed_gb(self.recipe, self._sizes, trains=False) / COPY_GB_S  # for each pass
         self._float32_parts = FLOAT32_PARTS.get(settings.backbone.kind, ())
         self._training_s = planned.person_seconds()
         self._split_s = {stage.busy: stage.split_flops / planned.speed for stage in planned.stages if stage.split_flops}
 
     def read_gib(self, parts: Collection[str], *, original: bool = False) -> float:
         """Return the size of the files from which these parts of the video model are loaded, with all experts."""
-        parameters = self._sizes.parameters
-        experts = len(self._sizes.model.experts)
-        counts = {"transformer": experts * parameters.transformer, "text": parameters.text, "vae": parameters.vae}
-        in_float32 = {"vae", *(self._float32_parts if original or not self._nodes.has_copy else ())}
-        return sum(counts[part] * (4 if part in in_float32 else 2) for part in parts) / 2**30
+        return weights_gib(self._sizes, parts, self._float32_parts if original or not self._nodes.has_copy else ())
 
     def hashing(self) -> list[float]:
         """Return the seconds for each file that a node must read and hash before it loads the model."""
@@ -125,7 +133,8 @@ class Times:
 
     def clip(self, process: layout.Process, clip: Clip) -> float:
         """Return how long the stages of a process work on a clip."""
-        generated = PHOTO_CLIP_S if clip.kind == STATIC_CLIP else self._costs.clip(clip.kind) / self._speed + DECODED_S
+        sampled = self._costs.clip(clip.kind) / self._speed + self._passes.clip(clip.kind) * self._copy_s
+        generated = PHOTO_CLIP_S if clip.kind == STATIC_CLIP else sampled + DECODED_S
         seconds = {**SCORED_S, "GenerateClips": generated}
         return sum(seconds[stage.name] for stage in process.stages if stage.concerns(self.recipe, clip))
 

@@ -1,31 +1,24 @@
-"""`magicid plan` and `magicid rehearse`: estimate a run's cost from FLOP counts, or measure it on this machine."""
+"""`magicid plan`: estimates whether a run fits a GPU, how long it takes and what it costs."""
 
 from __future__ import annotations
 
 import json
 import math
 from dataclasses import asdict, replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from magicid.cli._rehearse import _RECIPE, _REHEARSAL_FILE, _format_video, rehearse
 from magicid.cli.options import _local_path, explicit_keys, load_recipe
 from magicid.operations.planning.cards import CARDS
 from magicid.utils.terminal import OVERRIDES, exits_on_error, show
 
 if TYPE_CHECKING:
+    from magicid.operations.planning._budget import Budget
     from magicid.operations.planning.fitting import Fit
     from magicid.operations.planning.plan import Plan
-    from magicid.operations.planning.rehearsal import Row
-    from magicid.operations.planning.video_time import VideoTime
-
-_RECIPE = typer.Option(
-    "hunyuan-480p", "--recipe", help="The name of a shipped recipe, or the path or URL of a .toml file."
-)
-_REHEARSAL_FILE = "rehearsal.jsonl"
-_PARTS = typer.Option(
-    [], "--part", help="A part to run: transformer, vae, sft, hpo or mp4. May be repeated. The default is all parts."
-)
+    from magicid.recipe import Recipe
 
 
 def register(app: typer.Typer) -> None:
@@ -40,13 +33,16 @@ def plan(
     recipe_name: str = _RECIPE,
     people: int = typer.Option(1, min=1, help="The number of people to train adapters for."),
     gpus: int = typer.Option(1, min=1, help="The number of GPUs."),
-    gpu: str = typer.Option("h100", help=f"The GPU model: {', '.join(CARDS)}. A rehearsed one replaces the default."),
+    gpu: str = typer.Option(
+        "h100",
+        help=f"The GPU model: {', '.join(CARDS)}, or its name in nvidia-smi. A rehearsed one replaces the default.",
+    ),
     share: float | None = typer.Option(
         None,
         min=0.01,
         max=1,
         help="The fraction of the GPU's peak FLOP/s on clips; single frames get half of it. It replaces a "
-        "rehearsal's measurements. The default is 0.4.",
+        "rehearsal's measurements. The default depends on the GPU.",
     ),
     as_json: bool = typer.Option(
         False, "--json", help="Print JSON. `magicid.operations.planning.plan.to_json` documents the keys."
@@ -54,8 +50,12 @@ def plan(
     rehearsal_file: str = typer.Option(
         "", "--rehearsal", help=f"The results of `magicid rehearse`. The default is {_REHEARSAL_FILE}, if it exists."
     ),
+    price: Annotated[float | None, typer.Option(min=0, help="The price of one GPU-hour, in any currency.")] = None,
 ) -> None:
-    """Estimate a run's GPU-hours per stage and its memory per process.
+    """Estimate whether a run fits the GPU, the GPU-hours to rent and its duration.
+
+    These include loading, scoring, streamed weights and idle GPUs. The details follow: the computation of each stage,
+    and the memory of each process.
 
     The estimate is based on FLOP counts and needs no weights, GPU or cluster. If the model folder exists, the model's
     sizes are read from it. On a machine with a GPU, the command also says whether the job fits there. Speeds that
@@ -64,10 +64,13 @@ def plan(
     """
     from magicid.operations.planning import cards, rehearsal
     from magicid.operations.planning import plan as planning
-    from magicid.operations.planning.detection import planned_gib
+    from magicid.operations.planning._budget import budget
+    from magicid.operations.planning.detection import _with_host_memory, planned_gib
     from magicid.operations.planning.scaling import speedup
     from magicid.utils import machine
 
+    if price is not None and not math.isfinite(price):
+        raise typer.BadParameter("give a number such as 3.49", param_hint="--price")
     settings = load_recipe(recipe_name, context)
     explicit = explicit_keys(recipe_name, context)
     local_gpus = machine.local_gpus()
@@ -79,16 +82,21 @@ def plan(
     def plan_for(card: cards.Card) -> Plan:
         of_this_model = [local for local in local_gpus if cards.called(local.name) == card]
         card = replace(card, gib=planned_gib(settings, of_this_model) or card.gib)
-        return rehearsal.with_measurements(planning.plan(settings, card, share or planning.SHARE, explicit), rows)
+        on_this_machine = _with_host_memory(settings, of_this_model)
+        return rehearsal.with_measurements(planning.plan(on_this_machine, card, share, explicit), rows)
 
     planned = plan_for(rehearsed or cards.get(gpu))
     if rehearsed and not planned.measured:  # It was rehearsed with other settings.
         planned = plan_for(cards.get(gpu))
     card = planned.card
+    total = budget(planned, people, gpus)
     if as_json:
-        typer.echo(json.dumps(planning.to_json(planned, people, gpus), indent=2))
+        answer = {"fits": not _why_no_fit(planned, gpus), "gpu_hours": total.gpu_hours, **asdict(total)}
+        answer["cost"] = None if price is None else price * total.gpu_hours
+        typer.echo(json.dumps({"budget": answer, **planning.to_json(planned, people, gpus)}, indent=2))
         return
-    typer.echo(f"{settings.name}: {planned.source}. {card.title} {_format_speed(planned)}")
+    _show_answer(planned, total, people, gpus, price)
+    typer.echo(f"\n{settings.name}: {planned.source}. {card.title} {_format_speed(planned, is_given=bool(share))}")
     if rows and not planned.measured:
         typer.echo(f"{file} has no measurements for these settings on this GPU model.")
     typer.echo()
@@ -98,7 +106,9 @@ def plan(
     if settings.evaluation.stops:
         _show_early_stop(planned, people)
     hours = planned.hours_on(gpus, people)
-    typer.echo(f"\n{gpus} {card.title}{'s' if gpus > 1 else ''}: at least {planning.format_hours(hours)} hours")
+    typer.echo(
+        f"\nOn {_format_gpus(planned, gpus)}, this computation takes at least {planning.format_hours(hours)} hours."
+    )
     final, preview = (
         planning.format_hours(planned.hours_to_first_adapter(gpus, preview=flag)) for flag in (False, True)
     )
@@ -115,7 +125,7 @@ def plan(
             typer.echo(f"A {quality} video takes {passes} transformer passes and, {where}, {_format_video(seconds)}.")
     if largest > 1:
         typer.echo(f"{largest} GPUs of one node are assumed to be {speedup(largest):.1f} times as fast as one.")
-    typer.echo("The times include the VAE and MP4 encoding, but not model loading and the reward models.")
+    typer.echo("These times include streamed weights, the VAE and MP4 encoding, but not loading and the reward models.")
     typer.echo('"with cache" means --backbone.cache=first-block.')
     if cached := [stage.name for stage in planned.stages if stage.cache_factor > 1]:
         typer.echo(f"Its published speed-up of {planning.CACHE_FACTOR} is assumed for: {', '.join(cached)}.\n")
@@ -124,7 +134,50 @@ def plan(
     _show_memory(planned, explicit)
     if local_gpus:
         typer.echo(f"\nOn this machine ({', '.join(dict.fromkeys(local.name for local in local_gpus))}):")
-        _show_machine(planned, explicit)
+        _show_machine(settings, explicit)
+
+
+def _why_no_fit(planned: Plan, gpus: int) -> str:
+    """Return why the job cannot run on so many of the planned GPUs, or "" if it can."""
+    from magicid.operations.planning import fitting
+    from magicid.operations.planning.sizes import sizes
+
+    if planned.job and not planned.job.fits:
+        return str(fitting.rejection(planned.job, sizes(planned.recipe)))
+    resources = planned.recipe.resources
+    needed = math.ceil(resources.workers_per_slot * resources.worker_gpus)
+    return f"one training needs {needed} GPUs — give --gpus {needed} or more" if needed > gpus else ""
+
+
+def _show_answer(planned: Plan, total: Budget, people: int, gpus: int, price: float | None) -> None:
+    """Say whether the job fits and, if it does, what it costs."""
+    from magicid.operations.planning.plan import format_hours
+
+    if problem := _why_no_fit(planned, gpus):
+        typer.echo(f"The job does not fit {_format_gpus(planned, gpus)}: {problem}")
+        return
+    job = planned.job
+    how = ""
+    if job and job.slowdown:
+        how = f" with streamed weights and {math.ceil(job.host_gib)} GiB of host memory per GPU"
+    elif job and job.recipe.backbone.storage_dtype:
+        how = " with float8, which changes results"
+    typer.echo(f"The job fits the {planned.card.title}{how}.")
+    who = "One person takes" if people == 1 else f"{people} people take"
+    each = f" ({total.gpu_hours / people:.2f} per person)" if people > 1 else ""
+    typer.echo(
+        f"{who} an estimated {format_hours(total.hours)} hours on {_format_gpus(planned, gpus)}. "
+        f"Rent {format_hours(total.gpu_hours)} GPU-hours{each}."
+    )
+    if price is not None:
+        each = f" ({price * total.gpu_hours / people:,.2f} per person)" if people > 1 else ""
+        typer.echo(f"At {price:g} per GPU-hour, they cost {price * total.gpu_hours:,.2f}{each}.")
+    uses = ", ".join(f"{use} {format_hours(hours)}" for use, hours in total.uses.items() if hours)
+    typer.echo(f"GPU-hours by use: {uses}. Starting nodes, downloads and further HPO rounds add to them.")
+
+
+def _format_gpus(planned: Plan, gpus: int) -> str:
+    return f"{gpus} {planned.card.title}{'s' if gpus > 1 else ''}"
 
 
 def _show_early_stop(planned: Plan, people: int) -> None:
@@ -140,22 +193,23 @@ def _show_early_stop(planned: Plan, people: int) -> None:
     typer.echo(f"  each further person: {describe({key: after[key] - before[key] for key in after})}")
     if people > first:
         typer.echo(f"  all {people} people: {describe(planned.totals_with_early_stop(people))}")
-    typer.echo("The other figures assume that everyone gets all clips.")
+    typer.echo("The budget above counts on these stops. The other figures assume that everyone gets all clips.")
 
 
-def _format_speed(planned: Plan) -> str:
+def _format_speed(planned: Plan, *, is_given: bool) -> str:
     from magicid.operations.planning.plan import SINGLE_FRAME_SPEED
 
-    if planned.measured:
+    if set(planned.measured) - {"copy", "mp4"}:
         return f"at {planned.speed / 1e12:.0f} TFLOP/s on clips, with measurements of: {', '.join(planned.measured)}"
     single = SINGLE_FRAME_SPEED * planned.share
-    return f"at {planned.share:.0%} of its {planned.card.tflops:.0f} TFLOP/s, and {single:.0%} on single frames"
+    doubt = "" if is_given or planned.card.is_timed else " (no published timing supports this; run `magicid rehearse`)"
+    return f"at {planned.share:.0%} of its {planned.card.tflops:.0f} TFLOP/s{doubt}, and {single:.0%} on single frames"
 
 
-def _show_machine(planned: Plan, explicit: set[str]) -> None:
+def _show_machine(settings: Recipe, explicit: set[str]) -> None:
     from magicid.operations.planning import requirements
 
-    for finding in requirements.findings(planned.recipe, explicit):
+    for finding in requirements.findings(settings, explicit):
         if finding.level != "ok" or finding.subject == requirements.JOB or not finding.subject.startswith("memory"):
             typer.echo(f"{finding.level:<8}{finding.line()}")
 
@@ -185,7 +239,7 @@ def _show_full_length(endpoint: Fit, explicit: set[str]) -> None:
     from magicid.operations.planning import fitting, memory
     from magicid.operations.planning.sizes import sizes
 
-    recipe = endpoint.recipe
+    recipe = endpoint._recipe_to_refit.with_overrides(endpoint.lossy)
     model_sizes = sizes(recipe)
     frames = model_sizes.model.full_frames
     if frames <= recipe.sampling.frames:
@@ -197,74 +251,6 @@ def _show_full_length(endpoint: Fit, explicit: set[str]) -> None:
     except GpuMemoryError as error:
         outcome = str(error)
     typer.echo(f"Videos of {frames / recipe.sampling.fps:.0f} seconds: {outcome}")
-
-
-@exits_on_error
-def rehearse(
-    context: typer.Context,
-    recipe_name: str = _RECIPE,
-    parts: list[str] = _PARTS,
-    out: str = typer.Option(_REHEARSAL_FILE, help="A local JSON Lines file that receives one result per part."),
-) -> None:
-    """Measure this machine's speed and memory by running each stage once with random weights.
-
-    The parts are transformer, vae, sft, hpo and mp4. Each runs at its real size, takes up to minutes, and reports which
-    attention kernels it used. The command needs no model files, Ray or network access. It combines all results in the
-    --out file into estimates of the hours per person and the seconds per served video.
-
-    On a GPU, a part runs with the memory-saving settings that the job would choose, and also holds the memory of the
-    other models in the job's process. Training uses the engine of a job's single worker. The HPO step decodes the
-    largest permitted faces, and uses the recipe's face recogniser once `magicid models fetch` has downloaded it.
-
-    Without a GPU, only one model block of each kind is run, on a short clip, and the full cost is extrapolated.
-
-    The exit code is 1 if a part ran out of memory. Override any recipe key with --section.key=value.
-    """
-    from magicid.errors import MagicIDError
-    from magicid.operations.planning import plan as planning
-    from magicid.operations.planning import rehearsal
-
-    settings = load_recipe(recipe_name, context)
-    file = _local_path(out)
-    if unknown := sorted(set(parts) - set(rehearsal.PARTS)):
-        raise MagicIDError(f"there is no part {unknown[0]!r}", f"choose from {', '.join(rehearsal.PARTS)}")
-    if not set(parts) <= set(rehearsal.runnable_parts()):
-        raise MagicIDError("the part 'mp4' needs PyAV and OpenCV", "install them, or leave that part out")
-    rehearsal.prepare(file)
-    if fit := rehearsal.fit_to_local_gpu(settings, explicit_keys(recipe_name, context)):
-        settings = fit.recipe
-        typer.echo(fit.summary())
-    failed = False
-    for part in parts or rehearsal.runnable_parts():
-        row = rehearsal.rehearse(part, settings)
-        rehearsal.keep(row, file)
-        typer.echo(_format_result(row))
-        if row.warning:
-            typer.echo(f"warning: {row.warning}")
-        failed |= bool(row.problem)
-    rows = rehearsal.read(file)
-    for quality, seconds in rehearsal.served_videos(settings, rows).items():
-        typer.echo(f"a {quality} video takes {_format_video(seconds)}")
-    if hours := rehearsal.hours_of_a_person(settings, rows):
-        typer.echo(f"one person takes {planning.format_hours(hours)} hours on this device, including the evaluation")
-    if rehearsal.measured_card(settings, rows):
-        typer.echo(f"`magicid plan --recipe {recipe_name} --rehearsal {file}` uses these measurements")
-    if failed:
-        raise typer.Exit(1)
-
-
-def _format_result(row: Row) -> str:
-    """Format the measured time, throughput and memory of one part of `magicid rehearse` as a line of text."""
-    if row.problem:
-        return f"{row.part}: {row.problem}"
-    fields = [f"{row.part}: {_format_seconds(row.seconds)}"]
-    if row.ran:
-        fields[0] += f", extrapolated from {_format_seconds(row.measured_s)} ({row.ran})"
-    if row.tflops:
-        fields += [f"{row.tflops:.3g} TFLOP/s", f"{row.peak_gib:.1f} GiB"]
-    if row.attention:
-        fields.append(f"attention by {' and '.join(row.attention)}")
-    return f"{'; '.join(fields)}; on {row.device}"
 
 
 def _stage_rows(planned: Plan, people: int) -> list[list[str]]:
@@ -289,12 +275,3 @@ def _stage_rows(planned: Plan, people: int) -> list[list[str]]:
         totals[f"{people} people of one class word"] = [variant.total(people) for variant in plans]
         totals["per person in this batch"] = [variant.total(people) / people for variant in plans]
     return [*rows, [""] * 4, *([name, "", *map(planning.format_hours, hours)] for name, hours in totals.items())]
-
-
-def _format_video(seconds: VideoTime) -> str:
-    parts = ", ".join(f"{name} {_format_seconds(value)}" for name, value in asdict(seconds).items())
-    return f"{_format_seconds(seconds.total)} ({parts})"
-
-
-def _format_seconds(seconds: float) -> str:
-    return f"{seconds:,.0f} s" if seconds >= 10 else f"{seconds:.2g} s"

@@ -15,20 +15,23 @@ from magicid.utils._memory_errors import find_out_of_memory_cause
 Stage = Literal["generation", "decoding", "video encoding", "text encoding", "training", "steering", "evaluation"]
 
 SFT_CHECKPOINTING = "memory.sft_checkpointing"
+_STREAM_FOR_TRAINING = "memory.stream_for_training"
+_STREAM_FOR_GENERATION = "memory.stream_for_generation"
 _UNCHECKPOINTED_SFT = "SFT without gradient checkpointing"
 _TEXT_ENCODER = ("memory.offload_text_encoder", True)
 _ACTIVATIONS = ("memory.offload_activations", True)
 _WHOLE_GPU = ("resources.generator.gpus", 1)
+_STREAM = (_STREAM_FOR_GENERATION, 1)
 _TILES = ("backbone.tile_vae", True)
 _FLOAT8 = ("backbone.storage_dtype", "float8")
 _SETTINGS: dict[str, tuple[tuple[str, object], ...]] = {  # lossless settings first
-    "generation": (_TEXT_ENCODER, _WHOLE_GPU, _FLOAT8),
-    "decoding": (_TEXT_ENCODER, _WHOLE_GPU, _TILES, _FLOAT8),
-    "video encoding": (_TEXT_ENCODER, _WHOLE_GPU, _TILES, _FLOAT8),
-    "text encoding": (_TEXT_ENCODER, _WHOLE_GPU, _FLOAT8),
-    "training": (_ACTIVATIONS, ("trainer.gradient_checkpointing", True), _FLOAT8),
+    "generation": (_TEXT_ENCODER, _WHOLE_GPU, _STREAM, _FLOAT8),
+    "decoding": (_TEXT_ENCODER, _WHOLE_GPU, _STREAM, _TILES, _FLOAT8),
+    "video encoding": (_TEXT_ENCODER, _WHOLE_GPU, _STREAM, _TILES, _FLOAT8),
+    "text encoding": (_TEXT_ENCODER, _WHOLE_GPU, _STREAM, _FLOAT8),
+    "training": (_ACTIVATIONS, ("trainer.gradient_checkpointing", True), (_STREAM_FOR_TRAINING, 1), _FLOAT8),
     _UNCHECKPOINTED_SFT: ((SFT_CHECKPOINTING, True), _ACTIVATIONS),
-    "steering": (_ACTIVATIONS, _TEXT_ENCODER, ("sampling.steering", 0)),
+    "steering": (_ACTIVATIONS, _TEXT_ENCODER, _STREAM, ("sampling.steering", 0)),
     "evaluation": (("resources.motion.gpus", 1),),
 }
 

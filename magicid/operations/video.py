@@ -14,14 +14,14 @@ from magicid.clips import distillation
 from magicid.errors import MagicIDError
 from magicid.models.backbones import base_sha256
 from magicid.operations.planning import fitting
-from magicid.operations.planning.detection import other_programs, usable_gib
+from magicid.operations.planning.detection import _with_host_memory, other_programs, usable_gib
 from magicid.operations.planning.memory import Replica
 from magicid.operations.planning.sizes import sizes
 from magicid.operations.video_start import FirstFrameLoader, VideoStart
 from magicid.recipe import FAST, STANDARD, Quality, Recipe
 from magicid.runs.directory import Run
 from magicid.utils.devices import device_name
-from magicid.utils.machine import local_gpus
+from magicid.utils.machine import _sharing_host_memory, local_gpus
 from magicid.videos._generation.class_words import ClassWords, fill_in
 from magicid.videos._generation.request import GenerationResult, PinnedAdapter, PinnedVideo, Source, VideoRequest
 from magicid.videos._generation.safeguards import Safeguards
@@ -104,6 +104,7 @@ def _fit_to_gpu(recipe: Recipe, index: int, explicit: Collection[str]) -> Recipe
         return recipe
     if held := other_programs(recipe, gpus):
         _log.warning("%s", held)
+    recipe = _with_host_memory(recipe, _sharing_host_memory(gpus, processes=1))
     fit = fitting.require_fit(recipe, sizes(recipe), gpu_gib, explicit=explicit, replica=Replica(cache_bytes=0))
     _log.warning("%s", fit.summary())
     return fit.recipe

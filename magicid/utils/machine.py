@@ -16,7 +16,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from pathlib import Path, PurePosixPath
 
 import psutil
@@ -40,6 +40,7 @@ class Gpu:
         capability: CUDA compute capability, such as 8.9.
         used_gib: the part of `gib` that other programs hold, or 0 if that is unknown.
         driver: the driver's version, such as "580.95.05", or "" if it is unknown.
+        host_gib: the machine's host memory divided among its GPUs, or 0 if that is unknown.
     """
 
     name: str
@@ -47,6 +48,7 @@ class Gpu:
     capability: float
     used_gib: float = 0.0
     driver: str = ""
+    host_gib: float = field(default=0.0, compare=False)
 
     @property
     def free_gib(self) -> float:
@@ -80,9 +82,15 @@ def local_gpus() -> list[Gpu]:
         command.append(f"--id={visible}")
     try:
         output = subprocess.run(command, capture_output=True, text=True, timeout=20, check=True).stdout
-        return [_parse_gpu(*row) for row in csv.reader(output.splitlines(), skipinitialspace=True)]
+        gpus = [_parse_gpu(*row) for row in csv.reader(output.splitlines(), skipinitialspace=True)]
     except (OSError, TypeError, ValueError, subprocess.SubprocessError):
         return []
+    return _sharing_host_memory(gpus, len(gpus))
+
+
+def _sharing_host_memory(gpus: list[Gpu], processes: float) -> list[Gpu]:
+    """Return this machine's GPUs, with its host memory divided among so many processes."""
+    return [replace(gpu, host_gib=memory_bytes() / 2**30 / max(1, processes)) for gpu in gpus]
 
 
 def _parse_gpu(name: str, total_mib: str, capability: str, used_mib: str = "", driver: str = "") -> Gpu:

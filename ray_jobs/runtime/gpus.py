@@ -9,12 +9,12 @@ import ray
 
 from magicid.errors import MagicIDError
 from magicid.operations.planning import fitting, requirements
-from magicid.operations.planning.detection import other_programs, usable_gib
+from magicid.operations.planning.detection import _with_host_memory, other_programs, usable_gib
 from magicid.operations.planning.memory import Replica
 from magicid.operations.planning.sizes import sizes
 from magicid.recipe import Memory, Recipe
 from magicid.runs.directory import Run
-from magicid.utils.machine import Gpu, local_gpus
+from magicid.utils.machine import Gpu, _sharing_host_memory, local_gpus
 from ray_jobs.runtime import gpu_support
 from ray_jobs.runtime.node_check import RELEASE_ONLY
 from ray_jobs.runtime.ray_start import is_own_instance
@@ -24,7 +24,16 @@ from ray_jobs.runtime.tasks import run_task
 def _node_gpus() -> list[Gpu]:
     """Return a cluster node's GPUs as if they were empty, because Ray's other processes will release their memory."""
     gpu_support.reveal_gpus()
-    return [replace(gpu, used_gib=0.0) for gpu in local_gpus()]
+    gpus = [replace(gpu, used_gib=0.0) for gpu in local_gpus()]
+    return _sharing_host_memory(gpus, node_gpu_count() or len(gpus))
+
+
+def node_gpu_count() -> float:
+    """Return the GPUs that Ray has on this process's node, of which a worker sees only its own; 0 without Ray."""
+    if not ray.is_initialized():
+        return 0
+    own = ray.get_runtime_context().get_node_id()
+    return float(sum(node["Resources"].get("GPU", 0) for node in ray.nodes() if node["NodeID"] == own))
 
 
 def fit_to_cluster(
@@ -109,7 +118,9 @@ def _fit(
         return None
     if held := other_programs(recipe, gpus):
         report(held)
-    fit = fitting.require_fit(recipe, sizes(recipe), gpu_gib, explicit=explicit, replica=replica)
+    fit = fitting.require_fit(
+        _with_host_memory(recipe, gpus), sizes(recipe), gpu_gib, explicit=explicit, replica=replica
+    )
     for line in (fit.summary(), *fit.warnings()):
         report(line)
     return fit

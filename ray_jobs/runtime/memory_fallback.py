@@ -7,8 +7,9 @@ from contextlib import suppress
 from threading import Lock
 
 from magicid import storage
-from magicid.errors import StorageError
+from magicid.errors import RecipeError, StorageError
 from magicid.models import out_of_memory
+from magicid.operations.planning import fitting
 from magicid.operations.planning.fitting import LOSSLESS
 from magicid.recipe import Recipe
 from magicid.recipe.cluster import gpus_key
@@ -16,10 +17,13 @@ from magicid.rewards import registry
 from magicid.runs.directory import Run
 
 FILE = "memory.json"
+_STREAMING_STEP = 0.25  # of the transformer's weights. Streaming all at once would make SFT several times slower.
 
 
 class MemoryFallback:
     """The lossless settings that a run has needed in addition to its plan. Concurrent waves share one instance.
+
+    Streaming is not remembered, because it would slow down a run that resumes on a larger GPU.
 
     Args:
         report: receives one line for each newly enabled setting.
@@ -32,16 +36,19 @@ class MemoryFallback:
         self._explicit = explicit
         self._lock = Lock()
         self._enabled: frozenset[str] = frozenset()
+        self._streamed: dict[str, float] = {}
         with suppress(StorageError, KeyError, TypeError):  # Without the file, the job finds the settings again.
             self._enabled = frozenset(storage.read_json(self._path)["enabled"])
 
     def apply(self, recipe: Recipe) -> Recipe:
         """Return the recipe with which to start a process now."""
-        if not self._enabled:
+        if not (self._enabled or self._streamed):
             return recipe
-        return recipe.with_overrides(
-            {key: value for key, value in self._unused(recipe).items() if key in self._enabled}
-        )
+        enabled = {key: value for key, value in self._unused(recipe).items() if key in self._enabled}
+        recipe = recipe.with_overrides(enabled)
+        with suppress(RecipeError):  # Another recipe of this run, such as a pilot's variant, may be unable to stream.
+            recipe = recipe.with_overrides(self._streamed)
+        return recipe
 
     def recover(self, failed: Recipe, stage: str) -> bool:
         """Enable the next setting that helps a stage, and return whether there was one.
@@ -52,18 +59,34 @@ class MemoryFallback:
             stage: the error's `GpuMemoryError.stage`.
         """
         unused = self._unused(failed)
-        key = next((key for key, _ in out_of_memory.helpful_settings(stage) if key in unused), None)
-        if key is None:
-            return False
+        for key, _ in out_of_memory.helpful_settings(stage):
+            if key in unused:
+                self._enable(key, unused[key], stage)
+                return True
+            if key in fitting._STREAMING and self._stream_more(key, failed, stage):
+                return True
+        return False
+
+    def _enable(self, key: str, value: object, stage: str) -> None:
         with self._lock:
             if key not in self._enabled:
                 self._enabled |= {key}
-                self._report(
-                    f"The GPU ran out of memory during {stage}. The run continues with "
-                    f"{key}={str(unused[key]).lower()}, which does not change its results."
-                )
+                self._report(_continuation(stage, key, value))
                 with suppress(StorageError):
                     storage.write_json(self._path, {"enabled": sorted(self._enabled)})
+
+    def _stream_more(self, key: str, failed: Recipe, stage: str) -> bool:
+        """Raise the share of streamed weights, and return whether the recipe and the host memory allow that."""
+        current = fitting._value(failed, key) or 0.0
+        share = min(1.0, round(current + _STREAMING_STEP, 2))
+        if key in self._explicit or share == current:
+            return False
+        if not (streaming := fitting._with_streamed_share(failed, key, share)):
+            return False
+        with self._lock:
+            if share > self._streamed.get(key, 0.0):
+                self._streamed = {**self._streamed, key: share}
+                self._report(f"{_continuation(stage, key, share)} {streaming.slowdown}")
         return True
 
     def _unused(self, recipe: Recipe) -> dict[str, object]:
@@ -77,3 +100,10 @@ class MemoryFallback:
         pools["resources.generator.gpus"] = recipe.resources.generator
         settings |= {key: 1 for key, pool in pools.items() if 0 < pool.gpus < 1}
         return {key: value for key, value in settings.items() if key not in self._explicit}
+
+
+def _continuation(stage: str, key: str, value: object) -> str:
+    return (
+        f"The GPU ran out of memory during {stage}. The run continues with {key}={str(value).lower()}, which does not "
+        "change its results."
+    )

@@ -8,10 +8,12 @@ from magicid import recipe as recipes
 from magicid.clips import distillation
 from magicid.errors import BackboneError, RecipeError
 from magicid.operations.planning import fitting
-from magicid.operations.planning.detection import check_generation, local_gpus
+from magicid.operations.planning.detection import _with_host_memory, check_generation, local_gpus
 from magicid.operations.planning.memory import Replica
 from magicid.operations.planning.sizes import sizes
 from magicid.recipe import Recipe
+from magicid.utils.machine import _sharing_host_memory
+from ray_jobs.runtime.gpus import node_gpu_count
 from serve.replica.run_recipe import serving_recipe
 from serve.settings import ServeSettings
 
@@ -26,7 +28,8 @@ def fit_to_gpu(settings: ServeSettings) -> tuple[Recipe, int]:
         the recipe has no fast mode, and no memory is planned for it.
 
     Raises:
-        MagicIDError: The recipe cannot be read, or the GPU is too old or too small for it or for `max_frames`.
+        MagicIDError: The recipe cannot be read, or the GPU is too old or too small for it or for `max_frames`, or
+            the node's host memory cannot hold the streamed weights of all its replicas.
     """
     recipe = serving_recipe(settings)
     if recipe.backbone.cache:  # The cache skips blocks for one clip, but the videos of a batch share every block.
@@ -47,10 +50,12 @@ def fit_to_gpu(settings: ServeSettings) -> tuple[Recipe, int]:
     if not gpu_gib:
         _log.warning("The GPU's memory is unknown, so no memory-saving setting was chosen. Set memory.gpu_gib.")
         return recipe, settings.cache_bytes
+    gpu_share = min(1.0, settings.replica_gpus)  # Replicas that share a GPU also share its memory.
+    processes_on_node = min(int((node_gpu_count() or len(gpus)) / gpu_share), settings.max_replicas * settings.ranks)
     fit = fitting.require_fit(
-        recipe,
+        _with_host_memory(recipe, _sharing_host_memory(gpus, processes_on_node)),
         sizes(recipe),
-        gpu_gib * min(1.0, settings.replica_gpus),  # replicas that share a GPU also share its memory
+        gpu_gib * gpu_share,
         explicit={*recipes.explicit_keys(settings.recipe), *settings.model_fields_set},
         replica=Replica(settings.max_batch, settings.cache_bytes, settings.max_frames),
     )

@@ -11,6 +11,7 @@ from magicid.errors import GpuMemoryError, RewardError
 from magicid.models.out_of_memory import Stage, explain_out_of_memory, is_out_of_memory
 
 CUDA_MESSAGE = "CUDA out of memory. Tried to allocate 2.00 GiB. GPU 0 has a total capacity of 22.05 GiB."
+EVERY_QUICK_SETTING = {"memory.offload_text_encoder": True, "resources.generator.gpus": 1}
 
 
 def error_of(stage, settings=None) -> GpuMemoryError:
@@ -30,6 +31,10 @@ def test_the_error_names_the_stage_and_a_valid_option(stage):
 def test_the_advice_skips_settings_in_use_and_warns_of_changed_results():
     assert error_of("training").action.startswith("set --memory.offload_activations=true;")
     advice = error_of("training", {"memory.offload_activations": True}).action
+    assert advice.startswith("set --memory.stream_for_training=1;")
+    advice = error_of("training", {"memory.offload_activations": True, "memory.stream_for_training": 1}).action
+    assert "float8" not in advice
+    advice = error_of("generation", {**EVERY_QUICK_SETTING, "backbone.compile": True}).action  # It cannot stream.
     assert advice.startswith("set --backbone.storage_dtype=float8 in a new run directory")
 
 

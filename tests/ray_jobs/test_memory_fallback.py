@@ -12,7 +12,9 @@ from ray_jobs.clips import passes
 from ray_jobs.runtime.memory_fallback import FILE, MemoryFallback
 
 SETTINGS = recipe.load("wan-480p")
+SMALL_HOST = SETTINGS.with_overrides({"memory.host_gib": 8})  # It has no room for streamed weights.
 TEXT, ACTIVATIONS, WHOLE_GPU = "memory.offload_text_encoder", "memory.offload_activations", "resources.generator.gpus"
+TRAINING, GENERATION = "memory.stream_for_training", "memory.stream_for_generation"
 
 
 @pytest.fixture
@@ -34,25 +36,43 @@ def run(tmp_path):
 def test_each_lossless_setting_is_enabled_and_reported_once_and_remembered(run, stage, keys):
     lines = []
     fallback = MemoryFallback(run, lines.append)
-    while fallback.recover(failed := fallback.apply(SETTINGS), stage):
+    while fallback.recover(failed := fallback.apply(SMALL_HOST), stage):
         assert fallback.recover(failed, stage), "a second process that failed in the same way also retries"
     assert [line.partition("=")[0].split()[-1] for line in lines] == keys
     assert failed.content_sha256 == SETTINGS.content_sha256
-    assert MemoryFallback(run, print).apply(SETTINGS) == failed
+    assert MemoryFallback(run, print).apply(SMALL_HOST) == failed
 
 
 @pytest.mark.parametrize(("stage", "keys"), [("sft", [SFT_CHECKPOINTING, ACTIVATIONS]), ("hpo", [ACTIVATIONS])])
 def test_a_training_that_runs_out_of_memory_turns_sfts_checkpointing_back_on(run, stage, keys):
-    planned, lines = SETTINGS.with_overrides({SFT_CHECKPOINTING: False}), []
+    planned, lines = SMALL_HOST.with_overrides({SFT_CHECKPOINTING: False}), []
     fallback = MemoryFallback(run, lines.append)
     while fallback.recover(failed := fallback.apply(planned), training_stage(stage, failed)):
         assert not MemoryFallback(run, print).apply(planned).sft_skips_checkpointing
     assert [line.partition("=")[0].split()[-1] for line in lines] == keys
 
 
+@pytest.mark.parametrize(("stage", "key"), [("training", TRAINING), ("generation", GENERATION)])
+def test_weights_are_then_streamed_a_quarter_at_a_time_and_only_for_this_job(run, stage, key):
+    planned = SETTINGS.with_overrides({TEXT: True, ACTIVATIONS: True, WHOLE_GPU: 1, key: 0.4})
+    lines = []
+    fallback = MemoryFallback(run, lines.append)
+    while fallback.recover(failed := fallback.apply(planned), stage):
+        assert fallback.recover(failed, stage), "a second process that failed in the same way also retries"
+    assert [line.partition(f"{key}=")[2].partition(",")[0] for line in lines] == ["0.65", "0.9", "1.0"]
+    assert all("copying the streamed weights adds an estimated" in line for line in lines)
+    assert failed.content_sha256 == SETTINGS.content_sha256
+    assert MemoryFallback(run, print).apply(planned) == planned
+
+
+def test_a_float8_run_does_not_fall_back_to_streaming(run):
+    stored = SETTINGS.with_overrides({ACTIVATIONS: True, "backbone.storage_dtype": "float8"})
+    assert not MemoryFallback(run, print).recover(stored, "training")
+
+
 def test_the_users_settings_win_over_new_and_remembered_ones(run):
     assert MemoryFallback(run, print).recover(SETTINGS, "decoding")
-    own, fallback = SETTINGS.with_overrides({TEXT: False}), MemoryFallback(run, print, {WHOLE_GPU})
+    own, fallback = SETTINGS.with_overrides({TEXT: False}), MemoryFallback(run, print, {WHOLE_GPU, GENERATION})
     assert (fallback.apply(own), fallback.recover(own, "decoding")) == (own, False)
     assert layout.undeclared([FILE]) == []
 

@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import Any
 from unittest import mock
 
 import numpy as np
@@ -22,6 +23,7 @@ from torch.utils._python_dispatch import _disable_current_modes
 from magicid.clips.steering import Steering
 from magicid.errors import RewardError
 from magicid.models.backbones import offload
+from magicid.models.backbones._streaming import StreamedLinear
 from magicid.models.backbones.mixed_lora import LoraWeights
 from magicid.models.backbones.people import TokenAssignment
 from magicid.operations.planning.memory import Replica
@@ -52,11 +54,14 @@ class Peaks(dict[str, float]):
 
     Attributes:
         host_gib: the peak of the activations that were offloaded to host memory.
+        streamed_gib: the streamed weights in host memory.
     """
 
     def __init__(self) -> None:
         gc.collect()
-        self._baseline, self._host_bytes, self.host_gib = allocated_bytes(), 0, 0.0
+        self._baseline = allocated_bytes()
+        self._host_bytes = 0
+        self.host_gib = self.streamed_gib = 0.0
 
     @property
     def peak(self) -> float:
@@ -66,10 +71,17 @@ class Peaks(dict[str, float]):
         self._host_bytes += change
         self.host_gib = max(self.host_gib, self._host_bytes / GIB)
 
-    def count(self, phase: str, work: Callable[[], object]) -> None:
+    def count(self, phase: str, work: Callable[[], Any]) -> Any:
         take_peak_bytes()
-        work()
+        result = work()
         self[phase] = max(self.get(phase, 0.0), (take_peak_bytes() - self._baseline) / GIB)
+        return result
+
+    def load(self, recipe: Recipe, *parts: str, **options) -> full_size.FullSizeBackbone:
+        backbone = self.count("loading", lambda: _backbone(recipe, *parts, **options))
+        streamed = (layer for layer in backbone.transformer.modules() if isinstance(layer, StreamedLinear))
+        self.streamed_gib = sum(layer.host_weight.nbytes for layer in streamed) / GIB
+        return backbone
 
 
 @contextmanager
@@ -122,9 +134,10 @@ def trainer(recipe: Recipe, face_frames: int) -> Peaks:
         face_frames: the face loss decodes the largest face that is permitted in so many frames.
     """
     with _counting() as peaks:
-        backbone = _backbone(recipe, "transformer", expert=0)
+        backbone = peaks.load(recipe, "transformer", expert=0)
         modules = backbone.lora_target_modules()
-        engine = create_engine(backbone.transformer, modules, recipe.lora, recipe.trainer, device=DEVICE)
+        create = partial(create_engine, backbone.transformer, modules, recipe.lora, recipe.trainer, device=DEVICE)
+        engine = peaks.count("loading", create)
         clip = torch.empty(backbone.with_sampling(frames=recipe.training_frames).latent_shape())
         tokens = recipe.backbone.max_sequence_length
         text = backbone.model.random_text(backbone.transformer.config, tokens, torch.device("cpu"))
@@ -152,7 +165,7 @@ def trainer(recipe: Recipe, face_frames: int) -> Peaks:
 def generator(recipe: Recipe) -> Peaks:
     """Count a generator: one prompt, denoising with an adapter, and a clip decoded and encoded."""
     with _counting() as peaks:
-        backbone = _backbone(recipe, only_clips=True)
+        backbone = peaks.load(recipe, only_clips=True)
         backbone.load_adapter(_adapter(backbone))
         peaks.count("text encoding", lambda: backbone.encode_prompts(["a man"]))
         text = backbone.encode_prompts(["a man"])
@@ -171,7 +184,7 @@ def replica(recipe: Recipe, settings: Replica) -> Peaks:
     recipe = settings.with_longest_video(recipe)
     # `Apart.of` loops over values that `ShapesOnly` leaves undefined in a long clip.
     with _counting() as peaks, mock.patch.object(TokenAssignment, "of", partial(_with_real_values, TokenAssignment.of)):
-        backbone = _backbone(recipe.with_overrides({"rewards.identity": "world:identity"}), only_clips=True)
+        backbone = peaks.load(recipe.with_overrides({"rewards.identity": "world:identity"}), only_clips=True)
         sampler = BatchSampler(backbone, max_batch=settings.max_batch, distillation=_distillation(backbone))
         state = _adapter(backbone)
         cache = [LoraWeights.from_published(state, recipe.lora.alpha, backbone.transformer)]

@@ -20,9 +20,12 @@ CASES = {  # recipe, usable GiB of the GPU, overrides
     "wan-480p on 44 GiB": ("wan-480p", 44, {}),
     "hunyuan-480p on 44 GiB": ("hunyuan-480p", 44, {}),
     "wan22-480p on 79 GiB": ("wan22-480p", 79, {}),
+    "wan-480p on 22 GiB, streamed": ("wan-480p", 22, {}),
+    "hunyuan-480p on 22 GiB, streamed": ("hunyuan-480p", 22, {}),
+    "wan22-480p on 22 GiB, streamed": ("wan22-480p", 22, {}),
     "hunyuan-paper on 44 GiB": ("hunyuan-paper", 44, {}),
     "wan22-5b in portrait, without savings": ("wan22-5b", 139, clip(33, 1280, 704)),
-    "wan-480p in portrait, with float8": ("wan-480p", 30, clip(33, 960, 544)),
+    "wan-480p in portrait, with float8": ("wan-480p", 30, {**clip(33, 960, 544), "memory.host_gib": 24}),
     "hunyuan-480p in small portrait, without savings": ("hunyuan-480p", 139, clip(17, 480, 272)),
 }
 
@@ -37,7 +40,8 @@ def check_estimate(process, need, counted):
     estimate = need.total - CUDA_OVERHEAD_GIB
     print(f"{process}: counted {counted.peak:.1f} GiB, estimated {estimate:.1f} + {CUDA_OVERHEAD_GIB}")
     assert counted.peak <= estimate <= 1.25 * counted.peak, (process, counted)
-    assert counted.host_gib <= need.host - PROCESS_HOST_GIB, process
+    assert counted.host_gib + counted.streamed_gib <= need.host - PROCESS_HOST_GIB, process
+    assert counted.streamed_gib == pytest.approx(need.streamed, rel=0.02), process
 
 
 # Each case takes about a minute, so the test workers share them.
@@ -50,6 +54,7 @@ def test_each_estimate_is_at_most_a_quarter_above_the_count(folders, scorers, ca
     assert job.fits
     assert endpoint.fits
     assert ("float8" in case) == bool(job.recipe.backbone.storage_dtype)
+    assert ("streamed" in case) == bool(job.slowdown) == bool(endpoint.slowdown)
     face_frames = 5 if "small" in case else 1  # In large frames, a close-up in the first frame takes the most.
     counts = {
         fitting.TRAINER: count_memory.trainer(job.recipe, face_frames),

@@ -22,7 +22,9 @@ class ClipLimit:
         self._recipe = recipe
         slowest = min(cards.CARDS.values(), key=lambda card: card.tflops)
         gpus = local_gpus() if recipe.fleet.clip_limit_s and str(device).startswith("cuda") else []
-        self._speed = SHARE * 1e12 * min(((cards.called(gpu.name) or slowest).tflops for gpu in gpus), default=0.0)
+        models = [cards.called(gpu.name) or slowest for gpu in gpus]
+        # A time limit does not count on a higher share than the usual one.
+        self._speed = 1e12 * min((min(SHARE, card.share) * card.tflops for card in models), default=0.0)
 
     def seconds(self, request: VideoRequest | None = None) -> float:
         """Return the limit for one clip of a request, or by default of the recipe. 0 means no limit."""

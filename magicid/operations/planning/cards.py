@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from magicid.errors import MagicIDError
 from magicid.utils.machine import gib_for_processes
+
+_USUAL_SHARE = 0.4  # typical of large training jobs
 
 
 @dataclass(frozen=True)
@@ -16,40 +18,65 @@ class Card:
     Attributes:
         tflops: peak speed of dense bfloat16 matrix products, in 10^12 operations per second.
         gib: memory that processes can use, in GiB.
+        share: the fraction of `tflops` at which a transformer samples a clip.
+        is_timed: whether published timings support `share`. Otherwise it is assumed from a similar GPU.
     """
 
     title: str
     tflops: float
     gib: float
+    share: float = _USUAL_SHARE
+    is_timed: bool = False
 
 
-# The speeds are from NVIDIA's data sheets (SXM boards of the H100, H200 and A100). Where a sheet gives only the peak
-# with sparsity, the dense peak is half of it. The sizes are the MiB that nvidia-smi reports.
+# The speeds are from NVIDIA's data sheets (SXM boards of the H100, H200, A100, B200 and B300). Where a sheet gives only
+# the peak with sparsity, the dense peak is half of it. The sizes are the MiB that nvidia-smi reports.
+# GeForce GPUs and the A10G accumulate in float32 at half speed, and their tensor cores easily reach that lower peak.
+# docs/published_timings.py lists the timings behind the shares.
 CARDS = {
-    "h100": Card("H100", 989.4, gib_for_processes(81559)),
-    "h200": Card("H200", 989.4, gib_for_processes(143771)),
-    "a100": Card("A100", 312, gib_for_processes(81920)),
-    "l40s": Card("L40S", 362, gib_for_processes(46068)),
-    "a6000": Card("A6000", 154.8, gib_for_processes(49140)),
-    "rtx4090": Card("RTX 4090", 165.2, gib_for_processes(24564)),
-    "l4": Card("L4", 121, gib_for_processes(23034)),
-    "a10g": Card("A10G", 70, gib_for_processes(23028)),
+    "h100": Card("H100", 989.4, gib_for_processes(81559), 0.4, is_timed=True),
+    "h200": Card("H200", 989.4, gib_for_processes(143771), 0.4),
+    "a100": Card("A100", 312, gib_for_processes(81920), 0.6, is_timed=True),
+    "gh200": Card("GH200", 989.4, gib_for_processes(97871), 0.4),
+    "b200": Card("B200", 2250, gib_for_processes(183359), 0.3),
+    "b300": Card("B300", 2250, gib_for_processes(275040), 0.3),
+    "gb200": Card("GB200", 2500, gib_for_processes(189471), 0.3),
+    "l40s": Card("L40S", 362, gib_for_processes(46068), 0.35, is_timed=True),
+    "a6000": Card("A6000", 154.8, gib_for_processes(49140), 0.4),
+    "rtxpro6000": Card("RTX PRO 6000", 503.8, gib_for_processes(97887), 0.35),
+    "rtx5090": Card("RTX 5090", 209.5, gib_for_processes(32607), 0.7),
+    "rtx4090": Card("RTX 4090", 165.2, gib_for_processes(24564), 0.7, is_timed=True),
+    "rtx3090": Card("RTX 3090", 71, gib_for_processes(24576), 0.7),
+    "l4": Card("L4", 121, gib_for_processes(23034), 0.35),
+    "a10g": Card("A10G", 70, gib_for_processes(23028), 0.7),
 }
+_SLOWER_VARIANTS = ("PCIE", "NVL", "LAPTOP", "MAX-Q")
+_OTHER_SIZES_MIB = {"A100-SXM4-40GB": 40960, "GH200 144G": 146831}
 
 
 def get(name: str) -> Card:
-    """Return the GPU model of that name, ignoring case. Raises MagicIDError for an unknown name."""
-    if name.lower() not in CARDS:
-        raise MagicIDError(f"the GPU {name!r} is unknown", f"give one of {', '.join(CARDS)}")
-    return CARDS[name.lower()]
+    """Return the GPU model for a key of `CARDS` or a name that nvidia-smi prints, ignoring case.
+
+    Raises:
+        MagicIDError: the name is unknown.
+    """
+    if card := CARDS.get(re.sub(r"[\s_-]", "", name).lower()) or called(name):
+        return card
+    raise MagicIDError(
+        f"the GPU {name!r} is unknown",
+        f"give one of {', '.join(CARDS)}, or run `magicid rehearse` on it and leave out --gpu",
+    )
 
 
 def called(device: str) -> Card | None:
     """Return the known GPU model that matches a device name such as "NVIDIA H100 80GB HBM3".
 
-    Returns None for an unknown model. It also returns None for PCIe and NVL variants, because the listed speeds do not
-    apply to them.
+    Returns None for an unknown model. It also returns None for PCIe, NVL, laptop and Max-Q variants, because the listed
+    speeds do not apply to them.
     """
-    if any(board in device.upper() for board in ("PCIE", "NVL")):
+    name = device.upper()
+    card = next((card for card in CARDS.values() if re.search(rf"\b{card.title}\b", name)), None)
+    if card is None or any(variant in name for variant in _SLOWER_VARIANTS):
         return None
-    return next((card for card in CARDS.values() if re.search(rf"\b{card.title}\b", device)), None)
+    other_mib = next((mib for variant, mib in _OTHER_SIZES_MIB.items() if variant in name), 0)
+    return replace(card, gib=gib_for_processes(other_mib)) if other_mib else card

@@ -54,6 +54,10 @@ class Costs:
         length = self.recipe.training_frames
         return self.forward(min(frames or length, length))
 
+    def _training_pass(self, forward: Flops, *, skips_checkpointing: bool = False) -> float:
+        checkpointing = self.recipe.trainer.gradient_checkpointing and not skips_checkpointing
+        return training_flops(forward, checkpointing=checkpointing)
+
     def clip(self, kind: str = schema.EVALUATION_CLIP, quality: Quality | None = None) -> float:
         """Return the FLOPs of sampling one of a run's clips. If `quality` is None, the recipe decides the mode."""
         return passes(self.recipe, kind, quality) * self.forward(frames_of(self.recipe, kind)).total
@@ -109,8 +113,7 @@ class Costs:
         """Return the FLOPs of an SFT batch. Masks add a forward pass of the base model, without gradients."""
         sft = self.recipe.sft
         forward = self._training_forward(frames)
-        skips = frames == 1 and self.recipe.sft_skips_checkpointing
-        training = training_flops(forward, checkpointing=self.recipe.trainer.gradient_checkpointing and not skips)
+        training = self._training_pass(forward, skips_checkpointing=frames == 1 and self.recipe.sft_skips_checkpointing)
         return sft.batch_size * (training + (forward.total if sft.masked else 0.0))
 
     def hpo_step(self) -> float:
@@ -138,8 +141,7 @@ class Costs:
 
     def _pair_loss(self) -> float:
         """Return the FLOPs of a batch of pairs: one training pass for each winner and one for each loser."""
-        clip = training_flops(self._training_forward(), checkpointing=self.recipe.trainer.gradient_checkpointing)
-        return self.recipe.hpo.batch_size * 2 * clip
+        return self.recipe.hpo.batch_size * 2 * self._training_pass(self._training_forward())
 
     def _own_clip_loss(self) -> float:
         """Return the FLOPs of a batch of the losses on single clips, which use `hpo.face_frames` frames.
@@ -148,7 +150,7 @@ class Costs:
         """
         hpo = self.recipe.hpo
         forward = self._training_forward(hpo.face_frames)
-        training = training_flops(forward, checkpointing=self.recipe.trainer.gradient_checkpointing)
+        training = self._training_pass(forward)
         frozen_passes = {name for loss in enabled_losses(hpo) for name in loss.planned_passes(hpo)}
         return hpo.batch_size * (training + len(frozen_passes) * forward.total)
 

@@ -16,8 +16,9 @@ from typing import Any
 
 from magicid import recipe as recipes
 from magicid.errors import GpuMemoryError, RecipeError
-from magicid.models.out_of_memory import SFT_CHECKPOINTING
+from magicid.models.out_of_memory import _STREAM_FOR_GENERATION, _STREAM_FOR_TRAINING, SFT_CHECKPOINTING
 from magicid.operations.planning import memory
+from magicid.operations.planning._streaming_time import slowdown
 from magicid.operations.planning.memory import MemoryNeed, Replica
 from magicid.operations.planning.sizes import Sizes, published_sizes
 from magicid.recipe import Recipe
@@ -38,6 +39,7 @@ _FLOAT8 = "backbone.storage_dtype"
 LOSSLESS: Mapping[str, Any] = {"memory.offload_text_encoder": True, "memory.offload_activations": True}
 LOSSY: Mapping[str, Any] = {"backbone.tile_vae": True, _FLOAT8: "float8"}
 """Recipe keys and their memory-saving values, from the least to the most harmful."""
+_STREAMING = (_STREAM_FOR_TRAINING, _STREAM_FOR_GENERATION)  # lossless but slow, so they come just before float8
 
 
 @dataclass(frozen=True)
@@ -52,6 +54,7 @@ class Fit:
         needs: the estimated memory of each process under these settings, by process name.
         chosen: the memory-saving settings that were enabled, by key.
         replica: the endpoint's settings with the chosen cache size; None for a training job.
+        slowdown: a sentence on the time that streamed weights add, or "" if none are streamed.
     """
 
     recipe: Recipe
@@ -59,6 +62,7 @@ class Fit:
     needs: Mapping[str, MemoryNeed]
     chosen: Mapping[str, Any]
     replica: Replica | None = None
+    slowdown: str = ""
 
     @property
     def peak_gib(self) -> float:
@@ -77,8 +81,25 @@ class Fit:
 
     @property
     def fits(self) -> bool:
-        """Whether every process fits on the GPU."""
-        return self.peak_gib <= self.gpu_gib
+        """Whether every process fits on the GPU, and its streamed weights fit in `memory.host_gib`."""
+        return self.peak_gib <= self.gpu_gib and not self._lacks_host_memory
+
+    @property
+    def _streaming_host_gib(self) -> float:
+        """The host memory without which a process that streams would read its weights from disk in every pass."""
+        return max(
+            (need.offloaded + memory.PROCESS_HOST_GIB for need in self.needs.values() if need.streamed), default=0
+        )
+
+    @property
+    def _lacks_host_memory(self) -> bool:
+        return 0 < self.recipe.memory.host_gib < self._streaming_host_gib
+
+    @property
+    def _recipe_to_refit(self) -> Recipe:
+        """The recipe without the chosen streaming and float8, which exclude each other and suit only this fit."""
+        unset = {**dict.fromkeys(_STREAMING), _FLOAT8: ""}
+        return self.recipe.with_overrides({key: value for key, value in unset.items() if key in self.chosen})
 
     @property
     def lossy(self) -> dict[str, Any]:
@@ -95,6 +116,7 @@ class Fit:
             f"{self.gpu_gib:g} GiB. The estimated peak is {self.peak_gib:.1f} GiB of GPU memory and "
             f"{math.ceil(self.host_gib)} GiB of host memory per GPU."
             f"{' SFT runs without gradient checkpointing.' if self.recipe.sft_skips_checkpointing else ''}"
+            f"{self.slowdown and f' {self.slowdown}'}"
         )
 
     def warnings(self) -> list[str]:
@@ -108,7 +130,7 @@ class Fit:
                 f"max_batch={self.replica.max_batch} needs {self.peak_gib:.1f} GiB, but the GPU has {self.gpu_gib:g}. "
                 "A batch that runs out of memory is retried one video at a time; lower max_batch to avoid that."
             )
-            return [] if self.fits else [too_large]
+            return [too_large] if self.headroom_gib < 0 else []
         tight = (
             f"Only an estimated {self.headroom_gib:.2f} GiB of GPU memory stay free, so the job may fail after most of "
             "its work. Run `magicid rehearse` with the same recipe first, or use a larger GPU."
@@ -126,10 +148,10 @@ def fit(
 ) -> Fit:
     """Choose the memory-saving settings with which every process fits on one GPU. This is a pure function.
 
-    A setting that changes results is enabled only if the recipe fits with no combination of less harmful settings. The
-    other settings are enabled until `HEADROOM_GIB` stay free. For a job, the fraction of a GPU that each process
-    requests is then raised to match its memory, so that Ray never places too many processes on one GPU. SFT skips
-    gradient checkpointing if the headroom allows it.
+    The quick lossless settings are enabled until `HEADROOM_GIB` stay free. Only if the recipe then does not fit, VAE
+    tiles, streamed weights and float8 are tried, in this order. Streaming is skipped if `memory.host_gib` is too small
+    for it. For a job, the fraction of a GPU that each process requests is then raised to match its memory, so that Ray
+    never places too many processes on one GPU. SFT skips gradient checkpointing if the headroom allows it.
 
     Args:
         gpu_gib: usable memory of one GPU.
@@ -143,19 +165,36 @@ def fit(
     if replica is not None:
         two_per_video = 2 * replica.max_batch * memory.adapter_bytes(recipe, sizes)
         techniques[CACHE_BYTES] = min(replica.cache_bytes, two_per_video)
-    techniques |= {key: value for key, value in LOSSY.items() if not _value(recipe, key)}
     techniques = {key: value for key, value in techniques.items() if key not in explicit}
+    lossy = {key: value for key, value in LOSSY.items() if not _value(recipe, key) and key not in explicit}
+    tiles = list(_subsets({key: value for key, value in lossy.items() if key != _FLOAT8}))
 
-    tried: list[Fit] = []
-    candidates = _candidates(recipe, sizes, gpu_gib, techniques, replica)
-    for _, with_same_results in itertools.groupby(candidates, key=lambda candidate: candidate.lossy):
-        for candidate in with_same_results:  # The last one has all lossless settings.
-            tried.append(candidate)
-            if candidate.headroom_gib >= HEADROOM_GIB:
+    def estimate(chosen: Mapping[str, Any]) -> Fit:
+        changed = recipe.with_overrides({key: value for key, value in chosen.items() if key != CACHE_BYTES})
+        serving = replica and replace(replica, cache_bytes=chosen.get(CACHE_BYTES, replica.cache_bytes))
+        added_time = slowdown(changed, sizes, trains=replica is None)
+        return Fit(changed, gpu_gib, _needs(changed, sizes, serving), chosen, serving, added_time)
+
+    def with_headroom(required: Mapping[str, Any]) -> Fit:
+        for optional in _subsets(techniques):  # The last one has all of them.
+            if (candidate := estimate({**optional, **required})).headroom_gib >= HEADROOM_GIB:
                 break
+        return candidate
+
+    def with_streaming(required: Mapping[str, Any]) -> Fit:
+        resident = estimate({**techniques, **required})  # Every GiB that they save needs no copying.
+        return estimate({**techniques, **_streamed_shares(resident, sizes, explicit), **required})
+
+    attempts = [(choose, required) for choose in (with_headroom, with_streaming) for required in tiles]
+    if _FLOAT8 in lossy:
+        attempts += [(with_headroom, {**required, _FLOAT8: lossy[_FLOAT8]}) for required in tiles]
+    tried: list[Fit] = []
+    for choose, required in attempts:
+        with suppress(RecipeError):  # float8 cannot be combined with ZeRO-3 or with streaming
+            tried.append(choose(required))
         if tried[-1].fits:
             return tried[-1] if replica else _with_shares(_with_faster_sft(tried[-1], sizes, explicit), explicit)
-    return min(tried, key=lambda candidate: candidate.peak_gib)
+    return min(tried, key=lambda candidate: max(candidate.peak_gib, gpu_gib))
 
 
 def fit_job_and_endpoint(
@@ -179,7 +218,7 @@ def require_fit(
 
     A serving replica only needs enough memory for one video, because it splits a batch that runs out of memory.
     Settings that change results are never enabled just to allow a larger batch, or a video that is longer than the
-    recipe's.
+    recipe's. Streaming is enabled for a longer video, but not just for a larger batch.
 
     Raises:
         GpuMemoryError: names the process that does not fit, and a setting or a shipped recipe that would.
@@ -194,7 +233,10 @@ def require_fit(
     longest = _fit_losslessly(recipe, sizes, gpu_gib, explicit, replace(replica, max_batch=1))
     if not longest.fits:
         raise _length_rejection(longest, sizes, explicit, replica)
-    batched = _fit_losslessly(recipe, sizes, gpu_gib, explicit, replica)
+    streams = _STREAM_FOR_GENERATION in longest.chosen
+    batched = _fit_losslessly(recipe, sizes, gpu_gib, explicit if streams else {*explicit, *_STREAMING}, replica)
+    if batched._lacks_host_memory:
+        raise _host_rejection(batched)
     return replace(batched, chosen={**batched.chosen, **found.lossy})
 
 
@@ -215,6 +257,8 @@ def most_frames(recipe: Recipe, sizes: Sizes, gpu_gib: float, replica: Replica, 
 
 def rejection(found: Fit, sizes: Sizes) -> GpuMemoryError:
     """Build the error for a recipe that does not fit the GPU. It names the largest process and suggests remedies."""
+    if found.headroom_gib >= 0 and found._lacks_host_memory:
+        return _host_rejection(found)
     name = max(found.needs, key=lambda name: found.needs[name].total)
     return GpuMemoryError(
         f"recipe {found.recipe.name} does not fit a GPU with {found.gpu_gib:g} GiB: {name} needs an estimated "
@@ -223,14 +267,40 @@ def rejection(found: Fit, sizes: Sizes) -> GpuMemoryError:
     )
 
 
+def _with_streamed_share(recipe: Recipe, key: str, share: float) -> Fit | None:
+    """Estimate a job that streams this share, or return None if its model, settings or host memory forbid that."""
+    sizes = published_sizes(recipe)
+    try:
+        streaming = recipe.with_overrides({key: share})
+    except RecipeError:
+        return None
+    found = Fit(streaming, math.inf, _needs(streaming, sizes, None), {key: share}, None, slowdown(streaming, sizes))
+    return found if sizes.model.streamable and found.fits else None
+
+
+def _host_rejection(found: Fit) -> GpuMemoryError:
+    """Build the error for a recipe that fits the GPU only if it streams more than the host memory holds."""
+    lower_batch = ", lower max_batch" if found.replica and found.replica.max_batch > 1 else ""
+    return GpuMemoryError(
+        f"recipe {found.recipe.name} streams weights on a GPU with {found.gpu_gib:g} GiB, which needs an estimated "
+        f"{math.ceil(found._streaming_host_gib)} GiB of host memory per GPU, but there are only "
+        f"{found.recipe.memory.host_gib:.1f}",
+        f"give each machine more host memory, use fewer of its GPUs with CUDA_VISIBLE_DEVICES{lower_batch}, or use a "
+        "larger GPU or a smaller recipe",
+    )
+
+
 def _length_rejection(found: Fit, sizes: Sizes, explicit: Collection[str], replica: Replica) -> GpuMemoryError:
     """Build the error for a replica that fits the GPU with videos of the recipe's length, but not with `max_frames`."""
-    frames = most_frames(found.recipe, sizes, found.gpu_gib, replica, explicit)
+    recipe = found._recipe_to_refit
+    frames = most_frames(recipe, sizes, found.gpu_gib, replica, explicit)
     options = [
         f"set max_frames={frames} ({frames / found.recipe.sampling.fps:.1f} s)",
-        f"use a GPU with {math.ceil(found.peak_gib)} GiB or more",
+        f"provide {math.ceil(found._streaming_host_gib)} GiB of host memory per GPU"
+        if found.headroom_gib >= 0
+        else f"use a GPU with {math.ceil(found.peak_gib)} GiB or more",
     ]
-    if (unrestricted := fit(found.recipe, sizes, found.gpu_gib, explicit=explicit, replica=found.replica)).fits:
+    if (unrestricted := fit(recipe, sizes, found.gpu_gib, explicit=explicit, replica=found.replica)).fits:
         needed = " and ".join(_option(key, value) for key, value in unrestricted.lossy.items())
         options.append(f"set {needed} in the endpoint's recipe, which changes all videos")
     return GpuMemoryError(
@@ -244,20 +314,32 @@ def _fit_losslessly(recipe: Recipe, sizes: Sizes, gpu_gib: float, explicit: Coll
     return fit(recipe, sizes, gpu_gib, explicit={*explicit, *LOSSY}, replica=replica)
 
 
-def _candidates(
-    recipe: Recipe, sizes: Sizes, gpu_gib: float, techniques: Mapping[str, Any], replica: Replica | None
-) -> Iterator[Fit]:
-    """Yield a memory estimate for every valid combination of the memory-saving settings in `techniques`.
+def _subsets(settings: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
+    """Yield every combination of these settings. A setting first appears after all combinations of those before it."""
+    for used in itertools.product((False, True), repeat=len(settings)):
+        yield dict(itertools.compress(settings.items(), reversed(used)))
 
-    `techniques` is ordered from least to most harmful. A setting first appears only after all combinations of the
-    settings before it have been yielded.
-    """
-    for used in itertools.product((False, True), repeat=len(techniques)):
-        chosen = dict(itertools.compress(techniques.items(), reversed(used)))
-        with suppress(RecipeError):  # float8 cannot be combined with ZeRO-3
-            changed = recipe.with_overrides({key: value for key, value in chosen.items() if key != CACHE_BYTES})
-            serving = replica and replace(replica, cache_bytes=chosen.get(CACHE_BYTES, replica.cache_bytes))
-            yield Fit(changed, gpu_gib, _needs(changed, sizes, serving), chosen, serving)
+
+def _streamed_shares(resident: Fit, sizes: Sizes, explicit: Collection[str]) -> dict[str, float]:
+    """Return the least that each kind of process must stream to leave `HEADROOM_GIB` free, by recipe key."""
+    recipe = resident.recipe
+    shares = {}
+    for name in resident.needs.keys() & {TRAINER, GENERATOR, REPLICA}:
+        key = _STREAM_FOR_TRAINING if name == TRAINER else _STREAM_FOR_GENERATION
+        if key in explicit or _value(recipe, key) is not None or not sizes.model.streamable:
+            continue
+
+        def has_headroom(percent: int, name: str = name, key: str = key) -> bool:
+            streaming = recipe.model_copy(
+                update={"memory": recipe.memory.model_copy(update={_leaf(key): percent / 100})}
+            )
+            return _needs(streaming, sizes, resident.replica)[name].total + HEADROOM_GIB <= resident.gpu_gib
+
+        if share := bisect.bisect_left(range(100), True, key=has_headroom) / 100:
+            with suppress(RecipeError):  # ZeRO-3's trainers, for example, stay whole beside streaming generators.
+                recipe.with_overrides({key: share})
+                shares[key] = share
+    return {key: shares[key] for key in _STREAMING if key in shares}
 
 
 def _needs(recipe: Recipe, sizes: Sizes, replica: Replica | None) -> dict[str, MemoryNeed]:
@@ -290,7 +372,8 @@ def _with_faster_sft(found: Fit, sizes: Sizes, explicit: Collection[str]) -> Fit
     recipe = found.recipe
     is_set = recipe.memory.sft_checkpointing is not None or "trainer.gradient_checkpointing" in explicit
     would_gain = recipe.trainer.gradient_checkpointing and (recipe.sft.trained_frames == 1 or recipe.sft.pictures)
-    saves_memory = recipe.memory.offload_activations or recipe.backbone.storage_dtype or recipe.trainer.zero_stage == 3
+    offloads = recipe.memory.offload_activations or recipe.memory.stream_for_training
+    saves_memory = offloads or recipe.backbone.storage_dtype or recipe.trainer.zero_stage == 3
     if is_set or saves_memory or not would_gain:
         return found
     faster = recipe.with_overrides({SFT_CHECKPOINTING: False})
@@ -317,21 +400,26 @@ def _advice(found: Fit, sizes: Sizes) -> str:
     is_job = found.replica is None
     options = [f"use a GPU with {math.ceil(found.peak_gib)} GiB or more"]
     switched_off = {key: None for key in LOSSLESS if _value(found.recipe, key) is False}
-    unrestricted = fit(found.recipe.with_overrides(switched_off), sizes, found.gpu_gib, replica=found.replica)
+    without_compiling = {"backbone.compile": False} if found.recipe.backbone.compile else {}
+    reset = {**switched_off, **dict.fromkeys(_STREAMING), **without_compiling}
+    unrestricted = fit(found._recipe_to_refit.with_overrides(reset), sizes, found.gpu_gib, replica=found.replica)
     if unrestricted.fits:  # so explicit settings, or those of a started run, are in the way
         needed = {
             key: value for key, value in unrestricted.chosen.items() if key in switched_off or key not in LOSSLESS
         }
+        if _STREAM_FOR_GENERATION in needed:
+            needed |= without_compiling
         where = " in a new run directory" if unrestricted.lossy and is_job else ""
         options.append(f"set {' and '.join(_option(key, value) for key, value in needed.items())}{where}")
     if is_job and not found.recipe.trainer.gradient_checkpointing:
         options.append("set trainer.gradient_checkpointing=true")
+    slow_or_lossy = [*_STREAMING, _FLOAT8]
     alternatives = [
         f"{other.name} (which only checks a set-up)" if other.name == "wan-trial" else other.name
         for other in map(recipes.load, recipes.shipped())
         if other.resources.worker_gpus
         and other.name != found.recipe.name
-        and fit(other, published_sizes(other), found.gpu_gib, explicit=[_FLOAT8], replica=found.replica).fits
+        and fit(other, published_sizes(other), found.gpu_gib, explicit=slow_or_lossy, replica=found.replica).fits
     ]
     if alternatives:
         options.append(f"use the recipe {' or '.join(alternatives)}")
@@ -344,6 +432,10 @@ def _advice(found: Fit, sizes: Sizes) -> str:
 
 def _option(key: str, value: Any) -> str:
     return f"{key}={str(value).lower()}"
+
+
+def _leaf(key: str) -> str:
+    return key.rpartition(".")[2]
 
 
 def _value(recipe: Recipe, key: str) -> Any:

@@ -43,8 +43,9 @@ class MemoryNeed:
     Attributes:
         overhead: the allowance for CUDA itself.
         host: host memory, which is not part of `total`. It includes the weights while they are loaded.
-        offloaded: the part of `host` that a job's offloaded tensors occupy. Unlike weights that are only being loaded,
-            they cannot stay in memory-mapped files.
+        offloaded: the part of `host` that offloaded tensors and streamed weights occupy. Unlike weights that are only
+            being loaded, they are needed all the time.
+        streamed: the part of `offloaded` that the transformer's streamed weights occupy.
     """
 
     weights: float
@@ -53,6 +54,7 @@ class MemoryNeed:
     overhead: float = 0.0
     host: float = 0.0
     offloaded: float = 0.0
+    streamed: float = 0.0
 
     @property
     def total(self) -> float:
@@ -87,7 +89,9 @@ def training_memory(recipe: Recipe, size: Sizes) -> MemoryNeed:
     """
     trainer = recipe.trainer
     profile = size.model.memory_profile(size.transformer)
-    weights = loaded = transformer_bytes(recipe, size)
+    loaded = transformer_bytes(recipe, size)
+    streamed = _streamed_bytes(recipe, size, trains=True)
+    weights = loaded - streamed
     if trainer.zero_stage == 3:
         gathered = _ZERO_3_LIVE_PARAMETERS * _BYTES[recipe.backbone.dtype]
         weights = min(weights, weights / recipe.resources.workers_per_slot + gathered)
@@ -99,8 +103,8 @@ def training_memory(recipe: Recipe, size: Sizes) -> MemoryNeed:
         unit *= 2 * -(-recipe.hpo.batch_size // recipe.resources.workers_per_slot)  # all winners and losers at once
         saved = backward * size.blocks * unit
     working = backward * unit
-    if recipe.backbone.storage_dtype:  # the backward pass keeps one block's weights in 16 bits
-        working += size.parameters.transformer / size.blocks * _BYTES[recipe.backbone.dtype]
+    if recipe.backbone.storage_dtype or streamed:  # the backward pass keeps a copy of one block's weights
+        working += _block_bytes(recipe, size)
     face = _face_bytes(recipe, size) if decodes_faces(recipe.hpo) else 0.0
     if face or recipe.stills.times:
         weights += vae_bytes(recipe, size)
@@ -118,8 +122,8 @@ def training_memory(recipe: Recipe, size: Sizes) -> MemoryNeed:
     if recipe.stills.times:
         activations = max(activations, _still_bytes(recipe, size))
     adapters = _adapter_parameters(recipe, size) * _TRAINED_ADAPTER_BYTES
-    host = max(loaded + _float8_source_bytes(recipe, size), offloaded)
-    return _need(weights, adapters, activations, host, offloaded, on_gpu=recipe.resources.worker_gpus > 0)
+    host = loaded + _float8_source_bytes(recipe, size)
+    return _need(weights, adapters, activations, host, offloaded, streamed, on_gpu=recipe.resources.worker_gpus > 0)
 
 
 def sampling_memory(recipe: Recipe, size: Sizes) -> MemoryNeed:
@@ -127,12 +131,12 @@ def sampling_memory(recipe: Recipe, size: Sizes) -> MemoryNeed:
 
     It encodes the prompt, denoises and decodes in sequence, so only the largest of these phases' activations counts.
     """
-    weights, text_encoding, host = _pipeline_bytes(recipe, size)
+    weights, text_encoding, host, streamed = _pipeline_bytes(recipe, size)
     activations = max(text_encoding, _forward_bytes(recipe, size), _decoding_bytes(recipe, size))
     # `MixedLora` holds a copy of the distillation LoRA.
     adapters = adapter_bytes(recipe, size) + 2 * recipe.makes_fast_clips * distillation_bytes(recipe, size)
     offloaded = text_encoding / _LARGEST_TEXT_LAYER
-    return _need(weights, adapters, activations, host, offloaded, on_gpu=recipe.resources.generator.gpus > 0)
+    return _need(weights, adapters, activations, host, offloaded, streamed, on_gpu=recipe.resources.generator.gpus > 0)
 
 
 def replica_memory(recipe: Recipe, size: Sizes, replica: Replica) -> MemoryNeed:
@@ -145,20 +149,20 @@ def replica_memory(recipe: Recipe, size: Sizes, replica: Replica) -> MemoryNeed:
     which takes turns with the decoder, and the decoder needs at least as much memory.
     """
     recipe = replica.with_longest_video(recipe)
-    weights, text_encoding, host = _pipeline_bytes(recipe, size)
+    weights, text_encoding, host, streamed = _pipeline_bytes(recipe, size)
     adapter = adapter_bytes(recipe, size)
     # The cache loads a new adapter before it evicts an old one, and the batch has its own copy of each.
     adapters = max(replica.cache_bytes, 2 * replica.max_batch * adapter) + (1 + 2 * replica.max_batch) * adapter
     adapters += (1 + replica.max_batch) * distillation_bytes(recipe, size)
     face = _face_bytes(recipe, size)
+    offloaded = text_encoding / _LARGEST_TEXT_LAYER
     if recipe.memory.offload_activations:
-        offloaded_text = text_encoding / _LARGEST_TEXT_LAYER
-        host = max(host, offloaded_text + face)
+        offloaded += face
         face = _OFFLOADED_FACE * face
     given_frame = size.model.memory_profile(size.transformer).given_frame * _activation_unit(recipe, size)
     denoising = replica.max_batch * (_forward_bytes(recipe, size) + given_frame)
     generating = max(text_encoding, denoising) + _decoding_bytes(recipe, size)
-    return _need(weights + _RECOGNISER_BYTES, adapters, max(generating, face), host, on_gpu=True)
+    return _need(weights + _RECOGNISER_BYTES, adapters, max(generating, face), host, offloaded, streamed, on_gpu=True)
 
 
 def reward_memory(reward: type[Reward], recipe: Recipe, size: Sizes | None = None) -> MemoryNeed:
@@ -190,12 +194,22 @@ def distillation_bytes(recipe: Recipe, size: Sizes) -> int:
 
 
 def _need(
-    weights: float, adapters: float, activations: float, host: float, offloaded: float = 0.0, *, on_gpu: bool
+    weights: float,
+    adapters: float,
+    activations: float,
+    loading: float,
+    offloaded: float = 0.0,
+    streamed: float = 0.0,
+    *,
+    on_gpu: bool,
 ) -> MemoryNeed:
-    """Convert bytes to a MemoryNeed."""
+    """Convert bytes to a MemoryNeed. The host holds `loading` at first, and later `offloaded` and `streamed`."""
+    offloaded += streamed
+    host = max(loading, offloaded)
     weights, adapters, activations, host = (part * _MARGIN / GIB for part in (weights, adapters, activations, host))
+    overhead = CUDA_OVERHEAD_GIB * on_gpu
     return MemoryNeed(
-        weights, adapters, activations, CUDA_OVERHEAD_GIB * on_gpu, host + PROCESS_HOST_GIB, offloaded / GIB
+        weights, adapters, activations, overhead, host + PROCESS_HOST_GIB, offloaded / GIB, streamed / GIB
     )
 
 
@@ -205,9 +219,18 @@ def _adapter_parameters(recipe: Recipe, size: Sizes) -> float:
 
 
 def transformer_bytes(recipe: Recipe, size: Sizes) -> float:
-    """Return the bytes of one transformer's weights on the GPU."""
+    """Return the bytes of one transformer's weights, including those that are streamed."""
     in_8_bits = size.model.in_8_bits if recipe.backbone.storage_dtype else 0.0
     return size.parameters.transformer * (in_8_bits + (1 - in_8_bits) * _BYTES[recipe.backbone.dtype])
+
+
+def _streamed_bytes(recipe: Recipe, size: Sizes, *, trains: bool) -> float:
+    """Return the bytes of one transformer that a trainer, or else a generator, copies to the GPU in each pass."""
+    return min(recipe.memory._streamed_share(trains=trains), size.model.streamable) * transformer_bytes(recipe, size)
+
+
+def _block_bytes(recipe: Recipe, size: Sizes) -> float:
+    return size.parameters.transformer / size.blocks * _BYTES[recipe.backbone.dtype]
 
 
 def _float8_source_bytes(recipe: Recipe, size: Sizes) -> float:
@@ -215,15 +238,21 @@ def _float8_source_bytes(recipe: Recipe, size: Sizes) -> float:
     return size.parameters.transformer * _BYTES[recipe.backbone.dtype] - transformer_bytes(recipe, size)
 
 
-def _pipeline_bytes(recipe: Recipe, size: Sizes) -> tuple[float, float, float]:
-    """Return a sampling pipeline's memory in bytes: (GPU weights, extra GPU memory to encode a prompt, host memory)."""
+def _pipeline_bytes(recipe: Recipe, size: Sizes) -> tuple[float, float, float, float]:
+    """Return a sampling pipeline's memory in bytes.
+
+    Returns:
+        (GPU weights, extra GPU memory to encode a prompt, host memory while loading, streamed weights)
+    """
     experts = len(size.model.experts)
     text = size.parameters.text * _BYTES[recipe.backbone.dtype]
     video = experts * transformer_bytes(recipe, size) + vae_bytes(recipe, size)
     host = video + text + experts * _float8_source_bytes(recipe, size)
+    if streamed := experts * _streamed_bytes(recipe, size, trains=False):
+        video += _block_bytes(recipe, size) - streamed  # The block's bytes are the allowance for the copies in use.
     if recipe.memory.offload_text_encoder:
-        return video, _LARGEST_TEXT_LAYER * text, host
-    return video + text, 0.0, host
+        return video, _LARGEST_TEXT_LAYER * text, host, streamed
+    return video + text, 0.0, host, streamed
 
 
 def _activation_unit(recipe: Recipe, size: Sizes, frames: int = 0) -> float:

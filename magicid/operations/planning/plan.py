@@ -1,8 +1,8 @@
 """Estimates a run's cost before it starts: GPU-hours for each stage and person, and memory for each process.
 
 time = FLOPs / (utilisation * the GPU's peak speed). costs.py counts the FLOPs. The utilisation is an assumption, and
-`magicid rehearse` can measure the real speed. The times include the clips' VAE and MP4 work. They exclude model
-loading, the reward models, and making the photos' masks and captions.
+`magicid rehearse` can measure the real speed. The times include streamed weights and the clips' VAE and MP4 work.
+_budget.py adds model loading, the reward models, the photos' masks and captions, and idle GPUs.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from magicid.clips.wanted import frames_of, quality_of, sampling_steps
 from magicid.errors import MagicIDError
 from magicid.method.rounds import checkpoint_steps
 from magicid.operations.planning import cards, fitting
+from magicid.operations.planning._streaming_time import COPY_GB_S, ForwardPasses, streamed_gb, video_copy_seconds
 from magicid.operations.planning.cards import Card
 from magicid.operations.planning.costs import Costs
 from magicid.operations.planning.memory import MemoryNeed
@@ -27,7 +28,7 @@ from magicid.operations.planning.video_time import VideoTime, on_gpus, video_tim
 from magicid.recipe import STANDARD, Quality, Recipe
 from magicid.recipe.needed import needs_base_clips, needs_still
 
-SHARE = 0.4  # the assumed fraction of the GPU's peak speed, which is typical of large training jobs
+SHARE = cards.CARDS["h100"].share  # the fraction of an H100's peak speed; `Card.share` gives that of other GPUs
 SINGLE_FRAME_SPEED = 0.5  # the assumed speed on one frame, whose few tokens do not fill a GPU, relative to a clip
 # HunyuanVideo with a first-block cache, by huggingface.co/docs/diffusers/optimization/para_attn: 2271 s instead of 3676
 CACHE_FACTOR = 1.62
@@ -63,6 +64,8 @@ class Stage:
         single_frame_flops: the part of `flops` that is assumed to run at `SINGLE_FRAME_SPEED`.
         speed_factor: the transformer's measured speed in this stage, relative to its speed while sampling a clip.
         cache_factor: the published speed-up of its clips by the first-block cache, or 1 if there is none.
+        copy_s: the GPU-seconds of copying streamed weights.
+        clip_kind: the kind of its clips, or "" for a training.
     """
 
     name: str
@@ -81,6 +84,8 @@ class Stage:
     single_frame_flops: float = 0.0
     speed_factor: float = 1.0
     cache_factor: float = 1.0
+    copy_s: float = 0.0
+    clip_kind: str = ""
 
     def repeats(self, people: int) -> int:
         """Return how often the stage runs for `people` people who share a class word."""
@@ -92,7 +97,8 @@ class Stage:
 
     def hours(self, speed: float) -> float:
         """Return the GPU-hours if the transformer samples clips at `speed` FLOPs per second."""
-        return (self.transformer_seconds(speed) + self.vae_flops / self.vae_speed / speed + self.mp4_s) / 3600
+        vae_s = self.vae_flops / self.vae_speed / speed
+        return (self.transformer_seconds(speed) + self.copy_s + vae_s + self.mp4_s) / 3600
 
     def wall_hours(self, speed: float, gpus: int) -> float:
         """Return the wall-clock hours on idle GPUs, assuming that a node holds the largest token group."""
@@ -107,6 +113,16 @@ def stages(recipe: Recipe, costs: Costs) -> list[Stage]:
     The list includes the base model's clips, which people with the same class word (such as "woman") share. It has one
     HPO round, because only some people get further rounds.
     """
+    counted = _counted_stages(recipe, ForwardPasses(costs.recipe, costs.sizes))  # Their `flops` are forward passes.
+    return [
+        replace(
+            stage, copy_s=passes.flops * streamed_gb(costs.recipe, costs.sizes, trains=stage.busy != CLIPS) / COPY_GB_S
+        )
+        for stage, passes in zip(_counted_stages(recipe, costs), counted, strict=True)
+    ]
+
+
+def _counted_stages(recipe: Recipe, costs: Costs) -> list[Stage]:
     sft = recipe.sft
     hpo = recipe.hpo
     evaluation = recipe.evaluation
@@ -123,7 +139,7 @@ def stages(recipe: Recipe, costs: Costs) -> list[Stage]:
         if not count:
             return []
         flops = count * costs.clip(kind, quality)
-        stage = Stage(name, f"{count} clips", flops, count, CLIPS, per, kind != schema.EVALUATION_CLIP)
+        stage = Stage(name, f"{count} clips", flops, count, CLIPS, per, kind != schema.EVALUATION_CLIP, clip_kind=kind)
         is_standard = (quality or quality_of(recipe, kind)) == STANDARD  # Fast clips skip the cache.
         if is_standard and 0 < costs.sizes.model.cache_steps <= sampling_steps(recipe, kind, quality):
             stage = replace(stage, cache_factor=CACHE_FACTOR)
@@ -142,7 +158,7 @@ def stages(recipe: Recipe, costs: Costs) -> list[Stage]:
             PERSON,
             split_flops=on_clips,
             single_frame_flops=flops - on_clips,
-            group_sizes=tuple(group_sizes(recipe, busy)),
+            group_sizes=tuple(group_sizes(costs.recipe, busy)),
         )
 
     base = recipe.repository.base_clips if hpo.steps and needs_base_clips(recipe) else 0
@@ -186,6 +202,7 @@ class Plan:
         video_flops: the FLOPs of sampling one served video, by the qualities that the recipe offers.
         measured: the parts of a rehearsal whose measurements have replaced the assumed speeds.
         measured_videos: one GPU's times for a served video according to that rehearsal, by quality.
+        copy_gb_s: the 10^9 bytes per second at which streamed weights reach the GPU.
     """
 
     recipe: Recipe
@@ -199,6 +216,7 @@ class Plan:
     video_flops: Mapping[Quality, float] = field(default_factory=dict)
     measured: tuple[str, ...] = ()
     measured_videos: Mapping[Quality, VideoTime] = field(default_factory=dict)
+    copy_gb_s: float = COPY_GB_S
 
     def hours(self, *per: str) -> float:
         """Return the GPU-hours of the stages of the given kinds: PERSON, EVALUATION or CLASS_WORD."""
@@ -214,7 +232,11 @@ class Plan:
 
         The copy assumes diffusers' published speed-up, but only for the same model and at least as many steps.
         """
-        return replace(self, stages=[replace(stage, flops=stage.flops / stage.cache_factor) for stage in self.stages])
+        cached = [
+            replace(stage, flops=stage.flops / stage.cache_factor, copy_s=stage.copy_s / stage.cache_factor)
+            for stage in self.stages
+        ]
+        return replace(self, stages=cached)
 
     def total(self, people: int) -> float:
         """Return the GPU-hours to train and evaluate `people` people who share the base model's clips."""
@@ -269,9 +291,16 @@ class Plan:
     def served_videos(self, gpus: int = 1) -> dict[Quality, VideoTime]:
         """Return the seconds from a request to its video by quality, for one of the `replica_sizes`."""
         costs = Costs(self.endpoint.recipe if self.endpoint else self.recipe, sizes(self.recipe))
-        if self.measured_videos:
-            return {quality: on_gpus(video, costs.recipe, gpus) for quality, video in self.measured_videos.items()}
-        return {quality: video_time(costs, quality, self.speed, gpus) for quality in self.video_flops}
+        one_gpu = self.measured_videos or {
+            quality: video_time(costs, quality, self.speed) for quality in self.video_flops
+        }
+        return {
+            quality: replace(
+                on_gpus(video, costs.recipe, gpus),
+                copying=video_copy_seconds(costs.recipe, costs.sizes, quality, self.copy_gb_s),
+            )
+            for quality, video in one_gpu.items()
+        }
 
     def round_hours(self) -> float:
         """Return the GPU-hours of one further HPO round for one person."""
@@ -297,11 +326,12 @@ class Plan:
 
 
 def plan(
-    recipe: Recipe, card: Card = cards.CARDS["h100"], share: float = SHARE, explicit: Collection[str] = ()
+    recipe: Recipe, card: Card = cards.CARDS["h100"], share: float | None = SHARE, explicit: Collection[str] = ()
 ) -> Plan:
     """Estimate the GPU time and the memory of a recipe.
 
     Args:
+        share: the fraction of the GPU's peak speed on clips. The default suits an H100, and None uses `card.share`.
         explicit: dotted recipe keys that the user set, which are not changed to fit the GPU.
 
     Raises:
@@ -312,7 +342,9 @@ def plan(
     needs = {**job.needs, **endpoint.needs}
     costs = Costs(job.recipe, model_sizes)
     videos = {quality: costs.video(quality) for quality in qualities(recipe)}
-    return Plan(recipe, model_sizes.source, stages(recipe, costs), card, share, needs, job, endpoint, videos)
+    return Plan(
+        recipe, model_sizes.source, stages(recipe, costs), card, share or card.share, needs, job, endpoint, videos
+    )
 
 
 def without_imports(recipe: Recipe) -> Plan:
@@ -355,7 +387,7 @@ def sentence(planned: Plan) -> str:
     return (
         f"about {hours:.3g} {planned.card.title}-hours for each person and {once:.2g} for each class word, "
         f"estimated at {planned.share:.0%} of the GPU's peak speed ({SINGLE_FRAME_SPEED * planned.share:.0%} on single "
-        "frames); `magicid plan` lists them by stage"
+        "frames); `magicid plan` adds loading, scoring and idle GPUs"
     )
 
 
@@ -364,6 +396,7 @@ def to_json(planned: Plan, people: int, gpus: int) -> dict[str, Any]:
 
     recipe, sizes     the recipe's name; where the model's sizes were read
     gpu, share        {name, tflops, gib}; the fraction of that peak on clips. An unlisted GPU's tflops are measured
+    share_is_timed    whether published timings support this GPU's default share
     measured          the parts of `magicid rehearse` whose measurements were used
     stages            [{name, amount, per, busy_with, flops, vae_flops, gpu_hours, max_people}]; per: person,
                       evaluation or class word; max_people: the most people for whom it runs, or 0 for all
@@ -375,11 +408,16 @@ def to_json(planned: Plan, people: int, gpus: int) -> dict[str, Any]:
     first_adapter_hours  {final, preview}: the time until a run of one person publishes on `gpus` GPUs
     round_gpu_hours   the cost of one further HPO round for one person, which `gpu_hours` does not include
     video_seconds     quality -> the GPU-seconds of sampling one served video
-    served_videos     [{quality, gpus, text, transformer, decoding, mp4, rating, total}]: seconds from request to file
+    served_videos     [{quality, gpus, text, transformer, decoding, mp4, rating, copying, total}]: seconds of one video
     memory_gib        process -> estimated GPU memory with the chosen settings
     host_memory_gib   process -> estimated host memory
     fits              process -> whether it fits on the GPU: yes or no
     chosen            {job, endpoint}: the memory-saving settings that would be enabled, by key
+
+    `magicid plan --json` adds the only key that includes loading, scoring, idle GPUs and typical early stops:
+
+    budget            {fits, hours, gpu_hours, uses, cost}: whether the job fits, its duration on `gpus` GPUs, the
+                      GPU-hours to rent, the same by use, and their cost at --price or null
     """
     card = planned.card
     fits = {"job": planned.job, "endpoint": planned.endpoint}
@@ -388,6 +426,7 @@ def to_json(planned: Plan, people: int, gpus: int) -> dict[str, Any]:
         "sizes": planned.source,
         "gpu": {"name": card.title, "tflops": card.tflops, "gib": card.gib},
         "share": planned.share,
+        "share_is_timed": card.is_timed,
         "measured": list(planned.measured),
         "stages": [
             {

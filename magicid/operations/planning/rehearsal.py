@@ -1,15 +1,16 @@
 """Benchmarks a GPU by running each stage once at full size with random weights, before any model is downloaded.
 
-Such a benchmark is called a rehearsal. It has five parts:
+Such a benchmark is called a rehearsal. It has six parts:
 
     transformer   one forward pass over a clip (sampling a clip takes 50 or more)
     vae           encoding and decoding one clip
     sft           one SFT step
     hpo           one HPO step on a new preference pair, including the reference model's forward passes
     mp4           encoding one clip as MP4, on the CPU
+    copy          copying matrices from host memory to the GPU, as streamed weights do
 
 Each part runs in its own process (`rehearsal_parts`), so that running out of memory ends only that part. A rehearsal
-needs torch, diffusers and peft, but no Ray, DeepSpeed or weights. Only the last part needs PyAV and OpenCV. The HPO
+needs torch, diffusers and peft, but no Ray, DeepSpeed or weights. Only the MP4 part needs PyAV and OpenCV. The HPO
 step uses the recipe's face recogniser if that is available.
 """
 
@@ -24,8 +25,9 @@ from dataclasses import replace
 from importlib.util import find_spec
 
 from magicid.operations.planning import cards, fitting, plan
+from magicid.operations.planning._streaming_time import COPY_GB_S, slowdown, video_copy_seconds
 from magicid.operations.planning.costs import Costs
-from magicid.operations.planning.detection import planned_gib
+from magicid.operations.planning.detection import _with_host_memory, planned_gib
 from magicid.operations.planning.rehearsal_rows import Row, keep, prepare, read
 from magicid.operations.planning.sizes import sizes
 from magicid.operations.planning.video_time import TEXT_S, VideoTime, rating_seconds
@@ -47,7 +49,8 @@ __all__ = [
     "with_measurements",
 ]
 
-PARTS = ("transformer", "vae", "sft", "hpo", "mp4")
+PARTS = ("transformer", "vae", "sft", "hpo", "mp4", "copy")
+_LEAST_COMPUTING = 0.05  # of a part's time; its copies may have been quicker than those that were timed alone
 _BUSY = {"transformer": plan.CLIPS, "sft": plan.SFT, "hpo": plan.HPO}  # part -> the stages that run at its speed
 
 
@@ -61,8 +64,9 @@ def fit_to_local_gpu(recipe: Recipe, explicit: Collection[str] = ()) -> fitting.
 
     A recipe that does not fit gets those that need the least memory.
     """
-    gpu_gib = planned_gib(recipe, local_gpus())
-    return fitting.fit(recipe, sizes(recipe), gpu_gib, explicit=explicit) if gpu_gib else None
+    gpus = local_gpus()
+    gpu_gib = planned_gib(recipe, gpus)
+    return fitting.fit(_with_host_memory(recipe, gpus), sizes(recipe), gpu_gib, explicit=explicit) if gpu_gib else None
 
 
 def rehearse(part: str, recipe: Recipe) -> Row:
@@ -107,7 +111,7 @@ def measured_card(recipe: Recipe, rows: list[Row]) -> cards.Card | None:
     """
     local = {gpu.name: gpu for gpu in local_gpus()}
     for row in reversed(rows):
-        if row.recipe[0] == recipe.name and row.tflops:
+        if row.recipe[0] == recipe.name and (row.tflops or row.copied_gb):
             if card := cards.called(row.device):
                 return card
             if row.part == "transformer" and row.device in local and (gib := planned_gib(recipe, [local[row.device]])):
@@ -130,6 +134,12 @@ def with_measurements(planned: plan.Plan, rows: list[Row]) -> plan.Plan:
     if "transformer" in latest:
         planned = replace(planned, share=latest["transformer"].tflops / planned.card.tflops)
     stages = _measured_stages(planned.stages, Costs(recipe, sizes(recipe)), latest, planned.speed)
+    gb_s = _copy_gb_s(latest)
+    job, endpoint = (
+        fit and replace(fit, slowdown=slowdown(fit.recipe, sizes(recipe), trains=fit.replica is None, gb_s=gb_s))
+        for fit in (planned.job, planned.endpoint)
+    )
+    planned = replace(planned, job=job, endpoint=endpoint, copy_gb_s=gb_s)
     return replace(planned, stages=stages, measured=tuple(latest), measured_videos=served_videos(recipe, rows))
 
 
@@ -145,6 +155,7 @@ def _measured_stages(stages: list[plan.Stage], costs: Costs, latest: dict[str, R
             single_frame_flops=0.0 if has_timed_single_frames else stage.single_frame_flops,
             vae_speed=vae_speed / speed,
             mp4_s=stage.mp4_s * mp4_s / costs.mp4_seconds(),
+            copy_s=stage.copy_s * COPY_GB_S / _copy_gb_s(latest),
         )
         for stage in stages
     ]
@@ -164,15 +175,30 @@ def served_videos(recipe: Recipe, rows: list[Row]) -> dict[Quality, VideoTime]:
             costs.decoding() / vae_speed,
             mp4_s,
             rating_seconds(recipe),
+            video_copy_seconds(recipe, costs.sizes, quality, _copy_gb_s(latest)),
         )
         for quality in plan.qualities(recipe)
     }
 
 
 def _latest(recipe: Recipe, rows: list[Row]) -> dict[str, Row]:
-    """Return the last measurement of each part for this recipe."""
-    measured = (row for row in rows if (row.seconds if row.part == "mp4" else row.tflops))
-    return {row.part: row for row in measured if row.recipe[1] == recipe.content_sha256}
+    """Return the last measurement of each part for this recipe, without the time that streamed weights took."""
+    measured = (row for row in rows if (row.seconds if row.part in ("mp4", "copy") else row.tflops))
+    # The speed of copies belongs to the machine, and holds for every recipe.
+    latest = {row.part: row for row in measured if row.recipe[1] == recipe.content_sha256 or row.part == "copy"}
+    return {part: _without_copies(row, _copy_gb_s(latest)) for part, row in latest.items()}
+
+
+def _copy_gb_s(latest: dict[str, Row]) -> float:
+    return latest["copy"].copied_gb / latest["copy"].seconds if "copy" in latest else COPY_GB_S
+
+
+def _without_copies(row: Row, gb_s: float) -> Row:
+    """Subtract the copies from a part's time, because a plan adds those of its own memory settings."""
+    if row.part == "copy" or not row.copied_gb:
+        return row
+    computing = max(_LEAST_COMPUTING, 1 - row.copied_gb / gb_s / row.seconds)
+    return replace(row, seconds=computing * row.seconds, tflops=row.tflops / computing)
 
 
 def _vae_and_mp4(costs: Costs, latest: dict[str, Row], speed: float) -> tuple[float, float]:

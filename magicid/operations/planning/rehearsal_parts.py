@@ -1,4 +1,4 @@
-"""Runs and times the parts of the `magicid rehearse` benchmark (transformer, VAE, SFT, HPO, MP4) in this process.
+"""Runs and times the parts of the `magicid rehearse` benchmark in this process.
 
 On a GPU, the full model runs. On a CPU, one transformer block of each kind runs on a small clip, and the time is
 extrapolated to the full size in proportion to the FLOPs.
@@ -7,6 +7,7 @@ extrapolated to the full size in proportion to the FLOPs.
 from __future__ import annotations
 
 import resource
+import statistics
 import sys
 import time
 from collections.abc import Callable
@@ -25,6 +26,7 @@ from magicid import video_models
 from magicid.errors import BackboneError, StorageError
 from magicid.models.out_of_memory import is_out_of_memory
 from magicid.operations.planning import memory
+from magicid.operations.planning._streaming_time import ForwardPasses, streamed_gb
 from magicid.operations.planning.costs import Costs
 from magicid.operations.planning.memory import GIB
 from magicid.operations.planning.random_weights import RandomBackbone
@@ -48,6 +50,7 @@ from magicid.utils.devices import device_name
 
 _CPU_FLOPS = 2e12  # per part: half a minute on two cores
 _VAE_FLOPS = 6e7  # roughly, to encode and decode one pixel of a frame; only used to size the CPU's clip
+_COPIED_MATRICES, _COPIED_SHAPE = 20, (5120, 5120)  # 1 GB of Wan 14B's attention weights, beyond any CPU's cache
 _SDPA = "aten::_scaled_dot_product_"
 # ArcFace's five landmarks, as fractions of the side of its crop.
 _LANDMARKS = np.array([[38.3, 51.7], [73.5, 51.5], [56.0, 71.7], [41.5, 92.4], [70.7, 92.2]]) / 112
@@ -67,6 +70,8 @@ def measure(part: str, recipe: Recipe) -> Row:
     if part == "mp4":
         return _mp4(recipe)
     device = torch.device(device_name())
+    if part == "copy":
+        return _copy(recipe, device)
     on_gpu = device.type != "cpu"
     sft = recipe.sft.model_copy(update={"pictures": 0.0})  # the more expensive kind of step is measured
     full_costs = Costs(recipe.model_copy(update={"sft": sft}), sizes(recipe))
@@ -99,6 +104,7 @@ def measure(part: str, recipe: Recipe) -> Row:
         tflops=flops / seconds / 1e12,
         peak_gib=_peak_gib(on_gpu),
         attention=tuple(sorted(name.removeprefix(_SDPA) for name in names if "backward" not in name)),
+        copied_gb=_copied_gb(part, full_costs) if on_gpu else 0.0,
     )
 
 
@@ -114,12 +120,13 @@ def other_models_bytes(part: str, costs: Costs) -> int:
     vae = memory.vae_bytes(recipe, size)
     if part in ("sft", "hpo"):
         held_gib = memory.training_memory(recipe, size).weights
-        built = transformer + (vae if part == "hpo" and decodes_faces(recipe.hpo) else 0)
+        built = transformer - memory._streamed_bytes(recipe, size, trains=True)
+        built += vae if part == "hpo" and decodes_faces(recipe.hpo) else 0
     else:
         generator = memory.sampling_memory(recipe, size)
         share = recipe.resources.generator.gpus
         held_gib = generator.weights + generator.adapters
-        built = vae if part == "vae" else transformer
+        built = vae if part == "vae" else transformer - memory._streamed_bytes(recipe, size, trains=False)
         for reward in registry.needed(recipe):
             share += reward.pool(recipe).gpus
             if reward.pool(recipe).gpus and round(share, 4) <= 1:
@@ -138,13 +145,21 @@ def _part_flops(part: str, costs: Costs) -> float:
     return _VAE_FLOPS * costs.pixels()
 
 
-def _for_cpu(part: str, full_costs: Costs) -> Costs:
-    """Return a float32 version of the model and clip, shrunk until a CPU runs this part in about half a minute."""
+def _copied_gb(part: str, costs: Costs) -> float:
+    """Return the 10^9 bytes of streamed weights that one benchmark part copies."""
+    if part == "vae":
+        return 0.0
+    passes = _part_flops(part, ForwardPasses(costs.recipe, costs.sizes))
+    return passes * streamed_gb(costs.recipe, costs.sizes, trains=part != "transformer")
+
+
+def _for_cpu(part: str, full_costs: Costs, most_flops: float = _CPU_FLOPS) -> Costs:
+    """Return a float32 version of the model and clip, shrunk until this part takes at most `most_flops`."""
     recipe = full_costs.recipe
     backbone = recipe.backbone.model_copy(update={"dtype": "float32"})
     trainer = recipe.trainer.model_copy(update={"precision": "float32"})
     recipe = recipe.model_copy(update={"backbone": backbone, "trainer": trainer})
-    if _part_flops(part, full_costs) <= _CPU_FLOPS:
+    if _part_flops(part, full_costs) <= most_flops:
         return Costs(recipe, full_costs.sizes)
     cut = full_costs.sizes
     if part != "vae":
@@ -156,7 +171,7 @@ def _for_cpu(part: str, full_costs: Costs) -> Costs:
         height, width = (max(32, int(side * length) // 16 * 16) for length in (sampling.height, sampling.width))
         clip = sampling.model_copy(update={"frames": frames, "height": height, "width": width})
         costs = Costs(recipe.model_copy(update={"sampling": clip}), cut)
-        if _part_flops(part, costs) <= _CPU_FLOPS:
+        if _part_flops(part, costs) <= most_flops:
             break
     return costs
 
@@ -227,6 +242,20 @@ def _mp4(recipe: Recipe) -> Row:
     seconds = _seconds(lambda: encode_mp4(frames, sampling.fps), torch.device("cpu"))
     name = (recipe.name, recipe.content_sha256)
     return Row("mp4", name, "one CPU core", seconds=seconds, measured_s=seconds, peak_gib=_peak_gib(on_gpu=False))
+
+
+def _copy(recipe: Recipe, device: torch.device) -> Row:
+    """Time plain copies from pageable host memory. The median leaves out the first round's allocations."""
+    matrices = [torch.ones(_COPIED_SHAPE, dtype=torch.bfloat16) for _ in range(_COPIED_MATRICES)]
+
+    def copy_all() -> None:
+        for matrix in matrices:
+            matrix.to(device, copy=True)
+
+    seconds = statistics.median(_seconds(copy_all, device) for _ in range(3))
+    gb = sum(matrix.nbytes for matrix in matrices) / 1e9
+    name = (recipe.name, recipe.content_sha256)
+    return Row("copy", name, _name(device), seconds=seconds, measured_s=seconds, copied_gb=gb)
 
 
 def _sft(costs: Costs, device: torch.device) -> tuple[Call, int]:

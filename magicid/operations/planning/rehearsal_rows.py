@@ -12,7 +12,7 @@ from magicid.errors import StorageError
 
 @dataclass(frozen=True)
 class Row:
-    """The measurements of one part (transformer, VAE, SFT, HPO or MP4) of the `magicid rehearse` benchmark.
+    """The measurements of one part of the `magicid rehearse` benchmark.
 
     Attributes:
         recipe: the recipe's name and content hash.
@@ -24,6 +24,7 @@ class Row:
         attention: the scaled-dot-product attention kernels that torch used.
         problem: why there are no measurements, or "".
         warning: what the part could not try, or "".
+        copied_gb: the 10^9 bytes that were copied from host memory to the device within `seconds`.
     """
 
     part: str
@@ -37,6 +38,7 @@ class Row:
     attention: tuple[str, ...] = ()
     problem: str = ""
     warning: str = ""
+    copied_gb: float = 0.0
 
 
 def prepare(file: Path) -> None:

@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from magicid.errors import MagicIDError
 from magicid.models.locations import resolve
 from magicid.operations.planning import fitting, memory
-from magicid.operations.planning.detection import check_generation, other_programs, planned_gib
+from magicid.operations.planning.detection import _with_host_memory, check_generation, other_programs, planned_gib
 from magicid.operations.planning.findings import Finding, Level
 from magicid.operations.planning.sizes import Sizes, sizes
 from magicid.recipe import Recipe
@@ -185,7 +185,7 @@ def _gpu_memory(
             problem = f"this machine has no GPU to compare with; {needed}"
             yield Finding("ok", JOB, problem, "give the cluster's GPU size with --gpu-gib")
         return
-    job, endpoint = fitting.fit_job_and_endpoint(recipe, size, gpu_gib, explicit)
+    job, endpoint = fitting.fit_job_and_endpoint(_with_host_memory(recipe, gpus), size, gpu_gib, explicit)
     held = other_programs(recipe, gpus)
     for subject, fit in ((JOB, job), (ENDPOINT, endpoint)):
         if not fit.fits:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from dataclasses import astuple, dataclass, replace
 
+from magicid.operations.planning._streaming_time import video_copy_seconds
 from magicid.operations.planning.costs import Costs
 from magicid.operations.planning.scaling import speedup
 from magicid.recipe import Quality, Recipe
@@ -21,13 +22,14 @@ RATING_SERIAL_S = 0.10
 
 @dataclass(frozen=True)
 class VideoTime:
-    """The seconds of the consecutive parts of one served video."""
+    """The seconds of the consecutive parts of one served video. `copying` is the time for streamed weights."""
 
     text: float
     transformer: float
     decoding: float
     mp4: float
     rating: float = 0.0
+    copying: float = 0.0
 
     @property
     def total(self) -> float:
@@ -46,7 +48,8 @@ def video_time(costs: Costs, quality: Quality, speed: float, gpus: int = 1) -> V
     recipe = costs.recipe
     transformer = costs.video(quality) / speed / (COMPILE_FACTOR if recipe.backbone.compile else 1.0)
     decoding = costs.decoding() / (costs.vae_speed() * speed)
-    return on_gpus(VideoTime(TEXT_S, transformer, decoding, costs.mp4_seconds()), recipe, gpus)
+    copying = video_copy_seconds(recipe, costs.sizes, quality)
+    return on_gpus(VideoTime(TEXT_S, transformer, decoding, costs.mp4_seconds(), copying=copying), recipe, gpus)
 
 
 def on_gpus(video: VideoTime, recipe: Recipe, gpus: int) -> VideoTime:

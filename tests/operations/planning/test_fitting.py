@@ -17,6 +17,8 @@ from tests.fake_gpus import fake_gpus  # noqa: F401
 
 TEXT, ACTIVATIONS = fitting.LOSSLESS
 TILES, FLOAT8 = fitting.LOSSY
+TRAINING, GENERATION = STREAMING = ("memory.stream_for_training", "memory.stream_for_generation")
+NO_STREAMING = dict.fromkeys(STREAMING, 0)
 L4 = "NVIDIA L4, 23034, 8.9"
 
 
@@ -45,13 +47,13 @@ def test_the_shipped_recipes_fit_their_gpus_without_flags(name, gpu_gib, lossy, 
 
 
 def test_settings_are_enabled_only_when_needed_and_lossless_ones_first():
-    chosen = [set(fitted("wan22-5b", gpu_gib).chosen) for gpu_gib in (79, 40, 22, 18.5)]
+    chosen = [set(fitted("wan22-5b", gpu_gib, NO_STREAMING).chosen) for gpu_gib in (79, 40, 22, 18.5)]
     assert chosen == [set(), {TEXT}, {TEXT, ACTIVATIONS, TILES}, {TEXT, ACTIVATIONS, TILES, FLOAT8}]
 
 
 @pytest.mark.parametrize("name", ["wan-trial", "wan22-5b", "wan-480p", "wan22-480p"])
 def test_lossless_settings_keep_three_gib_free_and_lossy_ones_never_serve_that(name):
-    recipe = recipes.load(name)
+    recipe = recipes.load(name, NO_STREAMING)
     size = published_sizes(recipe)
     lossless_peak = fitting.fit(recipe, size, 0, explicit=fitting.LOSSY).peak_gib
     for card in cards.CARDS.values():
@@ -92,12 +94,12 @@ def test_only_lossy_settings_change_the_content_hash():
 
 
 def test_explicit_settings_win():
-    assert set(fitted("wan-480p", 44, {ACTIVATIONS: False}).chosen) == {FLOAT8}
+    assert set(fitted("wan-480p", 44, {ACTIVATIONS: False, **NO_STREAMING}).chosen) == {FLOAT8}
     assert fitted("wan-480p", 139, {TEXT: True}).recipe.memory.offload_text_encoder
     with pytest.raises(GpuMemoryError, match=r"a generator of clips needs.*set backbone.tile_vae=true in a new run"):
-        fitted("wan22-5b", 22, {TILES: False, ACTIVATIONS: True, TEXT: True})
+        fitted("wan22-5b", 22, {TILES: False, ACTIVATIONS: True, TEXT: True, **NO_STREAMING})
     with pytest.raises(GpuMemoryError, match=r"set memory.offload_activations=true"):
-        fitted("wan-480p", 44, {ACTIVATIONS: False, FLOAT8: ""})
+        fitted("wan-480p", 44, {ACTIVATIONS: False, FLOAT8: "", **NO_STREAMING})
 
 
 def test_a_recipe_file_sets_its_own_keys_explicitly(tmp_path):
@@ -126,9 +128,9 @@ def test_an_explicit_share_is_kept_with_a_warning():
 
 def test_a_gpu_that_is_too_small_is_told_what_would_fit():
     with pytest.raises(GpuMemoryError, match="a training worker needs") as caught:
-        fitted("wan-480p", 22)
-    assert caught.value.action.endswith("use the recipe wan-trial (which only checks a set-up) or wan22-5b")
-    assert fitted("wan-480p", int(caught.value.action.split()[4])).fits
+        fitted("wan-480p", 22, NO_STREAMING)
+    assert f"set {TRAINING}=0.77 and {GENERATION}=0.7, or use the recipe" in caught.value.action
+    assert fitted("wan-480p", int(caught.value.action.split()[4]), NO_STREAMING).fits
     with pytest.raises(GpuMemoryError, match="only demo and face-world fit"):
         fitted("wan22-5b", 12)
 
@@ -136,8 +138,9 @@ def test_a_gpu_that_is_too_small_is_told_what_would_fit():
 def test_zero_3_shards_the_weights_and_never_gets_float8():
     sharded = {"trainer.zero_stage": 3, "resources.workers_per_slot": 4}
     assert ACTIVATIONS not in fitted("wan-480p", 44, sharded).chosen
+    assert set(fitted("wan-480p", 22, sharded).chosen) == {TEXT, ACTIVATIONS, GENERATION}
     with pytest.raises(GpuMemoryError, match="a generator of clips needs"):
-        fitted("wan-480p", 30, sharded)
+        fitted("wan-480p", 30, sharded | NO_STREAMING)
 
 
 def test_training_without_checkpointing_is_told_to_enable_it():
@@ -188,8 +191,8 @@ def test_a_replica_fits_its_recipe_to_its_gpu(fake_gpus):  # noqa: F811
     assert cache_bytes < settings.cache_bytes
     assert fit_to_gpu(ServeSettings(recipe="wan22-5b", replica_gpus=1, cache_bytes=1 << 30))[1] == 1 << 30
     assert fit_to_gpu(ServeSettings(recipe="wan22-5b")) == (recipes.load("wan22-5b").without_fast_mode(), 2 << 30)
-    with pytest.raises(GpuMemoryError, match="with 11 GiB"):
-        fit_to_gpu(ServeSettings(recipe="wan22-5b", replica_gpus=0.5))
+    with pytest.raises(GpuMemoryError, match=r"with 5\.5 GiB"):
+        fit_to_gpu(ServeSettings(recipe="wan22-5b", replica_gpus=0.25))
     fake_gpus("Tesla V100-SXM2-32GB, 32768, 7.0")
     with pytest.raises(MagicIDError, match="bfloat16"):
         fit_to_gpu(settings)
@@ -207,7 +210,9 @@ def test_five_second_videos_change_neither_the_default_length_nor_the_results(na
 
 
 # The linter takes the imported fixture's name for a redefinition.
-def test_a_replica_rejects_a_length_that_does_not_fit_and_names_one_that_does(fake_gpus):  # noqa: F811
+def test_a_replica_rejects_a_length_that_does_not_fit_and_names_one_that_does(fake_gpus, monkeypatch):  # noqa: F811
+    monkeypatch.setattr("magicid.utils.machine.memory_bytes", lambda: 16 << 30)  # too little for streaming
+
     def fit_length(frames):
         return fit_to_gpu(ServeSettings(recipe="wan22-5b", replica_gpus=1, max_frames=frames))[0]
 

@@ -266,10 +266,11 @@ def test_a_plan_needs_no_torch() -> None:
 
 
 @pytest.mark.parametrize(
-    ("gpu", "outcome"), [("l40s", "serve with max_frames=121"), ("l4", "max_frames=121 does not fit")]
+    ("host_gib", "outcome"), [(64, "serve with max_frames=121"), (16, "max_frames=121 does not fit")]
 )
-def test_the_command_says_whether_five_second_videos_fit(gpu: str, outcome: str) -> None:
-    assert f"Videos of 5 seconds: {outcome}" in cli.invoke(app, ["plan", "--recipe", "wan22-5b", "--gpu", gpu]).output
+def test_the_command_says_whether_five_second_videos_fit(host_gib: int, outcome: str) -> None:
+    command = ["plan", "--recipe", "wan22-5b", "--gpu", "l4", f"--memory.host_gib={host_gib}"]
+    assert f"Videos of 5 seconds: {outcome}" in cli.invoke(app, command).output
 
 
 def test_the_hours_of_a_wan_adapter_alone_and_in_a_batch() -> None:

@@ -90,6 +90,12 @@ def test_the_gpu_tests_run_without_ray_and_reward_models(tmp_path: Path) -> None
         assert tested in said
 
 
+def test_the_copy_part_times_a_gigabyte() -> None:
+    row = measure("copy", recipe.load("face-world"))
+    assert row.copied_gb == pytest.approx(1.05, abs=0.01)
+    assert row.seconds > 0
+
+
 def test_running_out_of_memory_is_recorded_in_the_row(monkeypatch: pytest.MonkeyPatch) -> None:
     def full(*arguments: object) -> None:
         raise RuntimeError("CUDA out of memory. Tried to allocate 20 GiB\nmore")

@@ -61,6 +61,14 @@ def test_gpus_that_ray_does_not_list_are_avoided_if_the_cluster_has_them(monkeyp
     assert {"GeForce-RTX-5090", "H100"} < set(selector["ray.io/accelerator-type"].split(","))
 
 
+def test_a_consumer_gpus_node_is_avoided_before_it_exists():
+    from ray._private.accelerators.nvidia_gpu import NvidiaGPUAcceleratorManager
+
+    avoided = placement.on_cpu_node(1)["fallback_strategy"][0]["label_selector"]["ray.io/accelerator-type"]
+    for name in ("NVIDIA GeForce RTX 5090", "NVIDIA GeForce RTX 3090", "NVIDIA GH200 480GB", "NVIDIA RTX A6000"):
+        assert NvidiaGPUAcceleratorManager._gpu_name_to_accelerator_type(name) in avoided[len("!in(") : -1].split(",")
+
+
 @pytest.mark.parametrize(("cpu_nodes", "replicas", "is_spread"), [(2, 2, True), (1, 2, False), (2, 1, False)])
 def test_replicas_get_separate_cpu_nodes_if_there_are_enough(monkeypatch, cpu_nodes, replicas, is_spread):
     resources = [{}, {"CPU": 8, "GPU": 1}, *[{"CPU": 2}] * cpu_nodes]

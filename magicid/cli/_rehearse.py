@@ -1,0 +1,169 @@
+"""`magicid rehearse`: measures this machine's speed and memory, or finds its fastest settings."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from magicid.cli.options import _local_path, explicit_keys, load_recipe
+from magicid.utils.terminal import exits_on_error
+
+if TYPE_CHECKING:
+    from magicid.operations.planning._tuning import Trial
+    from magicid.operations.planning.rehearsal import Row
+    from magicid.operations.planning.video_time import VideoTime
+    from magicid.recipe import Recipe
+
+_RECIPE = typer.Option(
+    "hunyuan-480p", "--recipe", help="The name of a shipped recipe, or the path or URL of a .toml file."
+)
+_REHEARSAL_FILE = "rehearsal.jsonl"
+_PARTS = typer.Option(
+    [],
+    "--part",
+    help="A part to run: transformer, vae, sft, hpo, mp4 or copy. May be repeated. The default is all parts.",
+)
+
+
+@exits_on_error
+def rehearse(
+    context: typer.Context,
+    recipe_name: str = _RECIPE,
+    parts: list[str] = _PARTS,
+    out: str = typer.Option(_REHEARSAL_FILE, help="A local JSON Lines file that receives one result per part."),
+    tune: Annotated[
+        bool, typer.Option("--tune", help="Find the fastest attention backend and compilation setting instead.")
+    ] = False,
+) -> None:
+    """Measure this machine's speed and memory by running each stage once with random weights.
+
+    The parts are transformer, vae, sft, hpo, mp4 and copy, which times the copies of streamed weights. Each runs at its
+    real size, takes up to minutes, and reports which attention kernels it used. The command needs no model files, Ray
+    or network access. It combines all results in the --out file into estimates of the hours per person and the seconds
+    per served video.
+
+    On a GPU, a part runs with the memory-saving settings that the job would choose, and also holds the memory of the
+    other models in the job's process. Training uses the engine of a job's single worker. The HPO step decodes the
+    largest permitted faces, and uses the recipe's face recogniser once `magicid models fetch` has downloaded it.
+
+    Without a GPU, only one model block of each kind is run, on a short clip, and the full cost is extrapolated.
+
+    With --tune, each installed attention backend takes turns with the default, without and with compilation, on one
+    block of each kind. A candidate that crashes, hangs or differs beyond rounding is skipped. The command prints the
+    settings that save more than the noise, after the time that every new process spends compiling.
+
+    The exit code is 1 if a part ran out of memory. Override any recipe key with --section.key=value.
+    """
+    from magicid.errors import MagicIDError
+    from magicid.operations.planning import plan as planning
+    from magicid.operations.planning import rehearsal
+
+    settings = load_recipe(recipe_name, context)
+    file = _local_path(out)
+    if unknown := sorted(set(parts) - set(rehearsal.PARTS)):
+        raise MagicIDError(f"there is no part {unknown[0]!r}", f"choose from {', '.join(rehearsal.PARTS)}")
+    if not set(parts) <= set(rehearsal.runnable_parts()):
+        raise MagicIDError("the part 'mp4' needs PyAV and OpenCV", "install them, or leave that part out")
+    if tune and parts:
+        raise MagicIDError("--tune runs no parts", "leave out either --tune or --part")
+    if not tune:
+        rehearsal.prepare(file)
+    if fit := rehearsal.fit_to_local_gpu(settings, explicit_keys(recipe_name, context)):
+        settings = fit.recipe
+        typer.echo(fit.summary())
+    if tune:
+        _tune(settings)
+        return
+    failed = False
+    for part in parts or rehearsal.runnable_parts():
+        row = rehearsal.rehearse(part, settings)
+        rehearsal.keep(row, file)
+        typer.echo(_format_result(row))
+        if row.warning:
+            typer.echo(f"warning: {row.warning}")
+        failed |= bool(row.problem)
+    rows = rehearsal.read(file)
+    for quality, seconds in rehearsal.served_videos(settings, rows).items():
+        typer.echo(f"a {quality} video takes {_format_video(seconds)}")
+    if hours := rehearsal.hours_of_a_person(settings, rows):
+        typer.echo(f"one person takes {planning.format_hours(hours)} hours on this device, including the evaluation")
+    if rehearsal.measured_card(settings, rows):
+        typer.echo(f"`magicid plan --recipe {recipe_name} --rehearsal {file}` uses these measurements")
+    if failed:
+        raise typer.Exit(1)
+
+
+def _format_result(row: Row) -> str:
+    """Format the measured time, throughput and memory of one part of `magicid rehearse` as a line of text."""
+    if row.problem:
+        return f"{row.part}: {row.problem}"
+    if row.part == "copy":
+        return f"copy: {row.copied_gb / row.seconds:.1f} GB/s from host memory; on {row.device}"
+    fields = [f"{row.part}: {_format_seconds(row.seconds)}"]
+    if row.ran:
+        fields[0] += f", extrapolated from {_format_seconds(row.measured_s)} ({row.ran})"
+    if row.tflops:
+        fields += [f"{row.tflops:.3g} TFLOP/s", f"{row.peak_gib:.1f} GiB"]
+    if row.attention:
+        fields.append(f"attention by {' and '.join(row.attention)}")
+    return f"{'; '.join(fields)}; on {row.device}"
+
+
+def _tune(settings: Recipe) -> None:
+    """Print each candidate's result as it arrives, and then the settings to use."""
+    from magicid.operations.planning import _tuning as tuning
+    from magicid.utils.devices import device_name
+
+    found: list[Trial] = []
+    for trial in tuning.trials(settings, tuning.installed_backends(on_gpu=device_name() != "cpu"), tuning.run_apart):
+        if not found:
+            typer.echo(f"Each candidate takes turns with the default settings, with {trial.setup}.")
+        found.append(trial)
+        typer.echo(f"{trial.candidate}: {_format_trial(trial)}")
+    if job := tuning.best(found, *tuning.work_of_a_person(settings)):
+        typer.echo(
+            f"For a job, use {_format_settings(job.trial, '--')}. After compiling, that saves an estimated "
+            f"{_format_seconds(job.saved_s)} of the {_format_seconds(job.default_s)} in which one person's clips are "
+            f"denoised ({job.saved_s / job.default_s:.0%})."
+        )
+    else:
+        typer.echo("For a job, keep the defaults. After compiling, no candidate saves more than the noise.")
+    if video := tuning.best(found, settings.passes("standard"), processes=0):
+        starting_s = tuning.compiling_seconds(video.trial)
+        repaid = f" Each new process first compiles for {_format_seconds(starting_s)}, which pays off after "
+        repaid += f"{math.ceil(starting_s / video.saved_s)} videos."
+        typer.echo(
+            f"For an endpoint or a large batch, set {_format_settings(video.trial, '')} in its recipe. That saves an "
+            f"estimated {_format_seconds(video.saved_s)} per standard video.{repaid if starting_s else ''}"
+        )
+    else:
+        typer.echo("For an endpoint or a batch, keep the defaults. No candidate saves more than the noise.")
+
+
+def _format_trial(trial: Trial) -> str:
+    if trial.problem:
+        return f"skipped, because {trial.problem}"
+    fields = [f"{1 - trial.saving:.0%} ± {trial.uncertainty:.0%} of the default's time"]
+    if trial.candidate.compile:
+        fields.append(f"{_format_seconds(trial.compile_s)} to compile")
+    if not trial.is_exact:
+        fields.append("never recommended, because its 8 bits change results")
+    return "; ".join(fields)
+
+
+def _format_settings(trial: Trial, prefix: str) -> str:
+    changed = {key: value for key, value in trial.candidate.overrides.items() if value}
+    return " ".join(f"{prefix}{key}={str(value).lower()}" for key, value in changed.items())
+
+
+def _format_video(seconds: VideoTime) -> str:
+    shown = {name: value for name, value in asdict(seconds).items() if value or name != "copying"}
+    parts = ", ".join(f"{name} {_format_seconds(value)}" for name, value in shown.items())
+    return f"{_format_seconds(seconds.total)} ({parts})"
+
+
+def _format_seconds(seconds: float) -> str:
+    return f"{seconds:,.0f} s" if seconds >= 10 else f"{seconds:.2g} s"

@@ -1,0 +1,211 @@
+"""Finds the attention backend and the compilation setting with which this machine generates clips fastest.
+
+Each candidate runs in a new process (`_tuning_trial`), so that a crash or a hang ends only that candidate. There, it
+takes turns with the default settings, which cancels out a GPU's changing clock rate.
+"""
+
+from __future__ import annotations
+
+import math
+import multiprocessing
+import os
+import statistics
+import tempfile
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from importlib.util import find_spec
+from multiprocessing.connection import Connection
+
+import psutil
+
+from magicid import schema
+from magicid.errors import MagicIDError
+from magicid.operations.planning import plan
+from magicid.operations.planning.costs import Costs
+from magicid.operations.planning.sizes import sizes
+from magicid.recipe import Recipe
+
+TIME_LIMIT_S = 900.0  # for one candidate, including its compilation
+LEAST_SAVING = 0.03  # Smaller differences in one block need not hold for a whole model.
+_STANDARD_ERRORS = 3.0  # A saving must exceed so many, because the best of several candidates is chosen.
+_COMPILATIONS_PER_PROCESS = 2  # A generator compiles again when it loads its first adapter.
+_NEEDS_CUDA = ("_native_cudnn", "_native_efficient", "_native_flash")
+_PACKAGES = {  # attention backend -> the package that provides it
+    "flex": "torch",
+    "xformers": "xformers",
+    "flash": "flash_attn",
+    "flash_varlen": "flash_attn",
+    "_flash_3": "flash_attn_interface",
+    "_flash_varlen_3": "flash_attn_interface",
+    "sage": "sageattention",
+    "sage_varlen": "sageattention",
+}
+
+
+@dataclass(frozen=True)
+class Candidate:
+    """Values for `backbone.attention` and `backbone.compile`. The defaults are those of a recipe."""
+
+    attention: str = ""
+    compile: bool = False
+
+    def __str__(self) -> str:
+        return f"{self.attention or 'default attention'}{', compiled' if self.compile else ''}"
+
+    @property
+    def overrides(self) -> dict[str, str | bool]:
+        """The recipe keys that select this candidate."""
+        return {"backbone.attention": self.attention, "backbone.compile": self.compile}
+
+
+@dataclass(frozen=True)
+class Trial:
+    """The comparison of one candidate with the default settings.
+
+    Attributes:
+        ratios: the candidate's time divided by the default's, for each round.
+        pass_s: the default's seconds for one pass of the whole transformer, extrapolated by FLOPs.
+        compile_s: the seconds that the first pass took longer than the others.
+        setup: what ran, and on which device.
+        problem: why the candidate is skipped, or "".
+    """
+
+    candidate: Candidate
+    ratios: tuple[float, ...] = ()
+    pass_s: float = 0.0
+    compile_s: float = 0.0
+    setup: str = ""
+    problem: str = ""
+
+    @property
+    def saving(self) -> float:
+        """The mean fraction of a pass's time that the candidate saves. It is negative for a slower one."""
+        return 1 - statistics.fmean(self.ratios)
+
+    @property
+    def uncertainty(self) -> float:
+        """The amount by which `saving` may be off by chance."""
+        return _STANDARD_ERRORS * statistics.stdev(self.ratios) / math.sqrt(len(self.ratios))
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether a run's hash ignores the candidate, which it does not for attention in 8 bits."""
+        return "sage" not in self.candidate.attention
+
+
+@dataclass(frozen=True)
+class Advice:
+    """A recommended candidate, and the seconds that it saves of `default_s` after compiling."""
+
+    trial: Trial
+    default_s: float
+    saved_s: float
+
+
+def installed_backends(*, on_gpu: bool) -> list[str]:
+    """Return the attention backends that need no download. The `_native_math` backend is never the fastest."""
+    installed = [backend for backend, package in _PACKAGES.items() if find_spec(package)]
+    return ["", *_NEEDS_CUDA, *installed] if on_gpu else ["", "flex"]
+
+
+def trials(recipe: Recipe, backends: Sequence[str], run: Callable[[Recipe, Candidate], Trial]) -> Iterator[Trial]:
+    """Try each backend without and with compilation. The first backend must be "", which is compared with itself.
+
+    Raises:
+        MagicIDError: even the default settings fail.
+    """
+    for backend in backends:
+        plain = run(recipe, Candidate(backend))
+        if plain.problem and not backend:
+            raise MagicIDError(f"the default settings failed: {plain.problem}", "run `magicid rehearse` without --tune")
+        yield plain
+        compiled = Candidate(backend, compile=True)
+        if plain.problem:  # Training would use the backend without compilation.
+            yield Trial(compiled, problem="the backend failed without compilation")
+        elif recipe.memory.stream_for_generation:
+            yield Trial(compiled, problem="this GPU streams weights, which cannot be compiled")
+        else:
+            yield run(recipe, compiled)
+
+
+def best(found: Sequence[Trial], passes: float, processes: int) -> Advice | None:
+    """Return the candidate that saves most in so many passes and new processes, or None if none beats the noise.
+
+    Args:
+        found: the results of `trials`. The first one shows how much two runs of the same settings differ.
+    """
+    control, *candidates = found
+    noise = max(LEAST_SAVING, abs(control.saving))
+    default_s = passes * statistics.median(trial.pass_s for trial in found if not trial.problem)
+    advice = []
+    for trial in candidates:
+        if trial.problem or not trial.is_exact:
+            continue
+        saved_s = trial.saving * default_s - processes * compiling_seconds(trial)
+        if saved_s > max(noise, trial.uncertainty) * default_s:
+            advice.append(Advice(trial, default_s, saved_s))
+    return max(advice, key=lambda each: each.saved_s, default=None)
+
+
+def compiling_seconds(trial: Trial) -> float:
+    """Return the seconds that every new process spends compiling, if its node has no cached kernels."""
+    return _COMPILATIONS_PER_PROCESS * trial.compile_s if trial.candidate.compile else 0.0
+
+
+def work_of_a_person(recipe: Recipe) -> tuple[float, int]:
+    """Return the generators' work for a run of one person on one GPU: (passes of a full clip, new processes)."""
+    costs = Costs(recipe, sizes(recipe))
+    stages = [stage for stage in plan.stages(recipe, costs) if stage.busy == plan.CLIPS]
+    kinds = {stage.clip_kind for stage in stages}
+    # The clips for pairs share a process, whereas the base model's evaluation has its own.
+    processes = len(kinds - {schema.BASE_CLIP}) + (schema.EVALUATION_CLIP in kinds)
+    return sum(stage.flops for stage in stages) / costs.forward().total, processes
+
+
+def run_apart(
+    recipe: Recipe,
+    candidate: Candidate,
+    time_limit_s: float = TIME_LIMIT_S,
+    measure: Callable[[Recipe, Candidate], Trial] | None = None,
+) -> Trial:
+    """Measure a candidate in a new process. An error, a crash or a hang becomes the trial's `problem`."""
+    context = multiprocessing.get_context("spawn")
+    receiver, sender = context.Pipe(duplex=False)
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as cache, receiver:
+        process = context.Process(target=_send_trial, args=(sender, recipe, candidate, cache, measure))
+        process.start()
+        sender.close()
+        try:
+            if not receiver.poll(time_limit_s):
+                return Trial(candidate, problem=f"it did not finish within {time_limit_s:g} s")
+            trial: Trial = receiver.recv()
+            return trial
+        except EOFError:
+            process.join(timeout=10)
+            return Trial(candidate, problem=f"its process crashed with exit code {process.exitcode}")
+        finally:
+            with suppress(psutil.Error):  # The compiler has processes of its own.
+                for child in psutil.Process(process.pid).children(recursive=True):
+                    child.kill()
+            process.kill()
+            process.join(timeout=10)
+
+
+def _send_trial(
+    sender: Connection,
+    recipe: Recipe,
+    candidate: Candidate,
+    cache: str,
+    measure: Callable[[Recipe, Candidate], Trial] | None,
+) -> None:
+    # An earlier candidate's kernels must not shorten this one's compilation.
+    os.environ.update(TORCHINDUCTOR_CACHE_DIR=cache, TRITON_CACHE_DIR=cache)
+    try:
+        if measure is None:
+            from magicid.operations.planning._tuning_trial import compare as measure  # This imports torch.
+        trial = measure(recipe, candidate)
+    except Exception as error:
+        detail = error.problem if isinstance(error, MagicIDError) else f"{type(error).__name__}: {error}"
+        trial = Trial(candidate, problem=detail.partition("\n")[0])
+    sender.send(trial)

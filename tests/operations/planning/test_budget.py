@@ -1,0 +1,134 @@
+"""The budget against the simulation of the job's scheduler, the GPU models, and the first lines of `magicid plan`."""
+
+import json
+
+import pytest
+from typer.testing import CliRunner
+
+from benchmarks.simulated_run import simulate_arrivals
+from benchmarks.simulated_times import Nodes
+from docs.published_timings import TIMINGS
+from magicid import recipe
+from magicid.cli import app
+from magicid.operations.planning import cards, plan, rehearsal
+from magicid.operations.planning._budget import budget
+from magicid.operations.planning.rehearsal import Row
+
+
+def planned(*options):
+    result = CliRunner().invoke(app, ["plan", "--recipe", "wan-480p", *options])
+    assert result.exit_code == 0, result.output
+    return json.loads(result.output) if "--json" in options else result.output
+
+
+@pytest.mark.parametrize(("people", "gpus"), [(1, 1), (1, 8), (20, 1), (20, 4), (20, 8), (20, 16), (500, 64)])
+@pytest.mark.parametrize(
+    ("name", "gpu"), [("wan-480p", "h100"), ("hunyuan-480p", "h100"), ("wan22-480p", "h100"), ("wan-480p", "rtx4090")]
+)
+def test_the_budget_is_within_15_percent_of_the_simulation(name, gpu, people, gpus):
+    settings = recipe.load(name)
+    simulated = simulate_arrivals(settings, [0.0] * people, gpus, nodes=Nodes(gpu, min(gpus, 8)))
+    estimate = plan.plan(settings, cards.get(gpu), share=None)
+    for stops_early in (False, True):  # The simulation has no early stops, but the headline must hold too.
+        total = budget(estimate, people, gpus, stops_early=stops_early)
+        assert total.hours == pytest.approx(simulated.hours, rel=0.15)
+        assert total.gpu_hours == pytest.approx(gpus * total.hours)
+        assert min(total.uses.values()) >= 0
+
+
+def test_the_budget_follows_limits_and_several_workers():
+    def hours(gpus, **overrides):
+        settings = recipe.load("wan-480p", {key.replace("__", "."): value for key, value in overrides.items()})
+        return budget(plan.plan(settings), 20, gpus).hours
+
+    assert hours(8, resources__generator__max_size=1) > 3 * hours(8)
+    assert hours(8, resources__workers_per_slot=4) > 1.5 * hours(8), "a batch of one keeps three workers waiting"
+    assert hours(8, evaluation__clips=0, hpo__steps=0) < hours(8) / 2
+
+
+def test_the_plan_begins_with_the_answer():
+    options = ("--gpu", "rtx4090", "--people", "20", "--gpus", "4", "--price", "0.5")
+    found = planned(*options, "--json")
+    total = found["budget"]
+    assert (total["fits"], total["cost"]) == (True, pytest.approx(0.5 * total["gpu_hours"]))
+    assert total["gpu_hours"] > found["gpu_hours_range"]["typical"]
+    assert total["uses"]["streaming"] > 0
+    fits, duration, cost = planned(*options).splitlines()[:3]
+    assert fits.startswith("The job fits the RTX 4090 with streamed weights")
+    assert f"{total['hours']:.1f} hours on 4 RTX 4090s. Rent {total['gpu_hours']:.0f} GPU-hours" in duration
+    assert f"{total['cost']:.2f}" in cost
+
+
+@pytest.mark.parametrize("option", ["--memory.gpu_gib=12", "--resources.workers_per_slot=4"])
+def test_a_job_that_does_not_fit_gets_no_budget(option):
+    output = planned(option)
+    assert output.startswith("The job does not fit 1 H100: ")
+    assert "Rent" not in output
+    assert not planned(option, "--json")["budget"]["fits"]
+
+
+@pytest.mark.parametrize("price", ["-1", "nan", "inf"])
+def test_a_price_must_be_a_number_of_at_least_0(price):
+    assert CliRunner().invoke(app, ["plan", f"--price={price}"]).exit_code == 2
+
+
+@pytest.mark.parametrize(
+    ("name", "title", "gib"),
+    [
+        ("NVIDIA B200", "B200", 178.6),
+        ("NVIDIA B300 SXM6 AC", "B300", 268.1),
+        ("NVIDIA GB200", "GB200", 184.5),
+        ("NVIDIA GH200 480GB", "GH200", 95.1),
+        ("NVIDIA RTX PRO 6000 Blackwell Server Edition", "RTX PRO 6000", 95.1),
+        ("NVIDIA GeForce RTX 5090", "RTX 5090", 31.3),
+        ("NVIDIA GeForce RTX 3090", "RTX 3090", 23.5),
+        ("NVIDIA A100-SXM4-40GB", "A100", 39.5),
+        ("rtx-pro-6000", "RTX PRO 6000", 95.1),
+    ],
+)
+def test_a_gpu_is_found_by_the_name_that_nvidia_smi_prints(name, title, gib):
+    assert (cards.get(name).title, cards.get(name).gib) == (title, gib)
+
+
+@pytest.mark.parametrize(
+    "name", ["NVIDIA GeForce RTX 5090 Laptop GPU", "NVIDIA RTX PRO 6000 Blackwell Max-Q Workstation Edition"]
+)
+def test_a_slower_variant_is_unknown(name):
+    assert cards.called(name) is None
+
+
+def test_a_share_is_marked_unless_published_timings_set_it():
+    setting_a_share = [timing for timing in TIMINGS if timing.sets_share]
+    assert {timing.gpu for timing in setting_a_share} == {key for key, card in cards.CARDS.items() if card.is_timed}
+    for timing in setting_a_share:
+        assert timing.planned_s() == pytest.approx(timing.published_s, rel=0.2), timing
+    assert "no published timing" in planned("--gpu", "rtx5090")
+    assert "no published timing" not in planned("--gpu", "rtx4090")
+
+
+def test_a_pass_copies_the_streamed_weights_once_and_a_masked_sft_step_three_times():
+    shares = {"memory.stream_for_training": 0.5, "memory.stream_for_generation": 0.25}
+    stages = {stage.name: stage for stage in plan.plan(recipe.load("wan-480p", shares)).stages}
+    transformer_s = 28.6 / 10  # Wan 14B has 28.6 GB in 16 bits, and 10 GB/s are assumed.
+    assert stages["SFT"].copy_s == pytest.approx(2000 * 3 * 0.5 * transformer_s, rel=0.01)
+    assert stages["evaluation of the adapters"].copy_s == pytest.approx(12 * 100 * 0.25 * transformer_s, rel=0.01)
+
+
+def test_the_plan_uses_the_measured_bandwidth_and_counts_rehearsed_copies_once(tmp_path):
+    file = tmp_path / "rehearsal.jsonl"
+    device = "NVIDIA GeForce RTX 4090"
+    assumed = planned("--gpu", "rtx4090", "--json")
+    rehearsal.keep(Row("copy", ("wan-480p", "another recipe's hash"), device, seconds=0.2, copied_gb=1.0), file)
+    measured = planned("--rehearsal", str(file), "--json")
+    assert (measured["gpu"]["name"], measured["measured"]) == ("RTX 4090", ["copy"])
+    assert measured["budget"]["uses"]["streaming"] == pytest.approx(2 * assumed["budget"]["uses"]["streaming"])
+    assert measured["served_videos"][0]["copying"] == pytest.approx(2 * assumed["served_videos"][0]["copying"])
+    assert "At 5 GB/s" in planned("--rehearsal", str(file))
+
+    estimate = plan.plan(recipe.load("wan-480p"), cards.get(device))
+    sft = estimate.stages[0]
+    step_s = 15.0
+    step = {"tflops": sft.flops / 2000 / step_s / 1e12, "copied_gb": sft.copy_s / 2000 * 10}
+    rehearsal.keep(Row("sft", ("wan-480p", estimate.recipe.content_sha256), device, seconds=step_s, **step), file)
+    sft_hours = planned("--rehearsal", str(file), "--json")["stages"][0]["gpu_hours"]
+    assert sft_hours == pytest.approx(2000 * step_s / 3600, rel=0.01)
