@@ -67,8 +67,8 @@ def test_hpo_takes_both_idle_gpus_survives_a_killed_rank_and_equals_one_process(
 
 @pytest.mark.distributed
 @pytest.mark.timeout(1800)
-def test_a_whole_job_shards_its_trainers_and_streams_its_generators_weights(tmp_path, monkeypatch):
-    monkeypatch.setenv("RAY_OVERRIDE_RESOURCES", '{"CPU": 8, "GPU": 2}')
+def test_a_whole_job_shards_its_trainers_and_streams_its_generators_weights(killed, tmp_path):
+    killed.touch()  # No rank is killed, but the clips still get a face.
     run = Run(str(tmp_path / "run"))
     log = tmp_path / "job.log"
     settings = SETTINGS | {
@@ -79,7 +79,7 @@ def test_a_whole_job_shards_its_trainers_and_streams_its_generators_weights(tmp_
         "repository.base_clips": 1,
         "repository.trained_clips": 2,
         "repository.sampling_steps": 0,
-        "selection.min_identity_gap": -2,  # Random weights draw no faces, and every pair must count.
+        "selection.min_identity_gap": -2,  # All clips show the same face, and every pair must count.
         "hpo.validation_clips": 1,
         "evaluation.clips": 0,
         "resources.generator.max_size": 1,
