@@ -32,6 +32,7 @@ from magicid.videos._batch.checking import Batch, check_rows, fill_rows
 from magicid.videos._batch.keys import RowKeys
 from magicid.videos._batch.placeholders import Placeholders
 from magicid.videos._batch.reporting import Reporter
+from magicid.videos._batch.reviews import VersionReviews
 from magicid.videos._batch.settings import FixedSettings
 from magicid.videos._batch.versions import VersionPins, find_readiness_problems
 from magicid.videos._delivery import opening
@@ -101,8 +102,10 @@ def generate(
             batch = check_rows(rows, checker, pins, keys, inventory)
 
             # Print the plan. A dry run, which holds no lease, ends here.
-            results = batch.results(inventory)
+            reviews = VersionReviews(run)
+            results = reviews.mark(batch.results(inventory))
             warn(summary.list_problems(results))
+            warn(reviews.list_warnings(results))
             hours, cost_line = summary.estimate_cost(batch, recipe)
             notes = summary.list_notes(batch, recipe, inventory, placeholders.used)
             _print_lines(display, [*notes, summary.format_counts(results), summary.format_plan(batch), cost_line])
@@ -116,7 +119,7 @@ def generate(
             in_parallel(destination.confirm, inventory.unconfirmed())
 
             # Write the results and the gallery, and keep them current while the pending videos are generated.
-            reporter = Reporter(run, destination, batch, inventory, lease)
+            reporter = Reporter(run, destination, batch, inventory, lease, reviews)
             results = reporter.write_initial_results()
             if batch.pending_tasks():
                 pool = VideoPool(run, destination, safeguards, explicit=set(overrides), maker=maker)

@@ -40,6 +40,7 @@ VIDEO_ERRORS: dict[str, str] = {
     ATTEMPTS_EXHAUSTED: "The video was interrupted `max_attempts` times by a lost replica or a storage outage.",
     "adapter_unusable": "An adapter version that the video needs was deleted, is damaged or does not fit the model.",
     "not_consented": "A person in the video was deleted, is blocked, has not consented or has withdrawn consent.",
+    "not_approved": "An adapter version that the video needs was rejected, or now lacks a required approval.",
     MODERATION_BLOCKED: "The operator's moderation policy rejected the generated clip, which was not stored.",
     GENERATION_FAILED: "Denoising or decoding failed, for example because the GPU ran out of memory.",
     PEOPLE_NOT_FOUND: "The generated clip shows fewer people than the request's `people` lists.",

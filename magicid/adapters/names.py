@@ -1,6 +1,7 @@
-"""Aliases for the versions of an identity's adapter, stored in `adapters/<identity>/aliases.json`.
+"""Decides which version a name selects, and stores an identity's aliases in `adapters/<identity>/aliases.json`.
 
-An alias can also have a canary, which is a second version that receives a share of its requests.
+`find` only looks a version up. `resolve` and `served` return a version to use, so they also follow the reviewers'
+decisions. An alias can have a canary, which is a second version that receives a share of its requests.
 
 The file is small and is replaced atomically. A reader sees either the old or the new aliases, and the last writer wins.
 """
@@ -15,10 +16,11 @@ from typing import Annotated
 from pydantic import Field, TypeAdapter, ValidationError
 
 from magicid import storage
-from magicid.adapters import _measurements
+from magicid.adapters import _decisions, _measurements
 from magicid.adapters.versions import (
     FINAL,
     MANIFEST_NAME,
+    PILOT,
     VERSION,
     VERSION_LENGTH,
     AdapterRef,
@@ -64,6 +66,7 @@ class Alias:
 
 
 _ALIASES = TypeAdapter(dict[str, Alias])
+_NO_DECISIONS = _decisions.Decisions()
 
 
 def select_version(
@@ -73,7 +76,7 @@ def select_version(
     draw: float = 1.0,
     variants: Mapping[str, str] | None = None,
 ) -> str | None:
-    """Decide which version of an identity is used. The endpoint, the commands and the Python API all follow this rule.
+    """Return the version of an identity that a reference names, whatever the reviewers have decided about it.
 
     Args:
         releases: The `release` of each usable version, oldest first.
@@ -99,17 +102,56 @@ def select_version(
     return alias.version if alias.version in releases else None
 
 
+def _select_usable(
+    releases: Mapping[str, str],
+    table: Mapping[str, Alias] | None,
+    decisions: _decisions.Decisions,
+    reference: str | None = None,
+    draw: float = 1.0,
+    variants: Mapping[str, str] | None = None,
+) -> str | None:
+    """Decide which version is used. The endpoint, the commands and the Python API all follow this rule.
+
+    It is the result of `select_version`, with two exceptions. A refused canary gets no requests. If the version of a
+    bare name or of `prod` is refused, the last approved version takes its place. Without a replacement, the refused
+    version is returned, so that the caller can name it in an error.
+    """
+    for attempt in (draw, 1.0):
+        version = select_version(releases, table, reference, attempt, variants)
+        if version is None or decisions.allows(version, releases[version]):
+            return version
+    if reference not in (None, DEFAULT_ALIAS):
+        return version
+    default_alias = (table or {}).get(DEFAULT_ALIAS)
+    outside_pilots = [each for each, release in releases.items() if release != PILOT]
+    for candidate in reversed([*outside_pilots, *(default_alias.previous if default_alias else ())]):
+        is_approved = candidate in releases and decisions.state_of(candidate) == _decisions.APPROVED
+        if is_approved and decisions.allows(candidate, releases[candidate]):
+            return candidate
+    return version
+
+
 def resolve(run: str, adapter: str) -> AdapterRef:
     """Return the adapter to use for a name: the `served` version for `IDENTITY`, and otherwise what `find` returns.
 
     Raises:
-        AdapterError: The identity has no such adapter, or its aliases are damaged or point to a missing version.
+        AdapterError: The identity has no such adapter, or its aliases are damaged or point to a missing version. If
+            the version was rejected or lacks a required approval, the error's `code` is `not_approved`.
         StorageError: The run cannot be read.
     """
+    ref = _resolve_unchecked(run, adapter)
+    _decisions.check(run, ref.identity_id, ref.version, release_of(read_manifest(ref.location)))
+    return ref
+
+
+def _resolve_unchecked(run: str, adapter: str) -> AdapterRef:
+    """Do what `resolve` does, but also return a version that is refused."""
     identity_id, _, version = adapter.partition("@")
-    if version:
+    if version not in ("", DEFAULT_ALIAS):
         return find(run, adapter)
-    if ref := served(run, spelled(run, identity_id)):
+    named = find(run, adapter) if version else None
+    identity_id = spelled(run, identity_id)
+    if ref := _default(run, identity_id, _decisions.read(run, identity_id), version or None) or named:
         return ref
     newest = find(run, adapter)  # This raises the error for an identity without versions.
     raise AdapterError(
@@ -119,7 +161,7 @@ def resolve(run: str, adapter: str) -> AdapterRef:
 
 
 def find(run: str, adapter: str) -> AdapterRef:
-    """Look up a published adapter by name. Unlike `resolve`, this ignores the alias `prod` for a bare identity.
+    """Look up a published adapter by name. Unlike `resolve`, this ignores decisions, and `prod` for a bare identity.
 
     Args:
         adapter: `IDENTITY` for the newest final version (see `default_version`), `IDENTITY@VERSION` (a unique prefix is
@@ -153,15 +195,40 @@ def find(run: str, adapter: str) -> AdapterRef:
 def served(run: str, identity_id: str) -> AdapterRef | None:
     """Return the version that the endpoint serves for an identity's bare name, or None if there is none.
 
-    This is the version of the alias `prod`, without its canary, or else the default version.
+    This is the version of the alias `prod`, without its canary, or else the default version. If that was rejected or
+    lacks a required approval, it is the last approved version.
 
     Raises:
         AdapterError: The aliases file is damaged.
         StorageError: The run cannot be read.
     """
+    decisions = _decisions.read(run, identity_id)
+    ref = _default(run, identity_id, decisions)
+    if ref is None or decisions == _NO_DECISIONS:
+        return ref
+    return ref if decisions.allows(ref.version, release_of(read_manifest(ref.location))) else None
+
+
+def _promoted(run: str, identity_id: str) -> AdapterRef | None:
+    """Return the version that would be `served` if nobody reviewed versions. Raises like `served`."""
+    return _default(run, identity_id, _NO_DECISIONS)
+
+
+def _training_base(run: str, identity_id: str) -> AdapterRef | None:
+    """Return the version that a further training continues and must beat. Raises like `served`.
+
+    It may be pending. It is a rejected one only if no approved version can take its place.
+    """
+    return _default(run, identity_id, _decisions.read(run, identity_id, _decisions.Policy(required=False)))
+
+
+def _default(
+    run: str, identity_id: str, decisions: _decisions.Decisions, reference: str | None = None
+) -> AdapterRef | None:
+    """Return the result of `_select_usable` for an identity's bare name or for `prod`."""
     manifests = list_manifests(run, identity_id)
     releases = {ref.version: release_of(manifest) for ref, manifest in manifests}
-    version = select_version(releases, aliases(run, identity_id))
+    version = _select_usable(releases, aliases(run, identity_id), decisions, reference)
     return next((ref for ref, _ in manifests if ref.version == version), None)
 
 
@@ -282,7 +349,8 @@ def rollback(run: str, identity_id: str, alias: str) -> Alias:
 def delete(run: str, identity_id: str, version: str | None = None) -> list[str]:
     """Remove one version, even a damaged one, or all adapters and aliases of an identity. Return the removed versions.
 
-    Their held-out measurements and clips are removed too.
+    Their held-out measurements and clips are removed too. The decisions stay, so that a rejected version that returns
+    from a backup is still rejected.
 
     Raises:
         AdapterError: The adapter does not exist, or `version` is given and an alias still points to it.
@@ -290,7 +358,8 @@ def delete(run: str, identity_id: str, version: str | None = None) -> list[str]:
     """
     identity_id = spelled(run, identity_id)
     folder = folder_of(run, identity_id)
-    files = listing(run, identity_id).get(identity_id)
+    listed = listing(run, identity_id).get(identity_id, {})
+    files = [name for name in listed if not _decisions.parse_name(name)]
     if not files:
         raise AdapterError(f"run {run} has no adapter of {identity_id}", "`magicid adapters list` shows those it has")
     versions = sorted({name.split("/")[0] for name in files if "/" in name})
@@ -302,7 +371,9 @@ def delete(run: str, identity_id: str, version: str | None = None) -> list[str]:
     for target in removed:  # Remove the manifests first, so that no reader sees a partly deleted version.
         storage.remove(join(folder, target, MANIFEST_NAME))
     _measurements.remove(Run(run), identity_id, removed)
-    for location in [folder] if removed == versions else [join(folder, target) for target in removed]:
+    entries = {name.split("/")[0] for name in files} if removed == versions else {*removed}
+    has_decisions = len(files) < len(listed)
+    for location in [folder] if removed == versions and not has_decisions else [join(folder, name) for name in entries]:
         storage.remove(location)
     return removed
 

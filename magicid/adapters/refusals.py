@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 
 from magicid import adapters, storage
+from magicid.adapters import _decisions
 from magicid.errors import AdapterError, IdentityError
 from magicid.people.privacy import permission
 from magicid.storage.locations import _as_argument
@@ -41,15 +42,17 @@ def check(location: str) -> None:
     """Check that the published adapter at `<run>/adapters/<id>/<version>` may generate videos.
 
     Raises:
-        AdapterError: The adapter does not exist, or was removed.
+        AdapterError: The adapter does not exist, was removed, was rejected or lacks a required approval.
         IdentityError: The person was deleted or has no consent.
         StorageError: The run cannot be read.
     """
-    run, _, identity_id, _ = location.rstrip("/").rsplit("/", 3)
-    consent = str(adapters.read_manifest(location).get("consent") or "")
+    run, _, identity_id, version = location.rstrip("/").rsplit("/", 3)
+    manifest = adapters.read_manifest(location)
+    consent = str(manifest.get("consent") or "")
     permissions = permission.read(run, only=[identity_id])
     if not permissions.may_be_served(identity_id, consent) and (error := permissions.why(identity_id, consent)):
         raise error
+    _decisions.check(run, identity_id, version, adapters.release_of(manifest))
 
 
 def errors(run: str, refusals: Mapping[str, str]) -> dict[str, IdentityError]:

@@ -11,6 +11,7 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass, field, replace
 
 from magicid import adapters, schema, storage
+from magicid.adapters.names import _training_base
 from magicid.adapters.versions import VERSION_LENGTH
 from magicid.clips.wanted import AdapterFile
 from magicid.errors import IdentityError, MagicIDError
@@ -98,7 +99,7 @@ def plan_next(run: Run, recipe: Recipe, identity_id: str, owner: str, number: in
     if changed:
         return Revision(number, restarting=True)
     previous = read(run, identity_id)
-    served = adapters.served(run.location, identity_id)
+    served = _training_base(run.location, identity_id)
     if served is None or not has_finished_version(run, identity_id):
         return Revision(number, restarting=previous.restarting)
     if previous.number > 1 and not previous.published and previous.continues in ("", served.sha256):

@@ -8,6 +8,7 @@ import sys
 import typer
 
 from magicid.cli import (
+    _decisions,
     _verdicts,
     adapters,
     backup,
@@ -62,6 +63,7 @@ generate.register(app)
 plan.register(app)
 runs.register(app)
 app.command()(_verdicts.verdicts)
+_decisions.register(adapters.app)
 app.add_typer(adapters.app, name="adapters")
 evaluation.register(app)
 study.register(app)

@@ -16,7 +16,7 @@ def verdicts(
     as_json: bool = typer.Option(False, "--json", help="Print JSON, which adds each metric's interval."),
     all_versions: bool = typer.Option(False, "--all-versions", help="List every version, not only the last trained."),
 ) -> None:
-    """Print everyone's verdict and held-out metrics as CSV, including the people who failed.
+    """Print everyone's verdict, held-out metrics and review decision as CSV, including the people who failed.
 
     Evaluations that stopped early have fewer clips, so use `magicid results` for means over people.
     """

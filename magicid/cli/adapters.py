@@ -15,7 +15,7 @@ from magicid.utils.terminal import STATES, escape_controls, exits_on_error, show
 if TYPE_CHECKING:
     from magicid.adapters import AdapterRef, Alias
 
-app = typer.Typer(no_args_is_help=True, help="List, verify, alias, export, share and delete a run's adapters.")
+app = typer.Typer(no_args_is_help=True, help="List, verify, approve, alias, export and delete a run's adapters.")
 _ADAPTER = typer.Argument(..., help="The adapter, as IDENTITY or IDENTITY@VERSION.")
 _IDENTITY = typer.Argument(..., help="The id of an identity that has published adapters.")
 _FILES = typer.Argument(
@@ -51,9 +51,9 @@ def list_adapters(run: str = RUN) -> None:
     """List a run's published adapters, oldest first.
 
     The column `release` says whether a version is final, preview, held or pilot. The column `default` marks the version
-    that the endpoint serves to requests that name no version.
+    that the endpoint serves to requests that name no version. If the run has reviews, a column shows their decisions.
     """
-    from magicid.adapters import release_of
+    from magicid.adapters import _decisions, listing, release_of
 
     versions = published(run)
     identities = {adapter.identity_id for adapter in versions}
@@ -71,7 +71,13 @@ def list_adapters(run: str = RUN) -> None:
         ]
         for adapter in versions
     ]
-    _show_fitting(dict(zip(["identity", "version", "created", "release", "default", "base", "aliases"], zip(*rows))))
+    columns = dict(zip(["identity", "version", "created", "release", "default", "base", "aliases"], zip(*rows)))
+    policy = _decisions.read_policy(run)
+    files = listing(run)
+    decisions = {name: _decisions.Decisions.from_listing(files.get(name, {}), policy) for name in identities}
+    if policy.required or any(each.latest for each in decisions.values()):
+        columns["decision"] = tuple(decisions[adapter.identity_id].state_of(adapter.version) for adapter in versions)
+    _show_fitting(columns)
 
 
 def _show_fitting(columns: dict[str, tuple[str, ...]]) -> None:
@@ -340,12 +346,14 @@ def published(run: str) -> list[Adapter]:
         AdapterError: the run has no adapter.
     """
     from magicid import adapters, storage
+    from magicid.adapters import _decisions
     from magicid.errors import AdapterError
 
     versions = []
     files = storage.list_files(storage.join(run, "adapters"))
-    aliases = f"/{adapters.ALIASES_NAME}"
-    for location in sorted({file.rsplit("/", 1)[0] for file in files if not file.endswith(aliases)}):
+    entries = (file.rsplit("/", 1) for file in files)
+    folders = {folder for folder, name in entries if name != adapters.ALIASES_NAME and not _decisions.parse_name(name)}
+    for location in sorted(folders):
         try:
             manifest = adapters.read_manifest(location)
         except AdapterError:  # `magicid adapters verify` reports the cause

@@ -19,7 +19,7 @@ SOME = typer.Argument(None, metavar="[ID]...", help="The ids to retry. Alternati
 THESE = typer.Argument(..., metavar="ID...", help="The ids of one or more waiting or running identities.")
 ENDED = typer.Argument(..., metavar="ID...", help="The ids of one or more done, failed or cancelled identities.")
 DETAILS = typer.Option(
-    None, "--details", metavar="ID", help="Show this identity in full, besides the worst ones. It can be repeated."
+    None, "--details", metavar="ID", help="Show this identity in full, with all held-out clips. It can be repeated."
 )
 
 
@@ -123,12 +123,17 @@ def retrain(run: str = RUN, identities: list[str] = ENDED) -> None:
     the served adapter with another HPO round. A new version that validates worse than the served one is kept but not
     promoted. If no job is running, repeat the run's command afterwards.
     """
+    from magicid.people.privacy import permission
     from magicid.runs import commands
     from magicid.runs.directory import Run
 
     _reject_enrolled(identities)
     directory = Run(run)
     current = _read_status(directory)
+    refusals = permission.read(run, only=identities)
+    for name in filter(refusals.is_blocked, identities):  # Unlike consent, no manifest can change a block.
+        if error := refusals.why(name):
+            raise error
     commands.send(directory, commands.RETRAIN, identities)
     _print_confirmation("retrained", identities, directory, current)
 

@@ -10,6 +10,7 @@ from dataclasses import asdict
 from typing import Any
 
 from magicid import adapters
+from magicid.adapters import _decisions
 from magicid.errors import AdapterError
 from magicid.evaluation.names import MEASURES
 from magicid.evaluation.verdict import Assessor, Verdict
@@ -35,6 +36,10 @@ _COLUMNS = (
     "problems",
     "hints",
     *MEASURES,
+    "decision",
+    "reviewer",
+    "decided_at",
+    "reason",
 )
 
 
@@ -55,18 +60,24 @@ def export(run: Run, *, all_versions: bool = False) -> list[dict[str, Any]]:
     refusals = permission.read(run.location)
     assessor = Assessor(run, ledger.read(run), refusals)
     published = set(adapters.list_identities(run.location))
+    policy = _decisions.read_policy(run.location)
 
     def entries_of(last: Verdict) -> list[dict[str, Any]]:
         name = last.identity_id
         served = None
         manifests: dict[str, dict[str, Any]] = {}
+        decisions = _decisions.Decisions(policy)
         if name in published:
+            decisions = _decisions.read(run.location, name, policy)
             manifests = {ref.version: manifest for ref, manifest in adapters.list_manifests(run.location, name)}
             with suppress(AdapterError):  # The verdict names damaged aliases.
                 served = adapters.served(run.location, name)
         others = [assessor.assess(name, version) for version in manifests if all_versions and version != last.version]
         unpublished = {"owner": record.owner} if (record := assessor.records.get(name)) else {}
-        return [_entry(each, manifests.get(each.version, unpublished), served) for each in (*others, last)]
+        return [
+            _entry(each, manifests.get(each.version, unpublished), served) | _decision_cells(run, each, decisions)
+            for each in (*others, last)
+        ]
 
     verdicts = assess_everyone(assessor, {*run.identity_ids(), *published}, refusals)
     verdicts.sort(key=lambda verdict: verdict.identity_id)
@@ -90,6 +101,13 @@ def _entry(verdict: Verdict, manifest: Mapping[str, Any], served: adapters.Adapt
         "hints": [asdict(hint) for hint in verdict.hints],
         "metrics": manifest.get("metrics") or {},
     }
+
+
+def _decision_cells(run: Run, verdict: Verdict, decisions: _decisions.Decisions) -> dict[str, str | None]:
+    decision = decisions.latest.get(verdict.version)
+    details = _decisions.read_details(run.location, verdict.identity_id, decision) if decision else _decisions.Details()
+    cells = {"decision": decisions.state_of(verdict.version) if verdict.version else "", **asdict(details)}
+    return {column: cell or None for column, cell in cells.items()}
 
 
 def to_csv(entries: Sequence[Mapping[str, Any]]) -> str:

@@ -13,6 +13,7 @@ from typing import Any
 
 from magicid import adapters
 from magicid.adapters import refusals, revisions
+from magicid.adapters.names import _promoted
 from magicid.errors import MagicIDError
 from magicid.evaluation import _criteria, verified
 from magicid.evaluation._problems import PROBLEM_STATES, Hint, Problem, State, state_of
@@ -198,7 +199,7 @@ class Assessor:
         return [Problem("no_consent", error.problem, error.action)]
 
     def _serving_problems(self, name: str, version: str, revision: revisions.Revision) -> list[Problem]:
-        served = adapters.served(self.run.location, name)
+        served = _promoted(self.run.location, name)  # A decision follows the verdict, so it must not change it.
         if served and served.version == version:
             return []
         held_back = revisions.held_back(name, version)

@@ -140,6 +140,7 @@ RUN_FILES = (
     StoredFile("recipe.toml", Deletion.KEEP),
     StoredFile("run.json", Deletion.KEEP),
     StoredFile("memory.json", Deletion.KEEP),
+    StoredFile("approval.json", Deletion.KEEP),
     StoredFile("reward_models.json", Deletion.KEEP),
     StoredFile("prompts.parquet", Deletion.KEEP),
     StoredFile("variants/*.toml", Deletion.KEEP),  # The recipes of a pilot's variants.

@@ -7,6 +7,7 @@ here, because Ray reads only the root group: that is a container's, but not a Sl
 from __future__ import annotations
 
 import csv
+import getpass
 import glob
 import importlib.util
 import os
@@ -191,3 +192,11 @@ def _read(file: Path) -> str:
         return file.read_text().strip()
     except OSError:
         return ""
+
+
+def _user_name() -> str:
+    """Return the name of this process's user, or "operator" in a container whose user has none."""
+    try:
+        return getpass.getuser()
+    except (KeyError, OSError):
+        return "operator"

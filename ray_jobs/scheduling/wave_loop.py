@@ -160,7 +160,9 @@ class WaveLoop:
 
     def _needs_evaluation(self, person: WaveMember) -> bool:
         arrivals = self._job.arrivals
-        return arrivals.is_wanted(person.id) and not arrivals.awaits_further_version(person.id)
+        if not arrivals.is_wanted(person.id):
+            return False
+        return not arrivals.awaits_further_version(person.id) or measuring.is_awaited_by_reviewers(self._job)
 
     def _release_unevaluated(self) -> None:
         """Release the queued people who have ended, and those whose further version must not wait."""

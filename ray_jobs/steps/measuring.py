@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import ray
 
-from magicid.adapters import revisions
+from magicid._faults import retry_outages
+from magicid.adapters import _decisions, revisions
 from magicid.adapters.versions import VERSION_LENGTH
 from magicid.clips import wanted
 from magicid.clips.wanted import AdapterFile
@@ -21,9 +22,16 @@ from ray_jobs.steps import short_tasks
 
 
 def is_enabled(job: Job) -> bool:
-    """Return whether the recipe asks for an evaluation, and that would not block the endpoint's videos."""
+    """Return whether the recipe asks for an evaluation, and that is awaited or blocks none of the endpoint's videos."""
     settings = job.recipe.evaluation
-    return bool(settings.clips and settings.identity and job.heldout) and not _would_block_videos(job)
+    if not (settings.clips and settings.identity and job.heldout):
+        return False
+    return not _would_block_videos(job) or is_awaited_by_reviewers(job)
+
+
+def is_awaited_by_reviewers(job: Job) -> bool:
+    """Return whether the run requires approval, for which every version needs its held-out clips."""
+    return retry_outages(lambda: _decisions.read_policy(job.run.location)).required
 
 
 def shared_clips(job: Job, person: WaveMember) -> list[Clip]:

@@ -13,6 +13,7 @@ from functools import partial
 
 from magicid import adapters, storage
 from magicid.adapters import AdapterManifest, revisions
+from magicid.adapters.names import _training_base
 from magicid.adapters.revisions import Revision
 from magicid.adapters.versions import VERSION_LENGTH, folder_of
 from magicid.clips.wanted import AdapterFile
@@ -150,11 +151,11 @@ def _clip_reader(run: Run, identity_id: str, recipe: Recipe | None) -> Callable[
 
 
 def served_adapter(run: Run, identity_id: str) -> AdapterFile | None:
-    """Return the finished version that is served for an identity, or None if there is none.
+    """Return the finished version that is served for an identity, or will be once it is approved, or else None.
 
     Raises AdapterError or StorageError.
     """
-    served = adapters.served(run.location, identity_id)
+    served = _training_base(run.location, identity_id)
     if served is None or adapters.release_of(adapters.read_manifest(served.location)) == adapters.PREVIEW:
         return None
     return revisions.published_file(identity_id, served.sha256)

@@ -20,6 +20,7 @@ def resolve_adapters(call: Call, body: CreateVideo) -> list[ScaledTarget]:
     Raises:
         UnknownModel: A name does not exist, or this API key may not use it.
         Refused: A person was deleted or has not consented.
+        NotApproved: A version was rejected, or lacks a required approval.
         ApiError: 400 if there are too many adapters, an adapter is named twice, or a scale applies to no adapter.
     """
     base = call.context.base
@@ -34,6 +35,7 @@ def resolve_adapters(call: Call, body: CreateVideo) -> list[ScaledTarget]:
     check_adapter_count(len(requested))
     chosen = [ScaledTarget(own_ids.resolve(call, name, draw=random.random()), scale) for name, scale in requested]
     call.context.check_permission(adapter.target for adapter in chosen)
+    call.context.parts.catalog.check_approval((adapter.target for adapter in chosen), call.tenant)
     if unnamed_scales or (body.loras and chosen[0].target.identity_id is None):
         raise _lora_error("a scale without a name applies to the identity in model: name one there, or add a name")
     names = [adapter.target.identity_id for adapter in chosen]

@@ -213,9 +213,9 @@ def _check_reference(reference: str) -> None:
 
 
 def _previous_version(person: PublishedIdentity) -> str:
-    """Return the last final version before the served one. Raises ApiError (409) if there is none."""
+    """Return the last usable final version before the served one. Raises ApiError (409) if there is none."""
     served = person.choose(None, draw=1.0)
     for version in reversed(person.versions[: person.versions.index(served)] if served else ()):
-        if version.release == adapters.FINAL:
+        if version.release == adapters.FINAL and person.is_usable(version):
             return version.version
     raise ApiError(409, "no_earlier_version", "no final version precedes the served one: name a version instead")

@@ -16,6 +16,7 @@ from fastapi.exceptions import RequestValidationError
 from starlette.exceptions import HTTPException
 from starlette.responses import JSONResponse
 
+from magicid.adapters._decisions import DecisionRefused, NotApproved
 from magicid.errors import StorageError
 from serve.api.lora import FORMS
 from serve.catalog import Refused, UnknownModel
@@ -48,7 +49,17 @@ ERROR_CODES: dict[str, tuple[int, str]] = {
         403,
         "The identity, or a person in the video, was deleted, has not consented or has withdrawn consent.",
     ),
-    "not_the_owner": (403, "Only the identity's owner or an admin may delete it, or see or animate its photos."),
+    "not_approved": (
+        403,
+        "A reviewer has rejected the adapter version, or the run requires an approval that it lacks.",
+    ),
+    "decision_refused": (403, "The version is a preview, an admin has rejected it, or owners may not approve."),
+    "not_the_owner": (
+        403,
+        "Only the identity's owner or an admin may delete or review it, or see or animate its photos.",
+    ),
+    "clip_withheld": (403, "The operator's moderation policy rejected the test clip. `category` says why."),
+    "clip_not_found": (404, "The version has no such test clip."),
     "identity_not_found": (404, "The identity does not exist, or this API key may not use it."),
     "model_not_found": (404, "The model or adapter version does not exist, or this API key may not use it."),
     "photo_not_found": (404, "The identity has no photo with this name, or no such thumbnail, avatar or still."),
@@ -167,6 +178,8 @@ def from_exception(error: BaseException) -> ApiError:
             return ApiError(404, "model_not_found", str(error), param="model")
         case Refused():
             return ApiError(403, "not_consented", str(error), param="model")
+        case NotApproved() | DecisionRefused():
+            return ApiError(403, error.code, str(error), param="model")
         case EnrolmentError():
             return ApiError(ERROR_CODES[error.code][0], error.code, str(error))
         case PhotoCheckUnavailable():
@@ -205,7 +218,7 @@ def install(app: FastAPI) -> None:
         return from_exception(error).response()
 
     expected = (NotFound, UnknownModel, Refused, CapacityError, EnrolmentError, PhotoCheckUnavailable, Overloaded)
-    for kind in (ApiError, *expected, RequestValidationError, HTTPException):
+    for kind in (ApiError, *expected, NotApproved, DecisionRefused, RequestValidationError, HTTPException):
         app.add_exception_handler(kind, handle_error)
 
 

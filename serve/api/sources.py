@@ -115,6 +115,8 @@ def _continuation(call: Call, body: CreateVideo, video: Job) -> Resolved:
         code = "video_failed" if video.status == FAILED else "video_not_ready"
         raise ApiError(409, code, "only a completed video can be continued: check its status", param=_VIDEO)
     call.context.check_permission(adapter.target for adapter in video.adapters)
+    # The new video would deliver the frames of a rejected version again.
+    call.context.parts.catalog.check_approval((adapter.target for adapter in video.adapters), call.tenant)
     if not (video.made and video.made.verified):
         raise _invalid(_VIDEO, "it did not pass face verification: generate it again with several candidates")
     settings = call.context.settings

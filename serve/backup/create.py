@@ -14,6 +14,7 @@ from typing import Any
 import sqlalchemy as sa
 
 from magicid import __version__, schema, storage
+from magicid.adapters._decisions import POLICY_NAME
 from magicid.errors import StorageError
 from magicid.operations._node_check.folders import MARKERS
 from magicid.runs import ledger
@@ -22,7 +23,7 @@ from magicid.storage import join, public_name
 from magicid.storage.connection import call_with_retries
 from magicid.version import commit
 from magicid.videos._delivery.records import FOLDER as DESTINATIONS
-from serve.backup import database_copy, deleted_people_archive, denials, files, folders, take_down_archive
+from serve.backup import database_copy, decisions, deleted_people_archive, denials, files, folders, take_down_archive
 from serve.backup.folders import Backup
 from serve.backup.people import PERSONAL_FOLDERS
 from serve.database import Database
@@ -31,7 +32,7 @@ from serve.schema import COMPLETED
 from serve.settings import ServeSettings
 from serve.tables import enrolments, jobs
 
-RUN_PARTS = ("run.json", "recipe.toml", "prompts.parquet", DESTINATIONS, *PERSONAL_FOLDERS)
+RUN_PARTS = ("run.json", "recipe.toml", "prompts.parquet", POLICY_NAME, DESTINATIONS, *PERSONAL_FOLDERS)
 """The files and folders of a run that a backup has, besides the ledger, the take-downs and `denials.FOLDERS`."""
 LEDGER = "ledger/snapshot-00000000-00000000.parquet"  # Lease numbers start at 1, so every driver's files sort later.
 
@@ -72,7 +73,7 @@ def back_up(settings: ServeSettings, folder: str, report: Callable[[str], None] 
 
 
 def back_up_permissions(settings: ServeSettings, folder: str) -> str:
-    """Copy only the withdrawals, blocks and deletions, for all backups in the folder. Return the copy's location.
+    """Copy only the withdrawals, blocks, deletions and decisions, for all backups in the folder. Return the location.
 
     Raises:
         StorageError: The run does not exist, the folder belongs to another run, or a copy failed.
@@ -81,6 +82,7 @@ def back_up_permissions(settings: ServeSettings, folder: str) -> str:
     location = join(folder, folders.SHARED)
     folders.make_private(location)
     _copy_denials(run, location, join(location, folders.RUN), keep_removed=True)
+    decisions.copy_to_shared(run.location, join(location, folders.RUN))
     return location
 
 

@@ -40,16 +40,17 @@ from serve.database import Database
 from serve.deletion.restore import reapply_after_restore, remove_restored_people
 from serve.enrolment import consent
 from serve.records import enrolment_rows
-from serve.records.audit import AuditEntry
+from serve.records.audit import DECISION, AuditEntry
 from serve.records.enrolments import EnrolmentLimits, EnrolmentStore
 from serve.settings import ServeSettings
 from serve.tables import audit, enrolments
 
 _LEASE_S = 20.0
-_DENIALS = ("identity.delete", "identity.block", "identity.unblock", "video.delete")
+_DENIALS = ("identity.delete", "identity.block", "identity.unblock", "video.delete", DECISION)
 _UNKNOWN_HISTORY = (
     "warning the earlier database was lost or damaged: repeat every `magicid admin rotate`, `add`, `remove`, `set`, "
-    "`grant` and `revoke` since the backup and, if the run was lost too, every withdrawal, block and deletion"
+    "`grant` and `revoke` since the backup and, if the run was lost too, every withdrawal, block, deletion and "
+    "rejection"
 )
 
 

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Mapping
 
 from magicid import adapters, storage
 from magicid.people.privacy.blocks import id_hash
 from magicid.runs import deletions, layout
 from magicid.runs.directory import Run, identity_uri
 from magicid.storage import join
-from serve.backup import denials, files, people
+from serve.backup import decisions, denials, files, people
 from serve.backup.create import LEDGER, RUN_PARTS
 from serve.backup.folders import Backup, Hashes
 from serve.deletion.restore import finish_after_restore
@@ -22,7 +22,7 @@ def restore(
     backup: Backup,
     run: Run,
     copies: Mapping[str, Hashes],
-    log: Iterable[AuditEntry],
+    log: Collection[AuditEntry],
     taken_down: Collection[str],
     report: Callable[[str], None],
 ) -> set[str]:
@@ -49,6 +49,7 @@ def restore(
             report(f"warning {identity_id} is removed from the run, because that id was deleted")
     recorded.write_tombstones(deleted)
 
+    decisions.restore(run.location, copies, log, deleted)
     _report_returning_adapters(backup, run, outdated, report)
     _restore_files(backup, run, outdated, taken_down)
     _restore_ledger(backup, run)

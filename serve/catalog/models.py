@@ -15,11 +15,12 @@ from fsspec.implementations.local import LocalFileSystem
 from pydantic import BaseModel, Field
 
 from magicid import storage
+from magicid.adapters._decisions import REJECTED, NotApproved, State
 from magicid.errors import MagicIDError
 from magicid.people.privacy import permission
 from magicid.videos._generation.class_words import CLASS_WORD, ClassWords
 from serve.catalog.near_names import nearest
-from serve.catalog.published import PublishedAdapters, PublishedIdentity
+from serve.catalog.published import PublishedAdapters, PublishedIdentity, Version
 from serve.catalog.verdicts import Verdicts
 from serve.records.enrolment_rows import IdentityBlocked
 from serve.records.tenants import Tenant
@@ -27,6 +28,7 @@ from serve.schema import Target
 
 REFRESH_S = 2.0  # Seconds for which a process caches the adapters and the consent of a run.
 _BASE_OWNER = "magicid"
+Unavailability = Literal["blocked", "not_consented", "rejected", "not_approved"]
 _log = logging.getLogger(__name__)
 
 
@@ -62,10 +64,12 @@ class Model(BaseModel):
         "`held` (not promoted, because it validated worse than the served version) or `pilot` (a trial of other "
         "settings).",
     )
+    decisions: dict[str, State] = Field({}, description="The reviewers' decision about each version.")
     default_version: str | None = Field(
         None,
         description="The version that the model name selects without `@`: that of the alias `prod`, ignoring its "
-        "canary, or else the newest final version. It is null for the base model.",
+        "canary, or else the newest final version. If reviewers have refused that one, it is the last approved "
+        "version. It is null for the base model.",
     )
     aliases: dict[str, Alias] = Field({}, description="The adapter's aliases by name.")
     videos: int = Field(
@@ -77,8 +81,9 @@ class Model(BaseModel):
     available: bool = Field(
         True,
         description="Whether videos of the default version may be generated. It is false if the person has withdrawn "
-        "consent, is blocked or was deleted.",
+        "consent, is blocked or was deleted, or if that version was rejected or lacks a required approval.",
     )
+    unavailable_because: Unavailability | None = Field(None, description="Why `available` is false, or else null.")
     can_animate: bool = Field(
         False,
         description="Whether this key may send `input_reference`. That needs `can_extend`, and the owner's key or an "
@@ -131,12 +136,13 @@ class Catalog:
     def models(self, tenant: Tenant) -> list[Model]:
         """Return the base model and the identities that the tenant may use, sorted by id. Raises StorageError."""
         people = self.published.people(tenant)
-        refusals = self._permission.now(self.published.refresh_s)
+        refusals = self.refusals()
         class_words = self.class_words.of_all((entry.identity_id, entry.versions[-1].version) for entry in people)
         models = [Model(id=self._base, created=0, owned_by=_BASE_OWNER, class_word=CLASS_WORD)]
         for person in people:
             newest = person.versions[-1]
             default = person.choose(None, draw=1.0)
+            unavailability = _unavailability(person, default or newest, refusals)
             models.append(
                 Model(
                     id=f"{self._base}:{person.identity_id}",
@@ -146,9 +152,11 @@ class Catalog:
                     class_word=class_words[person.identity_id],
                     versions=[version.version for version in person.versions],
                     releases={version.version: version.release for version in person.versions},
+                    decisions={each.version: person.decisions.state_of(each.version) for each in person.versions},
                     default_version=default.version if default else None,
                     aliases=_offered_aliases(person),
-                    available=refusals.may_be_served(person.identity_id, (default or newest).consent or ""),
+                    available=unavailability is None,
+                    unavailable_because=unavailability,
                     warning=self._warning(person, refusals),
                 )
             )
@@ -158,6 +166,7 @@ class Catalog:
         """Resolve a model name to a specific adapter version.
 
         A name without `@` resolves to the alias `prod` if it exists, and otherwise to the newest final version.
+        Reviewers may have refused the result, so a request for a video also needs `check_approval`.
 
         Args:
             draw: A uniform random number in [0, 1). A value below the alias's canary share selects the canary.
@@ -202,12 +211,28 @@ class Catalog:
         for target in targets:
             if not target.identity_id:
                 continue
-            refusals = self._permission.of(target.identity_id, self.published.refresh_s)
+            refusals = self.refusals(target.identity_id)
             if not refusals.may_be_served(target.identity_id, target.consent or ""):
                 reason = refusals.denial_reason(target.identity_id, target.consent or "")
                 if reason == permission.BLOCKED:
                     raise IdentityBlocked(f"the operator has blocked {target.identity_id}")
                 raise Refused(*_denial_message(target.identity_id, str(reason)))
+
+    def check_approval(self, targets: Iterable[Target], tenant: Tenant) -> None:
+        """Raise NotApproved if one of these versions was rejected or lacks a required approval."""
+        for target in targets:
+            person = self.published.person(target.identity_id, tenant) if target.identity_id else PublishedIdentity("")
+            for version in person.versions:
+                if version.version == target.version and not person.is_usable(version):
+                    refusal = person.decisions.describe_refusal(version.version, version.release)
+                    is_rejected = person.decisions.state_of(version.version) == REJECTED
+                    action = "train the person again" if is_rejected else "wait for a reviewer's approval"
+                    raise NotApproved(f"{target.model} {refusal}", f"{action}, or name an approved version")
+
+    def refusals(self, identity_id: str | None = None) -> permission.Refusals:
+        """Return the cached consent of one person, or of everyone. Raises StorageError."""
+        refresh_s = self.published.refresh_s
+        return self._permission.of(identity_id, refresh_s) if identity_id else self._permission.now(refresh_s)
 
     def _warning(self, person: PublishedIdentity, refusals: permission.Refusals) -> str | None:
         """Return a warning if the person was deleted or has not consented, and otherwise None.
@@ -226,6 +251,16 @@ class Catalog:
             self._warned.add(person.identity_id)
             _log.warning("%s: %s; %s", problem, permission.format_denial_reason(reason), action)
         return f"{problem}: {action}"
+
+
+def _unavailability(
+    person: PublishedIdentity, version: Version, refusals: permission.Refusals
+) -> Unavailability | None:
+    if not refusals.may_be_served(person.identity_id, version.consent or ""):
+        return "blocked" if refusals.denial_reason(person.identity_id) == permission.BLOCKED else "not_consented"
+    if not person.is_usable(version):
+        return "rejected" if person.decisions.state_of(version.version) == REJECTED else "not_approved"
+    return None
 
 
 def _denial_message(identity_id: str, reason: str) -> tuple[str, str]:

@@ -14,13 +14,15 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import Any
 
 from magicid import adapters, storage
 from magicid.adapters import ALIASES_NAME, MANIFEST_NAME, Alias
+from magicid.adapters._decisions import PENDING, REJECTED, Decisions, Policy, read_policy
+from magicid.adapters.names import _select_usable
 from magicid.adapters.versions import folder_of
 from magicid.errors import AdapterError, MagicIDError, StorageError
 from magicid.models.fingerprint import is_same_model
@@ -31,6 +33,7 @@ from serve.records.tenants import Tenant, may_use
 _ALL = "*"  # the cache key of the full listing, which is no valid identity id
 _NAMES = "/"  # the cache key of the folders' names
 _MAX_STALE_S = 30  # how stale the full listing may be while another thread refreshes it
+_MAX_SCANNED = 200  # how many identities `scan` lists one by one, before one listing of all is cheaper
 READERS = 16  # concurrent reads of small files, each of which takes tens of milliseconds on an object store
 
 _log = logging.getLogger(__name__)
@@ -47,6 +50,7 @@ class Version:
     created: str  # ISO 8601
     release: str = adapters.FINAL  # or a preview, or held back
     variant: str = ""  # the pilot's variant that trained it
+    is_measured: bool = False  # whether the evaluation on held-out clips has ended
 
 
 @dataclass(frozen=True)
@@ -59,12 +63,37 @@ class PublishedIdentity:
     identity_id: str
     versions: tuple[Version, ...] = ()
     aliases: dict[str, Alias] | None = field(default_factory=dict)
+    decisions: Decisions = field(default_factory=Decisions)
 
     def choose(self, reference: str | None, draw: float) -> Version | None:
-        """Return the version that `adapters.select_version` selects with these arguments, or None if there is none."""
+        """Return the version that a reference selects, as in `adapters.select_version`, or None if there is none.
+
+        The reviewers' decisions apply. If no approved version can replace a refused one, that is returned.
+        """
+        return self._select(self.decisions, reference, draw)
+
+    def is_usable(self, version: Version) -> bool:
+        """Return whether the reviewers' decisions allow videos of a version."""
+        return self.decisions.allows(version.version, version.release)
+
+    def version_to_review(self) -> Version | None:
+        """Return the version that a reviewer should see, or None if the person has only a preview or pilot variants.
+
+        This is the promoted version. Once that is decided, a pending canary or a rejected version's successor follows.
+        """
+        promoted = self._select(Decisions(), None, draw=1.0)
+        if promoted is None or promoted.release == adapters.PREVIEW:
+            return None
+        candidates = [promoted, self._select(Decisions(), None, draw=0.0)]
+        if self.decisions.state_of(promoted.version) == REJECTED:
+            candidates.append(self._select(Decisions(), adapters.LATEST, draw=1.0))
+        finished = (each for each in candidates if each and each.release != adapters.PREVIEW)
+        return next((each for each in finished if self.decisions.state_of(each.version) == PENDING), promoted)
+
+    def _select(self, decisions: Decisions, reference: str | None, draw: float) -> Version | None:
         releases = {version.version: version.release for version in self.versions}
         variants = {version.variant: version.version for version in self.versions if version.variant}
-        selected = adapters.select_version(releases, self.aliases, reference, draw, variants)
+        selected = _select_usable(releases, self.aliases, decisions, reference, draw, variants)
         return next((version for version in self.versions if version.version == selected), None)
 
 
@@ -75,7 +104,7 @@ class PublishedAdapters:
 
     Args:
         run: The run directory, as a path or URL.
-        base_sha256: The base model's hash. Adapters for other base models are ignored.
+        base_sha256: The base model's hash. Adapters for other base models are ignored, unless it is empty.
         refresh_s: How long a listing is cached, in seconds.
         clock: Returns monotonic time in seconds.
         is_enrolled: Returns whether the endpoint has generated this id. The folders are not listed to find such people.
@@ -105,6 +134,8 @@ class PublishedAdapters:
         self._listed_at: dict[str, float] = {}  # keyed by identity id or `_ALL`
         self._files: dict[str, tuple[str, Any]] = {}  # location -> (fingerprint, parsed content)
         self._warned: set[str] = set()
+        self._policy: Policy | None = None
+        self._policy_at = float("-inf")
 
     def people(self, tenant: Tenant) -> list[PublishedIdentity]:
         """Return the identities with a version that the tenant may use, sorted by id. Raises StorageError."""
@@ -119,18 +150,46 @@ class PublishedAdapters:
                 lock.release()
         with self._lock:
             listed = sorted(self._listed.items())
-        people = [self._person(identity_id, files, tenant) for identity_id, files in listed]
+        policy = self.policy()
+        people = [self._person(identity_id, files, tenant, policy) for identity_id, files in listed]
         return [person for person in people if person.versions]
 
-    def person(self, identity_id: str, tenant: Tenant) -> PublishedIdentity:
+    def scan(self, tenant: Tenant, after: str, is_wanted: Callable[[str], bool]) -> Iterator[PublishedIdentity]:
+        """Yield those of `people` whose id sorts after `after` and is wanted. Raises StorageError.
+
+        The first ones are read one by one, so the time to the first result does not grow with the run.
+        """
+        names = [name for name in sorted(self._folder_names()) if name > after and is_wanted(name)]
+        for name in names[:_MAX_SCANNED]:
+            if (person := self.person(name, tenant)).versions:
+                yield person
+        if remaining := {*names[_MAX_SCANNED:]}:
+            yield from (person for person in self.people(tenant) if person.identity_id in remaining)
+
+    def policy(self) -> Policy:
+        """Return whether the run requires approval. Raises StorageError only if that has never been readable."""
+        now = self._clock()
+        if self._policy is None or now - self._policy_at >= self.refresh_s:
+            try:
+                self._policy = read_policy(self._run)
+            except StorageError:  # A replica reads it again before it uses an adapter.
+                if self._policy is None:
+                    raise
+            self._policy_at = now
+        return self._policy
+
+    def person(self, identity_id: str, tenant: Tenant, *, is_changed: bool = False) -> PublishedIdentity:
         """Return an identity's adapter versions and aliases.
 
         The result has no versions if the identity does not exist or the tenant may not use it.
+
+        Args:
+            is_changed: Whether the caller has just written to the identity's folder, so that the cache is outdated.
         """
         if identity_id not in self._listed and not self._is_stored(identity_id):
             return PublishedIdentity(identity_id)
         with self._refresh_lock(identity_id):
-            if min(self._age(identity_id), self._age(_ALL)) >= self.refresh_s:
+            if is_changed or min(self._age(identity_id), self._age(_ALL)) >= self.refresh_s:
                 now = self._clock()
                 listing = adapters.listing(self._run, identity_id)
                 with self._lock:  # update in place, so that concurrent readers never miss an existing identity
@@ -140,7 +199,7 @@ class PublishedAdapters:
                         self._listed.pop(identity_id, None)
             files = self._listed.get(identity_id, {})
             self._read_changed({identity_id: files})
-        return self._person(identity_id, files, tenant)
+        return self._person(identity_id, files, tenant, self.policy())
 
     def has_folder(self, stored_id: str) -> bool:
         """Return whether the run has or had an adapter folder with this name, without a listing. Raises StorageError.
@@ -173,12 +232,15 @@ class PublishedAdapters:
         """
         if name in self._names or (ids.is_enrolled(name) and self._is_enrolled(name)):
             return True
+        return name in self._folder_names()
+
+    def _folder_names(self) -> set[str]:
         with self._refresh_lock(_NAMES):
             now = self._clock()
             if now - self._names_at >= self.refresh_s:
                 self._names = set(filter(self._is_id, adapters.list_folders(self._run)))
                 self._names_at = now
-            return name in self._names
+            return self._names
 
     def _is_id(self, folder: str) -> bool:
         try:
@@ -263,14 +325,16 @@ class PublishedAdapters:
                 self._files[location] = (fingerprint, None)
             self._warn_once(location, error)
 
-    def _person(self, identity_id: str, listed: dict[str, str], tenant: Tenant) -> PublishedIdentity:
+    def _person(self, identity_id: str, listed: dict[str, str], tenant: Tenant, policy: Policy) -> PublishedIdentity:
         def content(name: str) -> Any:
             return self._files.get(self._location(identity_id, name), ("", None))[1]
 
         versions: dict[tuple[int, str, str], Version] = {}
         for version in adapters.whole_versions(listed):
             manifest = content(f"{version}/{MANIFEST_NAME}")
-            if manifest is None or not is_same_model(manifest["base_sha256"], self._base_sha256):
+            if manifest is None or (
+                self._base_sha256 and not is_same_model(manifest["base_sha256"], self._base_sha256)
+            ):
                 continue
             owner = str(manifest.get("owner") or "")
             if may_use(tenant, identity_id, owner):
@@ -278,8 +342,10 @@ class PublishedAdapters:
                 created = str(manifest.get("created") or "")
                 location = self._location(identity_id, version)
                 variant = str(manifest.get("variant") or "")
+                release = adapters.release_of(manifest)
                 versions[adapters.version_order(manifest, version)] = Version(
-                    version, location, owner, consent, created, adapters.release_of(manifest), variant
+                    version, location, owner, consent, created, release, variant, bool(manifest.get("metrics"))
                 )
         oldest_first = tuple(versions[order] for order in sorted(versions))
-        return PublishedIdentity(identity_id, oldest_first, content(ALIASES_NAME) if ALIASES_NAME in listed else {})
+        aliases = content(ALIASES_NAME) if ALIASES_NAME in listed else {}
+        return PublishedIdentity(identity_id, oldest_first, aliases, Decisions.from_listing(listed, policy))

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
+from magicid import storage
 from magicid.evaluation.verdict import Assessor, Verdict
 from magicid.runs import ledger
 from magicid.runs.directory import Run
@@ -20,12 +21,18 @@ class Verdicts:
         self._lock = threading.Lock()
         self._assessor: Assessor | None = None
         self._read_at = 0.0
+        self._ledger_files: Mapping[str, str] | None = None
+        self._records: Mapping[str, ledger.Record] = {}
 
     def of(self, identity_id: str, version: str = "") -> Verdict:
         """Return the result of `Assessor.assess` for an id from the catalogue. Raises StorageError."""
         with self._lock:
             if self._assessor is None or self._clock() - self._read_at >= self._refresh_s:
-                self._assessor = Assessor(self._run, ledger.read(self._run))
+                files = storage.fingerprints(self._run.path("ledger"))
+                if files != self._ledger_files:
+                    self._records = ledger.read(self._run)
+                    self._ledger_files = files
+                self._assessor = Assessor(self._run, self._records)
                 self._read_at = self._clock()
             assessor = self._assessor
         return assessor.assess(identity_id, version)

@@ -12,6 +12,9 @@ import sqlalchemy as sa
 from serve.database import Database
 from serve.tables import audit
 
+DECISION = "adapter.decide"
+"""The action of a reviewer's decision. Its detail `file` is the name of the decision's file in the run."""
+
 
 @dataclass(frozen=True)
 class AuditEntry:

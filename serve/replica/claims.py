@@ -19,6 +19,7 @@ import numpy as np
 from sqlalchemy.exc import SQLAlchemyError
 
 from magicid._faults import Failure, FailureStreak, Fault, fault_of
+from magicid.adapters._decisions import NotApproved
 from magicid.errors import AdapterError, IdentityError, MagicIDError, PhotoError, RewardError, StorageError
 from magicid.models.backbones.mixed_lora import LoraWeights
 from magicid.videos._generation.candidates import Candidates
@@ -50,6 +51,7 @@ _ERROR_CODES = {  # The first matching class decides.
     SourceUnavailable: SOURCE_UNAVAILABLE,
     RewardError: LIKENESS_UNKNOWN,
     IdentityError: "not_consented",
+    NotApproved: NotApproved.code,
     AdapterError: "adapter_unusable",
 }
 _LAST_PERCENT = 99  # all steps are done, but the clip is not stored yet

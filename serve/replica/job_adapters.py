@@ -44,7 +44,7 @@ class JobAdapters:
 
         Raises:
             IdentityError: A person withdrew consent or was deleted.
-            AdapterError: An adapter was deleted.
+            AdapterError: An adapter was deleted or rejected, or lacks a required approval.
             StorageError: The storage did not respond.
         """
         for location in self.locations(job):

@@ -14,6 +14,7 @@ from magicid.runs.directory import Run
 from magicid.runs.lease import Lease
 from magicid.runs.ledger import Ledger
 from tests.ray_jobs.instant import manifest, person, start
+from tests.reviews import require_approval
 
 FIRST, SECOND = "enrolled-" + "1" * 16, "enrolled-" + "2" * 16
 
@@ -84,6 +85,12 @@ def test_the_endpoints_job_leaves_a_shared_gpu_to_the_videos(run, gpus, serve_gp
     enqueue(run, FIRST)
     outcome = start("", Path(run.location), gpus=gpus, serve_gpus=serve_gpus)
     assert (states(outcome), outcome.events[-1] != "publish") == ({FIRST: "done"}, is_evaluated)
+
+
+def test_a_shared_gpu_makes_test_clips_if_approval_is_required(run):
+    require_approval(run.location)
+    enqueue(run, FIRST)
+    assert start("", Path(run.location), gpus=1, serve_gpus=1).events[-1] == "evaluation"
 
 
 def test_retrain_reports_that_the_endpoints_job_ignores_a_manifests_people(run, tmp_path):

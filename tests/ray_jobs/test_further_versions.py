@@ -13,11 +13,13 @@ from magicid.cli import app
 from magicid.errors import IdentityError, LeaseError
 from magicid.operations.deletion import sweep
 from magicid.people import enrolment_queue
+from magicid.people.privacy import blocks
 from magicid.runs import commands, ledger
 from magicid.runs.directory import Run, clip_file, clip_uri
 from magicid.schema import MetricRow, ScoredClip
 from tests.ray_jobs import instant
 from tests.ray_jobs.instant import manifest, person, settings, start, stop
+from tests.reviews import decide, require_approval
 
 pytestmark = pytest.mark.slow
 
@@ -102,6 +104,30 @@ def test_retrain_continues_the_served_version_and_can_be_rolled_back(out: Path, 
     adapters.rollback(str(out), "ada", "prod")
     assert start(str(tmp_path / "people.jsonl"), out).events == []
     assert served(out) == first
+
+
+def test_the_approved_version_is_served_during_and_after_a_retraining(out: Path, tmp_path: Path) -> None:
+    first = served(out)
+    during = []
+    require_approval(str(out))
+    decide(str(out), adapters.find(str(out), "ada"), "approved")
+    commands.send(Run(str(out)), commands.RETRAIN, ["ada"])
+    at = {stage: lambda *_: during.append(served(out)) for stage in ("hpo", "evaluation")}
+    start(str(tmp_path / "people.jsonl"), out, at=at, likeness=by_folder(published=0.5, hpo_2=0.6))
+    assert [*during, served(out)] == [first] * 3
+    assert CliRunner().invoke(app, ["adapters", "approve", str(out), "ada"]).exit_code == 0
+    assert served(out) == adapters.find(str(out), "ada").version != first
+
+
+def test_a_rejected_person_can_be_retrained_but_a_blocked_one_cannot(out: Path, tmp_path: Path) -> None:
+    rejected = adapters.find(str(out), "ada")
+    decide(str(out), rejected, "rejected")
+    assert CliRunner().invoke(app, ["retrain", str(out), "ada"]).exit_code == 0
+    start(str(tmp_path / "people.jsonl"), out, likeness=by_folder(published=0.5, hpo_2=0.6))
+    assert served(out) != rejected.version
+    blocks.block(str(out), "ada")
+    refusal = CliRunner().invoke(app, ["retrain", str(out), "ada"])
+    assert (refusal.exit_code, "has blocked ada" in refusal.output) == (2, True)
 
 
 @pytest.mark.parametrize("photos", [["x.png"], ["x.png", "y.png"]], ids=["continued", "restarted"])

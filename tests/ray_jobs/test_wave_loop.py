@@ -24,6 +24,7 @@ from ray_jobs.scheduling.arrivals import Arrivals
 from ray_jobs.training import trainers
 from ray_jobs.training.turns import STOPPED, Ended
 from tests.ray_jobs.instant import manifest, person, settings, start
+from tests.reviews import require_approval
 
 pytestmark = [pytest.mark.process_timing, pytest.mark.slow]
 
@@ -240,6 +241,17 @@ def test_the_retrain_command_does_not_wait_for_the_evaluation(run, tmp_path):
 
     outcome = start(manifest(tmp_path, [person("ada")]), Path(run.location), at={"evaluation": retrain})
     assert (outcome.states(), has_metrics(run, "ada")) == ({"ada": ledger.DONE}, [False, True])
+
+
+def test_every_version_is_evaluated_if_approval_is_required(run, tmp_path):
+    def retrain(accounts, name):
+        accounts.ledger.flush()
+        commands.send(run, commands.RETRAIN, [name])
+        time.sleep(2)  # Without the requirement, the driver pauses the evaluation within this time.
+
+    require_approval(run.location)
+    outcome = start(manifest(tmp_path, [person("ada")]), Path(run.location), at={"evaluation": retrain})
+    assert (outcome.states(), has_metrics(run, "ada")) == ({"ada": ledger.DONE}, [True, True])
 
 
 def test_a_deletion_pauses_the_evaluation_and_the_others_are_evaluated(run, tmp_path):

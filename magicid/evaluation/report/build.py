@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Collection, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -139,8 +140,8 @@ class RowView:
 def build_report(run: Run, limit: int = 50, details: Collection[str] = ()) -> str:
     """Return the run's report as self-contained HTML that loads no external resources.
 
-    Every person gets a row. The worst `limit` identities and those in `details` are also shown in full. The run may be
-    unfinished: the page states which parts are missing or unreadable.
+    Every person gets a row. The worst `limit` identities are also shown in full, and those in `details` with all their
+    held-out clips. The run may be unfinished: the page states which parts are missing or unreadable.
 
     Raises:
         IdentityError: `details` has an unknown id.
@@ -157,7 +158,8 @@ def build_report(run: Run, limit: int = 50, details: Collection[str] = ()) -> st
     people = []
     for index, person in enumerate(contents.people):
         media.share(len(contents.people) - index)
-        people.append(_person_view(person, index, media, rows_shown))
+        is_requested = person.identity.identity_id in details
+        people.append(_person_view(person, index, media, rows_shown, has_all_clips=is_requested))
     rows = _row_views(contents, people, media)
     states = Counter(row.state for row in contents.readiness)
     headline, sentences = comparison.verdict(differences, contents.evaluation)
@@ -208,10 +210,15 @@ def _retention_cells(people: Sequence[IdentityData]) -> dict[str, list[str]]:
     }
 
 
-def _person_view(person: IdentityData, index: int, media: Media, rows_shown: int) -> PersonView:
+def _person_view(
+    person: IdentityData, index: int, media: Media, rows_shown: int, has_all_clips: bool = False
+) -> PersonView:
     identity = person.identity
     methods = sorted({row.method for row in person.evaluation}, key=order)
-    takes = _comparison_rows(person.evaluation, methods, media, rows_shown)
+    with media._outside_budget() if has_all_clips else nullcontext():
+        takes = _comparison_rows(
+            person.evaluation, methods, media, len(person.evaluation) if has_all_clips else rows_shown
+        )
     reasons = _reasons([row for row in person.dropped if row.kind != REWARD_WARNING])
     pairs = person.pairs or []
     validation = [person.validation[k] for k in evenly_spaced(len(person.validation), CANDIDATES_SHOWN)]

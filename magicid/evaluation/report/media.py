@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import base64
 import io
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -56,6 +59,19 @@ class Media:
         `people` is the number of identities that remain, including the next one.
         """
         self.allowed = self.spent + (BUDGET - self.spent) // people
+
+    @contextmanager
+    def _outside_budget(self) -> Iterator[None]:
+        """Embed every clip within the block, without taking any of the budget from other clips."""
+        spent = self.spent
+        allowed = self.allowed
+        self.allowed = sys.maxsize
+        self._cache = {uri: clip for uri, clip in self._cache.items() if isinstance(clip, Video)}
+        try:
+            yield
+        finally:
+            self.spent = spent
+            self.allowed = allowed
 
     def video(self, uri: str) -> Video | str:
         """Embed a clip and return it, or return a message that says why it cannot be shown.

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
+from magicid.adapters._decisions import NotApproved
 from magicid.errors import AdapterError, BackboneError, IdentityError, MagicIDError, ManifestError, StorageError
 from magicid.videos._batch.keys import CheckedRow, RowKeys
 from magicid.videos._batch.placeholders import Placeholders, restore_braces, restore_request_braces
@@ -157,7 +158,7 @@ def _check_row(
 ) -> tuple[CheckedRow | None, MagicIDError | None]:
     """Return the checked row, or else the error that makes it invalid.
 
-    Both are returned if only the adapter version is missing, because the row may already have its video.
+    Both are returned if only the adapter version is missing or refused, because the row may already have its video.
     """
     version_error = None
     try:
@@ -178,7 +179,8 @@ def _check_row(
 
 def _with_removed_versions(row: Row, checker: RequestChecker, pins: VersionPins) -> PinnedVideo:
     """Check a row with its people's served adapters, and return its video with the pinned versions."""
-    video = checker.check([name and name.partition("@")[0] for name in row.people], row.prompt, row.options)
+    identity_ids = [name and name.partition("@")[0] for name in row.people]
+    video = checker.check(identity_ids, row.prompt, row.options, is_delivered=True)
     versions = [pins.resolve(name).partition("@")[2] for name in row.people if name]
     return replace(video, adapters=tuple(replace(each, version=pin) for each, pin in zip(video.adapters, versions)))
 
@@ -191,7 +193,8 @@ def _check_request(row: Row, checker: RequestChecker, pins: VersionPins) -> Pinn
         return checker.check(people, row.prompt, row.options)
     except AdapterError as error:
         if any(name and name not in row.people and name in error.problem for name in people):
-            action = "this batch began with that version; name another as ID@VERSION, or choose a new --out"
+            approve = "approve it, " if isinstance(error, NotApproved) else ""
+            action = f"this batch began with that version; {approve}name another as ID@VERSION, or choose a new --out"
             raise AdapterError(error.problem, action) from error
         raise
 

@@ -14,6 +14,7 @@ from magicid.errors import MagicIDError
 from magicid.people.privacy import permission
 from magicid.runs.lease import Lease
 from magicid.videos._batch.checking import Batch
+from magicid.videos._batch.reviews import VersionReviews
 from magicid.videos._delivery import opening
 from magicid.videos._delivery.destination import Destination
 from magicid.videos._delivery.inventory import Inventory
@@ -30,9 +31,19 @@ class Reporter:
 
     Args:
         inventory: The destination at the job's start.
+        reviews: An instance that may have read the verdicts already.
     """
 
-    def __init__(self, run: str, destination: Destination, batch: Batch, inventory: Inventory, lease: Lease) -> None:
+    def __init__(
+        self,
+        run: str,
+        destination: Destination,
+        batch: Batch,
+        inventory: Inventory,
+        lease: Lease,
+        reviews: VersionReviews | None = None,
+    ) -> None:
+        self._reviews = reviews or VersionReviews(run)
         self._run = run
         self._destination = destination
         self._batch = batch
@@ -91,7 +102,7 @@ class Reporter:
     def _results_with_consent(self, batch: Batch, inventory: Inventory) -> list[Result]:
         """Return the rows' results, corrected for the people who have been denied or allowed again in the meantime."""
         denial_of = cache(permission.read(self._run, self._denials_at_start).why)
-        results = batch.results(inventory)
+        results = self._reviews.mark(batch.results(inventory))
         for index, result in enumerate(results):
             denial = next(filter(None, map(denial_of, result.people)), None)
             if denial and result.status != "invalid":

@@ -56,8 +56,11 @@ def find_readiness_problems(run: Run, destination: Destination) -> dict[str, str
     assessor = Assessor(run, ledger.read(run), permission.read(run.location))
 
     def worst_problem(person: str) -> str:
+        name = pins.resolve(person)
+        # The rows of a delivered version stay in the results after its rejection, so that they can be marked.
+        look_up = adapters.resolve if name == person else adapters.find
         try:
-            problems = assessor.assess(person, adapters.resolve(run.location, pins.resolve(person)).version).problems
+            problems = assessor.assess(person, look_up(run.location, name).version).problems
         except AdapterError as error:
             return error.problem
         return problems[0].problem if problems else ""

@@ -6,12 +6,13 @@ from collections.abc import Sequence
 
 import jinja2
 
+from magicid.runs.layout import PEOPLE_SEPARATOR
 from magicid.videos._delivery.results import Row, copied_cells
 
 MAX_ROWS = 2000
 """The most rows that each section shows, so that a browser can open the page of any batch."""
 
-_SECTIONS = ("Not verified", "Duplicate face", "Not measured", "Verified")
+_SECTIONS = ("Rejected adapter", "Not verified", "Duplicate face", "Not measured", "Verified")
 _TEMPLATES = jinja2.Environment(
     loader=jinja2.ChoiceLoader(
         [jinja2.PackageLoader("magicid", folder) for folder in ("videos/_delivery", "evaluation/report")]
@@ -19,7 +20,18 @@ _TEMPLATES = jinja2.Environment(
     autoescape=True,
     undefined=jinja2.StrictUndefined,
 )
-_TEMPLATES.filters["copied_cells"] = copied_cells
+
+
+def _reviews_of(row: Row) -> list[tuple[str, str, str]]:
+    """Return the id, the verdict and the decision of each person in a row. The rows of 0.7.0 have none."""
+    if not row.get("adapter_decision"):
+        return []
+    cells = (str(row.get(column)) for column in ("people", "adapter_verdict", "adapter_decision"))
+    people, verdicts, decisions = (cell.split(PEOPLE_SEPARATOR) for cell in cells)
+    return list(zip(people, verdicts, decisions))
+
+
+_TEMPLATES.filters |= {"copied_cells": copied_cells, "reviews": _reviews_of}
 
 
 def render(rows: Sequence[Row]) -> str:
@@ -33,6 +45,8 @@ def render(rows: Sequence[Row]) -> str:
 
 
 def _section_of(row: Row) -> str:
+    if any(decision == "rejected" for _, _, decision in _reviews_of(row)):
+        return "Rejected adapter"
     if row["verified"] is False:
         return "Not verified"
     if row.get("duplicate_face") is True:

@@ -30,11 +30,15 @@ _FIRST_COLUMNS = {
     "sha256": pa.string(),
     "problem": pa.string(),
 }
-_COLUMNS = _FIRST_COLUMNS | {  # The tables of 0.6.0 lack these.
+_SECOND_COLUMNS = _FIRST_COLUMNS | {  # The tables of 0.6.0 lack these.
     "requested_file": pa.string(),
     "duplicate_face": pa.bool_(),
     "video_seconds": pa.float64(),
     "compute_seconds": pa.float64(),
+}
+_COLUMNS = _SECOND_COLUMNS | {  # The tables of 0.7.0 lack these.
+    "adapter_verdict": pa.string(),
+    "adapter_decision": pa.string(),
 }
 _RENAMED = "input_"
 
@@ -96,6 +100,7 @@ class Result:
         path: Where the video of a completed row is now, relative to the destination.
         requested_file: The row's own file name, which identifies it even if it has no video.
         video_seconds: The video's length.
+        verdicts, decisions: The verdict's state and the reviewer's decision for each of `versions`.
     """
 
     line: int
@@ -109,6 +114,8 @@ class Result:
     path: str | None = None
     requested_file: str | None = None
     video_seconds: float | None = None
+    verdicts: Sequence[str] = ()
+    decisions: Sequence[str] = ()
 
 
 def to_rows(results: Sequence[Result]) -> list[Row]:
@@ -129,6 +136,8 @@ def _to_row(result: Result, headings: Mapping[str, str]) -> Row:
     row |= {"people": PEOPLE_SEPARATOR.join(result.people), "versions": PEOPLE_SEPARATOR.join(result.versions)}
     row |= {"file": result.path, "requested_file": result.requested_file}
     row |= {"video_seconds": result.video_seconds, "compute_seconds": row["seconds"]}
+    row["adapter_verdict"] = PEOPLE_SEPARATOR.join(result.verdicts)
+    row["adapter_decision"] = PEOPLE_SEPARATOR.join(result.decisions)
     for name, heading in headings.items():
         value = result.columns.get(name)
         row[heading] = None if value is None else str(value)
@@ -137,7 +146,7 @@ def _to_row(result: Result, headings: Mapping[str, str]) -> Row:
 
 def is_first_format(row: Row) -> bool:
     """Return whether 0.6.0 wrote a stored row."""
-    return not _COLUMNS.keys() <= row.keys()
+    return not _SECOND_COLUMNS.keys() <= row.keys()
 
 
 def copied_cells(row: Row) -> dict[str, str]:
@@ -152,7 +161,7 @@ def copied_cells(row: Row) -> dict[str, str]:
 
 
 def _own_columns(row: Row) -> dict[str, pa.DataType]:
-    return _FIRST_COLUMNS if is_first_format(row) else _COLUMNS
+    return next((columns for columns in (_COLUMNS, _SECOND_COLUMNS) if columns.keys() <= row.keys()), _FIRST_COLUMNS)
 
 
 def schema_of(rows: Sequence[Row]) -> pa.Schema:

@@ -10,6 +10,8 @@ from pydantic import ValidationError
 
 from magicid import adapters
 from magicid.adapters import refusals
+from magicid.adapters._decisions import NotApproved
+from magicid.adapters.names import _resolve_unchecked
 from magicid.clips import distillation
 from magicid.errors import AdapterError, BackboneError, MagicIDError, RecipeError, StorageError
 from magicid.models.backbones import base_sha256
@@ -46,17 +48,21 @@ class RequestChecker:
         self._class_words = ClassWords(run)
         self._ids = {ids.key(name): name for name in adapters.list_folders(run)}
         self._found: dict[str, PinnedAdapter | MagicIDError] = {}
+        self._not_approved: dict[str, PinnedAdapter] = {}  # By name: the versions whose error is `NotApproved`.
 
     def preload(self, names: Iterable[str]) -> None:
         """Look up names concurrently, so that `check` does not wait for the storage. Raises StorageError."""
         missing = list(set(names) - self._found.keys())
         self._found.update(zip(missing, in_parallel(self._look_up, missing), strict=True))
 
-    def check(self, people: Sequence[str | None], prompt: str, options: Mapping[str, object]) -> PinnedVideo:
+    def check(
+        self, people: Sequence[str | None], prompt: str, options: Mapping[str, object], *, is_delivered: bool = False
+    ) -> PinnedVideo:
         """Return the complete request, with the class words in its prompts.
 
         Args:
             people: Everyone from left to right, as `ID`, `ID@VERSION`, `ID@ALIAS`, or None for a stranger.
+            is_delivered: Whether the result only identifies an existing video, so that its versions need no approval.
             options: Values of `OPTIONS`, which may be text. The default seed is 0.
 
         Raises:
@@ -65,7 +71,7 @@ class RequestChecker:
             IdentityError: A person has not consented or was deleted.
             StorageError: The run cannot be read, which says nothing about the request.
         """
-        places = self._places(people)
+        places = self._places(people, is_delivered)
         named = tuple(adapter for adapter in places if adapter)
         _check_prompt(prompt)
         parsed = _parse(options)
@@ -83,10 +89,10 @@ class RequestChecker:
         )
         return PinnedVideo(replace(request, seed=parsed.seed or 0), named)
 
-    def _places(self, people: Sequence[str | None]) -> list[PinnedAdapter | None]:
+    def _places(self, people: Sequence[str | None], is_delivered: bool) -> list[PinnedAdapter | None]:
         if len(people) > MAX_PEOPLE:
             raise InvalidRequest("people", f"people has {len(people)} entries: list at most {MAX_PEOPLE}")
-        places = [None if name is None else self._pinned(name) for name in people]
+        places = [None if name is None else self._pinned(name, is_delivered) for name in people]
         named = [adapter.identity_id for adapter in places if adapter]
         if not named:
             raise InvalidRequest("people", "people has no person of the run: name at least one")
@@ -94,9 +100,11 @@ class RequestChecker:
             raise InvalidRequest("people", "people lists a person twice: name each person once")
         return places
 
-    def _pinned(self, name: str) -> PinnedAdapter:
+    def _pinned(self, name: str, is_delivered: bool) -> PinnedAdapter:
         if name not in self._found:
             self._found[name] = self._look_up(name)
+        if is_delivered and name in self._not_approved:
+            return self._not_approved[name]
         if isinstance(found := self._found[name], MagicIDError):
             raise found.with_traceback(None)  # Otherwise the traceback would grow with every request.
         return found
@@ -110,12 +118,15 @@ class RequestChecker:
             self._class_words.of(adapter.identity_id, adapter.version)
         except StorageError:
             raise
+        except NotApproved as error:
+            self._not_approved[name] = PinnedAdapter(adapter.identity_id, adapter.version)
+            return error
         except MagicIDError as error:
             return error
         return PinnedAdapter(adapter.identity_id, adapter.version)
 
     def _resolve(self, name: str) -> adapters.AdapterRef:
-        """Resolve a name. Only aliases and prefixes need `adapters.resolve`, which lists all people for every call."""
+        """Resolve a name. Only aliases, prefixes and refusals need `_resolve_unchecked`, which lists all people."""
         person, _, version = name.partition("@")
         if (identity_id := self._ids.get(ids.key(person))) is None:
             raise AdapterError(f"the run has no adapter of {person!r}", "check the id with `magicid status`")
@@ -125,7 +136,7 @@ class RequestChecker:
             )
         else:
             found = adapters.served(self._run, identity_id)
-        return found or adapters.resolve(self._run, name)
+        return found or _resolve_unchecked(self._run, name)
 
     @cached_property
     def _fast_mode_error(self) -> MagicIDError | None:

@@ -188,7 +188,7 @@ class PinnedVideo:
 
         Raises:
             IdentityError: A person withdrew consent or was deleted.
-            AdapterError: An adapter was deleted.
+            AdapterError: An adapter was deleted or rejected, or lacks a required approval.
             StorageError: The storage did not respond.
         """
         for adapter in self.adapters:

@@ -34,6 +34,7 @@ FAILURE_MESSAGES = {
     "adapter_unusable": "an adapter version of this video was deleted or is damaged: retry without a version, or with "
     "another version from GET /v1/models",
     "not_consented": "a person in the video was deleted, is blocked, has not consented or has withdrawn consent",
+    "not_approved": "an adapter version of this video was rejected or needs approval: retry with an approved version",
     MODERATION_BLOCKED: "the generated clip was rejected by this endpoint's moderation policy: change the prompt",
     GENERATION_FAILED: "the video could not be generated: retry with fewer frames, steering 0 or another lora.scale",
     PEOPLE_NOT_FOUND: "the clip did not show as many people as were asked for: mention each of them in the prompt, as "

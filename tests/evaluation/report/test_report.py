@@ -377,3 +377,14 @@ def test_the_summary_chart_plots_each_method_at_its_means() -> None:
     assert "HPO: face similarity 0.200, motion 7.50, 9 clips" in drawing
     assert drawing.count('class="reach"') == 3, "bars are drawn only for existing intervals"
     assert plane.planes(lines[:1]) == []
+
+
+def test_a_person_in_details_gets_all_clips_whatever_the_budget(tmp_path, monkeypatch):
+    run = fill(str(tmp_path / "run"), takes=7, pairs=False)
+    monkeypatch.setattr(media, "BUDGET", 0)
+    sections = build_report(run, details=["ada"]).split('<section class="person"')[1:]
+    (ada,) = [section for section in sections if "These are all 7 held-out prompts" in section]
+    (bruno,) = [section for section in sections if "the first 6 of 7 held-out prompts" in section]
+    rows = run.read_parts("evaluation", MetricRow)
+    omitted = {f"omitted to keep the report small; see {row.video_uri}" for row in rows if row.method == "hpo"}
+    assert [sum(text in section for text in omitted) for section in (ada, bruno)] == [0, 6]

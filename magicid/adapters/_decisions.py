@@ -1,0 +1,253 @@
+"""Stores the reviewers' decisions about versions, and whether a run requires approval.
+
+Each decision is a new file in `adapters/<identity>/` that never changes, so a restore can only add to them. Its name
+says all that the rule needs, so one listing of the folder shows which versions may be used. The run's `approval.json`
+holds the policy. `names` applies both. All functions that read or write can raise StorageError.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterable, Mapping
+from dataclasses import asdict, dataclass, field
+from datetime import UTC, datetime
+from typing import Literal, cast
+
+from pydantic import TypeAdapter, ValidationError
+
+from magicid import storage
+from magicid.adapters.versions import PREVIEW, VERSION, AdapterRef, folder_of, listing, read_manifest, release_of
+from magicid.errors import AdapterError, IdentityError, StorageError
+from magicid.people.privacy import permission
+from magicid.storage.locations import _as_argument
+
+State = Literal["pending", "approved", "rejected"]
+PENDING: State = "pending"
+APPROVED: State = "approved"
+REJECTED: State = "rejected"
+POLICY_NAME = "approval.json"
+
+STATES = (APPROVED, PENDING, REJECTED)  # The strictest is last.
+_FILE_NAME = re.compile(rf"decision-({VERSION.pattern})-(\d+)-({'|'.join(STATES)})-(owner|admin)\.json")
+
+
+class NotApproved(AdapterError):
+    """A version was rejected, or the run requires an approval that it lacks."""
+
+    code = "not_approved"
+
+
+class DecisionRefused(AdapterError):
+    """The reviewer may not make this decision."""
+
+    code = "decision_refused"
+
+
+@dataclass(frozen=True)
+class Policy:
+    """What a run requires before a version is used.
+
+    Attributes:
+        required: Whether only approved versions are used. Otherwise only rejected ones are refused.
+        owners_may_approve: Whether an owner's approval satisfies that requirement.
+        changed_at: The ISO 8601 time of the last change, by which a restore finds the newest policy.
+    """
+
+    required: bool = False
+    owners_may_approve: bool = False
+    changed_at: str = ""
+
+    @property
+    def accepts_owners(self) -> bool:
+        """Whether owners can approve. Without a requirement, their approval only replaces their own rejection."""
+        return self.owners_may_approve or not self.required
+
+
+_POLICY = TypeAdapter(Policy)
+
+
+@dataclass(frozen=True)
+class Decision:
+    """One decision about a version, as its file's name describes it.
+
+    Attributes:
+        sequence: It counts the version's decisions from 1.
+        by_owner: Whether the person's owner made it. Otherwise an admin or the operator did.
+    """
+
+    version: str
+    sequence: int
+    state: State
+    by_owner: bool
+
+    @property
+    def file_name(self) -> str:
+        """The name of its file in the identity's adapter folder."""
+        role = "owner" if self.by_owner else "admin"
+        return f"decision-{self.version}-{self.sequence:04d}-{self.state}-{role}.json"
+
+    @property
+    def precedence(self) -> tuple[int, int, bool]:
+        """The key that sorts the decision in force last. Of two simultaneous ones, the stricter counts."""
+        return self.sequence, STATES.index(self.state), not self.by_owner
+
+
+@dataclass(frozen=True)
+class Details:
+    """The content of a decision's file. `decided_at` is an ISO 8601 time."""
+
+    reviewer: str = ""
+    decided_at: str = ""
+    reason: str = ""
+
+
+_DETAILS = TypeAdapter(Details)
+
+
+def parse_name(file_name: str) -> Decision | None:
+    """Return the decision that a file of an identity's adapter folder records, or None for any other file."""
+    found = _FILE_NAME.fullmatch(file_name)
+    return Decision(found[1], int(found[2]), cast(State, found[3]), found[4] == "owner") if found else None
+
+
+@dataclass(frozen=True)
+class Decisions:
+    """The decision in force for each of one identity's reviewed versions, with the run's policy."""
+
+    policy: Policy = Policy()
+    latest: Mapping[str, Decision] = field(default_factory=dict)
+
+    @classmethod
+    def from_listing(cls, file_names: Iterable[str], policy: Policy) -> Decisions:
+        """Find the decisions among the files of an identity's adapter folder."""
+        decisions = sorted(filter(None, map(parse_name, file_names)), key=lambda decision: decision.precedence)
+        return cls(policy, {decision.version: decision for decision in decisions})
+
+    def state_of(self, version: str) -> State:
+        """Return a version's state. An owner's approval counts only while the policy accepts it."""
+        decision = self.latest.get(version)
+        if decision is None or (decision.state == APPROVED and decision.by_owner and not self.policy.accepts_owners):
+            return PENDING
+        return decision.state
+
+    def allows(self, version: str, release: str) -> bool:
+        """Return whether a version with this `release` may be used."""
+        state = self.state_of(version)
+        return (state == APPROVED and release != PREVIEW) if self.policy.required else state != REJECTED
+
+    def describe_refusal(self, version: str, release: str) -> str:
+        """Return why a version may not be used, as the words that follow its name."""
+        if self.state_of(version) == REJECTED:
+            return "was rejected by a reviewer"
+        return "is only a preview, which cannot be approved" if release == PREVIEW else "has not been approved yet"
+
+    def why_not(self, version: str, release: str, state: State, *, by_owner: bool) -> DecisionRefused | None:
+        """Return why a reviewer may not give a version this state, or None if they may."""
+        if state == APPROVED and release == PREVIEW:
+            return DecisionRefused(f"{version} is only a preview", "wait for the finished version, and approve that")
+        if by_owner and self.state_of(version) == REJECTED and not self.latest[version].by_owner:
+            return DecisionRefused(f"an admin has rejected {version}", "train again, or ask an admin to change that")
+        if by_owner and state == APPROVED and not self.policy.accepts_owners:
+            return DecisionRefused("the operator does not let owners approve versions", "ask an admin to approve it")
+        return None
+
+
+def read(run: str, identity_id: str, policy: Policy | None = None) -> Decisions:
+    """Read an identity's decisions. The run's policy is read too, unless it is given."""
+    return Decisions.from_listing(listing(run, identity_id).get(identity_id, {}), policy or read_policy(run))
+
+
+def read_details(run: str, identity_id: str, decision: Decision) -> Details:
+    """Read who made a decision, when and why. A damaged file has no details, but its name keeps it in force."""
+    try:
+        return _DETAILS.validate_json(_read_if_present(location_of(run, identity_id, decision)) or b"")
+    except ValidationError:
+        return Details()
+
+
+def location_of(run: str, identity_id: str, decision: Decision) -> str:
+    """Return the location of a decision's file."""
+    return storage.join(folder_of(run, identity_id), decision.file_name)
+
+
+def check(run: str, identity_id: str, version: str, release: str) -> None:
+    """Raise NotApproved, with the operator's next action, unless a version may be used."""
+    decisions = read(run, identity_id)
+    if decisions.allows(version, release):
+        return
+    name = f"{identity_id}@{version}"
+    run_argument = _as_argument(run)
+    if decisions.state_of(version) == REJECTED:
+        action = f"retrain {identity_id}, or approve another version with `magicid review {run_argument}`"
+    elif release == PREVIEW:
+        action = "wait for the finished version, and approve that"
+    else:
+        action = f"approve it with `magicid review {run_argument}` or `magicid adapters approve {run_argument} {name}`"
+    raise NotApproved(f"{name} {decisions.describe_refusal(version, release)}", action)
+
+
+def check_may_decide(run: str, adapter: AdapterRef, state: State, *, by_owner: bool = False) -> Decisions:
+    """Raise DecisionRefused if `decide` would, and otherwise return the identity's decisions."""
+    decisions = read(run, adapter.identity_id)
+    release = release_of(read_manifest(adapter.location))
+    if refusal := decisions.why_not(adapter.version, release, state, by_owner=by_owner):
+        raise DecisionRefused(f"{adapter.identity_id}: {refusal.problem}", refusal.action)
+    return decisions
+
+
+def decide(
+    run: str, adapter: AdapterRef, state: State, reviewer: str, reason: str = "", *, by_owner: bool = False
+) -> Decision:
+    """Record a decision about a version, in place of any earlier one.
+
+    Raises:
+        DecisionRefused: It approves a preview, or the owner may not make it.
+        IdentityError: The person was deleted meanwhile.
+    """
+    previous = check_may_decide(run, adapter, state, by_owner=by_owner).latest.get(adapter.version)
+    decision = Decision(adapter.version, previous.sequence + 1 if previous else 1, state, by_owner)
+    write(run, adapter.identity_id, decision, Details(reviewer, _now(), reason))
+    if permission.is_deleted(run, adapter.identity_id):  # The deletion may have missed the new file.
+        storage.remove(location_of(run, adapter.identity_id, decision))
+        raise IdentityError(f"{adapter.identity_id} was deleted", "review another person")
+    return decision
+
+
+def write(run: str, identity_id: str, decision: Decision, details: Details) -> None:
+    """Store a decision without any check."""
+    storage.write_json(location_of(run, identity_id, decision), asdict(details))
+
+
+def read_policy(run: str) -> Policy:
+    """Read a run's policy. A damaged file requires an admin's approval, because it may have done so before."""
+    data = _read_if_present(storage.join(run, POLICY_NAME))
+    return Policy() if data is None else parse_policy(data) or Policy(required=True)
+
+
+def parse_policy(data: bytes) -> Policy | None:
+    """Parse the content of `approval.json`, or return None if it is damaged."""
+    try:
+        return _POLICY.validate_json(data) if "required" in json.loads(data) else None
+    except (ValueError, TypeError):
+        return None
+
+
+def write_policy(run: str, *, required: bool, owners_may_approve: bool) -> Policy:
+    """Change a run's policy, and return it."""
+    policy = Policy(required, owners_may_approve, _now())
+    storage.write_json(storage.join(run, POLICY_NAME), asdict(policy))
+    return policy
+
+
+def _read_if_present(location: str) -> bytes | None:
+    try:
+        return storage.read_bytes(location)
+    except StorageError as error:
+        if storage.is_missing(error):
+            return None
+        raise
+
+
+def _now() -> str:
+    return datetime.now(UTC).isoformat(timespec="milliseconds")
