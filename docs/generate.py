@@ -6,6 +6,7 @@ import re
 from pathlib import Path
 
 from docs import first_run_needs, gpu_tables, result_tables, simulated_figures
+from docs.api_page import api_page
 from docs.cli_reference import cli_page
 from docs.http_reference import http_page
 from docs.metrics_reference import metrics_page
@@ -52,7 +53,8 @@ def _reference_pages() -> dict[str, str]:
         "http-api": http_page(),
         "metrics": metrics_page(),
     }
-    return {f"docs/reference/{name}.md": text for name, text in pages.items()}
+    files = {f"docs/reference/{name}.md": text for name, text in pages.items()}
+    return files | {"serve/page/api.html": api_page(pages["http-api"])}
 
 
 if __name__ == "__main__":

@@ -264,7 +264,12 @@ def grant(name: TenantName, identity_id: IdentityId, settings: Settings = None) 
 @exits_on_error
 def revoke(name: TenantName, identity_id: IdentityId, settings: Settings = None) -> None:
     """Withdraw a tenant's permission to use an identity that another tenant owns."""
-    _open_stores(settings).tenants.revoke(name, identity_id)
+    if not _open_stores(settings).tenants.revoke(name, identity_id):
+        problem = f"{name} had no grant for {identity_id}, so nothing changed"
+        action = (
+            "an owner needs none; to stop their videos, use `magicid adapters reject` or `magicid identities block`"
+        )
+        typer.echo(escape_controls(f"warning {problem}: {action}"), err=True)
 
 
 @app.command()

@@ -45,14 +45,19 @@ def check(settings: ServeSettings) -> None:
         check_writable(settings.adapters)
     open_signer(settings)
     open_outbox(settings)
-    if settings.moderation:
-        for key, rule in labels.rules_by_key(policy.load(settings.moderation)):
-            labels.label_indices(rule, labels.folder_of(rule, key))
+    check_moderation(settings)
     if settings.compiler:
         import torch
 
         if settings.compiler not in (backends := torch.compiler.list_backends()):
             raise RecipeError(f"endpoint setting compiler: torch has no {settings.compiler!r}", f"known: {backends}")
+
+
+def check_moderation(settings: ServeSettings) -> None:
+    """Raise a MagicIDError if the moderation policy is invalid, or its models are missing."""
+    if settings.moderation:
+        for key, rule in labels.rules_by_key(policy.load(settings.moderation)):
+            labels.label_indices(rule, labels.folder_of(rule, key))
 
 
 @functools.cache
@@ -141,6 +146,8 @@ def open_parts(
     engine: Callable[[], EngineStatus] = lambda: EngineStatus(0),
     photo_checks: PhotoChecks | None = None,
     content_checks: ContentChecks | None = None,
+    *,
+    has_video_model: bool = True,
 ) -> Parts:
     """Build the components that the HTTP API depends on.
 
@@ -148,6 +155,7 @@ def open_parts(
         engine: Returns the status of the engine replicas.
         photo_checks: Checks uploaded photos. By default, they are checked in this process.
         content_checks: Applies the moderation policy, if there is one. By default, that happens in this process.
+        has_video_model: Whether the video model's files are here. Without them, the adapters of any model are listed.
     """
     database = open_database(settings.database_url)
     loaded_recipe = recipe.load(settings.recipe)
@@ -155,7 +163,7 @@ def open_parts(
     moderation = open_moderation(settings, content_checks)
     tenants = TenantStore(database)
     base = settings.base or loaded_recipe.name
-    base_sha256 = backbones.base_sha256(loaded_recipe)
+    base_sha256 = backbones.base_sha256(loaded_recipe) if has_video_model else ""
     return Parts(
         jobs=open_jobs(settings),
         tenants=tenants,

@@ -199,6 +199,9 @@ class WorkQueues:
         decoders = min(4, max(1, machine.cpus() // 2))  # Each uses a core, and half of the cores stay free for polls.
         self.video_decoders = WorkQueue("the video decoder", slots=decoders, tenant_slots=2)
         self.previews = WorkQueue("preview images", slots=2, tenant_slots=2)  # Each decoder uses a core.
+        # Each decodes and encodes a whole clip, and a reviewer asks for a dozen at once.
+        encoders = max(2, decoders)
+        self.test_clips = WorkQueue("test clips", slots=encoders, tenant_slots=encoders)
         # These take far less time than previews, so one queue could not estimate the waits of both.
         self.small_images = WorkQueue("stills and avatars", slots=4, tenant_slots=2)
         self.verdicts = WorkQueue("verdicts", slots=8, tenant_slots=4)  # Each reads several files of the run.

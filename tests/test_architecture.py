@@ -25,7 +25,8 @@ ORDER = {
     "serve": """
         tables foreign_tables postgres database schema logs slow_work clips records middleware settings
         video_trace admin catalog enrolment run_people deletion backup moderation previews page
-        name_lookup webhooks readiness metrics api parts nodes replica dispatcher app local_access local migrations
+        name_lookup webhooks readiness metrics api parts nodes replica dispatcher app local_access local review
+        migrations
     """,
 }
 """Each package's components, lowest layer first. `serve` may import `ray_jobs`, and both import `magicid`.

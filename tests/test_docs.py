@@ -18,6 +18,7 @@ import ray_jobs.pilot
 import ray_jobs.submit
 import serve.admin
 import serve.local
+import serve.review
 from docs import formatting, generate, gpu_tables, settings_reference
 from magicid import moved, recipe
 from magicid.operations.planning import plan
@@ -43,6 +44,7 @@ PROGRAMS = {  # Longer names come first: `magicid` passes the arguments of these
     "magicid submit batch": typer.main.get_command(ray_jobs.generate.app),
     "magicid submit": typer.main.get_command(ray_jobs.submit.app),
     "magicid serve": typer.main.get_command(serve.local.app),
+    "magicid review": typer.main.get_command(serve.review.app),
     "magicid admin": typer.main.get_command(serve.admin.app),
     "magicid": typer.main.get_command(magicid.cli.app),
     "python -m ray_jobs.customize": typer.main.get_command(ray_jobs.customize.app),

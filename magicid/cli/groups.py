@@ -10,7 +10,7 @@ from magicid.utils import _help
 
 PANELS = {
     "Prepare": ("examples", "recipes", "models", "identities", "check", "plan", "rehearse"),
-    "Train": ("run", "pilot", "submit", "status", "retry", "retrain", "cancel", "report", "verdicts"),
+    "Train": ("run", "pilot", "submit", "status", "retry", "retrain", "cancel", "report", "verdicts", "review"),
     "Use adapters": ("generate", "batch", "serve", "admin", "backup", "restore", "adapters", "provenance"),
     "Evaluate": ("compare", "evaluate", "results", "study"),
 }

@@ -23,6 +23,7 @@ PROGRAMS = {
     "submit": ("ray_jobs.submit", "Submit a run, a pilot or a batch to a Ray cluster, or follow its running job."),
     "batch": ("ray_jobs.generate", "Generate the videos of a table into a folder or bucket."),
     "serve": ("serve.local", "Serve a run's adapters on this machine, with an HTTP API and a web page."),
+    "review": ("serve.review", "Review a run's test clips in a browser, and approve or reject each person."),
     "admin": ("serve.admin", "Manage the endpoint's tenants, API keys and grants, and read its audit log."),
 }
 """Maps each command's name to (implementing module, help text). The modules can also be run with `python -m`."""

@@ -17,9 +17,11 @@ from serve.api import (
     content,
     enrolment,
     errors,
+    held_out_clips,
     identities,
     openapi,
     photos,
+    reviews,
     selfie_video,
     stills,
     usage,
@@ -75,6 +77,8 @@ def create_api(settings: ServeSettings, parts: Parts) -> FastAPI:
     app.include_router(stills.router)
     app.include_router(blocks.router)
     app.include_router(verification.router)
+    app.include_router(reviews.router)
+    app.include_router(held_out_clips.router)
     app.include_router(usage.router)
     app.include_router(page.router)
     app.add_api_route("/healthz", _health, methods=["GET"], tags=["operation"])

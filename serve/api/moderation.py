@@ -1,4 +1,4 @@
-"""Applies the moderation policy to prompts, captions, photos and stills. Without a policy, all are allowed.
+"""Applies the moderation policy to prompts, captions, photos, stills and test clips. Without a policy, all are allowed.
 
 Every check can raise `serve.slow_work.Overloaded`.
 """
@@ -12,6 +12,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Literal, TypeVar
 
+import numpy as np
 from fastapi.concurrency import run_in_threadpool
 
 from magicid.errors import ModerationUnavailable
@@ -26,11 +27,11 @@ from serve.schema import MODERATION_BLOCKED
 
 TIMEOUT_S = 25.0  # This is shorter than the time that gateways usually allow.
 _RETRY_S = 5.0
-_MAX_STILL_VERDICTS = 10_000
+_MAX_KEPT_VERDICTS = 10_000
 _CHARACTERS_PER_COST = 150  # This many characters take about as long again as a very short text.
 _log = logging.getLogger("magicid.serve")
 
-Content = TypeVar("Content", str, bytes)
+Content = TypeVar("Content", str, bytes, np.ndarray)
 Result = TypeVar("Result")
 
 
@@ -84,10 +85,31 @@ async def allows_still(call: Call, data: bytes) -> bool:
     verdicts = moderation.allowed_stills
     key = hashlib.sha256(data).digest()
     if key not in verdicts:
-        verdicts[key] = await _run(call, moderation.checks.check_photo, data) == PhotoFinding()
-        if len(verdicts) > _MAX_STILL_VERDICTS:
-            del verdicts[next(iter(verdicts))]
+        _keep(verdicts, key, await _run(call, moderation.checks.check_photo, data) == PhotoFinding())
     return verdicts[key]
+
+
+async def check_test_clip(call: Call, identity_id: str, frames_FHWC: np.ndarray) -> None:
+    """Raise ApiError if the policy rejects one of a test clip's frames (403), or cannot check them (503)."""
+    moderation = call.context.parts.moderation
+    if moderation is None:
+        return
+    categories = moderation.test_clip_categories
+    key = hashlib.sha256(frames_FHWC.tobytes()).digest()
+    if key not in categories:
+        found = await _run(call, moderation.checks.check_frames, frames_FHWC)
+        if found:
+            await _record(call, moderation, "clip", found, identity_id)
+        _keep(categories, key, found)
+    if category := categories[key]:
+        message = f"this endpoint's moderation policy withholds the clip as {category}: consider rejecting the version"
+        raise ApiError(403, "clip_withheld", message, details={"stage": "clip", "category": category})
+
+
+def _keep(verdicts: dict[bytes, Result], key: bytes, verdict: Result) -> None:
+    verdicts[key] = verdict
+    if len(verdicts) > _MAX_KEPT_VERDICTS:
+        del verdicts[next(iter(verdicts))]
 
 
 async def _run(call: Call, check: Callable[[Content], Result], content: Content) -> Result:

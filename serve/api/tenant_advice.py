@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from magicid.evaluation.verdict import Problem
 
+_ASK = "ask the operator"
 _JUDGE = "judge a few videos yourself"
 _OTHER_SETTINGS = f"{_JUDGE}, or ask the operator to train with other settings"
 
@@ -29,7 +30,7 @@ def _add_photos(photos: str, message: str = "") -> _Advice:
 
 
 _SHARPER = "sharper, more varied photos"
-_OTHER_PLACES = "captioned photos from other places"
+_OTHER_PLACES = "photos from other places"
 _BY_CODE = {
     "training_failed": _Advice("the last training failed", "train again", needs_training=True),
     "few_verified": _add_photos(_SHARPER),
@@ -73,12 +74,13 @@ def _legacy_cause(warning: str) -> str:
     return next((cause for phrase, cause in _LEGACY_CAUSES.items() if phrase in warning), "")
 
 
-def for_tenant(problem: Problem, *, can_train: bool, is_held: bool) -> tuple[str, str]:
+def for_tenant(problem: Problem, *, can_train: bool, is_held: bool, is_operator: bool = False) -> tuple[str, str]:
     """Return a problem's message and action.
 
     Args:
         can_train: Whether the key can add photos of the person and train them.
         is_held: Whether the job held the version back, because it validated worse.
+        is_operator: Whether the key is an admin's, who cannot be told to ask the operator.
     """
     advice = _BY_CODE[problem.code]
     if problem.code == "training_warning":
@@ -88,7 +90,7 @@ def for_tenant(problem: Problem, *, can_train: bool, is_held: bool) -> tuple[str
     elif problem.cause == "hpo_colour":
         advice = _CHANGED_BY_HPO[problem.code]
     needs_operator = advice.needs_training and not can_train
-    return (
-        advice.message or problem.problem,
-        f"ask the operator to {advice.action}" if needs_operator else advice.action,
-    )
+    action = f"{_ASK} to {advice.action}" if needs_operator else advice.action
+    if is_operator:
+        action = action.replace(f"{_ASK} to ", "").replace(_ASK, "see `magicid status`")
+    return advice.message or problem.problem, action

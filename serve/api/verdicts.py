@@ -55,7 +55,7 @@ class ModelVerdict(BaseModel):
 
 @router.get("/v1/models/{model}/verdict")
 async def retrieve_verdict(call: Authorized, model: ModelName) -> ModelVerdict:
-    """Return whether a person's adapter is ready. Videos can be requested whatever the verdict is.
+    """Return whether a person's adapter is ready. The verdict itself prevents no video.
 
     A name without `@` gives the verdict on the person's last training, which is flagged while another version is
     served. A name with `@` gives the verdict on that version alone.
@@ -81,7 +81,8 @@ def _read(call: Call, target: Target, *, is_pinned: bool) -> ModelVerdict:
     can_train = is_own and call.context.settings.enrolment
     is_held = visible.get(verdict.version) == adapters.HELD
     problems = dict.fromkeys(
-        (each.code, *for_tenant(each, can_train=can_train, is_held=is_held)) for each in verdict.problems
+        (each.code, *for_tenant(each, can_train=can_train, is_held=is_held, is_operator=call.tenant.admin))
+        for each in verdict.problems
     )
     return ModelVerdict(
         version=verdict.version or None,

@@ -15,7 +15,9 @@ from contextlib import suppress
 from typing import Any
 
 from magicid import storage
+from magicid.adapters import _decisions
 from magicid.errors import MagicIDError
+from magicid.evaluation import _test_clips
 from magicid.operations._node_check import last_failure
 from magicid.operations.deletion import sweep
 from magicid.people import enrolment_queue
@@ -163,12 +165,25 @@ class Reconciler:
         if queued_revision or enrolment.in_queue:
             if record and not is_unfinished and record.revision >= enrolment.revision:
                 enrolment_queue.remove(self._run, identity_id)
+                self._announce_test_clips(enrolment, record)
             else:
                 self._cancel(identity_id, max(enrolment.revision, queued_revision or 0))
             self._change(enrolment, in_queue=False)
         elif record and is_unfinished and not record.has_published and not self._has_command(identity_id):
             self._cancel(identity_id, enrolment.revision)  # An earlier version cancelled by only removing the row.
         return False
+
+    def _announce_test_clips(self, enrolment: Enrolment, record: Record) -> None:
+        """Queue the webhook for a finished evaluation, if the run requires approval.
+
+        Without that requirement, apps expect exactly one event for each training.
+        """
+        if not (enrolment.webhook_url and enrolment.status == rows.READY and record.adapter):
+            return
+        if not _decisions.read_policy(self._run.location).required:
+            return
+        if clips := _test_clips.read(self._run, enrolment.identity_id, record.adapter):
+            self._store.announce_test_clips(enrolment, record.adapter, len(clips))
 
     def _has_command(self, identity_id: str) -> bool:
         return any(command.identity_id == identity_id for command in commands.pending(self._run))

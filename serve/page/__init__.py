@@ -1,4 +1,4 @@
-"""Routes that serve the web page at `/` from this package's static files. The page loads nothing external."""
+"""Routes that serve the web page, the review page and the API reference. The pages load nothing external."""
 
 from __future__ import annotations
 
@@ -28,7 +28,8 @@ def _add_static_route(path: str, name: str, media_type: str) -> None:
     router.add_api_route(path, serve_file, methods=["GET"])
 
 
-_add_static_route("/", "index.html", "text/html; charset=utf-8")
+for _path, _name in {"/": "index.html", "/review": "review.html", "/docs": "api.html"}.items():
+    _add_static_route(_path, _name, "text/html; charset=utf-8")
 # Each file gets its own route, so no path from a request reaches the file system.
 for _file in resources.files(__name__).iterdir():
     if _media_type := _MEDIA_TYPES.get(_file.name.rpartition(".")[2]):

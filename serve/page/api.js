@@ -3,6 +3,7 @@
 import { emit } from "./events.js";
 
 export const API_URL = new URL("v1/", document.baseURI);
+export const KEY_STORAGE = "magicid.key"; // The API key's name in the tab's sessionStorage.
 export const RETRY_MS = 3000;
 const MAX_PAGE_SIZE = 100;
 

@@ -2,7 +2,7 @@
 // The API key is stored in this tab's sessionStorage.
 
 import { hasSeveralPeople, selectAdapters, selectedModel } from "./adapter-picker.js";
-import { RETRY_MS, errorMessage, pause, session } from "./api.js";
+import { KEY_STORAGE, RETRY_MS, errorMessage, pause, session } from "./api.js";
 import { catalog, loadCatalog } from "./catalog.js";
 import { $, show } from "./dom.js";
 import { emit, on } from "./events.js";
@@ -11,7 +11,6 @@ import { startIdentities } from "./identity-list.js";
 import { showLimits } from "./video-form.js";
 import { refreshVideos } from "./video-list.js";
 
-const KEY_STORAGE = "magicid.key";
 const VIEWS = { "#videos": "studio", "#people": "enrolment" }; // The address's fragment -> the id of its view.
 
 let isSignedIn = false;
@@ -41,7 +40,7 @@ async function signIn() {
   if (number !== session.number) return;
   sessionStorage.setItem(KEY_STORAGE, session.key);
   isSignedIn = $("door").hidden = true;
-  $("leave").hidden = false;
+  $("leave").hidden = $("review-link").hidden = false;
   $("views").hidden = !offersEnrolment;
   showLimits();
   // A new user has nobody to generate videos of, so enrolment comes first.
@@ -71,7 +70,7 @@ function signOut(message) {
   Object.assign(session, { key: null, number: session.number + 1 });
   isSignedIn = false;
   emit("signed-out");
-  $("leave").hidden = $("views").hidden = true;
+  $("leave").hidden = $("review-link").hidden = $("views").hidden = true;
   showView();
   $("load").textContent = "";
   $("door").hidden = false;

@@ -3,13 +3,14 @@
 import { callJson, errorMessage, session } from "./api.js";
 import { displayName } from "./catalog.js";
 import { $, show } from "./dom.js";
-import { emit } from "./events.js";
+import { emit, on } from "./events.js";
 import { pathOf } from "./identity-text.js";
 
 let shown = null;
 
-// Show the control for an enrolled identity, or hide it if there is none.
-export function showBlock(identity) {
+// Show the control at the end of a person's panel, or hide it if `identity` is null.
+export function showBlock(panel, identity) {
+  if ($("block").parentElement !== panel) panel.append($("block"));
   if (identity?.identity !== shown?.identity) {
     $("block").reset();
     for (const id of ["block-problem", "block-copies"]) show($(id));
@@ -38,3 +39,4 @@ $("block").addEventListener("submit", async (event) => {
     if (shown?.identity === id) show($("block-problem"), errorMessage(error));
   }
 });
+on("signed-out", () => showBlock($("identity"), null));

@@ -39,12 +39,24 @@ function updateModels() {
 
 export const modelOf = (identity) => catalog.models.find((model) => model.identity === identity);
 
-// Return whether a person has a model that may not be used, because they withdrew consent or are blocked.
+// Return whether a person has a model that may not be used, because of their consent, a block or a review.
 export const isModelWithheld = (identity) =>
   catalog.listed.some((model) => model.identity === identity && !isUsable(model));
 
+// Return "not_approved" or "rejected" if that keeps a person's model from being used.
+export function refusalOf(identity) {
+  const reason = catalog.listed.find((model) => model.identity === identity)?.unavailable_because;
+  return ["not_approved", "rejected"].includes(reason) ? reason : undefined;
+}
+
 // Return the models of the people who were trained by a batch run, or whom another tenant shares with the key.
-export const unenrolledModels = () => catalog.models.filter(({ identity }) => identity && !enrolled.has(identity));
+// An admin also sees the blocked ones, in order to lift a block.
+export function unenrolledModels(isAdmin) {
+  const hidden = isAdmin ? ["not_consented"] : ["not_consented", "blocked"];
+  return catalog.listed.filter(
+    (model) => model.identity && !enrolled.has(model.identity) && !hidden.includes(model.unavailable_because),
+  );
+}
 
 export const avatarPath = (model) =>
   enrolled.get(model.identity)?.avatarPath ?? `models/${encodeURIComponent(model.id)}/avatar`;

@@ -9,12 +9,20 @@ import { showIdentity } from "./identity-panel.js";
 import { displayStatus, isBusy, isModelPending, pathOf, showStatus, trainedModel } from "./identity-text.js";
 import { avatar } from "./images.js";
 import { Poller } from "./poller.js";
-import { showUnenrolled } from "./unenrolled-panel.js";
-import { refreshVerdict, verdictStatus } from "./verdicts.js";
+import { showUnenrolled, unenrolledStatus } from "./unenrolled-panel.js";
+import { refreshVerdict } from "./verdicts.js";
 
 const SELECTED_POLL_MS = 1000; // Only the selected identity is polled this often, and only while it trains.
 const LIST_POLL_MS = 10000;
+const MODELS_LAG_MS = 4000;
 const PAGE_SIZE = 100;
+const MIN_FILTERED = 8; // A shorter list needs no search.
+// The filter's value for each displayed status. Any other status is a verdict, and such a person is usable.
+const GROUPS = {
+  ...Object.fromEntries(["created", "queued", "training", "failed", "cancelled"].map((status) => [status, "untrained"])),
+  ...Object.fromEntries(["rejected", "blocked", "withdrawn"].map((status) => [status, "refused"])),
+  not_approved: "not_approved",
+};
 const FIELD_INPUTS = { id: "new-id", class_word: "new-class-word", consent: "new-consent" };
 
 const initialState = () => ({
@@ -25,10 +33,13 @@ const initialState = () => ({
   hasMore: false,
   listedAt: 0,
   modelsKey: null,
+  reloadModelsUntil: 0,
+  deletedIds: new Set(),
 });
 let state = initialState();
 const poller = new Poller(load, apply);
 
+const isFiltered = () => Boolean($("roster-search").value || $("roster-filter").value);
 const selected = () => state.identities.find(({ identity }) => identity === state.selectedId);
 
 // Load the identities if the endpoint offers enrolment, and return whether it does.
@@ -52,14 +63,15 @@ async function load() {
     identities = identities.map((each) => (each.identity === fresh?.identity ? fresh : each));
     if (!fresh) listedAt = 0;
   } else {
-    ({ items: identities, hasMore } = await list("identities", state.limit));
+    ({ items: identities, hasMore } = await list("identities", isFiltered() ? Infinity : state.limit));
     listedAt = Date.now();
   }
   const modelsKey = JSON.stringify(
     identities.map((each) => [each.model, each.versions, each.status, isWithheld(each)]),
   );
   const hasChanged = state.modelsKey !== null && modelsKey !== state.modelsKey;
-  if (hasChanged || identities.some(isModelPending)) await Promise.all([loadCatalog(), showBudget()]);
+  const awaitsModels = identities.some(isModelPending) || Date.now() < state.reloadModelsUntil;
+  if (hasChanged || awaitsModels) await Promise.all([loadCatalog(), showBudget()]);
   return { identities, hasMore, listedAt, modelsKey };
 }
 
@@ -68,14 +80,17 @@ function apply(loaded) {
   if (state.modelsKey === null) state.selectedId = loaded.identities[0]?.identity ?? null;
   Object.assign(state, loaded);
   render();
-  return selected() && (isBusy(selected()) || isModelPending(selected())) ? SELECTED_POLL_MS : LIST_POLL_MS;
+  const isChanging = selected() && (isBusy(selected()) || isModelPending(selected()));
+  return isChanging || Date.now() < state.reloadModelsUntil ? SELECTED_POLL_MS : LIST_POLL_MS;
 }
 
 function render() {
   rememberEnrolled(state.identities);
   // Until all enrolled identities are loaded, an unknown model may belong to one of them.
-  const unenrolled = state.hasMore ? [] : unenrolledModels();
-  const entries = [...enrolledEntries(), ...unenrolled.map(unenrolledEntry)];
+  const models = state.hasMore ? [] : unenrolledModels(state.limits.admin);
+  const unenrolled = models.filter(({ identity }) => !state.deletedIds.has(identity));
+  const everyone = [...enrolledEntries(), ...unenrolled.map(unenrolledEntry)];
+  const entries = everyone.filter(matchesFilters);
   const shown = entries.slice(0, state.limit);
   const hadFocus = $("identities").contains(document.activeElement);
   const key = [state.selectedId, shown.map(({ id, name, facePath }) => [id, name, facePath])];
@@ -87,12 +102,20 @@ function render() {
   }
   if (hadFocus && !$("identities").contains(document.activeElement))
     $("identities").querySelector("[aria-pressed=true]")?.focus();
-  $("no-identities").hidden = entries.length > 0;
+  $("no-identities").hidden = everyone.length > 0;
+  $("no-matches").hidden = !everyone.length || entries.length > 0 || state.hasMore;
+  $("roster-filters").hidden = everyone.length < MIN_FILTERED && !isFiltered();
   $("more-identities").hidden = !state.hasMore && entries.length === shown.length;
   const selectedModel = unenrolled.find(({ identity }) => identity === state.selectedId);
   $("new-identity").hidden = Boolean(selected() ?? selectedModel);
   showIdentity(selected(), state.limits);
-  showUnenrolled(selectedModel);
+  showUnenrolled(selectedModel, state.limits.admin);
+}
+
+function matchesFilters({ name, status }) {
+  const group = $("roster-filter").value;
+  const hasText = name.toLowerCase().includes($("roster-search").value.trim().toLowerCase());
+  return hasText && (!group || group === (GROUPS[status] ?? "usable"));
 }
 
 function enrolledEntries() {
@@ -108,8 +131,8 @@ function enrolledEntries() {
 const unenrolledEntry = (model) => ({
   id: model.identity,
   name: model.identity,
-  status: verdictStatus(model),
-  model,
+  status: unenrolledStatus(model),
+  model: model.available ? model : undefined,
   facePath: avatarPath(model),
 });
 
@@ -156,8 +179,19 @@ $("more-identities").addEventListener("click", () => {
   Object.assign(state, { limit: state.limit + PAGE_SIZE, listedAt: 0 });
   poller.refresh();
 });
+$("roster-filters").addEventListener("input", () => {
+  render();
+  if (!state.hasMore) return;
+  state.listedAt = 0; // A search must cover the people who have not been loaded yet.
+  poller.refresh();
+});
 // A change's response holds the new state, unless the identity was deleted or only a photo changed.
 on("identity-changed", ({ id, identity, isDeleted }) => {
+  if (!state.identities.some((each) => each.identity === id)) {
+    // Only the list of models describes a person of a batch run, and it lags a few seconds behind.
+    state.reloadModelsUntil = Date.now() + MODELS_LAG_MS;
+    if (isDeleted) state.deletedIds.add(id);
+  }
   if (isDeleted) state.identities = state.identities.filter((each) => each.identity !== id);
   if (identity) state.identities = state.identities.map((each) => (each.identity === id ? identity : each));
   if (id !== state.selectedId) state.listedAt = 0;
@@ -169,5 +203,6 @@ on("signed-out", () => {
   state = initialState();
   clear($("identities"));
   $("new-identity").reset();
+  $("roster-search").value = $("roster-filter").value = "";
   show($("new-problem"));
 });

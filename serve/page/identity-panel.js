@@ -2,7 +2,8 @@
 
 import { asSentence, callJson, errorMessage, session } from "./api.js";
 import { showBlock } from "./block.js";
-import { isWithdrawn, isWithheld } from "./catalog.js";
+import { isWithdrawn, isWithheld, refusalOf } from "./catalog.js";
+import { deletePerson } from "./deletion.js";
 import { $, ago, button, clear, element, replaceIfChanged, show } from "./dom.js";
 import { emit, on } from "./events.js";
 import {
@@ -10,6 +11,7 @@ import {
   isBusy,
   isModelPending,
   pathOf,
+  reviewLink,
   showStatus,
   statusNote,
   trainedModel,
@@ -33,11 +35,11 @@ export function showIdentity(identity, limits) {
   $("identity").hidden = !identity;
   showStills(identity);
   showVerdict($("identity-verdict"), trainedModel(identity));
-  showBlock(limits?.admin ? identity : null);
+  if (identity) showBlock($("identity"), limits.admin ? identity : null);
   if (!identity) return;
   $("identity-name").textContent = identity.id;
   showStatus($("identity-state"), displayStatus(identity));
-  $("identity-note").textContent = statusNote(identity, limits.min_photos);
+  $("identity-note").textContent = statusNote(identity, limits.min_photos, limits.video_enabled);
   show($("identity-error"), identity.status === "failed" && identity.error && asSentence(identity.error.message));
   $("identity-progress").hidden = !isBusy(identity);
   $("identity-progress").value = identity.progress;
@@ -58,10 +60,12 @@ function trainingLabel(identity) {
 }
 
 function showTraining(identity, limits) {
-  const canGenerate = Boolean(identity.model) && !isWithheld(identity);
+  const canGenerate = Boolean(identity.model) && !isWithheld(identity) && !refusalOf(identity.identity);
   const isIdle = !isBusy(identity) && !isWithheld(identity);
   $("generate").hidden = !canGenerate;
   $("generate").disabled = isModelPending(identity);
+  $("identity-review").hidden = !identity.model || isWithheld(identity);
+  $("identity-review").href = reviewLink(identity.identity);
   $("cancel-training").hidden = !isBusy(identity);
   $("train").hidden = !isIdle;
   $("train").textContent = trainingLabel(identity);
@@ -104,7 +108,7 @@ async function change(problemId, method, route, json) {
   try {
     const response = await callJson(pathOf(shown) + route, { method, json });
     if (number !== session.number) return;
-    emit("identity-changed", method === "DELETE" ? { id, isDeleted: true } : { id, identity: response });
+    emit("identity-changed", { id, identity: response });
   } catch (error) {
     if (shown?.identity === id) show($(problemId), errorMessage(error));
   } finally {
@@ -127,10 +131,7 @@ $("grant").addEventListener("submit", (event) => {
   event.preventDefault();
   change("consent-problem", "PUT", "/consent", { consent_status: "granted", consent: $("grant-consent").value.trim() });
 });
-$("delete-identity").addEventListener("click", () => {
-  if (confirm(`Delete ${shown.id} permanently, with all photos, versions and videos?`))
-    change("consent-problem", "DELETE", "");
-});
+$("delete-identity").addEventListener("click", () => deletePerson(shown, $("identity"), $("consent-problem")));
 on("signed-out", () => {
   showIdentity(null);
   clear($("identity-name"), $("identity-error"), $("consent-note"), $("versions"));

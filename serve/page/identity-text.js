@@ -1,7 +1,7 @@
 // The state of an enrolled identity, and the words that describe it in the list and in its panel.
 
 import { asSentence } from "./api.js";
-import { isWithdrawn, isWithheld, modelOf } from "./catalog.js";
+import { isWithdrawn, isWithheld, modelOf, refusalOf } from "./catalog.js";
 import { verdictStatus } from "./verdicts.js";
 
 const STATUS_LABELS = {
@@ -17,6 +17,8 @@ const STATUS_LABELS = {
   cancelled: "Cancelled",
   withdrawn: "Withdrawn",
   blocked: "Blocked",
+  not_approved: "Awaits approval",
+  rejected: "Rejected",
 };
 // The names of the job's stages -> what a customer is told. Other stages get the general description.
 const STAGE_LABELS = {
@@ -34,7 +36,7 @@ export const isBusy = (identity) => identity.status === "queued" || identity.sta
 
 // The list of models can lag a few seconds behind an identity's first version.
 export const isModelPending = (identity) =>
-  Boolean(identity.model) && !isWithheld(identity) && !modelOf(identity.identity);
+  Boolean(identity.model) && !isWithheld(identity) && !modelOf(identity.identity) && !refusalOf(identity.identity);
 
 // The path of an identity's routes. The run-wide id is used because an admin may see one `id` in several tenants.
 export const pathOf = (identity) => `identities/${encodeURIComponent(identity.identity)}`;
@@ -42,10 +44,13 @@ export const pathOf = (identity) => `identities/${encodeURIComponent(identity.id
 // The status "ready" only says that a training has ended. From then on, the verdict on this model is shown.
 export const trainedModel = (identity) => (identity?.status === "ready" ? modelOf(identity.identity) : undefined);
 
+export const reviewLink = (identity) => `review#search=${encodeURIComponent(identity)}`;
+
 export function displayStatus(identity) {
   if (identity.blocked) return "blocked";
   if (isWithdrawn(identity)) return "withdrawn";
-  return identity.status === "ready" ? verdictStatus(trainedModel(identity)) : identity.status;
+  if (identity.status !== "ready") return identity.status;
+  return refusalOf(identity.identity) ?? verdictStatus(trainedModel(identity));
 }
 
 export function showStatus(tag, status) {
@@ -54,14 +59,16 @@ export function showStatus(tag, status) {
 }
 
 // Say what is happening to an identity, or what the user should do next.
-export function statusNote(identity, minPhotos) {
+export function statusNote(identity, minPhotos, takesVideo) {
   if (identity.blocked) return "The operator has blocked all training and videos of this person.";
   if (isWithdrawn(identity)) return "Consent was withdrawn, so this person is neither trained nor shown in videos.";
   if (isBusy(identity))
-    return activity(identity) + (identity.model ? " Videos use the current version until the new one is trained." : "");
+    return activity(identity) + (identity.model && !refusalOf(identity.identity) ? " Videos use the current version until the new one is trained." : "");
   const missing = minPhotos - identity.photos.length;
-  if (missing > 0)
-    return `Add ${missing}${identity.photos.length ? " more" : ""} ${missing > 1 ? "photos" : "photo"} to start training.`;
+  const photos = `${missing}${identity.photos.length ? " more" : ""} ${missing > 1 ? "photos" : "photo"}`;
+  if (missing > 0) return `Add ${takesVideo ? "a selfie video or " : ""}${photos} to start training.`;
+  if (refusalOf(identity.identity) === "rejected") return "A reviewer has rejected this version. Train again to get a new one.";
+  if (refusalOf(identity.identity)) return "Videos can be generated once a reviewer has approved the test clips.";
   if (identity.status === "created")
     return "There are enough photos to start training. More photos can improve the likeness.";
   if (identity.status !== "ready")

@@ -288,6 +288,16 @@ class EnrolmentStore:
             events.enqueue(connection, ended.webhook_url, ended.identity_id, f"identity.{status}", data, now)
         return ended
 
+    def announce_test_clips(self, enrolment: Enrolment, version: str, clips: int) -> None:
+        """Queue the webhook about a version's test clips. The enrolment leaves the queue, so that it is sent once."""
+        with self.locked(enrolment.identity_id) as (connection, current):
+            if current.revision == enrolment.revision and current.in_queue and current.webhook_url:
+                rows.update(connection, current, in_queue=False)
+                data = {"id": current.name, "identity": current.identity_id, "revision": current.revision}
+                data |= {"model": f"{self.model_name(current)}@{version}", "clips": clips}
+                kind = "identity.test_clips_ready"
+                events.enqueue(connection, current.webhook_url, current.identity_id, kind, data, self.clock())
+
     def _check_may_train(self, connection: sa.Connection, enrolment: Enrolment) -> None:
         limits = self._limits
         tenant = enrolment.tenant

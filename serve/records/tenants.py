@@ -269,15 +269,17 @@ class TenantStore:
                 self._log.write("tenant.grant", subject=name, detail=detail, connection=connection)
         self._clear_key_cache()
 
-    def revoke(self, name: str, identity_id: str) -> None:
-        """Revoke a grant if it exists. Raises TenantError if the tenant does not exist."""
+    def revoke(self, name: str, identity_id: str) -> bool:
+        """Revoke a grant, and return whether it existed. Raises TenantError if the tenant does not exist."""
         with self._database.session() as connection:
             _lock_tenant(connection, name)
             where = (grants.c.tenant == name, sa.func.lower(grants.c.identity_id) == ids.key(identity_id))
-            if connection.execute(sa.delete(grants).where(*where)).rowcount:
+            existed = bool(connection.execute(sa.delete(grants).where(*where)).rowcount)
+            if existed:
                 detail = {"identity": identity_id}
                 self._log.write("tenant.revoke", subject=name, detail=detail, connection=connection)
         self._clear_key_cache()
+        return existed
 
     def remove(self, name: str, *, queue: str | None = None) -> None:
         """Remove a tenant. Its keys stop working, and its videos stay until they expire. Raises TenantError.

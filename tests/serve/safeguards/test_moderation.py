@@ -21,6 +21,7 @@ from PIL import Image
 
 from magicid import recipe
 from magicid.clips import distillation
+from magicid.clips.mp4 import encode_mp4
 from magicid.models.backbones import load_backbone
 from magicid.models.backbones.mixed_lora import LoraWeights
 from magicid.videos._generation.policy_checks import PolicyChecks
@@ -39,6 +40,7 @@ from serve.replica.deployment import EngineReplica
 from serve.replica.worker import Worker
 from serve.schema import Likeness
 from tests.distillation import SIX_STEPS, write_stand_in
+from tests.reviews import store_test_clips
 from tests.serve.calls import error_of
 from tests.serve.endpoint import BASE, BASE_SHA256, publish
 from tests.serve.enrolment_bench import FINGERPRINT, HOOK, Bench, ok
@@ -256,6 +258,19 @@ def test_a_still_is_checked_once_before_it_is_shown(moderated, service):
     service.failure = None
     assert [moderated.a.get(url).status_code for url in urls * 2] == [404, 200] * 2
     assert len(service.images) == 2
+
+
+@only_service
+def test_a_test_clip_is_checked_once_before_it_is_shown(moderated, service):
+    videos = [encode_mp4(np.asarray(image.resize((96, 96)))[None], 8) for image in (CAT, CAT.rotate(90))]
+    store_test_clips(moderated.run.location, moderated.endpoint.ada, [{}, {}], videos)
+    urls = [clip["url"] for clip in ok(moderated.a.get(f"/v1/models/{BASE}:ada/test-clips"))["data"]]
+    service.failure = Response(status_code=500)
+    assert moderated.a.get(urls[1]).status_code == 503
+    service.failure = None
+    assert [moderated.a.get(url).status_code for url in urls * 2] == [403, 200] * 2
+    assert len(service.images) == 2
+    assert [entry.action for entry in moderated.endpoint.audit.read(subject="ada")] == ["moderation.reject"]
 
 
 TWO_PEOPLE = {"people": ["ada", "carla"], "prompt": "a person and a person smile", "seed": 1}

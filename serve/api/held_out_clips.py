@@ -1,0 +1,165 @@
+"""Routes that show a version's test clips, and the photos that they should resemble, to the owner or an admin."""
+
+from __future__ import annotations
+
+import io
+from typing import Annotated, Any, Literal
+from urllib.parse import quote
+
+import numpy as np
+from fastapi import APIRouter, Path, Response
+from fastapi.concurrency import run_in_threadpool
+from PIL import Image
+from pydantic import BaseModel, Field
+
+from magicid import storage
+from magicid.clips.mp4 import decode_mp4
+from magicid.errors import StorageError
+from magicid.evaluation import _test_clips
+from magicid.people.images.photos import read_image
+from magicid.rewards.frames import evenly_spaced
+from magicid.runs.directory import Run
+from magicid.schema import MetricRow
+from magicid.videos._generation.safeguards import new_claim, signed_mp4
+from serve.api import enrolled, moderation, own_ids
+from serve.api.call import Authorized, Call
+from serve.api.enrolled import StoredName
+from serve.api.errors import ApiError
+from serve.api.model_photos import ModelName, authorize_photos, training_photo_paths
+from serve.api.models.fields import constant
+from serve.api.thumbnails import JPEG_RESPONSE
+from serve.records.enrolment_photos import digest
+from serve.records.enrolment_rows import Enrolment, UnknownPhoto
+from serve.schema import Target
+from serve.slow_work import IMAGE_DEADLINE_S
+
+PHOTO_SIDE_PX = 512
+_MP4 = "video/mp4"
+_MP4_RESPONSE: dict[str, Any] = {
+    "response_class": Response,
+    "responses": {
+        200: {"description": "The clip.", "content": {_MP4: {"schema": {"type": "string", "format": "binary"}}}}
+    },
+}
+
+router = APIRouter(tags=["reviews"])
+
+
+class ClipFinding(BaseModel):
+    """A reason to look closely at one test clip."""
+
+    code: str = Field(
+        description=f"One of {', '.join(f'`{code}`' for code in _test_clips.FINDING_CODES)}. More may be added."
+    )
+    message: str = Field(description="What was noticed.")
+
+
+class HeldOutClip(BaseModel):
+    """A clip that the version generated for a prompt that its training never saw."""
+
+    id: str = Field(description="The clip's id.")
+    prompt: str = Field(description="The prompt.")
+    seed: int = Field(description="The seed.")
+    likeness: float | None = Field(description="The face similarity to the photos (-1 to 1), or null without a face.")
+    findings: list[ClipFinding] = Field(description="What the measurements noticed. They can miss lightened skin.")
+    url: str | None = Field(description="The path of the MP4, or null if the clip failed. It needs the API key.")
+
+
+class HeldOutClipList(BaseModel):
+    """The test clips of one version."""
+
+    object: Literal["list"] = constant("list")
+    model: str = Field(description="The model name with the exact version, which a decision needs.")
+    data: list[HeldOutClip] = Field(description="The clips so far. A preview and an imported adapter have none.")
+    photo_urls: list[str] = Field(description="The paths of the person's photos, as JPEG. They need the API key.")
+
+
+@router.get("/v1/models/{model}/test-clips")
+def list_test_clips(call: Authorized, model: ModelName) -> HeldOutClipList:
+    """List a version's test clips, whatever its decision is. This requires the owner's key or an admin's.
+
+    A name without `@` means the version that videos use or, if there is none, the one that awaits approval.
+    """
+    target, enrolment = _authorize(call, model)
+    folder = f"/v1/models/{quote(target.model, safe='')}"
+    settings = call.context.parts.recipe.evaluation
+    clips = [
+        HeldOutClip(
+            id=row.clip_id,
+            prompt=row.prompt,
+            seed=row.seed,
+            likeness=row.face_sim,
+            findings=[ClipFinding(code=code, message=text) for code, text in _test_clips.list_findings(settings, row)],
+            url=f"{folder}/test-clips/{row.clip_id}" if row.video_uri else None,
+        )
+        for row in _read_rows(call, target)
+    ]
+    photo_urls = [f"{folder}/training-photos/{name}" for name in _photo_paths(call, target, enrolment)]
+    if enrolment and not photo_urls:
+        photo_urls = [photo.thumbnail_url for photo in enrolled.describe_photos(call, enrolment) if photo.thumbnail_url]
+    return HeldOutClipList(model=target.model, data=clips, photo_urls=photo_urls)
+
+
+@router.get("/v1/models/{model}/test-clips/{clip_id}", **_MP4_RESPONSE)
+async def download_test_clip(
+    call: Authorized, model: ModelName, clip_id: Annotated[str, Path(description="The test clip's `id`.")]
+) -> Response:
+    """Return a test clip as an MP4. It is moderated, labelled and signed as a video is, and costs no GPU time."""
+    target, _ = await run_in_threadpool(_authorize, call, model)
+    queue = call.context.queues.test_clips
+    video, samples = await queue.run(call.tenant.name, lambda: _render(call, target, clip_id), IMAGE_DEADLINE_S)
+    await moderation.check_test_clip(call, str(target.identity_id), samples)
+    await run_in_threadpool(call.context.check_permission, [target])  # A take-down may have come during the wait.
+    return Response(video, media_type=_MP4)
+
+
+@router.get("/v1/models/{model}/training-photos/{name}", **JPEG_RESPONSE)
+async def download_training_photo(call: Authorized, model: ModelName, name: StoredName) -> Response:
+    """Return one of a test clip list's `photo_urls` as a JPEG of at most 512 pixels."""
+
+    def shrink() -> bytes:
+        run = Run(call.context.settings.adapters)
+        uri = _photo_paths(call, *_authorize(call, model)).get(name)
+        if uri is None or not run.has(uri):
+            raise UnknownPhoto("the person has no such photo", "list the test clips again")
+        photo = Image.fromarray(read_image(run.path(uri)))  # The job wrote this PNG, so the API may decode it.
+        photo.thumbnail((PHOTO_SIDE_PX, PHOTO_SIDE_PX), Image.Resampling.LANCZOS)
+        file = io.BytesIO()
+        photo.save(file, "JPEG", quality=90)
+        return file.getvalue()
+
+    jpeg = await call.context.queues.small_images.run(call.tenant.name, shrink, IMAGE_DEADLINE_S)
+    return Response(jpeg, media_type="image/jpeg")
+
+
+def _authorize(call: Call, model: str) -> tuple[Target, Enrolment | None]:
+    target = own_ids.resolve(call, model, draw=1.0)
+    return target, authorize_photos(call, target)
+
+
+def _read_rows(call: Call, target: Target) -> list[MetricRow]:
+    return _test_clips.read(Run(call.context.settings.adapters), str(target.identity_id), str(target.version))
+
+
+def _photo_paths(call: Call, target: Target, enrolment: Enrolment | None) -> dict[str, str]:
+    """Return the job's copies of the photos, unless they may include one that an enrolled person has deleted."""
+    if enrolment and enrolment.trained_photos != digest(call.context.parts.photos.of(enrolment.identity_id)):
+        return {}
+    return training_photo_paths(call, target)
+
+
+def _render(call: Call, target: Target, clip_id: str) -> tuple[bytes, np.ndarray]:
+    """Return a clip's signed MP4, and the frames (F, H, W, 3) that moderation checks. The id is only looked up."""
+    context = call.context
+    run = Run(context.settings.adapters)
+    row = next((row for row in _read_rows(call, target) if row.clip_id == clip_id), None)
+    if row is None or not row.video_uri or not run.has(row.video_uri):
+        raise ApiError(404, "clip_not_found", "the version has no such test clip: list its test clips again")
+    stored = storage.read_bytes(run.path(row.video_uri))
+    try:
+        frames, fps = decode_mp4(stored)
+    except StorageError:
+        raise ApiError(404, "clip_not_found", "the test clip's file is damaged: judge the other clips") from None
+    claim = new_claim(context.base, row.base_sha256 or context.parts.catalog.base_sha256, [str(target.version)])
+    video = signed_mp4(frames, fps, claim, context.parts.signer, visible_label=context.settings.visible_label)
+    return video, frames[evenly_spaced(len(frames), context.settings.moderation_frames)]

@@ -1,0 +1,226 @@
+"""Routes with which an owner or an admin lists the people to review, and approves or rejects their versions."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
+from typing import Annotated, Literal
+
+from fastapi import APIRouter, Path, Query
+from pydantic import BaseModel, ConfigDict, Field
+
+from magicid import adapters
+from magicid.adapters import _decisions
+from magicid.adapters._decisions import State
+from magicid.errors import IdentityError
+from magicid.people.privacy import permission
+from magicid.utils import ids
+from serve.api import own_ids
+from serve.api.call import Authorized, Call
+from serve.api.enrolment_models import Reference
+from serve.api.errors import ApiError
+from serve.api.model_photos import authorize_photos, may_see_photos
+from serve.api.models.fields import constant
+from serve.catalog import Refused
+from serve.catalog.models import unix_seconds
+from serve.catalog.published import PublishedIdentity, Version
+from serve.records.audit import DECISION
+
+ExactModelName = Annotated[
+    str, Path(description="The model name with the exact version that the reviewer saw, as `BASE:IDENTITY@VERSION`.")
+]
+
+router = APIRouter(tags=["reviews"])
+
+
+class ReviewedVersion(BaseModel):
+    """One version of a person, with the decision that is in force."""
+
+    model: str = Field(description="The model name with this exact version.")
+    version: str = Field(description="The version.")
+    release: str = Field(description="`final`, `preview`, `held` or `pilot`, as in a model's `releases`.")
+    created_at: int = Field(description="When it was published, in Unix seconds.")
+    measured: bool = Field(description="Whether all its test clips exist.")
+    in_use: bool = Field(description="Whether a request that names no version uses it.")
+    decision: State = Field(description="The decision. A version is `pending` until someone decides.")
+    reviewer: str | None = Field(description="Who made the last decision, or null if nobody has.")
+    decided_at: int | None = Field(description="When that was, in Unix seconds.")
+    reason: str | None = Field(description="The reviewer's reason, if they gave one.")
+    allowed_decisions: list[State] = Field(description="The decisions that this key may record.")
+
+
+class Review(BaseModel):
+    """A person's versions, for a reviewer."""
+
+    object: Literal["review"] = constant("review")
+    identity: str = Field(description="The person's id in model names.")
+    name: str = Field(description="The owner's own id for an enrolled person, and otherwise `identity`.")
+    owner: str = Field(description="The tenant that owns the person.")
+    version: str = Field(description="The version to review: the promoted one, or else a pending canary or successor.")
+    versions: list[ReviewedVersion] = Field(description="The versions that this key may review, oldest first.")
+
+
+class ReviewList(BaseModel):
+    """A page of people, sorted by `identity`."""
+
+    object: Literal["list"] = constant("list")
+    data: list[Review] = Field(description="The people.")
+    last_id: str | None = Field(description="The last person's `identity`, or null if the page is empty.")
+    has_more: bool = Field(description="Whether further people match.")
+
+
+class ReviewSummary(BaseModel):
+    """The run's policy, and the number of people by the decision about their version to review."""
+
+    object: Literal["review.summary"] = constant("review.summary")
+    approval_required: bool = Field(description="Whether only approved versions are used.")
+    owners_may_approve: bool = Field(description="Whether an owner's key can approve.")
+    pending: int = Field(description="The number of people who await a decision.")
+    approved: int = Field(description="The number of approved people.")
+    rejected: int = Field(description="The number of rejected people.")
+    owners: list[str] = Field(description="The owners of these people.")
+
+
+class SetDecision(BaseModel):
+    """A decision about one version."""
+
+    model_config = ConfigDict(extra="forbid")
+
+    decision: State = Field(description="The new decision. `pending` takes an earlier one back.")
+    reason: Reference = Field("", description="The reason, which the owner and admins can read.")
+
+
+@router.get("/v1/reviews")
+def list_reviews(
+    call: Authorized,
+    decision: Annotated[State | None, Query(description="List only people with this decision.")] = None,
+    search: Annotated[str, Query(max_length=200, description="List only people whose id contains this text.")] = "",
+    owner: Annotated[str | None, Query(description="List only this tenant's people.")] = None,
+    measured: Annotated[bool | None, Query(description="Whether all test clips must exist, or must not.")] = None,
+    limit: Annotated[int, Query(ge=1, le=100, description="The maximum number of people to return.")] = 20,
+    after: Annotated[str | None, Query(description="The `last_id` of the previous page.")] = None,
+) -> ReviewList:
+    """List the people whom this key may review: an owner's own, or everyone for an admin.
+
+    People without consent, blocked people and those with only a preview are left out.
+    """
+    catalog = call.context.parts.catalog
+    scanned = catalog.published.scan(call.tenant, after or "", _matcher(call, search))
+    matches = (
+        (person, version)
+        for person, version in _reviewable(call, scanned)
+        if decision in (None, person.decisions.state_of(version.version))
+        and owner in (None, version.owner)
+        and measured in (None, version.is_measured)
+        and _consents(catalog.refusals(person.identity_id), person, version)
+    )
+    found = list(islice(matches, limit + 1))
+    data = [_describe(call, person, version) for person, version in found[:limit]]
+    return ReviewList(data=data, last_id=data[-1].identity if data else None, has_more=len(found) > limit)
+
+
+@router.get("/v1/reviews/summary")
+def summarize_reviews(call: Authorized) -> ReviewSummary:
+    """Count the people whom this key may review. This reads every person's folder, so poll it rarely."""
+    catalog = call.context.parts.catalog
+    refusals = catalog.refusals()
+    people = [each for each in _reviewable(call, catalog.published.people(call.tenant)) if _consents(refusals, *each)]
+    counts = Counter(person.decisions.state_of(version.version) for person, version in people)
+    policy = catalog.published.policy()
+    return ReviewSummary(
+        approval_required=policy.required,
+        owners_may_approve=policy.accepts_owners,
+        pending=counts[_decisions.PENDING],
+        approved=counts[_decisions.APPROVED],
+        rejected=counts[_decisions.REJECTED],
+        owners=sorted({version.owner for _, version in people}),
+    )
+
+
+@router.put("/v1/models/{model}/decision")
+def set_decision(call: Authorized, model: ExactModelName, body: SetDecision) -> Review:
+    """Approve or reject a version, or change an earlier decision. This requires the owner's key or an admin's.
+
+    A rejected version makes no more videos, including queued ones. Its finished videos stay. An owner cannot change an
+    admin's rejection, and can approve only if the operator allows that.
+    """
+    target = own_ids.resolve(call, model, draw=1.0)
+    if not (target.identity_id and target.location and model.endswith(f"@{target.version}")):
+        message = "model: name the exact version that you saw, because a training can move any other name"
+        raise ApiError(400, "invalid_value", message, param="model")
+    authorize_photos(call, target)
+    adapter = adapters.AdapterRef(target.identity_id, str(target.version), target.location, sha256="")
+    run = call.context.settings.adapters
+    try:
+        decision = _decisions.decide(
+            run, adapter, body.decision, call.actor, body.reason, by_owner=not call.tenant.admin
+        )
+    except IdentityError as error:
+        raise Refused(error.problem, error.action) from None
+    # A restore repeats the decision from this entry. The reason stays out, because the log cannot be deleted.
+    call.audit_log(DECISION, target.identity_id, file=decision.file_name, reviewer=call.actor)
+    person = call.context.parts.catalog.published.person(target.identity_id, call.tenant, is_changed=True)
+    return _describe(call, person, person.version_to_review() or person.versions[-1])
+
+
+def _reviewable(call: Call, people: Iterable[PublishedIdentity]) -> Iterator[tuple[PublishedIdentity, Version]]:
+    for person in people:
+        if (version := person.version_to_review()) and may_see_photos(call, version.owner):
+            yield person, version
+
+
+def _consents(refusals: permission.Refusals, person: PublishedIdentity, version: Version) -> bool:
+    return refusals.may_be_served(person.identity_id, version.consent or "")
+
+
+def _matcher(call: Call, search: str) -> Callable[[str], bool]:
+    """Return a function that says whether a person's id, or their owner's own id for them, contains a text."""
+    text = search.strip().casefold()
+    enrolments = call.context.parts.enrolments.of_all_tenants(only_in_queue=False) if text else []
+    own_names = {enrolment.identity_id: enrolment.name for enrolment in enrolments}
+    return lambda identity_id: text in identity_id.casefold() or text in own_names.get(identity_id, "").casefold()
+
+
+def _describe(call: Call, person: PublishedIdentity, to_review: Version) -> Review:
+    identity_id = person.identity_id
+    enrolments = call.context.parts.enrolments
+    enrolment = (
+        enrolments.find(identity_id, call.tenant.name, admin=call.tenant.admin)
+        if ids.is_enrolled(identity_id)
+        else None
+    )
+    return Review(
+        identity=identity_id,
+        name=enrolment.name if enrolment else identity_id,
+        owner=to_review.owner,
+        version=to_review.version,
+        versions=[
+            _describe_version(call, person, each) for each in person.versions if may_see_photos(call, each.owner)
+        ],
+    )
+
+
+def _describe_version(call: Call, person: PublishedIdentity, version: Version) -> ReviewedVersion:
+    decisions = person.decisions
+    details = _decisions.Details()
+    if decision := decisions.latest.get(version.version):
+        details = _decisions.read_details(call.context.settings.adapters, person.identity_id, decision)
+    by_owner = not call.tenant.admin
+    return ReviewedVersion(
+        model=f"{call.context.base}:{person.identity_id}@{version.version}",
+        version=version.version,
+        release=version.release,
+        created_at=unix_seconds(version.created),
+        measured=version.is_measured,
+        in_use=version == person.choose(None, draw=1.0) and person.is_usable(version),
+        decision=decisions.state_of(version.version),
+        reviewer=details.reviewer or None,
+        decided_at=unix_seconds(details.decided_at) or None,
+        reason=details.reason or None,
+        allowed_decisions=[
+            state
+            for state in _decisions.STATES
+            if not decisions.why_not(version.version, version.release, state, by_owner=by_owner)
+        ],
+    )

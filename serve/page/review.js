@@ -1,0 +1,78 @@
+// The review page's entry point: signing in, the filters and the keyboard.
+
+import { KEY_STORAGE, errorMessage, session } from "./api.js";
+import { $, show } from "./dom.js";
+import { on } from "./events.js";
+import { togglePlaying } from "./review-person.js";
+import { chooseVersion, decide, move, showingErrors, startQueue, undo } from "./review-queue.js";
+
+const TYPING_MS = 250;
+const BUTTON_KEYS = { a: "approve", r: "reject", u: "undo", arrowleft: "previous", arrowright: "next" };
+
+function showSignedIn(isSignedIn) {
+  for (const id of ["review", "filters", "decide", "left"]) $(id).hidden = !isSignedIn;
+  $("door").hidden = isSignedIn;
+  if (!isSignedIn) $("key").focus();
+}
+
+async function signIn(key) {
+  session.key = key;
+  try {
+    await startQueue();
+  } catch (error) {
+    if (error.status !== 401) show($("door-problem"), errorMessage(error));
+    return showSignedIn(false);
+  }
+  sessionStorage.setItem(KEY_STORAGE, key);
+  $("key").value = "";
+  $("key").blur();
+  showSignedIn(true);
+}
+
+function onKey(event) {
+  if ($("review").hidden || event.ctrlKey || event.metaKey || event.altKey) return;
+  if (event.target.matches("input:not([type=checkbox])")) {
+    if (event.key === "Enter" || event.key === "Escape") event.target.blur();
+    return;
+  }
+  const button = $(BUTTON_KEYS[event.key.toLowerCase()]);
+  if (button && !event.repeat) button.click(); // A key that is held down must not decide about everyone.
+  else if (event.key === "/") $("search").focus();
+  else if (event.key === " " && !event.target.matches("button, input, select")) togglePlaying();
+  else if (!button) return;
+  event.preventDefault();
+}
+
+let typingTimer;
+$("filters").addEventListener("input", ({ target }) => {
+  clearTimeout(typingTimer);
+  typingTimer = setTimeout(() => showingErrors(startQueue), target === $("search") ? TYPING_MS : 0);
+});
+$("filters").addEventListener("submit", (event) => event.preventDefault());
+$("version").addEventListener("change", () => chooseVersion($("version").value));
+$("approve").addEventListener("click", () => decide("approved"));
+$("reject").addEventListener("click", () => decide("rejected"));
+$("undo").addEventListener("click", undo);
+$("previous").addEventListener("click", () => move(-1));
+$("next").addEventListener("click", () => move(1));
+$("door-form").addEventListener("submit", (event) => {
+  event.preventDefault();
+  signIn($("key").value.trim());
+});
+addEventListener("keydown", onKey);
+on("key-rejected", () => {
+  sessionStorage.removeItem(KEY_STORAGE);
+  show($("door-problem"), "This API key is not valid.");
+  showSignedIn(false);
+});
+
+// The link of `magicid review` holds the key, and the People view's link holds a person. No fragment reaches a server.
+const fragment = new URLSearchParams(location.hash.slice(1));
+history.replaceState(null, "", location.pathname);
+if (fragment.has("search")) {
+  $("search").value = fragment.get("search");
+  $("decision-filter").value = "";
+}
+const key = fragment.get("key") ?? sessionStorage.getItem(KEY_STORAGE);
+if (key) signIn(key);
+else showSignedIn(false);
