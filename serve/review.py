@@ -74,7 +74,8 @@ def create_review_app(
         raise StorageError(problem, "give the --out of a run, and wait until `magicid status` shows a finished person")
     storage.check_writable(run)
     recipe_file = folder / "recipe.toml"
-    recipe_file.write_text(Run(run).recipe().without_extra_rewards().to_toml())
+    without_models = Run(run).recipe().without_extra_rewards().with_overrides({"fast.lora": ""})
+    recipe_file.write_text(without_models.to_toml())
     values = {"adapters": run, "recipe": str(recipe_file), "data": str(folder / "data")}
     settings = load(values | {"moderation": moderation, "visible_label": str(visible_label)})
     check_moderation(settings)

@@ -8,7 +8,7 @@ because it is the only one that every browser plays.
 from __future__ import annotations
 
 import io
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import cast
 
@@ -65,12 +65,26 @@ def encode_mp4(frames_FHWC: Frames, fps: int, *, crf: int | None = None) -> byte
 def encode_compact(frames_FHWC: Frames, fps: int) -> bytes:
     """Do what `encode_mp4` does, but at an ordinary bit rate for viewing. Small frames stay nearly lossless."""
     frames = _checked(frames_FHWC, fps)
-    pixels = frames.shape[1] * frames.shape[2]
+    return _encode(frames, fps, _compact_options(frames.shape[1] * frames.shape[2], fps))
+
+
+def _transcode_compact(data: bytes) -> tuple[bytes, int]:
+    """Return a clip of `encode_mp4` as `encode_compact` would encode it, and its frame rate. Raises StorageError.
+
+    The frames stay in YUV, because the two exact conversions would take most of the time.
+    """
+    with open_mp4(data) as container:
+        stream = container.streams.video[0]
+        fps = round(float(stream.average_rate or 1))
+        options = _compact_options(stream.height * stream.width, fps)
+        return _encode_pictures(container.decode(stream), stream.height, stream.width, fps, options), fps
+
+
+def _compact_options(pixels: int, fps: int) -> dict[str, str]:
     if pixels < _QUICK_PIXELS:
-        return _encode(frames, fps, _X264)
+        return _X264
     frame_kbits = round(_MAX_BITS_PER_PIXEL * pixels / 1000)
-    limits = {"maxrate": f"{frame_kbits * fps}k", "bufsize": f"{frame_kbits * _BUFFER_FRAMES}k"}
-    return _encode(frames, fps, _COMPACT_X264 | limits)
+    return _COMPACT_X264 | {"maxrate": f"{frame_kbits * fps}k", "bufsize": f"{frame_kbits * _BUFFER_FRAMES}k"}
 
 
 def _checked(frames_FHWC: Frames, fps: int) -> Frames:
@@ -84,7 +98,24 @@ def _checked(frames_FHWC: Frames, fps: int) -> Frames:
 
 
 def _encode(frames: Frames, fps: int, options: dict[str, str]) -> bytes:
+    converter = VideoReformatter()  # `VideoFrame.reformat` would set up a new one for every frame.
+    pictures = (
+        converter.reformat(
+            av.VideoFrame.from_ndarray(np.ascontiguousarray(pixels), format="rgb24"),
+            format="yuv420p",
+            dst_colorspace=Colorspace.ITU709,
+            dst_color_range=ColorRange.MPEG,
+            interpolation=_EXACT,
+        )
+        for pixels in frames
+    )
     height, width = frames.shape[1:3]
+    return _encode_pictures(pictures, height, width, fps, options)
+
+
+def _encode_pictures(
+    pictures: Iterable[av.VideoFrame], height: int, width: int, fps: int, options: dict[str, str]
+) -> bytes:
     buffer = io.BytesIO()
     with av.open(buffer, "w", format="mp4") as container:
         stream = container.add_stream("libx264", rate=fps, options=options)
@@ -95,15 +126,7 @@ def _encode(frames: Frames, fps: int, options: dict[str, str]) -> bytes:
         context.thread_count = 1
         context.colorspace = context.color_primaries = context.color_trc = _BT709
         context.color_range = ColorRange.MPEG
-        converter = VideoReformatter()  # `VideoFrame.reformat` would set up a new one for every frame.
-        for pixels in frames:
-            picture = converter.reformat(
-                av.VideoFrame.from_ndarray(np.ascontiguousarray(pixels), format="rgb24"),
-                format="yuv420p",
-                dst_colorspace=Colorspace.ITU709,
-                dst_color_range=ColorRange.MPEG,
-                interpolation=_EXACT,
-            )
+        for picture in pictures:
             container.mux(stream.encode(picture))
         container.mux(stream.encode())
     return buffer.getvalue()

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import av
 
-from magicid.clips.mp4 import Frames, encode_compact
+from magicid.clips.mp4 import Frames, _transcode_compact, encode_compact
 from magicid.videos.h264_levels import with_sufficient_level
 from magicid.videos.joining import join
 
@@ -24,6 +24,15 @@ def encode_for_delivery(frames_FHWC: Frames, fps: int, *, after: bytes = b"") ->
         ValueError: The frames have the wrong size or dtype.
     """
     video = join(after, frames_FHWC, fps, encode=encode_compact) if after else encode_compact(frames_FHWC, fps)
+    return _with_index_first(video, fps)
+
+
+def _transcode_for_delivery(stored: bytes) -> bytes:
+    """Do what `encode_for_delivery` does, but for a run's stored clip and in less time. Raises StorageError."""
+    return _with_index_first(*_transcode_compact(stored))
+
+
+def _with_index_first(video: bytes, fps: int) -> bytes:
     # The muxer reopens its output by name to move the index.
     with av.open(io.BytesIO(video), "r") as source, tempfile.NamedTemporaryFile(suffix=".mp4") as file:
         packets = [packet for packet in source.demux(video=0) if packet.size]  # The last one only marks the end.

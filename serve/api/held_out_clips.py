@@ -13,6 +13,7 @@ from PIL import Image
 from pydantic import BaseModel, Field
 
 from magicid import storage
+from magicid.adapters import provenance
 from magicid.clips.mp4 import decode_mp4
 from magicid.errors import StorageError
 from magicid.evaluation import _test_clips
@@ -21,6 +22,7 @@ from magicid.rewards.frames import evenly_spaced
 from magicid.runs.directory import Run
 from magicid.schema import MetricRow
 from magicid.videos._generation.safeguards import new_claim, signed_mp4
+from magicid.videos.encoding import _transcode_for_delivery
 from serve.api import enrolled, moderation, own_ids
 from serve.api.call import Authorized, Call
 from serve.api.enrolled import StoredName
@@ -108,7 +110,8 @@ async def download_test_clip(
     target, _ = await run_in_threadpool(_authorize, call, model)
     queue = call.context.queues.test_clips
     video, samples = await queue.run(call.tenant.name, lambda: _render(call, target, clip_id), IMAGE_DEADLINE_S)
-    await moderation.check_test_clip(call, str(target.identity_id), samples)
+    if samples is not None:
+        await moderation.check_test_clip(call, str(target.identity_id), samples)
     await run_in_threadpool(call.context.check_permission, [target])  # A take-down may have come during the wait.
     return Response(video, media_type=_MP4)
 
@@ -148,18 +151,21 @@ def _photo_paths(call: Call, target: Target, enrolment: Enrolment | None) -> dic
     return training_photo_paths(call, target)
 
 
-def _render(call: Call, target: Target, clip_id: str) -> tuple[bytes, np.ndarray]:
-    """Return a clip's signed MP4, and the frames (F, H, W, 3) that moderation checks. The id is only looked up."""
+def _render(call: Call, target: Target, clip_id: str) -> tuple[bytes, np.ndarray | None]:
+    """Return a clip's signed MP4, and any frames (F, H, W, 3) for moderation. The id is only looked up."""
     context = call.context
     run = Run(context.settings.adapters)
     row = next((row for row in _read_rows(call, target) if row.clip_id == clip_id), None)
     if row is None or not row.video_uri or not run.has(row.video_uri):
         raise ApiError(404, "clip_not_found", "the version has no such test clip: list its test clips again")
     stored = storage.read_bytes(run.path(row.video_uri))
+    settings = context.settings
+    claim = new_claim(context.base, row.base_sha256 or context.parts.catalog.base_sha256, [str(target.version)])
     try:
+        if not (settings.visible_label or context.parts.moderation):  # Nothing needs the frames in RGB.
+            return provenance.sign(_transcode_for_delivery(stored), claim, context.parts.signer), None
         frames, fps = decode_mp4(stored)
     except StorageError:
         raise ApiError(404, "clip_not_found", "the test clip's file is damaged: judge the other clips") from None
-    claim = new_claim(context.base, row.base_sha256 or context.parts.catalog.base_sha256, [str(target.version)])
-    video = signed_mp4(frames, fps, claim, context.parts.signer, visible_label=context.settings.visible_label)
-    return video, frames[evenly_spaced(len(frames), context.settings.moderation_frames)]
+    video = signed_mp4(frames, fps, claim, context.parts.signer, visible_label=settings.visible_label)
+    return video, frames[evenly_spaced(len(frames), settings.moderation_frames)]

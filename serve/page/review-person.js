@@ -33,7 +33,7 @@ export function showPerson(person, version, media) {
   $("version").hidden = person.versions.length < 2;
   if (media === shownMedia) return;
   shownMedia = media;
-  showTag($("verdict"));
+  showTag($("verdict-tag"));
   for (const id of ["remarks", "photos", "clips"]) $(id).replaceChildren();
   scrollTo(0, 0);
   showEvidence(version, media);
@@ -49,7 +49,7 @@ async function showEvidence(version, media) {
   else if (!version.measured) remark("Not all of this version's test clips exist yet.");
   const verdict = await media.verdict;
   if (!verdict || media !== shownMedia) return;
-  showTag($("verdict"), verdict.state);
+  showTag($("verdict-tag"), verdict.state);
   const findings = [...verdict.problems, ...verdict.hints].filter(({ code }) => !["no_clips", "unfinished"].includes(code));
   if (findings.length) remark(findings.map(({ message }) => asSentence(message)).join(" "));
 }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+from pathlib import Path
 from unittest import mock
 
 import numpy as np
@@ -13,7 +14,7 @@ from typer.testing import CliRunner
 
 from magicid import adapters, recipe, storage
 from magicid.adapters import provenance
-from magicid.clips.mp4 import decode_mp4, encode_mp4
+from magicid.clips.mp4 import decode_mp4, encode_mp4, pan_photo
 from magicid.people.privacy import blocks, consent
 from serve import review
 from serve.catalog import published
@@ -74,6 +75,17 @@ def test_a_test_clip_is_signed_and_labelled(tmp_path, visible_label):
     video = bench.a.get(ok(bench.a.get(f"{ADA}/test-clips"))["data"][0]["url"]).content
     assert provenance.read(video).claim.adapter_version == bench.endpoint.ada.version
     assert (decode_mp4(video)[0].max() > 128) == visible_label
+
+
+def test_a_test_clip_keeps_its_frames_and_colours_at_a_smaller_size(bench):
+    photo = np.asarray(Image.open(Path(__file__).parents[1] / "photos/a1.jpg").convert("RGB"))
+    stored = encode_mp4(pan_photo(photo, 9, 272, 480, seed=0), 16)
+    store_test_clips(bench.run.location, bench.endpoint.ada, [{}], [stored])
+    video = bench.a.get(ok(bench.a.get(f"{ADA}/test-clips"))["data"][0]["url"]).content
+    (frames, fps), (original, _) = map(decode_mp4, (video, stored))
+    assert (frames.shape, fps) == (original.shape, 16)
+    assert np.abs((frames - original.astype(float)).mean(axis=(0, 1, 2))).max() < 0.5  # levels of 255
+    assert len(video) < len(stored) / 2
 
 
 def test_photos_are_large_enough_to_compare_and_a_damaged_clip_is_named(bench):
