@@ -106,7 +106,7 @@ def _owner_and_name(module: ModuleType, path: str) -> tuple[Any, str]:
 
 
 def _forward_overrides(base: Any, old: str, current: str) -> None:
-    """Let a subclass that overrides a method by its old name also override the current name, which magicid calls."""
+    """Let a subclass or its mixin that overrides a method by its old name also override the name that magicid calls."""
     earlier_hook = vars(base).get("__init_subclass__")
 
     def init_subclass(subclass: Any, **kwargs: Any) -> None:
@@ -114,8 +114,10 @@ def _forward_overrides(base: Any, old: str, current: str) -> None:
             earlier_hook.__func__(subclass, **kwargs)
         else:
             super(base, subclass).__init_subclass__(**kwargs)
-        if old in vars(subclass) and current not in vars(subclass):
-            setattr(subclass, current, vars(subclass)[old])
+        # The first class with either name decides, as it would if there were only one name.
+        definitions = next(vars(each) for each in subclass.__mro__ if old in vars(each) or current in vars(each))
+        if current not in definitions:
+            setattr(subclass, current, definitions[old])
 
     base.__init_subclass__ = classmethod(init_subclass)
 

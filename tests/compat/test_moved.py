@@ -67,6 +67,31 @@ def test_a_subclass_can_override_methods_by_their_old_names() -> None:
     assert not OldEngine().has_finite_gradients()
 
 
+def test_a_mixin_overrides_a_method_by_its_old_name_only_where_it_precedes_the_class() -> None:
+    from magicid.training.engine import Engine
+
+    class Mixin:
+        def finite(self):
+            return "the mixin's"
+
+    class MixinFirst(Mixin, Engine):
+        pass
+
+    class MixinLast(Engine, Mixin):
+        pass
+
+    class WithCurrentName(MixinFirst):
+        def has_finite_gradients(self):
+            return "its own"
+
+    class Grandchild(WithCurrentName):
+        pass
+
+    assert MixinFirst.has_finite_gradients is Mixin.finite
+    assert MixinLast.has_finite_gradients is Engine.has_finite_gradients
+    assert Grandchild.has_finite_gradients is WithCurrentName.has_finite_gradients
+
+
 def test_a_star_import_includes_old_names() -> None:
     imported = {}
     exec("from magicid.storage import *", imported)
