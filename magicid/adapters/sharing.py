@@ -122,8 +122,11 @@ def card(run: str, ref: AdapterRef, manifest: Mapping[str, Any], to: str) -> str
             f"    from diffusers import {pipeline}\n    pipe = {pipeline}.from_pretrained({base_location!r})\n"
         )
         adapter_location = storage.public_name(to).removeprefix(HUB)
-        lines.append(f"    pipe.load_lora_weights({adapter_location!r})\n")
-        for expert in video_models.get(recipe.backbone.kind).experts[1:]:
+        experts = video_models.get(recipe.backbone.kind).experts
+        if _has_lora_loader(pipeline):  # It loads only the first transformer's tensors.
+            lines.append(f"    pipe.load_lora_weights({adapter_location!r})\n")
+            experts = experts[1:]
+        for expert in experts:
             options = f"weight_name={WEIGHTS_NAME!r}, prefix={expert!r}"
             lines.append(f"    pipe.{expert}.load_lora_adapter({adapter_location!r}, {options})\n")
         lines.append("\n")
@@ -141,6 +144,13 @@ def card(run: str, ref: AdapterRef, manifest: Mapping[str, Any], to: str) -> str
     if rows:
         lines.append("\n" + markdown.table(["on held-out prompts", "mean", "95 % from", "to", "clips"], rows))
     return "".join(lines)
+
+
+def _has_lora_loader(pipeline: str) -> bool:
+    """Return whether a diffusers pipeline class has `load_lora_weights`, which new models often lack."""
+    import diffusers
+
+    return hasattr(getattr(diffusers, pipeline, None), "load_lora_weights")
 
 
 def _code_span_text(text: object) -> str:

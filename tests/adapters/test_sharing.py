@@ -10,7 +10,7 @@ import pytest
 import torch
 from typer.testing import CliRunner
 
-from magicid import adapters, recipe
+from magicid import adapters, recipe, storage, video_models
 from magicid.adapters import sharing
 from magicid.cli import app
 from magicid.errors import AdapterError
@@ -121,3 +121,15 @@ def test_pulling_under_another_name_does_not_get_around_a_withdrawal(run: Run, t
     with pytest.raises(AdapterError, match="ada has not consented"):
         sharing.pull(str(copy), run.location, name="ada2")
     assert adapters.list_identities(run.location) == ["ada"]
+
+
+def test_the_card_of_a_pipeline_without_a_lora_loader_loads_the_transformers_adapter(tmp_path, monkeypatch):
+    run = str(tmp_path)
+    storage.write_bytes(storage.join(run, "recipe.toml"), recipe.load("wan-480p").to_toml().encode())
+    adapter = adapters.AdapterRef("ada", "0" * 12, run, "0" * 64)
+    manifest = {"base_sha256": "b" * 64, "rank": 4}
+    assert "pipe.load_lora_weights(" in sharing.card(run, adapter, manifest, "copy")
+    monkeypatch.setattr(video_models.get(recipe.load("wan-480p").backbone.kind), "pipeline", "DDPMPipeline")
+    card = sharing.card(run, adapter, manifest, "copy")
+    assert "load_lora_weights" not in card
+    assert "pipe.transformer.load_lora_adapter('copy', " in card

@@ -169,7 +169,9 @@ class ForwardPass:
                 for assignment, loras in zip(self.apart, self.loras)
             ]
             lora.set_rows(self.loras, token_weights)
-        with separate_attention(backbone.transformer, self.apart) if any(self.apart) else nullcontext():
+        text = self.text.get("encoder_hidden_states")
+        text_tokens = 0 if text is None else text.shape[1]
+        with separate_attention(backbone.transformer, self.apart, text_tokens) if any(self.apart) else nullcontext():
             return backbone.predict_velocity(
                 self.latents, self.sigma, self.text, self.guidance_scale, self.first_frames
             )

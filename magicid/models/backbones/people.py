@@ -192,10 +192,13 @@ class People:
 
 
 @contextmanager
-def separate_attention(transformer: Any, rows: Sequence[TokenAssignment | None]) -> Iterator[None]:
+def separate_attention(
+    transformer: Any, rows: Sequence[TokenAssignment | None], text_tokens: int = 0
+) -> Iterator[None]:
     """Return a context in which different people's tokens do not attend to each other.
 
-    `rows` holds the token assignment for each row of the batch, or None for ordinary attention.
+    `rows` holds the token assignment for each row of the batch, or None for ordinary attention. `text_tokens` is the
+    length of the text, whose attention to itself stays ordinary even if the text is longer than the clip.
 
     A full token-by-token mask would take a gigabyte for a full-size clip and force a slow kernel, so each person's
     tokens get a separate attention call. diffusers has no hook between the projections and the attention, so its
@@ -204,7 +207,7 @@ def separate_attention(transformer: Any, rows: Sequence[TokenAssignment | None])
     first = getattr(transformer, transformer.names[0]) if isinstance(transformer, Experts) else transformer
     module: Any = sys.modules[type(first).__module__]
     plain = module.dispatch_attention_fn
-    module.dispatch_attention_fn = torch.compiler.disable(partial(_attend, plain, rows))
+    module.dispatch_attention_fn = torch.compiler.disable(partial(_attend, plain, rows, text_tokens=text_tokens))
     try:
         yield
     finally:
@@ -218,6 +221,8 @@ def _attend(
     key: Tensor,
     value: Tensor,
     attn_mask: Tensor | None = None,
+    *,
+    text_tokens: int = 0,
     **kwargs: Any,
 ) -> Tensor:
     """Compute attention in which different people's tokens do not attend to each other.
@@ -228,7 +233,9 @@ def _attend(
     """
     count = next((len(row.shares) for row in rows if row is not None), 0)
     # In cross-attention to the text, the lengths differ or the queries are only one rank's part of the video.
-    if not count or key.shape[1] != query.shape[1] or query.shape[1] < count:
+    is_cross_attention = key.shape[1] != query.shape[1] or query.shape[1] < count
+    has_only_text = key.shape[1] == text_tokens != count
+    if not count or is_cross_attention or has_only_text:
         return plain(query, key, value, attn_mask=attn_mask, **kwargs)
     output = torch.empty_like(query)
     plain_rows = [number for number, row in enumerate(rows) if row is None]

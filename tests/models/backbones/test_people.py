@@ -130,6 +130,18 @@ def test_per_person_attention_matches_a_full_mask_and_does_not_affect_other_rows
     assert (together[2] - case.velocity([2])[0]).abs().max() > 1e-3
 
 
+def test_a_text_that_is_longer_than_the_clip_attends_to_all_of_itself() -> None:
+    def attend(query, key, value, attn_mask=None):
+        return F.scaled_dot_product_attention(*(x.transpose(1, 2) for x in (query, key, value))).transpose(1, 2)
+
+    two_people = [TokenAssignment.of(np.array([1, 1, 2, 2]), 2, "cpu")]
+    text = torch.randn(1, 6, 2, 8, generator=torch.Generator().manual_seed(0))
+    ordinary = attend(text, text, text)
+    assert torch.equal(people._attend(attend, two_people, text, text, text, text_tokens=6), ordinary)
+    # With two text tokens, the same six tokens are the video and its text, and the people are kept apart.
+    assert not torch.allclose(people._attend(attend, two_people, text, text, text, text_tokens=2), ordinary)
+
+
 def test_text_sees_each_part_of_a_wide_clip_as_the_first_one() -> None:
     grid, config = Grid(2, 2, 6, 4, 8), {"rope_axes_dim": (4, 4, 8), "rope_theta": 256.0}
     origins = Origins.of(grid, 3, config)
