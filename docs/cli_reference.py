@@ -33,11 +33,15 @@ def cli_page() -> str:
         if name in programs.PROGRAMS:  # these pass their arguments on to a program with its own parser
             command = typer.main.get_command(import_module(programs.PROGRAMS[name][0]).app)
         commands += _commands(f"magicid {name}", command)
+    jobs = {name: module for name, (module, _) in programs.PROGRAMS.items() if name in ("run", "pilot", "batch")}
+    job_rows = [[f"`python -m {module}`", f"[`magicid {name}`](#magicid-{name})"] for name, module in jobs.items()]
     heads = ["Argument", "Meaning"]
     shared = shared_rows(row for command in commands for row in command.rows)
     blocks = [
         "Optional arguments are in brackets, with their defaults. `--section.key=value` overrides any "
         "[recipe key](recipe.md).",
+        "## Jobs for ray job submit",
+        table(["After `ray job submit --`", "Takes the arguments of"], job_rows),
         "## Exit codes",
         table(["Code", "Meaning"], EXIT_CODES.items()),
         "## Common arguments",

@@ -1,4 +1,4 @@
-"""The Ray jobs: `customize.py` trains adapters, `evaluate.py` measures other clips, and `submit.py` submits a training.
+"""The Ray jobs that train adapters (`customize.py`), pilot settings, generate batches and evaluate other clips.
 
 Start with `method.py`, which lists the stages. It calls `Job` in `job.py`, which hands each stage to Ray:
 

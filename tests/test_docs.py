@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 import typer
 from ray.scripts.scripts import cli as ray
+from typer.testing import CliRunner
 
 import magicid.cli
 import ray_jobs.customize
@@ -258,3 +259,20 @@ def test_no_two_metrics_share_a_name() -> None:
     names = re.findall(r"^\| `(\w+)`", PAGES["docs/reference/metrics.md"], re.M)
     assert {"ray_magicid_batch_rows", "ray_magicid_batch_job_rows"} <= set(names)
     assert [name for name in names if names.count(name) > 1] == []
+
+
+SIZING_EXAMPLES = [line for line in COMMANDS if line.startswith("magicid check ") and "--gpu-gib" in line]
+
+
+@pytest.mark.parametrize("line", SIZING_EXAMPLES)
+def test_magicid_check_accepts_the_size_in_every_example(line: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The only errors may be the models that this machine has not downloaded."""
+    monkeypatch.delenv("RAY_ADDRESS", raising=False)
+    monkeypatch.setenv("COLUMNS", "1000")
+    arguments = shlex.split(re.sub(r" --out \S+", "", line))[1:]
+    if "--cpus" not in arguments:
+        arguments += ["--cpus", "64"]
+    output = CliRunner().invoke(magicid.cli.app, arguments).output
+    errors = [row for row in output.splitlines() if row.strip().startswith("error")]
+    assert "GiB" in output
+    assert [row for row in errors if "no model folder" not in row] == []

@@ -1,4 +1,4 @@
-"""Publish, list, verify and delete the LoRA adapters of a run, and manage their versions and aliases."""
+"""A run's published LoRA adapters: their versions, aliases, reviews and exports, and their videos' signatures."""
 
 from magicid.adapters.names import (
     ALIASES_NAME,

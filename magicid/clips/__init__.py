@@ -1,1 +1,1 @@
-"""Clips: planning which ones a run needs, their prompts, their generation and their MP4 encoding."""
+"""Plans the clips that a run needs, writes their prompts, generates and steers them, and encodes them as MP4."""

@@ -1,4 +1,4 @@
-"""Measures generated clips and turns the measurements into tables and figures.
+"""Measures held-out clips, gives each adapter its verdict, and builds the report, comparisons and user studies.
 
 The metrics use different networks from the rewards, so training never optimises against them.
 """

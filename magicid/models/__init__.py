@@ -1,1 +1,1 @@
-"""Finds, downloads, validates and hashes the weights of the models that a recipe names."""
+"""Loads and runs the video model (`backbones`), and finds, downloads, validates and hashes all models' weights."""

@@ -1,1 +1,1 @@
-"""Operations on a run that commands, the job and the endpoint share, such as its check, status and verdicts."""
+"""What commands, the job and the endpoint do with a run: plan it, check it, show its status and delete people."""

@@ -13,14 +13,18 @@ from unittest import mock
 import typer
 from typer.testing import CliRunner
 
+from docs.metrics_reference import metrics_page
 from magicid import cli, moved, recipe
 from magicid.cli.exit_codes import EXIT_CODES
 from magicid.cli.programs import PROGRAMS
+from magicid.evaluation._test_clips import FINDING_CODES
+from magicid.evaluation.verdict import PROBLEM_STATES
 from magicid.people.lists.columns import COLUMNS
 from ray_jobs import submit
 from serve import local
 from serve.api import create_api
 from serve.api.errors import ERROR_CODES
+from serve.api.verdicts import VerdictHint
 from serve.schema import VIDEO_ERRORS
 from serve.settings import ServeSettings
 
@@ -44,6 +48,10 @@ def current() -> set[str]:
         *(f"http-error {code} {status}" for code, (status, _) in ERROR_CODES.items()),
         *(f"video-error {code}" for code in VIDEO_ERRORS),
         *_enrolment_codes(),
+        *(f"verdict-problem {code} {state.code}" for code, state in PROBLEM_STATES.items()),
+        *(f"verdict-hint {code}" for code in re.findall(r"`(\w+)`", VerdictHint.model_fields["code"].description)),
+        *(f"clip-finding {code}" for code in FINDING_CODES),
+        *_metrics(),
     }
 
 
@@ -52,6 +60,13 @@ def _enrolment_codes():
     source = "".join(file.read_text() for package in ("magicid", "serve") for file in (ROOT / package).rglob("*.py"))
     cells = re.findall(r"^\| (`.+?) \|.*\n(?!\|-)", (REFERENCE / "enrolment.md").read_text(), re.M)  # no headings
     yield from (f"enrolment-code {code}" for code in re.findall(r"`(\w+)`", " ".join(cells)) if f'"{code}"' in source)
+
+
+def _metrics():
+    """Yield each Prometheus metric with its type, and each of its labels."""
+    for name, kind, labels in re.findall(r"^\| `(\w+)` \| (\w+) \|(.*?)\|", metrics_page(), re.M):
+        yield f"metric {name} {kind}"
+        yield from (f"metric {name} label {label}" for label in re.findall(r"`(\w+)`", labels))
 
 
 def _documented_python():

@@ -1,4 +1,4 @@
-"""Loads a recipe's video model as a `PipelineBackbone`, with only the parts that the caller needs."""
+"""Loads a recipe's video model as a `PipelineBackbone`, and samples from it with adapters, on one or several GPUs."""
 
 from __future__ import annotations
 
