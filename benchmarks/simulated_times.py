@@ -17,7 +17,7 @@ from magicid.operations.planning._overheads import (
     GPU_SCORE_S,
     MASK_S,
     PHOTO_CLIP_S,
-    READ_GIB_S,
+    READ_GIB_PER_S,
     SEMANTICS_GIB,
     START_S,
     weights_gib,
@@ -32,8 +32,8 @@ from magicid.schema import STATIC_CLIP, Clip
 from ray_jobs.clips import layout
 
 # Assumed, not measured. Names that end in _S are seconds.
-HASH_GIB_S = 1.3  # to hash the weights
-BROADCAST_GIB_S = 10.0  # to send the weights to a token group's other GPUs
+HASH_GIB_PER_S = 1.3  # to hash the weights
+BROADCAST_GIB_PER_S = 10.0  # to send the weights to a token group's other GPUs
 SCORED_S = {  # for one clip
     "ScoreMotion": GPU_SCORE_S,
     "ScoreSemantics": GPU_SCORE_S,
@@ -105,31 +105,31 @@ class Times:
         copied = self._float32_parts if self._nodes.has_copy else ()
         gib = self.read_gib({"transformer", "vae", *copied}, original=True) + self.read_gib(copied)
         files = math.ceil(gib / SHARD_GIB)
-        return [gib / files * (1 / READ_GIB_S + 1 / HASH_GIB_S)] * files
+        return [gib / files * (1 / READ_GIB_PER_S + 1 / HASH_GIB_PER_S)] * files
 
     def load_trainer(self, gpus: int = 1) -> float:
         """Return the seconds to start a trainer. A token group shares the reading if no weight must be rounded."""
         gib = self.read_gib(["transformer"])
         if gpus > 1 and self._nodes.has_copy:
             shared = gib / len(self._sizes.model.experts)  # Each rank reads a second expert by itself.
-            return START_S + (gib - shared + shared / gpus) / READ_GIB_S + shared / BROADCAST_GIB_S
-        return START_S + gib / READ_GIB_S
+            return START_S + (gib - shared + shared / gpus) / READ_GIB_PER_S + shared / BROADCAST_GIB_PER_S
+        return START_S + gib / READ_GIB_PER_S
 
     def load(self, process: layout.Process) -> float:
         """Return the seconds to start a process of a pass."""
         gib = self.read_gib(getattr(process.stages[0], "parts", ()))
-        return START_S + (gib + sum(SCORER_GIB.get(stage.name, 0.0) for stage in process.stages)) / READ_GIB_S
+        return START_S + (gib + sum(SCORER_GIB.get(stage.name, 0.0) for stage in process.stages)) / READ_GIB_PER_S
 
     def masks(self, people: int) -> float:
         """Return the seconds in which photo checkers start and mask a wave's photos. Each takes a person at a time."""
         if not (self.recipe.sft.masked and self.recipe.sft.segmenter):
             return 0.0
         turns = math.ceil(people / (self.recipe.resources.identity.max_size or people))
-        return START_S + SEGMENTER_GIB / READ_GIB_S + turns * plan.PHOTOS * MASK_S
+        return START_S + SEGMENTER_GIB / READ_GIB_PER_S + turns * plan.PHOTOS * MASK_S
 
     def load_captioner(self) -> float:
         """Return the seconds to start the process that captions photos."""
-        return START_S + SCORER_GIB["ScoreSemantics"] / READ_GIB_S
+        return START_S + SCORER_GIB["ScoreSemantics"] / READ_GIB_PER_S
 
     def clip(self, process: layout.Process, clip: Clip) -> float:
         """Return how long the stages of a process work on a clip."""

@@ -29,6 +29,8 @@ from rich.console import Console
 from rich.text import Text
 
 from magicid import adapters, recipe, storage, video_models
+from magicid.adapters import _decisions
+from magicid.adapters.names import _promoted
 from magicid.clips import distillation, prompts
 from magicid.errors import AdapterError, MagicIDError, StorageError, cause
 from magicid.models.backbones import base_sha256
@@ -260,7 +262,7 @@ def _result(arrivals: Arrivals) -> TrainResult:
     folders = {}
     with ThreadPoolExecutor(READERS) as readers:
         done = (record.identity_id for record in own if record.state == ledger.DONE)
-        lookups = {name: readers.submit(adapters.served, run.location, name) for name in done}
+        lookups = {name: readers.submit(_result_version, run.location, name) for name in done}
     for name, lookup in lookups.items():
         try:
             if served := lookup.result():
@@ -270,6 +272,14 @@ def _result(arrivals: Arrivals) -> TrainResult:
         except AdapterError as error:
             failed.setdefault(name, error.problem)
     return TrainResult(folders, failed)
+
+
+def _result_version(run: str, identity_id: str) -> adapters.AdapterRef | None:
+    """Return the served version, or else the one that awaits approval. Raises AdapterError if that was rejected."""
+    version = adapters.served(run, identity_id) or _promoted(run, identity_id)
+    if version and _decisions.read(run, identity_id).state_of(version.version) == _decisions.REJECTED:
+        raise AdapterError(f"a reviewer has rejected its version {version.version}", "retrain the person")
+    return version
 
 
 def report_long_prompts(all_prompts: Sequence[Prompt], accounts: Accounts) -> None:

@@ -266,9 +266,7 @@ def revoke(name: TenantName, identity_id: IdentityId, settings: Settings = None)
     """Withdraw a tenant's permission to use an identity that another tenant owns."""
     if not _open_stores(settings).tenants.revoke(name, identity_id):
         problem = f"{name} had no grant for {identity_id}, so nothing changed"
-        action = (
-            "an owner needs none; to stop their videos, use `magicid adapters reject` or `magicid identities block`"
-        )
+        action = "owners need no grant. To stop a person's videos, use `magicid adapters reject` or `identities block`"
         typer.echo(escape_controls(f"warning {problem}: {action}"), err=True)
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import re
+import time
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
@@ -72,7 +73,8 @@ class Decision:
     """One decision about a version, as its file's name describes it.
 
     Attributes:
-        sequence: It counts the version's decisions from 1.
+        sequence: The Unix time in milliseconds, but above that of the previous decision. A counter would start again
+            in a run that was lost, and a restore would then prefer older decisions.
         by_owner: Whether the person's owner made it. Otherwise an admin or the operator did.
     """
 
@@ -85,7 +87,12 @@ class Decision:
     def file_name(self) -> str:
         """The name of its file in the identity's adapter folder."""
         role = "owner" if self.by_owner else "admin"
-        return f"decision-{self.version}-{self.sequence:04d}-{self.state}-{role}.json"
+        return f"decision-{self.version}-{self.sequence}-{self.state}-{role}.json"
+
+    @property
+    def binds_owner(self) -> bool:
+        """Whether it is an admin's rejection, which no decision of the owner replaces."""
+        return self.state == REJECTED and not self.by_owner
 
     @property
     def precedence(self) -> tuple[int, int, bool]:
@@ -94,7 +101,7 @@ class Decision:
 
 
 @dataclass(frozen=True)
-class Details:
+class DecisionDetails:
     """The content of a decision's file. `decided_at` is an ISO 8601 time."""
 
     reviewer: str = ""
@@ -102,7 +109,7 @@ class Details:
     reason: str = ""
 
 
-_DETAILS = TypeAdapter(Details)
+_DETAILS = TypeAdapter(DecisionDetails)
 
 
 def parse_name(file_name: str) -> Decision | None:
@@ -121,8 +128,12 @@ class Decisions:
     @classmethod
     def from_listing(cls, file_names: Iterable[str], policy: Policy) -> Decisions:
         """Find the decisions among the files of an identity's adapter folder."""
-        decisions = sorted(filter(None, map(parse_name, file_names)), key=lambda decision: decision.precedence)
-        return cls(policy, {decision.version: decision for decision in decisions})
+        latest: dict[str, Decision] = {}
+        for decision in sorted(filter(None, map(parse_name, file_names)), key=lambda decision: decision.precedence):
+            previous = latest.get(decision.version)
+            if not (decision.by_owner and previous and previous.binds_owner):  # The owner may have raced an admin.
+                latest[decision.version] = decision
+        return cls(policy, latest)
 
     def state_of(self, version: str) -> State:
         """Return a version's state. An owner's approval counts only while the policy accepts it."""
@@ -142,11 +153,11 @@ class Decisions:
             return "was rejected by a reviewer"
         return "is only a preview, which cannot be approved" if release == PREVIEW else "has not been approved yet"
 
-    def why_not(self, version: str, release: str, state: State, *, by_owner: bool) -> DecisionRefused | None:
+    def decision_error(self, version: str, release: str, state: State, *, by_owner: bool) -> DecisionRefused | None:
         """Return why a reviewer may not give a version this state, or None if they may."""
         if state == APPROVED and release == PREVIEW:
             return DecisionRefused(f"{version} is only a preview", "wait for the finished version, and approve that")
-        if by_owner and self.state_of(version) == REJECTED and not self.latest[version].by_owner:
+        if by_owner and version in self.latest and self.latest[version].binds_owner:
             return DecisionRefused(f"an admin has rejected {version}", "train again, or ask an admin to change that")
         if by_owner and state == APPROVED and not self.policy.accepts_owners:
             return DecisionRefused("the operator does not let owners approve versions", "ask an admin to approve it")
@@ -158,12 +169,12 @@ def read(run: str, identity_id: str, policy: Policy | None = None) -> Decisions:
     return Decisions.from_listing(listing(run, identity_id).get(identity_id, {}), policy or read_policy(run))
 
 
-def read_details(run: str, identity_id: str, decision: Decision) -> Details:
+def read_details(run: str, identity_id: str, decision: Decision) -> DecisionDetails:
     """Read who made a decision, when and why. A damaged file has no details, but its name keeps it in force."""
     try:
         return _DETAILS.validate_json(_read_if_present(location_of(run, identity_id, decision)) or b"")
     except ValidationError:
-        return Details()
+        return DecisionDetails()
 
 
 def location_of(run: str, identity_id: str, decision: Decision) -> str:
@@ -171,7 +182,7 @@ def location_of(run: str, identity_id: str, decision: Decision) -> str:
     return storage.join(folder_of(run, identity_id), decision.file_name)
 
 
-def check(run: str, identity_id: str, version: str, release: str) -> None:
+def check_usable(run: str, identity_id: str, version: str, release: str) -> None:
     """Raise NotApproved, with the operator's next action, unless a version may be used."""
     decisions = read(run, identity_id)
     if decisions.allows(version, release):
@@ -191,7 +202,7 @@ def check_may_decide(run: str, adapter: AdapterRef, state: State, *, by_owner: b
     """Raise DecisionRefused if `decide` would, and otherwise return the identity's decisions."""
     decisions = read(run, adapter.identity_id)
     release = release_of(read_manifest(adapter.location))
-    if refusal := decisions.why_not(adapter.version, release, state, by_owner=by_owner):
+    if refusal := decisions.decision_error(adapter.version, release, state, by_owner=by_owner):
         raise DecisionRefused(f"{adapter.identity_id}: {refusal.problem}", refusal.action)
     return decisions
 
@@ -206,15 +217,16 @@ def decide(
         IdentityError: The person was deleted meanwhile.
     """
     previous = check_may_decide(run, adapter, state, by_owner=by_owner).latest.get(adapter.version)
-    decision = Decision(adapter.version, previous.sequence + 1 if previous else 1, state, by_owner)
-    write(run, adapter.identity_id, decision, Details(reviewer, _now(), reason))
+    sequence = max(time.time_ns() // 10**6, previous.sequence + 1 if previous else 0)
+    decision = Decision(adapter.version, sequence, state, by_owner)
+    write(run, adapter.identity_id, decision, DecisionDetails(reviewer, _now(), reason))
     if permission.is_deleted(run, adapter.identity_id):  # The deletion may have missed the new file.
         storage.remove(location_of(run, adapter.identity_id, decision))
         raise IdentityError(f"{adapter.identity_id} was deleted", "review another person")
     return decision
 
 
-def write(run: str, identity_id: str, decision: Decision, details: Details) -> None:
+def write(run: str, identity_id: str, decision: Decision, details: DecisionDetails) -> None:
     """Store a decision without any check."""
     storage.write_json(location_of(run, identity_id, decision), asdict(details))
 

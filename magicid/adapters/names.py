@@ -112,8 +112,8 @@ def _select_usable(
 ) -> str | None:
     """Decide which version is used. The endpoint, the commands and the Python API all follow this rule.
 
-    It is the result of `select_version`, with two exceptions. A refused canary gets no requests. If the version of a
-    bare name or of `prod` is refused, the last approved version takes its place. Without a replacement, the refused
+    It is the result of `select_version`, with two exceptions. An unusable canary gets no requests. If the version of a
+    bare name or of `prod` is unusable, the last approved version takes its place. Without a replacement, the unusable
     version is returned, so that the caller can name it in an error.
     """
     for attempt in (draw, 1.0):
@@ -140,12 +140,12 @@ def resolve(run: str, adapter: str) -> AdapterRef:
         StorageError: The run cannot be read.
     """
     ref = _resolve_unchecked(run, adapter)
-    _decisions.check(run, ref.identity_id, ref.version, release_of(read_manifest(ref.location)))
+    _decisions.check_usable(run, ref.identity_id, ref.version, release_of(read_manifest(ref.location)))
     return ref
 
 
 def _resolve_unchecked(run: str, adapter: str) -> AdapterRef:
-    """Do what `resolve` does, but also return a version that is refused."""
+    """Resolve a name as `resolve` does, but return an unusable version instead of raising NotApproved."""
     identity_id, _, version = adapter.partition("@")
     if version not in ("", DEFAULT_ALIAS):
         return find(run, adapter)

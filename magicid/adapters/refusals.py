@@ -52,7 +52,7 @@ def check(location: str) -> None:
     permissions = permission.read(run, only=[identity_id])
     if not permissions.may_be_served(identity_id, consent) and (error := permissions.why(identity_id, consent)):
         raise error
-    _decisions.check(run, identity_id, version, adapters.release_of(manifest))
+    _decisions.check_usable(run, identity_id, version, adapters.release_of(manifest))
 
 
 def errors(run: str, refusals: Mapping[str, str]) -> dict[str, IdentityError]:

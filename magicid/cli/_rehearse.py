@@ -118,7 +118,9 @@ def _tune(settings: Recipe) -> None:
     from magicid.utils.devices import device_name
 
     found: list[Trial] = []
-    for trial in tuning.trials(settings, tuning.installed_backends(on_gpu=device_name() != "cpu"), tuning.run_apart):
+    for trial in tuning.trials(
+        settings, tuning.installed_backends(on_gpu=device_name() != "cpu"), tuning.run_in_subprocess
+    ):
         if not found:
             typer.echo(f"Each candidate takes turns with the default settings, with {trial.setup}.")
         found.append(trial)

@@ -95,7 +95,7 @@ def plan(
         answer["cost"] = None if price is None else price * total.gpu_hours
         typer.echo(json.dumps({"budget": answer, **planning.to_json(planned, people, gpus)}, indent=2))
         return
-    _show_answer(planned, total, people, gpus, price)
+    _show_budget(planned, total, people, gpus, price)
     typer.echo(f"\n{settings.name}: {planned.source}. {card.title} {_format_speed(planned, is_given=bool(share))}")
     if rows and not planned.measured:
         typer.echo(f"{file} has no measurements for these settings on this GPU model.")
@@ -149,7 +149,7 @@ def _why_no_fit(planned: Plan, gpus: int) -> str:
     return f"one training needs {needed} GPUs — give --gpus {needed} or more" if needed > gpus else ""
 
 
-def _show_answer(planned: Plan, total: Budget, people: int, gpus: int, price: float | None) -> None:
+def _show_budget(planned: Plan, total: Budget, people: int, gpus: int, price: float | None) -> None:
     """Say whether the job fits and, if it does, what it costs."""
     from magicid.operations.planning.plan import format_hours
 

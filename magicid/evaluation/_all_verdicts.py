@@ -105,7 +105,11 @@ def _entry(verdict: Verdict, manifest: Mapping[str, Any], served: adapters.Adapt
 
 def _decision_cells(run: Run, verdict: Verdict, decisions: _decisions.Decisions) -> dict[str, str | None]:
     decision = decisions.latest.get(verdict.version)
-    details = _decisions.read_details(run.location, verdict.identity_id, decision) if decision else _decisions.Details()
+    details = (
+        _decisions.read_details(run.location, verdict.identity_id, decision)
+        if decision
+        else _decisions.DecisionDetails()
+    )
     cells = {"decision": decisions.state_of(verdict.version) if verdict.version else "", **asdict(details)}
     return {column: cell or None for column, cell in cells.items()}
 

@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from magicid import adapters, storage, video_models
-from magicid.adapters import provenance
+from magicid.adapters import _decisions, provenance
 from magicid.clips.framing import clip_size
 from magicid.clips.label import without_label
 from magicid.clips.mp4 import Frames, open_mp4, rgb_frames
@@ -111,13 +111,15 @@ class FirstFrameLoader:
         name = storage.public_name(location)
         marked = provenance.read(video)
         version = marked.claim.adapter_version if marked.claim and marked.state == provenance.VALID else None
-        if version not in {
-            adapter.version for adapter in adapters.list_versions(self._run.location, self._identity_id)
-        }:
+        manifests = adapters.list_manifests(self._run.location, self._identity_id)
+        releases = {adapter.version: adapters.release_of(manifest) for adapter, manifest in manifests}
+        if version is None or version not in releases:
             raise MagicIDError(
                 f"{name} is not an unchanged video that was generated with only {self._identity_id}'s adapter",
                 "give a video of this person from `magicid generate` or the endpoint, whose adapter version exists",
             )
+        # The new video would deliver that version's frames again.
+        _decisions.check_usable(self._run.location, self._identity_id, version, releases[version])
         tail = joining.read_tail(video)
         clip_frames = self._recipe.sampling.frames
         joining.check_length(tail.frames, clip_frames)

@@ -194,7 +194,8 @@ class Recipe(Section):
     @property
     def sft_skips_checkpointing(self) -> bool:
         """Whether SFT's single-frame steps are exempt from `trainer.gradient_checkpointing`."""
-        # Copying all activations to the host would take longer than recomputing them, and streamed weights would stay.
+        # Copying all activations to the host would take longer than recomputing them. Without checkpointing, the copies
+        # of streamed weights would also stay on the GPU.
         memory = self.memory
         return memory.sft_checkpointing is False and not (memory.offload_activations or memory.stream_for_training)
 

@@ -12,7 +12,8 @@ class TrainResult:
     """The outcome of `train` for the people of its manifest. Other people of the run are not included.
 
     Attributes:
-        adapters: the folder of each finished identity's served version, by identity id.
+        adapters: the folder of each finished identity's served version, by identity id. If the run requires approval
+            and the identity has no approved version, it is the pending one.
         failed: the reason for each identity or manifest row that failed or was rejected, by its id or name.
     """
 

@@ -28,7 +28,7 @@ def encode_for_delivery(frames_FHWC: Frames, fps: int, *, after: bytes = b"") ->
 
 
 def _transcode_for_delivery(stored: bytes) -> bytes:
-    """Do what `encode_for_delivery` does, but for a run's stored clip and in less time. Raises StorageError."""
+    """Transcode a run's stored clip into an unsigned MP4 for delivery. Raises StorageError."""
     return _with_index_first(*_transcode_compact(stored))
 
 

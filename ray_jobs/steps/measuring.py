@@ -22,7 +22,7 @@ from ray_jobs.steps import short_tasks
 
 
 def is_enabled(job: Job) -> bool:
-    """Return whether the recipe asks for an evaluation, and that is awaited or blocks none of the endpoint's videos."""
+    """Return whether to evaluate. An evaluation that would delay videos runs only if approval is required."""
     settings = job.recipe.evaluation
     if not (settings.clips and settings.identity and job.heldout):
         return False

@@ -41,7 +41,7 @@ def plan_comparison(job: Job, person: WaveMember) -> None:
     is_published = person.revision.published == person.adapter.sha256[:VERSION_LENGTH]
     if person.revision.number == 1 or is_published or person.variant or not person.recipe.hpo.steps:
         return
-    served = job.run_task(short_tasks.served_adapter, person.id)
+    served = job.run_task(short_tasks.training_base_adapter, person.id)
     if served is None or served.sha256 == person.adapter.sha256:
         return
     if person.scores and person.reference and person.reference.sha256 == served.sha256:

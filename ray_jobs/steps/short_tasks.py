@@ -150,7 +150,7 @@ def _clip_reader(run: Run, identity_id: str, recipe: Recipe | None) -> Callable[
     return read
 
 
-def served_adapter(run: Run, identity_id: str) -> AdapterFile | None:
+def training_base_adapter(run: Run, identity_id: str) -> AdapterFile | None:
     """Return the finished version that is served for an identity, or will be once it is approved, or else None.
 
     Raises AdapterError or StorageError.
@@ -195,7 +195,7 @@ def publish(
     pairs = [pair.pair_id for number in rounds for pair in run.read(pairs_uri(identity_id, number), Pair)]
     serve = partial(adapters.set_alias, run.location, identity_id, adapters.DEFAULT_ALIAS, verify_weights=False)
     has_alias = adapters.DEFAULT_ALIAS in adapters.aliases(run.location, identity_id)
-    served = served_adapter(run, identity_id)
+    served = training_base_adapter(run, identity_id)
     is_variant = manifest.release == adapters.PILOT
     if served and revision.number > 1 and not has_alias and not is_variant:  # gives a rollback its target
         serve(served.sha256[:VERSION_LENGTH])

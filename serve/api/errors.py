@@ -71,6 +71,7 @@ ERROR_CODES: dict[str, tuple[int, str]] = {
         408,
         "The request body did not arrive within 20 seconds, a photo within 120, or a video within 900.",
     ),
+    "decision_changed": (409, "The version's decision is no longer the one in `replaces`."),
     "identity_exists": (409, "The tenant already has an identity with this id."),
     "no_earlier_version": (409, "The identity has no earlier final version to roll back to."),
     "too_few_photos": (409, "The identity has fewer photos than training needs."),

@@ -89,6 +89,9 @@ class SetDecision(BaseModel):
 
     decision: State = Field(description="The new decision. `pending` takes an earlier one back.")
     reason: Reference = Field("", description="The reason, which the owner and admins can read.")
+    replaces: State | None = Field(
+        None, description="The decision that the reviewer saw. If another one is in force, the response is 409."
+    )
 
 
 @router.get("/v1/reviews")
@@ -152,6 +155,10 @@ def set_decision(call: Authorized, model: ExactModelName, body: SetDecision) -> 
     authorize_photos(call, target)
     adapter = adapters.AdapterRef(target.identity_id, str(target.version), target.location, sha256="")
     run = call.context.settings.adapters
+    current = _decisions.read(run, adapter.identity_id).state_of(adapter.version) if body.replaces else None
+    if current not in (body.replaces, body.decision):  # A repeated request finds its own decision.
+        message = f"another reviewer has changed this version to {current}: look at their decision first"
+        raise ApiError(409, "decision_changed", message, param="replaces")
     try:
         decision = _decisions.decide(
             run, adapter, body.decision, call.actor, body.reason, by_owner=not call.tenant.admin
@@ -160,7 +167,7 @@ def set_decision(call: Authorized, model: ExactModelName, body: SetDecision) -> 
         raise Refused(error.problem, error.action) from None
     # A restore repeats the decision from this entry. The reason stays out, because the log cannot be deleted.
     call.audit_log(DECISION, target.identity_id, file=decision.file_name, reviewer=call.actor)
-    person = call.context.parts.catalog.published.person(target.identity_id, call.tenant, is_changed=True)
+    person = call.context.parts.catalog.published.person(target.identity_id, call.tenant, force_refresh=True)
     return _describe(call, person, person.version_to_review() or person.versions[-1])
 
 
@@ -203,7 +210,7 @@ def _describe(call: Call, person: PublishedIdentity, to_review: Version) -> Revi
 
 def _describe_version(call: Call, person: PublishedIdentity, version: Version) -> ReviewedVersion:
     decisions = person.decisions
-    details = _decisions.Details()
+    details = _decisions.DecisionDetails()
     if decision := decisions.latest.get(version.version):
         details = _decisions.read_details(call.context.settings.adapters, person.identity_id, decision)
     by_owner = not call.tenant.admin
@@ -221,6 +228,6 @@ def _describe_version(call: Call, person: PublishedIdentity, version: Version) -
         allowed_decisions=[
             state
             for state in _decisions.STATES
-            if not decisions.why_not(version.version, version.release, state, by_owner=by_owner)
+            if not decisions.decision_error(version.version, version.release, state, by_owner=by_owner)
         ],
     )

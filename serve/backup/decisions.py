@@ -5,7 +5,7 @@ Like withdrawals, they come from all backups in the folder and from the audit lo
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from datetime import UTC, datetime
 
 from magicid import adapters, storage
@@ -14,6 +14,7 @@ from magicid.people.privacy import permission
 from magicid.people.privacy.blocks import id_hash
 from magicid.storage import join
 from serve.backup import files
+from serve.backup.folders import Hashes
 from serve.records.audit import DECISION, AuditEntry
 
 _FOLDER = "adapters"
@@ -34,17 +35,20 @@ def copy_to_shared(run: str, copy: str) -> None:
         storage.remove(join(copy, _FOLDER, person))
 
 
-def restore(run: str, copies: Collection[str], log: Iterable[AuditEntry], deleted: Collection[str]) -> None:
+def restore(run: str, copies: Mapping[str, Hashes], log: Iterable[AuditEntry], deleted: Collection[str]) -> None:
     """Add the decisions and the policy that the run lacks. This must precede the return of any adapter.
 
     Args:
-        copies: The locations of the run's copies.
+        copies: The result of `denials.run_copies`.
         deleted: The id hashes of the people whose data must not return.
     """
-    _restore_policy(run, copies)
+    _restore_policy(
+        run, [copy for copy, hashes in copies.items() if hashes is None or _decisions.POLICY_NAME in hashes]
+    )
     present = list_files(run)
-    for copy in copies:
-        missing = {name for name in list_files(copy) - present if id_hash(_person_of(name)) not in deleted}
+    for copy, hashes in copies.items():
+        listed = {name for name in list_files(copy) if hashes is None or name in hashes}
+        missing = {name for name in listed - present if id_hash(_person_of(name)) not in deleted}
         _copy(missing, copy, run)
         present |= missing
     for entry in log:
@@ -53,7 +57,9 @@ def restore(run: str, copies: Collection[str], log: Iterable[AuditEntry], delete
             continue
         if f"{_FOLDER}/{entry.subject}/{decision.file_name}" not in present:
             decided_at = datetime.fromtimestamp(entry.at, UTC).isoformat(timespec="milliseconds")
-            _decisions.write(run, entry.subject, decision, _decisions.Details(entry.detail["reviewer"], decided_at))
+            _decisions.write(
+                run, entry.subject, decision, _decisions.DecisionDetails(entry.detail["reviewer"], decided_at)
+            )
 
 
 def _restore_policy(run: str, copies: Iterable[str]) -> None:

@@ -46,11 +46,11 @@ from serve.settings import ServeSettings
 from serve.tables import audit, enrolments
 
 _LEASE_S = 20.0
-_DENIALS = ("identity.delete", "identity.block", "identity.unblock", "video.delete", DECISION)
+_REPLAYED_ACTIONS = ("identity.delete", "identity.block", "identity.unblock", "video.delete", DECISION)
 _UNKNOWN_HISTORY = (
     "warning the earlier database was lost or damaged: repeat every `magicid admin rotate`, `add`, `remove`, `set`, "
-    "`grant` and `revoke` since the backup and, if the run was lost too, every withdrawal, block, deletion and "
-    "rejection"
+    "`grant` and `revoke` since the backup and, if the run was lost too, every withdrawal, block, deletion, "
+    "rejection and `magicid adapters approval`"
 )
 
 
@@ -146,7 +146,7 @@ def _enrolled_ids(database: Database) -> set[str]:
 
 
 def _denial_log(connection: sa.Connection) -> list[AuditEntry]:
-    query = sa.select(audit).where(audit.c.action.in_(_DENIALS)).order_by(audit.c.id)
+    query = sa.select(audit).where(audit.c.action.in_(_REPLAYED_ACTIONS)).order_by(audit.c.id)
     return [AuditEntry(**row) for row in connection.execute(query).mappings()]
 
 

@@ -68,7 +68,7 @@ class Model(BaseModel):
     default_version: str | None = Field(
         None,
         description="The version that the model name selects without `@`: that of the alias `prod`, ignoring its "
-        "canary, or else the newest final version. If reviewers have refused that one, it is the last approved "
+        "canary, or else the newest final version. If that was rejected or awaits approval, it is the last approved "
         "version. It is null for the base model.",
     )
     aliases: dict[str, Alias] = Field({}, description="The adapter's aliases by name.")
@@ -166,7 +166,7 @@ class Catalog:
         """Resolve a model name to a specific adapter version.
 
         A name without `@` resolves to the alias `prod` if it exists, and otherwise to the newest final version.
-        Reviewers may have refused the result, so a request for a video also needs `check_approval`.
+        The result may be rejected or pending, so a request for a video also needs `check_approval`.
 
         Args:
             draw: A uniform random number in [0, 1). A value below the alias's canary share selects the canary.

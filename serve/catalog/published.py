@@ -68,7 +68,7 @@ class PublishedIdentity:
     def choose(self, reference: str | None, draw: float) -> Version | None:
         """Return the version that a reference selects, as in `adapters.select_version`, or None if there is none.
 
-        The reviewers' decisions apply. If no approved version can replace a refused one, that is returned.
+        The reviewers' decisions apply. If no approved version can replace an unusable one, that is returned.
         """
         return self._select(self.decisions, reference, draw)
 
@@ -178,18 +178,18 @@ class PublishedAdapters:
             self._policy_at = now
         return self._policy
 
-    def person(self, identity_id: str, tenant: Tenant, *, is_changed: bool = False) -> PublishedIdentity:
+    def person(self, identity_id: str, tenant: Tenant, *, force_refresh: bool = False) -> PublishedIdentity:
         """Return an identity's adapter versions and aliases.
 
         The result has no versions if the identity does not exist or the tenant may not use it.
 
         Args:
-            is_changed: Whether the caller has just written to the identity's folder, so that the cache is outdated.
+            force_refresh: Whether the caller has just written to the identity's folder, so that the cache is outdated.
         """
         if identity_id not in self._listed and not self._is_stored(identity_id):
             return PublishedIdentity(identity_id)
         with self._refresh_lock(identity_id):
-            if is_changed or min(self._age(identity_id), self._age(_ALL)) >= self.refresh_s:
+            if force_refresh or min(self._age(identity_id), self._age(_ALL)) >= self.refresh_s:
                 now = self._clock()
                 listing = adapters.listing(self._run, identity_id)
                 with self._lock:  # update in place, so that concurrent readers never miss an existing identity

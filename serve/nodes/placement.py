@@ -10,7 +10,7 @@ from ray.util import accelerators
 CPU_GROUP = "door"  # KubeRay labels each node with the name of its worker group.
 _ACCELERATOR = "ray.io/accelerator-type"
 # Ray's labels for the GPUs of `magicid plan` that its own list lacks.
-_OTHER_TYPES = ("GH200", "RTX-A6000", "GeForce-RTX-3090", "GeForce-RTX-4090", "GeForce-RTX-5090")
+_GPU_TYPES_UNKNOWN_TO_RAY = ("GH200", "RTX-A6000", "GeForce-RTX-3090", "GeForce-RTX-4090", "GeForce-RTX-5090")
 _ANYWHERE: dict[str, Any] = {"label_selector": {}}
 
 
@@ -22,7 +22,7 @@ def on_cpu_node(cpus: float) -> dict[str, Any]:
     # A selector cannot ask for the absence of a label, so it lists the GPU types and GPU nodes that are known now.
     gpu_nodes = [node for node in _nodes() if node["Resources"].get("GPU")]
     types = {value for name, value in vars(accelerators.accelerators).items() if name.startswith(("NVIDIA", "AMD"))}
-    types |= set(_OTHER_TYPES)
+    types |= set(_GPU_TYPES_UNKNOWN_TO_RAY)
     types |= {node["Labels"][_ACCELERATOR] for node in gpu_nodes if _ACCELERATOR in node["Labels"]}
     excluded = {_ACCELERATOR: types, "ray.io/node-id": {node["NodeID"] for node in gpu_nodes}}
     without_gpu = {label: f"!in({','.join(sorted(values))})" for label, values in excluded.items() if values}

@@ -29,7 +29,7 @@ class Media {
     this.list = this.#json(`${path}/test-clips`).then((list) => this.#download(list));
     this.verdict = this.list.then(() => this.#json(`${path}/verdict`)).catch(() => null);
     this.done = this.list.then(
-      () => Promise.allSettled(this.#files.values()).then((results) => results.every(isAnswered)),
+      () => Promise.allSettled(this.#files.values()).then((results) => results.every(isLoadedOrUnavailable)),
       () => false,
     );
   }
@@ -69,7 +69,7 @@ class Media {
 }
 
 // A file that is missing or withheld will never arrive, so the reviewer must decide without it.
-const isAnswered = ({ status, reason }) =>
+const isLoadedOrUnavailable = ({ status, reason }) =>
   status === "fulfilled" || ["clip_not_found", "clip_withheld", "photo_not_found"].includes(reason.code);
 
 export function mediaOf(model) {

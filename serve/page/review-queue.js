@@ -12,10 +12,10 @@ const FILTERS = { search: "search", decision: "decision-filter", measured: "clip
 // Decided people stay in `people`, so that the reviewer can go back. `versions` holds those chosen by hand.
 const newQueue = () => ({ people: [], index: 0, lastId: null, hasMore: true, loading: null, versions: new Map() });
 let queue = newQueue();
-const undoable = []; // The decisions of this visit, each as {person, version} from before it.
+const undoable = []; // The decisions of this visit, each as {person, version as it was before, decision}.
 let summary = null;
 let summaryAt = -Infinity;
-let seenModel = null; // The version whose clips have all arrived.
+let loadedModel = null; // The version whose clips have all arrived.
 let isSaving = false;
 
 const versionOf = (person) =>
@@ -68,7 +68,7 @@ async function prepareNext() {
   const isComplete = model && (await mediaOf(model).done);
   const isCurrent = () => target === queue && model === versionOf(currentPerson())?.model;
   if (!isCurrent()) return;
-  seenModel = isComplete ? model : null;
+  loadedModel = isComplete ? model : null;
   if (model && !isComplete) show($("problem"), "Some files could not be loaded. Reload the page before you approve.");
   renderButtons();
   await loadUpTo(target, target.index + 1);
@@ -104,7 +104,7 @@ function render() {
 function renderButtons() {
   const version = versionOf(currentPerson());
   const allows = (decision) => !isSaving && Boolean(version?.allowed_decisions.includes(decision));
-  $("approve").disabled = !allows("approved") || seenModel !== version.model; // Nobody approves unseen clips.
+  $("approve").disabled = !allows("approved") || loadedModel !== version.model; // Nobody approves unseen clips.
   $("approve").title = version && !version.allowed_decisions.includes("approved") ? "This key cannot approve this version." : "";
   $("reject").disabled = !allows("rejected");
   $("undo").disabled = isSaving || !undoable.length;
@@ -118,17 +118,28 @@ function renderCount() {
   $("left").textContent = `${pending.toLocaleString("en")} of ${(pending + approved + rejected).toLocaleString("en")} left`;
 }
 
-// Send a decision, and return the person's new state.
-async function save(person, version, decision, reason) {
+// Send a decision, and return the person's new state. If another reviewer was faster, show their decision and throw.
+async function save(person, version, change) {
   const path = `models/${encodeURIComponent(version.model)}/decision`;
-  const saved = await callJson(path, { method: "PUT", json: { decision, reason } });
+  try {
+    return replacePerson(person, await callJson(path, { method: "PUT", json: change }));
+  } catch (error) {
+    if (error.code !== "decision_changed") throw error;
+    const { data } = await callJson(`reviews?limit=100&search=${encodeURIComponent(person.identity)}`);
+    replacePerson(person, data.find(({ identity }) => identity === person.identity) ?? person);
+    await moveTo(queue.index);
+    throw error;
+  }
+}
+
+function replacePerson(person, updated) {
   const stateOf = (each) => each.versions.find(({ version }) => version === each.version).decision;
   if (summary) {
     summary[stateOf(person)] -= 1;
-    summary[stateOf(saved)] += 1;
+    summary[stateOf(updated)] += 1;
   }
-  queue.people = queue.people.map((each) => (each.identity === saved.identity ? saved : each));
-  return saved;
+  queue.people = queue.people.map((each) => (each.identity === updated.identity ? updated : each));
+  return updated;
 }
 
 export const decide = (decision) =>
@@ -136,8 +147,8 @@ export const decide = (decision) =>
     const target = queue;
     const person = currentPerson();
     const version = versionOf(person);
-    const saved = await save(person, version, decision, $("reason").value.trim());
-    undoable.push({ person: saved, version });
+    const saved = await save(person, version, { decision, reason: $("reason").value.trim(), replaces: version.decision });
+    undoable.push({ person: saved, version, decision });
     $("last").textContent = `${person.name} is ${decision}.`;
     const successor = saved.versions.find((each) => each.version === saved.version && each.decision === "pending");
     queue.versions.set(person.identity, (successor ?? version).version);
@@ -146,10 +157,13 @@ export const decide = (decision) =>
 
 export const undo = () =>
   whileSaving(async () => {
-    const { person, version } = undoable.at(-1);
+    const { person, version, decision: replaces } = undoable.at(-1);
     // An owner who cannot approve cannot bring back an admin's approval either.
     const earlier = version.allowed_decisions.includes(version.decision) ? version.decision : "pending";
-    const saved = await save(person, version, earlier, version.reason ?? "");
+    const saved = await save(person, version, { decision: earlier, reason: version.reason ?? "", replaces }).catch((error) => {
+      if ([403, 404, 409].includes(error.status)) undoable.pop(); // No retry would succeed.
+      throw error;
+    });
     undoable.pop();
     $("last").textContent = `${person.name} is ${earlier} again.`;
     if (!queue.people.includes(saved)) queue.people.splice(queue.index, 0, saved); // The filters have changed.

@@ -31,14 +31,15 @@ async function signIn(key) {
 
 function onKey(event) {
   if ($("review").hidden || event.ctrlKey || event.metaKey || event.altKey) return;
-  if (event.target.matches("input:not([type=checkbox])")) {
+  // A letter in a list chooses an entry, such as "Rejected", and must not decide about a person.
+  if (event.target.matches("input:not([type=checkbox]), select")) {
     if (event.key === "Enter" || event.key === "Escape") event.target.blur();
     return;
   }
   const button = $(BUTTON_KEYS[event.key.toLowerCase()]);
   if (button && !event.repeat) button.click(); // A key that is held down must not decide about everyone.
   else if (event.key === "/") $("search").focus();
-  else if (event.key === " " && !event.target.matches("button, input, select")) togglePlaying();
+  else if (event.key === " " && !event.target.matches("button, input")) togglePlaying();
   else if (!button) return;
   event.preventDefault();
 }
@@ -59,7 +60,14 @@ $("door-form").addEventListener("submit", (event) => {
   event.preventDefault();
   signIn($("key").value.trim());
 });
-addEventListener("keydown", onKey);
+// After a choice with the mouse, the keys work again at once.
+let isUsingPointer = false;
+addEventListener("pointerdown", () => (isUsingPointer = true));
+addEventListener("change", ({ target }) => isUsingPointer && target.matches("select") && target.blur());
+addEventListener("keydown", (event) => {
+  isUsingPointer = false;
+  onKey(event);
+});
 on("key-rejected", () => {
   sessionStorage.removeItem(KEY_STORAGE);
   show($("door-problem"), "This API key is not valid.");

@@ -134,6 +134,14 @@ def test_of_two_simultaneous_decisions_the_stricter_counts(simultaneous, in_forc
         assert Decisions.from_listing(listed, Policy()).latest[version] == Decision(version, 2, *in_force)
 
 
+def test_an_owners_decision_that_raced_an_admins_rejection_does_not_count():
+    version = "0" * 12
+    history = [("rejected", False), ("approved", True), ("pending", False), ("approved", True)]
+    names = [Decision(version, sequence, *each).file_name for sequence, each in enumerate(history, start=9)]
+    states = [Decisions.from_listing(names[:count], Policy()).state_of(version) for count in (2, 4)]
+    assert states == ["rejected", "approved"]
+
+
 def test_an_owners_approval_counts_only_while_the_operator_accepts_it(run):
     ada = publish(run, "ada", "team")
     _decisions.decide(run, ada, "approved", "tenant:team", by_owner=True)

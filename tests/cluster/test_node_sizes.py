@@ -11,7 +11,7 @@ import pytest
 from ray._private.ray_constants import DEFAULT_OBJECT_STORE_MAX_MEMORY_BYTES, DEFAULT_OBJECT_STORE_MEMORY_PROPORTION
 from ray.autoscaler.v2.instance_manager.config import AutoscalingConfig
 
-from benchmarks.simulated_times import READ_GIB_S
+from benchmarks.simulated_times import READ_GIB_PER_S
 from magicid import recipe
 from magicid.operations.planning.fitting import fit_job_and_endpoint
 from magicid.operations.planning.sizes import published_sizes
@@ -93,4 +93,4 @@ def test_the_disks_are_as_fast_as_the_simulation_assumes(instances, group, gpus)
     # By the EBS User Guide, both volume types deliver at most 256 KiB per operation.
     limit_mib_s = {"gp3": volume.get("Throughput", 125), "io2": 4000}[volume["VolumeType"]]
     link = instances[group]["EbsInfo"]["EbsOptimizedInfo"]["BaselineThroughputInMBps"] * 1e6
-    assert min(limit_mib_s * MIB, volume.get("Iops", 3000) * MIB / 4, link) >= gpus * READ_GIB_S * GIB
+    assert min(limit_mib_s * MIB, volume.get("Iops", 3000) * MIB / 4, link) >= gpus * READ_GIB_PER_S * GIB

@@ -13,6 +13,7 @@ from typer.testing import CliRunner
 
 from magicid import adapters, api, recipe, storage
 from magicid.adapters import provenance
+from magicid.adapters._decisions import Decision, Decisions
 from magicid.cli import app
 from magicid.clips.label import with_label
 from magicid.clips.mp4 import encode_mp4, inflate_photo, read_clip
@@ -91,6 +92,14 @@ def test_a_continuation_is_one_signed_video_without_a_repeated_frame(run):
     assert video.index(b"moov") < video.index(b"mdat")
     part = f"video {storage.sha256_file(Path(source))}, adapter {adapters.find(run.location, 'ada').version}"
     assert part in " ".join(CliRunner().invoke(app, ["provenance", "b.mp4"]).output.split())
+
+
+def test_a_rejected_versions_video_is_not_continued(run):
+    source = write_video(run, "a.mp4", still(ADA[0]))
+    rejected = {adapters.find(run.location, "ada").version: Decision("", 1, "rejected", by_owner=False)}
+    rejecting = mock.patch("magicid.adapters._decisions.read", return_value=Decisions(latest=rejected))
+    with rejecting, pytest.raises(MagicIDError, match="was rejected"):
+        FirstFrameLoader(run.recipe(), run, "ada").from_video(source)
 
 
 def test_the_label_of_an_endpoints_video_is_not_continued(run):

@@ -17,6 +17,8 @@ from magicid.people.privacy import blocks
 from magicid.runs import commands, ledger
 from magicid.runs.directory import Run, clip_file, clip_uri
 from magicid.schema import MetricRow, ScoredClip
+from magicid.utils.outcomes import TrainResult
+from ray_jobs import customize
 from tests.ray_jobs import instant
 from tests.ray_jobs.instant import manifest, person, settings, start, stop
 from tests.reviews import decide, require_approval
@@ -117,6 +119,19 @@ def test_the_approved_version_is_served_during_and_after_a_retraining(out: Path,
     assert [*during, served(out)] == [first] * 3
     assert CliRunner().invoke(app, ["adapters", "approve", str(out), "ada"]).exit_code == 0
     assert served(out) == adapters.find(str(out), "ada").version != first
+
+
+def test_a_job_succeeds_while_its_versions_await_approval(out: Path, tmp_path: Path) -> None:
+    def result():
+        results = []
+        start(str(tmp_path / "people.jsonl"), out, drive=lambda driver: results.append(customize._drive(driver)))
+        return results[0]
+
+    ada = adapters.find(str(out), "ada")
+    require_approval(str(out))
+    assert result() == TrainResult({"ada": ada.location}, {})
+    decide(str(out), ada, "rejected")
+    assert result() == TrainResult({}, {"ada": f"a reviewer has rejected its version {ada.version}"})
 
 
 def test_a_rejected_person_can_be_retrained_but_a_blocked_one_cannot(out: Path, tmp_path: Path) -> None:

@@ -3,7 +3,7 @@
 import pytest
 
 from benchmarks.simulated_run import clips, simulate_arrivals
-from benchmarks.simulated_times import DECODED_S, FLOAT32_PARTS, READ_GIB_S, START_S, Nodes, Times
+from benchmarks.simulated_times import DECODED_S, FLOAT32_PARTS, READ_GIB_PER_S, START_S, Nodes, Times
 from magicid import recipe, video_models
 from magicid.schema import EVALUATION_CLIP, TRAINED_CLIP
 from ray_jobs.clips.layout import Process
@@ -14,7 +14,7 @@ TRANSFORMER_BYTES, TEXT_BYTES, VAE_BYTES = 57.15e9, 22.7e9, 0.51e9  # in Wan-AI/
 
 
 def reading_s(size):
-    return size / 2**30 / READ_GIB_S
+    return size / 2**30 / READ_GIB_PER_S
 
 
 @pytest.mark.parametrize(("has_copy", "share"), [(False, 1), (True, 0.5)])

@@ -64,6 +64,19 @@ def test_one_key_decides_and_moves_on_and_one_undoes_that(browser, endpoint, ser
         expect(page.get_by_text("Nobody matches these filters.")).to_be_visible()
 
 
+def test_the_page_replaces_no_decision_that_it_has_not_shown(browser, endpoint, server):
+    with open_page(browser, server.address) as page:
+        page.goto(f"{server.address}/review#key={endpoint.keys['root']}")
+        wait_for_person(page, "ada")
+        page.get_by_label("Size of the clips").press("r")  # A letter in a list only chooses an entry.
+        page.keyboard.press("Escape")
+        decide(endpoint.run, endpoint.ada, "rejected")
+        page.keyboard.press("a")
+        expect(page.locator("#problem")).to_contain_text("Another reviewer has changed this version to rejected")
+        expect(page.locator("#decision")).to_have_text("Rejected")
+        assert (state_of(endpoint.run, endpoint.ada), endpoint.audit.read(subject="ada")) == ("rejected", [])
+
+
 def test_nobody_approves_clips_that_have_not_arrived(browser, endpoint, server):
     with open_page(browser, server.address, is_phone=True) as page:
         held = []

@@ -157,7 +157,7 @@ class _Waves:
         return 1 - self._skipped_hours / sum(each.repeats(self._people) * each.hours(speed) for each in evaluations)
 
     def _load_s(self, *parts: str, other_gib: float = 0.0) -> float:
-        return overheads.START_S + (overheads.weights_gib(self._sizes, parts) + other_gib) / overheads.READ_GIB_S
+        return overheads.START_S + (overheads.weights_gib(self._sizes, parts) + other_gib) / overheads.READ_GIB_PER_S
 
     def _pool(self, clips: float, item_s: dict[str, float], load_s: float, block: int, blocks_each: int = 1) -> _Phase:
         """Return a phase with one process for every `blocks_each` blocks of clips, as far as there are GPUs."""
@@ -217,7 +217,7 @@ class _Waves:
                 phase = self._pool(clips, item_s, overheads.START_S, block, _BLOCKS_PER_SCORER)
             used_share += share
             item_s = {**phase.item_s, "scoring": phase.item_s["scoring"] + overheads.GPU_SCORE_S}
-            phase = replace(phase, item_s=item_s, load_s=phase.load_s + gib / overheads.READ_GIB_S)
+            phase = replace(phase, item_s=item_s, load_s=phase.load_s + gib / overheads.READ_GIB_PER_S)
         yield replace(phase, waiting_s=phase.waiting_s + block * overheads.CPU_SCORE_S)
 
     def _gpu_scorers(self, stage: Stage) -> Iterator[tuple[float, float]]:

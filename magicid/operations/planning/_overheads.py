@@ -10,7 +10,7 @@ from collections.abc import Collection
 from magicid.operations.planning.sizes import Sizes
 
 START_S = 30.0  # to start a process
-READ_GIB_S = 0.25  # GiB per second at which a process reads its weights
+READ_GIB_PER_S = 0.25  # GiB per second at which a process reads its weights
 DECODED_S = 10.0  # to decode a clip
 PHOTO_CLIP_S = 5.0  # to encode a photo's clip
 STORED_S = 2.0  # to store a clip

@@ -90,7 +90,7 @@ class Trial:
 
     @property
     def is_exact(self) -> bool:
-        """Whether a run's hash ignores the candidate, which it does not for attention in 8 bits."""
+        """Whether the candidate preserves a run's results. Attention in 8 bits does not."""
         return "sage" not in self.candidate.attention
 
 
@@ -163,7 +163,7 @@ def work_of_a_person(recipe: Recipe) -> tuple[float, int]:
     return sum(stage.flops for stage in stages) / costs.forward().total, processes
 
 
-def run_apart(
+def run_in_subprocess(
     recipe: Recipe,
     candidate: Candidate,
     time_limit_s: float = TIME_LIMIT_S,

@@ -30,13 +30,13 @@ _FIRST_COLUMNS = {
     "sha256": pa.string(),
     "problem": pa.string(),
 }
-_SECOND_COLUMNS = _FIRST_COLUMNS | {  # The tables of 0.6.0 lack these.
+_COLUMNS_OF_0_7 = _FIRST_COLUMNS | {  # The tables of 0.6.0 lack these.
     "requested_file": pa.string(),
     "duplicate_face": pa.bool_(),
     "video_seconds": pa.float64(),
     "compute_seconds": pa.float64(),
 }
-_COLUMNS = _SECOND_COLUMNS | {  # The tables of 0.7.0 lack these.
+_COLUMNS = _COLUMNS_OF_0_7 | {  # The tables of 0.7.0 lack these.
     "adapter_verdict": pa.string(),
     "adapter_decision": pa.string(),
 }
@@ -146,7 +146,7 @@ def _to_row(result: Result, headings: Mapping[str, str]) -> Row:
 
 def is_first_format(row: Row) -> bool:
     """Return whether 0.6.0 wrote a stored row."""
-    return not _SECOND_COLUMNS.keys() <= row.keys()
+    return not _COLUMNS_OF_0_7.keys() <= row.keys()
 
 
 def copied_cells(row: Row) -> dict[str, str]:
@@ -161,7 +161,7 @@ def copied_cells(row: Row) -> dict[str, str]:
 
 
 def _own_columns(row: Row) -> dict[str, pa.DataType]:
-    return next((columns for columns in (_COLUMNS, _SECOND_COLUMNS) if columns.keys() <= row.keys()), _FIRST_COLUMNS)
+    return next((columns for columns in (_COLUMNS, _COLUMNS_OF_0_7) if columns.keys() <= row.keys()), _FIRST_COLUMNS)
 
 
 def schema_of(rows: Sequence[Row]) -> pa.Schema:

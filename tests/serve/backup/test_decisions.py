@@ -7,7 +7,7 @@ import pytest
 from magicid import adapters, storage
 from magicid.operations.deletion import sweep
 from tests.reviews import decide, require_approval, state_of
-from tests.serve.endpoint import BASE
+from tests.serve.endpoint import BASE, publish
 from tests.serve.enrolment_bench import ok
 
 pytestmark = pytest.mark.slow
@@ -38,6 +38,16 @@ def test_a_later_requirement_returns_with_an_earlier_backup(site, options):
     site.back_up(*options)
     site.lose("run", "data")
     site.restore(first)
+    assert site.request_video("ada").status_code == 403
+
+
+def test_a_rejection_in_a_run_that_was_lost_outranks_the_backups_longer_history(site):
+    for state in ("rejected", "approved"):
+        decide(site.run.location, site.endpoint.ada, state)
+    site.back_up()
+    site.lose("run")
+    decide(site.run.location, publish(site.run.location, "ada", "team-a"), "rejected")
+    site.restore()
     assert site.request_video("ada").status_code == 403
 
 
