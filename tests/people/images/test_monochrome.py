@@ -11,6 +11,7 @@ from magicid import recipe
 from magicid.people import contact_sheet
 from magicid.people.images.monochrome import is_monochrome
 from magicid.people.manifests import ManifestRow
+from magicid.world import renderer
 from tests.people.test_identities import EXAMPLES
 
 PORTRAITS = sorted((Path(__file__).parents[2] / "photos").glob("*.jpg"))
@@ -27,6 +28,19 @@ def test_grey_and_sepia_are_told_from_faded_colours(file, tmp_path):
     grey, faded = photo.convert("L"), ImageEnhance.Color(photo).enhance(0.5)
     sepia = ImageOps.colorize(grey, "black", "white", "#a0703c")
     assert list(map(judge, [photo, faded, grey, sepia])) == [False, False, True, True]
+
+
+@pytest.mark.parametrize("skin_tone", [0, 0.25, 0.5, 0.75, 1])
+def test_a_drawn_face_before_a_cream_wall_is_in_colour_unlike_its_sepia_copy(skin_tone):
+    look = renderer.sample_people(1, seed=6)
+    look[0, renderer.PARAMETERS.index("skin_tone")] = skin_tone
+    clip = renderer.render_clips(look, [-1], [0], [0], frames=2, size=192)
+    box = clip.boxes[0, 0]
+    left, top, right, bottom = box.astype(int)
+    pixels = np.full((192, 192, 3), (228, 208, 150), np.uint8)
+    pixels[top:bottom, left:right] = clip.frames[0, 0, top:bottom, left:right]
+    sepia = ImageOps.colorize(Image.fromarray(pixels).convert("L"), (20, 10, 0), (255, 245, 225), (150, 115, 80))
+    assert [is_monochrome(pixels, box), is_monochrome(np.asarray(sepia), box)] == [False, True]
 
 
 @pytest.mark.parametrize(
