@@ -157,7 +157,9 @@ def _metric_references(photos: list[ChosenPhoto], faces: FaceReader | None) -> t
     for photo in photos:
         try:
             if detected := faces.detect(photo.pixels):
-                references.append([float(x) for x in detected[0].embedding])
+                # The largest detection may be an uncertain one, which the check has ignored.
+                face = min(detected, key=lambda each: float(np.abs(each.box - photo.face.box).sum()))
+                references.append([float(x) for x in face.embedding])
             else:
                 warnings.append(f"{photo.name} shows no face to the evaluation's recogniser")
         except Exception as error:

@@ -20,6 +20,9 @@ _ROTATE_ACTION = "rotate the photo and save it again"
 _ROTATION_NAMES = {1: "a quarter turn to the left", 2: "half a turn", 3: "a quarter turn to the right"}
 _MAX_TILT_DEGREES = 60  # People tilt their heads by up to 45 degrees.
 _BACKGROUND_FRACTION = 0.5  # A face below this fraction of the main face's size is in the background.
+# A detection below this fraction of the best score is uncertain. Beside a face of 0.94, YuNet gave a wall up to 0.62,
+# and the whole faces of a group at least 0.78.
+_CONFIDENT_FRACTION = 0.75
 _SECOND_PERSON_FRACTION = 0.2  # of the most frequent person's photos
 _MIN_TURNED_GAIN = 1.02  # YuNet scored six upright faces 1.03 to 1.09 times as high as their best rotation.
 _MAX_TURNED_SIDE = 2048  # Rotations are tried on a copy of at most this many pixels a side, because copying is slow.
@@ -55,7 +58,8 @@ class FaceReader(Protocol):
 def find_main_face(pixels_HWC: NDArray[np.uint8], name: str, limits: recipe.Identities, faces: FaceReader) -> Face:
     """Return a photo's main face, which must be at least `limits.min_face_px` pixels wide and high.
 
-    Faces of less than half its size are in the background and are ignored, whatever the photo's resolution.
+    Faces of less than half its size are in the background and are ignored, whatever the photo's resolution. So are
+    detections that are far less certain than the best one, such as a pattern on a wall.
 
     Args:
         name: The photo's name in error messages.
@@ -68,14 +72,14 @@ def find_main_face(pixels_HWC: NDArray[np.uint8], name: str, limits: recipe.Iden
         if problem := detect_rotation(pixels_HWC, limits, faces):
             raise PhotoError(f"{name} {problem}", _ROTATE_ACTION, "rotated")
         raise PhotoError(f"{name} shows no face", "use a photo in which the face is clearly visible", "no_face")
-    size = max(shorter_side(face) for face in detected)
+    large = _foreground_faces(detected)
+    size = max(shorter_side(face) for face in large)
     if size < limits.min_face_px:
         raise PhotoError(
             f"{name} shows a face of {size:.0f} px, {limits.min_face_px} are needed",
             "give a larger photo of the face",
             "face_too_small",
         )
-    large = [face for face in detected if shorter_side(face) >= _BACKGROUND_FRACTION * size]
     if len(large) > 1:
         raise PhotoError(f"{name} shows {len(large)} faces", "give a photo of one person, or crop it", "several_faces")
     if quarter_turns := _quarter_turns_from_landmarks(large[0]):
@@ -165,6 +169,14 @@ def shorter_side(face: Face) -> float:
 
 def _detect(pixels_HWC: NDArray[np.uint8], limits: recipe.Identities, faces: FaceReader) -> list[Face]:
     return [face for face in faces.detect(pixels_HWC) if face.score >= limits.detection_threshold]
+
+
+def _foreground_faces(detected: Sequence[Face]) -> list[Face]:
+    """Return the large and confident faces. Size comes first, so a distant bystander never replaces a covered face."""
+    size = max(shorter_side(face) for face in detected)
+    large = [face for face in detected if shorter_side(face) >= _BACKGROUND_FRACTION * size]
+    best_score = max(face.score for face in large)
+    return [face for face in large if face.score >= _CONFIDENT_FRACTION * best_score]
 
 
 def _quarter_turns_from_landmarks(face: Face) -> int:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -133,3 +135,21 @@ def test_face_size_is_also_checked_at_clip_size(tmp_path: Path, faces: IdentityR
     small_clips = recipes.load("hunyuan-480p", {"sampling.height": 96, "sampling.width": 176})
     with pytest.raises(IdentityError, match=r"0\.png shows a face of only \d+ px at the clip size, 24 are needed"):
         check_identity(row, small_clips, CornerFaceReader(), None, str(tmp_path / "run"))
+
+
+@pytest.mark.parametrize(
+    ("other_side", "other_score", "main_side"), [(90, 0.55, 100), (120, 0.55, 100), (300, 0.55, 300), (90, 0.8, None)]
+)
+def test_only_a_confident_second_face_rejects_a_photo(other_side, other_score, main_side) -> None:
+    found = [
+        SimpleNamespace(box=np.float32([0, 0, side, side]), score=score)
+        for side, score in ((100, 0.94), (other_side, other_score))
+    ]
+    find = partial(
+        find_main_face, np.zeros((400, 400, 3), np.uint8), "a", LIMITS, SimpleNamespace(detect=lambda _: found)
+    )
+    if main_side:
+        assert shorter_side(find()) == main_side
+    else:
+        with pytest.raises(PhotoError, match="shows 2 faces"):
+            find()
