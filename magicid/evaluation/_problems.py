@@ -70,7 +70,7 @@ class Problem:
 class Hint:
     """A reason to look at the clips, which does not change the state.
 
-    `code` is `skin_light`, `hair_light` or `wrong_traits`.
+    `code` is `skin_light`, `hair_light`, `wrong_traits` or `one_video`.
     """
 
     code: str

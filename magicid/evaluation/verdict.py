@@ -20,9 +20,10 @@ from magicid.evaluation.colour_check import PartColours
 from magicid.evaluation.verified import VerifiedShare
 from magicid.people.enrolment_queue import is_enrolled
 from magicid.people.privacy import permission
+from magicid.people.video_stills._one_video import ONE_VIDEO, has_one_video
 from magicid.recipe import Evaluation
 from magicid.runs import ledger
-from magicid.runs.directory import Run
+from magicid.runs.directory import Run, identity_uri
 from magicid.runs.ledger import Record
 from magicid.schema import Rejected
 
@@ -157,7 +158,7 @@ class Assessor:
             colours=found.colours,
             motion=found.motion.share if found.motion else None,
             prompt=found.prompt.share if found.prompt else None,
-            hints=found.hints,
+            hints=found.hints + (self._reference_hints(name) if is_last else []),
             traits=found.traits,
             trait_colours=found.trait_colours,
             prompt_reward=(manifest.get("retention") or {}).get(f"{method}_prompt"),
@@ -180,6 +181,17 @@ class Assessor:
         progress = f"has reached the stage `{record.stage}`" if record.stage else "has not started"
         action = f"wait for the job; if `magicid status RUN` shows no running driver, {GO_ON}"
         return [Problem("unfinished", f"the training {progress}", action)]
+
+    def _reference_hints(self, name: str) -> list[Hint]:
+        """Return the hints about the last training's photos. The run does not keep those of earlier trainings."""
+        record = self.records.get(name)
+        if record and record.state != ledger.DONE:  # A further training may have replaced the photos.
+            return []
+        with suppress(MagicIDError):  # A hint must not make a verdict unreadable.
+            if self.run.has(identity_uri(name)) and has_one_video(self.run.identity(name)):
+                problem = f"{ONE_VIDEO}, which flatters the likeness, because clips that copy that video score best"
+                return [Hint("one_video", problem, "compare the clips with photos of the person from other days")]
+        return []
 
     def _last_warnings(self, name: str, version: str, revision: revisions.Revision) -> list[list[str]]:
         """Return the job's warnings about the last version, which manifests of earlier releases lack."""

@@ -36,7 +36,7 @@ class VerdictProblem(BaseModel):
 class VerdictHint(BaseModel):
     """A reason to look at a version's videos."""
 
-    code: str = Field(description="`skin_light`, `hair_light` or `wrong_traits`. More may be added.")
+    code: str = Field(description="`skin_light`, `hair_light`, `wrong_traits` or `one_video`. More may be added.")
     message: str = Field(description="What was noticed.")
     action: str = Field(description="What to check.")
 

@@ -23,6 +23,7 @@ from magicid.people.lists.mask_files import RENAME_ACTION, is_other_tools_mask
 from magicid.people.lists.photo_files import file_size, read_bytes, reusing_archives
 from magicid.people.lists.photo_paths import as_on_disk
 from magicid.people.lists.rows import ManifestRow
+from magicid.people.video_stills import _one_video
 from magicid.people.video_stills._listed_videos import is_video
 from magicid.people.video_stills._row_stills import FROM_VIDEO, replace_files, take_stills
 from magicid.recipe import Recipe
@@ -66,7 +67,7 @@ class Choice:
 
 def is_about_collection(warning: str) -> bool:
     """Return whether one of `Identity.warnings` concerns all of the person's photos instead of a single one."""
-    return warning.startswith((_SAMPLED, _TWO_PEOPLE, _MONOCHROME, _OTHER_MASKS, FROM_VIDEO))
+    return warning.startswith((_SAMPLED, _TWO_PEOPLE, _MONOCHROME, _OTHER_MASKS, FROM_VIDEO, _one_video.REMARK))
 
 
 @reusing_archives()
@@ -85,6 +86,8 @@ def choose_photos(row: ManifestRow, recipe: Recipe, faces: FaceReader) -> Choice
     choice = _choose_among(expanded, stills, recipe, faces)
     problems = {video: each.problem for video, each in videos.items() if each.problem}
     remarks = [remark for each in videos.values() for remark in each.remarks]
+    if _one_video.are_from_one_video([photo.location for photo in choice.photos]):
+        remarks.append(_one_video.REMARK)
     # A video's own hash is stored, so that a resumed run can compare the row without decoding it.
     photo_hashes = (digest for file, digest in zip(expanded.photos, choice.originals) if file not in stills)
     originals = [videos[file].sha256 if file in videos else next(photo_hashes, "") for file in row.photos]

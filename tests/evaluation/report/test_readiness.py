@@ -17,9 +17,10 @@ from magicid.evaluation.report import build_report, reading
 from magicid.evaluation.verdict import Assessor, State
 from magicid.evaluation.verified import VerifiedShare
 from magicid.operations import status
+from magicid.people.video_stills._one_video import REMARK
 from magicid.runs import ledger
-from magicid.runs.directory import Run
-from magicid.schema import MetricRow, Rejected
+from magicid.runs.directory import Run, identity_uri
+from magicid.schema import Identity, MetricRow, Rejected
 from ray_jobs.monitoring.summary import summarise
 from tests.evaluation.report.fake_run import fill
 from tests.ray_jobs import instant
@@ -193,6 +194,14 @@ def test_a_ready_row_shows_its_hint_its_traits_and_the_prompt_following_by_clip(
     assert "Hint: the skin looks darker" in page
     assert "right in <b>50%</b> of the clips, and the colours in <b>100%</b>" in page
     assert "prompt kept</span> <b>90%</b>" in page
+
+
+@pytest.mark.parametrize("stored", [{"warnings": [REMARK]}, {"originals": ["a video"], "photos": ["1", "2"]}])
+def test_references_from_one_video_give_a_hint_and_leave_the_person_ready(run, stored):
+    assert not Assessor(run, ledger.read(run)).assess("ada").hints
+    run.write(identity_uri("ada"), [replace(run.identity("ada"), **stored)], Identity)
+    verdict = Assessor(run, ledger.read(run)).assess("ada")
+    assert (verdict.state, [hint.code for hint in verdict.hints]) == (State.READY, ["one_video"])
 
 
 def test_a_ready_person_with_wrong_traits_is_explained_and_comes_first(run):
