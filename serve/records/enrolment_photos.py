@@ -45,6 +45,15 @@ class CheckedPhoto(Photo):
     has_thumbnail: bool
 
 
+@dataclass(frozen=True)
+class NewPhoto:
+    """A photo that has passed its check, with the `Verdict`'s fingerprint and thumbnail."""
+
+    photo: Photo
+    fingerprint: str
+    thumbnail: bytes | None
+
+
 _SELECT = sa.select(photos.c.identity_id, *(photos.c[field.name] for field in fields(Photo))).order_by(*_OLDEST_FIRST)
 
 
@@ -127,17 +136,52 @@ class PhotoStore:
             repeated = sa.update(photos).where(*this, photos.c.sha256 == photo.sha256)
             if connection.execute(repeated.values(caption=photo.caption, thumbnail=thumbnail)).rowcount:
                 return True, photo.uri
-            replaced = connection.execute(sa.select(photos.c.uri, photos.c.sha256).where(*this)).first()
-            if replaced:
-                key = photo_key(person_key(enrolment.tenant, identity_id), replaced.sha256)
-                removals.discard_upload(connection, identity_id, replaced.sha256, key)
-            values = {"identity_id": identity_id, "fingerprint": fingerprint, "created_at": self._clock()}
-            connection.execute(sa.insert(photos).values(**asdict(photo), **values, thumbnail=thumbnail))
-            enrolment_hashes.add(connection, identity_id, [photo_hash(enrolment.tenant, photo.sha256)])
-            return True, replaced.uri if replaced else None
+            replaced_uris = _discard(connection, enrolment, [photo.name])
+            self._insert(connection, enrolment, NewPhoto(photo, fingerprint, thumbnail))
+            return True, next(iter(replaced_uris), None)
+
+    def replace(
+        self,
+        identity_id: str,
+        names: Collection[str],
+        new: Sequence[NewPhoto],
+        on_storing: Callable[[Photo, sa.Connection], None],
+    ) -> list[str]:
+        """Exchange the named photos for new ones in one transaction. Return the paths of the files to remove.
+
+        Args:
+            on_storing: Runs for each new photo inside the transaction. Its errors reject all of them.
+
+        Raises:
+            UnknownIdentity, TrainingInProgress, TooManyPhotos: Nothing was changed.
+        """
+        with self._database.session() as connection:
+            enrolment = enrolment_rows.lock(connection, identity_id)
+            _check_changeable(enrolment)
+            # A repetition of the request may have stored the new photos meanwhile.
+            unused_uris = _discard(connection, enrolment, [*names, *(each.photo.name for each in new)])
+            hashes = {photo.sha256 for photo in read_photos(connection, [identity_id])[identity_id]}
+            for each in new:
+                if each.photo.sha256 in hashes:  # The same file was uploaded under another name meanwhile.
+                    unused_uris.append(each.photo.uri)
+                    continue
+                self._check_count(len(hashes))
+                on_storing(each.photo, connection)
+                self._insert(connection, enrolment, each)
+                hashes.add(each.photo.sha256)
+            return unused_uris
+
+    def room_beside(self, others: int) -> int:
+        """Return how many photos an identity can have beside this number of others."""
+        return max(0, self._max_photos - others)
+
+    def _insert(self, connection: sa.Connection, enrolment: Enrolment, new: NewPhoto) -> None:
+        values = {"identity_id": enrolment.identity_id, "fingerprint": new.fingerprint, "created_at": self._clock()}
+        connection.execute(sa.insert(photos).values(**asdict(new.photo), **values, thumbnail=new.thumbnail))
+        enrolment_hashes.add(connection, enrolment.identity_id, [photo_hash(enrolment.tenant, new.photo.sha256)])
 
     def _check_count(self, others: int) -> None:
-        if others >= self._max_photos:
+        if not self.room_beside(others):
             raise TooManyPhotos(f"an identity can have at most {self._max_photos} photos", "delete or replace a photo")
 
 
@@ -152,6 +196,16 @@ def read_photos(connection: sa.Connection, identity_ids: Collection[str]) -> dic
 def digest(ordered: Sequence[Photo]) -> str:
     """Return a hash of everything about these photos that affects a training: their contents, captions and order."""
     return sha256_json([[photo.sha256, photo.caption] for photo in ordered])
+
+
+def _discard(connection: sa.Connection, enrolment: Enrolment, names: Collection[str]) -> list[str]:
+    """Delete the rows of the named photos and queue their files, without a take-down. Return the files' paths."""
+    identity_id = enrolment.identity_id
+    named = [photo for photo in read_photos(connection, [identity_id])[identity_id] if photo.name in names]
+    for photo in named:
+        key = photo_key(person_key(enrolment.tenant, identity_id), photo.sha256)
+        removals.discard_upload(connection, identity_id, photo.sha256, key)
+    return [photo.uri for photo in named]
 
 
 def _check_changeable(enrolment: Enrolment) -> None:
