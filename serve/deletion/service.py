@@ -40,7 +40,7 @@ from serve.records.deletion.record import TakeDown, label_key
 from serve.records.deletion.removals import EXPIRED, Removal
 from serve.records.deletion.sender import AdminsTakeDown, Sender
 from serve.records.deletion.take_downs import TakenDown, check_not_taken_down, is_source_gone
-from serve.records.enrolment_photos import Photo, PhotoStore
+from serve.records.enrolment_photos import NewPhoto, Photo, PhotoStore
 from serve.records.enrolment_rows import Enrolment, UnknownPhoto
 from serve.records.enrolments import EnrolmentStore
 from serve.records.jobs import JobStore
@@ -152,7 +152,7 @@ class Deleter:
         if lifts:
             admit = partial(self._take_downs.lift, sender, identity_id, key)
         else:
-            admit = partial(check_not_taken_down, key, label_key(person_hash, photo.name))
+            admit = partial(_check_upload_allowed, enrolment, photo.name, photo.sha256)
 
         try:  # `put` calls `admit` inside its transaction.
             is_stored, unused_uri = self._photos.put(identity_id, photo, verdict.fingerprint, verdict.thumbnail, admit)
@@ -162,10 +162,42 @@ class Deleter:
             unused_uri = photo.uri
 
         if unused_uri:
-            storage.remove(self._run.path(unused_uri))
-            self._jobs.removals.finish([Removal(id=unused_uri, in_run=True, uris=[unused_uri])])
+            self._remove_upload(unused_uri)
         self._take_downs.copy_to_run(self._run.location, item=key)
         return code
+
+    def replace_uploads(self, enrolment: Enrolment, names: Sequence[str], new: Sequence[NewPhoto]) -> str:
+        """Exchange the named photos for new ones whose files are already written, and remove the unused files.
+
+        Returns:
+            The code that rejects all new photos, because one is taken down, or "" if they were stored.
+        """
+
+        def admit(photo: Photo, connection: sa.Connection) -> None:
+            _check_upload_allowed(enrolment, photo.name, photo.sha256, connection)
+
+        try:
+            unused_uris = self._photos.replace(enrolment.identity_id, names, new, admit)
+            code = ""
+        except TakenDown:
+            unused_uris = [each.photo.uri for each in new]
+            code = "photo_taken_down"
+        for uri in unused_uris:
+            self._remove_upload(uri)
+        return code
+
+    def is_taken_down(self, enrolment: Enrolment, name: str, sha256: str) -> bool:
+        """Return whether a take-down is in force for an enrolled person's photo with this name or this content."""
+        with self._database.reading() as connection:
+            try:
+                _check_upload_allowed(enrolment, name, sha256, connection)
+            except TakenDown:
+                return True
+        return False
+
+    def _remove_upload(self, uri: str) -> None:
+        storage.remove(self._run.path(uri))
+        self._jobs.removals.finish([Removal(id=uri, in_run=True, uris=[uri])])
 
     def check_allowed(self, target: Target) -> None:
         """Raise Refused for a person who is taken down, and StorageError while a photo's take-down is deferred."""
@@ -329,6 +361,11 @@ class Deleter:
         needs_writable_run = self._settings.enrolment or record.is_photo
         if error and (needs_writable_run or storage_errors.transient(error)):
             failures.first_error = error
+
+
+def _check_upload_allowed(enrolment: Enrolment, name: str, sha256: str, connection: sa.Connection) -> None:
+    person_hash = person_key(enrolment.tenant, enrolment.identity_id)
+    check_not_taken_down(photo_key(person_hash, sha256), label_key(person_hash, name), connection)
 
 
 def remove_expired(settings: ServeSettings, jobs: JobStore) -> None:
