@@ -102,7 +102,11 @@ class ServeSettings(BaseModel):
         gt=0,
         description="Autoscaling target in seconds: replicas are added until the queue would be empty in this time.",
     )
-    shutdown_s: float = Field(3600, gt=0, description="Seconds that a stopping replica has to finish its videos.")
+    shutdown_s: float = Field(
+        3600,
+        gt=0,
+        description="Seconds that a stopping replica has to finish its videos, and a stopping API process its uploads.",
+    )
 
     max_queued: int = Field(
         1000,
@@ -122,6 +126,12 @@ class ServeSettings(BaseModel):
         500_000_000,
         ge=1 << 10,
         description="Maximum size of an uploaded video, in bytes. Thirty seconds of 4K at 100 Mbit/s have 375 MB.",
+    )
+    video_disk_bytes: int = Field(
+        8_000_000_000,
+        ge=1 << 10,
+        description="Temporary disk space for the videos that one API process is receiving or decoding, in bytes. One "
+        "tenant may fill three quarters of it. Further uploads return 429 or 503, but a single video always fits.",
     )
     max_frames: int = Field(
         0,

@@ -21,11 +21,14 @@ _QUICK = {
 }
 
 
-def render_selfie(look, frames: int, size: int = 96) -> np.ndarray:
-    """Return RGB frames (T, size, size, 3) of a person who talks and turns their head to both sides, in one room."""
+def render_selfie(look, frames: int, size: int = 96, *, turn: float = 0.45, blinks=()) -> np.ndarray:
+    """Return RGB frames (T, size, size, 3) of a person who talks and turns their head to both sides, in one room.
+
+    `turn` is the largest yaw, of which 1 is the renderer's limit. The eyes are closed in the frames in `blinks`.
+    """
     phase = 2 * np.pi * np.arange(frames) / frames
     path = np.zeros((frames, len(pose.POSE)), np.float32)
-    path[:, pose.YAW] = 0.45 * np.sin(phase)
+    path[:, pose.YAW] = turn * np.sin(phase)
     path[:, pose.X] = 0.5 + 0.03 * np.cos(phase)
     path[:, pose.Y] = 0.49 + 0.015 * np.sin(2 * phase)
     path[:, pose.PITCH] = 0.2 * np.cos(2 * phase)
@@ -34,6 +37,7 @@ def render_selfie(look, frames: int, size: int = 96) -> np.ndarray:
     path[:, pose.MOUTH] = (0.5 * np.sin(7 * phase)).clip(0)
     path[:, pose.SMILE] = 0.55
     path[:, pose.EYES] = 1
+    path[list(blinks), pose.EYES] = 0
     office = language.PLACES.index("office")
     return renderer.render_clips(
         look, [language.STILL], [office], [0], frames=frames, size=size, poses=path[None]

@@ -40,9 +40,15 @@ def is_enrolled(identity_id: str) -> bool:
     return ids.is_enrolled(identity_id)
 
 
-def new_upload_uri(identity_id: str) -> str:
-    """Return an unused run-relative path for an uploaded photo. Decoders recognise the format by the content."""
-    return f"{UPLOADS}/{identity_id}/{secrets.token_hex(8)}"
+def new_upload_uri(identity_id: str, still_name: str = "") -> str:
+    """Return an unused run-relative path for an uploaded photo. Decoders recognise the format by the content.
+
+    Args:
+        still_name: The name that the endpoint gave a video's still, by which the job recognises stills of one video.
+            It must never be a client's text.
+    """
+    prefix = f"{still_name}." if still_name else ""
+    return f"{UPLOADS}/{identity_id}/{prefix}{secrets.token_hex(8)}"
 
 
 def put(run: Run, row: Mapping[str, Any]) -> None:

@@ -81,7 +81,9 @@ def create_api(settings: ServeSettings, parts: Parts) -> FastAPI:
     app.add_api_route("/readyz", _ready, methods=["GET"], tags=["operation"])
     app.add_api_route("/metrics", _metrics, methods=["GET"], tags=["operation"], response_class=Response)
     errors.install(app)
-    app.add_middleware(ApiBodyBounds, settings.max_body_bytes, body_bounds.BODY_S, allow_upload)
+    app.add_middleware(
+        ApiBodyBounds, settings.max_body_bytes, body_bounds.BODY_S, allow_upload, settings.video_disk_bytes
+    )
     app.add_middleware(Guard)
     cross_origin.install(app, settings.allowed_origins)  # outermost, so that error responses get CORS headers too
     # Replacing this method is FastAPI's documented way to change the schema, but mypy rejects the assignment.

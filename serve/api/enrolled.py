@@ -31,6 +31,7 @@ from serve.enrolment.odd_photos import ODD_PHOTO, warning_codes
 from serve.enrolment.photo_check import MESSAGES
 from serve.enrolment.progress import WAIT_REASONS
 from serve.enrolment.verification import Verification
+from serve.enrolment.video_rules import video_of
 from serve.records.attestations import Evidence
 from serve.records.enrolment_photos import CheckedPhoto, digest
 from serve.records.enrolment_rows import QUEUED, READY, TRAINING, Enrolment
@@ -120,6 +121,7 @@ def _describe_photos(call: Call, enrolment: Enrolment, photos: Sequence[CheckedP
             message=message or None,
             caption=photo.caption or None,
             bytes=photo.size,
+            video=video_of(photo.name),
             thumbnail_url=_thumbnail_url(enrolment, photo),
         )
         for photo, (code, message) in zip(photos, warnings)

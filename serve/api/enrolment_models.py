@@ -71,6 +71,7 @@ class IdentityPhoto(ModerationDetails):
     message: str | None = Field(None, description="A sentence for `code` that an app can show.")
     caption: str | None = Field(description="Your caption, or null if the training job is to write one.")
     bytes: int = Field(description="The file's size.")
+    video: str | None = Field(None, description="The id of the video that this stored photo is a still of, or null.")
     thumbnail_url: str | None = Field(
         None,
         description="The path of the photo's thumbnail, which needs your API key and changes with the photo. It is "
@@ -91,6 +92,9 @@ class UploadedVideo(BaseModel):
     accepted: bool = Field(description="Whether at least one still is among the identity's photos.")
     code: str | None = Field(description="Why the video was rejected, or advice for a better one, or null.")
     message: str | None = Field(description="A sentence for `code`, written for the person in the video.")
+    advice: list[Explanation] = Field([], description="All advice for an accepted video. The first is also in `code`.")
+    video: str | None = Field(None, description="The id that a retake names in `replaces`, or null if it was rejected.")
+    replaced: list[str] = Field([], description="The names of the earlier video's stills that this request removed.")
     photos: list[IdentityPhoto] = Field(description="The chosen stills in the video's order, including rejected ones.")
     odd_photos: list[str] = Field(description="The names of the stored photos that now have the warning `odd_photo`.")
 

@@ -58,7 +58,7 @@ async def upload_photo(
     data, texts = await photo_body.read_photo(request, _FORM_FIELDS)
     caption = choose_caption(texts, caption)
     await run_in_threadpool(reenrolment.check_upload, call, enrolment.tenant, data)
-    verdict = await add_photo(call, enrolment, name, data, caption, others, lifts=True)
+    verdict = await add_photo(call, enrolment, name, data, caption, others, is_still=False)
     stored = await run_in_threadpool(enrolled.describe_photos, call, enrolment)
     result = describe_upload(name, data, caption, verdict, stored)
     return UploadedPhoto(**result.model_dump(), odd_photos=odd_names(stored))
@@ -83,21 +83,27 @@ def prepare_upload(call: Call, requested_id: str, name: str) -> tuple[Enrolment,
 
 
 async def add_photo(
-    call: Call, enrolment: Enrolment, name: str, data: bytes, caption: str, others: list[str], *, lifts: bool
+    call: Call, enrolment: Enrolment, name: str, data: bytes, caption: str, others: list[str], *, is_still: bool
 ) -> Verdict:
     """Moderate and check a photo, and store it if it passes.
 
     Args:
         enrolment, others: The results of `prepare_upload`.
-        lifts: Whether the upload lifts the photo's take-down. Otherwise a take-down rejects it.
+        is_still: Whether the endpoint took the photo from a video and named it. A take-down rejects a still, whereas
+            the upload of another photo lifts its take-down.
     """
-    text = for_class(caption, enrolment.class_word)
-    verdict = await moderation.moderate_upload(call, enrolment.identity_id, data, text)
-    verdict = verdict or await check_photo(call, data, others)
+    verdict = await judge_photo(call, enrolment, data, caption, others)
     if not verdict.accepted:
         return verdict
-    code = await run_in_threadpool(_store, call, enrolment, name, caption, data, verdict, lifts=lifts)
+    code = await run_in_threadpool(_store, call, enrolment, name, caption, data, verdict, is_still=is_still)
     return Verdict(False, code, MESSAGES[code]) if code else verdict
+
+
+async def judge_photo(call: Call, enrolment: Enrolment, data: bytes, caption: str, others: list[str]) -> Verdict:
+    """Moderate a photo and check it against the fingerprints in `others`, without storing it."""
+    text = for_class(caption, enrolment.class_word)
+    verdict = await moderation.moderate_upload(call, enrolment.identity_id, data, text)
+    return verdict or await check_photo(call, data, others)
 
 
 def describe_upload(
@@ -139,15 +145,15 @@ def choose_caption(texts: dict[str, str], from_query: str) -> str:
 
 
 def _store(
-    call: Call, enrolment: Enrolment, name: str, caption: str, data: bytes, verdict: Verdict, *, lifts: bool
+    call: Call, enrolment: Enrolment, name: str, caption: str, data: bytes, verdict: Verdict, *, is_still: bool
 ) -> str:
     """Write an accepted photo's file and then its row. Return the code that rejects it after all, if any."""
     run = Run(call.context.settings.adapters)
     identity_id = enrolment.identity_id
-    uri = enrolment_queue.new_upload_uri(identity_id)
+    uri = enrolment_queue.new_upload_uri(identity_id, name if is_still else "")
     with stored_file(run, identity_id, uri, data) as sha256:
         photo = Photo(name, uri, sha256, len(data), caption)
-        return call.context.parts.deleter.admit_upload(call.sender, enrolment, photo, verdict, lifts=lifts)
+        return call.context.parts.deleter.admit_upload(call.sender, enrolment, photo, verdict, lifts=not is_still)
 
 
 @contextmanager

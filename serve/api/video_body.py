@@ -5,11 +5,12 @@ The kernel frees such a file when its last process closes it or dies, so no cras
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import tempfile
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import IO
+from typing import IO, TypeVar
 
 from fastapi import Request
 from fastapi.concurrency import run_in_threadpool
@@ -20,6 +21,8 @@ from serve.api.errors import ApiError
 
 _RETRY_S = 30.0
 _log = logging.getLogger("magicid.serve")
+
+Result = TypeVar("Result")
 
 
 @asynccontextmanager
@@ -51,3 +54,26 @@ async def receive_video(
             message = "the endpoint has no room for the video at the moment: retry later"
             raise ApiError(503, "unavailable", message, retry_after_s=_RETRY_S) from None
         yield file, texts
+
+
+async def unless_disconnected(request: Request, work: Awaitable[Result]) -> Result:
+    """Await work for a request whose body has been read. If the client leaves, cancel it and raise ApiError (400).
+
+    Ray Serve cancels such a request itself, but uvicorn does not.
+    """
+
+    async def wait_for_disconnect() -> None:
+        while (await request.receive())["type"] != "http.disconnect":
+            pass
+
+    working = asyncio.ensure_future(work)
+    watching = asyncio.create_task(wait_for_disconnect())
+    try:
+        await asyncio.wait([working, watching], return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        working.cancel()
+        watching.cancel()
+        await asyncio.wait([working, watching])  # The work must have ended before its file is closed.
+    if working.cancelled():
+        raise ApiError(400, "invalid_request", "the upload was cancelled: upload the video again")
+    return working.result()

@@ -10,7 +10,8 @@ import signal
 import sys
 import threading
 import time
-from typing import IO
+from collections.abc import Iterable, Sequence
+from typing import IO, TYPE_CHECKING
 
 import av
 import numpy as np
@@ -24,6 +25,9 @@ from magicid.recipe import Recipe
 from serve.enrolment.video_process import Extraction, Task
 from serve.enrolment.video_rules import MAX_FRAMES, MAX_SECONDS, MAX_SIDE_PX, MESSAGES
 
+if TYPE_CHECKING:
+    from magicid.people.video_stills._still_choice import Frame
+
 _DECODERS = ("h264", "hevc", "vp8", "vp9", "libdav1d")
 _CONTAINER_OPTIONS = {
     "format_whitelist": "mov,matroska",  # These two demuxers also read MP4 and WebM.
@@ -34,7 +38,8 @@ _DECODER_OPTIONS = {"max_pixels": str(MAX_SIDE_PX**2), "threads": "1"}  # A stre
 _MAX_DECODED_PIXELS = 1200 * 1920 * 1080  # Beyond this, the samples are taken nearer to their keyframes.
 _SIGNATURE_BYTES = 256
 _MEMORY_POLL_S = 0.05
-# A frame is dark if even its brightest parts are, whatever the person's skin colour. The level is an estimate.
+_API_POLL_S = 0.2
+# A video is dark if even the brightest parts of the picture and of the face are. The level is an estimate.
 _BRIGHTEST_QUANTILE = 0.98
 _DARK_LEVEL = 80  # of 255
 
@@ -50,6 +55,8 @@ def extract(file: IO[bytes], recipe: Recipe, face_models: str) -> Extraction:
         if code := _broken_rule(source):
             return Extraction(code=code)
         frames = video_files._sample(source, video_files._SAMPLED_FRAMES, warn=lambda _: None)
+    except video_files._NoVideoStream:
+        return Extraction(code="unsupported_format")
     except (MagicIDError, av.FFmpegError, OSError) as error:
         if isinstance(error.__cause__ or error, MemoryError):
             return Extraction(code="video_too_complex")
@@ -85,23 +92,40 @@ def _choose_stills(frames: dict[float, NDArray[np.uint8]], recipe: Recipe, face_
     from serve.enrolment.photo_check import load_face_models
 
     limits = recipe.identities
-    is_dark = np.median([np.quantile(each[::8, ::8], _BRIGHTEST_QUANTILE) for each in frames.values()]) < _DARK_LEVEL
     try:
         selection = _select_frames(
             frames, min(_MAX_STILLS, limits.max_photos), recipe, load_face_models(recipe, face_models)
         )
     except PhotoError as error:
-        code = error.code if error.code in MESSAGES else "video_too_complex"
-        return Extraction(code="too_dark" if is_dark else code)
-    if selection.has_two_people:  # The endpoint cannot know which of them has consented.
+        if error.code == "no_face" and _is_dark(frames.values(), faces=[]):  # More light would not cure another code.
+            return Extraction(code="too_dark")
+        return Extraction(code=error.code if error.code in MESSAGES else "video_too_complex")
+
+    # The endpoint cannot know which of several people has consented.
+    sightings = selection.sightings
+    if sightings.is_crowded:
+        return Extraction(code="several_faces")
+    is_dark = _is_dark(frames.values(), sightings.person)
+    if sightings.has_two_people:  # Noise can make one person look like two.
         return Extraction(code="too_dark" if is_dark else "mixed_people")
-    advice = {
+
+    findings = {
         "too_dark": is_dark,
-        "too_few_stills": len(selection.photos) < limits.min_photos,
+        "low_resolution": selection.is_small,
+        "too_few_stills": selection.distinct < limits.min_photos,
+        "head_not_turned": not selection.turns_both_ways,
         "stills_alike": selection.is_alike,
     }
-    stills = {round(1000 * photo.seconds): photo.jpeg for photo in selection.photos}
-    return Extraction(stills=stills, code=next((code for code, applies in advice.items() if applies), ""))
+    advice = [code for code, applies in findings.items() if applies]
+    stills = {round(1000 * frame.seconds): frame.jpeg for frame in selection.ranked}
+    return Extraction(stills=stills, code=advice[0] if advice else "", further_advice=advice[1:])
+
+
+def _is_dark(frames: Iterable[NDArray[np.uint8]], faces: Sequence[Frame]) -> bool:
+    """Return whether the light is too weak. Dark skin before a dark wall fills a well-lit picture, except the eyes."""
+    picture_level = np.median([np.quantile(pixels[::8, ::8], _BRIGHTEST_QUANTILE) for pixels in frames])
+    face_level = np.median([face.highlight for face in faces]) if faces else 0
+    return bool(max(picture_level, face_level) < _DARK_LEVEL)
 
 
 def _limit_resources(task: Task) -> None:
@@ -128,9 +152,17 @@ def _watch_memory(limit_bytes: int) -> None:
     os.kill(process.pid, signal.SIGKILL)
 
 
+def _watch_api(api_pid: int) -> None:
+    """Kill this process once the API has died, which frees the video. An orphan gets another parent."""
+    while os.getppid() == api_pid:
+        time.sleep(_API_POLL_S)
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
 def main() -> None:
     """Run one task within its limits."""
     task: Task = pickle.load(sys.stdin.buffer)  # It comes from the API, and holds nothing from the client.
+    threading.Thread(target=_watch_api, args=(task.api_pid,), daemon=True).start()
     _limit_resources(task)
     try:
         with open(task.descriptor, "rb") as video:

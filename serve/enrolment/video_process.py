@@ -1,7 +1,7 @@
 """Runs the decoder for one uploaded video in a short-lived process, so that no file can crash or exhaust the API.
 
 The process inherits the open video and no secret from the environment. It limits its own resources before it reads the
-video, so the limits also hold if the API dies. Its result is JSON, whose stills the API checks like any other upload.
+video, and it ends if the API dies. Its result is JSON, whose stills the API checks like any other upload.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import os
 import pickle
 import subprocess
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import IO
 
 from pydantic import BaseModel, ConfigDict
@@ -41,20 +41,24 @@ class Task:
     cpu_limit_s: int
     time_limit_s: int
     memory_limit_bytes: int
+    api_pid: int = field(default_factory=os.getpid)
 
 
 class Extraction(BaseModel):
     """The decoder's result.
 
     Attributes:
-        stills: JPEG files by their time in the video, in milliseconds.
+        stills: JPEG files by their time in the video, in milliseconds. Any number of first ones covers the
+            head's poses as well as it can.
         code: A key of `video_rules.MESSAGES`, which is advice if there are stills and a rejection otherwise, or "".
+        further_advice: The codes of the advice that is less important than `code`.
     """
 
     model_config = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
 
     stills: dict[int, bytes] = {}
     code: str = ""
+    further_advice: list[str] = []
 
 
 async def extract_stills(video: IO[bytes], recipe: Recipe) -> Extraction:

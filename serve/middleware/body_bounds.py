@@ -11,6 +11,7 @@ import asyncio
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from serve.middleware.refusal import send_error
+from serve.middleware.video_space import NoRoom
 
 BODY_S = 20.0  # timeout for the whole body, which usually fits in one packet
 SILENCE_S = 60.0  # A phone that loses its network does not close the connection of a streamed body.
@@ -52,6 +53,8 @@ class BodyBounds:
         if isinstance(error, _TooLarge):
             message = f"the body is larger than {self._max_bytes} bytes: {self._action}"
             await send_error(send, 413, "body_too_large", message)
+        elif isinstance(error, NoRoom):
+            await error.send_to(send)
         else:
             message = f"the body stalled, or did not arrive within {self._within_s:g} s"
             await send_error(send, 408, "request_timeout", message)
@@ -79,7 +82,10 @@ class BodyBounds:
 
 
 class StreamedBodyBounds(BodyBounds):
-    """Applies the same limits while the app reads the body. If one is exceeded, the app sees a disconnect."""
+    """Applies the same limits while the app reads the body.
+
+    If one is exceeded, or if `receive` raises NoRoom, the app sees a disconnect.
+    """
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle one HTTP request."""
@@ -99,7 +105,7 @@ class StreamedBodyBounds(BodyBounds):
                 size += len(message.get("body", b""))
                 if size > self._max_bytes:
                     raise _TooLarge
-            except (_TooLarge, TimeoutError) as error:
+            except (_TooLarge, TimeoutError, NoRoom) as error:
                 failure = error
                 return {"type": "http.disconnect"}
             is_complete = not message.get("more_body", False)

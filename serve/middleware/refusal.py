@@ -9,6 +9,7 @@ import json
 
 from starlette.types import Send
 
+RETRY_S = 5
 _RETRYABLE = (408, 429, 503)
 
 

@@ -11,25 +11,25 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from dataclasses import asdict, dataclass
 from weakref import WeakValueDictionary
 
+from starlette.datastructures import Headers
 from starlette.responses import JSONResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from serve.middleware.body_bounds import BodyBounds, StreamedBodyBounds, without_body
-from serve.middleware.refusal import send_error
+from serve.middleware.refusal import RETRY_S, send_error
+from serve.middleware.video_space import NoRoom, VideoSpace
 
 UPLOAD_S = 120.0  # The time for a whole photo. A photo of 12 MB needs 96 s at 1 Mbit/s.
 UPLOADS_PER_TENANT = 8  # This many photos of one tenant are in a process's memory at once. Further uploads wait.
 WAIT_S = 30.0  # The time that an upload may wait for the probe's response, and again for its turn.
 VIDEO_UPLOAD_S = 900.0  # The time for a whole video. A video of 100 MB needs 800 s at 1 Mbit/s.
-VIDEOS_PER_TENANT = 4
-MAX_VIDEOS = 16  # This many videos of all tenants are in a process's temporary files at once.
-RETRY_S = 5
 UPLOAD_PATH = re.compile(r"/v1/identities/([^/]+)/(?:photos/([^/]+)|verification|(video))/*")
 _VIDEO_BYTES_PER_S = 25e6
 _PROBE_HEADER = (b"x-magicid-upload-probe", b"1")
@@ -54,13 +54,14 @@ class _UploadBounds(ABC):
 
     Args:
         max_bytes, within_s: The limits for all other requests.
+        video_disk_bytes: The temporary disk space for all videos in flight. A proxy stores none, and needs no limit.
     """
 
-    def __init__(self, app: ASGIApp, max_bytes: int, within_s: float) -> None:
+    def __init__(self, app: ASGIApp, max_bytes: int, within_s: float, video_disk_bytes: float = math.inf) -> None:
         self._app = app
         self._ordinary = BodyBounds(app, max_bytes, within_s)
         self._slots: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
-        self._video_tenants: list[str] = []  # The tenant of each video in flight.
+        self._videos = VideoSpace(video_disk_bytes)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle one ASGI request."""
@@ -76,20 +77,29 @@ class _UploadBounds(ABC):
 
     async def _upload_video(self, allowance: Allowance, scope: Scope, receive: Receive, send: Send) -> None:
         # A video cannot wait for its turn, because Ray Serve would meanwhile move it into the API's memory.
-        if self._video_tenants.count(allowance.tenant) >= VIDEOS_PER_TENANT:
-            message = f"too many uploads are in flight: send at most {VIDEOS_PER_TENANT} videos at once"
-            await send_error(send, 429, "rate_limit_exceeded", message, retry_after_s=RETRY_S)
-            return
-        if len(self._video_tenants) >= MAX_VIDEOS:
-            message = "too many videos are being uploaded: retry later"
-            await send_error(send, 503, "unavailable", message, retry_after_s=RETRY_S)
+        if not await self._has_room(allowance, scope, send):
             return
         bounds = StreamedBodyBounds(self._app, allowance.max_bytes, VIDEO_UPLOAD_S, allowance.size_advice)
-        self._video_tenants.append(allowance.tenant)
+        receive_paced = self._paced(receive)
+        with self._videos.hold(allowance.tenant) as video:
+
+            async def receive_counted() -> Message:
+                message = await receive_paced()
+                if body := message.get("body"):
+                    self._videos.grow(video, len(body))
+                return message
+
+            await bounds(scope, receive_counted, send)
+
+    async def _has_room(self, allowance: Allowance, scope: Scope, send: Send) -> bool:
+        """Return whether a further video fits. If it does not, send the error response."""
+        length = Headers(scope=scope).get("content-length", "")
         try:
-            await bounds(scope, self._paced(receive), send)
-        finally:
-            self._video_tenants.remove(allowance.tenant)
+            self._videos.check(allowance.tenant, int(length[:20]) if length.isdecimal() else 0)
+        except NoRoom as error:
+            await error.send_to(send)
+            return False
+        return True
 
     def _paced(self, receive: Receive) -> Receive:
         """Return the `receive` callable from which a video is read."""
@@ -117,16 +127,22 @@ class ApiBodyBounds(_UploadBounds):
     """
 
     def __init__(
-        self, app: ASGIApp, max_bytes: int, within_s: float, allow: Callable[[Scope], Awaitable[Allowance]]
+        self,
+        app: ASGIApp,
+        max_bytes: int,
+        within_s: float,
+        allow: Callable[[Scope], Awaitable[Allowance]],
+        video_disk_bytes: float = math.inf,
     ) -> None:
-        super().__init__(app, max_bytes, within_s)
+        super().__init__(app, max_bytes, within_s, video_disk_bytes)
         self._allow = allow
 
     async def _admit(self, scope: Scope, receive: Receive, send: Send) -> Allowance | None:
         allowance = await self._allow(scope)
         if _PROBE_HEADER not in map(tuple, scope["headers"]):
             return allowance
-        await JSONResponse(asdict(allowance))(scope, receive, send)
+        if not allowance.is_video or await self._has_room(allowance, scope, send):
+            await JSONResponse(asdict(allowance))(scope, receive, send)
         return None
 
 

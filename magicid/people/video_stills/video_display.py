@@ -14,6 +14,7 @@ from av.sidedata.sidedata import SideDataContainer, Type
 from numpy.typing import NDArray
 
 from magicid.people.images import hdr
+from magicid.people.video_stills._declared_crop import NO_MARGINS, Margins
 
 _MAX_SIDE_PX = 1920  # more than any training clip has
 _UNKNOWN_MATRICES = (2, 3)  # H.273 calls these codes "unspecified" and "reserved".
@@ -22,12 +23,15 @@ _BAR_TOLERANCE = 4  # The levels by which compression changes a line's mean.
 _EDGE_PX = 3  # Scaling and compression blend this many lines at the edge of a bar.
 
 
-def as_displayed(frames: Sequence[av.VideoFrame], pixel_aspect: float) -> NDArray[np.uint8]:
-    """Return a frame as sRGB (H, W, 3): deinterlaced, with square pixels, and rotated and mirrored as it declares.
+def as_displayed(
+    frames: Sequence[av.VideoFrame], pixel_aspect: float, margins: Margins = NO_MARGINS
+) -> NDArray[np.uint8]:
+    """Return a frame as sRGB (H, W, 3): deinterlaced, with square pixels, and cropped and oriented as declared.
 
     Args:
         frames: The previous frame, the frame itself and the next frame.
         pixel_aspect: A stored pixel's width divided by its height.
+        margins: The fractions of the stored picture that are hidden at its left, top, right and bottom.
     """
     frame = _deinterlaced(frames) if frames[1].interlaced_frame else frames[1]
     scale = min(1.0, _MAX_SIDE_PX / max(frame.width * pixel_aspect, frame.height))
@@ -36,6 +40,9 @@ def as_displayed(frames: Sequence[av.VideoFrame], pixel_aspect: float) -> NDArra
     if frame.colorspace in _UNKNOWN_MATRICES:  # Players guess from the size, but FFmpeg always assumes BT.601.
         matrix = "ITU709" if frame.width >= 1280 or frame.height >= 720 else "ITU601"
     image = frame.to_image(width=width, height=height, interpolation="BICUBIC", src_colorspace=matrix)
+    if any(margins):
+        left, top, right, bottom = (round(margin * side) for margin, side in zip(margins, 2 * (width, height)))
+        image = image.crop((left, top, max(left + 1, width - right), max(top + 1, height - bottom)))
     if signal := hdr.signal_from_codes(frame.color_primaries, frame.color_trc):
         image = hdr.tone_mapped(image, signal)
     return _oriented(np.asarray(image), frame)

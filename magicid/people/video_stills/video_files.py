@@ -11,7 +11,7 @@ import logging
 import math
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, Any
@@ -22,6 +22,7 @@ from av.container import InputContainer
 from numpy.typing import NDArray
 
 from magicid.errors import MagicIDError
+from magicid.people.video_stills._declared_crop import Margins, read_margins
 from magicid.people.video_stills.video_display import as_displayed
 
 _SAMPLED_FRAMES = 48
@@ -35,6 +36,10 @@ _MAX_SHORTFALL_S = 1.0  # A declared duration may be an estimate.
 _MAX_GAP = 10  # as a multiple of the usual time between frames
 _ACTION = "give a video that a player can show, such as an MP4, MOV, WebM, MKV, AVI or MTS file"
 _log = logging.getLogger(__name__)
+
+
+class _NoVideoStream(MagicIDError):
+    """The container is readable, but it has no video, or only one whose codec FFmpeg does not know."""
 
 
 @dataclass(frozen=True, order=True, slots=True)
@@ -78,8 +83,15 @@ class _Source:
         ) as container:
             stream = container.streams.best("video")  # The first one may be a cover or a preview.
             if not isinstance(stream, av.VideoStream) or not stream.codec_context:
-                raise MagicIDError(f"{self.name} has no video frames in a known format", _ACTION)
+                raise _NoVideoStream(f"{self.name} has no video frames in a known format", _ACTION)
             yield container, stream
+
+    def margins(self) -> Margins:
+        """Return the margins that the container hides. The video must not be open. Raises as `open` does."""
+        with self.open() as (_, stream):
+            index = stream.index
+        with self.file.open("rb") if isinstance(self.file, Path) else nullcontext(self.file) as file:
+            return read_margins(file, index)
 
 
 def sample_frames(
@@ -180,13 +192,14 @@ def _decode(
     pending = deque(wanted)
     frames = {}
     damaged: set[int] = set()
+    margins = video.margins()
     with video.open() as (container, stream):
         stream.codec_context.thread_type = thread_type
         stream.codec_context.options = dict(video.decoder_options)
         for neighbours in _with_neighbours(_decode_pending(container, stream, pending, damaged)):
             position = positions.get(neighbours[1].pts or 0)
             if position and pending and position >= pending[0]:
-                frames[position] = as_displayed(neighbours, float(stream.sample_aspect_ratio or 1))
+                frames[position] = as_displayed(neighbours, float(stream.sample_aspect_ratio or 1), margins)
                 while pending and position >= pending[0]:
                     pending.popleft()
     return frames, damaged

@@ -6,6 +6,7 @@ import zipfile
 from dataclasses import replace
 from pathlib import Path
 
+import numpy as np
 import pytest
 from PIL import Image
 
@@ -15,7 +16,8 @@ from magicid.people import contact_sheet, originals, sending
 from magicid.people.identities import check_identity
 from magicid.people.images.photo_formats import VIDEO
 from magicid.people.manifests import ManifestRow, read_manifest
-from magicid.people.video_stills import _row_stills, _sent_stills
+from magicid.people.video_stills import _row_stills, _sent_stills, video_photos
+from magicid.people.video_stills._one_video import REMARK, has_one_video
 from magicid.runs import lifecycle
 from magicid.runs.directory import Run, identity_uri
 from magicid.runs.ledger import Ledger
@@ -82,6 +84,32 @@ def test_the_check_shows_the_stills_which_leave_room_for_the_photos(manifest):
     assert looked.captions == [CAPTIONS[0]] * 3 + [CAPTIONS[1]]
     assert contact_sheet.page([looked], [], RECIPE.name).count("data:image/jpeg") >= 4
     assert "stills from the video me.mov: 3 of 6" in contact_sheet.main_warnings([looked])[0]
+
+
+def test_the_check_warns_about_a_video_that_mostly_shows_several_people(tmp_path):
+    frames = np.concatenate([selfie(0), selfie(1)], axis=2)
+    alone = frames.copy()
+    alone[:, :, :96] = 150
+    (tmp_path / "us.mp4").write_bytes(encode([*frames, *alone[:5]]))
+    looked = contact_sheet._check_row(ManifestRow("ada", [str(tmp_path / "us.mp4")]), RECIPE)
+    assert "several people appear together in 6 of 11" in " ".join(contact_sheet.main_warnings([looked]))
+
+
+def test_the_check_notes_when_all_photos_come_from_one_video(manifest, run):
+    for row in (only_row(manifest), send(manifest, run)):
+        assert not has_one_video(check(row, run))
+        assert REMARK in check(replace(row, photos=row.photos[:-1], captions=[]), run).warnings
+
+
+def test_a_started_person_keeps_the_stills_that_an_earlier_version_chose(manifest, run, monkeypatch):
+    row = only_row(manifest)
+    with monkeypatch.context() as earlier:
+        earlier.setattr(video_photos, "rank_across_poses", lambda frames, _count: list(frames)[:2])
+        person = check(row, run)
+    assert len(person.photos) == 3
+    ledger = start(row, person, run)
+    assert is_as_begun(row, run, ledger)
+    assert is_as_begun(send(manifest, run), run, ledger)
 
 
 def test_a_video_in_an_archive_on_remote_storage_gives_stills(tmp_path, run):
