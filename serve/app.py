@@ -224,6 +224,7 @@ def app(arguments: dict[str, Any]) -> Application:
     api = serve.deployment(
         name="Api",
         max_ongoing_requests=1000,  # Full queues of `serve.slow_work` must leave room for other requests.
+        graceful_shutdown_timeout_s=settings.shutdown_s,  # An uploaded video can take many minutes.
         **spread_over_cpu_nodes(API_CPUS, settings.api_replicas),
     )(Api)
 

@@ -38,6 +38,7 @@ applications:
       ray_jobs_address: http://magicid-batch-head-svc:8265  # cluster.yaml; an endpoint upgrade leaves it running
       max_photo_bytes: 25000000  # every gateway in front of the endpoint must allow bodies of this size
       max_video_bytes: 500000000  # the same for a selfie video; video_enrolment: false rejects videos
+      video_disk_bytes: 8000000000  # temporary disk space for the videos in flight, per API process
       # Enable moderation before others get an API key (docs/safeguards.md): copy cluster/moderation.toml to models/,
       # run `magicid models fetch --moderation models/moderation.toml`, and name that file here.
       moderation: ""  # models/moderation.toml

@@ -2,13 +2,17 @@
 # forwards to the internal gateway that KubeRay creates for incremental upgrades (magicid-gateway), which supports only
 # plain HTTP. If you already have an HTTPS gateway, route it to the same service instead.
 #
-# Istio streams request bodies and limits neither their size nor their duration, so enrolment needs no change here. The
-# endpoint's proxy enforces the limits: 256 KiB, or `max_photo_bytes` for a photo from a caller with a valid key. Any
-# other gateway must let PUT /v1/identities/*/photos/* and /v1/identities/*/verification carry 25 MB for up to 120 s.
+# Istio streams request bodies and limits neither their size nor their duration, so the endpoint's proxy enforces
+# the limits: 256 KiB, or `max_photo_bytes` for a photo from a caller with a valid key. Any other gateway
+# must let PUT /v1/identities/*/photos/* and /v1/identities/*/verification carry 25 MB for up to 120 s.
 # For NGINX, whose default is 1 MB, set `client_max_body_size 25m` and `proxy_request_buffering off`.
 #
-# PUT /v1/identities/*/video carries 500 MB for up to 900 s, and can respond minutes later. For this route, set
-# `client_max_body_size 500m` and `proxy_read_timeout 600s`. A gateway that buffers requests writes videos to its disk.
+# PUT /v1/identities/*/video carries 500 MB for up to 900 s, and is then silent until the video is decoded, which can
+# take 40 minutes in a full queue. For this route, set `client_max_body_size 500m` and `proxy_read_timeout 2400s`. A
+# gateway that buffers requests writes videos to its disk.
+#
+# A cloud's load balancer in front of any gateway, including this one, may close a silent connection after 60 s, which
+# cancels the upload. Raise its idle timeout to 2400 s with your cloud's annotation in the ConfigMap magicid-door below.
 apiVersion: gateway.networking.k8s.io/v1
 kind: GatewayClass
 metadata:

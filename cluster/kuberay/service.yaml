@@ -62,6 +62,7 @@ spec:
           ray_jobs_address: http://magicid-batch-head-svc:8265  # cluster.yaml; an endpoint upgrade leaves it running
           max_photo_bytes: 25000000  # every gateway in front of the endpoint must allow bodies of this size
           max_video_bytes: 500000000  # the same for a selfie video; video_enrolment: false rejects videos
+          video_disk_bytes: 8000000000  # temporary disk space for the videos in flight, per API process
           # Enable moderation before others get an API key (docs/safeguards.md): copy cluster/moderation.toml to models/,
           # run `magicid models fetch --moderation models/moderation.toml`, and name that file here.
           moderation: ""  # models/moderation.toml
@@ -153,7 +154,8 @@ spec:
             serviceAccountName: magicid
             automountServiceAccountToken: false
             nodeSelector: {karpenter.sh/capacity-type: on-demand}
-            terminationGracePeriodSeconds: 60  # even the longest response, a download, takes only seconds
+            # An uploaded video can take many minutes to arrive and to be decoded. An idle pod stops much sooner.
+            terminationGracePeriodSeconds: 3900
             securityContext: *non-root
             containers:
               - name: ray-worker
@@ -165,6 +167,13 @@ spec:
                   - {name: serve, containerPort: 8000}
                 envFrom: *storage
                 env: *environment
+                lifecycle: &drain
+                  preStop:
+                    exec:
+                      # Ray Serve places no new replica on a draining node and stops the existing ones, which get up to
+                      # shutdown_s to finish their videos and uploads.
+                      # The node exits once it is idle, which also ends the sleep.
+                      command: [bash, -c, "ray drain-node --reason DRAIN_NODE_REASON_PREEMPTION --reason-message 'the pod is being stopped' --deadline-remaining-seconds 3700 && sleep 3700"]
                 resources:
                   requests: &door-size {cpu: "2", memory: 8Gi, ephemeral-storage: 20Gi}
                   limits: *door-size
@@ -197,12 +206,7 @@ spec:
                 ports: *worker-ports
                 envFrom: *storage
                 env: *environment
-                lifecycle: &drain
-                  preStop:
-                    exec:
-                      # Ray Serve places no new replica on a draining node and stops the existing ones, which get up to
-                      # shutdown_s to finish their videos. The node exits once it is idle, which also ends the sleep.
-                      command: [bash, -c, "ray drain-node --reason DRAIN_NODE_REASON_PREEMPTION --reason-message 'the pod is being stopped' --deadline-remaining-seconds 3700 && sleep 3700"]
+                lifecycle: *drain
                 resources:
                   # A replica cannot span pods: use the group gpu-eight, or multiply these by replica_gpus.
                   requests: &gpu-size {cpu: "14", memory: 200Gi, ephemeral-storage: 100Gi, nvidia.com/gpu: "1"}

@@ -151,13 +151,12 @@ def test_ports_match_the_code() -> None:
 # Shutdown and cleanup
 
 
-def test_grace_periods_let_running_videos_finish() -> None:
+def test_grace_periods_let_running_videos_and_uploads_finish() -> None:
     shutdown_s = settings.load(SERVE["applications"][0]["args"]).shutdown_s
     assert SERVICE["spec"]["rayClusterDeletionDelaySeconds"] > shutdown_s
     for group in CLUSTERS["serve"]["workerGroupSpecs"]:
         spec = group["template"]["spec"]
-        if group["groupName"].startswith("gpu-"):
-            assert spec["terminationGracePeriodSeconds"] > _drain_s(group["template"]) > shutdown_s
+        assert spec["terminationGracePeriodSeconds"] > _drain_s(group["template"]) > shutdown_s
 
 
 @pytest.mark.parametrize("kind", ["cluster", "job"])

@@ -13,6 +13,8 @@ from magicid import recipe
 from magicid.errors import RecipeError
 from serve import settings
 from serve.app import app
+from serve.enrolment.video_process import TIME_LIMIT_S
+from serve.middleware.uploads import VIDEO_UPLOAD_S
 from tests.ray_jobs.job import ROOT
 
 
@@ -23,6 +25,11 @@ def test_the_serve_config_builds_the_application() -> None:
     loaded = settings.load(application.args)
     assert loaded.recipe in recipe.shipped()
     assert app(application.args) is not None
+
+
+def test_a_stopping_api_has_time_to_receive_and_decode_a_video() -> None:
+    api = app({"enrolment": True})._bound_deployment
+    assert api._deployment_config.graceful_shutdown_timeout_s > VIDEO_UPLOAD_S + TIME_LIMIT_S
 
 
 @pytest.mark.parametrize(
