@@ -26,7 +26,12 @@ export function asSentence(message) {
 export const errorMessage = (error) =>
   error instanceof ApiError ? asSentence(error.message) : "The endpoint cannot be reached. Try again in a moment.";
 
-export const pause = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
+// Wait for `ms` milliseconds, or until the optional `signal` aborts.
+export const pause = (ms, signal) =>
+  new Promise((resolve) => {
+    setTimeout(resolve, ms);
+    signal?.addEventListener("abort", resolve);
+  });
 
 // Send a request, and return the response or throw an ApiError. The option `json` is sent as the body.
 export async function call(path, { json, ...options } = {}) {
@@ -43,6 +48,7 @@ export async function call(path, { json, ...options } = {}) {
 // Upload a file, and return the response's JSON. `onProgress` receives the sent fraction, which fetch cannot report.
 export async function putWithProgress(path, file, onProgress, signal) {
   const { number } = session;
+  signal.throwIfAborted();
   const request = new XMLHttpRequest();
   request.open("PUT", new URL(path, API_URL));
   request.setRequestHeader("Authorization", `Bearer ${session.key}`);
@@ -53,7 +59,8 @@ export async function putWithProgress(path, file, onProgress, signal) {
     request.onerror = request.onabort = reject;
     request.send(file);
   });
-  return (await checked(new Response(request.response, { status: request.status }), number)).json();
+  const headers = { "Retry-After": request.getResponseHeader("Retry-After") ?? "" };
+  return (await checked(new Response(request.response, { status: request.status, headers }), number)).json();
 }
 
 // Return a successful response, or throw its ApiError. `number` is that of the session that sent the request.

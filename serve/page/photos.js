@@ -8,7 +8,7 @@ import { emit, on } from "./events.js";
 import { animateButton } from "./first-frame.js";
 import { isBusy, pathOf } from "./identity-text.js";
 import { withImage } from "./images.js";
-import { formatMegabytes, isSendingVideo, isVideo, sendVideo, showSelfieVideo } from "./selfie-video.js";
+import { formatMegabytes, isSendingVideo, isVideo, sendVideo, showSelfieVideo, videosOf } from "./selfie-video.js";
 import { takeDown } from "./takedown.js";
 
 const MAX_NAME_LENGTH = 90; // The API allows 100 characters, which leaves room for a number.
@@ -31,6 +31,7 @@ let queue = Promise.resolve();
 
 const uploadsOf = (identity) => uploads.filter((upload) => upload.identity === identity.identity);
 const photoPath = (identity, name) => `${pathOf(identity)}/photos/${encodeURIComponent(name)}`;
+const secondsOf = (stillName) => (parseInt(stillName.split("-").at(-1), 10) / 1000).toFixed(1);
 const isLocked = (identity) => isBusy(identity) || isWithheld(identity);
 
 export const isUploading = (identity) =>
@@ -41,11 +42,12 @@ export function showPhotos(identity, enrolmentLimits) {
   shown = identity;
   limits = enrolmentLimits;
   const local = uploadsOf(identity);
-  const stored = identity.photos.map(({ name, caption, code, message, thumbnail_url: thumbnailPath }) => {
+  const stored = identity.photos.map(({ name, caption, code, message, video, thumbnail_url: thumbnailPath }) => {
     const upload = local.find((each) => each.name === name);
     if (upload) upload.status = "stored";
     const thumbnail = thumbnailPath && upload?.thumbnail; // It fills the gap until the API's thumbnail has arrived.
-    return { name, status: "accepted", code, message, caption, thumbnail, thumbnailPath };
+    const stillLabel = video && `Video ${videosOf(identity).indexOf(video) + 1}, ${secondsOf(name)} s`;
+    return { name, status: "accepted", code, message, caption, stillLabel, thumbnail, thumbnailPath };
   });
   const photos = [...stored, ...local.filter(({ status }) => status !== "stored")];
   showSelfieVideo(identity, limits, isLocked(identity));
@@ -63,18 +65,14 @@ export function showPhotos(identity, enrolmentLimits) {
   replaceIfChanged($("photos"), key, () => photos.map(photoItem));
 }
 
-function photoItem({ name, status, code, message, caption, thumbnail, thumbnailPath }) {
+function photoItem({ name, status, code, message, caption, stillLabel, thumbnail, thumbnailPath }) {
   const note = message || caption;
-  const text = element(
-    "div",
-    { className: "about" },
-    element("span", { className: "name" }, name),
-    element("span", { className: `tag ${status}` }, LABELS[status]),
-  );
+  const text = element("div", { className: "about" }, element("span", { className: "name" }, stillLabel || name));
+  if (!stillLabel) text.append(element("span", { className: `tag ${status}` }, LABELS[status]));
   if (code === "odd_photo") text.append(element("span", { className: "tag odd" }, "Someone else?"));
   if (note) text.append(element("p", { className: message ? `feedback ${status}` : "dim" }, note));
   const picture = withImage(element("span", { className: "picture" }, thumbnail ?? ""), thumbnailPath);
-  const item = element("li", {}, picture, text);
+  const item = element("li", { className: stillLabel ? "still" : "" }, picture, text);
   const identity = shown;
   const model = modelOf(identity.identity);
   if (status === "accepted" && model?.can_animate) item.append(animateButton(model.id, name));

@@ -425,6 +425,33 @@ def test_a_phone_enrols_a_person_with_a_video(browser: Browser, tmp_path: Path) 
         assert page.evaluate("() => document.documentElement.scrollWidth") <= 390
 
 
+def test_a_phone_retries_by_itself_and_replaces_a_dark_video(browser: Browser, tmp_path: Path) -> None:
+    def choose(frames) -> None:
+        page.locator("#selfie-file").set_input_files(
+            {"name": "me.mp4", "mimeType": "video/mp4", "buffer": encode(frames)}
+        )
+
+    bench = Bench(tmp_path, InProcessPhotoChecks(recipe.load(BASE)))
+    bench.create(bench.a, photos=0)
+    with Server(bench.endpoint.app) as server, open_page(browser, server.address, is_phone=True) as page:
+        open_people(page, bench.endpoint.keys["team-a"])
+        page.locator("#identities .name", has_text="42").click()
+        expect(page.locator("#selfie-retake")).to_be_hidden()
+        page.route("**/video", lambda route: route.abort("connectionreset"), times=1)
+        page.route("**/video", lambda route: route.fulfill(status=429, headers={"Retry-After": "1"}), times=1)
+        choose(selfie() // 4)
+        expect(page.locator("#selfie-status")).to_contain_text("will start again by itself")
+        expect(page.locator("#selfie-advice")).to_contain_text("This video is dark", timeout=60_000)
+        expect(page.get_by_label("photos of video 1")).to_be_checked()
+        dark = bench.get()["photos"]
+
+        choose(selfie())
+        expect(page.locator("#selfie-status")).to_contain_text(f"in place of the earlier {len(dark)}", timeout=60_000)
+        assert dark[0]["video"] not in {photo["video"] for photo in bench.get()["photos"]}
+        assert page.locator("#photos .picture").first.bounding_box()["width"] >= 140
+        assert page.evaluate("() => document.documentElement.scrollWidth") <= 390
+
+
 def test_the_page_offers_no_video_if_the_operator_switched_them_off(bench: Bench, page: Page) -> None:
     context = bench.endpoint.app.state.context
     context.settings = context.settings.model_copy(update={"video_enrolment": False})
