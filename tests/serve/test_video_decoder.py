@@ -28,6 +28,7 @@ from tests import real_faces
 from tests.selfie_videos import encode, render_selfie, selfie
 
 RECIPE = recipe.load("face-world")
+ENCRYPTED = {"encryption_scheme": "cenc-aes-ctr", "encryption_key": "0" * 32, "encryption_kid": "1" * 32}
 WALL = np.full((2, 32, 32, 3), 150, np.uint8)
 
 
@@ -136,6 +137,7 @@ def test_phone_files_give_upright_stills_in_their_true_colours(kind):
         ("unsupported_format", lambda: encode(WALL, "mov", "mpeg4")),
         ("unsupported_format", lambda: encode(WALL).replace(b"avc1", b"zzz1").replace(b"avcC", b"zzzC")),
         ("unsupported_format", sound_only),
+        ("unsupported_format", lambda: encode(WALL, muxer=ENCRYPTED)),
         ("corrupt_file", lambda: encode(selfie())[:5000]),
         ("too_many_pixels", lambda: encode(np.zeros((1, 16, 4112, 3), np.uint8))),
         pytest.param("too_many_pixels", lambda: encode(np.zeros((1, 4320, 7680, 3), np.uint8)), marks=pytest.mark.slow),

@@ -39,7 +39,7 @@ _log = logging.getLogger(__name__)
 
 
 class _NoVideoStream(MagicIDError):
-    """The container is readable, but it has no video, or only one whose codec FFmpeg does not know."""
+    """The container is readable, but it has no video, or only one that is encrypted or in an unknown codec."""
 
 
 @dataclass(frozen=True, order=True, slots=True)
@@ -132,9 +132,13 @@ def _sample(video: _Source, count: int, warn: Callable[[str], object]) -> dict[f
 
 
 def _packets(container: InputContainer) -> Iterator[av.Packet]:
-    """Yield the packets of all streams, up to the end of the file or of its readable part."""
+    """Yield the packets of all streams, up to the end of the file or of its readable part. Raises MagicIDError."""
     with suppress(av.InvalidDataError, av.EOFError):
-        yield from (packet for packet in container.demux() if packet.size)
+        for packet in container.demux():
+            if packet.stream.type == "video" and packet.has_sidedata("encryption_info"):
+                raise _NoVideoStream("the video is encrypted", "give the camera's original file")
+            if packet.size:
+                yield packet
 
 
 def _list_frames(video: _Source, warn: Callable[[str], object]) -> tuple[dict[int, _Position], int]:
