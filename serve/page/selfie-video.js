@@ -127,7 +127,7 @@ function describe({ accepted, message, advice, video, replaced, photos }) {
   const leftOut = `${rejected.length} more ${rejected.length > 1 ? "were" : "was"} left out. ${reasons}`;
   return {
     summary: rejected.length ? `${used} ${leftOut}` : used,
-    advice: advice.map((each) => each.message).join("\n"),
+    advice: advice.map((each) => each.message).join("\n\n"),
     retake: advice.some(({ code }) => FILM_AGAIN_CODES.includes(code)) ? video : "",
   };
 }
