@@ -55,7 +55,7 @@ async def upload_video(
         enrolment = await run_in_threadpool(prepare_video, call, identity_id)
         video_id, extraction = await unless_disconnected(request, _decode(call, video))
     files = {still_name(video_id, time_ms): jpeg for time_ms, jpeg in extraction.stills.items()}
-    if files and not replaces:
+    if files and replaces in ("", video_id):
         files = await run_in_threadpool(_earlier_choice, call, enrolment, video_id, files) or files
     verdicts, replaced = await VideoStills(call, enrolment, video_id, files, caption).store(replaces)
 
