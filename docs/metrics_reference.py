@@ -31,7 +31,7 @@ def metrics_page() -> str:
         "Ray adds the prefix `ray_`, and the suffix `_total` to counters.",
         table(heads, _ray_metrics("ray.serve.metrics", "serve.metrics", "serve.replica.metrics")),
         "## Runs and batches, through Ray's exporter",
-        table(heads, _ray_metrics("ray.util.metrics", "ray_jobs.monitoring.metrics")),
+        table(heads, _ray_metrics("ray.util.metrics", "ray_jobs.monitoring.metrics", "ray_jobs.runtime.quarantine")),
     )
 
 

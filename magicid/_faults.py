@@ -1,4 +1,7 @@
-"""Decides whose fault an error is. Generators, scorers, trainers, batch actors and replicas all follow this rule."""
+"""Decides what an error says about its cause. Generators, scorers, trainers, batch actors and replicas all use this.
+
+Most errors of GPU work leave it open whether the item or the GPU is at fault. A run on another GPU decides that.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ import sys
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TypeVar
 
@@ -20,10 +23,12 @@ from magicid import storage
 from magicid.errors import (
     _MODERATION_MISCONFIGURED,
     AdapterError,
+    BackboneError,
     GenerationError,
     IdentityError,
     MagicIDError,
     ModerationUnavailable,
+    RecipeError,
     RewardError,
     StorageError,
     TrainingError,
@@ -35,6 +40,10 @@ from magicid.utils._memory_errors import find_out_of_memory_cause
 T = TypeVar("T")
 
 FAILURES_IN_A_ROW = 3
+FAILURES_BEFORE_PAUSE = 2  # unexplained ones, after which a GPU takes no new items until it has a verdict
+MAX_SUSPECT_GPUS = 4  # the most GPUs on which an item is tried while none of them is known to work
+_FIRST_QUARANTINE_S = 600.0
+_LONGEST_QUARANTINE_S = 4 * 3600.0
 OUTAGE_S = 300.0  # the longest time for which a call is repeated
 _FIRST_PAUSE_S = 0.25
 _LONGEST_PAUSE_S = 15.0
@@ -46,7 +55,7 @@ _log = logging.getLogger(__name__)
 class Fault(enum.Enum):
     """What an error is about, which decides what the worker does next."""
 
-    ITEM = enum.auto()  # Only this clip, video or training fails.
+    ITEM = enum.auto()  # The process can continue with other clips, videos or trainings.
     PROCESS = enum.auto()  # The process is replaced, and its item runs again.
     OUTAGE = enum.auto()  # The call is repeated.
     SETUP = enum.auto()  # A full disk, a denied access or too little GPU memory would fail the next items too.
@@ -60,9 +69,9 @@ class BrokenProcess(MagicIDError):
         """Return the error that names this process's node and GPU, with the first line of its cause."""
         if isinstance(error, BrokenProcess):
             return error
-        original = next(filter(_is_device_error, _causes(error)), error)
-        problem = f"{this_gpu()} failed with {described(original).splitlines()[0]}"
-        return cls(problem, "check it with `nvidia-smi` and `dmesg`")
+        broken = cls(f"{this_gpu()} failed with {device_problem(error)}", "check it with `nvidia-smi` and `dmesg`")
+        broken.__cause__ = error
+        return broken
 
 
 class EveryItemFails(MagicIDError):
@@ -71,6 +80,10 @@ class EveryItemFails(MagicIDError):
 
 class Rejection(MagicIDError):
     """A check worked, and rejected an item's content. No number of rejections stops a job."""
+
+
+class GivenUp(GenerationError):
+    """An item is not started again, because of its earlier attempts."""
 
 
 def fault_of(error: BaseException) -> Fault:
@@ -85,6 +98,38 @@ def fault_of(error: BaseException) -> Fault:
     if any(map(_is_device_error, _causes(error))) or not device_works():
         return Fault.PROCESS
     return Fault.ITEM
+
+
+def may_be_gpus_fault(error: BaseException) -> bool:
+    """Return whether another GPU might not raise this error. Only rejections, inputs and outages are ruled out."""
+    if is_gpu_error(error):
+        return True
+    has_other_cause = isinstance(
+        error,
+        Rejection | GivenUp | EveryItemFails | StorageError | ModerationUnavailable | RecipeError | MemoryError,
+    )
+    return not (has_other_cause or is_unreadable_input(error))
+
+
+def is_gpu_error(error: BaseException) -> bool:
+    """Return whether this process's own GPU reported the error, because it is broken or full."""
+    return any(map(_is_device_error, _causes(error))) or find_out_of_memory_cause(error) is not None
+
+
+def is_unreadable_input(error: BaseException) -> bool:
+    """Return whether a person, an adapter, a photo or a model's files cannot be used."""
+    return isinstance(error, IdentityError | AdapterError | BackboneError) or _has_note(error, _INPUT_NOTE)
+
+
+def device_problem(error: BaseException) -> str:
+    """Return the first line of the error with which a GPU broke, without the errors that wrap it."""
+    causes = [cause for cause in _causes(error) if not isinstance(cause, BrokenProcess)] or [error]
+    return described(next(filter(_is_device_error, causes), causes[0])).splitlines()[0]
+
+
+def quarantine_seconds(earlier: int) -> float:
+    """Return the length of a GPU's quarantine, which doubles with each earlier one since the GPU last worked."""
+    return min(_FIRST_QUARANTINE_S * 2.0 ** min(earlier, 32), _LONGEST_QUARANTINE_S)
 
 
 def this_gpu() -> str:
@@ -213,68 +258,3 @@ class FailureStreak:
         """Record a success."""
         with self._lock:
             self._failures.clear()
-
-
-@dataclass(frozen=True)
-class KnownFailures:
-    """Marks the items of a run or a batch that have failed before.
-
-    A resumed job retries these one after the other. If they counted again, three bad items would stop it every time.
-    """
-
-    folder: str
-
-    def add(self, key: str) -> bool:
-        """Mark an item, and return whether this is its first failure."""
-        file = storage.join(self.folder, "failures", self._name(key))
-        with suppress(StorageError):  # The item's own error is the one to report.
-            if storage.exists(file):
-                return False
-            storage.write_json(file, {})
-        return True
-
-    def among(self, keys: Iterable[str]) -> set[str]:
-        """Return the marked keys. Raises StorageError."""
-        names = set(storage.list_names(storage.join(self.folder, "failures")))
-        return {key for key in keys if names and self._name(key) in names}
-
-    def _name(self, key: str) -> str:
-        return f"{storage.sha256_json(key)}.json"  # A key may contain a person's id.
-
-
-class FaultRule:
-    """Applies the rule to the items of one worker of a pool. `folder` is the location for `KnownFailures`."""
-
-    def __init__(self, folder: str) -> None:
-        self._known = KnownFailures(folder)
-        self._streak = FailureStreak()
-        self._has_succeeded = False
-        self._stop: MagicIDError | None = None
-
-    def check(self) -> None:
-        """Raise BrokenProcess or EveryItemFails if the worker must start no further item."""
-        if self._stop:
-            raise self._stop
-
-    def raise_unless_items_fault(self, error: Exception) -> None:
-        """Raise BrokenProcess for a broken GPU, and re-raise any other error that is not the item's fault."""
-        fault = fault_of(error)
-        if fault is Fault.PROCESS:
-            self._stop = BrokenProcess.after(error)
-            raise self._stop
-        if fault is not Fault.ITEM:
-            raise error
-
-    def failed(self, error: Exception, key: str, people: Iterable[str | None]) -> None:
-        """Count an item's failure. Raises EveryItemFails, or the errors of `raise_unless_items_fault`."""
-        self.raise_unless_items_fault(error)
-        failure = Failure.of(error, people)
-        is_unratable = self._has_succeeded and isinstance(error, RewardError)  # A working reward may fail many clips.
-        if failure and self._known.add(key) and not is_unratable:
-            self._stop = self._stop or self._streak.add(failure)
-            self.check()
-
-    def succeeded(self) -> None:
-        """Record that an item was computed."""
-        self._has_succeeded = True
-        self._streak.reset()

@@ -19,22 +19,25 @@ from magicid.evaluation import folder, resumable
 from magicid.evaluation.metrics import Metrics
 from magicid.operations._node_check import Requirements
 from magicid.recipe import Recipe
+from magicid.runs._referee import referee
+from magicid.schema import MetricRow
 from magicid.utils import _help
 from magicid.utils.terminal import OVERRIDES, exits_on_error
 from ray_jobs.clips.stages import MeasureClips
 from ray_jobs.runtime import job_models
 from ray_jobs.runtime.cluster import connect, own_device
 from ray_jobs.runtime.node_check import NodeCheck, checking_nodes
-from ray_jobs.runtime.process_limits import limit_threads
+from ray_jobs.runtime.process_limits import limit_threads, time_limit
 from ray_jobs.runtime.ray_data import map_in_pool, pack_block, unpack_block
 
 
 class MeasureForeign:
     """A Ray Data actor that computes the evaluation metrics of clips that were generated outside magicid."""
 
-    def __init__(self, settings: Recipe, people: Any, method: str, check: NodeCheck) -> None:
-        limit_threads(settings.resources.threads)
-        self.metrics = Metrics.from_recipe(settings, device=own_device())
+    def __init__(self, recipe: Recipe, people: Any, method: str, check: NodeCheck) -> None:
+        limit_threads(recipe.resources.threads)
+        self.metrics = Metrics.from_recipe(recipe, device=own_device())
+        self.limit_s = recipe.fleet.clip_limit_s
         self.people = ray.get(people)
         self.method = method
         self.check = check
@@ -42,7 +45,19 @@ class MeasureForeign:
     def __call__(self, batch: pa.Table) -> pa.Table:
         clips: list[folder.ForeignClip] = unpack_block(batch)
         self.check.require_files([clip.location for clip in clips])  # A stored error would never be measured again.
-        return pack_block([folder.measure_one(clip, self.people, self.metrics, self.method) for clip in clips])
+        return pack_block([self._measure(clip) for clip in clips])
+
+    def _measure(self, clip: folder.ForeignClip) -> MetricRow:
+        errors: list[Exception] = []
+        referee().begin(clip.clip_id)
+        with time_limit(self.limit_s):
+            row = folder._measure_one(clip, self.people, self.metrics, self.method, errors.append)
+        referee().end(clip.clip_id)
+        if errors:
+            referee().judge(clip.clip_id, errors[0])
+        else:
+            referee().finished(clip.clip_id)
+        return row
 
 
 def evaluate(settings: Recipe, clips: str, identities: str, name: str, out: str) -> int:
@@ -54,7 +69,7 @@ def evaluate(settings: Recipe, clips: str, identities: str, name: str, out: str)
     pool = settings.resources.identity
     gpus = MeasureClips.gpu_share(settings)
     with checking_nodes(Requirements(settings, job_models.of_evaluation(settings))) as check:  # Only the driver writes.
-        arguments = {"settings": settings, "people": ray.put(people), "method": name, "check": check}
+        arguments = {"recipe": settings, "people": ray.put(people), "method": name, "check": check}
         blocks = list(resumable.parts(waiting))
         for rows in map_in_pool(MeasureForeign, arguments, blocks, pool, gpus=gpus, check=check):
             resumable.save(out, rows)

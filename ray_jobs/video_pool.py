@@ -13,12 +13,11 @@ import pyarrow as pa
 import ray
 
 from magicid import storage
-from magicid._faults import KnownFailures
 from magicid.errors import StorageError
 from magicid.operations._node_check import Requirements, SharedFolder
-from magicid.operations.planning._clip_limit import ClipLimit
 from magicid.operations.planning.memory import Replica
 from magicid.recipe import Pool, Recipe
+from magicid.runs._fault_rule import KnownFailures
 from magicid.runs.attempts import Attempts
 from magicid.runs.lease import Lease
 from magicid.videos._batch.checking import Batch
@@ -31,6 +30,7 @@ from ray_jobs.monitoring.metrics import BatchMetrics
 from ray_jobs.monitoring.progress import Display
 from ray_jobs.runtime import job_models, process_limits, ray_data, worker_activity
 from ray_jobs.runtime.cluster import connect, own_device, with_shared_gpus
+from ray_jobs.runtime.gpu_time_limits import GpuTimeLimits
 from ray_jobs.runtime.gpus import fit_generator
 from ray_jobs.runtime.imports import preload
 from ray_jobs.runtime.memory_fallback import MemoryFallback
@@ -101,18 +101,20 @@ class VideoPool:
         """Start the pool, and restart it after a failure, with further memory settings if a GPU was full."""
         fallback = MemoryFallback(self.destination.state, display.say, self.explicit)
         attempts = Attempts(self.destination.state, uuid.uuid4().hex, recipe.repository.attempts)
+        known = KnownFailures(self.destination.state.location)
 
         def pending_tasks() -> list[Task]:
             lease.check()
             return batch.pending_tasks()
 
         def attempt(tasks: Sequence[Task]) -> None:
-            # Rows that failed before go last, so that they cannot keep the others from running.
-            failed = KnownFailures(self.destination.state.location).among(task.key for task in tasks)
+            # Rows that failed or crashed before go last, so that they cannot keep the others from running.
+            failed = known.among(task.key for task in tasks)
             tasks = sorted(tasks, key=lambda task: task.key in failed)
             current = fallback.apply(recipe)
             arguments = {"pool": self, "recipe": current, "attempts": attempts}
-            for outcomes in _process_in_pool(_split_into_blocks(tasks), arguments, current.resources.generator, check):
+            blocks = _split_into_blocks(tasks)
+            for outcomes in _process_in_pool(blocks, arguments, current.resources.generator, check, known):
                 batch.outcomes.update(outcomes)
                 lease.check()
                 bar.count({index: outcome.problem for index, outcome in outcomes})
@@ -135,13 +137,13 @@ class GenerateVideos:
     def __init__(self, pool: VideoPool, recipe: Recipe, attempts: Attempts) -> None:
         device = own_device()
         maker = pool.maker(pool.run, recipe, device, pool.safeguards)
-        limit = ClipLimit(recipe, device)
+        limits = GpuTimeLimits(recipe, device)
         self._worker = Worker(
             pool.run,
             pool.destination,
             attempts,
             maker,
-            lambda request: process_limits.time_limit(limit.seconds(request) * request.candidates),
+            lambda request: process_limits.time_limit(limits.clip(request) * request.candidates),
         )
         self._overlap: Overlap[Task, tuple[int, Outcome]] | None = None
         if overlaps(recipe, recipe.resources.generator.gpus):
@@ -160,13 +162,13 @@ class GenerateVideos:
 
 
 def _process_in_pool(
-    blocks: Sequence[Sequence[Task]], arguments: dict[str, Any], pool: Pool, check: NodeCheck
+    blocks: Sequence[Sequence[Task]], arguments: dict[str, Any], pool: Pool, check: NodeCheck, known: KnownFailures
 ) -> Iterator[list[tuple[int, Outcome]]]:
     initial_size, max_size = pool_sizes(pool, len(blocks))
     has_many_blocks = len(blocks) >= _MIN_BLOCKS_TO_OVERLAP * initial_size
     calls = CLIPS_AT_ONCE if has_many_blocks and overlaps(arguments["recipe"], pool.gpus) else 1
     actors = ray_data.ActorPool(GenerateVideos, arguments, check, initial_size, max_size, pool.cpus, pool.gpus, calls)
-    return ray_data.process_blocks(blocks, [actors])
+    return ray_data.process_blocks(blocks, [actors], known)
 
 
 def pool_sizes(pool: Pool, blocks: int) -> tuple[int, int]:

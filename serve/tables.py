@@ -355,6 +355,19 @@ verified = sa.Table(
     sa.Column("verified", sa.Integer, nullable=False),
 )
 
+# The GPUs of the replicas. `serve.records.replica_gpus` describes the columns.
+replica_gpus = sa.Table(
+    "replica_gpus",
+    metadata,
+    sa.Column("name", sa.String, primary_key=True),
+    sa.Column("seen_at", sa.Double, nullable=False),
+    sa.Column("is_running", sa.Boolean, nullable=False),
+    sa.Column("is_proven", sa.Boolean, nullable=False),
+    sa.Column("failures", sa.JSON, nullable=False),
+    sa.Column("quarantines", sa.Integer, nullable=False),
+    sa.Column("quarantined_until", sa.Double, nullable=False),
+)
+
 # Signing secrets that the server's processes share. The first process that needs a secret creates it.
 secrets = sa.Table(
     "secrets",

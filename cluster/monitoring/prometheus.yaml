@@ -103,6 +103,15 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: More than 5% of videos failed in the last 30 minutes. The replicas' logs give the error codes.
+        - alert: MagicidGpuQuarantined
+          # The hour spans the trials between a GPU's quarantines, and the end of a short job.
+          expr: >-
+            max by (node, gpu) (max_over_time(ray_magicid_fleet_quarantined_gpu[1h])) > 0
+            or max by (gpu) (max_over_time(ray_magicid_quarantined_gpu[1h])) > 0
+          for: 1m
+          labels: {severity: warning}
+          annotations:
+            summary: "A GPU ({{ $labels.gpu }} {{ $labels.node }}) failed work that another GPU finished, and is quarantined. Its node is still billed, so repair or replace it."
         - alert: MagicidTenantWaits
           # A long queue is normal if its cluster has used at least half of its GPUs in the last hour. A cluster without
           # GPUs counts as having one, so that the alert also fires if the autoscaler gets no node.

@@ -1,8 +1,8 @@
 """Generates a run's clips by sampling or by encoding a photo, and stores their MP4, latents and text embeddings.
 
-Outputs are content-addressed, so a finished clip is never generated twice. A failed clip is retried. After
-`repository.attempts` attempts within one job, the clip is returned with its `error` field set. Each attempt is recorded
-before it starts, so a clip that crashes the process is also abandoned eventually.
+Outputs are content-addressed, so a finished clip is never generated twice. A failed clip is retried, on another
+GPU if there is one. After `repository.attempts` attempts within one job, the clip is returned with its `error` field
+set. Each attempt is recorded before it starts, so a clip that crashes the process is also abandoned eventually.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 from PIL import Image
 
 from magicid import storage
-from magicid._faults import Fault, fault_of, reading_input, retry_outages
+from magicid._faults import Fault, Rejection, fault_of, is_unreadable_input, reading_input, retry_outages
 from magicid.clips import distillation
 from magicid.clips.framing import clip_size
 from magicid.clips.model_lock import ModelLock
@@ -33,6 +33,7 @@ from magicid.models.backbones import PARTS, load_backbone
 from magicid.models.backbones.base import TextEmbeddings
 from magicid.models.out_of_memory import explain_out_of_memory
 from magicid.recipe import Recipe
+from magicid.runs._referee import Verdict, referee
 from magicid.runs.attempts import Attempts
 from magicid.runs.directory import CAPTION_SUFFIX, Run, clip_file, clip_uri, text_uri
 from magicid.schema import STATIC_CLIP, Clip
@@ -145,6 +146,7 @@ class Generator:
     def _try(self, clip: Clip) -> Clip:
         attempts = 0
         failure: Exception | None = None
+        verdict = Verdict.UNCONFIRMED
         for _ in range(self.recipe.repository.attempts):
             try:
                 attempts = self.attempts.begin(clip.clip_id)
@@ -161,8 +163,13 @@ class Generator:
                     raise
                 traceback.clear_frames(error.__traceback__)  # The next attempt needs the memory of their tensors.
                 failure = error
+                referee().end(clip.clip_id)
+                verdict = referee().judge(clip.clip_id, error)
+                if verdict is not Verdict.UNCONFIRMED or isinstance(error, Rejection) or is_unreadable_input(error):
+                    break
         assert failure is not None, "a clip has at least one attempt"
-        self._on_error(clip, failure)
+        if verdict is not Verdict.REPEAT:
+            self._on_error(clip, failure)
         problem = f"failed {attempts} times: {described(failure)}" if attempts else str(failure)
         return dataclasses.replace(clip, attempts=attempts, error=problem)
 

@@ -25,6 +25,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from magicid import schema, storage
+from magicid._faults import reading_input
 from magicid.clips.mp4 import read_clip
 from magicid.errors import GpuMemoryError, MagicIDError, StorageError, described
 from magicid.evaluation.metrics import COLUMNS, Metrics, Sample
@@ -140,6 +141,17 @@ def measure_one(
     measured. If the clip is unreadable or its identity is unknown, the row has null metrics and `error` gives the
     reason.
     """
+    return _measure_one(clip, people, metrics, method, lambda error: None)
+
+
+def _measure_one(
+    clip: ForeignClip,
+    people: dict[str, PersonReferences] | None,
+    metrics: Metrics,
+    method: str,
+    on_error: Callable[[Exception], None],
+) -> MetricRow:
+    """Act as `measure_one`, and pass the error that a row reports to `on_error`."""
     clip_fields = {
         "clip_id": clip.clip_id,
         "identity_id": clip.identity_id,
@@ -152,13 +164,15 @@ def measure_one(
     try:
         if person is None:
             raise StorageError(f"the manifest has no identity {clip.identity_id!r}", "correct the clip's identity")
-        frames, fps = read_clip(clip.location)
+        with reading_input():
+            frames, fps = read_clip(clip.location)
         (values,) = metrics.measure_many(
             [Sample(frames, fps, clip.prompt, person.references, person.photos, person.further)]
         )
     except GpuMemoryError:
         raise  # a stored row would keep the clip from being measured again
     except MagicIDError as error:
+        on_error(error)
         sizes = dict.fromkeys(("fps", "frames", "height", "width"), 0)
         values = {**dict.fromkeys(COLUMNS), **sizes, "error": str(error)}
     return schema.from_row(MetricRow, {**values, **clip_fields})

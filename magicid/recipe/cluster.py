@@ -128,6 +128,12 @@ class Fleet(Section):
     step_limit_s: float = Field(
         0, ge=0, description="Seconds that one training step may take before its process is ended. 0 means no limit."
     )
+    load_limit_s: Annotated[float, StoredIfUsed(), NotHashed()] = Field(
+        3600,
+        ge=0,
+        description="Seconds that a worker or a replica may take to load its models before its process is ended. "
+        "0 means no limit.",
+    )
     memory_limit_gib: float = Field(
         0,
         ge=0,

@@ -7,20 +7,15 @@ does not use up any item's attempts.
 from __future__ import annotations
 
 import json
-import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
 
 from magicid import storage
-from magicid._faults import Fault, fault_of, retry_outages
-from magicid.errors import GenerationError
+from magicid._faults import Fault, GivenUp, fault_of, retry_outages
+from magicid.runs._referee import referee
 from magicid.runs.directory import Run
 from magicid.schema import Clip
 from magicid.storage._single_files import read_if_present, remove_unconfirmed
-
-_ON_TRIAL = threading.Event()  # Set while this process's GPU is a likelier cause of a crash than its item.
-_MAX_EXCUSED = 6  # The attempts on trial that do not count. The limit ensures that every item ends.
 
 
 def clip_key(stage: str, clip: Clip) -> str:
@@ -42,35 +37,30 @@ class Attempts:
     def _file(self, key: str) -> str:
         return self.run.path("attempts", self.job, f"{key}.json")
 
-    def _read(self, key: str) -> dict[str, Any]:
-        content = retry_outages(lambda: read_if_present(self._file(key)))
-        return {"attempts": 0, "excused": 0, **json.loads(content or "{}")}
-
-    def _write(self, key: str, record: dict[str, Any]) -> None:
-        retry_outages(lambda: storage.write_json(self._file(key), record))
-
     def count(self, key: str) -> int:
         """Return the number of attempts that were recorded since the key's counter was last reset."""
-        return int(self._read(key)["attempts"])
+        content = retry_outages(lambda: read_if_present(self._file(key)))
+        return int(json.loads(content)["attempts"]) if content else 0
 
     def begin(self, key: str) -> int:
-        """Record a new attempt and return its number, starting at 1.
+        """Record a new attempt and return its number, starting at 1. Attempts on a suspect GPU raise the limit.
 
         Raises:
-            GenerationError: the limit is reached, because the process died in every earlier attempt.
+            GenerationError: the process died in every attempt up to the limit, or the item failed on two GPUs.
         """
-        record = self._read(key)
-        attempts: int = record["attempts"]
-        if attempts - min(record["excused"], _MAX_EXCUSED) >= self.limit:
-            raise GenerationError(
+        attempts = self.count(key)
+        if attempts >= self.limit + referee().begin(key):
+            referee().end(key)
+            raise GivenUp(
                 f"given up after {attempts} tries: the process died each time",
                 "see its worker's log, and raise fleet.clip_limit_s if that shows a timeout",
             )
-        self._write(key, {"attempts": attempts + 1, "excused": record["excused"] + _ON_TRIAL.is_set()})
+        retry_outages(lambda: storage.write_json(self._file(key), {"attempts": attempts + 1}))
         return attempts + 1
 
     def came_back(self, key: str) -> None:
         """Reset a key's counter, because the process survived its last attempt."""
+        referee().end(key)
         retry_outages(lambda: remove_unconfirmed(self._file(key)))
 
     @contextmanager

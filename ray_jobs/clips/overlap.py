@@ -9,6 +9,7 @@ serves one clip at a time, and the process reserves the sum of its stages' GPU s
 
 from __future__ import annotations
 
+import contextvars
 import functools
 import logging
 import sys
@@ -89,7 +90,8 @@ class Overlap(Generic[Item, Result]):
         if is_alone or self._name(clip) in self._running:  # A base clip that several people need is generated once.
             wait(self._running.values())
         may_start_next = threading.Event()
-        future = self._threads.submit(self._run, clip, (lambda: None) if is_alone else may_start_next.set)
+        on_turn = (lambda: None) if is_alone else may_start_next.set
+        future = self._threads.submit(contextvars.copy_context().run, self._run, clip, on_turn)  # for the referee
         self._running[self._name(clip)] = future
         future.add_done_callback(lambda _: may_start_next.set())
         may_start_next.wait()

@@ -19,6 +19,8 @@ from typing import Any
 import ray
 
 from magicid.recipe import Recipe
+from magicid.runs._fault_rule import KnownFailures
+from magicid.runs.attempts import clip_key
 from magicid.runs.directory import Run, rows_folder
 from magicid.schema import CURVE_CLIP, EVALUATION_CLIP, Clip, Made, MetricRow, ScoredClip, from_row, to_row
 from ray_jobs.clips import layout, stages, stored_prompts
@@ -178,10 +180,21 @@ def _stream_through_pools(phase: layout.Phase, run: Run, job: str, clips: Sequen
     calls = CLIPS_AT_ONCE if overlaps(phase.recipe, main.gpus) and len(clips) > phase.idle_gpus else 1
     pools = [_describe_pool(phase, process, run, job, clips, size) for process in phase.processes]
     pools[0] = replace(pools[0], calls=calls)
-    yield from process_blocks(split_into_blocks(clips, max(1, size // calls)), pools)
+    known = KnownFailures(run.location)
+    groups = _failed_clips_last(clips, main, known) if main.gpus else [clips]
+    blocks = [block for group in groups for block in split_into_blocks(group, max(1, size // calls))]
+    yield from process_blocks(blocks, pools, known)
 
     if phase.idle_gpus:  # until the actors have exited, the next request would make an autoscaler add a node
         wait_for_free_gpus(phase.idle_gpus)
+
+
+def _failed_clips_last(clips: Sequence[Clip], process: layout.Process, known: KnownFailures) -> list[Sequence[Clip]]:
+    """Return the clips that have never failed or crashed in these stages, and then the others."""
+    keys = [{clip.clip_id, *(clip_key(stage.name, clip) for stage in process.stages)} for clip in clips]
+    failed = known.among(key for its_keys in keys for key in its_keys)
+    new = [clip for clip, its_keys in zip(clips, keys) if failed.isdisjoint(its_keys)]
+    return [new, [clip for clip, its_keys in zip(clips, keys) if not failed.isdisjoint(its_keys)]]
 
 
 def _describe_pool(

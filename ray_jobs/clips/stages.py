@@ -11,9 +11,10 @@ for the clips that are used to choose preference pairs or an adapter, and metric
 passes on unchanged any clip that it need not score, so one pipeline handles both kinds and loads the video model only
 once. Rows contain no pixels, only each video's URI and SHA-256.
 
-If a clip is at fault (`magicid._faults`), the reason is stored in its row and the job continues. A clip that hangs or
-exhausts host memory kills its process, and is abandoned after its last attempt. Each stage imports its model's
-libraries in `setup`, because importing the libraries of all stages would cost every process several seconds.
+If a clip is at fault, the reason is stored in its row and the job continues. On GPUs, a second GPU decides that
+(`runtime/trials.py`). A clip that hangs or exhausts host memory kills its process, and is abandoned after its last
+attempt. Each stage imports its model's libraries in `setup`, because importing the libraries of all stages would cost
+every process several seconds.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ import numpy as np
 import pyarrow as pa
 
 from magicid import storage, video_models
-from magicid._faults import FaultRule, Rejection, reading_input, retry_outages
+from magicid._faults import Rejection, reading_input, retry_outages
 from magicid.clips.model_lock import ModelLock
 from magicid.clips.mp4 import Frames, decode_mp4
 from magicid.clips.wanted import FAST_SUFFIX
@@ -45,6 +46,8 @@ from magicid.rewards import registry
 from magicid.rewards.base import Reward
 from magicid.rewards.built_in import BUILT_IN
 from magicid.rewards.person import PersonReward
+from magicid.runs._fault_rule import FaultRule
+from magicid.runs._referee import Referee, referee, refereed_by
 from magicid.runs.attempts import Attempts, clip_key
 from magicid.runs.directory import Run, identity_uri
 from magicid.schema import EVALUATION_CLIP, REWARD_NAMES, STATIC_CLIP, Clip, ScoredClip
@@ -164,7 +167,7 @@ class Scorer(ClipStage):
             try:
                 with attempts.trying(key):
                     scored = retry_outages(functools.partial(self._read_and_score, clip, seconds))
-                self.rule.succeeded()
+                self.rule.succeeded(key)
             except Exception as error:
                 self.rule.failed(error, key, [clip.identity_id])
                 scored = self.failed(clip, described(error))
@@ -211,7 +214,7 @@ class GenerateClips(ClipStage):
 
     def setup(self) -> None:
         from magicid.clips.generation import Generator
-        from magicid.operations.planning._clip_limit import ClipLimit
+        from ray_jobs.runtime.gpu_time_limits import GpuTimeLimits
 
         self.generator = Generator(
             self.recipe,
@@ -223,7 +226,7 @@ class GenerateClips(ClipStage):
             on_error=lambda clip, error: self.rule.failed(error, clip.clip_id, [clip.identity_id]),
         )
         self.model_lock = self.generator.model_lock
-        self._limit_s = ClipLimit(self.recipe, self.device).seconds()
+        self._limit_s = GpuTimeLimits(self.recipe, self.device).clip()
 
     def process(self, clips: list[Clip]) -> Iterator[ScoredClip]:
         for clip in clips:
@@ -231,7 +234,7 @@ class GenerateClips(ClipStage):
             with process_limits.time_limit(self._limit_s):
                 (made,) = self.generator.make([clip])
             if made.attempts and not made.error:  # A reused clip does not show that the model works.
-                self.rule.succeeded()
+                self.rule.succeeded(clip.clip_id)
             # While this clip is encoded and stored, the next clip pays for the GPU.
             seconds = {self.name: self.model_lock.held_seconds - held_before}
             worker_activity.item_finished()
@@ -252,7 +255,8 @@ class EncodePhotos(GenerateClips):
         for identity_id in {clip.identity_id for clip in clips if clip.identity_id and self.recipe.stills.times}:
             try:
                 for prompt in still_prompts(self.recipe.stills, self.run.identity(identity_id).class_word):
-                    retry_outages(functools.partial(self.generator.store_prompt, prompt))
+                    with process_limits.time_limit(self._limit_s):
+                        retry_outages(functools.partial(self.generator.store_prompt, prompt))
             except Exception as error:  # the person trains without stills
                 self.rule.raise_unless_items_fault(error)
                 _log.warning("%s: the stills' prompts could not be encoded: %s", identity_id, described(error))
@@ -398,8 +402,9 @@ class StageGroup(ClipStage):
         attempts = Attempts(self.run, self.job, sys.maxsize)  # The stages enforce the limit.
 
         def carry(clip: Clip, on_turn: Callable[[], None]) -> list[ScoredClip]:
-            with attempts.trying(clip_key("Overlap", clip)):
-                return self._carry(clip, on_turn)
+            blocks_referee = referee()
+            with refereed_by(Referee()), attempts.trying(clip_key("Overlap", clip)), refereed_by(blocks_referee):
+                return self._carry(clip, on_turn)  # The supervisor judges the stages' attempts, and not this one.
 
         return Overlap(carry, lambda clip: clip.clip_id, lambda clip: attempts.count(clip_key("Overlap", clip)) > 0)
 
@@ -425,7 +430,9 @@ class StageGroup(ClipStage):
                 on_turn()
                 if stage.pool == "generator" and self.skips(clip):
                     return []
-                rows = list(stage.process(rows))
+                # A stage on the CPU says nothing about the process's GPU.
+                with refereed_by(referee() if stage.gpu_share(self.recipe) else Referee()):
+                    rows = list(stage.process(rows))
             if [row.clip_id for row in rows] != [clip.clip_id]:
                 raise MagicIDError(f"{stage.name} lost or reordered rows", "report this as a defect")
         return rows

@@ -13,6 +13,7 @@ from magicid.models import out_of_memory
 from magicid.people.captioning import captions
 from magicid.recipe import Recipe
 from magicid.rewards.registry import rewarded
+from magicid.runs._referee import referee
 from magicid.runs.attempts import Attempts
 from magicid.runs.directory import Run
 from magicid.schema import Identity
@@ -95,14 +96,18 @@ class PhotoCaptioner:
             raise self.model
         if isinstance(self.model, RewardError):
             return self.model
+        key = f"PhotoChecker-{person.identity_id}-photos"
         try:
             with (
-                self.attempts.trying(f"PhotoChecker-{person.identity_id}-photos"),
+                self.attempts.trying(key),
                 process_limits.time_limit(self.recipe.fleet.clip_limit_s * len(person.photos)),
                 out_of_memory.explain_out_of_memory("semantics", self.recipe),
             ):
-                return captions.caption_identity(person, self.run, self.model, self.recipe)
+                captioned = captions.caption_identity(person, self.run, self.model, self.recipe)
         except MagicIDError as error:
             if fault_of(error) is not Fault.ITEM:
                 raise  # The person is not at fault.
+            referee().judge(key, error)
             return error
+        referee().finished(key)
+        return captioned

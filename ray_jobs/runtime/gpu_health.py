@@ -1,17 +1,17 @@
-"""Tells a broken GPU from an item that crashes every GPU, by what each GPU has done since its last success."""
+"""Judges a job's GPUs by outcomes: a GPU is to blame for a failure if another GPU finishes the same item.
+
+A GPU is *proven* once it has finished an item, and *suspect* while one of its failures is unexplained. Blame takes a
+proven GPU's status away, and quarantines any other. A single mishap thus never stops a GPU that has worked.
+"""
 
 from __future__ import annotations
 
-import enum
-from collections import defaultdict
-from dataclasses import dataclass, field
+from collections import Counter
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
 from typing import NamedTuple
 
-from magicid._faults import FAILURES_IN_A_ROW, EveryItemFails
-
-CRASHES_BEFORE_QUARANTINE = 2
-FIRST_QUARANTINE_S = 600.0
-LONGEST_QUARANTINE_S = 4 * 3600.0
+from magicid._faults import quarantine_seconds
 
 
 class GpuId(NamedTuple):
@@ -25,63 +25,99 @@ class GpuId(NamedTuple):
         return f"GPU {self.device} of node {self.node_name}"
 
 
-class Admission(enum.Enum):
-    """What a new process may do on its GPU."""
+@dataclass(eq=False)
+class OpenFailure:
+    """An error or a crash that no other GPU has explained yet.
 
-    TRUSTED = enum.auto()  # A crash costs its item an attempt.
-    ON_TRIAL = enum.auto()  # A crash does not, because the GPU is the likelier cause.
-    REFUSED = enum.auto()  # The process must exit, so that the GPU can be quarantined.
+    Attributes:
+        gpus: The GPUs that may have caused it. There are several if ranks that train together failed together.
+        items: The block of each running item, by the item's key. A crash may have been caused by any of them.
+        was_proven: Whether the GPUs were proven when it happened.
+        waiting_since: The time since which the job has had no other GPU for the items.
+        is_setup: Whether it would recur for any item, like a lack of memory.
+        team: The id of the ranks that failed together, or "".
+        is_inferred: Whether no rank has noticed anything wrong with its own GPU.
+        is_recent: Whether the GPUs have finished nothing since.
+    """
 
-
-@dataclass
-class _Record:
-    has_worked: bool = False
-    crashed_items: list[str] = field(default_factory=list)
-    quarantines: int = 0
-    problem: str = ""
+    workload: str
+    gpus: set[GpuId]
+    items: dict[str, str]
+    problem: str
+    was_proven: bool
+    waiting_since: float
+    is_setup: bool = False
+    team: str = ""
+    is_inferred: bool = False
+    is_recent: bool = True
 
 
 class GpuHealth:
-    """The records of one job's GPUs."""
+    """The records of one job's GPUs. `report` receives a line for each quarantine, and `clock` returns seconds."""
 
-    def __init__(self) -> None:
-        self._records: defaultdict[GpuId, _Record] = defaultdict(_Record)
+    def __init__(self, report: Callable[[str], None], clock: Callable[[], float]) -> None:
+        self.failures: list[OpenFailure] = []
+        self.proven: set[GpuId] = set()
+        self._report = report
+        self._clock = clock
+        self._quarantine_ends: dict[GpuId, float] = {}
+        self._quarantines: Counter[GpuId] = Counter()
 
-    def succeeded(self, gpu: GpuId) -> None:
-        """Record that a GPU finished some work, which clears it of suspicion."""
-        self._records[gpu] = _Record(has_worked=True)
+    def quarantined(self) -> set[GpuId]:
+        """Return the GPUs that get no work now."""
+        now = self._clock()
+        return {gpu for gpu, end in self._quarantine_ends.items() if end > now}
 
-    def crashed(self, gpu: GpuId, item: str, problem: str) -> None:
-        """Record that a process died or lost its GPU while it worked on an item."""
-        self._records[gpu].crashed_items.append(item)
-        self._records[gpu].problem = problem
+    def recent_failures(self, gpu: GpuId) -> list[OpenFailure]:
+        """Return the unexplained failures since a GPU last finished an item."""
+        return [failure for failure in self.failures if failure.is_recent and gpu in failure.gpus]
 
-    def is_suspect(self, gpu: GpuId) -> bool:
-        """Return whether a GPU has finished nothing since its last crash."""
-        return bool(self._records[gpu].crashed_items)
+    def failures_of(self, workload: str, key: str) -> list[OpenFailure]:
+        """Return an item's unexplained failures."""
+        return [failure for failure in self.failures if failure.workload == workload and key in failure.items]
 
-    def admit(self, gpu: GpuId, *, has_alternative: bool) -> Admission:
-        """Decide about a new process. `has_alternative` says whether another GPU is free or works for the job.
+    def failures_in(self, workload: str, block: str) -> list[OpenFailure]:
+        """Return the unexplained failures of a block's items."""
+        return [each for each in self.failures if each.workload == workload and block in each.items.values()]
 
-        Raises:
-            EveryItemFails: Different items crashed this GPU, and the job has no other.
-        """
-        record = self._records[gpu]
-        if not has_alternative:
-            if len(set(record.crashed_items)) < FAILURES_IN_A_ROW:
-                return Admission.TRUSTED
-            self._records.clear()  # A Python program may resume the job in the same Ray session.
-            problem = f"no GPU works, and {len(record.crashed_items)} processes in a row crashed. {record.problem}"
-            raise EveryItemFails(problem, "see the worker's log and `magicid check`")
-        if len(record.crashed_items) >= CRASHES_BEFORE_QUARANTINE + record.quarantines:
-            return Admission.REFUSED
-        is_untried = not record.has_worked and any(other.has_worked for other in self._records.values())
-        return Admission.ON_TRIAL if record.crashed_items or is_untried else Admission.TRUSTED
+    def prove(self, gpus: Collection[GpuId]) -> None:
+        """Record that these GPUs have finished an item."""
+        self.proven.update(gpus)
+        for gpu in gpus:
+            self._quarantines.pop(gpu, None)
+            for failure in self.recent_failures(gpu):
+                failure.is_recent = False
 
-    def quarantine_seconds(self, gpu: GpuId) -> float:
-        """Return the length of a GPU's next quarantine, which doubles each time."""
-        return min(FIRST_QUARANTINE_S * 2.0 ** self._records[gpu].quarantines, LONGEST_QUARANTINE_S)
+    def explain(self, workload: str, key: str, gpus: Collection[GpuId]) -> None:
+        """Record that these GPUs had no trouble with an item, and blame the others on which it failed."""
+        for failure in self.failures_of(workload, key):
+            del failure.items[key]
+            if not failure.gpus.isdisjoint(gpus):
+                self.failures.remove(failure)
+            elif not failure.items:
+                self.failures.remove(failure)
+                self._blame(failure)
 
-    def end_quarantine(self, gpu: GpuId) -> None:
-        """Allow the GPU one more crash, because an item may have caused the earlier ones."""
-        self._records[gpu].quarantines += 1
+    def dismiss(self, failures: Collection[OpenFailure]) -> None:
+        """Forget failures without blaming their GPUs."""
+        self.failures = [failure for failure in self.failures if failure not in failures]
+
+    def end_quarantines(self) -> None:
+        """Give all GPUs a new start, because a Python program may resume the job in the same Ray session."""
+        self._quarantine_ends.clear()
+        self._quarantines.clear()
+
+    def _blame(self, failure: OpenFailure) -> None:
+        if len(failure.gpus) > 1:  # Most of them are healthy.
+            return
+        (gpu,) = failure.gpus
+        self.proven.discard(gpu)
+        if failure.was_proven or gpu in self.quarantined():
+            return
+        seconds = quarantine_seconds(self._quarantines[gpu])
+        self._quarantines[gpu] += 1
+        self._quarantine_ends[gpu] = self._clock() + seconds
+        self._report(
+            f"{gpu} is quarantined for {seconds / 60:g} minutes, because another GPU did the work that it failed: "
+            f"{failure.problem}. It is still billed, so repair or replace its node."
+        )

@@ -1,7 +1,8 @@
 """The actor of a Ray Data pool, which checks its node, loads a stage and applies it to blocks.
 
 A block is one table row with the columns `name`, `rows` (its pickled items) and `error`. A stage's error travels to the
-driver in that column, because Ray Data must ignore the failed calls of dead actors.
+driver in that column, because Ray Data must ignore the failed calls of dead actors. A row without a name stands for a
+call without a result.
 """
 
 from __future__ import annotations
@@ -16,17 +17,21 @@ from typing import Any
 import pyarrow as pa
 
 from ray_jobs.runtime import worker_activity
+from ray_jobs.runtime.block_routing import Block
 from ray_jobs.runtime.gpu_process import GpuProcess
 from ray_jobs.runtime.node_check import NodeCheck, mentioning_node
-from ray_jobs.runtime.supervisor import Work
 
 Stage = Callable[[pa.Table], pa.Table]
 
 
-def checked_actor(stage: type, arguments: dict[str, Any], check: NodeCheck, execution: str = "") -> type:
-    """Return an actor class for `map_batches` that checks its node, and then acts as `stage(**arguments)`."""
+def checked_actor(stage: type, arguments: dict[str, Any], check: NodeCheck, workload: str = "") -> type:
+    """Return an actor class for `map_batches` that checks its node, and then acts as `stage(**arguments)`.
+
+    If there is an argument `recipe`, its `fleet.load_limit_s` limits the time of the stage's constructor.
+    """
+    load_limit_s = arguments["recipe"].fleet.load_limit_s if "recipe" in arguments else 0.0
     load = worker_activity.reporting(partial(stage, **arguments))
-    create = check.before(partial(_SupervisedStage, load, execution))
+    create = check.before(partial(_SupervisedStage, load, load_limit_s, workload))
 
     class Actor:  # A worker with another release can load a local class, if it uses nothing of this project.
         def __init__(self) -> None:
@@ -37,7 +42,7 @@ def checked_actor(stage: type, arguments: dict[str, Any], check: NodeCheck, exec
                 self._keep(error)
 
         def __call__(self, block: pa.Table) -> pa.Table:
-            if block["error"][0].as_py():  # An earlier pool has failed.
+            if not block["rows"][0].as_py():  # An earlier pool has failed, or has left its block to another actor.
                 return block
             if not self._error:
                 try:
@@ -59,33 +64,32 @@ def checked_actor(stage: type, arguments: dict[str, Any], check: NodeCheck, exec
 
 
 class _SupervisedStage:
-    """Processes each block that Ray Data sends, and then any blocks that dead actors have left."""
+    """Processes the blocks that the supervisor assigns: usually the one that Ray Data sent, then any left over."""
 
-    def __init__(self, load: Callable[[], Stage], execution: str) -> None:
+    def __init__(self, load: Callable[[], Stage], load_limit_s: float, workload: str) -> None:
         self._load = load
-        self._execution = execution
-        self._process = GpuProcess()
+        self._load_limit_s = load_limit_s
+        self._process = GpuProcess(workload)
         self._stage: Stage | None = None
         self._loading = threading.Lock()
-        if not self._process.is_surplus(execution):  # Ray Data does not cancel the actors that it no longer needs.
+        if not self._process.is_surplus():  # Ray Data does not cancel the actors that it no longer needs.
             self._loaded_stage()
 
     def _loaded_stage(self) -> Stage:
         with self._loading:
             if self._stage is None:
                 self._process.ask_for_admission()
-                with mentioning_node(), self._process.loading():
+                with mentioning_node(), self._process.loading(self._load_limit_s):
                     self._stage = self._load()
             return self._stage
 
-    def __call__(self, block: pa.Table) -> pa.Table:
+    def __call__(self, table: pa.Table) -> pa.Table:
         stage = self._loaded_stage()
-        (row,) = block.to_pylist()
+        (row,) = table.to_pylist()
         results = []
-        with mentioning_node(), self._process.working_on(Work(row["name"], self._execution, row["rows"])) as held:
-            for work in held:
-                rows = stage(pa.table({"rows": [work.items]}))["rows"][0].as_py()
-                results.append({"name": work.name, "rows": rows, "error": b""})
-                if lost := self._process.succeeded(self._execution):
-                    held.append(lost)
-        return pa.Table.from_pylist(results)
+        for block in self._process.blocks(Block(row["name"], row["rows"])):
+            with mentioning_node(), self._process.working_on(block.name) as referee:
+                rows = stage(pa.table({"rows": [block.items]}))["rows"][0].as_py()
+                if not referee.is_repeated:
+                    results.append({"name": block.name, "rows": rows, "error": b""})
+        return pa.Table.from_pylist(results or [{"name": "", "rows": b"", "error": b""}])

@@ -7,10 +7,29 @@ from contextlib import ExitStack, suppress
 from typing import Any
 
 import ray
+from ray.util import metrics as ray_metrics
 
 from ray_jobs.runtime.gpu_health import GpuId
 
 _SEARCH_S = 30.0  # the longest wait for the next GPU while healthy ones are reserved
+
+
+class QuarantineMetrics:
+    """The Prometheus gauge of a job's quarantined GPUs."""
+
+    def __init__(self) -> None:
+        self._gauge = ray_metrics.Gauge(
+            "magicid_fleet_quarantined_gpu",
+            "1 while a run or a batch keeps work off a GPU, because another GPU did the work that it failed.",
+            ("node", "gpu"),
+        )
+        self._exported: set[GpuId] = set()
+
+    def report(self, quarantined: set[GpuId]) -> None:
+        """Set the gauge of these GPUs to 1, and that of earlier ones to 0."""
+        self._exported |= quarantined
+        for gpu in self._exported:
+            self._gauge.set(int(gpu in quarantined), {"node": gpu.node_name, "gpu": gpu.device})
 
 
 class QuarantinedGpu:
@@ -21,19 +40,18 @@ class QuarantinedGpu:
         return str(ray.get_gpu_ids()[0])
 
 
-async def quarantine(gpu: GpuId, seconds: float) -> None:
-    """Reserve a GPU as soon as it is free, and release it `seconds` after this call."""
-    with suppress(TimeoutError, ray.exceptions.RayError):  # The node may be lost.
-        async with asyncio.timeout(seconds):
-            while (holder := await _reserve(gpu)) is None:
-                continue
-            try:
-                await asyncio.sleep(seconds)
-            finally:
-                ray.kill(holder)
+async def reserve(gpu: GpuId) -> None:
+    """Reserve a GPU as soon as it is free, until this task is cancelled or the node is lost."""
+    with suppress(ray.exceptions.RayError):
+        while (holder := await _search(gpu)) is None:
+            continue
+        try:
+            await asyncio.Event().wait()
+        finally:
+            ray.kill(holder)
 
 
-async def _reserve(gpu: GpuId) -> Any:
+async def _search(gpu: GpuId) -> Any:
     """Take the node's free GPUs until Ray assigns the wanted one. Return its actor, or None if it stays busy."""
     actor: Any = ray.remote(QuarantinedGpu)
     with ExitStack() as others, suppress(TimeoutError):

@@ -2,7 +2,7 @@
 
 A block is a short list of items, such as clips, that travels as one pickled row. `process_blocks` streams blocks
 through a chain of actor pools, which is called a pass. `retry_until_done` repeats a failed pass with its missing items.
-On GPUs, the job's supervisor actor handles dead actors instead of Ray Data, and may end an execution early.
+On GPUs, the job's supervisor actor handles dead actors and failed items instead of Ray Data.
 """
 
 from __future__ import annotations
@@ -14,7 +14,8 @@ import sys
 import time
 import uuid
 import warnings
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import closing, nullcontext
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
@@ -26,11 +27,12 @@ from magicid._faults import EveryItemFails
 from magicid.errors import GpuMemoryError, MagicIDError, cause
 from magicid.operations._node_check import NodeError
 from magicid.recipe import Pool
+from magicid.runs._fault_rule import KnownFailures
 from ray_jobs.runtime.node_check import NodeCheck
 from ray_jobs.runtime.pool_actor import checked_actor
 from ray_jobs.runtime.ray_start import is_own_instance
 from ray_jobs.runtime.releases import original_error
-from ray_jobs.runtime.supervisor import log_faults, start_supervisor
+from ray_jobs.runtime.supervisor import log_faults, start_supervisor, supervised_workload
 
 T = TypeVar("T")
 Row = dict[str, Any]  # `pool_actor.py` describes the columns.
@@ -130,11 +132,16 @@ def gpu_pool_sizes(wanted: int, per_gpu: int = 1, expected_gpus: int = 0) -> tup
     return min(wanted, max(gpus, expected_gpus or DEFAULT_POOL_SIZE) * per_gpu), wanted
 
 
-def process_blocks(blocks: Sequence[Sequence[Any]], pools: Sequence[ActorPool]) -> Iterator[Any]:
+def process_blocks(
+    blocks: Sequence[Sequence[Any]], pools: Sequence[ActorPool], known: KnownFailures | None = None
+) -> Iterator[Any]:
     """Send each block through the pools, and yield its result once, as soon as it is finished.
 
-    Only the first pool may use GPUs. If one of its actors dies, another takes over the blocks. If none is left to do
-    so, they run in a further execution.
+    Only the first pool may use GPUs. If one of its actors dies or fails an item, an actor on another GPU takes over the
+    block. If none is left to do so, the block runs in a further execution.
+
+    Args:
+        known: receives the items that crash a GPU process. Its earlier items cannot stop the job by crashing again.
 
     Raises:
         Exception: the first error of a stage.
@@ -142,34 +149,34 @@ def process_blocks(blocks: Sequence[Sequence[Any]], pools: Sequence[ActorPool]) 
     prefix = uuid.uuid4().hex
     missing = {f"{prefix}-{number}": pickle.dumps(block) for number, block in enumerate(blocks)}
     execute = _execute_supervised if pools[0].gpus else _execute
-    while missing:
-        rows: list[Row] = [{"name": name, "rows": pickled, "error": b""} for name, pickled in missing.items()]
-        for row in execute(rows, pools):
-            if row["error"]:
-                raise original_error(pickle.loads(row["error"]))
-            if row["name"] in missing:  # A block that was taken over can arrive twice.
-                del missing[row["name"]]
-                yield pickle.loads(row["rows"])
+    with supervised_workload(1, known) if pools[0].gpus else nullcontext("") as workload:
+        while missing:
+            rows: list[Row] = [{"name": name, "rows": pickled, "error": b""} for name, pickled in missing.items()]
+            with closing(execute(rows, pools, workload)) as results:
+                for row in results:
+                    if row["error"]:
+                        raise original_error(pickle.loads(row["error"]))
+                    if row["name"] in missing:  # A block that was taken over can arrive twice.
+                        del missing[row["name"]]
+                        yield pickle.loads(row["rows"])
 
 
-def _execute_supervised(rows: list[Row], pools: Sequence[ActorPool]) -> Iterator[Row]:
+def _execute_supervised(rows: list[Row], pools: Sequence[ActorPool], workload: str) -> Generator[Row, None, None]:
     """Run `_execute` under the supervisor, and log the worker faults that it reports."""
     supervisor = start_supervisor()
-    execution = uuid.uuid4().hex
-    ray.get(supervisor.open_execution.remote(execution, len(rows)))
+    ray.get(supervisor.open_execution.remote(workload, {row["name"]: row["rows"] for row in rows}))
     try:
-        for row in _execute(rows, pools, execution):
+        for row in _execute(rows, pools, workload):
             log_faults(supervisor)
             yield row
     finally:
-        unstarted = supervisor.close_execution.remote(execution)
-    log_faults(supervisor)
-    if ray.get(unstarted) == len(rows):  # No attempt was counted, so further executions might never end.
+        has_started = supervisor.close_execution.remote(workload)
+    if not ray.get(has_started):  # No attempt was counted, so further executions might never end.
         raise MagicIDError("no worker received its work", "see ray-data.log in Ray's log folder")
 
 
-def _execute(rows: list[Row], pools: Sequence[ActorPool], execution: str = "") -> Iterator[Row]:
-    """Run one dataset with a `map_batches` step per pool. `execution` is its id at the supervisor, if it has one."""
+def _execute(rows: list[Row], pools: Sequence[ActorPool], workload: str) -> Generator[Row, None, None]:
+    """Run one dataset with a `map_batches` step per pool. `workload` is its name at the supervisor, if it has one."""
     _configure_ray_data()
     dataset: Dataset = ray.data.from_items(rows, override_num_blocks=len(rows))
     if pools[0].gpus:  # The supervisor deals with dead actors.
@@ -185,7 +192,7 @@ def _execute(rows: list[Row], pools: Sequence[ActorPool], execution: str = "") -
             enable_true_multi_threading=pool.calls > 1,
         )
         dataset = dataset.map_batches(
-            checked_actor(pool.stage, pool.arguments, pool.check, execution),
+            checked_actor(pool.stage, pool.arguments, pool.check, workload),
             compute=strategy,
             num_cpus=pool.cpus,
             num_gpus=pool.gpus,

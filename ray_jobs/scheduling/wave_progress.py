@@ -13,7 +13,6 @@ from ray_jobs.monitoring.job_rows import TrainingRows
 from ray_jobs.monitoring.progress import Row
 from ray_jobs.scheduling.wave_member import WaveMember
 from ray_jobs.training.turns import STOPPED, Ended, Training, Turn
-from ray_jobs.training.worker_loop import PROGRESS_INTERVAL_S
 
 _ROUND_STAGES = ("trained clips", "validation clips")  # the clip stages that each HPO round repeats
 
@@ -78,6 +77,7 @@ class TrainingProgress:
         self._stage = stage
         self._trainings = {training.identity_id: training for training in trainings}
         self._recorded_steps: dict[str, int] = {}
+        self._recorded_seconds: dict[str, float] = {}
 
     def unfinished(self) -> list[Training]:
         """List the trainings that have no outcome yet."""
@@ -90,7 +90,10 @@ class TrainingProgress:
             self._recorded_steps[identity_id] = turn.step
             self._accounts.progress(identity_id, self._stage, turn.step, turn.training.steps)
         self.bars.advance(identity_id, turn.step, turn.metrics)
-        self._accounts.add_training_time(identity_id, self._stage, turn.slots * PROGRESS_INTERVAL_S)
+        recorded_s = self._recorded_seconds.get(identity_id, 0.0)
+        self._recorded_seconds[identity_id] = turn.seconds
+        new_s = turn.seconds - recorded_s if turn.seconds >= recorded_s else turn.seconds  # A new trainer starts at 0.
+        self._accounts.add_training_time(identity_id, self._stage, turn.slots * new_s)
 
     def on_end(self, identity_id: str, outcome: Ended) -> None:
         """Record a training's final outcome."""

@@ -12,6 +12,7 @@ a worker has taken. The driver polls a `View` of that queue, in which `held` has
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Sequence
 from concurrent import futures
@@ -28,6 +29,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from magicid.errors import MagicIDError, TrainingError, cause
 from magicid.operations._node_check import NodeError
 from magicid.recipe import Recipe
+from magicid.runs._fault_rule import KnownFailures
 from magicid.runs.directory import Run
 from ray_jobs.runtime import worker_activity
 from ray_jobs.runtime.cluster import WAITING_TRAINERS, set_environment
@@ -35,7 +37,7 @@ from ray_jobs.runtime.job_models import TRAINING_MODELS
 from ray_jobs.runtime.node_check import check_for
 from ray_jobs.runtime.placement import existing_nodes
 from ray_jobs.runtime.releases import original_error
-from ray_jobs.runtime.supervisor import find_supervisor, log_faults, start_supervisor
+from ray_jobs.runtime.supervisor import find_supervisor, log_faults, start_supervisor, supervised_workload
 from ray_jobs.runtime.tasks import start_task
 from ray_jobs.training.backend import arrow_storage, torch_config
 from ray_jobs.training.slots import at_once, can_stay, has_trainer_per_slot, per_worker
@@ -52,12 +54,12 @@ OnEnd = Callable[[str, Ended], None]
 IsWanted = Callable[[str], bool]
 
 
-def fit(recipe: Recipe, run: Run, turns: Turns, name: str, workers: int) -> None:
+def fit(recipe: Recipe, run: Run, turns: Turns, name: str, workers: int, workload: str = "") -> None:
     """Run one Ray Train trainer until the queue `turns` has no more work for it.
 
     A trainer other than `SINGLE_TRAINER` that has more workers than a slot is a token group, which splits each clip's
     tokens across its GPUs. Its workers are on one existing node, and it raises Ray Train's error instead of waiting if
-    they cannot be placed.
+    they cannot be placed. `workload` is the stage's name at the supervisor, without which no failure is judged.
 
     Raises:
         NodeError: a worker's node failed its check.
@@ -84,6 +86,7 @@ def fit(recipe: Recipe, run: Run, turns: Turns, name: str, workers: int) -> None
         "name": name,
         "distributed": distributed,
         "token_group": token_group,
+        "workload": workload,
     }
     trainer = TorchTrainer(
         # With `train_loop_config`, a worker would unpickle `config` before its magicid version is checked.
@@ -115,13 +118,13 @@ def fit(recipe: Recipe, run: Run, turns: Turns, name: str, workers: int) -> None
         raise
 
 
-def remote_fit(recipe: Recipe, run: Run, turns: Turns, name: str, workers: int) -> Any:
+def remote_fit(recipe: Recipe, run: Run, turns: Turns, name: str, workers: int, workload: str = "") -> Any:
     """Start `fit` as a task, which moves Ray Train's controller from the head to a node with CPUs and memory."""
     if recipe.resources.worker_gpus:
         start_supervisor()
     # The caller's signal handler keeps the controller alive, so `max_calls=1` ends the calling process after each call.
     options = {"num_cpus": 0.1, "memory": CONTROLLER_BYTES, "max_retries": -1, "max_calls": 1}
-    return start_task(options, check_for(run), fit, recipe, run, turns, name, workers)
+    return start_task(options, check_for(run), fit, recipe, run, turns, name, workers, workload)
 
 
 def check_exited_trainer(trainer: Future[Any], turns: Turns, trainings: Sequence[Training]) -> str:
@@ -292,11 +295,15 @@ def _train_in_slots(
 ) -> None:
     """Run the trainings on up to `slots` trainers, each of which starts once Ray has room for its workers."""
     resources = recipe.resources
-    turns = start_queue(recipe, trainings, is_open=False)
+    known = KnownFailures(run.location)
+    failed = known.among(training.uri() for training in trainings)
+    turns = start_queue(recipe, sorted(trainings, key=lambda training: training.uri() in failed), is_open=False)
     poll = make_poller(turns, trainings, on_progress, on_end, is_wanted)
-    slot_trainers = _SlotTrainers(recipe, run, turns, trainings, slots)
+    slot_gpus = math.ceil(resources.worker_gpus * resources.workers_per_slot)
 
     with ExitStack() as cleanup, ExitStack() as gpu_priority:
+        workload = cleanup.enter_context(supervised_workload(slot_gpus, known)) if slot_gpus else ""
+        slot_trainers = _SlotTrainers(recipe, run, turns, trainings, slots, workload)
         cleanup.callback(slot_trainers.cancel_reservations)
         if resources.worker_gpus:  # Later clip generators wait, or they would take the GPUs of starting trainers.
             gpu_priority.enter_context(WAITING_TRAINERS.waiting())
@@ -329,7 +336,9 @@ class _SlotTrainers:
         problem: why the latest failed trainer failed, or "". The other trainers continue.
     """
 
-    def __init__(self, recipe: Recipe, run: Run, turns: Turns, trainings: Sequence[Training], slots: int) -> None:
+    def __init__(
+        self, recipe: Recipe, run: Run, turns: Turns, trainings: Sequence[Training], slots: int, workload: str
+    ) -> None:
         self.running: set[Future[Any]] = set()
         self.problem = ""
         self._recipe = recipe
@@ -337,6 +346,7 @@ class _SlotTrainers:
         self._turns = turns
         self._trainings = trainings
         self._slots = slots
+        self._workload = workload
         self._workers = recipe.resources.workers_per_slot
         self._reservations: dict[Future[Any], PlacementGroup] = {}
 
@@ -356,7 +366,7 @@ class _SlotTrainers:
             reservation = self._reservations.pop(future)
             remove_placement_group(reservation)  # Ray Train requests the resources itself.
             name = f"slot-{self._slots - len(self._reservations)}"
-            trainer = remote_fit(self._recipe, self._run, self._turns, name, self._workers)
+            trainer = remote_fit(self._recipe, self._run, self._turns, name, self._workers, self._workload)
             self.running.add(trainer.future())
         else:
             self.running.remove(future)

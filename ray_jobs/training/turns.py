@@ -14,7 +14,6 @@ from typing import Any
 from magicid._faults import EveryItemFails, Failure, FailureStreak
 from magicid.adapters import WEIGHTS_NAME
 from magicid.recipe import Resources
-from magicid.runs.attempts import _MAX_EXCUSED
 from magicid.runs.directory import hpo_folder, training_uri
 from ray_jobs.runtime.actors import actor_method
 
@@ -65,8 +64,14 @@ class Turn:
     problem: str = "the process died each time"  # the error of the last attempt
     must_stop: bool = False
     slots: int = 1  # how many slots' resources the training holds; more than one in a token group
-    is_on_trial: bool = False  # whether a crash of this attempt would be blamed on its GPU
-    excused: int = 0  # the attempts that did not count for that reason
+    seconds: float = 0.0  # the time up to `since` that is charged
+    is_repeating: bool = False  # whether this attempt has yet to pass the step `best`
+
+    def charge(self) -> None:
+        """Add the time since the last call to `seconds`, unless it went into steps that were charged before."""
+        now = time.time()
+        self.seconds += 0.0 if self.is_repeating else now - self.since
+        self.since = now
 
 
 @dataclass(frozen=True)
@@ -174,11 +179,10 @@ class Turns:
         if turn is not None and turn.must_stop:
             self.end(worker, turn.training.identity_id, STOPPED)
         elif turn is not None and again:
-            if turn.is_on_trial and turn.excused < _MAX_EXCUSED:
-                turn.excused += 1
-            elif turn.step <= turn.best:
+            if turn.step <= turn.best:
                 turn.tries += 1
-            turn.is_on_trial = False
+            turn.is_repeating = True
+            turn.charge()  # The failed step and the wait for a new process are free.
             turn.best = max(turn.best, turn.step)
             if turn.tries <= self._tries:
                 return turn.training
@@ -194,15 +198,11 @@ class Turns:
         """Record the step and the metrics of a worker's current training, and return whether it must stop."""
         if (turn := self._held.get(worker)) is None:
             return False
+        turn.is_repeating &= step <= turn.best
+        turn.charge()
         turn.step = step
         turn.metrics = metrics
         return turn.must_stop
-
-    @actor_method
-    def set_on_trial(self, worker: str, is_on_trial: bool) -> None:
-        """Record whether the worker's current attempt is exempt from the limit, because a rank's GPU is suspect."""
-        if turn := self._held.get(worker):
-            turn.is_on_trial = is_on_trial
 
     @actor_method
     def count_failure(self, worker: str, failure: Failure) -> None:
@@ -233,7 +233,8 @@ class Turns:
     def end(self, worker: str, identity_id: str, error: str = "") -> None:
         """Mark the worker's current training as ended. An empty `error` means success; any other is a final failure."""
         if (turn := self._held.get(worker)) and turn.training.identity_id == identity_id:
-            self._ended[identity_id] = Ended(error, turn.tries, time.time() - turn.since)
+            turn.charge()
+            self._ended[identity_id] = Ended(error, turn.tries, turn.seconds)
             del self._held[worker]
             if not error:
                 self._streaks[worker].reset()

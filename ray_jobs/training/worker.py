@@ -40,6 +40,7 @@ from magicid.training.losses.base import TrainingContext
 from magicid.training.objective import RoundData, build_objective
 from magicid.training.sft import read_examples, read_masks, train_sft
 from ray_jobs.runtime import process_limits
+from ray_jobs.runtime.gpu_time_limits import GpuTimeLimits
 from ray_jobs.training.turns import Training
 
 CPU = torch.device("cpu")
@@ -119,9 +120,9 @@ class TrainingWorker:
             return
         recipe = self.recipe.for_identity(dict(task.overrides))
         curves = self._curves(task)
-        monitor = _StepMonitor(
-            progress, curves, self._snapshot_callback(task, recipe, recipe.evaluation.every), recipe.fleet, task.steps
-        )
+        limits = GpuTimeLimits(recipe, str(self.engine.device)).training()
+        keep_snapshot = self._snapshot_callback(task, recipe, recipe.evaluation.every)
+        monitor = _StepMonitor(progress, curves, keep_snapshot, limits, task.steps)
         stills = StillMaker(
             self.engine,
             self.backbone,

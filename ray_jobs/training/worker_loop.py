@@ -6,20 +6,22 @@ torch and Ray Train are imported inside the functions, so that the driver starts
 from __future__ import annotations
 
 import time
+import uuid
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
 import ray
 
-from magicid._faults import BrokenProcess, EveryItemFails, Failure, Fault, KnownFailures, fault_of, retry_outages
+from magicid._faults import BrokenProcess, EveryItemFails, Failure, Fault, fault_of, retry_outages
 from magicid.errors import GpuMemoryError, MagicIDError, StorageError, described
+from magicid.runs._fault_rule import KnownFailures
+from magicid.runs._referee import Verdict
 from ray_jobs.runtime.cluster import own_device
 from ray_jobs.runtime.gpu_process import GpuProcess
 from ray_jobs.runtime.imports import preload
 from ray_jobs.runtime.node_check import mentioning_node
 from ray_jobs.runtime.process_limits import time_limit
-from ray_jobs.runtime.supervisor import Work
 from ray_jobs.training.turns import STOPPED, Training, Turns
 
 PROGRESS_INTERVAL_S = 1.0
@@ -58,9 +60,9 @@ def take_turns(config: dict[str, Any]) -> None:
         except ray.exceptions.RayActorError:  # the queue actor died, and the driver restarts the stage
             return False
 
-    process = GpuProcess()
+    process = GpuProcess(config.get("workload", ""))
     try:
-        process.ask_for_admission()
+        process.ask_for_admission(team=on_leader(lambda: uuid.uuid4().hex) if distributed else "")
     except EveryItemFails as error:
         ray.get(turns.stop_job.remote(error))
     if distributed:  # A start counts only if no rank's GPU was refused.
@@ -71,15 +73,18 @@ def take_turns(config: dict[str, Any]) -> None:
         preload("ray_jobs.training.worker", "magicid.models.backbones.pipeline")
         from ray_jobs.training.worker import TrainingWorker
 
-        # Ray Train alone would hand the node's first GPU to a worker that requested none.
-        device = torch.device("cpu") if own_device() == "cpu" else ray.train.torch.get_device()
-        if distributed:
-            ray.train.collective.barrier()
-            with time_limit(CONNECT_S):  # NCCL waits half an hour if the GPUs cannot reach each other
-                torch.distributed.all_reduce(probe := torch.ones(1, device=device))
-                probe.item()
-        with process.loading(is_shared=distributed), mentioning_node():
-            worker = TrainingWorker(recipe, config["run"], device, token_group=config["token_group"])
+        with process.loading(recipe.fleet.load_limit_s):
+            # Ray Train alone would hand the node's first GPU to a worker that requested none.
+            device = torch.device("cpu") if own_device() == "cpu" else ray.train.torch.get_device()
+            if distributed:
+                ray.train.collective.barrier()
+                with time_limit(CONNECT_S):  # NCCL waits half an hour if the GPUs cannot reach each other
+                    torch.distributed.all_reduce(probe := torch.ones(1, device=device))
+                    probe.item()
+            with mentioning_node():
+                worker = TrainingWorker(recipe, config["run"], device, token_group=config["token_group"])
+            if distributed:  # One rank's success must not count against a rank that needs more memory.
+                ray.train.collective.barrier()
     except Exception as error:
         process.exit_if_broken(error)
         ray.get(turns.report_broken_worker.remote(described(error)))
@@ -112,37 +117,49 @@ def take_turns(config: dict[str, Any]) -> None:
 
     # A token group's failed training continues on one GPU, so it is no reason to stop the job.
     known_failures = None if config["token_group"] else KnownFailures(config["run"].location)
+    referee = process.referee(name)
     while training := on_leader(next_training):
         again = False
-        if process.is_on_trial:
-            ray.get(turns.set_on_trial.remote(name, True))
-        with process.working_on(Work(training.identity_id, is_shared=distributed)):
-            try:
-                train(training)
-            except _StoppedError:
-                if is_leader:
-                    ray.get(turns.end.remote(name, training.identity_id, STOPPED))
-            except Exception as error:
-                again = _report_error(turns, name, training, error, known_failures)
-                if distributed:  # the other ranks may be in the middle of a step
-                    raise
-                ray.get(turns.set_on_trial.remote(name, False))  # The GPU did not crash, so the attempt counts.
-            else:
-                process.succeeded()
-                if is_leader:
-                    ray.get(turns.end.remote(name, training.identity_id))
+        key = training.uri()
+        referee.settle(except_key=key)
+        try:
+            referee.begin(key)
+            train(training)
+        except _StoppedError:
+            referee.end(key)
+            if is_leader:
+                ray.get(turns.end.remote(name, training.identity_id, STOPPED))
+        except Exception as error:
+            if fault_of(error) is Fault.PROCESS:
+                problem = BrokenProcess.after(error).problem
+                ray.get(turns.report_retryable_error.remote(name, training.identity_id, problem))
+                process.exit_if_broken(error)
+            verdict = referee.judge(key, error)
+            if verdict is Verdict.REPEAT:  # Ray Train restarts the slot on other GPUs, from the last checkpoint.
+                ray.get(turns.report_retryable_error.remote(name, training.identity_id, described(error)))
+                process.exit()
+            referee.end(key)
+            again = _report_error(turns, name, training, error, verdict, known_failures)
+            if distributed:  # the other ranks may be in the middle of a step
+                raise
+        else:
+            referee.finished(key)
+            if is_leader:
+                ray.get(turns.end.remote(name, training.identity_id))
+    referee.settle()
 
 
 def _report_error(
-    turns: Turns, worker: str, training: Training, error: Exception, known_failures: KnownFailures | None
+    turns: Turns,
+    worker: str,
+    training: Training,
+    error: Exception,
+    verdict: Verdict,
+    known_failures: KnownFailures | None,
 ) -> bool:
-    """Report a training's error to the queue, and return whether the training is retried. Raises BrokenProcess."""
+    """Report a training's error to the queue, and return whether the training is retried."""
     person = training.identity_id
     fault = fault_of(error)
-    if fault is Fault.PROCESS:
-        broken = BrokenProcess.after(error)
-        ray.get(turns.report_retryable_error.remote(worker, person, broken.problem))
-        raise broken
     if isinstance(error, GpuMemoryError):
         ray.get(turns.end_out_of_memory.remote(worker, person, described(error)))
         return False
@@ -150,7 +167,7 @@ def _report_error(
     if failure and known_failures and (fault is not Fault.ITEM or known_failures.add(training.uri())):
         # All ranks and attempts of one person count once.
         ray.get(turns.count_failure.remote(worker, replace(failure, people=frozenset([person]))))
-    is_final = fault is Fault.ITEM and isinstance(error, MagicIDError)
+    is_final = fault is Fault.ITEM and (isinstance(error, MagicIDError) or verdict is Verdict.CONFIRMED)
     report = turns.end if is_final else turns.report_retryable_error
     ray.get(report.remote(worker, person, described(error)))
     return not is_final

@@ -48,6 +48,8 @@ class JobLeases:
         can_rate: bool = True,
         can_steer: bool = True,
         is_proven: bool = True,
+        avoided: Collection[str] = (),
+        only: Collection[str] | None = None,
     ) -> Job | None:
         """Assign the next queued job to this worker and return it. Return None if no suitable job is queued.
 
@@ -56,8 +58,10 @@ class JobLeases:
                 preferred. It moves ahead in the fair queue by only its own cost, so no job starves.
             can_rate: If false, jobs whose result depends on a face similarity score are left for other workers.
             can_steer: If false, jobs with steering are left for other workers.
-            is_proven: If false, the worker's GPU may be the one that interrupted a job. A job's last attempt is then
-                left for other workers, as long as one of them is generating.
+            is_proven: If false, the worker's GPU may be the one on which a replica died without a report. A job's last
+                attempt is then left for other workers, as long as one of them is generating.
+            avoided: The ids of jobs that are left for other workers.
+            only: If it is not None, no jobs other than these are claimed.
         """
         now = self._clock()
         ahead = jobs.c.start_tag - sa.case((jobs.c.location.in_(resident), COST), else_=0)
@@ -67,6 +71,10 @@ class JobLeases:
             query = query.where(~NEEDS_RATING)
         if not can_steer:
             query = query.where(~NEEDS_STEERING)
+        if avoided:
+            query = query.where(jobs.c.id.not_in(avoided))
+        if only is not None:
+            query = query.where(jobs.c.id.in_(only))
         if not is_proven:
             other = jobs.alias()
             others_work = sa.exists().where(other.c.status == IN_PROGRESS, other.c.worker != worker)

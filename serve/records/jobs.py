@@ -29,6 +29,7 @@ from serve.records.job_rows import fetch_rows, find_duplicate, has_identity, tak
 from serve.records.job_transitions import JobTransitions
 from serve.records.queue_statistics import OpenWork, TenantQueue
 from serve.records.rejected_attempts import RejectedAttempts
+from serve.records.replica_gpus import ReplicaGpus
 from serve.records.verified import VerificationCounts
 from serve.records.video_filter import VideoFilter
 from serve.schema import OPEN, QUEUED, Job, ScaledTarget, Target, VideoRequest
@@ -56,6 +57,7 @@ class JobStore:
 
     Attributes:
         leases: Lets workers claim jobs and report their results.
+        replica_gpus: Decides whether a video or its GPU is to blame for a failure.
         cleanup: Deletes the jobs of expired videos and of deleted people.
     """
 
@@ -75,6 +77,7 @@ class JobStore:
         self._clock = clock or database.clock
         self._transitions = JobTransitions(max_attempts, retention_s, self._clock)
         self.leases = JobLeases(database, self._transitions, lease_s, self._clock)
+        self.replica_gpus = ReplicaGpus(database, lease_s, self._clock)
         self.cleanup = JobCleanup(database, self._clock)
         self.rejected_attempts = RejectedAttempts(database, self._clock)
         self.lineages = lineages.Lineages(database)

@@ -16,11 +16,11 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 import numpy as np
-from sqlalchemy.exc import SQLAlchemyError
 
-from magicid._faults import Failure, FailureStreak, Fault, fault_of
-from magicid.errors import AdapterError, IdentityError, MagicIDError, PhotoError, RewardError, StorageError
+from magicid._faults import Failure, FailureStreak, Fault, fault_of, may_be_gpus_fault
+from magicid.errors import AdapterError, IdentityError, MagicIDError, PhotoError, RewardError
 from magicid.models.backbones.mixed_lora import LoraWeights
+from magicid.runs._referee import Verdict
 from magicid.videos._generation.candidates import Candidates
 from magicid.videos._generation.sampler import BatchSampler
 from magicid.videos._generation.steering import SteeringTargets
@@ -28,6 +28,7 @@ from serve.logs import describe
 from serve.records.jobs import JobStore
 from serve.replica.gpu_time import GpuTime
 from serve.replica.job_adapters import JobAdapters
+from serve.replica.own_gpu import OUTAGE, OwnGpu
 from serve.replica.sources import SourceUnavailable
 from serve.schema import (
     CANCELLED,
@@ -43,7 +44,6 @@ if TYPE_CHECKING:
     from magicid.clips.steering import Steering
     from serve.replica.metrics import EngineMetrics
 
-OUTAGE = (StorageError, SQLAlchemyError)
 LOST = "lost"  # the outcome of a claim whose job was deleted, went back to the queue or belongs to another worker
 _ERROR_CODES = {  # The first matching class decides.
     PhotoError: PHOTO_REJECTED,
@@ -122,9 +122,6 @@ class Claims:
     Args:
         worker: The worker's name in the database.
         on_broken: Stops the worker with an error, and returns its jobs to the queue.
-
-    Attributes:
-        has_completed: Whether the worker has delivered a video, which shows that its GPU works.
     """
 
     def __init__(
@@ -133,17 +130,18 @@ class Claims:
         jobs: JobStore,
         sampler: BatchSampler,
         adapters: JobAdapters,
+        gpu: OwnGpu,
         gpu_time: GpuTime,
         metrics: EngineMetrics,
         on_broken: Callable[[Exception], None],
     ) -> None:
-        self.has_completed = False
         self._on_broken = on_broken
         self._streak = FailureStreak()
         self._worker = worker
         self._jobs = jobs
         self._sampler = sampler
         self._adapters = adapters
+        self._gpu = gpu
         self._gpu_time = gpu_time
         self._metrics = metrics
         self._held: dict[str, Claim] = {}
@@ -155,6 +153,7 @@ class Claims:
         if earlier := self.held().get(job.id):  # its lease lapsed, and this worker claimed the job again
             self.close(earlier, LOST)
         claim = Claim(job, Candidates(job.request))
+        self._gpu_time.open_attempt(job)
         with self._lock:
             self._held[job.id] = claim
         return claim
@@ -239,6 +238,15 @@ class Claims:
             self._on_broken(stop)
         return stop is not None
 
+    def repeat_elsewhere(self, claim: Claim, error: Exception) -> bool:
+        """Requeue a job and return True if this GPU may have caused its error, and another GPU can try it."""
+        if not may_be_gpus_fault(error) or self._gpu.failed([claim.job.id]) is not Verdict.REPEAT:
+            return False
+        _log.warning("job %s is repeated on another GPU", claim.job.id, extra=claim.log_context(error))
+        self._gpu_time.waive(claim.job)
+        self.requeue(claim, broken=True)
+        return True
+
     def end_after_error(self, claim: Claim, error: Exception, *, default_code: str) -> None:
         """End an attempt that raised `error`. After a storage or database outage, the job is retried later.
 
@@ -286,11 +294,11 @@ class Claims:
             del self._held[claim.job.id]
             self._sampler.drop(claim.job.id)
         if outcome == COMPLETED:
-            self.has_completed = True
             self._streak.reset()
         self.release_adapters(claim)
         waited = max(0.0, (claim.job.started_at or claim.job.created_at) - claim.job.created_at)
         self._metrics.ended(outcome, waited, time.monotonic() - claim.started)
         claim.free_slot()
+        self._gpu_time.close_attempt(claim.job)
         self._gpu_time.save()
         claim.ending.set_result(outcome)

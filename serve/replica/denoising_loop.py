@@ -14,6 +14,7 @@ from serve.replica.finisher import Denoised, Finisher
 from serve.replica.gpu_time import GpuTime
 from serve.replica.job_adapters import JobAdapters
 from serve.replica.optional_model import OptionalModel
+from serve.replica.watchdog import Watchdog
 from serve.schema import FAST_UNAVAILABLE
 
 if TYPE_CHECKING:
@@ -39,6 +40,7 @@ class DenoisingLoop:
         steerer: OptionalModel[Steerer],
         finisher: Finisher,
         gpu_time: GpuTime,
+        watchdog: Watchdog,
         metrics: EngineMetrics,
     ) -> None:
         self._arrivals = arrivals
@@ -48,6 +50,7 @@ class DenoisingLoop:
         self._steerer = steerer
         self._finisher = finisher
         self._gpu_time = gpu_time
+        self._watchdog = watchdog
         self._metrics = metrics
         self._waiting_for_memory: Claim | None = None
 
@@ -85,7 +88,7 @@ class DenoisingLoop:
             return
         ran_out_of_memory = False
         try:
-            with self._finisher.gpu_turn, self._gpu_time.shared_by([claim.job]):
+            with self._watchdog.watching(), self._finisher.gpu_turn, self._gpu_time.shared_by([claim.job]):
                 self._add_to_batch(claim)
         except FastUnavailable as error:
             self._claims.fail(claim, FAST_UNAVAILABLE, error)
@@ -110,7 +113,8 @@ class DenoisingLoop:
     def _step(self) -> None:
         held = self._claims.held()
         batch = {job_id: held[job_id] for job_id in self._sampler.progress() if job_id in held}
-        with self._finisher.gpu_turn, self._gpu_time.shared_by([claim.job for claim in batch.values()]):
+        jobs = [claim.job for claim in batch.values()]
+        with self._watchdog.watching(), self._finisher.gpu_turn, self._gpu_time.shared_by(jobs):
             started = time.perf_counter()
             swaps = self._sampler.swaps
             samples = self._sampler.step()

@@ -13,9 +13,11 @@ from typing import TYPE_CHECKING, Any
 
 import ray
 
+from magicid._faults import this_gpu
 from magicid.errors import AdapterError, BackboneError, GpuMemoryError, MagicIDError, StorageError
 from magicid.models.out_of_memory import explain_out_of_memory
 from magicid.utils.devices import cuda_error, device_name
+from ray_jobs.runtime.process_limits import time_limit
 from serve import logs
 from serve.nodes.registry import is_actor_alive
 from serve.replica.optional_model import OptionalModel
@@ -31,6 +33,7 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger("magicid.serve")
 _POLL_S = 0.25
+_REST_S = 1.0  # Ray Serve prefers the replica with the fewest open calls, so a resting one keeps each for a while.
 
 
 def assigned_device() -> str:
@@ -116,6 +119,7 @@ class EngineReplica:
         import torch
 
         from magicid.models.backbones import load_backbone
+        from magicid.operations.planning._clip_limit import ClipLimit
         from magicid.videos._generation.adapter_loading import load_adapter
         from magicid.videos._generation.likeness import Judge
         from magicid.videos._generation.sampler import BatchSampler
@@ -138,12 +142,13 @@ class EngineReplica:
         if self._ranks:
             self._ranks.load(recipe, device)
         metrics = EngineMetrics()
-        with explain_out_of_memory("generation", recipe):
-            backbone = load_backbone(recipe, device=device, only_clips=True, compiler=self.settings.compiler)
-            distillation = _load_distillation(backbone)
-        channel = self._ranks.connect(device) if self._ranks else None
-        model = Leader(backbone, channel) if channel else None
-        sampler = BatchSampler(backbone, max_batch=self.settings.max_batch, distillation=distillation, model=model)
+        with time_limit(recipe.fleet.load_limit_s):
+            with explain_out_of_memory("generation", recipe):
+                backbone = load_backbone(recipe, device=device, only_clips=True, compiler=self.settings.compiler)
+                distillation = _load_distillation(backbone)
+            channel = self._ranks.connect(device) if self._ranks else None
+            model = Leader(backbone, channel) if channel else None
+            sampler = BatchSampler(backbone, max_batch=self.settings.max_batch, distillation=distillation, model=model)
         load = functools.partial(load_adapter, base_sha256=backbone.base_sha256, transformer=backbone.transformer)
         run = absolute(self.settings.adapters)
         # The rating uses the replica's cores, of which each rank needs at least one.
@@ -152,7 +157,8 @@ class EngineReplica:
         judge.preload()
         steerer = OptionalModel("recogniser for steering", functools.partial(_load_steerer, backbone))
         if recipe.sampling.steering:  # otherwise most replicas never need it
-            steerer.preload()
+            with time_limit(recipe.fleet.load_limit_s):
+                steerer.preload()
         moderated = open_moderation(self.settings, EngineChecks(moderation, self.settings) if moderation else None)
         self.worker = Worker(
             worker_name(),
@@ -168,6 +174,8 @@ class EngineReplica:
             metrics,
             lease_s=self.settings.lease_s,
             gpus=self.settings.replica_gpus or 1.0,
+            gpu_name=this_gpu() if self.settings.replica_gpus else "",
+            call_limit_s=ClipLimit(recipe, device).seconds,
             run=run,
             judge=judge,
             steerer=steerer,
@@ -189,6 +197,8 @@ class EngineReplica:
         ending = await asyncio.to_thread(self.worker.claim_next_job)
         if ending is not None:
             await asyncio.wrap_future(ending.slot_freed)
+        elif self.worker.is_resting:
+            await asyncio.sleep(_REST_S)
         while await asyncio.to_thread(self.worker.is_only_waiting):
             await asyncio.sleep(_POLL_S)
 

@@ -27,11 +27,13 @@ from magicid.models.out_of_memory import is_out_of_memory
 from magicid.videos._generation.likeness import Judge, must_wait_for_rating
 from magicid.videos._generation.sampler import BatchSampler
 from serve.records.jobs import JobStore
-from serve.replica.claims import LOST, OUTAGE, Claim, Claims
+from serve.replica.claims import LOST, Claim, Claims
 from serve.replica.gpu_time import GpuTime
 from serve.replica.job_adapters import JobAdapters
 from serve.replica.optional_model import OptionalModel
+from serve.replica.own_gpu import OUTAGE, OwnGpu
 from serve.replica.sources import read_source
+from serve.replica.watchdog import Watchdog
 from serve.schema import (
     COMPLETED,
     GENERATION_FAILED,
@@ -77,7 +79,9 @@ class Finisher:
         adapters: JobAdapters,
         judge: OptionalModel[Judge],
         clips: ClipWriter,
+        gpu: OwnGpu,
         gpu_time: GpuTime,
+        watchdog: Watchdog,
         metrics: EngineMetrics,
         generate_next: Callable[[Claim], None],
         moderation: ClipModeration | None = None,
@@ -88,7 +92,9 @@ class Finisher:
         self._adapters = adapters
         self._judge = judge
         self._clips = clips
+        self._gpu = gpu
         self._gpu_time = gpu_time
+        self._watchdog = watchdog
         self._metrics = metrics
         self._generate_next = generate_next
         self._run = run
@@ -112,8 +118,8 @@ class Finisher:
         """Handle a candidate clip that could not be denoised.
 
         If the clip showed too few people and the request allows more candidates, another seed is tried. Otherwise the
-        best earlier candidate is delivered, or the job fails if there is none. After a storage error, the job is
-        retried.
+        best earlier candidate is delivered. If there is none, the job runs on another GPU or fails. After a storage
+        error, the job is retried.
         """
         if self._survives(claim, error):
             self._thread.submit(self._continue, claim, may_generate=claim.candidates.may_retry(error))
@@ -151,7 +157,7 @@ class Finisher:
             self._claims.retry_after_lease(claim, error)
         elif candidates.best is not None or candidates.may_retry(error):
             return True
-        else:
+        elif not self._claims.repeat_elsewhere(claim, error):
             made = GenerationResult(claim.job.request.seed, candidates.count, ()) if candidates.count else None
             self._claims.fail(claim, PEOPLE_NOT_FOUND if lacks_people else GENERATION_FAILED, error, made)
         return False
@@ -212,7 +218,7 @@ class Finisher:
 
     def _decode(self, denoised: Sequence[Denoised]) -> list[tuple[Claim, np.ndarray]]:
         claims = [claim for claim, _ in denoised]
-        with self._gpu_time.shared_by([claim.job for claim in claims]):
+        with self._watchdog.watching(), self._gpu_time.shared_by([claim.job for claim in claims]):
             clips = self._sampler.decode_all([(latents, claim.job.request) for claim, latents in denoised])
         return list(zip(claims, clips, strict=True))
 
@@ -332,6 +338,7 @@ class Finisher:
         )
         uri, digest = self._retry_outages(claim, write)
         self._gpu_time.save()  # a client that sees the completed video also sees its usage
+        self._gpu.computed(job.id)
         claim.is_ending = True
         is_wanted = self._jobs.leases.complete(job.id, job.fence, video_uri=uri, video_sha256=digest, made=made)
         if not is_wanted:

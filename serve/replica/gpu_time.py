@@ -20,7 +20,7 @@ _log = logging.getLogger("magicid.serve")
 
 
 class GpuTime:
-    """Accumulates each job's GPU time as it is used, so that failed and cancelled attempts are charged too.
+    """Accumulates each job's GPU time as it is used, so that failed and cancelled videos are charged too.
 
     It is thread-safe.
 
@@ -32,6 +32,8 @@ class GpuTime:
         self._jobs = jobs
         self._gpus = gpus
         self._unsaved: defaultdict[tuple[str, str], float] = defaultdict(float)  # by (job id, tenant)
+        self._by_attempt: dict[tuple[str, int], float] = {}  # by (job id, fence), while the attempt is held
+        self._waived: set[tuple[str, int]] = set()
         self._running: list[Sequence[Job]] = []
         self._lock = threading.Lock()
         self._saving = threading.Lock()
@@ -45,10 +47,31 @@ class GpuTime:
         try:
             yield
         finally:
+            seconds = self._gpus * (time.perf_counter() - started)
             with self._lock:
                 self._running.remove(jobs)
-            seconds = self._gpus * (time.perf_counter() - started)
-            self._add({(job.id, job.tenant): seconds / len(jobs) for job in jobs})
+                for job in jobs:
+                    if (job.id, job.fence) not in self._waived:
+                        self._unsaved[job.id, job.tenant] += seconds / len(jobs)
+                    if (job.id, job.fence) in self._by_attempt:
+                        self._by_attempt[job.id, job.fence] += seconds / len(jobs)
+
+    def open_attempt(self, job: Job) -> None:
+        """Start to add up an attempt's time, so that it can be waived."""
+        with self._lock:
+            self._by_attempt[job.id, job.fence] = 0.0
+
+    def close_attempt(self, job: Job) -> None:
+        """Make the charge for an attempt final."""
+        with self._lock:
+            self._by_attempt.pop((job.id, job.fence), None)
+
+    def waive(self, job: Job) -> None:
+        """Refund an attempt that is repeated after a failure, including a call that is still running."""
+        with self._lock:
+            self._waived.add((job.id, job.fence))
+            if seconds := self._by_attempt.pop((job.id, job.fence), 0.0):
+                self._unsaved[job.id, job.tenant] -= seconds
 
     def running(self) -> set[str]:
         """Return the ids of the jobs for which the GPU is computing now, even if they were cancelled meanwhile."""

@@ -52,6 +52,12 @@ class EngineMetrics:
             description="Finished videos compared with the person's photos, by `verified` (true or false).",
             tag_keys=("verified",),
         )
+        self.quarantined = serve_metrics.Gauge(
+            "magicid_quarantined_gpu",
+            description="1 while the replica's `gpu` is quarantined, because another GPU completed a video that it "
+            "failed.",
+            tag_keys=("gpu",),
+        )
         self.cache_bytes = serve_metrics.Gauge(
             "magicid_cache_bytes", description="Total size of the adapters in the replica's cache, in bytes."
         )
@@ -92,6 +98,10 @@ class EngineMetrics:
     def verified(self, verified: bool) -> None:
         """Record whether a finished video passed face verification."""
         self.verdicts.inc(tags={"verified": str(verified).lower()})
+
+    def quarantine(self, gpu: str, is_quarantined: bool) -> None:
+        """Export whether the replica's GPU is quarantined."""
+        self.quarantined.set(int(is_quarantined), tags={"gpu": gpu})
 
     def cache(self, cache: AdapterCache) -> None:
         """Export the adapter cache's current size and counters."""

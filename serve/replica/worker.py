@@ -15,6 +15,7 @@ import logging
 import queue
 import threading
 import time
+from collections.abc import Callable
 from concurrent.futures import wait
 from typing import TYPE_CHECKING
 
@@ -23,21 +24,24 @@ import numpy as np
 from magicid._faults import Fault, fault_of, this_gpu
 from magicid.errors import MagicIDError, RewardError
 from magicid.models.out_of_memory import is_out_of_memory
+from magicid.runs._referee import Verdict
 from magicid.videos._generation.sampler import BatchSampler
 from magicid.videos._generation.steering import SteeringTargets
 from serve.records.jobs import JobStore
 from serve.replica.adapter_cache import AdapterCache, CacheFull
-from serve.replica.claims import OUTAGE, Claim, ClaimOutcome, Claims
+from serve.replica.claims import Claim, ClaimOutcome, Claims
 from serve.replica.denoising_loop import DenoisingLoop
 from serve.replica.eviction import keep_evicting
 from serve.replica.finisher import Finisher
 from serve.replica.gpu_time import GpuTime
 from serve.replica.job_adapters import JobAdapters
 from serve.replica.optional_model import ModelUnavailable, OptionalModel
+from serve.replica.own_gpu import OUTAGE, OwnGpu
 from serve.replica.ranks.channel import RankFailure
 from serve.replica.sources import read_source
 from serve.replica.steering import steered_toward
-from serve.schema import GENERATION_FAILED, Job, Source
+from serve.replica.watchdog import Watchdog
+from serve.schema import GENERATION_FAILED, Job, Source, VideoRequest
 
 if TYPE_CHECKING:
     from magicid.clips.steering import Steerer
@@ -47,6 +51,7 @@ if TYPE_CHECKING:
     from serve.replica.metrics import EngineMetrics
 
 STALLED_S = 300.0  # A renewal of the leases that takes this long has outlasted every time limit of the database.
+CALL_LIMIT_S = 1800.0  # for one GPU call, if the worker is given no other limit
 _log = logging.getLogger("magicid.serve")
 
 
@@ -60,6 +65,9 @@ class Worker:
         clips: Stores the finished videos.
         lease_s: A claim lapses if it is not renewed for this many seconds.
         gpus: The number of GPUs that the tenants are charged for; a replica without a GPU counts as one.
+        gpu_name: Identifies the replica's GPUs, also after a restart. By default, it is the worker's name.
+        call_limit_s: Returns the seconds that one GPU call may take for a request, or for None by default. 0 means
+            no limit.
         run: The absolute location of the run whose adapters are served.
         judge: Scores the face similarity of clips; None if this replica has no recogniser for scoring.
         steerer: Guides clips toward their people's faces during denoising; None if this replica cannot steer.
@@ -80,6 +88,8 @@ class Worker:
         *,
         lease_s: float,
         gpus: float = 1.0,
+        gpu_name: str = "",
+        call_limit_s: Callable[[VideoRequest | None], float] = lambda _: CALL_LIMIT_S,
         run: str = "",
         judge: OptionalModel[Judge] | Judge | None = None,
         steerer: OptionalModel[Steerer] | Steerer | None = None,
@@ -97,12 +107,15 @@ class Worker:
         self._judge: OptionalModel[Judge] = OptionalModel.wrap(judge)
         self._steerer: OptionalModel[Steerer] = OptionalModel.wrap(steerer)
         self._is_multi_gpu = gpus > 1
+        self._call_limit_s = call_limit_s
 
         self._claim_lock = threading.Lock()
         self._failure_lock = threading.Lock()
+        self._gpu = OwnGpu(gpu_name or name, jobs.replica_gpus, metrics)
         self._gpu_time = GpuTime(jobs, gpus)
+        self._watchdog = Watchdog()
         self._adapters = JobAdapters(run, cache, metrics, wait_s=lease_s)
-        self._claims = Claims(name, jobs, sampler, self._adapters, self._gpu_time, metrics, self.fail)
+        self._claims = Claims(name, jobs, sampler, self._adapters, self._gpu, self._gpu_time, metrics, self.fail)
 
         # Prepared claims wait here for the denoising loop. None only wakes the loop, so that it can stop.
         self._arrivals: queue.Queue[Claim | None] = queue.Queue()
@@ -114,7 +127,9 @@ class Worker:
             adapters=self._adapters,
             judge=self._judge,
             clips=clips,
+            gpu=self._gpu,
             gpu_time=self._gpu_time,
+            watchdog=self._watchdog,
             metrics=metrics,
             generate_next=self._arrivals.put,
             moderation=moderation,
@@ -127,6 +142,7 @@ class Worker:
             steerer=self._steerer,
             finisher=self._finisher,
             gpu_time=self._gpu_time,
+            watchdog=self._watchdog,
             metrics=metrics,
         )
 
@@ -138,6 +154,7 @@ class Worker:
 
     def start(self) -> None:
         """Start the threads that denoise, renew leases and evict the data of deleted people."""
+        self._gpu.heartbeat()
         self._loop_thread.start()
         self._lease_thread.start()
         eviction_args = (self.cache, self.sampler, self._judge, self._finisher.gpu_turn, self._stopping)
@@ -167,13 +184,14 @@ class Worker:
         self._finisher.stop()
         self._stopped.set()
         self._lease_thread.join()
+        self._gpu.leave()
         self._claims.requeue_all()
         self._gpu_time.save()
 
     def fail(self, error: Exception) -> None:
         """Set `failure`, stop claiming jobs, and return the held jobs to the queue.
 
-        A video that ran out of memory while it was alone fails instead, because it would also end the next replica.
+        A video that ran alone fails instead if it would also end the next replica.
         Any thread may call this. It does not wait for a running step, which may be stuck on a dead rank.
         """
         with self._failure_lock:  # Several ranks can fail at once.
@@ -181,7 +199,8 @@ class Worker:
             self.failure = self.failure or error
             self._stopping.set()
             if is_first:
-                self._fail_oversized_video(error)
+                self._judge_running_videos(error)
+                self._gpu.leave()
                 _log.error("the sampler failed on %s; its jobs return to the queue", this_gpu(), exc_info=error)
             self._claims.requeue_all(broken=True)
 
@@ -194,6 +213,11 @@ class Worker:
             self._stopping.set()
         if self.failure is not None:
             raise self.failure
+
+    @property
+    def is_resting(self) -> bool:
+        """Whether the worker leaves new videos to others, because its GPU is quarantined or awaits a verdict."""
+        return self._gpu.standing.only is not None
 
     def wait_for_finishing_videos(self) -> None:
         """Block until each video that may need another candidate or moderation is delivered, blocked or given up."""
@@ -217,12 +241,15 @@ class Worker:
             # A model is retrying if it has failed to load. Jobs that need it are left for other replicas meanwhile.
             can_rate = not self._judge.is_retrying
             can_steer = not self._steerer.is_retrying
+            standing = self._gpu.current_standing()
             job = self._jobs.leases.claim(
                 self.name,
                 resident=self.cache.resident(),
                 can_rate=can_rate,
                 can_steer=can_steer,
-                is_proven=self._claims.has_completed,  # A job's last attempt prefers a GPU that has delivered a video.
+                is_proven=standing.is_proven,
+                avoided=standing.avoided,
+                only=standing.only,
             )
             if job is None:
                 return None
@@ -256,7 +283,8 @@ class Worker:
             self._require_judge()  # A video that cannot be verified should fail before it uses the GPU.
         if job.request.source:
             claim.first_frame = self._load_first_frame(job, job.request.source)
-        claim.steering_targets = self._load_steering_targets(job)
+        with self._watchdog.watching():
+            claim.steering_targets = self._load_steering_targets(job)
 
         loras = self._adapters.acquire(job, should_give_up=lambda: self._stopping.is_set() or claim.ending.done())
         self._claims.attach_adapters(claim, loras)
@@ -275,7 +303,7 @@ class Worker:
             self._claims.end_after_error(claim, error, default_code="adapter_unusable")
         elif fault_of(error) is Fault.PROCESS:
             self.fail(error)
-        else:  # The job may succeed later or elsewhere. With `broken`, it fails once it has no attempts left.
+        elif not self._claims.repeat_elsewhere(claim, error):  # The job may succeed later, if it has attempts left.
             _log.error("job %s could not be prepared", claim.job.id, exc_info=error, extra=claim.log_context(error))
             self._claims.requeue(claim, broken=True)
 
@@ -304,17 +332,22 @@ class Worker:
             return SteeringTargets(skipped="unavailable")
         return steered_toward(self._run, job, steerer.recogniser)
 
-    def _fail_oversized_video(self, error: Exception) -> None:
-        """If a rank ran out of memory while only one video was being denoised or decoded, fail that video."""
-        if not isinstance(error, RankFailure) or not error.memory_error:
+    def _judge_running_videos(self, error: Exception) -> None:
+        """Record the worker's failure against its GPU. Fail a video that ran alone and should not be repeated."""
+        if isinstance(error, RankFailure) and not error.is_gpu_error:
             return
+        held = self._claims.held()
         job_ids = self._gpu_time.running() | self.sampler.progress().keys()
-        if len(job_ids) != 1:
-            return
-        (job_id,) = job_ids
-        claim = self._claims.held().get(job_id)
-        if claim:
-            self._claims.fail(claim, GENERATION_FAILED, error.memory_error)
+        # An error is handled after its call has ended, when its video may have left the batch.
+        job_ids |= {job_id for job_id, claim in held.items() if claim.needs_slot and not isinstance(error, RankFailure)}
+        verdict = self._gpu.failed(job_ids) if job_ids else Verdict.UNCONFIRMED
+        memory_error = error.memory_error if isinstance(error, RankFailure) else None
+        is_oversized = memory_error is not None and len(job_ids) == 1 and verdict is not Verdict.REPEAT
+        for job_id in job_ids & held.keys():
+            if is_oversized or verdict is Verdict.CONFIRMED:
+                self._claims.fail(held[job_id], GENERATION_FAILED, memory_error or error)
+            else:
+                self._gpu_time.waive(held[job_id].job)
 
     def _run_denoising_loop(self) -> None:
         try:
@@ -333,4 +366,15 @@ class Worker:
             self._renewing_since = time.monotonic()
             self._claims.renew_leases()
             self._gpu_time.save()
+            self._fail_if_hung()
+            if not self._stopping.is_set():
+                self._gpu.heartbeat()
             self._renewing_since = None
+
+    def _fail_if_hung(self) -> None:
+        if self.failure or not (running_s := self._watchdog.longest_call_s()):
+            return
+        requests = [claim.job.request for claim in self._claims.held().values()]
+        limit_s = max(map(self._call_limit_s, [None, *requests]))
+        if limit_s and running_s > limit_s:
+            self.fail(TimeoutError(f"a GPU call has taken over {limit_s:g} s; fleet.clip_limit_s sets that limit"))

@@ -119,3 +119,11 @@ def test_a_batch_that_ended_with_pending_rows_is_reported(tmp_path, pending_rows
         for job, values in enumerate(pending_rows_of_jobs)
     }
     assert_fires(tmp_path, "MagicidBatchStalledOrFailing", series, expected)
+
+
+@pytest.mark.parametrize(("values", "expected"), [("0+0", False), ("0x50 1x10 0+0", True), ("1x10 0+0", False)])
+@pytest.mark.parametrize(
+    "name", ['ray_magicid_fleet_quarantined_gpu{node="a", gpu="0"}', 'ray_magicid_quarantined_gpu{gpu="GPU 0 of a"}']
+)
+def test_a_quarantine_of_a_job_or_a_replica_is_reported_for_an_hour(tmp_path, name, values, expected):
+    assert_fires(tmp_path, "MagicidGpuQuarantined", {name: values}, expected)

@@ -57,7 +57,12 @@ def _queried_metrics(expressions: Iterable[str]) -> set[str]:
 
 
 def _defined_metrics() -> set[str]:
-    files = ("serve/metrics.py", "serve/replica/metrics.py", "ray_jobs/monitoring/metrics.py")
+    files = (
+        "serve/metrics.py",
+        "serve/replica/metrics.py",
+        "ray_jobs/monitoring/metrics.py",
+        "ray_jobs/runtime/quarantine.py",
+    )
     text = "".join((ROOT / file).read_text() for file in files)
     names = set(re.findall(r'"(magicid_\w+)"', text))
     (caches,) = re.findall(r"magicid_cache_\{name\}.*?for name in (\(.*?\))", text, re.S)

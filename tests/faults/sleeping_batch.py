@@ -4,9 +4,10 @@ import csv
 import json
 import os
 import tempfile
+import threading
 import time
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
@@ -17,7 +18,9 @@ from ray.cluster_utils import Cluster
 
 from magicid import adapters, recipe
 from magicid.clips.model_lock import ModelLock
+from magicid.errors import GenerationError
 from magicid.models import backbones
+from magicid.models.out_of_memory import explain_out_of_memory
 from magicid.runs.directory import Run
 from magicid.videos._generation.moderating import require_allowed_clip, require_allowed_prompt
 from magicid.videos._generation.policy_checks import PolicyChecks
@@ -37,6 +40,7 @@ class SleepingMaker:
     Attributes:
         broken_gpu: The node id and the index of a GPU that breaks every process.
         crashing_row: The seed of a row that kills every process.
+        quiet_faults: "nan", "full" or "hanging", by the index of the GPU that has the fault.
     """
 
     folder: Path
@@ -44,6 +48,7 @@ class SleepingMaker:
     load_s: float = 0.0
     broken_gpu: tuple[str, int] | None = None
     crashing_row: int | None = None
+    quiet_faults: dict[int, str] = field(default_factory=dict)
 
     def __setstate__(self, state):
         vars(self).update(state)
@@ -53,7 +58,11 @@ class SleepingMaker:
         self.gpu = (ray.get_runtime_context().get_node_id(), int(ray.get_gpu_ids()[0]))
         self.model_lock = ModelLock()
         self.policy = PolicyChecks(safeguards.moderation, settings.identities) if safeguards.moderation else None
+        self.fault = self.quiet_faults.get(self.gpu[1])
         time.sleep(self.load_s)
+        if self.fault == "full":
+            with explain_out_of_memory("generation", settings):
+                raise RuntimeError("CUDA out of memory. Tried to allocate 136.00 MiB")
         self._record("load")
         return self
 
@@ -68,6 +77,10 @@ class SleepingMaker:
             raise RuntimeError("CUDA error: uncorrectable ECC error encountered")
         if row == self.crashing_row:
             os._exit(1)
+        if self.fault == "nan":
+            raise GenerationError("the video became NaN or infinite at step 1 of 30", "check the adapters")
+        if self.fault == "hanging":
+            threading.Event().wait()
         time.sleep(self.clip_s)
         self._record("clip", row)
         self.model_lock.release()
@@ -77,7 +90,8 @@ class SleepingMaker:
 
     def _record(self, kind, row=None):
         with (self.folder / "events").open("a") as file:
-            file.write(json.dumps({"kind": kind, "row": row, "node": self.gpu[0], "pid": os.getpid()}) + "\n")
+            event = {"kind": kind, "row": row, "node": self.gpu[0], "gpu": self.gpu[1], "pid": os.getpid()}
+            file.write(json.dumps(event) + "\n")
 
     def events(self, kind):
         file = self.folder / "events"
@@ -89,10 +103,11 @@ class SleepingMaker:
         return sorted(int(file.read_text()) for file in (self.folder / "out/videos").rglob("*.mp4"))
 
 
-def run_batch(maker, rows, **options):
+def run_batch(maker, rows, clip_limit_s=0, **options):
     """Run a batch in the maker's folder, and return its rows' outcomes. A row's seed is its number."""
     run = str(maker.folder / "run")
-    settings = recipe.load("face-world", {"resources.generator.gpus": 1, "resources.generator.max_size": 0})
+    changes = {"resources.generator.gpus": 1, "resources.generator.max_size": 0, "fleet.clip_limit_s": clip_limit_s}
+    settings = recipe.load("face-world", changes)
     Run(run).open(settings, base := backbones.base_sha256(settings))
     adapters.publish(run, "ada", b"never loaded", adapters.AdapterManifest(base, "0" * 64, 4, 4, consent="form 1"))
     with (maker.folder / "videos.csv").open("w", newline="") as file:

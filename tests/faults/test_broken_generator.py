@@ -1,7 +1,7 @@
 """A whole face-world job on two logical GPUs, into which broken_gpu/ injects CUDA errors."""
 
 import os
-import socket
+import re
 from pathlib import Path
 
 import pytest
@@ -36,11 +36,14 @@ def test_a_broken_gpu_does_not_change_the_published_adapter(tmp_path, monkeypatc
         patch.setenv("PYTHONPATH", str(Path(__file__).with_name("broken_gpu")), prepend=os.pathsep)
         patch.setenv("MAGICID_TEST_BROKEN", str(tmp_path / "broken"))
         assert job.finish(job.command(disturbed, people, **SETTINGS), log, 1500) == 0, log.read_text()
-    crashes = [log.read_text().count(f"GPU {gpu} of node {socket.gethostname()} failed") for gpu in (0, 1)]
-    quarantines = log.read_text().count("keeps crashing")  # On a slow machine, the first one expires.
-    assert 2 <= crashes[0] <= 2 + quarantines
+    crashes = [
+        len(re.findall(rf"GPU {gpu} of node .* failed: .*ECC error.* Its work", log.read_text())) for gpu in (0, 1)
+    ]
+    quarantines = re.findall(r"GPU (\d) of node .* is quarantined for (\d+) minutes", log.read_text())
+    assert quarantines[0] == ("0", "10")
+    assert {gpu for gpu, _ in quarantines} == {"0"}
+    assert 1 <= crashes[0] <= 1 + len(quarantines)  # On a slow machine, the first one expires.
     assert crashes[1] == 1, "the trainer starts while GPU 0 is quarantined"
-    assert "gets no work for 10 minutes" in log.read_text()
 
     assert job.finish(job.command(undisturbed, people, **SETTINGS), log) == 0, log.read_text()
     assert job.latents(Run(str(disturbed))) == job.latents(Run(str(undisturbed)))

@@ -122,7 +122,7 @@ def batch_actor(trial, people):
         return SimpleNamespace(mp4=b"video", result=GenerationResult(video.request.seed, 1, ()))
 
     def task(number, person):
-        request = SimpleNamespace(seed=number, candidates=1)
+        request = SimpleNamespace(seed=number, candidates=1, steps=1)
         video = SimpleNamespace(request=request, adapters=[SimpleNamespace(identity_id=person)], check_permission=bool)
         return Task(number, f"{number:024x}", f"{number}.mp4", video)
 

@@ -158,7 +158,8 @@ def test_the_gpu_time_of_an_interrupted_video_is_counted(replica, interruption):
     replica.sampler.on_step = in_the_third_step
     assert replica.outcomes() != ["completed"]
     replica.worker.stop()
-    assert replica.gpu_seconds() == 4, "the prompt and three steps"
+    # The prompt and three steps are charged, unless the attempt is repeated because its GPU failed.
+    assert replica.gpu_seconds() == (0 if interruption == "broken device" else 4)
 
 
 def test_every_attempt_and_candidate_is_counted_once_even_if_the_database_fails(replica, monkeypatch):

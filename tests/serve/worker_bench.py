@@ -120,6 +120,9 @@ class FakeMetrics:
     def verified(self, verified: bool) -> None:
         self.verdicts.append(verified)
 
+    def quarantine(self, gpu: str, is_quarantined: bool) -> None:
+        self.is_quarantined = is_quarantined
+
     def cache(self, cache: AdapterCache) -> None:
         assert cache.stats.bytes > 0
 

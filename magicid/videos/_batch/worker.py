@@ -11,9 +11,10 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, NamedTuple
 
-from magicid._faults import FaultRule, retry_outages
+from magicid._faults import retry_outages
 from magicid.clips.model_lock import ModelLock
 from magicid.errors import AdapterError, IdentityError, MagicIDError, described
+from magicid.runs._fault_rule import FaultRule
 from magicid.runs.attempts import Attempts
 from magicid.videos._delivery.destination import Destination
 from magicid.videos._delivery.results import Receipt, Status
@@ -123,7 +124,7 @@ class Worker:
             self._model_lock.release()  # The other thread may use the model during the write.
             receipt = self._store_if_permitted(task, receipt, mp4)
         if not receipt.rejection:
-            self._fault_rule.succeeded()
+            self._fault_rule.succeeded(task.key)
         return receipt
 
     def _generate_mp4(self, task: Task, receipt: Receipt) -> tuple[Receipt, bytes]:

@@ -83,6 +83,7 @@ TABLES: dict[str, TablePeople] = {
     "former_keys": NO_PEOPLE,
     "retired_keys": NO_PEOPLE,
     "rejected_attempts": NO_PEOPLE,
+    "replica_gpus": NO_PEOPLE,
     "shares": NO_PEOPLE,
     "usage": NO_PEOPLE,
     "secrets": NO_PEOPLE,

@@ -16,6 +16,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from magicid._faults import is_gpu_error
 from magicid.errors import GpuMemoryError
 
 # A rank that stalls this long during a command ends the replica. It allows for one rank compiling while others wait.
@@ -30,11 +31,13 @@ class RankFailure(RuntimeError):
 
     Attributes:
         memory_error: The rank's error with its advice, if the rank ran out of memory.
+        is_gpu_error: Whether a GPU reported the error. A rank that died may have been killed for its host memory.
     """
 
     def __init__(self, problem: str, error: BaseException | None = None) -> None:
         super().__init__(problem)
         self.memory_error = error if isinstance(error, GpuMemoryError) else None
+        self.is_gpu_error = error is not None and is_gpu_error(error)
 
 
 class Channel:

@@ -18,7 +18,7 @@ def pools(monkeypatch):
     """Replace Ray Data and the models. Return the list to which the size of each started pool is appended."""
     sizes = []
 
-    def process_blocks(blocks, actor_pools):
+    def process_blocks(blocks, actor_pools, known):
         batches = map(pack_block, blocks)
         for pool in actor_pools:
             sizes.append(pool.max_actors)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from pathlib import Path
 from threading import Event
 from types import SimpleNamespace
@@ -194,7 +195,7 @@ def test_a_trainer_that_never_gets_resources_does_not_block_the_stage(
 ) -> None:
     threads, room, ended = ThreadPoolExecutor(), Event(), list[str]()
 
-    def fit(_: object, run: Run, turns: Any, name: str, workers: int) -> None:
+    def fit(_: object, run: Run, turns: Any, name: str, workers: int, workload: str) -> None:
         if name != "slot-1":
             assert room.wait(20)
         while training := turns.next.remote(name, again=False):
@@ -206,6 +207,7 @@ def test_a_trainer_that_never_gets_resources_does_not_block_the_stage(
     monkeypatch.setattr(trainers, "placement_group", lambda _: SimpleNamespace(ready=lambda: as_object_ref(int)))
     monkeypatch.setattr(trainers, "remove_placement_group", lambda _: None)
     monkeypatch.setattr(trainers, "remote_fit", lambda *arguments: as_object_ref(fit, *arguments))
+    monkeypatch.setattr(trainers, "supervised_workload", lambda *_: nullcontext(""))
     monkeypatch.setattr(trainers, "EXIT_TIMEOUT_S", 0.1)
     people = [Training(name, "sft", 4) for name in ("ada", "bo")]
     trainers.train(

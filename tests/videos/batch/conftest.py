@@ -48,7 +48,7 @@ class Campaign:
 
 @pytest.fixture
 def campaign(tmp_path, monkeypatch):
-    def process(blocks, arguments, pool, check):
+    def process(blocks, arguments, pool, check, known):
         actor = video_pool.GenerateVideos(**arguments)
         return (ray_data.unpack_block(actor(ray_data.pack_block(block))) for block in blocks)
 

@@ -166,7 +166,7 @@ def test_a_withdrawal_during_the_write_removes_the_video(campaign, monkeypatch):
 def test_a_row_that_raises_or_keeps_killing_its_worker_fails_alone(campaign, monkeypatch):
     campaign.while_making = raising(ValueError("broken"), "nods")
     assert [video.status for video in campaign.generate("ada,nods", "ada,talks")] == ["failed", "completed"]
-    monkeypatch.setattr(Attempts, "_read", lambda self, key: {"attempts": self.limit, "excused": 0})
+    monkeypatch.setattr(Attempts, "count", lambda self, key: self.limit)
     assert "the process died each time" in campaign.generate("ada,nods")[0].problem
 
 
