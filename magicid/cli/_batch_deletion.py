@@ -1,4 +1,4 @@
-"""The part of `magicid identities delete` that concerns the destinations of batches."""
+"""The part of `magicid identities delete` that concerns the destinations of batches, and buckets' old versions."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from magicid import storage
+from magicid.storage._old_versions import EXPIRE_ACTION, keeps_old_versions
 from magicid.videos._delivery import records, removal
 from magicid.videos._delivery.removal import Findings
 
@@ -29,6 +30,9 @@ def problems(run: str, identity_id: str, findings: Findings) -> Iterator[str]:
         problem = f"{video} was changed after its delivery and may still show {identity_id}, but it was not removed"
         action = "delete it if it shows this person, or else rename it"
         yield f"{problem}: {action}; then add --confirm-gone {shlex.quote(video)}"
+    for file, problem in sorted(findings.unreadable.items()):
+        action = "restore it if it is archived, or delete it yourself; then repeat this command"
+        yield f"{file} may show {identity_id}, but it was not removed ({problem}): {action}"
     for batch in findings.batches_not_found:
         problem = f"a batch that may hold videos of {identity_id} was delivered to {batch}, but is no longer there"
         by_hand = f"delete the whole batch yourself and add --confirm-gone {shlex.quote(batch)}"
@@ -42,11 +46,30 @@ def problems(run: str, identity_id: str, findings: Findings) -> Iterator[str]:
         yield f"{problem}: repeat this command once it is reachable and idle, or {by_hand}"
 
 
+def find_old_versions(run: str, identity_id: str, gone: Sequence[str], findings: Findings) -> list[str]:
+    """Return the run and the destinations whose buckets may keep old versions of the person's files.
+
+    Those that the operator confirms to be `gone` are added to the findings instead. Raises StorageError.
+    """
+    versioned = [run] if keeps_old_versions(run) else []
+    versioned += removal.with_old_versions(run, identity_id)
+    findings.confirmed_gone += [each for each in versioned if removal.is_confirmed(each, gone)]
+    return [each for each in versioned if not removal.is_confirmed(each, gone)]
+
+
+def old_versions_problem(location: str, identity_id: str) -> str:
+    """Return the message for a result of `find_old_versions`."""
+    name = storage.public_name(location)
+    problem = f"{name} is in a bucket that keeps old versions, which still hold the removed files of {identity_id}"
+    return f"{problem}: {EXPIRE_ACTION}; then add --confirm-gone {shlex.quote(name)}"
+
+
 def proof_fields(findings: Findings) -> dict[str, Any]:
     """Return the proof's entries on what the deletion has not removed itself."""
     return {
         "videos_not_found": sorted({*findings.videos_not_found}),
         "videos_changed": sorted({*findings.videos_changed}),
+        "files_unreadable": sorted(findings.unreadable),
         "batches_not_found": findings.batches_not_found,
         "confirmed_gone": [{"location": each, "statement": _STATEMENT} for each in sorted({*findings.confirmed_gone})],
     }

@@ -24,7 +24,8 @@ _PEOPLE_OR_RUN = typer.Argument(..., help="A manifest, folder of people or run, 
 _RUNS = typer.Option(..., "--run", help="A run directory, or a folder of runs. May be repeated.")
 _CONFIRM_GONE = typer.Option(
     help="A batch's video or destination that was not found, and that you know to be deleted. A destination also "
-    "stands for its missing videos. The proof records your statement. May be repeated."
+    "stands for its missing videos, and a destination or a run for the old versions that its bucket kept. "
+    "The proof records your statement. May be repeated."
 )
 _MOVED_TO = typer.Option(help="The new location of a batch's destination that was moved. May be repeated.")
 
@@ -205,8 +206,8 @@ def delete_identity(
     """Permanently delete a person's data from runs, then scan the remaining files for traces.
 
     While a job is running, the deletion stays pending until that job has completed it. Repeat the command to see its
-    status. The exit code is 1 if a file still names the person, if another identity was trained on the same photos, or
-    if a batch or one of its videos could not be found or cleared.
+    status. The exit code is 1 if a file still names the person, if another identity was trained on the same photos, if
+    a batch or one of its videos could not be found or cleared, or if a bucket keeps old versions of the removed files.
 
     An endpoint stores its generated videos separately. To delete those too, call the endpoint's DELETE
     /v1/identities/ID before running this command.
@@ -238,6 +239,7 @@ def delete_identity(
         removed = sweep.delete(location, identity)
         in_batches = remove_person(location, identity, confirm_gone or ())  # It visits only the uncleared ones.
         removed += in_batches.removed
+        old_versions = _batch_deletion.find_old_versions(location, identity, confirm_gone or (), in_batches)
         remaining = scan(location, identity, traces)
         mentions = [(name, _reason_for_keeping(name, shared_photos) or reason) for name, reason in remaining.found]
         for name in removed:
@@ -254,6 +256,8 @@ def delete_identity(
         destinations = destinations_of(location, identity)
         for problem in _batch_deletion.problems(location, identity, in_batches):
             typer.echo(problem, err=True)
+        for versioned in old_versions:
+            typer.echo(_batch_deletion.old_versions_problem(versioned, identity), err=True)
         file_counts = ", ".join(f"{count} {method}" for method, count in sorted(remaining.scanned.items()))
         nothing = "" if removed else f"found no data of {identity} to delete; "
         verdict = f"{len(mentions)} still name {identity}" if mentions else f"none names {identity}"
@@ -264,7 +268,11 @@ def delete_identity(
         if destinations and status == "complete":
             status = "pending"
             explanation = ", because a batch may still hold videos"
-        typer.echo(f"the deletion is {status}{explanation if status == 'pending' else ''}")
+        if old_versions and status == "complete":
+            status = "old_versions_remain"
+            typer.echo("the deletion has ended, but old versions of the removed files remain")
+        else:
+            typer.echo(f"the deletion is {status}{explanation if status == 'pending' else ''}")
         details = {
             "status": status,
             "scanned": dict(remaining.scanned),
@@ -272,6 +280,7 @@ def delete_identity(
             "photos_kept_with": shared_photos,
             "pushed_to": copies,
             "destinations_not_cleared": destinations,
+            "old_versions_in": list(map(storage.public_name, old_versions)),
             **_batch_deletion.proof_fields(in_batches),
             "driver_at_work": driver_running,
         }
@@ -285,7 +294,8 @@ def delete_identity(
                 "runs": reports,
             },
         )
-    if any(run["named_in"] or run["photos_kept_with"] or run["destinations_not_cleared"] for run in reports):
+    remains = ("named_in", "photos_kept_with", "destinations_not_cleared", "old_versions_in")
+    if any(run[name] for run in reports for name in remains):
         raise typer.Exit(1)
 
 

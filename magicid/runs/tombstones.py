@@ -31,6 +31,7 @@ def read(run: str, identity_id: str) -> dict[str, Any]:
         made: hashes of the data that was derived from the person's photos.
         photos: the SHA-256 of each original photo.
         pushed_to: the locations that the person's adapters were copied to.
+        old_versions_in: the destinations of batches whose buckets keep old versions of the removed files.
 
     Raises:
         StorageError: the tombstone cannot be read.

@@ -42,6 +42,8 @@ _TRANSIENT_TYPES = frozenset(
 )
 _PERMANENT_TYPES = frozenset({"SSLError", "ClientSSLError", "InvalidProxyConfigurationError"})
 
+_ARCHIVED = "InvalidObjectState"
+
 _RENEW = "renew the credentials (for S3 e.g. `aws sso login`, for GCS `gcloud auth application-default login`)"
 _LOG_IN = (
     "give credentials: for S3 a profile, a role or AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, for GCS a service "
@@ -70,7 +72,8 @@ _ACTIONS: dict[str, tuple[str, ...]] = {
     ),
     "correct the access key and its secret": ("InvalidAccessKeyId", "SignatureDoesNotMatch"),
     "set this machine's clock": ("RequestTimeTooSkewed",),
-    _ALLOW: ("AccessDenied", "AllAccessDisabled", "AccountProblem", "InvalidObjectState", "InvalidSecurity"),
+    _ALLOW: ("AccessDenied", "AllAccessDisabled", "AccountProblem", "InvalidSecurity"),
+    "restore it from its archive storage class, then run the same command again": (_ARCHIVED,),
     "make the bucket, or correct its name": ("NoSuchBucket", "InvalidBucketName"),
     _FREE_SPACE: ("QuotaExceeded", "XMinioStorageFull", "XMinioAdminBucketQuotaExceeded", "ServiceQuotaExceeded"),
 }
@@ -136,7 +139,12 @@ def outage(error: BaseException) -> bool:
 
     This is the case if the storage is full, denies access or is unavailable.
     """
-    return next_action(error, "") != ""
+    return not _is_archived(error) and next_action(error, "") != ""
+
+
+def _is_archived(error: BaseException) -> bool:
+    """Return whether an object cannot be read until it is restored from a storage class such as Glacier."""
+    return code(error) == _ARCHIVED
 
 
 def next_action(error: BaseException, otherwise: str) -> str:

@@ -48,8 +48,13 @@ def file_sizes(location: str | Path) -> dict[str, int]:
 
     Raises StorageError when the folder cannot be listed.
     """
+    return {name: size for name, (size, _) in _sizes_and_fingerprints(location).items()}
+
+
+def _sizes_and_fingerprints(location: str | Path) -> dict[str, tuple[int, str]]:
+    """Return the values of `file_sizes` and `fingerprints` from one listing. Raises StorageError."""
     files = call_with_retries("list", location, _LIST_ACTION, lambda: _file_details(location))
-    return {name: int(entry["size"] or 0) for name, entry in files.items()}
+    return {name: (int(entry["size"] or 0), str(entry)) for name, entry in files.items()}
 
 
 def fingerprints(location: str | Path) -> dict[str, str]:
@@ -120,6 +125,8 @@ def is_present(fs: fsspec.AbstractFileSystem, path: str, *, follow_symlinks: boo
 def find_remote(fs: fsspec.AbstractFileSystem, path: str) -> dict[str, dict[str, Any]]:
     """Return the details of a remote file, or of every file below a remote folder, by full path."""
     try:
+        if not S3.isdisjoint(protocols_of(fs)):
+            return _s3_files(fs, path)
         if fs.async_impl or type(fs).find is not fsspec.AbstractFileSystem.find:
             return dict(fs.find(path, detail=True))
         entries = fs.ls(path, detail=True)  # fsspec's default `find` leaves out the folders that it fails to list
@@ -135,14 +142,32 @@ def find_remote(fs: fsspec.AbstractFileSystem, path: str) -> dict[str, dict[str,
     return files
 
 
+def _s3_files(fs: fsspec.AbstractFileSystem, path: str) -> dict[str, dict[str, Any]]:
+    """Return the result of s3fs's `find`, whose time grows with the square of the number of folders."""
+    bucket = path.partition("/")[0]
+    files = {}
+    for page in _s3_pages(fs, path):
+        for entry in page.get("Contents", []):
+            name = f"{bucket}/{entry['Key']}"
+            files[name] = {**entry, "Key": name, "type": "file", "size": entry["Size"], "name": name}
+    if not files and "/" in path.rstrip("/") and (entry := fs.info(path))["type"] == "file":
+        return {entry["name"]: {**entry, "Key": entry["name"]}}
+    return files
+
+
 def _s3_children(fs: fsspec.AbstractFileSystem, path: str) -> Iterator[tuple[str, bool]]:
     """Yield each entry's path, and whether it is a folder. For an empty folder, `ls` would list its parent as well."""
-    bucket, _, folder = path.rstrip("/").partition("/")
-    request = {"Bucket": bucket, "Prefix": f"{folder}/".lstrip("/"), "Delimiter": "/", **fs.req_kw}
-    while True:
-        page = fs.call_s3("list_objects_v2", **request)
+    bucket = path.partition("/")[0]
+    for page in _s3_pages(fs, path, Delimiter="/"):
         yield from ((f"{bucket}/{entry['Prefix']}".rstrip("/"), True) for entry in page.get("CommonPrefixes", []))
         yield from ((f"{bucket}/{entry['Key']}".rstrip("/"), False) for entry in page.get("Contents", []))
+
+
+def _s3_pages(fs: fsspec.AbstractFileSystem, path: str, **options: str) -> Iterator[dict[str, Any]]:
+    bucket, _, folder = path.rstrip("/").partition("/")
+    request = {"Bucket": bucket, "Prefix": f"{folder}/".lstrip("/"), **options, **fs.req_kw}
+    while True:
+        yield (page := fs.call_s3("list_objects_v2", **request))
         if not page.get("IsTruncated"):
             return
         request["ContinuationToken"] = page["NextContinuationToken"]

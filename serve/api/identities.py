@@ -81,6 +81,7 @@ async def delete_identity(
         photos_elsewhere=await run_in_threadpool(_is_any_visible, call, removed.photos_kept_with),
         pushed_to=removed.pushed_to,
         videos_elsewhere=bool(removed.destinations_not_cleared),
+        old_versions_remain=bool(removed.old_versions_in),
     )
 
 

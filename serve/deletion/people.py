@@ -20,6 +20,7 @@ from itertools import product
 from time import sleep
 from typing import Literal
 
+from magicid import storage
 from magicid.errors import MagicIDError, StorageError
 from magicid.operations.deletion import sweep
 from magicid.people.privacy import blocks, consent, permission, same_photos
@@ -27,8 +28,10 @@ from magicid.people.privacy.taken_down import person_key
 from magicid.runs import deletions, ledger
 from magicid.runs.directory import Run
 from magicid.runs.ledger import Record
+from magicid.storage._old_versions import EXPIRE_ACTION, keeps_old_versions
 from magicid.utils import ids
 from magicid.videos._delivery.records import destinations_of, left_by_deletion
+from magicid.videos._delivery.removal import with_old_versions
 from serve.database import Database
 from serve.deletion.removal import Failures, remove_queued_files
 from serve.enrolment import progress
@@ -59,6 +62,7 @@ class Removed:
         photos_kept_with: For each other person of any tenant who has some of the same photos, their number.
         pushed_to: The locations to which the person's adapters were pushed.
         destinations_not_cleared: The destinations of batches that may still hold the person's videos.
+        old_versions_in: The run, the endpoint's videos and the destinations, if their buckets keep old versions.
     """
 
     adapters: list[str] = field(default_factory=list)
@@ -67,6 +71,7 @@ class Removed:
     photos_kept_with: dict[str, int] = field(default_factory=dict)
     pushed_to: list[str] = field(default_factory=list)
     destinations_not_cleared: list[str] = field(default_factory=list)
+    old_versions_in: list[str] = field(default_factory=list)
 
 
 @dataclass
@@ -142,6 +147,7 @@ class PersonDeletion:
         file_failures.raise_first()
 
         self._lift_photo_take_downs(request)
+        removed.old_versions_in += self._versioned_locations(identity_id)
         return self._complete(request, removed, are_files_gone=are_files_gone, is_resumed=is_resumed)
 
     def find_earlier_deletions(self, sender: Sender, requested_id: str) -> set[str]:
@@ -158,7 +164,7 @@ class PersonDeletion:
                 id_hashes.add(requested_hash)
         return id_hashes
 
-    def resume(self, sender: Sender, id_hashes: set[str], removed: Removed) -> Status:
+    def resume(self, sender: Sender, requested_id: str, id_hashes: set[str], removed: Removed) -> Status:
         """Continue these people's deletions for a repeated request. Add the results to `removed`, and return a status.
 
         An id from an identity manifest can pass to another tenant's person. That person's deletion is skipped, although
@@ -186,7 +192,39 @@ class PersonDeletion:
         pending_hashes = {blocks.id_hash(name) for name in pending_ids}
         for id_hash in own_hashes - pending_hashes:
             removed.destinations_not_cleared += left_by_deletion(self.run.location, id_hash)
+        removed.old_versions_in += self._versioned_locations(requested_id)
+        self.hide_other_tenants_batches(sender, requested_id, removed, is_repeated=True)
         return "pending" if "pending" in statuses else self._status_in_run(*resumable_ids)
+
+    def hide_other_tenants_batches(
+        self, sender: Sender, identity_id: str, removed: Removed, *, is_repeated: bool = False
+    ) -> None:
+        """Drop the destinations of another tenant's person with the same id from `removed`, which a response shows.
+
+        A destination belongs to the first audited deletion that names it. If none does, it is newer than those.
+        """
+        entries = AuditLog(self.database).deletions_of(identity_id)
+
+        def is_own(location: str) -> bool:
+            for entry in entries:
+                if location in entry.detail.get("destinations_not_cleared", []) + entry.detail.get(
+                    "old_versions_in", []
+                ):
+                    return sender.acts_for(entry.tenant, *entry.detail.get("owners", []))
+            return sender.admin or not (is_repeated and entries)
+
+        shared = self._own_stores()
+        removed.destinations_not_cleared = list(filter(is_own, removed.destinations_not_cleared))
+        removed.old_versions_in = [each for each in removed.old_versions_in if each in shared or is_own(each)]
+
+    def _own_stores(self) -> dict[str, str]:
+        """Return the locations of the run and of the endpoint's videos, by their names without credentials."""
+        return {storage.public_name(each): each for each in (self.run.location, self.settings.clips_location)}
+
+    def _versioned_locations(self, identity_id: str) -> list[str]:
+        """Return the locations whose buckets keep old versions of the person's removed files."""
+        stores = [name for name, location in self._own_stores().items() if keeps_old_versions(location)]
+        return stores + with_old_versions(self.run.location, identity_id)
 
     def _deny(self, request: DeletionRequest, failures: Failures) -> bool:
         """Try to mark the person as deleted, and return whether that succeeded."""
@@ -246,16 +284,18 @@ class PersonDeletion:
                 "photos_kept_with": removed.photos_kept_with,
                 "pushed_to": removed.pushed_to,
                 "destinations_not_cleared": removed.destinations_not_cleared,
+                "old_versions_in": removed.old_versions_in,
+                "next_action": f"for each of old_versions_in, {EXPIRE_ACTION}" if removed.old_versions_in else "",
             }
             copies = {name: value for name, value in copies.items() if value}
-            self.jobs.take_downs.people.complete(request, status=status, **copies)
+            audited = "old_versions_remain" if removed.old_versions_in and status == "complete" else status
+            self.jobs.take_downs.people.complete(request, status=audited, **copies)
         return status
 
     def _may_resume(self, sender: Sender, identity_id: str) -> bool:
         """Return whether the sender acts for the requester or an owner in this id's last audited deletion, if any."""
-        log = AuditLog(self.database).read(subject=identity_id)
-        last = next((entry for entry in reversed(log) if entry.action == "identity.delete"), None)
-        return last is None or sender.acts_for(last.tenant, *last.detail.get("owners", []))
+        entries = AuditLog(self.database).deletions_of(identity_id)
+        return not entries or sender.acts_for(entries[-1].tenant, *entries[-1].detail.get("owners", []))
 
     def _delete_from_run(self, identity_id: str, removed: Removed) -> None:
         """Delete the person from the run, and add the results to `removed`."""

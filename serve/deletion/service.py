@@ -255,14 +255,20 @@ class Deleter:
                     raise
                 if key_receipt:
                     self._enrolments.hashes.add_to_holders(deleted_hashes, key_receipt)
-                return requested_id, partial(self._people.resume, sender, deleted_hashes)
+                return requested_id, partial(self._people.resume, sender, requested_id, deleted_hashes)
             if deleted_hashes and id_hash(person.identity_id) not in deleted_hashes:  # The id has been reused.
-                return requested_id, partial(self._people.resume, sender, deleted_hashes)
+                return requested_id, partial(self._people.resume, sender, requested_id, deleted_hashes)
             request = self._people.take_down(sender, person, key_receipt)
 
         with suppress(StorageError):  # `carry_out` tries again, and deletes the videos before it reports the error.
             self._people.mark_deleted(request)
-        return request.name, partial(self._people.carry_out, request)
+
+        def carry_out(removed: Removed) -> Status:
+            status = self._people.carry_out(request, removed)
+            self._people.hide_other_tenants_batches(sender, request.identity_id, removed)
+            return status
+
+        return request.name, carry_out
 
     def _take_down_photo(
         self, sender: Sender, requested_id: str, name: str, *, cascade: bool

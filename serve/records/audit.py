@@ -79,3 +79,10 @@ class AuditLog:
             query = query.where(audit.c.subject == subject)
         with self._database.reading() as connection:
             return [AuditEntry(**row) for row in connection.execute(query).mappings().all()]
+
+    def deletions_of(self, identity_id: str) -> list[AuditEntry]:
+        """Return the finished deletions of the people who had this id in any letter case, oldest first."""
+        is_wanted = (audit.c.action == "identity.delete", sa.func.lower(audit.c.subject) == identity_id.lower())
+        with self._database.reading() as connection:
+            rows = connection.execute(sa.select(audit).where(*is_wanted).order_by(audit.c.id)).mappings()
+            return [AuditEntry(**row) for row in rows]

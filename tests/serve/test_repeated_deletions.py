@@ -9,6 +9,7 @@ from magicid.errors import StorageError
 from magicid.operations.deletion import sweep
 from magicid.runs import deletions, tombstones
 from magicid.runs.lease import Lease
+from magicid.videos._delivery import records
 from serve.deletion import people
 from serve.enrolment.reconciler import FULL_PASS_S
 from tests.serve.calls import error_of
@@ -155,3 +156,21 @@ def test_a_slow_request_that_the_dispatcher_also_carries_out_is_audited_once(ben
         "identity.take_down",
         "identity.delete",
     ]
+
+
+@pytest.mark.parametrize("spelling", ["ada", "ADA"])
+@pytest.mark.parametrize("has_batch", ["team-a", "team-b"])
+def test_videos_elsewhere_says_nothing_about_another_tenants_person_with_the_same_id(tmp_path, has_batch, spelling):
+    bench = Bench(tmp_path)
+
+    def videos_elsewhere(client):
+        return ok(client.delete(f"/v1/identities/{spelling}", headers={"Idempotency-Key": "1"}))["videos_elsewhere"]
+
+    for tenant, client in (("team-a", bench.a), ("team-b", bench.b)):
+        if tenant == "team-b":
+            storage.remove(bench.run.path(tombstones.TOMBSTONES))
+            publish(bench.run.location, "ada", tenant)
+        if tenant == has_batch:
+            records.add(bench.run.location, "ada", "memory://moved-away")
+        assert videos_elsewhere(client) is (tenant == has_batch)
+    assert [videos_elsewhere(bench.a), videos_elsewhere(bench.b)] == [has_batch == "team-a", has_batch == "team-b"]

@@ -26,6 +26,7 @@ from magicid.runs import deletions, layout, lease, tombstones
 from magicid.runs.directory import PERSONAL_CLIPS, SENT_LIST, Run, revision_uri
 from magicid.runs.layout import Deletion
 from magicid.runs.lock import rewriting
+from magicid.storage import errors as storage_errors
 from magicid.utils import ids
 from magicid.utils._threads import in_parallel
 from magicid.videos._delivery import removal
@@ -170,7 +171,14 @@ def _sweep_until_clean(run: Run, identity_id: str) -> tuple[list[str], bool]:
     """Return what the sweeps removed, and whether the last one found nothing."""
     removed: list[str] = []
     for _ in range(_SWEEPS):
-        found = erase_person(run.location, identity_id) + delete_adapters(run.location, identity_id)
+        try:
+            found = erase_person(run.location, identity_id)
+        except StorageError as error:
+            if not storage_errors.outage(error):  # One unreadable table must not keep the adapters and the videos.
+                delete_adapters(run.location, identity_id)
+                removal.remove_person(run.location, identity_id)
+            raise
+        found += delete_adapters(run.location, identity_id)
         if not found:
             break
         removed += found

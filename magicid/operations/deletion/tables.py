@@ -18,6 +18,7 @@ from magicid.errors import StorageError
 from magicid.runs import layout
 from magicid.runs.directory import Run
 from magicid.runs.lock import rewriting
+from magicid.storage.errors import _is_archived
 
 _VIDEO_SUFFIXES = (".mp4", ".mov", ".mkv", ".webm", ".avi")
 
@@ -70,7 +71,8 @@ class SharedTable:
             if content is None:
                 if self.declared.is_partial:
                     return self._remove(self.name)
-                problem = f"{storage.public_name(self.run.path(self.name))} is damaged and may name {self.identity_id}"
+                file = storage.public_name(self.run.path(self.name))
+                problem = f"{file} is damaged and may name {self.identity_id}, or it is archived"
                 raise StorageError(problem, "restore or remove that file, then delete the person again")
             keep = [not self._is_theirs(row) for row in content.rows]
             if all(keep):
@@ -88,7 +90,7 @@ class SharedTable:
         return self.declared.kind.row_names(row, self.identity_id, self.clip_ids)
 
     def _read(self) -> _Content | None:
-        """Parse the file into rows. Return None if it is a damaged Parquet file that the run itself wrote."""
+        """Parse the file into rows. Return None if it is archived, or a damaged Parquet file that the run wrote."""
         kind = self.declared.kind
         empty = _Content([], lambda _: b"")
         try:
@@ -96,6 +98,8 @@ class SharedTable:
         except StorageError as error:
             if storage.is_missing(error):  # A driver has replaced it with a newer file.
                 return empty
+            if _is_archived(error):
+                return None
             raise
         if not kind.pattern.endswith(".parquet"):
             records = data.splitlines(keepends=True) if kind.pattern.endswith(".jsonl") else [data]

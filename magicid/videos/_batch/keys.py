@@ -114,7 +114,7 @@ class RowKeys:
         for people, their_rows in rows_by_people.items():
             stored_records = [_KnownRow(**record) for record in stored[people]]
             earlier = stored_records or migrated[people]
-            records = _match_records(their_rows, earlier)
+            records = _match_records(their_rows, earlier, self._inventory)
             tasks += [row.to_task(record.key, record.seed) for row, record in zip(their_rows, records)]
 
             # A row that has left the table keeps its record as long as the destination knows its video.
@@ -165,7 +165,7 @@ class RowKeys:
         return known
 
 
-def _match_records(rows: Sequence[CheckedRow], earlier: Sequence[_KnownRow]) -> list[_KnownRow]:
+def _match_records(rows: Sequence[CheckedRow], earlier: Sequence[_KnownRow], inventory: Inventory) -> list[_KnownRow]:
     """Return each row's current record, with the key and seed of the earlier record that matches it, if any."""
     rows_by_request = defaultdict(list)
     earlier_by_request = defaultdict(list)
@@ -180,13 +180,18 @@ def _match_records(rows: Sequence[CheckedRow], earlier: Sequence[_KnownRow]) -> 
     for request, equal in rows_by_request.items():
         cells = [matching.hash_cells(row.row.columns) for row in equal]
         before = earlier_by_request[request]
-        pairs = matching.match_rows(cells, [each.cells for each in before]) if before else {}
+        pairs = _pair(cells, before, inventory) if before else {}
         for place, row in enumerate(equal):
             if place in pairs:
                 known[row.index] = before[pairs[place]]._replace(cells=cells[place])
             else:
                 known[row.index] = _KnownRow(request, *_allocate_key_and_seed(row, copies, taken), cells[place])
     return [known[row.index] for row in rows]
+
+
+def _pair(cells: Sequence[matching.Cells], earlier: Sequence[_KnownRow], inventory: Inventory) -> dict[int, int]:
+    earlier_cells = [each.cells for each in earlier]
+    return matching.match_rows(cells, earlier_cells, lambda index: inventory.is_touched(earlier[index].key))
 
 
 def _allocate_key_and_seed(row: CheckedRow, copies: Counter[str], taken: Collection[str]) -> tuple[str, int]:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections import defaultdict, deque
-from collections.abc import Mapping, Sequence
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Mapping, Sequence
 
 from magicid import storage
 from magicid.people.lists.columns import plain_name
@@ -23,13 +23,20 @@ def hash_cells(cells: Mapping[str, str | None]) -> Cells:
     }
 
 
-def match_rows(rows: Sequence[Cells], earlier: Sequence[Cells]) -> dict[int, int]:
+def match_rows(
+    rows: Sequence[Cells], earlier: Sequence[Cells], is_touched: Callable[[int], bool] = lambda _: False
+) -> dict[int, int]:
     """Map as many indices of `rows` as possible to distinct indices of `earlier`.
 
     A column identifies rows the better, the more distinct values it has kept. Rows are compared by all columns, then
     by fewer and fewer of the best ones, and then by each single column. The rest are paired in their order.
+
+    Args:
+        is_touched: Returns whether a user has changed or moved an earlier row's video, which may then be meant for one
+            customer only. Such a row is paired only with a row that is clearly the same.
     """
     earlier = _with_current_headers(earlier, rows)
+    occurrences = Counter(cell for cells in earlier for cell in cells.items())
     pairs: dict[int, int] = {}
     unmatched = dict(enumerate(earlier))
     for columns in _columns_to_compare(rows, earlier):
@@ -39,11 +46,21 @@ def match_rows(rows: Sequence[Cells], earlier: Sequence[Cells]) -> dict[int, int
         for index, cells in enumerate(rows):
             if index in pairs:
                 continue
-            equal = unmatched_by_values.get(tuple(map(cells.get, columns)))
-            if equal:
-                pairs[index] = equal.popleft()
-                del unmatched[pairs[index]]
+            equal = unmatched_by_values[tuple(map(cells.get, columns))]
+            fitting = (
+                each for each in equal if _is_same_row(cells, earlier[each], occurrences) or not is_touched(each)
+            )
+            if (match := next(fitting, None)) is not None:
+                pairs[index] = match
+                equal.remove(match)
+                del unmatched[match]
     return pairs
+
+
+def _is_same_row(cells: Cells, earlier: Cells, occurrences: Counter[tuple[str, str]]) -> bool:
+    """Return whether a row has an earlier row's distinctive cells, or all of its cells if none is distinctive."""
+    distinctive = [name for name, value in earlier.items() if occurrences[name, value] == 1 and name in cells]
+    return all(cells.get(name) == earlier[name] for name in distinctive or earlier)
 
 
 def _columns_to_compare(rows: Sequence[Cells], earlier: Sequence[Cells]) -> list[list[str]]:

@@ -10,6 +10,7 @@ from magicid import storage
 from magicid.errors import ManifestError, StorageError
 from magicid.people.privacy.blocks import id_hash
 from magicid.runs.directory import Run
+from magicid.storage import errors as storage_errors
 from magicid.storage._single_files import read_if_present
 from magicid.utils._threads import in_parallel
 from magicid.videos._delivery import gallery, results
@@ -92,14 +93,32 @@ class Destination:
             storage.remove(self.path(stored.path))
             self._supersede(replace(stored, is_stored=False))
 
+    def note_removal(self, receipt: Receipt) -> None:
+        """Record that magicid has removed a video, so that its receipt can stay without reporting it as lost."""
+        self._write_receipt(replace(receipt, is_stored=False))
+
     def remove_receipt(self, receipt: Receipt) -> None:
         """Remove a receipt, after which nothing identifies its video."""
         storage.remove(self._receipt_file(receipt))
 
-    def receipts(self, identity_id: str = "") -> list[Receipt]:
-        """Read all receipts, or only those of the videos that show one person."""
+    def receipts(self, identity_id: str = "", unreadable: dict[str, str] | None = None) -> list[Receipt]:
+        """Read all receipts, or only those of the videos that show one person.
+
+        Args:
+            unreadable: If given, it receives the problem of each receipt that is lastingly unreadable, by its location.
+        """
+
+        def read(file: str) -> Receipt | None:
+            try:
+                return self._read_receipt(file)
+            except StorageError as error:
+                if unreadable is None or storage_errors.transient(error):
+                    raise
+                unreadable[file] = error.problem
+                return None
+
         files = [file for file in self._entries("receipts", identity_id) if file.endswith(".json")]
-        return [receipt for receipt in in_parallel(self._read_receipt, files) if receipt]
+        return [receipt for receipt in in_parallel(read, files) if receipt]
 
     def pinned_versions(self, identity_id: str) -> dict[str, str]:
         """Return the versions that an earlier job chose for a person, by the alias that the rows named."""
@@ -124,18 +143,20 @@ class Destination:
         files = [*self._entries("unfinished", identity_id), *self._entries("rows", identity_id)]
         in_parallel(storage.remove, [*files, self._versions_file(identity_id)])
 
-    def write_results(self, rows: Sequence[Row], *, adds_rows: bool) -> None:
+    def write_results(self, rows: Sequence[Row], *, adds_rows: bool, keeps_csv: bool = False) -> None:
         """Write both tables and the gallery. The caller holds the lock of `state`.
 
         A deletion reads only the Parquet table, so the other files must never hold a row that it lacks, even after an
-        interruption. Unless `adds_rows` is set, all three stay readable meanwhile.
+        interruption. Unless `adds_rows` is set, all three stay readable meanwhile. With `keeps_csv`, the caller has
+        already updated the CSV file.
         """
         for name in SUMMARIES:
             storage.remove_partials(self.path(name))
         if adds_rows:
             self.remove_summaries([GALLERY, CSV])
             storage.write_table(self.path(TABLE), rows, results.schema_of(rows))
-        storage.write_bytes(self.path(CSV), results.to_csv(rows))
+        if not keeps_csv:
+            storage.write_bytes(self.path(CSV), results.to_csv(rows))
         storage.write_bytes(self.path(GALLERY), gallery.render(rows).encode())
         if not adds_rows:
             storage.write_table(self.path(TABLE), rows, results.schema_of(rows))

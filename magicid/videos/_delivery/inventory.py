@@ -13,6 +13,8 @@ from typing import NamedTuple
 
 from magicid import storage
 from magicid.errors import StorageError
+from magicid.storage import errors as storage_errors
+from magicid.storage.listing import _sizes_and_fingerprints
 from magicid.utils._threads import in_parallel
 from magicid.videos._delivery.destination import STATE, SUMMARIES, Destination
 from magicid.videos._delivery.names import file_key
@@ -64,17 +66,30 @@ class Inventory:
 
     Args:
         finds_copies: Whether to hash every file that has the size of a video. Otherwise a file with the expected name
-            and size is not read, so that a resume does not download the batch.
+            and size is not read, so that a resume does not download the batch. With it, a file that cannot be read is
+            noted instead of raising an error.
+        earlier: An inventory of the same destination, whose hashes are reused for the unchanged files.
 
     Attributes:
         sizes: The bytes of each file by its path, without magicid's own files.
         videos: The state of each receipt's video, by key.
+        unreadable: Why a file that may be one of the videos could not be read, by its path.
     """
 
-    def __init__(self, destination: Destination, receipts: Iterable[Receipt], *, finds_copies: bool = False) -> None:
+    def __init__(
+        self,
+        destination: Destination,
+        receipts: Iterable[Receipt],
+        *,
+        finds_copies: bool = False,
+        earlier: Inventory | None = None,
+    ) -> None:
         self._destination = destination
-        self._hashes: dict[str, str] = {}
-        self.sizes = _list_files(destination)
+        self._finds_copies = finds_copies
+        self._files = _list_files(destination)
+        self._hashes: dict[str, str] = earlier._hashes_of(self._files) if earlier else {}
+        self.sizes = {path: size for path, (size, _) in self._files.items()}
+        self.unreadable: dict[str, str] = {}
         self.videos = {receipt.key: Video(receipt) for receipt in receipts}
         written = [video.receipt for video in self.videos.values() if not video.receipt.rejection]
         self.videos |= self._locate(written, {} if finds_copies else self._untouched(written), finds_copies)
@@ -83,6 +98,16 @@ class Inventory:
         """Return whether the video with this key exists or was rejected."""
         video = self.videos.get(key)
         return video is not None and bool(video.path or video.receipt.rejection)
+
+    def is_touched(self, key: str) -> bool:
+        """Return whether a user has changed or moved the video with this key. This may read its file."""
+        video = self.videos.get(key)
+        if video is None or video.path is None:
+            return False
+        if video.path != video.receipt.path:
+            return True
+        self._read_hashes([video.path])  # An edit may have kept the size.
+        return self._hashes[video.path] != video.receipt.sha256
 
     def unconfirmed(self) -> list[Receipt]:
         """Return the receipts of the videos that exist, although their workers died before they could record that."""
@@ -116,6 +141,10 @@ class Inventory:
     def _receipts_by_name(self) -> dict[str, Receipt]:
         videos = sorted(self.videos.values(), key=lambda video: video.receipt.is_stored)
         return {file_key(path): video.receipt for video in videos for path in video.copies}
+
+    def _hashes_of(self, files: Mapping[str, tuple[int, str]]) -> dict[str, str]:
+        """Return the known hashes of the files that are the same in a later listing."""
+        return {path: found for path, found in self._hashes.items() if found and files.get(path) == self._files[path]}
 
     def _untouched(self, receipts: Sequence[Receipt]) -> dict[str, str]:
         """Return the presumed hash of each file whose name and size fit exactly one receipt."""
@@ -161,9 +190,12 @@ class Inventory:
         except StorageError as error:
             if storage.is_missing(error):  # It has been moved since the listing.
                 return ""
+            if self._finds_copies and not storage_errors.transient(error):
+                self.unreadable[path] = error.problem
+                return ""
             raise
 
 
-def _list_files(destination: Destination) -> dict[str, int]:
-    sizes = storage.file_sizes(destination.location)
-    return {path: size for path, size in sizes.items() if path.partition("/")[0] not in ("", STATE, *SUMMARIES)}
+def _list_files(destination: Destination) -> dict[str, tuple[int, str]]:
+    files = _sizes_and_fingerprints(destination.location)
+    return {path: details for path, details in files.items() if path.partition("/")[0] not in ("", STATE, *SUMMARIES)}

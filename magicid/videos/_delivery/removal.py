@@ -4,22 +4,27 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import PurePosixPath
+from typing import TypeVar
 
 from magicid import storage
 from magicid.errors import StorageError
-from magicid.runs import layout, lease
+from magicid.runs import layout, lease, tombstones
 from magicid.runs.lock import rewriting
+from magicid.storage import errors as storage_errors
+from magicid.storage._old_versions import keeps_old_versions
+from magicid.storage._single_files import read_if_present
 from magicid.utils import ids
 from magicid.utils._threads import in_parallel
-from magicid.videos._delivery import records
-from magicid.videos._delivery.destination import SUMMARIES, TABLE, Destination
+from magicid.videos._delivery import edited_csv, records
+from magicid.videos._delivery.destination import CSV, GALLERY, SUMMARIES, TABLE, Destination
 from magicid.videos._delivery.inventory import Inventory, Video
-from magicid.videos._delivery.results import VIDEOS
+from magicid.videos._delivery.results import VIDEOS, Row
 
+T = TypeVar("T")
 logger = logging.getLogger(__name__)
 
 
@@ -31,6 +36,7 @@ class Findings:
         removed: The files that were found and removed, and the rewritten ones with their number of removed rows.
         videos_not_found, batches_not_found: What a user has deleted or moved away.
         videos_changed: The files that have the name of a person's video, but other content. They are not removed.
+        unreadable: The problem of each file that may show the person, but cannot be read. They are not removed.
         confirmed_gone: The missing videos and batches that the operator has declared to be gone.
         postponed: The records of the destinations that are unreachable, or where a job may still write.
     """
@@ -39,6 +45,7 @@ class Findings:
     videos_not_found: list[str] = field(default_factory=list)
     batches_not_found: list[str] = field(default_factory=list)
     videos_changed: list[str] = field(default_factory=list)
+    unreadable: dict[str, str] = field(default_factory=dict)
     confirmed_gone: list[str] = field(default_factory=list)
     postponed: list[records.Record] = field(default_factory=list)
 
@@ -57,11 +64,24 @@ def remove_person(run: str, identity_id: str, gone: Collection[str] = ()) -> Fin
     for record in records.read(run, identity_id):
         try:
             if _clear(record, identity_id, confirmed, findings):
+                is_there = Destination(record.location).batch_id() is not None
+                if is_there and keeps_old_versions(Destination(record.location).state.location):
+                    tombstones.update(run, identity_id, old_versions_in=[record.location])
                 storage.remove(records.file_of(run, identity_id, record))
         except StorageError as error:
             logger.warning("A deletion could not clear %s: %s", record.location, error.problem)
             findings.postponed.append(record)
     return findings
+
+
+def with_old_versions(run: str, identity_id: str) -> list[str]:
+    """Return the cleared destinations whose buckets keep old versions of a person's files. Raises StorageError."""
+    return list(tombstones.read(run, identity_id).get("old_versions_in", []))
+
+
+def is_confirmed(location: str, gone: Collection[str]) -> bool:
+    """Return whether a location is among those that the operator confirms to be gone, in any spelling."""
+    return _comparable(location) in map(_comparable, gone)
 
 
 def follow_move(run: str, identity_id: str, location: str) -> bool:
@@ -92,7 +112,8 @@ def _clear(record: records.Record, identity_id: str, confirmed: Collection[str],
         return is_all_confirmed
     job = lease.newest(destination.state)
     is_idle = job is None or not lease.may_still_write(job)
-    inventory = _inventory_of(destination, identity_id)
+    unreadable: dict[str, str] = {}
+    inventory = _inventory_of(destination, identity_id, unreadable)
     videos = [each for each in inventory.videos.values() if ids.key(identity_id) in map(ids.key, each.receipt.people)]
     owners = {path: video.receipt.key for video in videos for path in video.copies}
 
@@ -108,6 +129,10 @@ def _clear(record: records.Record, identity_id: str, confirmed: Collection[str],
         if video.changed_sha256:
             findings.videos_changed.append(location)
             return False
+        if any(receipt.path == path or receipt.size in (None, inventory.sizes[path]) for path in inventory.unreadable):
+            if video.copies and receipt.path not in inventory.unreadable:
+                destination.note_removal(receipt)
+            return False  # The receipt identifies the file once it can be read.
         if video.is_lost:
             if not is_all_confirmed and _comparable(location) not in confirmed:
                 findings.videos_not_found.append(location)
@@ -119,36 +144,88 @@ def _clear(record: records.Record, identity_id: str, confirmed: Collection[str],
 
     are_gone = all(in_parallel(remove, videos))
     destination.remove_state_of(identity_id)
-    findings.removed += _remove_rows(destination, identity_id)
+    findings.removed += _remove_rows(destination, identity_id, unreadable)
+    findings.unreadable |= unreadable
     _remove_empty_folders(destination, inventory, [*owners, *(video.receipt.path for video in videos)])
     if not is_idle:
         findings.postponed.append(record)
-    return are_gone and is_idle
+    return are_gone and is_idle and not unreadable
 
 
-def _inventory_of(destination: Destination, identity_id: str) -> Inventory:
-    """Find all copies of a person's videos. Others' receipts are read only to explain a file that looks changed."""
-    receipts = destination.receipts(identity_id)
+def _inventory_of(destination: Destination, identity_id: str, unreadable: dict[str, str]) -> Inventory:
+    """Find all copies of a person's videos, and add the files that may be theirs but cannot be read to `unreadable`.
+
+    Others' receipts are read only to explain a file that looks changed or is unreadable.
+    """
+    receipts = destination.receipts(identity_id, unreadable)
     inventory = Inventory(destination, receipts, finds_copies=True)
     unknown = {video.changed_sha256 for video in inventory.videos.values() if video.changed_sha256}
-    if unknown and (others := [each for each in destination.receipts() if each.sha256 in unknown]):
-        return Inventory(destination, receipts + others, finds_copies=True)
+    others = (
+        [each for each in destination.receipts(unreadable={}) if each not in receipts]
+        if unknown or inventory.unreadable
+        else []
+    )
+    if explaining := [each for each in others if each.sha256 in unknown]:
+        inventory = Inventory(destination, receipts + explaining, finds_copies=True, earlier=inventory)
+    own_paths = {each.path for each in receipts}
+    for each in others:
+        if each.is_stored and each.path not in own_paths and each.size in (None, inventory.sizes.get(each.path)):
+            inventory.unreadable.pop(each.path, None)
+    unreadable |= {destination.path(path): problem for path, problem in inventory.unreadable.items()}
     return inventory
 
 
-def _remove_rows(destination: Destination, identity_id: str) -> list[str]:
+def _remove_rows(destination: Destination, identity_id: str, unreadable: dict[str, str]) -> list[str]:
+    """Remove a person from the tables and the gallery, and return a line for each changed file."""
+    table = destination.path(TABLE)
     with rewriting(destination.state):
-        storage.remove_partials(destination.path(TABLE))
-        present = [file for file in map(destination.path, SUMMARIES) if storage.exists(file)]
-        if destination.path(TABLE) not in present:  # The others cannot be rebuilt without the table.
-            destination.remove_summaries()
-            return present
-        rows = storage.read_table(destination.path(TABLE))
+        for name in SUMMARIES:
+            storage.remove_partials(destination.path(name))
+        present = [file for file in map(destination.path, (GALLERY, TABLE)) if storage.exists(file)]
+        rows = _read_or_note(storage.read_table, table, unreadable) if table in present else None
+        theirs = [row for row in rows or () if ids.key(identity_id) in layout.people_of(row["people"])]
+        changes, is_csv_done = _filter_csv(destination, identity_id, theirs, unreadable)
+        if rows is None:  # The others cannot be rebuilt without the table.
+            names = [
+                name
+                for name in ([GALLERY] if is_csv_done else [GALLERY, CSV])
+                if storage.exists(destination.path(name))
+            ]
+            destination.remove_summaries(names)
+            return changes + [destination.path(name) for name in names]
+        if not theirs:
+            return changes
         kept = [row for row in rows if ids.key(identity_id) not in layout.people_of(row["people"])]
-        if len(kept) == len(rows):
-            return []
-        destination.write_results(kept, adds_rows=False)
-    return [f"{file}: {len(rows) - len(kept)} rows" for file in present]
+        destination.write_results(kept, adds_rows=False, keeps_csv=is_csv_done)
+    if not is_csv_done:
+        changes.append(f"{destination.path(CSV)}: {len(theirs)} rows, and all edits, because its columns were changed")
+    return changes + [f"{file}: {len(theirs)} rows" for file in present]
+
+
+def _filter_csv(
+    destination: Destination, identity_id: str, their_rows: Sequence[Row], unreadable: dict[str, str]
+) -> tuple[list[str], bool]:
+    """Remove a person's rows from the CSV file. Return a line if it changed, and False if it must be replaced."""
+    file = destination.path(CSV)
+    content = _read_or_note(read_if_present, file, unreadable)
+    if content is None:
+        return [], True
+    if (filtered := edited_csv.without_person(content, identity_id, their_rows)) is None:
+        return [], False
+    content, count = filtered
+    if count:
+        storage.write_bytes(file, content)
+    return [f"{file}: {count} rows"] if count else [], True
+
+
+def _read_or_note(read: Callable[[str], T], file: str, unreadable: dict[str, str]) -> T | None:
+    try:
+        return read(file)
+    except StorageError as error:
+        if storage_errors.transient(error):
+            raise
+        unreadable[file] = error.problem
+        return None
 
 
 def _remove_empty_folders(destination: Destination, inventory: Inventory, paths: Iterable[str]) -> None:

@@ -35,6 +35,11 @@ class IdentityDeleted(BaseModel):
         description="Whether the destination of a batch job may still hold videos of the person. The operator's audit "
         "log names it.",
     )
+    old_versions_remain: bool = Field(
+        False,
+        description="Whether a bucket keeps old versions of the removed files, even if `status` is `complete`. Ask the "
+        "operator to expire them. The audit log names the locations.",
+    )
 
 
 class ModelList(BaseModel):

@@ -1,12 +1,26 @@
 """A batch in a bucket: its content types, its requests, and its deletion."""
 
+import uuid
+from unittest import mock
+
 import fsspec
 import pytest
+from typer.testing import CliRunner
 
 from magicid import storage
+from magicid.cli import app
+from magicid.errors import StorageError
+from magicid.operations.deletion import sweep
+from magicid.runs import deletions
+from magicid.runs.directory import SENT_LIST, Run
 from magicid.storage import _s3
+from magicid.storage._old_versions import keeps_old_versions
+from magicid.storage.listing import find_remote
+from magicid.videos._delivery.destination import Destination
+from magicid.videos._delivery.inventory import Inventory
 from ray_jobs.video_pool import load_maker
 from tests.object_store import BUCKET, gcs_bucket, s3_bucket
+from tests.serve.enrolment_bench import Bench, ok
 from tests.videos.batch.reviewing import delete
 
 pytestmark = [pytest.mark.slow, pytest.mark.process_timing]
@@ -69,3 +83,109 @@ def test_a_folder_is_listed_across_pages(bucket, monkeypatch):
         storage.write_bytes(f"{bucket}/pages/{name}", b"")
     monkeypatch.setattr(storage.open_fs(bucket)[0], "req_kw", {"MaxKeys": 2})
     assert storage.list_folder(f"{bucket}/pages") == (["a", "d"], ["b"])
+
+
+def s3(bucket, method, **request):
+    return storage.open_fs(bucket)[0].call_s3(method, Bucket=BUCKET, **request)
+
+
+def archive(bucket, key):
+    s3(bucket, "copy_object", Key=key, CopySource=f"{BUCKET}/{key}", StorageClass="GLACIER")
+
+
+def test_an_archived_video_is_named_and_the_deletion_removes_everything_else(campaign, bucket):
+    campaign.out = f"{bucket}/archived"
+    campaign.generate("ada,nods,old,1", "ada,nods,b,2", "bruno,nods,c,3", "chidi,nods,d,4")
+    old = f"{campaign.out}/videos/old.mp4"
+    for name in ("old", "c"):
+        archive(bucket, f"archived/videos/{name}.mp4")
+    proof = delete(campaign, "ada")
+    assert (proof.code, proof.videos, proof.files_unreadable) == (
+        1,
+        ["videos/b.mp4"],
+        [old],
+    )
+    assert "restore it if it is archived" in proof.output
+    assert "ada" not in [row["people"] for row in storage.read_table(f"{campaign.out}/results.parquet")]
+    storage.remove(old)
+    assert delete(campaign, "ada", "--confirm-gone", old).status == "complete"
+
+
+def test_an_archived_table_is_named_and_the_videos_are_removed(campaign, bucket):
+    campaign.out = f"{bucket}/archived-table"
+    campaign.generate("ada,nods,a", "bruno,nods,b")
+    archive(bucket, "archived-table/results.parquet")
+    proof = delete(campaign, "ada")
+    assert (proof.videos, proof.files_unreadable) == (["videos/a.mp4"], [f"{campaign.out}/results.parquet"])
+    assert b"ada" not in storage.read_bytes(f"{campaign.out}/results.csv")
+
+
+def test_a_runs_archived_files_are_removed_unless_they_hold_several_people(campaign, bucket):
+    run = f"{bucket}/archived-run"
+    for name in storage.list_relative(campaign.run):
+        storage.write_bytes(f"{run}/{name}", storage.read_bytes(f"{campaign.run}/{name}"))
+    for name in ("scored/ada/part-0.parquet", "identities/ada.json", SENT_LIST):
+        storage.write_bytes(f"{run}/{name}", b"{}")
+    for name in storage.list_relative(run):
+        if "/ada" in name or name == SENT_LIST:
+            archive(bucket, f"archived-run/{name}")
+    with pytest.raises(StorageError, match=f"{SENT_LIST} .* archived"):
+        sweep.delete(run, "ada")
+    assert [name for name in storage.list_relative(run) if "/ada" in name] == []
+
+
+def test_a_refresh_reads_a_moved_video_only_once_and_lists_no_folders(campaign, bucket):
+    campaign.out = f"{bucket}/moved"
+    campaign.generate("ada,nods,a/video", "ada,talks,b/video")
+    fs, path = storage.open_fs(campaign.out)
+    assert find_remote(fs, path) == fs.find(path, detail=True)
+    assert find_remote(fs, f"{path}/results.csv") == fs.find(f"{path}/results.csv", detail=True)
+    fs.mv(f"{path}/videos/a/video.mp4", f"{path}/approved.mp4")
+    destination = Destination(campaign.out)
+    first = Inventory(destination, receipts := destination.receipts())
+    with mock.patch.object(storage, "sha256_stream", wraps=storage.sha256_stream) as read:
+        with mock.patch.object(fs, "find", side_effect=AssertionError("its time is quadratic")):
+            assert Inventory(destination, receipts, earlier=first).videos == first.videos
+        assert read.call_count == 0
+        storage.write_bytes(f"{campaign.out}/approved.mp4", b"x" * first.sizes["approved.mp4"])
+        assert sum(video.is_lost for video in Inventory(destination, receipts, earlier=first).videos.values()) == 1
+
+
+@pytest.fixture
+def versioned_bucket(bucket):
+    fs, _ = storage.open_fs(bucket)
+    fs.call_s3("create_bucket", Bucket=(name := f"versioned-{uuid.uuid4().hex[:8]}"))
+    fs.call_s3("put_bucket_versioning", Bucket=name, VersioningConfiguration={"Status": "Enabled"})
+    return f"s3://{name}"
+
+
+def test_the_proof_names_each_bucket_that_keeps_old_versions_and_the_deletion_ends(campaign, versioned_bucket):
+    campaign.out = f"{versioned_bucket}/out"
+    campaign.generate("ada,nods,a", "bruno,nods,b")
+    for _ in range(2):
+        proof = delete(campaign, "ada")
+        assert (proof.code, proof.status, proof.old_versions_in) == (1, "old_versions_remain", [campaign.out])
+        assert (proof.destinations_not_cleared, deletions.is_pending(Run(campaign.run), "ada")) == ([], False)
+        assert "lifecycle rule" in proof.output
+    proof = delete(campaign, "ada", "--confirm-gone", campaign.out)
+    assert (proof.code, proof.status, proof.confirmed_gone[0]["location"]) == (0, "complete", campaign.out)
+
+    storage.write_json(f"{versioned_bucket}/run/run.json", {})
+    result = CliRunner().invoke(app, ["identities", "delete", "ada", "--run", f"{versioned_bucket}/run", "--yes"])
+    assert (result.exit_code, f"--confirm-gone {versioned_bucket}/run" in result.output) == (1, True)
+
+
+def test_the_endpoint_reports_that_its_videos_bucket_keeps_old_versions(tmp_path, versioned_bucket):
+    bench = Bench(tmp_path, clips=f"{versioned_bucket}/clips")
+    response = ok(bench.a.delete("/v1/identities/ada"))
+    assert (response["status"], response["old_versions_remain"]) == ("complete", True)
+    (entry,) = bench.endpoint.audit.deletions_of("ada")
+    assert (entry.detail["status"], entry.detail["old_versions_in"]) == (
+        "old_versions_remain",
+        [f"{versioned_bucket}/clips"],
+    )
+
+
+def test_a_bucket_without_versioning_keeps_no_old_versions(bucket):
+    with gcs_bucket() as gcs:
+        assert not any(map(keeps_old_versions, (f"{bucket}/run", f"{gcs}/run")))

@@ -81,3 +81,21 @@ def test_the_video_of_a_killed_worker_is_listed_only_if_it_was_written(campaign,
             Destination(str(campaign.out)).deliver(Receipt("a1", "a.mp4", ["ada"]), b"video")
     proof = delete(campaign, "ada")
     assert (proof.code, proof.videos, campaign.files()) == (0, removed, [])
+
+
+@pytest.mark.parametrize(("delimiter", "encoding"), [(",", "utf-8-sig"), (";", "cp1252"), ("\t", "utf-16")])
+def test_a_deletion_keeps_the_notes_on_other_people(campaign, delimiter, encoding):
+    campaign.generate("ada,nods,a", "bruno,nods,b")
+    table = campaign.out / "results.csv"
+    header, ada, bruno = table.read_text("utf-8-sig").replace(",", delimiter).splitlines()
+    kept = f'{header}{delimiter}review\r\n{bruno}{delimiter}"geprüft\nby legal"\r\n'
+    table.write_bytes(f'{kept}{ada}{delimiter}"too\ndark"\r\n'.encode(encoding))
+    assert delete(campaign, "ada").code == 0
+    assert table.read_bytes() == kept.encode(encoding)
+
+
+def test_a_deletion_reports_that_it_replaces_a_csv_file_without_its_columns(campaign):
+    campaign.generate("ada,nods,a", "bruno,nods,b")
+    (campaign.out / "results.csv").write_text("who,review\nada,too dark\n")
+    assert "results.csv: 1 rows, and all edits" in delete(campaign, "ada").output
+    assert "ada" not in (campaign.out / "results.csv").read_text()

@@ -222,3 +222,21 @@ def test_slow_refreshes_take_at_most_two_percent_of_the_time(campaign, monkeypat
     monkeypatch.setattr(reporting.Reporter, "_refresh_until", refresh_three_times)
     campaign.generate("ada,nods")
     assert 0 < sum(durations[1:-1]) <= 0.02 * sum(pauses[:-1])
+
+
+@pytest.mark.parametrize("touch", ["edit", "edit with the same size", "move"])
+@pytest.mark.parametrize("carol", ["Carol,Oslo", "Carol,Rome"], ids=["by order", "by a shared cell"])
+def test_a_new_row_does_not_inherit_a_video_that_was_edited_or_moved(campaign, touch, carol):
+    header = "person,prompt,customer,city"
+    campaign.generate("ada,nods,Alice,Rome", "ada,nods,Bob,Bern", header=header)
+    alices, bobs = campaign.column("file")
+    move(campaign, bobs, "approved/bob.mp4")
+    if touch == "move":
+        move(campaign, alices, alices := "approved/alice.mp4")
+    else:
+        size = (campaign.out / alices).stat().st_size
+        (campaign.out / alices).write_bytes(b"A" * (size + (touch == "edit")))
+    campaign.generate("ada,nods,Bob,Bern,yes", f"ada,nods,{carol},", header=f"{header},approved")
+    assert campaign.made == ["nods"]
+    assert campaign.column("file")[0] == "approved/bob.mp4"
+    assert campaign.column("file")[1] != alices
