@@ -9,6 +9,7 @@ from magicid import recipe
 from magicid.runs import lock
 from magicid.storage import _silence
 from ray_jobs import check
+from ray_jobs.runtime import trials
 from ray_jobs.training import worker_loop
 from serve import database, readiness
 from serve.postgres.limits import LIMITS
@@ -42,6 +43,9 @@ def test_the_table_lists_the_limits_of_the_code():
         "A readiness check hangs": readiness.TIME_LIMIT_S,
         "The readiness check of moderation hangs": readiness._PROBE_LIMIT_S,
         "A replica's heartbeat hangs": worker.STALLED_S,
+        "A worker or a replica loads its models (`fleet.load_limit_s`)": recipe.load("wan-480p").fleet.load_limit_s,
+        "A replica's GPU call runs (`fleet.clip_limit_s`)": recipe.load("wan-480p").fleet.clip_limit_s,
+        "A failed item waits for a GPU that the job does not have": trials.GPU_WAIT_S,
         "Training ranks wait for their first exchange": worker_loop.CONNECT_S,
         "`magicid check` waits for a node": check.WAIT_S,
     }

@@ -7,6 +7,8 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from magicid import storage
+from magicid.runs import deletions
+from magicid.runs.directory import Run
 from magicid.storage._old_versions import EXPIRE_ACTION, keeps_old_versions
 from magicid.videos._delivery import records, removal
 from magicid.videos._delivery.removal import Findings
@@ -52,7 +54,7 @@ def find_old_versions(run: str, identity_id: str, gone: Sequence[str], findings:
     Those that the operator confirms to be `gone` are added to the findings instead. Raises StorageError.
     """
     versioned = [run] if keeps_old_versions(run) else []
-    versioned += removal.with_old_versions(run, identity_id)
+    versioned += deletions._destinations_with_old_versions(Run(run), identity_id)
     findings.confirmed_gone += [each for each in versioned if removal.is_confirmed(each, gone)]
     return [each for each in versioned if not removal.is_confirmed(each, gone)]
 

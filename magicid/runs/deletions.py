@@ -60,5 +60,15 @@ def complete(run: Run, identity_id: str) -> None:
     storage.remove(_file(run, identity_id))
 
 
+def _note_old_versions(run: Run, identity_id: str, destination: str) -> None:
+    """Record that a cleared destination's bucket keeps old versions of the person's files. Raises StorageError."""
+    tombstones.update(run.location, identity_id, old_versions_in=[destination])
+
+
+def _destinations_with_old_versions(run: Run, identity_id: str) -> list[str]:
+    """Return the destinations that `_note_old_versions` has recorded. Raises StorageError."""
+    return list(tombstones.read(run.location, identity_id).get("old_versions_in", []))
+
+
 def _file(run: Run, identity_id: str) -> str:
     return run.path(FOLDER, f"{tombstones.id_hash(identity_id)}.json")

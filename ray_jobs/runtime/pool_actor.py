@@ -42,7 +42,8 @@ def checked_actor(stage: type, arguments: dict[str, Any], check: NodeCheck, work
                 self._keep(error)
 
         def __call__(self, block: pa.Table) -> pa.Table:
-            if not block["rows"][0].as_py():  # An earlier pool has failed, or has left its block to another actor.
+            # An earlier pool may have failed, or have left its block to another actor.
+            if block["error"][0].as_py() or not block["name"][0].as_py():
                 return block
             if not self._error:
                 try:

@@ -31,7 +31,6 @@ from magicid.runs.ledger import Record
 from magicid.storage._old_versions import EXPIRE_ACTION, keeps_old_versions
 from magicid.utils import ids
 from magicid.videos._delivery.records import destinations_of, left_by_deletion
-from magicid.videos._delivery.removal import with_old_versions
 from serve.database import Database
 from serve.deletion.removal import Failures, remove_queued_files
 from serve.enrolment import progress
@@ -224,7 +223,7 @@ class PersonDeletion:
     def _versioned_locations(self, identity_id: str) -> list[str]:
         """Return the locations whose buckets keep old versions of the person's removed files."""
         stores = [name for name, location in self._own_stores().items() if keeps_old_versions(location)]
-        return stores + with_old_versions(self.run.location, identity_id)
+        return stores + deletions._destinations_with_old_versions(self.run, identity_id)
 
     def _deny(self, request: DeletionRequest, failures: Failures) -> bool:
         """Try to mark the person as deleted, and return whether that succeeded."""

@@ -1,7 +1,9 @@
 """GPUs that fail without a CUDA error, on real Ray with logical GPUs. A benchmark compares the batch's times."""
 
 import os
+import sqlite3
 from collections import Counter
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -91,9 +93,16 @@ def test_an_endpoint_with_a_nan_and_a_hanging_replica_of_four(use_gpus, tmp_path
     settings = recipe.load("face-world", {"fleet.clip_limit_s": 20})
     Run(str(tmp_path / "run")).open(settings, backbones.base_sha256(settings))
     replicas = {"replica_gpus": 1, "min_replicas": 4, "max_replicas": 4, "max_batch": 2, "lease_s": 20}
+
+    def gpus(condition):
+        with closing(sqlite3.connect(tmp_path / "data/records.sqlite")) as database:
+            return sorted(
+                name.split()[1] for (name,) in database.execute(f"select name from replica_gpus where {condition}")
+            )
+
     with Served(tmp_path / "run", tmp_path, **replicas).running() as served:
-        served.wait(lambda: served.log.read_text().count("the model was loaded") >= 4, 600)
+        served.wait(lambda: len(gpus("is_running")) == 4, 600)
         ids = [served.post(None, number)["id"] for number in range(50)]
         attempts = Counter(served.finished(video_id, 300)["attempt"] for video_id in ids)
-        served.wait(lambda: quarantined_gpus(served.log.read_text()) == [0, 1], 300)
+        served.wait(lambda: gpus("quarantines > 0") == ["0", "1"], 300)
     assert 40 <= attempts[1] < 50

@@ -12,7 +12,8 @@ from typing import TypeVar
 
 from magicid import storage
 from magicid.errors import StorageError
-from magicid.runs import layout, lease, tombstones
+from magicid.runs import deletions, layout, lease
+from magicid.runs.directory import Run
 from magicid.runs.lock import rewriting
 from magicid.storage import errors as storage_errors
 from magicid.storage._old_versions import keeps_old_versions
@@ -66,17 +67,12 @@ def remove_person(run: str, identity_id: str, gone: Collection[str] = ()) -> Fin
             if _clear(record, identity_id, confirmed, findings):
                 is_there = Destination(record.location).batch_id() is not None
                 if is_there and keeps_old_versions(Destination(record.location).state.location):
-                    tombstones.update(run, identity_id, old_versions_in=[record.location])
+                    deletions._note_old_versions(Run(run), identity_id, record.location)
                 storage.remove(records.file_of(run, identity_id, record))
         except StorageError as error:
             logger.warning("A deletion could not clear %s: %s", record.location, error.problem)
             findings.postponed.append(record)
     return findings
-
-
-def with_old_versions(run: str, identity_id: str) -> list[str]:
-    """Return the cleared destinations whose buckets keep old versions of a person's files. Raises StorageError."""
-    return list(tombstones.read(run, identity_id).get("old_versions_in", []))
 
 
 def is_confirmed(location: str, gone: Collection[str]) -> bool:
