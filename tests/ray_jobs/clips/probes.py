@@ -80,7 +80,7 @@ class Identity(Probe):
 
 
 @ray.remote(num_cpus=0)
-def trainer(recipe, run, turns, name, workers):
+def trainer(recipe, run, turns, name, workers, workload=""):
     """Wait for a GPU in a new placement group, as Ray Train does, and finish every training at once."""
     group = placement_group([{"GPU": 1}])
     ray.get(group.ready())

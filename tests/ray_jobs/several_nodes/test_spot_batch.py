@@ -65,7 +65,7 @@ def test_the_job_stops_if_its_only_gpu_is_broken(cluster, tmp_path):
     shrink_to(cluster, 1)
     (node,) = (node["NodeID"] for node in ray.nodes() if node["Alive"] and "GPU" in node["Resources"])
     maker = SleepingMaker(tmp_path, clip_s=0, broken_gpu=(node, 0))
-    with pytest.raises(MagicIDError, match=r"no GPU works.*GPU 0 of node node-.*ECC error"):
+    with pytest.raises(MagicIDError, match=r"too few GPUs work.*GPU 0 of node node-.*ECC error"):
         run_batch(maker, 30, overrides=ONE_ACTOR)
     assert len(maker.events("start")) == 3
     wait_until(lambda: ray.available_resources().get("GPU") == 1)
