@@ -372,9 +372,10 @@ class Worker:
             self._renewing_since = None
 
     def _fail_if_hung(self) -> None:
-        if self.failure or not (running_s := self._watchdog.longest_call_s()):
+        running_s = self._watchdog.longest_call_s()
+        if self.failure or not 0 < (default_s := self._call_limit_s(None)) < running_s:
             return
         requests = [claim.job.request for claim in self._claims.held().values()]
-        limit_s = max(map(self._call_limit_s, [None, *requests]))
-        if limit_s and running_s > limit_s:
+        limit_s = max([default_s, *map(self._call_limit_s, requests)])
+        if running_s > limit_s:
             self.fail(TimeoutError(f"a GPU call has taken over {limit_s:g} s; fleet.clip_limit_s sets that limit"))

@@ -10,6 +10,7 @@ from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from threading import Thread
+from types import MappingProxyType
 from typing import Any
 
 import fsspec
@@ -228,11 +229,12 @@ class Refusing(fsspec.AbstractFileSystem):
     """An object store that denies access with a message that contains a signed URL."""
 
     protocol = "s3"
+    req_kw = MappingProxyType({})
 
     def _refuse(self, *_: Any, **__: Any) -> Any:
         raise PermissionError("403, url='https://u:p@b.example/x?X-Amz-Signature=5ec2e7'")
 
-    info = find = rm = cat_file = pipe_file = size = _refuse
+    info = call_s3 = rm = cat_file = pipe_file = size = _refuse
 
 
 @pytest.mark.parametrize("call", EVERY_CALL)
