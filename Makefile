@@ -96,7 +96,7 @@ lint-types: $(READY)
 	@$(BIN)/mypy --num-workers 2
 
 docs: $(READY)  ## Regenerate docs/reference/ and the GPU tables.
-	@$(BIN)/python -m docs.generate
+	@$(BIN)/python -m docs.generators.generate
 
 interface: $(READY)  ## Add new public names to tests/interface/snapshot.txt. Fails if one is gone.
 	@$(BIN)/python -m tests.interface.snapshot

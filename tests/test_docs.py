@@ -20,7 +20,7 @@ import ray_jobs.submit
 import serve.admin
 import serve.local
 import serve.review
-from docs import formatting, generate, gpu_tables, settings_reference
+from docs.generators import formatting, generate, gpu_tables, settings_reference
 from magicid import moved, recipe
 from magicid.operations.planning import plan
 from magicid.runs.layout import RUN_FILES

@@ -7,7 +7,7 @@ import pandas as pd
 import pytest
 import typer
 
-from docs import job_results, result_tables
+from docs.generators import job_results, result_tables
 from magicid import recipe
 from magicid.evaluation import _criteria, results
 

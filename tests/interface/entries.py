@@ -13,7 +13,7 @@ from unittest import mock
 import typer
 from typer.testing import CliRunner
 
-from docs.metrics_reference import metrics_page
+from docs.generators.metrics_reference import metrics_page
 from magicid import cli, moved, recipe
 from magicid.cli.exit_codes import EXIT_CODES
 from magicid.cli.programs import PROGRAMS

@@ -32,7 +32,7 @@ class Card:
 # The speeds are from NVIDIA's data sheets (SXM boards of the H100, H200, A100, B200 and B300). Where a sheet gives only
 # the peak with sparsity, the dense peak is half of it. The sizes are the MiB that nvidia-smi reports.
 # GeForce GPUs and the A10G accumulate in float32 at half speed, and their tensor cores easily reach that lower peak.
-# docs/published_timings.py lists the timings behind the shares.
+# docs/generators/published_timings.py lists the timings behind the shares.
 CARDS = {
     "h100": Card("H100", 989.4, gib_for_processes(81559), 0.4, is_timed=True),
     "h200": Card("H200", 989.4, gib_for_processes(143771), 0.4),

@@ -7,7 +7,7 @@ from typer.testing import CliRunner
 
 from benchmarks.simulated_run import simulate_arrivals
 from benchmarks.simulated_times import Nodes
-from docs.published_timings import TIMINGS
+from docs.generators.published_timings import TIMINGS
 from magicid import recipe
 from magicid.cli import app
 from magicid.operations.planning import cards, plan, rehearsal

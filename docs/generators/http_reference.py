@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 from unittest import mock
 
-from docs.formatting import code_list, page, prose, shared_rows, table
+from docs.generators.formatting import code_list, page, prose, shared_rows, table
 
 _READINESS_PREFIX = "From `/readyz` only: "
 _NODE_PREFIX = "a node takes no work, because "

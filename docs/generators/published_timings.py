@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from docs.formatting import table
+from docs.generators.formatting import table
 from magicid import recipe as recipes
 from magicid.operations.planning.cards import CARDS
 from magicid.operations.planning.costs import Costs, training_flops

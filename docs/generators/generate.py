@@ -5,14 +5,14 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from docs import first_run_needs, gpu_tables, result_tables, simulated_figures
-from docs.api_page import api_page
-from docs.cli_reference import cli_page
-from docs.http_reference import http_page
-from docs.metrics_reference import metrics_page
-from docs.settings_reference import recipe_page, server_settings_page, thresholds_table
+from docs.generators import first_run_needs, gpu_tables, result_tables, simulated_figures
+from docs.generators.api_page import api_page
+from docs.generators.cli_reference import cli_page
+from docs.generators.http_reference import http_page
+from docs.generators.metrics_reference import metrics_page
+from docs.generators.settings_reference import recipe_page, server_settings_page, thresholds_table
 
-ROOT = Path(__file__).parent.parent
+ROOT = Path(__file__).parents[2]
 PAGES_WITH_TABLES = (
     "README.md",
     "benchmarks/README.md",

@@ -9,7 +9,7 @@ from typing import Annotated, Any, Literal, Union, get_args, get_origin
 from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 
-from docs.formatting import code_list, page, prose, table
+from docs.generators.formatting import code_list, page, prose, table
 from magicid import recipe as recipes
 from magicid.cli.recipes import keys
 from magicid.operations.planning.sizes import published_sizes

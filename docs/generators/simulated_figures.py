@@ -17,7 +17,7 @@ def blocks(recipes: Mapping[str, Recipe]) -> dict[str, str]:
     """Return the text of each generated block by its name, given the shipped GPU recipes by theirs."""
     wan = recipes["wan-480p"]
     trial = simulate_arrivals(recipes["wan-trial"], [0.0], 1, nodes=Nodes("rtx4090", gpus=1))
-    ratios = json.loads((Path(__file__).parent / "results/loading.json").read_text())
+    ratios = json.loads((Path(__file__).parents[1] / "results/loading.json").read_text())
     return {
         "one-person": _one_person(wan),
         "batches": _batches(recipes["hunyuan-480p"]),

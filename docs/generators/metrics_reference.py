@@ -7,7 +7,7 @@ from importlib import import_module
 from typing import Any
 from unittest import mock
 
-from docs.formatting import code_list, page, table
+from docs.generators.formatting import code_list, page, table
 
 
 def metrics_page() -> str:

@@ -1,4 +1,4 @@
-"""Computes what the first GPU guide's recipe needs from a machine, for `docs/generate.py`."""
+"""Computes what the first GPU guide's recipe needs from a machine, for `docs/generators/generate.py`."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def table(recipe: Recipe) -> str:
     models = 2 * copy + 4 * sizes.parameters.vae + SMALL_MODELS
     models += 2 * sizes.semantics_parameters if "rewards.semantics" in keys else 0
     models += 2 * experts * sizes.distillation_parameters if "fast.lora" in keys else 0
-    lock = (Path(__file__).parents[1] / "cluster/requirements.lock").read_text()
+    lock = (Path(__file__).parents[2] / "cluster/requirements.lock").read_text()
     (cuda,) = re.findall(r"^cuda-toolkit==(\d+\.\d+)", lock, re.M)
     disk = {"models": models, "their optional 16-bit copy": copy, "Python packages": PACKAGES_DISK, "the run": RESERVE}
     rows = [

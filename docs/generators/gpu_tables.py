@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 
-from docs import published_timings
-from docs.formatting import code_list, table
+from docs.generators import published_timings
+from docs.generators.formatting import code_list, table
 from magicid import recipe as recipes
 from magicid.operations.planning import cards, fitting, plan
 from magicid.operations.planning._budget import budget

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import typer
 
-from docs.formatting import page, prose, shared_rows, table
+from docs.generators.formatting import page, prose, shared_rows, table
 
 _OVERRIDES_HELP = re.compile(r"\s*Override any recipe key with --section.key=value\.".replace(" ", r"\s+"))
 

@@ -15,7 +15,7 @@ from magicid.laboratory.people import CLASS_WORD, people
 from magicid.runs import ledger
 from magicid.runs.directory import Run
 
-DATA = Path(__file__).parent / "results"
+DATA = Path(__file__).parents[1] / "results"
 app = typer.Typer(help=__doc__, add_completion=False)
 
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from functools import cache
 from typing import Any, NamedTuple
 
-from docs.job_results import DATA
+from docs.generators.job_results import DATA
 from magicid.evaluation import results
 from magicid.evaluation.intervals import Interval, ratio
 from magicid.recipe.recognisers import SAME_PERSON
