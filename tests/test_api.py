@@ -21,7 +21,7 @@ from magicid.runs import ledger
 from magicid.runs.directory import Run, identity_uri
 from magicid.schema import Identity
 from tests.api_examples import example
-from tests.ray_jobs.test_submit import Cluster
+from tests.ray_jobs.job_server import Cluster
 from tests.serve import people
 from tests.serve.served import difference
 

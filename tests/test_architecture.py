@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parent.parent
+from tests.source_modules import MODULES, ROOT
 
 ORDER = {
     "magicid": """
@@ -38,11 +38,6 @@ ENTRY_POINTS = ["magicid.api", "magicid.cli"]
 """These start the job and the endpoint, so they are above all three packages."""
 
 PARTS = [*(f"{package}.{part}" for package, parts in ORDER.items() for part in parts.split()), *ENTRY_POINTS]
-MODULES = {
-    ".".join(file.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): file
-    for package in ORDER
-    for file in sorted((ROOT / package).rglob("*.py"))
-}
 IMPORT_FUNCTIONS = {"import_module", "__import__", "preload"}
 
 

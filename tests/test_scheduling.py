@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from tests.test_timing import run_pytest
+from tests.nested_pytest import run_pytest
 
 MARKERS = {
     "a": ['xdist_group("deepspeed")'],

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.test_timing import run_pytest
+from tests.nested_pytest import run_pytest
 
 
 @pytest.mark.parametrize(

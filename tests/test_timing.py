@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import os
 import re
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parent.parent
+from tests.nested_pytest import run_pytest
+
 SUITE = """
 import time
 import pytest
@@ -30,13 +28,6 @@ def test_unmarked():
     assert False
 """
 TIMING_TESTS = ["test_in_a_group", "test_with_a_parameter[a b@c]"]
-
-
-def run_pytest(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
-    environment = {**os.environ, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
-    command = [sys.executable, "-m", "pytest", "-p", "tests.timing", "-p", "xdist", *arguments]
-    command.append(f"--basetemp={folder}/temporary")  # Otherwise pytest spends time on removing earlier runs' files.
-    return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
 
 
 @pytest.fixture

@@ -14,7 +14,6 @@ import torch
 from peft import PeftModel
 from typer.testing import CliRunner
 
-from magicid import adapters
 from magicid import recipe as recipes
 from magicid.adapters.export import export
 from magicid.cli import app
@@ -24,24 +23,9 @@ from magicid.models.backbones import load_backbone
 from magicid.models.backbones.mixed_lora import LoraWeights, MixedLora
 from magicid.people.privacy import consent
 from magicid.training.checkpoint import safetensors_metadata
-from tests.models.backbones.test_adapters import trained_lora
+from tests.adapters.export_builders import command, matrices, publish
+from tests.models.backbones.random_loras import trained_lora
 from tests.tiny_models import tiny_folder, tiny_recipe
-
-
-def command(*arguments):
-    result = CliRunner().invoke(app, ["adapters", *map(str, arguments)], env={"COLUMNS": "300"})
-    assert result.exit_code == 0, result.output
-    return result
-
-
-def matrices(*modules: str, value: float = 1.0):
-    shapes = {"A": (1, 2), "B": (2, 1)}
-    return {f"{m}.lora_{half}.weight": torch.full(shape, value) for m in modules for half, shape in shapes.items()}
-
-
-def publish(run: Path, tensors, rank: int = 1, alpha: float = 2.0, **details) -> adapters.AdapterRef:
-    manifest = adapters.AdapterManifest("b" * 64, "", rank, alpha, owner="team-a", consent="form-7", **details)
-    return adapters.publish(str(run), "zoe", adapters.to_bytes(tensors, rank, alpha), manifest)
 
 
 @pytest.mark.parametrize(("name", "alpha"), [("hunyuan-480p", 8.0), ("wan-480p", 2.5), ("wan22-480p", 8.0)])

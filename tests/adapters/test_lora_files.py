@@ -24,9 +24,9 @@ from magicid.videos._generation.sampler import BatchSampler
 from serve.catalog import Catalog
 from serve.records.tenants import Tenant
 from serve.schema import VideoRequest
-from tests.models.backbones.test_adapters import published_lora
-from tests.models.backbones.test_backbones import PROMPTS, SEEDS, plain_call, plain_pipeline
-from tests.serve.test_sampler import finish
+from tests.models.backbones.plain_diffusers import PROMPTS, SEEDS, plain_call, plain_pipeline
+from tests.models.backbones.random_loras import published_lora
+from tests.serve.sampler_steps import finish
 from tests.tiny_models import tiny_folder, tiny_recipe
 
 RECIPES = ["hunyuan-480p", "wan-480p", "wan22-480p"]

@@ -13,10 +13,9 @@ from magicid import adapters, storage
 from magicid.adapters import refusals
 from magicid.cli import app
 from serve.catalog import Catalog
-from serve.records.tenants import Tenant
+from tests.adapters.admin_tenant import ADMIN
 
 DENIAL = "I do not consent, I do not wish to participate"
-ADMIN = Tenant("root", True, weight=1, max_open=9, requests_per_minute=9, grants=frozenset())
 
 
 @pytest.fixture

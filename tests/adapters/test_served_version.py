@@ -11,7 +11,7 @@ from magicid import adapters, storage
 from magicid.errors import AdapterError, StorageError
 from serve.catalog.published import PublishedAdapters
 from serve.records.tenants import Tenant
-from tests.adapters.test_export import command, matrices, publish
+from tests.adapters.export_builders import command, matrices, publish
 
 ADMIN = Tenant("root", True, 1.0, 1, 1, frozenset())
 

@@ -7,20 +7,15 @@ import cv2
 import numpy as np
 import pytest
 from PIL import Image
-from typer.testing import CliRunner
 
-from magicid.cli import app
 from magicid.people.video_stills.video_files import sample_frames
 from magicid.world.renderer import render_photos, sample_people
-from tests.people.images.test_photo_choice import pictures
-from tests.people.test_identities import check
-from tests.people.video_stills.test_video_files import zero_packet
+from tests.cli.frames_command import run
+from tests.people.images.choice_pictures import pictures
+from tests.people.photo_check import check
+from tests.people.video_stills.damaged_videos import zero_packet
 
 ADVICE = "magicid identities frames"
-
-
-def run(*arguments):
-    return CliRunner().invoke(app, ["identities", *map(str, arguments)], env={"COLUMNS": "400"})
 
 
 def write_video(path, frames, *, rotation=0, **options):

@@ -22,20 +22,14 @@ from magicid.operations.planning.costs import Costs
 from magicid.operations.planning.needed_models import model_locations
 from magicid.operations.planning.sizes import published_sizes, sizes
 from magicid.runs.directory import Run
+from tests.clips.stored_recipe import STORED_RECIPE
 from tests.distillation import reference_latents, with_fast, write_stand_in
-from tests.models.backbones.test_adapters import published_lora
+from tests.models.backbones.random_loras import published_lora
 from tests.tiny_models import tiny_folder, tiny_recipe
 
 PROMPTS = [schema.Prompt("p", "a {class_word} jumps", "heldout")]
 ADA, ADAPTER = schema.Identity("ada", "t", [], "man"), wanted.AdapterFile("adapter.safetensors", "a" * 64)
 BOTH = {"evaluation.quality": "both", "evaluation.clips": 1}
-STORED_RECIPE = """
-name = "stored"
-backbone = { kind = "wan", path = "models/Wan2.1-T2V-14B-Diffusers" }
-sampling = { frames = 61, height = 480, width = 832 }
-rewards = { identity = "a", motion = "b", semantics = "c" }
-selection = { motion_tolerance = 20 }
-"""
 
 
 @pytest.fixture(scope="module")

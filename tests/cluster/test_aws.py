@@ -15,8 +15,8 @@ from ray.autoscaler._private.command_runner import DockerCommandRunner
 from ray.autoscaler._private.util import prepare_config, validate_config
 from ray.scripts.scripts import start
 
+from tests.cluster.dockerfile import environment, packages, user
 from tests.cluster.manifests import document, ray_clusters
-from tests.cluster.test_image import environment, packages, user
 
 AWS = document("aws.yaml")
 TYPES = AWS["available_node_types"]

@@ -8,8 +8,8 @@ from urllib.parse import urlsplit
 from serve import settings
 from serve.enrolment import photo_deployment
 from serve.middleware import proxy, uploads
+from tests.cluster.cluster_specs import CLUSTERS, SERVE
 from tests.cluster.manifests import CLUSTER, ROOT, container, document, groups
-from tests.cluster.test_manifests import CLUSTERS, SERVE
 
 SETTINGS = settings.load(SERVE["applications"][0]["args"])
 JOBS_API = urlsplit(SETTINGS.ray_jobs_address)

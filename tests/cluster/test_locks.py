@@ -12,19 +12,11 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+from tests.cluster.lock_files import DEV, IMAGE, locked
 from tests.cluster.manifests import CLUSTER, ROOT
 
-IMAGE, DEV = "requirements.lock", "requirements-dev.lock"
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 EXTRAS = ("s3", "gcs", "postgres", "tracing", "tensorboard")  # the extras that lock.sh installs in the image
-
-
-def locked(*files: str) -> dict[str, str]:
-    """Return the version of each package in the given lock files."""
-    text = "".join((CLUSTER / file).read_text() for file in files)
-    pins = re.findall(r"^([\w.-]+)==(\S+)(?: ; [^\\]+)? \\$", text, re.M)
-    assert len(pins) == len(dict(pins)), "a package is locked twice"
-    return {canonicalize_name(name): version for name, version in pins}
 
 
 def _requirements(*extras: str) -> list[str]:

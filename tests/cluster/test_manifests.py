@@ -21,6 +21,7 @@ from ray_jobs import customize
 from serve import settings
 from serve.app import app
 from serve.parts import open_signer
+from tests.cluster.cluster_specs import CLUSTERS, SERVE, SERVICE
 from tests.cluster.manifests import (
     CLUSTER,
     ROOT,
@@ -36,10 +37,7 @@ from tests.cluster.manifests import (
     with_eight_gpus,
 )
 
-SERVICE = document("kuberay/service.yaml")
-SERVE = yaml.safe_load(SERVICE["spec"]["serveConfigV2"])
 JOB = document("kuberay/job.yaml")
-CLUSTERS = ray_clusters()
 WEIGHTS = "/opt/magicid/models"
 
 

@@ -13,7 +13,7 @@ import pytest
 
 from magicid.evaluation import document, figures, paper, results
 from magicid.schema import MetricRow
-from tests.evaluation.test_results import row
+from tests.evaluation.metric_rows import row
 
 STEPS = (0, 100, 200)
 

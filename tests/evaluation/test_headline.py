@@ -9,7 +9,7 @@ import pytest
 
 from magicid.evaluation import document, headline, results
 from magicid.schema import MetricRow
-from tests.evaluation.test_results import row
+from tests.evaluation.metric_rows import row
 
 PEOPLE = ("ann", "bob", "cem")
 

@@ -25,7 +25,7 @@ from magicid.rewards.identity import Face
 from magicid.world.classifier import ActionPlaceClassifier
 from magicid.world.head_motion import LENGTHS, head_motion
 from magicid.world.language import caption
-from tests.evaluation.test_motion_metrics import moving_texture
+from tests.evaluation.moving_texture import moving_texture
 from tests.rewards.folders import identity_folder, motion_folder
 
 

@@ -11,20 +11,7 @@ from magicid.evaluation import results
 from magicid.evaluation.intervals import ratio
 from magicid.runs.directory import Run
 from magicid.schema import MetricRow
-
-
-def row(clip: str, person: str = "ann", method: str = "hpo", face: float | None = 0.5, **fields) -> MetricRow:
-    values = {
-        "prompt": f"p{clip}",
-        "seed": int(clip),
-        "dynamic_magnitude": 4.0,
-        "prompt_score": 1.0,
-        "frames": 13,
-    } | fields
-    return MetricRow(
-        clip_id=f"{method}-{person}-{clip}", identity_id=person, method=method, face_sim=face, face_detect_rate=1.0,
-        fps=8, height=48, width=48, video_uri=None, **values,
-    )  # fmt: skip
+from tests.evaluation.metric_rows import row
 
 
 @pytest.mark.parametrize("name", ["rows.parquet", "rows.jsonl"])

@@ -13,7 +13,7 @@ from magicid.evaluation.report import comparison
 from magicid.schema import MetricRow
 from magicid.world.people import PARAMETERS
 from magicid.world.renderer import render_clips, render_photos, sample_people
-from tests.test_architecture import MODULES, ROOT
+from tests.source_modules import MODULES, ROOT
 
 (LOOK,) = sample_people(1, 9_000_031)
 (FRAMES,) = render_clips(LOOK[None], [0], [1], [5]).frames

@@ -10,7 +10,7 @@ from magicid.runs.attempts import Attempts
 from magicid.runs.directory import Run
 from ray_jobs.training import turns as turns_module
 from ray_jobs.training.turns import Training, Turns
-from tests.serve.test_worker_faults import Replica
+from tests.serve.faulty_replica import Replica
 
 
 def test_an_attempt_on_a_suspect_gpu_raises_the_limit(tmp_path):

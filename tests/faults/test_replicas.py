@@ -14,7 +14,7 @@ from magicid.models.backbones.people import PeopleNotFound
 from serve.records import usage
 from serve.replica import gpu_time
 from serve.replica.worker import Worker
-from tests.serve.test_worker_faults import Replica, Sampler
+from tests.serve.faulty_replica import Replica, Sampler
 from tests.serve.worker_bench import FakeMetrics, until
 
 pytestmark = pytest.mark.process_timing

@@ -24,8 +24,8 @@ from ray_jobs.runtime.ray_data import pack_block, unpack_block
 from ray_jobs.training import trainers, worker_loop
 from ray_jobs.training.turns import Training, Turns
 from ray_jobs.video_pool import GenerateVideos
-from tests.ray_jobs.training.test_trainers import LocalActor
-from tests.serve.test_worker_faults import Replica
+from tests.ray_jobs.training.local_actor import LocalActor
+from tests.serve.faulty_replica import Replica
 
 RECIPE = recipe.load(
     "face-world", {"resources.generator.gpus": 1, "resources.motion.gpus": 0.1, "resources.threads": 0}

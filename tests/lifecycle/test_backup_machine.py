@@ -1,4 +1,4 @@
-"""The random sequences of `test_enrolment_machine`, with backups, and with restores after a loss."""
+"""The random sequences of `enrolment_machine`, with backups, and with restores after a loss."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from hypothesis.stateful import precondition, rule, run_state_machine_as_test
 from magicid import adapters
 from serve.backup import create, folders
 from serve.backup.restore import restore
-from tests.lifecycle import test_enrolment_machine
+from tests.lifecycle.enrolment_machine import Enrolments
 from tests.serve.enrolment_bench import ok
 
 
-class Backups(test_enrolment_machine.Enrolments):
+class Backups(Enrolments):
     def __init__(self) -> None:
         super().__init__()
         self.backups: list[folders.Backup] = []

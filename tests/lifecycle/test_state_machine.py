@@ -8,7 +8,6 @@ is recognised by a marker in its content, so neither depends on the product's de
 from __future__ import annotations
 
 import dataclasses
-import io
 import json
 import re
 import shutil
@@ -16,10 +15,9 @@ import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 
-import pyarrow.parquet as pq
 import pytest
 from hypothesis import HealthCheck, seed, settings
 from hypothesis import strategies as st
@@ -39,6 +37,7 @@ from serve.catalog.models import Refused, UnknownModel
 from serve.records.tenants import Tenant
 from tests.lifecycle.driver import BASE_SHA256, PROMPTS, STAGES, Driver, weights
 from tests.lifecycle.faults import Faults, Killed
+from tests.lifecycle.ledger_rows import rows_of
 from tests.runs.declared import read_files
 
 RECIPE = recipe.load("face-world", {"repository.trained_clips": 2, "identities.require_consent": True})
@@ -90,15 +89,6 @@ class Person:
     @property
     def is_denied(self) -> bool:
         return self.is_withdrawn or self.is_deleted
-
-
-@cache
-def rows_of(name: str, data: bytes) -> list[str]:
-    """Split a file into the parts that can belong to different people: the rows of a table, or else the whole file."""
-    if name.endswith(".parquet"):
-        return [str(row) for row in pq.ParquetFile(io.BytesIO(data)).read().to_pylist()]
-    text = data.decode("latin-1")
-    return text.splitlines() if name.endswith(".jsonl") else [text]
 
 
 class Lifecycle(RuleBasedStateMachine):

@@ -13,7 +13,7 @@ from magicid.rewards.built_in import PromptFollowing
 from magicid.runs.directory import Run, identity_uri
 from magicid.schema import Identity
 from ray_jobs.clips.stages import ScoreSemantics
-from tests.method.test_selection import clip, names, rules
+from tests.method.scored_clips import clip, names, rules
 
 
 def trained(name, **columns):

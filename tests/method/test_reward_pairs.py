@@ -8,7 +8,7 @@ import pytest
 from magicid import recipe
 from magicid.method.pair_kinds import count_pairs, describe_pairs
 from magicid.method.selection import select_pairs, with_stills
-from tests.method.test_selection import clip, names
+from tests.method.scored_clips import clip, names
 
 RULES = recipe.load("wan-480p").selection
 KIND = "P_reward:hands"

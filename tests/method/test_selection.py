@@ -9,7 +9,6 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from magicid import recipe
 from magicid.method.selection import (
     dominates,
     lower_front,
@@ -18,27 +17,9 @@ from magicid.method.selection import (
     with_identity_reward,
     with_stills,
 )
-from magicid.schema import ScoredClip
+from tests.method.scored_clips import clip, names, rules
 
 NAN = math.nan
-
-
-def clip(name: str, kind: str, identity=0.5, motion=1.0, semantics=5.0, prompt="p", **overrides) -> ScoredClip:
-    values = {
-        "clip_id": name, "kind": kind, "identity_id": None if kind == "V_s" else "ann", "method": "m",
-        "prompt_id": prompt, "prompt": prompt, "seed": 0,
-        "latents_uri": f"{name}.safetensors", "text_uri": f"text/{prompt}",
-        "identity_reward": identity, "motion_reward": motion, "semantics_reward": semantics,
-    }  # fmt: skip
-    return ScoredClip(**{**values, **overrides})
-
-
-def rules(**overrides) -> recipe.Selection:
-    return recipe.Selection(**{"motion_tolerance": 1.0, **overrides})
-
-
-def names(pairs, kind) -> list[tuple[str, str]]:
-    return [(p.winner_id, p.loser_id) for p in pairs if p.kind == kind]
 
 
 # --- the fronts

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from magicid import recipe
 from magicid.method.selection import select_pairs
-from tests.method.test_selection import clip, names, rules
+from tests.method.scored_clips import clip, names, rules
 
 
 def rewards(clip):

@@ -22,11 +22,10 @@ from magicid.laboratory import chain
 from magicid.models.backbones import base_sha256
 from magicid.operations.video_start import FirstFrameLoader
 from magicid.people.images.photos import read_image
-from magicid.people.privacy.taken_down import person_key, photo_key
 from magicid.runs.directory import Run, identity_uri
 from magicid.schema import Identity
 from magicid.videos import joining
-from serve.records.deletion import record
+from tests.operations.photo_take_down import take_down
 from tests.serve.endpoint import store_identity
 from tests.videos.generation.signing import signed
 
@@ -149,12 +148,6 @@ def test_the_chain_command_compares_the_same_seeds_with_and_without_the_adapter(
     _, with_adapter, without = np.split(read_image("sheet.png"), 3)
     assert np.array_equal(with_adapter, without)
     assert capsys.readouterr().out.count(" of 1 ") == 6
-
-
-def take_down(run, identity_id, sha256):
-    owner = run.identity(identity_id).owner
-    holder = person_key(owner, identity_id)
-    record.write(run.location, record.TakeDown(photo_key(holder, sha256), "request", owner, False, holder=holder))
 
 
 def test_a_photo_that_was_taken_down_is_neither_animated_nor_steered_toward(run):

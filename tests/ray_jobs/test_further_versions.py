@@ -20,24 +20,11 @@ from magicid.schema import MetricRow, ScoredClip
 from magicid.utils.outcomes import TrainResult
 from ray_jobs import customize
 from tests.ray_jobs import instant
+from tests.ray_jobs.further_versions import by_folder, served
 from tests.ray_jobs.instant import manifest, person, settings, start, stop
 from tests.reviews import decide, require_approval
 
 pytestmark = pytest.mark.slow
-
-
-def by_folder(**likeness: float):
-    """Give each clip the likeness of the training that made its adapter: `sft`, `hpo`, `hpo_2` or `published`."""
-
-    def of_clip(clip) -> float:
-        uri = clip.adapter_uri or "///"
-        return likeness.get("published" if uri.startswith("adapters") else uri.split("/")[2].replace("-", "_"), 0.3)
-
-    return of_clip
-
-
-def served(out: Path) -> str:
-    return adapters.served(str(out), "ada").version
 
 
 @pytest.fixture(scope="module")

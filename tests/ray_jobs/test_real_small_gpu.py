@@ -25,8 +25,8 @@ from magicid.schema import CANDIDATE_CLIP, STILL_CLIP, TRAINED_CLIP, Candidate, 
 from tests import real_segmenter
 from tests.distillation import write_stand_in
 from tests.hub_server import hub_server
+from tests.models.download.fetch_command import magicid
 from tests.models.download.layouts import publish
-from tests.models.download.test_fetch import magicid
 from tests.ray_jobs import job, nodes
 from tests.real_faces import PHOTOS
 from tests.serve.deployed import deployed

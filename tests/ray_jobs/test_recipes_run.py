@@ -28,21 +28,14 @@ from magicid.models.backbones.base import TextEmbeddings
 from magicid.people.segmentation.masks import store_mask
 from magicid.recipe import Recipe
 from magicid.runs.directory import Run, retention_uri, training_uri
-from magicid.schema import Clip, FaceClip, Identity, Pair, Retention, ScoredClip
-from ray_jobs.clips.stages import ClipStage, EncodePhotos, GenerateClips, ScoreIdentity, ScoreMotion, ScoreSemantics
-from ray_jobs.runtime.ray_data import pack_block, unpack_block
+from magicid.schema import FaceClip, Identity, Pair, Retention, ScoredClip
+from ray_jobs.clips.stages import EncodePhotos, GenerateClips, ScoreIdentity, ScoreMotion, ScoreSemantics
 from ray_jobs.steps.short_tasks import kept_adapters
 from ray_jobs.training.turns import Training
 from ray_jobs.training.worker import WEIGHTS_FILE, TrainingWorker
+from tests.ray_jobs.whole_recipe import PHOTO, through
 from tests.rewards.folders import motion_folder, semantics_folder
 from tests.tiny_models import tiny_folder, tiny_hunyuan_folder, tiny_recipe
-
-PHOTO = Path(__file__).parent.parent.parent / "examples" / "identities" / "ada" / "01.png"
-
-
-def through(stage: ClipStage, clips: list[ScoredClip] | list[Clip]) -> list[ScoredClip]:
-    """Pass clips through one stage, as Ray Data would."""
-    return unpack_block(stage(pack_block(clips)))
 
 
 @pytest.mark.slow

@@ -19,10 +19,10 @@ from ray_jobs.clips import rows
 from ray_jobs.monitoring.progress import Display
 from ray_jobs.monitoring.summary import write_report
 from serve.catalog import Catalog
-from tests.adapters.test_refusals import ADMIN
+from tests.adapters.admin_tenant import ADMIN
 from tests.ray_jobs import instant
+from tests.ray_jobs.further_versions import by_folder, served
 from tests.ray_jobs.instant import manifest, person, stop
-from tests.ray_jobs.test_further_versions import by_folder, served
 
 HARMFUL = by_folder(sft=0.6, published=0.6, hpo=0.35, hpo_2=0.35)
 REASON = "HPO made the adapter worse: at step 120, face similarity fell from 0.60 to 0.35"

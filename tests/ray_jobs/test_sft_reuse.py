@@ -16,8 +16,8 @@ from magicid.operations.deletion import sweep
 from magicid.runs import commands, ledger
 from magicid.runs.directory import Run, candidates_uri, clip_uri, faces_uri
 from magicid.schema import CANDIDATE_CLIP, EVALUATION_CLIP, TRAINED_CLIP, Candidate, MetricRow, ScoredClip
+from tests.ray_jobs.further_versions import by_folder, served
 from tests.ray_jobs.instant import manifest, person, settings, start, stop
-from tests.ray_jobs.test_further_versions import by_folder, served
 
 pytestmark = pytest.mark.slow
 

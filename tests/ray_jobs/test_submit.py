@@ -10,12 +10,11 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
-from typing import Any
 from unittest import mock
 
 import pytest
 import ray
-from ray.job_submission import JobDetails, JobStatus, JobType
+from ray.job_submission import JobStatus
 from typer.testing import CliRunner
 
 from magicid import recipe
@@ -30,6 +29,7 @@ from ray_jobs.submitting.job_server import connect, submission_id
 from serve.enrolment.training_job import RayTrainingJob
 from serve.settings import ServeSettings
 from tests.ray_jobs.job import free_ports, write_people
+from tests.ray_jobs.job_server import Cluster
 
 
 def test_ids_are_safe_readable_and_one_for_each_location() -> None:
@@ -167,37 +167,6 @@ def test_a_cluster_that_fails_while_the_log_is_followed_leaves_the_job_unfinishe
         result = CliRunner().invoke(app, ["--identities", "/people.jsonl", "--out", "s3://b/run", "--address", head])
     assert result.exit_code == submit.DETACHED
     assert "the connection is lost" in result.output
-
-
-class Cluster:
-    """A job server that accepts each id once, as Ray does. Each job writes `log` and ends at once."""
-
-    def __init__(self) -> None:
-        self.logs: dict[str, str] = {}
-        self.jobs: dict[str, JobDetails] = {}
-        self.log, self.exit_code = "", 0
-
-    def submit_job(self, submission_id: str, entrypoint: str, **_: Any) -> None:
-        if submission_id in self.jobs:
-            raise RuntimeError(f"Job with submission_id {submission_id} already exists.")
-        self.jobs[submission_id] = JobDetails(
-            type=JobType.SUBMISSION, submission_id=submission_id, entrypoint=entrypoint,
-            status=JobStatus.FAILED if self.exit_code else JobStatus.SUCCEEDED, driver_exit_code=self.exit_code,
-        )  # fmt: skip
-        self.logs[submission_id] = self.log
-
-    def list_jobs(self) -> list[JobDetails]:
-        return list(self.jobs.values())
-
-    def get_job_info(self, name: str) -> JobDetails:
-        return self.jobs[name]
-
-    def get_job_logs(self, name: str) -> str:
-        return self.logs[name]
-
-    async def tail_job_logs(self, name: str) -> AsyncIterator[str]:
-        for begin in range(0, len(self.logs[name]), 7):
-            yield self.logs[name][begin : begin + 7]
 
 
 @pytest.fixture

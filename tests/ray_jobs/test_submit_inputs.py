@@ -15,7 +15,7 @@ from magicid.runs.directory import Run
 from magicid.utils import external
 from ray_jobs import generate, submit
 from tests.ray_jobs.job import write_people
-from tests.ray_jobs.test_submit import Cluster
+from tests.ray_jobs.job_server import Cluster
 
 TABLE = "person,prompt\nada,a person nods\n"
 IMPORTING = 'extends = "demo"\nrewards.extra = ["only_on_nodes:Reward"]\n'

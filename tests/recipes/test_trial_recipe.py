@@ -8,7 +8,7 @@ from magicid import recipe
 from magicid.method import retention, rounds
 from magicid.method.selection import select_pairs
 from magicid.operations.planning import cards, plan
-from tests.method.test_selection import clip
+from tests.method.scored_clips import clip
 
 TRIAL, FULL = recipe.load("wan-trial"), recipe.load("wan-480p")
 

@@ -15,7 +15,7 @@ from magicid.models.locations import resolve
 from magicid.rewards.dynamics import Motion, MotionReward
 from magicid.world.language import ACTIONS
 from magicid.world.renderer import render_clips, sample_people
-from tests.method.test_selection import clip
+from tests.method.scored_clips import clip
 from tests.real_faces import photo
 from tests.rewards.footage import DisFlow, shot
 

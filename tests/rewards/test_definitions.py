@@ -14,7 +14,7 @@ from magicid.laboratory import repositories
 from magicid.method.selection import select_pairs, with_identity_reward
 from magicid.runs.directory import Run
 from magicid.schema import Clip, MetricRow, ScoredClip
-from tests.method.test_selection import clip, rules
+from tests.method.scored_clips import clip, rules
 
 
 def test_rows_of_an_older_run_keep_their_definition_and_their_reward(tmp_path):

@@ -29,7 +29,7 @@ from ray_jobs.clips import layout, passes, rows, stages
 from ray_jobs.steps import short_tasks
 from serve import local
 from serve.enrolment import schedule
-from tests.method.test_selection import clip, names, rules
+from tests.method.scored_clips import clip, names, rules
 from tests.rewards.outside import Brightness
 from tests.serve.browser import launch_browser
 

@@ -20,7 +20,7 @@ from magicid.runs.directory import Run, identity_uri, rewards_uri
 from magicid.schema import Identity, RewardRow, ScoredClip
 from ray_jobs.clips import rows, stages
 from ray_jobs.steps import short_tasks
-from tests.method.test_selection import clip
+from tests.method.scored_clips import clip
 from tests.real_faces import identity_folder, photo
 from tests.real_vision import hub_folder
 

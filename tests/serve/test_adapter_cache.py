@@ -22,7 +22,7 @@ from magicid.models.backbones.mixed_lora import LoraWeights
 from magicid.storage import sha256_bytes
 from magicid.videos._generation.adapter_loading import load_adapter
 from serve.replica.adapter_cache import AdapterCache, CacheFull, CacheStats
-from tests.models.backbones.test_adapters import trained_lora
+from tests.models.backbones.random_loras import trained_lora
 from tests.tiny_models import tiny_recipe, tiny_wan_folder
 
 SIZE = 64  # The size in bytes of every adapter from `fake_adapter`, except "big".

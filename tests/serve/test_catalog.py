@@ -20,15 +20,9 @@ from magicid.errors import StorageError
 from serve.catalog import Alias, Catalog, Model, UnknownModel
 from serve.records.tenants import Tenant
 from serve.schema import Target
+from tests.serve.catalog_tenants import ADMIN, RIVAL, STUDIO, tenant
 
 BASE, OTHER = "b" * 64, "c" * 64
-
-
-def tenant(name: str = "studio", admin: bool = False, grants: tuple[str, ...] = ()) -> Tenant:
-    return Tenant(name, admin, weight=1, max_open=9, requests_per_minute=9, grants=frozenset(grants))
-
-
-STUDIO, RIVAL, ADMIN = tenant(), tenant("rival"), tenant("root", admin=True)
 
 
 def publish(

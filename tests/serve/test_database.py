@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
-import math
 import re
 import threading
 import time
@@ -18,9 +16,7 @@ from urllib.parse import parse_qsl
 
 import pytest
 import sqlalchemy as sa
-from alembic import command
 from alembic.autogenerate import compare_metadata
-from alembic.config import Config
 from alembic.migration import MigrationContext
 
 from magicid.errors import StorageError
@@ -30,18 +26,19 @@ from serve.database import Database
 from serve.records import usage
 from serve.records.audit import AuditLog
 from serve.records.jobs import JobStore
-from serve.records.tenants import Tenant, TenantStore
+from serve.records.tenants import TenantStore
 from serve.schema import Source, VideoRequest
 from serve.tables import jobs, metadata, shares
+from tests.serve.earlier_databases import (
+    _TENANT,
+    _check_tenant,
+    _database_at_revision,
+    _first_release_database,
+    _insert_tenant,
+)
 from tests.serve.job_records import ADA, REQUEST, claim, make_job, open_store
 from tests.serve.postgres import NEEDS_PASSWORD
 from tests.serve.processes import in_processes
-
-_KEY = "a key from before that is long enough"
-_TENANT = {"name": "t", "key_prefix": _KEY[:12], "key_salt": b"salt", "admin": False, "weight": 2.0, "max_open": 3}
-_TENANT |= {"key_hash": hashlib.sha256(b"salt" + _KEY.encode()).digest()}
-_TENANT |= {"requests_per_minute": 60, "tokens": 60.0, "tokens_at": 0.0}
-_insert_tenant = sa.text(f"insert into tenants ({', '.join(_TENANT)}) values (:{', :'.join(_TENANT)})")
 
 
 def _migrate(start: Any, index: int, url: str) -> None:
@@ -68,27 +65,6 @@ def test_new_databases_have_the_tables_that_the_code_uses(database: Database) ->
     database.migrate()  # a second time changes nothing
     with database.reading() as connection:
         assert compare_metadata(MigrationContext.configure(connection), metadata) == []
-
-
-def _first_release_database(database_url: str) -> Database:
-    opened = Database(database_url)
-    script = (Path(__file__).parent / "records_0001.sql").read_text()
-    if opened.is_sqlite:
-        for postgres_type, sqlite_type in (("double precision", "double"), ("bytea", "blob"), ("serial", "integer")):
-            script = script.replace(postgres_type, sqlite_type)
-    with opened.session() as connection:
-        for statement in script.split(";\n")[:-1]:
-            connection.exec_driver_sql(statement)
-    return opened
-
-
-def _database_at_revision(database_url: str, revision: str) -> Database:
-    opened, config = _first_release_database(database_url), Config()
-    config.set_main_option("script_location", str(Path(migrations.__file__).parent))
-    with opened.session() as connection:
-        config.attributes["connection"] = connection
-        command.upgrade(config, revision)
-    return opened
 
 
 def test_a_database_of_the_first_release_is_migrated_without_loss(database_url: str) -> None:
@@ -197,16 +173,6 @@ def test_the_upgrade_keeps_steered_videos_that_are_already_open_from_old_replica
     assert store.leases.complete(running.id, 1, video_uri="v", video_sha256="0")
     assert claim(store).id == steered.id
     opened.close()
-
-
-def _check_tenant(database: Database) -> None:
-    """Check that a migrated tenant kept its values and supports the features that were added later."""
-    store = TenantStore(database)
-    tenant = store.authenticate(_KEY)
-    assert tenant == Tenant("t", False, 2.0, 3, 60, frozenset(), math.inf)
-    assert store.authenticate(store.rotate("t", keep_s=60)) == store.authenticate(_KEY) == tenant
-    assert store.is_retired(_KEY)
-    assert store.change("t", gpu_seconds_per_month=5) == {"gpu_seconds_per_month": 5}
 
 
 def test_an_exception_rolls_back(database: Database) -> None:

@@ -13,8 +13,8 @@ from magicid.operations.deletion import sweep
 from serve import database
 from serve.dispatcher import DELETIONS_S
 from serve.tables import enrolment_photos
+from tests.serve.earlier_databases import _database_at_revision
 from tests.serve.enrolment_bench import Bench, ok
-from tests.serve.test_database import _database_at_revision
 
 FACE = b"a piece of a face"
 PERSON = "/v1/identities/42"

@@ -18,8 +18,8 @@ from magicid.models.backbones.mixed_lora import LoraWeights
 from magicid.videos._generation.sampler import BatchSampler
 from serve.schema import VideoRequest
 from tests.distillation import PUBLISHED, reference_latents, with_fast
-from tests.models.backbones.test_adapters import trained_lora
-from tests.serve.test_sampler import Detector, finish
+from tests.models.backbones.random_loras import trained_lora
+from tests.serve.sampler_steps import Detector, finish
 from tests.tiny_models import tiny_folder, tiny_recipe
 
 PROMPT, SEED = "a man jumps", 7

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-from contextlib import contextmanager
 from dataclasses import replace
 
 import pytest
@@ -22,7 +21,6 @@ from serve.api.models import CreateVideo
 from serve.dispatcher import Dispatcher, target_concurrency
 from serve.parts import open_jobs
 from serve.records.budget import BudgetSpent
-from serve.replica import deployment
 from serve.replica.gpu import fit_to_gpu
 from serve.schema import IN_PROGRESS, Target, VideoRequest
 from serve.settings import ServeSettings
@@ -30,11 +28,13 @@ from serve.tables import jobs
 from tests.distillation import with_fast
 from tests.serve import people
 from tests.serve.calls import as_tenant, error_of, post
-from tests.serve.endpoint import BASE, Endpoint, Server
+from tests.serve.endpoint import Server
+from tests.serve.fake_judge import FakeJudge
 from tests.serve.job_records import ADA, claim
-from tests.serve.test_likeness import FakeJudge
-from tests.serve.worker_bench import FakeMetrics
+from tests.serve.replica_in_process import saved, serving, start_replica
 from tests.tiny_models import tiny_folder, tiny_recipe
+
+__all__ = ["start_replica"]
 
 
 @pytest.fixture(scope="module")
@@ -44,35 +44,6 @@ def wan(tmp_path_factory):
     narrow = tiny_recipe("wan-480p", tiny_folder("wan-480p", folder / "model"))
     shipped = {"sampling.steps": recipe.load("wan-480p").sampling.steps}
     return with_fast(narrow.with_overrides(shipped), folder / "lora")
-
-
-def saved(settings, folder):
-    (folder / "served.toml").write_text(settings.to_toml())
-    return str(folder / "served.toml")
-
-
-@contextmanager
-def serving(settings, folder, **values):
-    endpoint = Endpoint(folder, recipe=saved(settings, folder), base=BASE, **values)
-    with Server(endpoint.app) as server, as_tenant(server, endpoint, "team-a") as client:
-        yield endpoint, client
-
-
-@pytest.fixture
-def start_replica(monkeypatch):
-    monkeypatch.setattr(deployment, "worker_name", lambda: "replica")  # These need Ray.
-    monkeypatch.setattr(deployment, "assigned_device", lambda: "cpu")
-    monkeypatch.setattr("serve.replica.metrics.EngineMetrics", FakeMetrics)
-    monkeypatch.setattr(deployment.logs, "set_up", lambda _: None)
-    started = []
-
-    def start(settings):
-        started.append(deployment.EngineReplica({**settings.model_dump(exclude_unset=True), "threads": 0}))
-        return started[-1].worker
-
-    yield start
-    for replica in started:
-        replica.worker.stop()
 
 
 def test_a_fast_wan_480p_video_takes_4_transformer_passes_instead_of_100(wan, tmp_path, start_replica):

@@ -20,8 +20,8 @@ from magicid.models.backbones.mixed_lora import LoraWeights
 from magicid.videos._generation.sampler import BatchSampler
 from serve.schema import VideoRequest
 from tests.distillation import with_fast
-from tests.models.backbones.test_adapters import trained_lora
-from tests.serve.test_sampler import finish
+from tests.models.backbones.random_loras import trained_lora
+from tests.serve.sampler_steps import finish
 from tests.tiny_models import tiny_folder, tiny_recipe
 
 REQUEST = VideoRequest("a man jumps", 9, 32, 64, 24, 5, 5.0, 7)

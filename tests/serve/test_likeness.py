@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 import sqlalchemy as sa
 
-from magicid import recipe, storage
+from magicid import storage
 from magicid.laboratory.people import Person, acting, people
 from magicid.models.backbones.people import PeopleNotFound
 from magicid.operations.deletion.sweep import erase_person
@@ -31,38 +31,17 @@ from serve.schema import (
     NOT_VERIFIED,
     PEOPLE_NOT_FOUND,
     GenerationResult,
-    Job,
     Likeness,
     ScaledTarget,
-    Target,
 )
 from serve.tables import outbox, shares
 from tests.serve.calls import as_tenant, error_of, post
 from tests.serve.endpoint import BASE, Endpoint, Server, publish, store_identity
+from tests.serve.fake_judge import RECIPE, FakeJudge, job_of
 from tests.serve.job_records import ADA, REQUEST, Clock, claim, make_job
 from tests.serve.worker_bench import Bench, JudgeWithoutPhotos, bench, models, until
 
 __all__ = ["bench", "models"]
-
-RECIPE = recipe.load("face-world")
-
-
-def job_of(*names: str, side_by_side: bool = False) -> Job:
-    first, *more = (Target(f"{BASE}:{name}@v", identity_id=name, version="v") for name in names)
-    request = replace(REQUEST, people=len(names) if side_by_side else 0)
-    return Job(
-        "video",
-        "t",
-        "r",
-        first,
-        request,
-        "in_progress",
-        0,
-        1,
-        1,
-        0.0,
-        further=tuple(ScaledTarget(t, 1.0) for t in more),
-    )
 
 
 # ---- the judge -----------------------------------------------------------------------------------------------------
@@ -116,17 +95,6 @@ def test_a_missing_recogniser_is_logged_and_is_not_an_error(tmp_path: Path, capl
 
 
 # ---- candidates ----------------------------------------------------------------------------------------------------
-
-
-class FakeJudge(JudgeWithoutPhotos):
-    """A fake `Judge` that returns the given likeness scores in turn. None means that the person has no photos."""
-
-    def __init__(self, *likenesses: float | None) -> None:
-        self.left = list(likenesses)
-
-    def rate(self, job: Job, frames: np.ndarray) -> tuple[Likeness | None, ...]:
-        score = self.left.pop(0)
-        return (None if score is None else Likeness(score, score > 0.5),)
 
 
 @pytest.mark.parametrize(

@@ -10,9 +10,9 @@ from alembic.migration import MigrationContext
 from serve.records.enrolment_photos import PhotoStore
 from serve.records.enrolments import EnrolmentLimits, EnrolmentStore
 from serve.tables import jobs, metadata
+from tests.serve.earlier_databases import _database_at_revision
 from tests.serve.job_records import make_job, open_store
-from tests.serve.safeguards.test_migration import IDENTITY, ROWS
-from tests.serve.test_database import _database_at_revision
+from tests.serve.safeguards.earlier_rows import IDENTITY, ROWS
 
 
 def insert_released_rows(database):

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import openai
 import pytest
-from openai import OpenAI
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from magicid import storage
 from tests.serve.endpoint import BASE, Endpoint, Server, publish
+from tests.serve.openai_client import connect
 
 # The client deprecates this resource because OpenAI's service is ending. This API still implements its interface.
 pytestmark = pytest.mark.filterwarnings("ignore:The Sora API:DeprecationWarning")
@@ -26,10 +26,6 @@ def endpoint(tmp_path: Path) -> Endpoint:
 def server(endpoint: Endpoint) -> Iterator[Server]:
     with Server(endpoint.app) as running:
         yield running
-
-
-def connect(server: Server, key: str) -> OpenAI:
-    return OpenAI(base_url=f"{server.address}/v1", api_key=key)
 
 
 def test_video_is_created_retrieved_downloaded_and_deleted(endpoint: Endpoint, server: Server, tmp_path: Path) -> None:

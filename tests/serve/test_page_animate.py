@@ -14,11 +14,7 @@ from playwright.sync_api import expect
 from magicid.clips.mp4 import encode_mp4, inflate_photo
 from serve.replica.clip_writer import ClipWriter
 from serve.schema import GenerationResult, Likeness
-from tests.serve.browser import browser, open_page, screenshot, sign_in
-from tests.serve.calls import post
-from tests.serve.endpoint import BASE, BASE_SHA256, SIDE, Server, publish
-from tests.serve.enrolment_bench import ok
-from tests.serve.test_animate import (
+from tests.serve.animation_bench import (
     ADA,
     BRUNO,
     VERIFIED,
@@ -31,6 +27,10 @@ from tests.serve.test_animate import (
     models,
     replica,
 )
+from tests.serve.browser import browser, open_page, screenshot, sign_in
+from tests.serve.calls import post
+from tests.serve.endpoint import BASE, BASE_SHA256, SIDE, Server, publish
+from tests.serve.enrolment_bench import ok
 
 __all__ = ["bench", "browser", "models", "replica"]
 

@@ -22,7 +22,7 @@ from tests.selfie_videos import encode, selfie
 from tests.serve.browser import browser, open_page, screenshot, sign_in
 from tests.serve.endpoint import BASE, BASE_SHA256, Server, store_identity
 from tests.serve.enrolment_bench import Bench, ok
-from tests.serve.test_verdicts import STATES, hold_version, store_people
+from tests.serve.verdict_people import STATES, hold_version, store_people
 
 __all__ = ["browser"]
 

@@ -1,7 +1,6 @@
 """A replica embeds a person's photos once, and keeps the embeddings only while they are current and permitted."""
 
 from dataclasses import replace
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -18,27 +17,11 @@ from magicid.videos._generation.likeness import Judge
 from magicid.videos._generation.photo_cache import PhotoCache
 from serve.replica import eviction
 from tests.serve.endpoint import store_identity
-from tests.serve.test_likeness import RECIPE, job_of
+from tests.serve.fake_face_reader import PHOTO, Faces
+from tests.serve.fake_judge import RECIPE, job_of
 from tests.serve.worker_bench import bench, models, until
 
 __all__ = ["bench", "models"]
-
-PHOTO = (2, 2, 3)
-
-
-class Faces:
-    """Embeds a picture as its first value, and records the values of the photos."""
-
-    def __init__(self):
-        self.photos = []
-
-    def embed(self, frames):
-        if frames.shape[1:] == PHOTO:
-            self.photos.append(frames[0, 0, 0, 0])
-        return frames[:, 0, 0, :1].astype(np.float32)
-
-    def detect_all(self, frames, limit):
-        return [[SimpleNamespace(embedding=embedding)] for embedding in self.embed(frames)]
 
 
 def enrol(run, name, value, **changes):

@@ -22,8 +22,8 @@ from magicid.world.renderer import render_crowd, render_photos, render_scene, sa
 from ray_jobs.people.checks import load_face_recogniser
 from serve.enrolment.fingerprints import Fingerprint
 from serve.enrolment.photo_check import MESSAGES, InProcessPhotoChecks, PhotoChecker
-from tests.people.images.test_photo_formats import EXAMPLES, encoded, heic
-from tests.people.images.test_photos import png_header
+from tests.people.images.encoded_photos import EXAMPLES, encoded, heic
+from tests.people.images.png_header import png_header
 
 RECIPE = recipe.load("face-world")
 ADA, BRUNO = ([file.read_bytes() for file in sorted((EXAMPLES / name).iterdir())] for name in ("ada", "bruno"))

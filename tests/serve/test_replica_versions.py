@@ -10,8 +10,8 @@ import sqlalchemy as sa
 from serve.records import replica_versions
 from serve.schema import Source
 from serve.tables import jobs
+from tests.serve.earlier_databases import _database_at_revision
 from tests.serve.job_records import ADA, REQUEST, claim, make_job, open_store
-from tests.serve.test_database import _database_at_revision
 
 RELEASED_GUARDS = ("people_fence", "candidates_fence", "fast_fence", "safeguards_fence", "metadata_fence")
 

@@ -20,9 +20,10 @@ from magicid.models.backbones.people import PeopleNotFound
 from magicid.models.backbones.pipeline import PipelineBackbone
 from magicid.videos._generation.sampler import BatchFull, BatchSampler, Sample
 from serve.schema import VideoRequest
-from tests.models.backbones.test_adapters import trained_lora
-from tests.models.backbones.test_backbones import PROMPTS, SEEDS, plain_call, plain_pipeline
-from tests.models.backbones.test_people import RecordingSteering
+from tests.models.backbones.fake_faces import RecordingSteering
+from tests.models.backbones.plain_diffusers import PROMPTS, SEEDS, plain_call, plain_pipeline
+from tests.models.backbones.random_loras import trained_lora
+from tests.serve.sampler_steps import Detector, finish
 from tests.tiny_models import DEVICE, ROUNDING, tiny_folder, tiny_recipe
 
 pytestmark = pytest.mark.slow
@@ -87,18 +88,6 @@ def model(request: pytest.FixtureRequest, folders: dict[str, Path]) -> Model:
 @pytest.fixture(scope="module")
 def hunyuan(folders: dict[str, Path]) -> Model:
     return Model("hunyuan-480p", folders["hunyuan-480p"], {})
-
-
-def finish(sampler: BatchSampler) -> dict[str, Tensor]:
-    """Step until the batch is empty, and return each video's latents by key."""
-    results = {}
-    for _ in range(100):
-        for sample in sampler.step():
-            assert sample.latents is not None, sample.error
-            results[sample.key] = sample.latents
-        if not sampler.progress():
-            return results
-    raise AssertionError("the batch did not empty")
 
 
 def mixture(model: Model) -> list[tuple[VideoRequest, int | None]]:
@@ -356,18 +345,6 @@ def test_prompt_embeddings_are_not_cached(hunyuan: Model) -> None:
 
 
 # ---- several people ------------------------------------------------------------------------------------------------
-
-
-class Detector:
-    """A fake face detector that finds `count` faces side by side."""
-
-    def __init__(self, count: int) -> None:
-        self.count = count
-
-    def boxes(self, picture: np.ndarray) -> tuple[np.ndarray, None]:
-        height, width = picture.shape[:2]
-        middles = (np.arange(self.count) + 0.5) * width / max(1, self.count)
-        return np.array([[x - 8, height / 4, x + 8, height / 4 + 16, 0.9] for x in middles]).reshape(-1, 5), None
 
 
 def test_a_video_of_two_people_is_a_row_of_the_batch(model: Model, monkeypatch: pytest.MonkeyPatch) -> None:

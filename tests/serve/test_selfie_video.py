@@ -27,8 +27,8 @@ from serve.enrolment.video_rules import MESSAGES
 from serve.middleware import body_bounds, video_space
 from tests.selfie_videos import encode, render_selfie, selfie
 from tests.serve.enrolment_bench import Bench, ok
-from tests.serve.test_uploads import CHUNK, Upload, behind_proxy
-from tests.serve.test_video_decoder import RECIPE, extract
+from tests.serve.slow_uploads import CHUNK, Upload, behind_proxy
+from tests.serve.video_extraction import RECIPE, extract
 
 PERSON = "/v1/identities/42"
 ROUTE = f"{PERSON}/video"

@@ -14,10 +14,10 @@ import sqlalchemy as sa
 from benchmarks.bench_overload import copy_video, idle_pass
 from serve import previews
 from serve.slow_work import Overloaded, WorkQueue
+from tests.serve.animation_bench import finished
 from tests.serve.calls import error_of
+from tests.serve.earlier_databases import _database_at_revision
 from tests.serve.enrolment_bench import Bench, ok
-from tests.serve.test_animate import finished
-from tests.serve.test_database import _database_at_revision
 from tests.serve.worker_bench import until
 
 QUIET = ["a", ""] * 20  # These requests never overlap.

@@ -20,7 +20,7 @@ from serve.schema import GenerationResult, ScaledTarget, Target, VideoRequest
 from tests.serve import people
 from tests.serve.calls import post
 from tests.serve.endpoint import BASE
-from tests.serve.test_likeness import FakeJudge, job_of
+from tests.serve.fake_judge import FakeJudge, job_of
 from tests.serve.worker_bench import FakeMetrics, bench, models
 
 __all__ = ["bench", "models"]

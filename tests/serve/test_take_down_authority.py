@@ -9,14 +9,14 @@ import pytest
 from magicid import storage
 from magicid.people.privacy import consent
 from magicid.people.privacy.taken_down import load_identity
+from tests.serve.animation_bench import ADA, animate, finished
 from tests.serve.calls import error_of
+from tests.serve.copied_photos import enrol_with_copies, sha256
 from tests.serve.endpoint import BASE, publish, store_identity
 from tests.serve.enrolment_bench import CONSENT, ok
 from tests.serve.failing_storage import outage, refuse_removal
-from tests.serve.test_animate import ADA, animate, finished
-from tests.serve.test_joined_videos import KEY, Studio, site
-from tests.serve.test_take_down_property import enrol_with_copies, sha256
-from tests.serve.test_take_downs import COPY, actions
+from tests.serve.joined_videos import KEY, Studio, site
+from tests.serve.take_down_log import COPY, actions
 
 __all__ = ["site"]
 

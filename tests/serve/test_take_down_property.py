@@ -8,22 +8,20 @@ from __future__ import annotations
 import os
 import random
 from contextlib import ExitStack
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import pytest
 
-from magicid import storage
 from magicid.people.privacy.taken_down import load_identity
-from magicid.runs.directory import identity_uri
-from magicid.schema import Identity
 from serve.api.call import Context
 from serve.dispatcher import Dispatcher
 from serve.tables import jobs
+from tests.serve.animation_bench import VERIFIED, animate, extend
+from tests.serve.copied_photos import enrol_with_copies, sha256
 from tests.serve.endpoint import BASE, publish
 from tests.serve.enrolment_bench import ok
 from tests.serve.failing_storage import outage, refuse_removal
-from tests.serve.test_animate import VERIFIED, animate, enrol, extend
-from tests.serve.test_joined_videos import Studio
+from tests.serve.joined_videos import Studio
 
 STEPS = {
     "upload": 1, "upload_again": 5, "replace_photo": 2, "create": 8, "extend": 7, "expire": 2, "take_down_video": 3,
@@ -42,19 +40,6 @@ class Item:
     contains: tuple[Item, ...] = ()
     link: str = ""
     content: str = ""  # Only uploads have it, and a repeated upload is a new item with the same content.
-
-
-def sha256(content):
-    return storage.sha256_bytes(content.encode())
-
-
-def enrol_with_copies(site):
-    """Train the person `42` so that the job's copies stand for their uploads. Return their record."""
-    enrol(site)
-    identity = site.get()["identity"]
-    person = replace(site.run.identity(identity), originals=[sha256(f"photo {number}") for number in range(3)])
-    site.run.write(identity_uri(identity), [person], Identity)
-    return person
 
 
 class History:

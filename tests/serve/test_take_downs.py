@@ -24,20 +24,16 @@ from serve.backup import files
 from serve.deletion import people, removal
 from serve.records.deletion import record, removals
 from serve.slow_work import Overloaded
+from tests.serve.animation_bench import ADA, animate, enrol, extend, finished
 from tests.serve.calls import error_of, post
 from tests.serve.endpoint import BASE, publish, store_identity
 from tests.serve.enrolment_bench import ok
 from tests.serve.failing_storage import refuse_removal
-from tests.serve.test_animate import ADA, animate, enrol, extend, finished
-from tests.serve.test_joined_videos import PHOTO, Studio, site
-from tests.serve.test_photo_cache import Faces
+from tests.serve.fake_face_reader import Faces
+from tests.serve.joined_videos import PHOTO, Studio, site
+from tests.serve.take_down_log import COPY, actions
 
 __all__ = ["site"]
-COPY = "/v1/identities/ada/photos/photo-0.png"
-
-
-def actions(site):
-    return [entry.action for entry in site.endpoint.audit.read()]
 
 
 def test_a_clip_that_cannot_be_removed_holds_up_nothing_else(site, monkeypatch, caplog):

@@ -15,7 +15,7 @@ from magicid.errors import StorageError
 from serve.enrolment.photo_check import InProcessPhotoChecks
 from serve.enrolment.thumbnails import SIDE_PX, encode_thumbnail
 from serve.tables import enrolment_photos
-from tests.people.images.test_photo_formats import EXAMPLES, encoded
+from tests.people.images.encoded_photos import EXAMPLES, encoded
 from tests.serve.endpoint import BASE, store_identity
 from tests.serve.enrolment_bench import Bench, ok
 

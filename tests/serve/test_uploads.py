@@ -5,52 +5,18 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import uuid
-from collections.abc import AsyncIterator
 from pathlib import Path
 
 import httpx
 import pytest
 from fastapi import Request
-from starlette.types import ASGIApp, Receive, Scope, Send
 
 from serve.middleware import proxy, uploads
 from tests.serve.endpoint import Endpoint
 from tests.serve.enrolment_bench import CONSENT, Bench
+from tests.serve.slow_uploads import CHUNK, LIMIT, Upload, behind_proxy
 
 ROUTE, ORIGIN = "/v1/identities/42/photos/a.jpg", "https://app.example.com"
-CHUNK, LIMIT = 100_000, 12_000_000
-
-
-class Upload:
-    """A request body that counts how many of its bytes the server has asked for."""
-
-    def __init__(self, size: int, proceed: asyncio.Event | None = None) -> None:
-        self.size, self.read, self._proceed = size, 0, proceed
-
-    async def __aiter__(self) -> AsyncIterator[bytes]:
-        while self.read < self.size:
-            self.read += CHUNK
-            if self._proceed:
-                await self._proceed.wait()
-            yield b"x" * CHUNK
-
-
-def behind_proxy(api: ASGIApp) -> ASGIApp:
-    async def ray_proxy(scope: Scope, receive: Receive, send: Send) -> None:
-        """Read the whole body before the API sees the request, as Ray Serve's proxy may."""
-        messages = [await receive()]
-        while messages[-1].get("more_body"):
-            messages.append(await receive())
-
-        async def buffered() -> dict:
-            return messages.pop(0) if messages else await receive()
-
-        await api(dict(scope), buffered, send)
-
-    app: ASGIApp = ray_proxy
-    for middleware, arguments, options in proxy.middlewares():
-        app = middleware(app, *arguments, **options)
-    return app
 
 
 @pytest.fixture(scope="module")

@@ -26,14 +26,10 @@ from serve.enrolment import video_decoder, video_process
 from serve.enrolment.photo_check import PhotoCheckUnavailable, load_face_models
 from tests import real_faces
 from tests.selfie_videos import encode, render_selfie, selfie
+from tests.serve.video_extraction import RECIPE, extract
 
-RECIPE = recipe.load("face-world")
 ENCRYPTED = {"encryption_scheme": "cenc-aes-ctr", "encryption_key": "0" * 32, "encryption_kid": "1" * 32}
 WALL = np.full((2, 32, 32, 3), 150, np.uint8)
-
-
-def extract(data):
-    return video_decoder.extract(io.BytesIO(data), RECIPE, str(resolve(RECIPE.rewards.identity)))
 
 
 async def extract_in_subprocess(data, settings=RECIPE):

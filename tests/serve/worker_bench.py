@@ -32,7 +32,7 @@ from serve.schema import (
     Target,
     VideoRequest,
 )
-from tests.models.backbones.test_adapters import trained_lora
+from tests.models.backbones.random_loras import trained_lora
 from tests.serve.job_records import migrated_database
 from tests.tiny_models import tiny_hunyuan_folder, tiny_recipe
 

@@ -44,7 +44,7 @@ from serve.schema import VideoRequest
 from tests.simulated_gpu import full_size
 from tests.simulated_gpu.device import DEVICE, allocated_bytes, take_peak_bytes
 from tests.simulated_gpu.shapes_only import GIB, ShapesOnly
-from tests.training.test_a_step import Pairs
+from tests.training.random_pairs import Pairs
 
 PERSON = torch.ones(512)
 

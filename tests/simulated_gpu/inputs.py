@@ -3,7 +3,7 @@
 import numpy as np
 
 from magicid.rewards.likeness import person_of
-from tests.models.backbones.test_people import RECIPES
+from tests.models.backbones.fake_faces import RECIPES
 from tests.tiny_models import tiny_recipe
 
 LANDMARKS = np.float32([[10, 10], [18, 10], [14, 15], [11, 19], [17, 19]])

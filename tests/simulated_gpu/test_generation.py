@@ -16,9 +16,9 @@ from magicid.rewards.recogniser import Recogniser
 from magicid.videos._generation.sampler import BatchSampler
 from magicid.world.renderer import render_clips, sample_people
 from serve.schema import VideoRequest
-from tests.models.backbones.test_adapters import trained_lora
-from tests.models.backbones.test_people import detector, face  # noqa: F401 (pytest finds fixtures by name)
-from tests.serve.test_sampler import finish
+from tests.models.backbones.fake_faces import detector, face  # noqa: F401 (pytest finds fixtures by name)
+from tests.models.backbones.random_loras import trained_lora
+from tests.serve.sampler_steps import finish
 from tests.simulated_gpu.device import DEVICE
 from tests.simulated_gpu.inputs import LANDMARKS, MODELS_AND_STORAGE, TARGET_EMBEDDING, bfloat16_recipe
 from tests.tiny_models import tiny_recipe

@@ -15,7 +15,7 @@ from magicid.training.pairs import PairTensors
 from magicid.training.sft import train_sft
 from tests.simulated_gpu.device import DEVICE
 from tests.tiny_models import tiny_recipe
-from tests.training.test_a_step import Pairs
+from tests.training.random_pairs import Pairs
 
 
 def engine_for(backbone, recipe):

@@ -24,7 +24,7 @@ from ray_jobs.job import Job
 from ray_jobs.runtime.memory_fallback import MemoryFallback
 from ray_jobs.training import trainers, worker_loop
 from ray_jobs.training.turns import Turns
-from tests.ray_jobs.training.test_trainers import LocalActor
+from tests.ray_jobs.training.local_actor import LocalActor
 from tests.simulated_gpu.device import DEVICE, allocated_bytes, set_memory_limit, take_peak_bytes
 from tests.simulated_gpu.inputs import bfloat16_recipe
 from tests.tiny_models import tiny_wan_folder

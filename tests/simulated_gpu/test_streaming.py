@@ -33,7 +33,7 @@ from tests.simulated_gpu.count_memory import _adapter
 from tests.simulated_gpu.device import DEVICE, allocated_bytes, set_memory_limit
 from tests.simulated_gpu.inputs import LANDMARKS, TARGET_EMBEDDING, bfloat16_recipe
 from tests.tiny_models import tiny_recipe, tiny_wan_folder, wan_transformer
-from tests.training.test_a_step import Pairs
+from tests.training.random_pairs import Pairs
 
 pytestmark = pytest.mark.usefixtures("deepspeed_on_device")
 

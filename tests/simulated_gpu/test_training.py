@@ -16,7 +16,7 @@ from magicid.training.sft import train_sft
 from ray_jobs.training.worker import TrainingWorker
 from tests.simulated_gpu.device import DEVICE
 from tests.simulated_gpu.inputs import LANDMARKS, MODELS_AND_STORAGE, TARGET_EMBEDDING, bfloat16_recipe
-from tests.training.test_a_step import Pairs
+from tests.training.random_pairs import Pairs
 
 TWO_STEPS = {"sft__steps": 2, "hpo__steps": 2, "trainer__checkpoint_every": 1, "trainer__log_every": 1}
 CASES = [

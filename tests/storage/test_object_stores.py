@@ -22,7 +22,7 @@ from magicid.people import sending
 from magicid.people.lists import photo_files
 from magicid.people.privacy import consent, permission
 from tests.object_store import MINIO, MOTO, S3_SERVERS, gcs_bucket, s3_bucket
-from tests.people.lists.test_zipped_photos import read_ada, write_manifest, zipped
+from tests.people.lists.zip_files import read_ada, write_manifest, zipped
 
 pytestmark = pytest.mark.process_timing  # The server of a test makes it `slow` or `soak`.
 

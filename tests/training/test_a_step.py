@@ -22,6 +22,7 @@ from magicid.training.engines import create_engine
 from magicid.training.pairs import PairTensors
 from magicid.training.sft import train_sft
 from tests.tiny_models import DEVICE, tiny_folder, tiny_recipe
+from tests.training.random_pairs import Pairs
 
 pytestmark = pytest.mark.gpu
 
@@ -51,12 +52,6 @@ class WholeImageRecogniser:
 
     def embed_crops(self, crops_NCHW: Tensor) -> Tensor:
         return self.network(crops_NCHW / 127.5 - 1)
-
-
-class Pairs(dict[str, PairTensors]):
-    """A source of pairs that is held in memory."""
-
-    kinds, sha256 = {"pair": "P_dy"}, ""
 
 
 @pytest.mark.slow

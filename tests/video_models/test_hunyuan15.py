@@ -23,10 +23,10 @@ from magicid.world.text_encoders import llama_tokenizer
 from ray_jobs.clips.stages import EncodePhotos, GenerateClips
 from ray_jobs.training.turns import Training
 from ray_jobs.training.worker import WEIGHTS_FILE, TrainingWorker
-from tests.ray_jobs.test_recipes_run import PHOTO, through
+from tests.ray_jobs.whole_recipe import PHOTO, through
 from tests.serve.calls import post
 from tests.serve.endpoint import BASE
-from tests.serve.test_fast_videos import serving, start_replica  # noqa: F401 -- a fixture
+from tests.serve.replica_in_process import serving, start_replica  # noqa: F401 -- a fixture
 from tests.tiny_models import WORDS, tiny_recipe
 
 pytestmark = pytest.mark.slow

@@ -14,8 +14,8 @@ from pathlib import Path
 
 from packaging.utils import canonicalize_name
 
+from tests.cluster.lock_files import IMAGE, locked
 from tests.cluster.manifests import CLUSTER, ROOT
-from tests.cluster.test_locks import IMAGE, locked
 
 HERE = Path(__file__).parent
 PACKAGES = sysconfig.get_path("purelib")

@@ -20,8 +20,8 @@ from magicid.operations.deletion import sweep
 from magicid.operations.sft_reuse import remove_hpo_results
 from magicid.runs import layout, ledger
 from magicid.runs.directory import Run
+from tests.evaluation.published_runs import clips_of, new_run, publish, record
 from tests.evaluation.report.fake_run import _mp4, _png
-from tests.evaluation.test_published import clips_of, new_run, publish, record
 from tests.serve.browser import browser
 
 __all__ = ["browser"]

@@ -24,7 +24,7 @@ from magicid.method.candidates import not_learnt
 from magicid.runs.directory import Run, candidates_uri, identity_uri
 from magicid.schema import Candidate, Identity, MetricRow, Pair, Rejected, RewardRow
 from tests.evaluation.report.fake_run import fill
-from tests.evaluation.report.test_fast_mode import evaluate_fast_mode
+from tests.evaluation.report.fast_mode_rows import evaluate_fast_mode
 from tests.serve.browser import launch_browser
 
 HOSTILE = '<script>alert("x")</script><img src=https://evil.example/x onerror=alert(1)>\'"&'

@@ -10,7 +10,7 @@ from magicid.evaluation.report import build_report
 from magicid.evaluation.report.media import Media
 from magicid.schema import STATIC_CLIP, Pair
 from tests.evaluation.report.fake_run import fill
-from tests.operations.test_video_start import take_down
+from tests.operations.photo_take_down import take_down
 
 
 def test_neither_a_taken_down_photo_nor_its_clip_is_embedded(tmp_path):

@@ -4,58 +4,21 @@ from __future__ import annotations
 
 import json
 import shutil
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 import torch
-from diffusers import FlowMatchEulerDiscreteScheduler, HunyuanVideoPipeline, WanPipeline
+from diffusers import FlowMatchEulerDiscreteScheduler
 
 from magicid.errors import BackboneError
 from magicid.models.backbones import base_sha256, load_backbone
 from magicid.models.backbones.scheduler import float32_velocity
+from tests.models.backbones.plain_diffusers import PROMPTS, SEEDS, plain_call, plain_pipeline
 from tests.tiny_models import DEVICE, ROUNDING, tiny_recipe
 
 RECIPES = ["hunyuan-480p", "wan-480p", "wan22-480p"]
-PROMPTS, SEEDS = ["a person nods in the kitchen", "a man jumps"], [3, 4]
-
-
-def plain_pipeline(recipe: Any) -> Any:
-    """Load the pipeline with plain diffusers, and give it the recipe's scheduler."""
-    cls = HunyuanVideoPipeline if recipe.backbone.kind == "hunyuan" else WanPipeline
-    pipeline = cls.from_pretrained(recipe.backbone.path, dtype=torch.float32)
-    pipeline.set_progress_bar_config(disable=True)
-    pipeline.scheduler = scheduler = FlowMatchEulerDiscreteScheduler(shift=recipe.sampling.shift)
-    if cls is WanPipeline:  # WanPipeline takes no noise levels. test_as_published.py checks the authors' levels.
-        levels = np.linspace(1, 0, recipe.sampling.steps + 1)[:-1]
-        scheduler.set_timesteps = partial(scheduler.set_timesteps, sigmas=levels)
-    return pipeline
-
-
-def plain_call(pipeline: Any, recipe: Any, output_type: str = "latent") -> Any:
-    """Call the pipeline directly with the recipe's settings, for PROMPTS and SEEDS."""
-    sampling = recipe.sampling
-    arguments: dict[str, Any] = {"guidance_scale": sampling.guidance_scale}
-    if recipe.backbone.kind == "hunyuan":
-        arguments["prompt_template"] = {"template": "{}", "crop_start": 0}
-        arguments["true_cfg_scale"] = sampling.true_cfg_scale
-    if recipe.backbone.kind == "wan2.2":
-        arguments["guidance_scale_2"] = 0.75 * sampling.guidance_scale
-    if sampling.true_cfg_scale > 1 or recipe.backbone.kind != "hunyuan":
-        arguments["negative_prompt"] = [sampling.negative_prompt] * 2
-    return pipeline(
-        PROMPTS,
-        height=sampling.height,
-        width=sampling.width,
-        num_frames=sampling.frames,
-        num_inference_steps=sampling.steps,
-        generator=[torch.Generator().manual_seed(seed) for seed in SEEDS],
-        max_sequence_length=recipe.backbone.max_sequence_length,
-        output_type=output_type,
-        **arguments,
-    ).frames
 
 
 @pytest.mark.gpu

@@ -17,7 +17,7 @@ from magicid.models.backbones import faster, load_backbone
 from magicid.models.backbones.mixed_lora import LoraWeights, MixedLora
 from magicid.recipe.video import ATTENTION
 from magicid.training import lora
-from tests.models.backbones.test_adapters import published_lora
+from tests.models.backbones.random_loras import published_lora
 from tests.tiny_models import DEVICE, ROUNDING, tiny_recipe
 
 PROMPT = ["a man jumps"]

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from magicid.errors import AdapterError
 from magicid.models.backbones import load_backbone
 from magicid.models.backbones.mixed_lora import LoraWeights, MixedLora
-from tests.models.backbones.test_adapters import published_lora
+from tests.models.backbones.random_loras import published_lora
 from tests.tiny_models import tiny_recipe
 
 RECIPES = ["hunyuan-480p", "wan-480p"]

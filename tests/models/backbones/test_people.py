@@ -16,42 +16,21 @@ from torch import Tensor
 
 from magicid import recipe as recipes
 from magicid.errors import BackboneError, RewardError
-from magicid.models.backbones import load_backbone, people, pipeline
+from magicid.models.backbones import load_backbone, people
 from magicid.models.backbones.mixed_lora import LoraWeights, MixedLora
 from magicid.models.backbones.people import Origins, People, PeopleNotFound, TokenAssignment, separate_attention
 from magicid.models.backbones.regions import Grid, boxes_of, follow, regions
 from magicid.models.face_detector import FaceDetector
 from magicid.models.locations import resolve
-from tests.models.backbones.test_adapters import published_lora
+from tests.models.backbones.fake_faces import RECIPES, Detector, RecordingSteering, detector, face
+from tests.models.backbones.random_loras import published_lora
 from tests.tiny_models import DEVICE, ROUNDING, tiny_recipe
 
-RECIPES = ["hunyuan-480p", "wan-480p", "wan22-480p", "wan22-5b"]
+__all__ = ["detector"]
+
 SIZE = {"sampling__height": 96, "sampling__width": 128}
 SMALL = {"sampling__height": 32, "sampling__width": 96}  # for tests that decode clips, which takes most of their time
 TWO = "a man talks and a woman talks"
-
-
-def face(x: float, y: float, side: float = 16.0, score: float = 0.9) -> list[float]:
-    return [x - side / 2, y - side / 2, x + side / 2, y + side / 2, score]
-
-
-class Detector:
-    """A fake face detector that returns the same faces for every image."""
-
-    def __init__(self, *faces: list[float]) -> None:
-        self.faces, self.looks = np.array(faces).reshape(-1, 5), 0
-
-    def boxes(self, picture: np.ndarray) -> tuple[np.ndarray, None]:
-        self.looks += 1
-        return self.faces, None
-
-
-@pytest.fixture
-def detector(monkeypatch: pytest.MonkeyPatch) -> Detector:
-    fake = Detector(face(96, 24), face(32, 24))
-    monkeypatch.setattr(pipeline, "_face_detector", lambda folder, size, threshold: fake)
-    monkeypatch.setattr(pipeline, "resolve", lambda location: Path(location))
-    return fake
 
 
 def two_adapters(recipe: recipes.Recipe) -> list[dict[str, Tensor]]:
@@ -248,20 +227,6 @@ def test_loading_the_detector_opens_no_other_model() -> None:
     assert [Path(file).name for file in opened] == ["detector.onnx"]
     with pytest.raises(RewardError, match="holds no face detector"):
         FaceDetector.from_pretrained(folder / "nothing")
-
-
-class RecordingSteering:
-    """A fake steering object that records the model's predictions and adds a constant to the latents."""
-
-    def __init__(self, change: float = 0.0) -> None:
-        self.change, self.seen = change, []
-
-    def is_due(self, sigma: float) -> bool:
-        return 0 < sigma < 0.9
-
-    def move(self, latents: Tensor, clean: Tensor, sigma: float) -> Tensor:
-        self.seen.append((sigma, clean))
-        return latents + self.change
 
 
 @pytest.mark.parametrize("name", RECIPES)

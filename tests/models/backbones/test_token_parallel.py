@@ -13,13 +13,14 @@ from torch import nn
 
 from magicid import recipe, video_models
 from magicid.errors import BackboneError
-from magicid.models.backbones import differences, faster, offload
+from magicid.models.backbones import faster, offload
 from magicid.models.backbones.experts import Experts
-from magicid.models.backbones.mixed_lora import LoraWeights, MixedLora
+from magicid.models.backbones.mixed_lora import MixedLora
 from magicid.models.backbones.people import TokenAssignment, separate_attention
 from magicid.models.backbones.shared_reading import move_together
 from magicid.models.backbones.token_parallel import TokenGroup, split_tokens
 from magicid.operations.planning.splitting import gpu_counts, why_not_split
+from tests.models.backbones.split_lora import random_lora
 from tests.ranks import on_ranks
 from tests.tiny_models import ROUNDING, tiny_folder, tiny_recipe, wan_transformer
 
@@ -38,22 +39,6 @@ def velocity(model, grid=(3, 3, 3), *, timestep=500.0, first_frame=False, text=1
         timestep=timesteps.to(device),
         encoder_hidden_states=torch.randn(ROWS, text, 16).to(device),
     ).sample
-
-
-def random_lora(model, *, extracted=False):
-    """An extracted LoRA, like the published few-step ones, also changes norms, biases and the first and last layer."""
-
-    def draw(*shape):
-        return 0.2 * torch.randn(shape).to(next(model.parameters()).device)
-
-    tensors = {
-        name: (draw(4, layer.in_features), draw(layer.out_features, 4))
-        for name, layer in model.named_modules()
-        if isinstance(layer, nn.Linear) and (extracted or "blocks." in name)
-    }
-    parameters = model.named_parameters() if extracted else ()
-    changed = {name: 0.2 * draw(*p.shape) for name, p in parameters if differences.can_apply(model, name)}
-    return LoraWeights(tensors, 1.0, differences=changed)
 
 
 @torch.inference_mode()

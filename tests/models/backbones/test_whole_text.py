@@ -15,7 +15,7 @@ from torch.utils.checkpoint import checkpoint
 from magicid.models.backbones import load_backbone
 from magicid.models.backbones.base import stack_text
 from magicid.video_models.whole_text import common_length
-from tests.models.backbones.test_backbones import PROMPTS, plain_pipeline
+from tests.models.backbones.plain_diffusers import PROMPTS, plain_pipeline
 from tests.tiny_models import tiny_recipe
 
 SHORT, LONG = "a man jumps", "a woman walks in the snow"

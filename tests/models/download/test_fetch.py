@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
-import subprocess
-import sys
 from dataclasses import replace
 from pathlib import Path
 
@@ -21,37 +18,11 @@ from magicid.rewards.dynamics import MotionReward
 from magicid.rewards.identity import IdentityReward
 from magicid.rewards.semantics import SemanticsReward
 from tests.hub_server import COMMIT, HubServer
+from tests.models.download.fetch_command import magicid
 from tests.models.download.layouts import publish
 from tests.tiny_models import tiny_recipe
 
 pytestmark = pytest.mark.slow
-
-# Run the real CLI, replacing only the RAFT file's name, which contains a prefix of the file's hash.
-RUN = """
-import dataclasses, sys
-from magicid.models.download import sources
-raft, sys.argv = sys.argv[1], ["magicid", *sys.argv[2:]]
-sources.OTHERS = tuple(dataclasses.replace(s, file=raft) if s.name == "raft" else s for s in sources.OTHERS)
-from magicid.cli import app
-app()
-"""
-
-
-def magicid(server: HubServer, raft: str, folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
-    environment = {
-        **os.environ,
-        "HF_ENDPOINT": server.url,
-        "HF_HUB_OFFLINE": "0",
-        "HF_HOME": str(folder / "hf-home"),
-        "HF_HUB_DISABLE_TELEMETRY": "1",
-        "MAGICID_PACKS_URL": f"{server.url}/packs",
-        "MAGICID_MODEL_CACHE": str(folder / "cache"),
-        "NO_PROXY": "127.0.0.1",
-        "PYTHONPATH": str(Path(__file__).parents[3]),
-        "COLUMNS": "300",
-    }
-    command = [sys.executable, "-c", RUN, raft, *arguments]
-    return subprocess.run(command, env=environment, cwd=folder, capture_output=True, text=True, timeout=600)
 
 
 def run_here(*arguments: str) -> Result:

@@ -13,7 +13,7 @@ from magicid.operations.deletion.traces import migrate_tables
 from magicid.runs import layout
 from magicid.runs.directory import Run, identity_uri, pairs_uri, rewards_uri
 from magicid.schema import Identity, MetricRow, Pair
-from tests.evaluation.test_results import row
+from tests.evaluation.metric_rows import row
 
 NAME = "enrolled-" + "1" * 16
 CLIP = "1" * 32

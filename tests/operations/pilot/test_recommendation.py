@@ -12,7 +12,7 @@ from magicid.operations._pilot import recommendation
 from magicid.operations._pilot.full_cost import Estimator
 from magicid.operations.planning import plan
 from magicid.runs.ledger import Record
-from tests.evaluation.test_published import clips_of
+from tests.evaluation.published_runs import clips_of
 
 
 def side(name, hours=1.0, likeness=(0.6,) * 5, motion=1.0, **columns):

@@ -21,7 +21,7 @@ from ray_jobs.steps import short_tasks
 from ray_jobs.variants import comparing, training
 from serve.catalog.models import Catalog
 from tests.ray_jobs.instant import manifest, person, settings, start, stop
-from tests.serve.test_catalog import ADMIN
+from tests.serve.catalog_tenants import ADMIN
 
 pytestmark = pytest.mark.slow
 

@@ -8,7 +8,7 @@ import pytest
 
 from magicid.people import originals, sending
 from magicid.people.identities import is_about_captions, read_manifest
-from tests.people.segmentation.test_masks import MASKED, check, write_photos
+from tests.people.segmentation.masked_photos import MASKED, check, write_photos
 
 CAPTION = "a person in the snow"
 

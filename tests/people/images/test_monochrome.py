@@ -12,7 +12,7 @@ from magicid.people import contact_sheet
 from magicid.people.images.monochrome import is_monochrome
 from magicid.people.manifests import ManifestRow
 from magicid.world import renderer
-from tests.people.test_identities import EXAMPLES
+from tests.people.photo_check import EXAMPLES
 
 PORTRAITS = sorted((Path(__file__).parents[2] / "photos").glob("*.jpg"))
 

@@ -17,14 +17,11 @@ from magicid.people.manifests import ManifestRow, read_manifest
 from ray_jobs.monitoring.accounts import Accounts
 from serve.enrolment.fingerprints import Fingerprint
 from tests import real_faces
-from tests.people.images.test_photo_formats import encoded
-from tests.people.test_identities import RECIPE, PictureReader, check, photo
+from tests.people.images.choice_pictures import pictures
+from tests.people.images.encoded_photos import encoded
+from tests.people.photo_check import RECIPE, PictureReader, check
 
 PERSON, PARTNER = 0, 120  # the angles of their embeddings
-
-
-def pictures(angles):
-    return [photo((angle, 25), seed=seed) for seed, angle in enumerate(angles)]
 
 
 def folder_row(tmp_path, files):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import io
 import struct
 import zlib
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -16,25 +15,11 @@ from magicid.people.images import hdr
 from magicid.people.images.photo_formats import PHOTO_ENDINGS, RAW_ENDINGS, has_ending
 from magicid.people.images.photos import Copies, decode_photo
 from magicid.recipe import Identities
+from tests.people.images.encoded_photos import EXAMPLES, encoded, heic
 
 LIMITS = Identities()
-EXAMPLES = Path(__file__).parents[3] / "examples" / "identities"
 SCENE = np.dstack([*np.meshgrid(np.linspace(60, 220, 96), np.linspace(200, 90, 64)), np.full((64, 96), 120.0)])
 PICTURE = Image.fromarray(SCENE.astype(np.uint8))  # smooth, so that every codec keeps it
-
-
-def encoded(image: Image.Image, kind: str, **options: object) -> bytes:
-    buffer = io.BytesIO()
-    image.save(buffer, kind, **options)  # type: ignore[arg-type]
-    return buffer.getvalue()
-
-
-def heic(image: Image.Image, **options: object) -> bytes:
-    import pillow_heif
-
-    buffer = io.BytesIO()
-    pillow_heif.from_pillow(image).save(buffer, quality=95, **options)
-    return buffer.getvalue()
 
 
 def max_error(data: bytes, expected: Image.Image = PICTURE) -> float:

@@ -25,7 +25,8 @@ from magicid.people.identities import check_identity
 from magicid.people.lists import photo_files
 from magicid.people.manifests import read_manifest
 from magicid.recipe import Identities
-from tests.people.test_identities import RECIPE, PictureReader, photo
+from tests.people.lists.zip_files import read_ada, write_manifest, zipped
+from tests.people.photo_check import RECIPE, PictureReader, photo
 
 # Offsets in an entry of the archive's index
 FLAGS = 8
@@ -33,32 +34,11 @@ METHOD = 10
 UNPACKED_SIZE = 24
 
 
-def zipped(files, method=zipfile.ZIP_DEFLATED):
-    data = io.BytesIO()
-    with zipfile.ZipFile(data, "w", method) as archive:
-        for name, content in files.items():
-            archive.writestr(name, content)
-    return data.getvalue()
-
-
 def with_field(data, offset, layout, value):
     """Return an archive whose first entry has another value in the index."""
     changed = bytearray(data)
     struct.pack_into(layout, changed, data.index(b"PK\x01\x02") + offset, value)
     return bytes(changed)
-
-
-def write_manifest(folder, archive, cell="ada.zip", status="granted"):
-    storage.write_bytes(f"{folder}/ada.zip", archive)
-    rows = f'id,photos,consent_status,consent\nada,"{cell}",{status},form-1\nbo,bo.png,granted,form-2\n'
-    storage.write_bytes(f"{folder}/people.csv", rows.encode())
-    return f"{folder}/people.csv"
-
-
-def read_ada(folder, archive, cell="ada.zip"):
-    (ada, _), rejected = read_manifest(write_manifest(folder, archive, cell))
-    assert rejected == []
-    return ada
 
 
 def check(row, tmp_path):

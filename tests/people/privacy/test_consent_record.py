@@ -22,7 +22,7 @@ from magicid.people.privacy import consent, consent_log, permission
 from magicid.recipe import Identities
 from magicid.runs import tombstones
 from magicid.runs.tombstones import id_hash
-from tests.people.test_sending import write
+from tests.people.manifest_files import write
 
 LIMITS = Identities()
 

@@ -16,36 +16,22 @@ from magicid.clips.framing import frame
 from magicid.errors import IdentityError
 from magicid.operations.deletion import sweep
 from magicid.people import contact_sheet, sending
-from magicid.people.identities import ManifestRow, check_identity, read_manifest
+from magicid.people.identities import ManifestRow, read_manifest
 from magicid.people.images.photo_rules import UsablePhoto
 from magicid.people.images.photos import read_image
 from magicid.people.segmentation import masking, masks
 from magicid.people.segmentation.user_masks import decode_user_mask
 from magicid.runs.directory import Run, identity_uri
 from magicid.schema import Identity
-from tests.people.test_identities import EXAMPLES
+from tests.people.segmentation.masked_photos import MASKED, OWN, SEGMENTED, check, write_photos
 
-MASKED = recipe.load("face-world", {"sft.masked": True})
-SEGMENTED = MASKED.with_overrides({"sft.segmenter": "models/absent"})
-OWN = np.pad(np.full((80, 70), 255, np.uint8), ((10, 6), (16, 10)))
 EXIF_ORIENTATION, TURN_RIGHT = 274, 6
-
-
-def write_photos(folder: Path) -> ManifestRow:
-    """Copy three photos into `folder/people/ada`, and give the first one a mask."""
-    (ada := folder / "people" / "ada").mkdir(parents=True)
-    Image.fromarray(OWN).save(ada / "01-masklabel.png")
-    return ManifestRow("ada", [str(shutil.copy(EXAMPLES / "ada" / f"0{n}.png", ada)) for n in (1, 2, 3)])
 
 
 @pytest.fixture
 def ada(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ManifestRow:
     monkeypatch.chdir(tmp_path)
     return write_photos(tmp_path)
-
-
-def check(row: ManifestRow, settings: recipe.Recipe = MASKED, in_use: tuple[str, ...] = ()) -> Identity:
-    return check_identity(row, settings, contact_sheet.load_face_reader(settings), None, "run", in_use)
 
 
 def mask_of(person: Identity, index: int) -> np.ndarray:

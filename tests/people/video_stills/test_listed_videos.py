@@ -24,7 +24,7 @@ from magicid.runs.ledger import Ledger
 from magicid.schema import Identity
 from magicid.world.renderer import render_photos, sample_people
 from ray_jobs.people.row_changes import content_sha256, is_as_begun
-from tests.cli.test_frames import run as identities_command
+from tests.cli.frames_command import run as identities_command
 from tests.selfie_videos import encode, selfie
 
 RECIPE = recipe.load("face-world", {"identities.max_megabytes": 0.02})  # A video may be larger than a photo.

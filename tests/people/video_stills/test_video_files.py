@@ -11,6 +11,7 @@ from magicid.errors import MagicIDError
 from magicid.people.video_stills import video_files
 from magicid.people.video_stills.video_display import without_black_bars
 from magicid.people.video_stills.video_files import sample_frames
+from tests.people.video_stills.damaged_videos import zero_packet
 
 RATE = 25
 INTERLACED = {"flags": "+ildct+ilme", "x264-params": "bff=1"}
@@ -38,14 +39,6 @@ def shown(frames):
     errors = [np.abs(PAN[..., 1] - pixels[..., 1].astype(np.int16)).mean((1, 2)) for pixels in frames.values()]
     assert max(map(min, errors)) < 3
     return [int(each.argmin()) for each in errors]
-
-
-def zero_packet(path, number):
-    with av.open(path) as container:
-        position, size = [(packet.pos, packet.size) for packet in container.demux(video=0)][number]
-    with path.open("r+b") as file:
-        file.seek(position)
-        file.write(bytes(size))
 
 
 @pytest.mark.parametrize(

@@ -23,7 +23,7 @@ from magicid.runs.directory import Run
 from magicid.schema import STATIC_CLIP, Clip, ScoredClip
 from ray_jobs.clips import stages
 from ray_jobs.clips.overlap import Overlap, overlaps
-from tests.ray_jobs.clips.test_phases import SETTINGS
+from tests.ray_jobs.clips.phase_settings import SETTINGS
 from tests.rewards.footage import DisFlow, shot
 
 RECIPE = recipe.load("face-world", {**SETTINGS, "repository.base_clips": 3, "selection.rewards": "all"})

@@ -20,12 +20,7 @@ from ray_jobs.clips import passes
 from ray_jobs.clips.stages import StageGroup
 from ray_jobs.runtime import ray_data
 from ray_jobs.runtime.ray_data import pack_block, unpack_block
-
-SETTINGS = {
-    "repository.base_clips": 2, "sampling.steps": 1, "repository.sampling_steps": 1, "selection.rewards": "id+dy",
-    "resources.generator.gpus": 1, "resources.motion.gpus": 0.3, "resources.threads": 0,
-    "sampling.frames": 5, "rewards.semantics_frames": 5,
-}  # fmt: skip
+from tests.ray_jobs.clips.phase_settings import SETTINGS
 
 
 @pytest.fixture

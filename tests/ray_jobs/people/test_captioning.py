@@ -13,8 +13,8 @@ from magicid.people import manifests, originals
 from magicid.runs.directory import Run, identity_uri
 from ray_jobs.people import captioning, checks
 from ray_jobs.runtime.ray_data import pack_block, unpack_block
-from tests.clips.test_distillation import STORED_RECIPE
-from tests.ray_jobs.people.test_checks import PEOPLE
+from tests.clips.stored_recipe import STORED_RECIPE
+from tests.ray_jobs.people.example_people import PEOPLE
 
 RECIPE = recipe.load("face-world")
 (ADA, BRUNO, *_), _ = manifests.read_manifest(str(PEOPLE))

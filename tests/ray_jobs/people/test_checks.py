@@ -15,8 +15,7 @@ from magicid.runs.attempts import Attempts
 from magicid.runs.directory import Run
 from ray_jobs.people.checks import PhotoChecker, Problem
 from ray_jobs.runtime.ray_data import pack_block, unpack_block
-
-PEOPLE = Path(__file__).parents[3] / "examples" / "identities"
+from tests.ray_jobs.people.example_people import PEOPLE
 
 
 @pytest.fixture

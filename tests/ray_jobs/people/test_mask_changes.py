@@ -17,7 +17,7 @@ from magicid.runs.ledger import Ledger
 from ray_jobs.people import checks
 from ray_jobs.people.row_changes import content_sha256, is_as_begun
 from ray_jobs.people.starting import before_check
-from tests.people.segmentation.test_masks import MASKED, SEGMENTED, write_photos
+from tests.people.segmentation.masked_photos import MASKED, SEGMENTED, write_photos
 
 
 def start(folder: Path, row: ManifestRow, *, masked: bool = True) -> tuple[Run, Ledger]:

@@ -24,6 +24,7 @@ from ray_jobs.training import token_groups, trainers
 from ray_jobs.training.turns import Training
 from tests.hosts.driver import in_driver
 from tests.ray_jobs.clips import probes
+from tests.ray_jobs.several_nodes.node_loss import lose_worker, wait_until
 
 pytestmark = [
     pytest.mark.process_timing,
@@ -44,20 +45,6 @@ def with_probes(driver):
 def make(settings, run, owner="ada", clips=8, fallback=None):
     wanted = [Clip(f"{owner}{number}", "V_t", owner, "sft", "", "", 0) for number in range(clips)]
     return list(passes.generate_and_score(settings, run, "job", wanted, lambda made: None, fallback=fallback).values())
-
-
-def wait_until(condition):
-    deadline = time.monotonic() + 120
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.1)
-
-
-def lose_worker(cluster, index):
-    """Kill a worker's host, and wait until Ray has noticed."""
-    gpus = ray.cluster_resources()["GPU"]
-    cluster.kill_worker(index)
-    wait_until(lambda: ray.cluster_resources()["GPU"] < gpus)
 
 
 @in_driver

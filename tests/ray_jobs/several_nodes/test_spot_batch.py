@@ -9,7 +9,7 @@ from magicid.errors import MagicIDError
 from ray_jobs.runtime import ray_data
 from tests.faults.sleeping_batch import SleepingMaker, run_batch
 from tests.hosts.driver import in_driver
-from tests.ray_jobs.several_nodes.test_pools import lose_worker, wait_until
+from tests.ray_jobs.several_nodes.node_loss import lose_worker, wait_until
 
 pytestmark = [
     pytest.mark.process_timing,

@@ -4,7 +4,7 @@ import pytest
 
 from magicid.runs.directory import Run
 from tests.ranks import on_ranks
-from tests.ray_jobs.training.test_token_group import SETTINGS, assert_same_training, train_alone, train_together
+from tests.ray_jobs.training.token_group_training import SETTINGS, assert_same_training, train_alone, train_together
 from tests.tiny_models import tiny_folder, tiny_recipe, wan_transformer
 
 

@@ -18,7 +18,8 @@ from magicid.errors import TrainingError
 from magicid.runs.directory import Run
 from ray_jobs.runtime.cluster import WaitingTrainers
 from ray_jobs.training import trainers
-from ray_jobs.training.turns import STOPPED, Ended, Training, Turns, slots_with_room
+from ray_jobs.training.turns import STOPPED, Ended, Training, slots_with_room
+from tests.ray_jobs.training.local_actor import LocalActor
 
 
 def test_a_cpu_trainer_has_no_more_workers_than_the_cpus_allow() -> None:
@@ -33,16 +34,6 @@ def test_a_cpu_trainer_has_no_more_workers_than_the_cpus_allow() -> None:
 def test_a_pass_waits_only_for_the_trainers_that_the_cluster_has_room_for(share, workers, gpus, expected) -> None:
     resources = recipe.Resources(worker_gpus=share, workers_per_slot=workers)
     assert slots_with_room(resources, 8, gpus) == expected
-
-
-class LocalActor:
-    """Wraps an object so that it can be called like a Ray actor, in this process."""
-
-    def __init__(self, turns: Turns) -> None:
-        self.turns = turns
-
-    def __getattr__(self, name: str) -> SimpleNamespace:
-        return SimpleNamespace(remote=getattr(self.turns, name))
 
 
 @pytest.fixture

@@ -21,7 +21,7 @@ from ray_jobs.runtime.cluster import connect
 from ray_jobs.scheduling.idle_gpus import IdleGpus
 from ray_jobs.training.worker import TrainingWorker
 from tests.ray_jobs import job
-from tests.ray_jobs.training.test_token_group import HPO, SETTINGS, SFT, assert_same_update, train, write_inputs
+from tests.ray_jobs.training.token_group_training import HPO, SETTINGS, SFT, assert_same_update, train, write_inputs
 from tests.tiny_models import DEVICE, tiny_folder, tiny_recipe
 
 pytestmark = [

@@ -22,7 +22,7 @@ from ray_jobs.steps.short_tasks import kept_adapters
 from ray_jobs.training import worker_loop
 from ray_jobs.training.turns import STOPPED, Training, Turns
 from ray_jobs.training.worker import TrainingWorker, log_schema
-from tests.ray_jobs.training.test_trainers import LocalActor
+from tests.ray_jobs.training.local_actor import LocalActor
 from tests.tiny_models import tiny_hunyuan_folder, tiny_recipe
 
 CLIP_S, STEP_S = 30.0, 15.0

@@ -20,8 +20,8 @@ from tests.object_store import s3_bucket
 from tests.programs import find_postgres
 from tests.serve.backup.site import Site, magicid, shell
 from tests.serve.documented import section_blocks
+from tests.serve.earlier_databases import _TENANT, _check_tenant, _database_at_revision, _insert_tenant
 from tests.serve.enrolment_bench import ok
-from tests.serve.test_database import _TENANT, _check_tenant, _database_at_revision, _insert_tenant
 
 pytestmark = pytest.mark.slow
 

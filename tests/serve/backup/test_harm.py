@@ -18,9 +18,9 @@ from serve.database import Database
 from serve.records.block_audit import BlockAudit
 from tests.ray_jobs import instant
 from tests.serve.backup.site import Site, magicid
+from tests.serve.earlier_databases import _first_release_database
 from tests.serve.endpoint import publish
 from tests.serve.enrolment_bench import ok
-from tests.serve.test_database import _first_release_database
 
 
 def execute(url: str, *statements: str) -> list:

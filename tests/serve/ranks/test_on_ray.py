@@ -12,7 +12,7 @@ import torch
 
 from magicid import adapters
 from magicid.models.backbones import load_backbone
-from tests.models.backbones.test_adapters import published_lora
+from tests.models.backbones.random_loras import published_lora
 from tests.ray_jobs.job import ROOT, session_processes
 from tests.serve.served import Served, prompt
 

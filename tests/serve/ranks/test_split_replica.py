@@ -27,11 +27,11 @@ from serve.replica.ranks.channel import RankFailure
 from serve.replica.ranks.split_model import Leader
 from serve.replica.worker import Worker
 from serve.schema import CANCELLED, COMPLETED, FAILED, GENERATION_FAILED, QUEUED, Target, VideoRequest
-from tests.models.backbones.test_adapters import published_lora
-from tests.models.backbones.test_token_parallel import random_lora
+from tests.models.backbones.random_loras import published_lora
+from tests.models.backbones.split_lora import random_lora
 from tests.serve.job_records import migrated_database
 from tests.serve.ranks.group import break_at, decode_strips, follow, has_copies, ranks, report
-from tests.serve.test_sampler import finish
+from tests.serve.sampler_steps import finish
 from tests.serve.worker_bench import FakeClipWriter, FakeMetrics, PausableSampler, until
 
 pytestmark = pytest.mark.slow

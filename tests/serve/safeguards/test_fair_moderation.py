@@ -23,7 +23,7 @@ from serve.records.rejections import RejectionLog
 from serve.replica.clip_moderation import ClipModeration
 from tests.serve.calls import error_of
 from tests.serve.enrolment_bench import ok
-from tests.serve.safeguards.test_moderation_setup import moderator, write_classifier
+from tests.serve.safeguards.local_moderator import moderator, write_classifier
 from tests.serve.worker_bench import until
 
 pytestmark = pytest.mark.process_timing

@@ -10,7 +10,6 @@ import sys
 from pathlib import Path
 from types import SimpleNamespace
 
-import numpy as np
 import openai
 import pytest
 import torch
@@ -18,7 +17,6 @@ import transformers
 from fastapi import Response
 from ray.exceptions import ActorDiedError
 from ray.serve._private.build_app import build_app
-from safetensors.numpy import save_file
 from typer.testing import CliRunner
 
 from magicid import recipe
@@ -28,20 +26,16 @@ from magicid.models.download import fetch, hub
 from magicid.videos._generation.policy_checks import PolicyChecks
 from magicid.videos.moderation import policy
 from magicid.videos.moderation.classifiers import ClassifierModerator
-from magicid.videos.moderation.service import ServiceModerator
 from serve import parts, settings
 from serve.app import app
 from serve.moderation.checks import startup_warning
 from serve.moderation.deployment import RemoteChecks
+from tests.serve.safeguards.local_moderator import moderator, write_classifier
 from tests.serve.safeguards.moderation_server import CAT, CHEERFUL, GLOOMY, KEY
 from tests.serve.safeguards.policies import service_policy
 
 EXAMPLE = str(Path(__file__).parents[3] / "cluster/moderation.toml")
 RULE = '[[image]]\nmodel = "{}"\ncategory = "cats"\nlabels = ["{}"]\n'
-
-
-def moderator(service, **options):
-    return ServiceModerator(policy.Service(url=f"{service.address}/v1/", **options))
 
 
 @pytest.mark.process_timing
@@ -112,14 +106,6 @@ def test_an_invalid_policy_is_rejected_with_its_cause(tmp_path, text, problem):
     (tmp_path / "policy.toml").write_text(text)
     with pytest.raises(RecipeError, match=problem):
         policy.load(str(tmp_path / "policy.toml"))
-
-
-def write_classifier(folder, architecture="ResNetForImageClassification"):
-    folder.mkdir(exist_ok=True)
-    config = {"architectures": [architecture], "id2label": {"0": "dog", "1": "tabby, tabby cat"}}
-    (folder / "config.json").write_text(json.dumps(config))
-    (folder / "preprocessor_config.json").write_text("{}")
-    save_file({"weight": np.zeros(1)}, folder / "model.safetensors")
 
 
 def test_the_local_server_checks_the_classifiers_before_it_starts(tmp_path):

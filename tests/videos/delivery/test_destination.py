@@ -19,7 +19,7 @@ from magicid.videos._delivery.destination import Destination
 from magicid.videos._delivery.inventory import Inventory, RowFiles
 from magicid.videos._delivery.names import checked_file_name, file_key
 from magicid.videos._delivery.results import Receipt, Result, to_rows
-from tests.evaluation.test_published import record
+from tests.evaluation.published_runs import record
 
 RECEIPTS = [
     Receipt("a1", "one.mp4", ["Zoe"], verified=True),

@@ -15,7 +15,7 @@ from magicid.videos._generation.checker import RequestChecker
 from magicid.videos._generation.maker import VideoMaker
 from magicid.videos._generation.safeguards import Safeguards
 from tests.serve import people
-from tests.serve.test_likeness import FakeJudge
+from tests.serve.fake_judge import FakeJudge
 
 NOBODY, BROKEN = PeopleNotFound("no face", ""), GenerationError("not finite", "")
 

@@ -12,8 +12,8 @@ from magicid.videos._generation.maker import VideoMaker
 from tests.serve import people
 from tests.serve.calls import post
 from tests.serve.endpoint import BASE
+from tests.serve.replica_in_process import serving, start_replica
 from tests.serve.served import difference
-from tests.serve.test_fast_videos import serving, start_replica
 from tests.videos.batch.conftest import campaign
 
 __all__ = ["campaign", "start_replica"]
