@@ -7,9 +7,9 @@ from multiprocessing.context import ForkServerContext
 
 # Python keeps one fork server for each process, and ignores later lists. This list therefore serves all tests.
 IMPORTS = [
-    "tests.tiny_models", "tests.serve.ranks.group", "ray_jobs.training.worker", "peft",
+    "tests.tiny_models", "tests.serve.replica.ranks.group", "ray_jobs.training.worker", "peft",
     "diffusers.pipelines.wan.pipeline_wan", "diffusers.pipelines.hunyuan_video.pipeline_hunyuan_video",
-    "tests.serve.test_database", "tests.serve.test_jobs", "tests.serve.test_tenants",
+    "tests.serve.records.test_database", "tests.serve.records.test_jobs", "tests.serve.records.test_tenants",
     "psycopg", "sqlalchemy.dialects.postgresql", "sqlalchemy.dialects.sqlite",
 ]  # fmt: skip
 

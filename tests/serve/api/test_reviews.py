@@ -78,7 +78,7 @@ def test_a_test_clip_is_signed_and_labelled(tmp_path, visible_label):
 
 
 def test_a_test_clip_keeps_its_frames_and_colours_at_a_smaller_size(bench):
-    photo = np.asarray(Image.open(Path(__file__).parents[1] / "photos/a1.jpg").convert("RGB"))
+    photo = np.asarray(Image.open(Path(__file__).parents[2] / "photos/a1.jpg").convert("RGB"))
     stored = encode_mp4(pan_photo(photo, 9, 272, 480, seed=0), 16)
     store_test_clips(bench.run.location, bench.endpoint.ada, [{}], [stored])
     video = bench.a.get(ok(bench.a.get(f"{ADA}/test-clips"))["data"][0]["url"]).content

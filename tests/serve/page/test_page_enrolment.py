@@ -29,7 +29,7 @@ __all__ = ["browser"]
 pytestmark = [pytest.mark.slow, pytest.mark.process_timing]
 
 MARKUP = "<img src=x onerror=alert(1)>"
-PHOTOS = Path(__file__).parents[2] / "examples" / "identities"
+PHOTOS = Path(__file__).parents[3] / "examples" / "identities"
 WITHHELD_NOTE = "A person in this video has withdrawn consent, or was blocked or deleted."
 
 

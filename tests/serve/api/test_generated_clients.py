@@ -17,8 +17,8 @@ from magicid import storage
 from tests.serve.endpoint import Server
 from tests.serve.enrolment_bench import Bench
 
-GENERATORS = Path(__file__).parent / "client_generators"
-EXAMPLES = Path(__file__).parents[2] / "examples"
+GENERATORS = Path(__file__).parents[1] / "client_generators"
+EXAMPLES = Path(__file__).parents[3] / "examples"
 OTHER_PYTHON_CALLS = """
 import importlib, os, pkgutil
 import magicid_client

@@ -16,7 +16,7 @@ from magicid import storage
 from tests.serve.documented import section_blocks
 from tests.serve.endpoint import Endpoint, Server
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 (CURL,) = section_blocks("serving.md", "Generate a video")
 README, OPENAI = (
     re.search(r"^```python\n([^`]*127.0.0.1:8000[^`]*)^```", (ROOT / page).read_text(), re.M)[1]

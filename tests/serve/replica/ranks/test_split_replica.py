@@ -30,7 +30,7 @@ from serve.schema import CANCELLED, COMPLETED, FAILED, GENERATION_FAILED, QUEUED
 from tests.models.backbones.random_loras import published_lora
 from tests.models.backbones.split_lora import random_lora
 from tests.serve.job_records import migrated_database
-from tests.serve.ranks.group import break_at, decode_strips, follow, has_copies, ranks, report
+from tests.serve.replica.ranks.group import break_at, decode_strips, follow, has_copies, ranks, report
 from tests.serve.sampler_steps import finish
 from tests.serve.worker_bench import FakeClipWriter, FakeMetrics, PausableSampler, until
 
