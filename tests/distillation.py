@@ -27,7 +27,8 @@ PUBLISHED = {
 
 def write_stand_in(recipe: Recipe, folder: Path, *, seed: int = 0, rank: int = 8, size: float = 0.05) -> list[Path]:
     """Write a random LoRA for all linear layers of each expert's blocks, in diffusers' names, and return the files."""
-    model, random = video_models.get(recipe.backbone.kind), torch.Generator().manual_seed(seed)
+    model = video_models.get(recipe.backbone.kind)
+    random = torch.Generator().manual_seed(seed)
     cls = getattr(diffusers, model.transformer)
     with torch.device("meta"):
         transformer = cls.from_config(cls.load_config(resolve(recipe.backbone.path) / "transformer"))
@@ -55,7 +56,8 @@ def reference_latents(recipe: Recipe, loras: list[tuple[dict, float]], prompt: s
 
     `loras` holds published tensors and their scale. The schedule comes from `PUBLISHED`, not from the recipe.
     """
-    kind, sampling = recipe.backbone.kind, recipe.sampling
+    kind = recipe.backbone.kind
+    sampling = recipe.sampling
     pipeline = diffusers.DiffusionPipeline.from_pretrained(resolve(recipe.backbone.path), dtype=torch.float32)
     for part, file in zip(("transformer", "transformer_2"), sorted(Path(recipe.fast.lora).glob("*.safetensors"))):
         stand_in = {key.replace("transformer", part, 1): t for key, t in safetensors.torch.load_file(file).items()}
@@ -69,9 +71,12 @@ def reference_latents(recipe: Recipe, loras: list[tuple[dict, float]], prompt: s
         tokens, pooled, mask = pipeline.encode_prompt(prompt, prompt_template=template, max_sequence_length=length)
         inputs = {"encoder_attention_mask": mask, "pooled_projections": pooled, "guidance": torch.tensor([6000.0])}
     else:
-        (tokens, _), inputs = pipeline.encode_prompt(prompt, None, False, max_sequence_length=length), {}
-    side, random = 16 if kind == "wan2.2-5b" else 8, torch.Generator().manual_seed(seed)
-    channels, frames = pipeline.transformer.config.in_channels, (sampling.frames + 3) // 4
+        (tokens, _) = pipeline.encode_prompt(prompt, None, False, max_sequence_length=length)
+        inputs = {}
+    side = 16 if kind == "wan2.2-5b" else 8
+    random = torch.Generator().manual_seed(seed)
+    channels = pipeline.transformer.config.in_channels
+    frames = (sampling.frames + 3) // 4
     latents = torch.randn(1, channels, frames, sampling.height // side, sampling.width // side, generator=random)
     levels, adds_noise = PUBLISHED[kind]
     for step, (level, following) in enumerate(zip(levels, [*levels[1:], 0])):

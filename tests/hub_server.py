@@ -139,7 +139,8 @@ def hub_server(root: Path) -> Iterator[HubServer]:
                 return
             if state.truncate_at and len(data) > state.truncate_at:
                 self.wfile.write(data[: state.truncate_at])
-                state.truncate_at, self.close_connection = 0, True
+                state.truncate_at = 0
+                self.close_connection = True
                 if state.stall_until:
                     state.stall_until.wait(60)
                 return

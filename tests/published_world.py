@@ -48,7 +48,8 @@ def _byte_level(folder: Path) -> None:
     merges = [(new(left), new(right)) for left, right in trained["merges"]]
     tokenizer = Tokenizer(models.BPE(vocabulary, merges, ignore_merges=True))
     # Llama 3 adds no space before the first word, but this model was trained with one.
-    tokenizer.pre_tokenizer, tokenizer.decoder = pre_tokenizers.ByteLevel(add_prefix_space=True), decoders.ByteLevel()
+    tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=True)
+    tokenizer.decoder = decoders.ByteLevel()
     tokenizer.post_processor = processors.TemplateProcessing(
         single=f"{BEGIN} $A", pair=f"{BEGIN} $A {BEGIN} $B", special_tokens=[(BEGIN, vocabulary[BEGIN])]
     )

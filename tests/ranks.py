@@ -22,9 +22,11 @@ def on_ranks(function, folder, *arguments, ranks=2):
 def _run(rank, ranks, folder, function, arguments):
     os.environ["GLOO_SOCKET_IFNAME"] = os.environ["NCCL_SOCKET_IFNAME"] = "lo"
     torch.set_num_threads(1)
-    device, backend = torch.device("cpu"), "gloo"
+    device = torch.device("cpu")
+    backend = "gloo"
     if torch.cuda.device_count() >= ranks:
-        device, backend = torch.device("cuda", rank), "nccl"
+        device = torch.device("cuda", rank)
+        backend = "nccl"
         torch.cuda.set_device(device)
     dist.init_process_group(backend, f"file://{folder}/store", timedelta(minutes=3), ranks, rank)
     torch.save(function(device, *arguments), folder / f"rank-{rank}.pt")

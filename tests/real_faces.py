@@ -66,7 +66,8 @@ def _dequantised(model: onnx.ModelProto) -> onnx.ModelProto:
     for node in graph.node:
         if node.op_type == "DequantizeLinear":
             options = {attribute.name: attribute.i for attribute in node.attribute}
-            axis, block = options.get("axis", 1), options.get("block_size", 0)
+            axis = options.get("axis", 1)
+            block = options.get("block_size", 0)
             quantised, scale, zero = (values[name].astype(np.float32) for name in node.input)
             if block:
                 size = quantised.shape[axis]

@@ -18,11 +18,14 @@ class Relay:
     """
 
     def __init__(self, target):
-        self.target, self.budget, self.bytes_per_s = target, math.inf, math.inf
+        self.target = target
+        self.budget = math.inf
+        self.bytes_per_s = math.inf
         self._listener = socket.create_server(("127.0.0.1", 0))
         self._listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 16)
         self.port = self._listener.getsockname()[1]
-        self._sockets, self._closed = [self._listener], threading.Event()
+        self._sockets = [self._listener]
+        self._closed = threading.Event()
 
     def __enter__(self):
         threading.Thread(target=self._accept, daemon=True).start()

@@ -134,9 +134,14 @@ def test_the_submit_example_fails_if_an_identity_failed(cluster):
 
 def test_overrides_reach_the_job_unchanged_also_from_a_notebook(cluster):
     overrides = {
-        "hpo.learning_rate": 1e-5, "sft.captions": False, "sft.prompt": 'a "tall" {class_word}', "name": "12",
-        "fleet.weights": {"team a": 2}, "training.loggers": ["wandb"], "backbone.storage_dtype": "",
-    }  # fmt: skip
+        "hpo.learning_rate": 1e-5,
+        "sft.captions": False,
+        "sft.prompt": 'a "tall" {class_word}',
+        "name": "12",
+        "fleet.weights": {"team a": 2},
+        "training.loggers": ["wandb"],
+        "backbone.storage_dtype": "",
+    }
 
     async def notebook_cell():
         return api.submit("s3://bucket/people.jsonl", "s3://bucket/run", overrides=overrides)

@@ -117,7 +117,8 @@ def test_the_commands_are_found() -> None:
 def test_every_command_exists(line: str) -> None:
     program = next(name for name in PROGRAMS if f"{line} ".startswith(f"{name} "))
     command: Any = PROGRAMS[program]
-    name, words = program, shlex.split(line.removeprefix(program).replace("[", "").replace("]", ""))
+    name = program
+    words = shlex.split(line.removeprefix(program).replace("[", "").replace("]", ""))
     while hasattr(command, "commands") and words and not words[0].startswith("-"):
         if words[0] not in command.commands:
             words = ["list", *words]  # the default subcommand of `magicid models` and `magicid identities`

@@ -30,7 +30,8 @@ def means(name):
 @pytest.mark.parametrize("method", ["base", "sft", "published"])
 def test_the_readmes_generated_table_equals_plain_means(method):
     found = means("job")
-    own, shares = found.loc[method], found.loc[method] / found.loc["base"]
+    own = found.loc[method]
+    shares = found.loc[method] / found.loc["base"]
     cells = [own.verified, own.trait_colours, own.traits, shares.dynamic_magnitude, shares.prompt_score]
     (title,) = (title for title, source in result_tables.STAGES.items() if source.method == method)
     shown = re.findall(r"(\d+)%", README.partition(f"| {title} |")[2])[: len(cells)]

@@ -30,7 +30,8 @@ def test_a_row_survives_parquet(row: object, tmp_path: Path) -> None:
 
 
 def test_a_scored_clip_has_all_columns_of_a_clip_first() -> None:
-    clip, scored = schema.arrow_schema(Clip), schema.arrow_schema(ScoredClip)
+    clip = schema.arrow_schema(Clip)
+    scored = schema.arrow_schema(ScoredClip)
     assert scored.names[: len(clip.names)] == clip.names
     assert scored.field("embeddings").type == pa.list_(pa.list_(pa.float64()))
 

@@ -1,4 +1,4 @@
-"""Each statement of the source does one thing. The formatter and the linter cannot check these two rules."""
+"""Each statement of the source and the tests does one thing. The formatter and the linter cannot check these two rules."""
 
 import ast
 from pathlib import Path
@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[1]
-FOLDERS = ("magicid", "ray_jobs", "serve", "docs", "benchmarks", "examples")
+FOLDERS = ("magicid", "ray_jobs", "serve", "docs", "benchmarks", "examples", "tests")
 
 
 def joins_assignments(node):
@@ -31,6 +31,7 @@ def find_crowded_lines(source):
 
 def test_the_source_has_no_crowded_lines():
     files = [file for folder in FOLDERS for file in (ROOT / folder).rglob("*.py")]
+    files.remove(Path(__file__))  # It quotes the lines that it forbids.
     crowded = [f"{file.relative_to(ROOT)}:{line}" for file in files for line in find_crowded_lines(file.read_text())]
     assert crowded == []
 

@@ -85,7 +85,8 @@ def test_the_command_prints_the_version(monkeypatch, commit, suffix):
 
 
 def test_runs_and_adapters_keep_the_version_that_created_them(tmp_path):
-    run, settings = Run(str(tmp_path)), recipe.load("face-world")
+    run = Run(str(tmp_path))
+    settings = recipe.load("face-world")
 
     def train():
         run.open(settings, "base")

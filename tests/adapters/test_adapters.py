@@ -106,7 +106,8 @@ def test_publishing_twice_changes_nothing(tmp_path: Path, published: AdapterRef)
 
 def test_republishing_a_version_makes_it_the_newest_and_updates_its_manifest(tmp_path: Path) -> None:
     run = str(tmp_path)
-    first, second = publish_tiny(run, 1), publish_tiny(run, 2)
+    first = publish_tiny(run, 1)
+    second = publish_tiny(run, 2)
     assert adapters.find(run, "anna").version == second
     weights = Path(run, "adapters", "anna", first, "pytorch_lora_weights.safetensors").read_bytes()
     name = adapters.check_may_enter(run, "ANNA", MANIFEST.owner)
@@ -140,7 +141,8 @@ def test_an_ambiguous_version_prefix_is_rejected(tmp_path: Path) -> None:
 
 def test_rollback_skips_deleted_versions(tmp_path: Path) -> None:
     run = str(tmp_path)
-    first_version, second_version = publish_tiny(run, 1), publish_tiny(run, 2)
+    first_version = publish_tiny(run, 1)
+    second_version = publish_tiny(run, 2)
     for version in (first_version, second_version, first_version):
         adapters.set_alias(run, "anna", "prod", version)
     adapters.delete(run, "anna", second_version)
@@ -165,7 +167,8 @@ def test_another_base_is_refused(published: AdapterRef) -> None:
 
 @pytest.mark.parametrize("damage", ["truncated", "flipped", "missing", "manifest", "keys"])
 def test_damage_is_refused_and_publishing_repairs_it(tmp_path: Path, published: AdapterRef, damage: str) -> None:
-    weights, manifest = Path(published.weights), Path(published.location) / "manifest.json"
+    weights = Path(published.weights)
+    manifest = Path(published.location) / "manifest.json"
     data = weights.read_bytes()
     if damage == "truncated":
         weights.write_bytes(data[:-10])
@@ -214,7 +217,8 @@ def test_only_identities_with_a_complete_adapter_are_listed(tmp_path: Path) -> N
 
 def test_a_damaged_manifest_hides_no_other_version(tmp_path: Path) -> None:
     run = str(tmp_path)
-    first, second = publish_tiny(run, 1), publish_tiny(run, 2)
+    first = publish_tiny(run, 1)
+    second = publish_tiny(run, 2)
     (tmp_path / "adapters" / "anna" / first / "manifest.json").write_text("{")
     assert [ref.version for ref in list_versions(run, "anna")] == [second]
     with pytest.raises(AdapterError, match="not valid JSON"):
@@ -271,7 +275,8 @@ def test_invalid_alias_names_are_rejected(tmp_path: Path, name: str) -> None:
 @pytest.mark.parametrize("share", [0.0, -0.1, 1.1, float("nan")])
 def test_a_canary_needs_a_share(tmp_path: Path, share: float) -> None:
     run = str(tmp_path)
-    first_version, second_version = publish_tiny(run, 1), publish_tiny(run, 2)
+    first_version = publish_tiny(run, 1)
+    second_version = publish_tiny(run, 2)
     with pytest.raises(AdapterError, match="canary"):
         adapters.set_alias(run, "anna", "prod", first_version, canary_version=second_version, canary_share=share)
     with pytest.raises(AdapterError, match="canary"):
@@ -280,7 +285,8 @@ def test_a_canary_needs_a_share(tmp_path: Path, share: float) -> None:
 
 def test_an_alias_can_point_only_to_an_intact_version(tmp_path: Path) -> None:
     run = str(tmp_path)
-    first_version, second_version = publish_tiny(run, 1), publish_tiny(run, 2)
+    first_version = publish_tiny(run, 1)
+    second_version = publish_tiny(run, 2)
     with pytest.raises(AdapterError, match=f"it has: {'.*'.join(sorted([first_version, second_version]))}"):
         adapters.set_alias(run, "anna", "prod", "../bruno")
     weights = tmp_path / "adapters" / "anna" / second_version / adapters.WEIGHTS_NAME
@@ -319,7 +325,9 @@ def test_deletion_spares_aliased_versions_and_clears_the_rollback_history(tmp_pa
 @pytest.mark.parametrize("damaged", [False, True])
 def test_deleting_an_identity_keeps_other_identities(tmp_path: Path, damaged: bool) -> None:
     run = str(tmp_path)
-    first_version, second_version, other = publish_tiny(run, 1), publish_tiny(run, 2), publish_tiny(run, 1, "anna-2")
+    first_version = publish_tiny(run, 1)
+    second_version = publish_tiny(run, 2)
+    other = publish_tiny(run, 1, "anna-2")
     adapters.set_alias(run, "anna", "prod", first_version)
     if damaged:
         (tmp_path / "adapters" / "anna" / second_version / "manifest.json").unlink()
@@ -343,7 +351,8 @@ def test_an_id_is_never_a_path(tmp_path: Path, name: str) -> None:
 
 def test_aliases_and_deletion_work_on_an_object_store() -> None:
     run = "memory://adapters-test/run"
-    first_version, second_version = publish_tiny(run, 1), publish_tiny(run, 2)
+    first_version = publish_tiny(run, 1)
+    second_version = publish_tiny(run, 2)
     adapters.set_alias(run, "anna", "prod", first_version)
     adapters.set_alias(run, "anna", "prod", second_version)
     assert adapters.rollback(run, "anna", "prod") == Alias(first_version)

@@ -73,14 +73,16 @@ def test_the_original_layers_change_as_the_modules_do(name: str, changes: dict[s
     for key, alpha in converted.items():
         if key.endswith(".alpha"):
             layer = key.removesuffix(".alpha")
-            up, down = converted[f"{layer}.lora_up.weight"], converted[f"{layer}.lora_down.weight"]
+            up = converted[f"{layer}.lora_up.weight"]
+            down = converted[f"{layer}.lora_down.weight"]
             scale = float(alpha) / len(down)  # as ComfyUI computes it
             original[f"{layer.removeprefix('diffusion_model.')}.weight"] = apply_update(scale, up, down)
     assert 3 * len(original) == len(converted)
     modules = MODELS[name][1](original)
     for key, up in tensors.items():
         if key.endswith(".lora_B.weight"):
-            module, down = key.removesuffix(".lora_B.weight"), tensors[key.replace("lora_B", "lora_A")]
+            module = key.removesuffix(".lora_B.weight")
+            down = tensors[key.replace("lora_B", "lora_A")]
             actual = modules.pop(f"{module.removeprefix('transformer.')}.weight")
             torch.testing.assert_close(actual, apply_update(ALPHA / RANK, up, down))
     assert all(not module.any() for module in modules.values())  # The other modules of a fused layer must not change.

@@ -38,13 +38,15 @@ def test_peft_computes_the_same_outputs_from_the_export(tmp_path: Path, name: st
     command("export", tmp_path / "run", "zoe", "--format", "peft", "--out", out)
 
     backbone = load_backbone(recipe, parts=("transformer",))
-    model, ours = backbone.model, backbone.transformer
+    model = backbone.model
+    ours = backbone.transformer
     folders = [out / "high-noise", out / "low-noise"] if len(model.experts) > 1 else [out]
     experts = [getattr(ours, expert) for expert in model.experts] if len(model.experts) > 1 else [ours]
     plain = copy.deepcopy(experts)
     mixed = MixedLora(ours, ".*")
     mixed.set_rows([[LoraWeights.from_published(state, alpha, ours)]])
-    latents, config = torch.randn(1, 4, 2, 4, 4), experts[0].config
+    latents = torch.randn(1, 4, 2, 4, 4)
+    config = experts[0].config
     inputs = {"hidden_states": latents, "timestep": torch.tensor([500.0])} | model.guidance_inputs(config, 6.0, latents)
     inputs |= model.random_text(config, 5, torch.device("cpu"))
     for folder, expert, transformer in zip(folders, experts, plain, strict=True):
@@ -76,7 +78,8 @@ def test_vllm_omni_gets_one_folder_with_its_own_module_names(tmp_path: Path) -> 
 
 
 def test_a_rejected_export_writes_nothing(tmp_path: Path) -> None:
-    run, out = tmp_path / "run", tmp_path / "out"
+    run = tmp_path / "run"
+    out = tmp_path / "out"
     tensors = matrices("transformer.proj_out", "transformer_2.proj_out")
     publish(run, tensors | {"transformer_2.proj_out.lora_B.bias": torch.ones(2)})
     for target, file_format, error, message in (

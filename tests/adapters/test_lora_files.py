@@ -92,7 +92,8 @@ def test_a_lora_of_all_layers_with_biases_acts_in_a_batch_as_in_diffusers(
 ) -> None:
     """Few-step LoRAs that were extracted from full models have this form."""
     recipe = tiny_recipe(name, folders[name])
-    pipeline, random = plain_pipeline(recipe), torch.Generator().manual_seed(0)
+    pipeline = plain_pipeline(recipe)
+    random = torch.Generator().manual_seed(0)
     state = {}
     for module, layer in pipeline.transformer.named_modules():
         if isinstance(layer, nn.Linear):
@@ -114,7 +115,8 @@ def test_a_lora_of_all_layers_with_biases_acts_in_a_batch_as_in_diffusers(
     backbone = load_backbone(recipe)
     lora = load_adapter(ref.location, backbone.base_sha256, backbone.transformer)
     assert lora.biases.keys() == lora.tensors.keys() == set(modules)
-    sampler, sampling = BatchSampler(backbone, max_batch=3), recipe.sampling
+    sampler = BatchSampler(backbone, max_batch=3)
+    sampling = recipe.sampling
     numbers = {key: getattr(sampling, key) for key in ("frames", "height", "width", "fps", "steps", "guidance_scale")}
     requests = [VideoRequest(prompt, **numbers, seed=seed, lora_scale=0.5) for prompt, seed in zip(PROMPTS, SEEDS)]
     for others in ([], [None]):  # one adapter for all rows, then a mixed batch
@@ -170,7 +172,8 @@ def test_a_comfyui_export_can_be_imported_again(
 
 
 def test_a_file_for_wan_21_acts_in_both_experts_of_wan_22(folders: dict[str, Path], tmp_path: Path) -> None:
-    recipe, run = tiny_recipe("wan22-480p", folders["wan22-480p"]), str(tmp_path / "run")
+    recipe = tiny_recipe("wan22-480p", folders["wan22-480p"])
+    run = str(tmp_path / "run")
     files = [
         write(tmp_path / f"{seed}.safetensors", published_lora(tiny_recipe("wan-480p", folders["wan-480p"]), seed=seed))
         for seed in (0, 1)
@@ -190,7 +193,8 @@ def test_a_file_for_wan_21_acts_in_both_experts_of_wan_22(folders: dict[str, Pat
 
 def test_the_command_publishes_for_the_recipe_that_it_is_given(tmp_path: Path) -> None:
     shipped = recipe.load("face-world")
-    file, run = write(tmp_path / "ink.safetensors", published_lora(shipped)), str(tmp_path / "run")
+    file = write(tmp_path / "ink.safetensors", published_lora(shipped))
+    run = str(tmp_path / "run")
     added = CliRunner().invoke(app, ["adapters", "add", run, "ink", file, "--recipe", "face-world", "--owner", "*"])
     (ref,) = adapters.list_versions(run, "ink")
     assert added.output == f"ink@{ref.version} was published in {run}\n"
@@ -207,7 +211,8 @@ def test_the_command_publishes_for_the_recipe_that_it_is_given(tmp_path: Path) -
 
 
 def test_invalid_requests_are_rejected_and_nothing_is_published(folders: dict[str, Path], tmp_path: Path) -> None:
-    recipe, run = tiny_recipe("wan-480p", folders["wan-480p"]), str(tmp_path / "run")
+    recipe = tiny_recipe("wan-480p", folders["wan-480p"])
+    run = str(tmp_path / "run")
     state = published_lora(recipe)
     with pytest.raises(AdapterError, match="there is no LoRA in it"):
         lora_files.add(run, "style", [write(tmp_path / "empty.safetensors", {})], recipe)

@@ -73,7 +73,8 @@ def test_the_base_model_alone_has_no_adapter(video: bytes, signer: Signer) -> No
 
 
 def test_signing_does_not_change_the_video_stream(video: bytes, signed: bytes) -> None:
-    before, after = decode_mp4(video), decode_mp4(signed)
+    before = decode_mp4(video)
+    after = decode_mp4(signed)
     assert np.array_equal(before[0], after[0])
     assert after[1] == 8
     with av.open(io.BytesIO(video)) as plain, av.open(io.BytesIO(signed)) as marked:
@@ -204,7 +205,8 @@ def self_signed(key: ec.EllipticCurvePrivateKey, until: datetime.timedelta) -> b
 def test_a_certificate_that_cannot_sign_is_refused_at_once(tmp_path: Path, fault: str, message: str) -> None:
     key = ec.generate_private_key(ec.SECP256K1() if fault == "curve" else ec.SECP256R1())
     until = datetime.timedelta(days=-1 if fault == "expired" else 9)
-    certificate, private = tmp_path / "certificate.pem", tmp_path / "key.pem"
+    certificate = tmp_path / "certificate.pem"
+    private = tmp_path / "key.pem"
     certificate.write_bytes(b"hello" if fault == "text" else self_signed(key, until))
     other = ec.generate_private_key(ec.SECP256R1())
     private.write_bytes(pem_of(other if fault == "pair" else key, b"secret" if fault == "password" else None))

@@ -56,9 +56,12 @@ def test_a_team_shares_an_adapter_on_the_hub(run: Run, hub: HubServer, tmp_path:
     assert ClassWords(str(tmp_path / "other")).of("ada", copy.version) == "tall `woman`", "as the endpoint reports it"
     card = (tmp_path / "hub" / "team" / "ada" / "README.md").read_text()
     for part in (
-        "base_model: hunyuanvideo-community/HunyuanVideo", "`a tall 'woman'`", "load_lora_weights('team/ada')",
-        "| face_sim | 0.61 | 0.5 | 0.7 | 12 |", "`form-7`",
-    ):  # fmt: skip
+        "base_model: hunyuanvideo-community/HunyuanVideo",
+        "`a tall 'woman'`",
+        "load_lora_weights('team/ada')",
+        "| face_sim | 0.61 | 0.5 | 0.7 | 12 |",
+        "`form-7`",
+    ):
         assert part in card
     assert "studio" not in card
     assert "prompt_score" not in card, "no clip has it"

@@ -104,7 +104,8 @@ def versions(tmp_path: Path) -> list[str]:
 
 
 def test_an_alias_is_set_listed_and_rolled_back(tmp_path: Path, versions: list[str]) -> None:
-    run, (first, second, third) = str(tmp_path), versions
+    run = str(tmp_path)
+    (first, second, third) = versions
     result = cli.invoke(app, ["adapters", "alias", run, f"ada@{first}", "prod"])
     assert (result.exit_code, result.output) == (0, f"prod is {first}\n")
     cli.invoke(app, ["adapters", "alias", run, f"ada@{second}", "prod"])
@@ -123,7 +124,8 @@ def test_an_alias_is_set_listed_and_rolled_back(tmp_path: Path, versions: list[s
 
 
 def test_adapters_are_deleted_after_confirmation(tmp_path: Path, versions: list[str]) -> None:
-    run, (first, second, _) = str(tmp_path), versions
+    run = str(tmp_path)
+    (first, second, _) = versions
     cli.invoke(app, ["adapters", "alias", run, f"ada@{first}", "prod"])
     rejected = cli.invoke(app, ["adapters", "delete", run, f"ada@{first}", "--yes"])
     assert rejected.exit_code == 2
@@ -142,7 +144,8 @@ def test_adapters_are_deleted_after_confirmation(tmp_path: Path, versions: list[
 def test_a_comfyui_export_contains_no_personal_metadata(tmp_path: Path, width: int, message: str) -> None:
     module = "transformer.transformer_blocks.0.attn.to_q"
     tensors = {f"{module}.lora_A.weight": torch.ones(1, width), f"{module}.lora_B.weight": torch.ones(width, 1)}
-    run, out = str(tmp_path / "run"), tmp_path / "loras" / "face.safetensors"
+    run = str(tmp_path / "run")
+    out = tmp_path / "loras" / "face.safetensors"
     manifest = adapters.AdapterManifest("b" * 64, "c" * 64, rank=1, alpha=2, owner="team-a", consent="form-7")
     ref = adapters.publish(run, "zoe", adapters.to_bytes(tensors, 1, 2.0), manifest)
     for _ in range(2):  # the second export overwrites the first

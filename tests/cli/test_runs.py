@@ -79,7 +79,8 @@ def test_watch_ends_with_the_run(run: Run, monkeypatch: pytest.MonkeyPatch) -> N
 
 
 def test_watch_waits_for_a_run_that_was_just_submitted(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    ended, calls = replace(status.read(run), driver=status.Driver(status.ENDED)), []
+    ended = replace(status.read(run), driver=status.Driver(status.ENDED))
+    calls = []
 
     def read(*_: object, **__: object) -> status.Status:
         calls.append(1)

@@ -109,7 +109,8 @@ def test_costs_count_the_passes_of_each_mode():
 
 
 def test_a_run_generates_both_modes(wan, tmp_path):
-    settings, run = distillation.pinned(wan.with_overrides(BOTH)), Run(str(tmp_path))
+    settings = distillation.pinned(wan.with_overrides(BOTH))
+    run = Run(str(tmp_path))
     state = published_lora(settings)
     digest = storage.write_bytes(run.path(ADAPTER.uri), adapters.to_bytes(state, 4, 8))
     made = Generator(settings, run, job="1").make(evaluated(settings, replace(ADAPTER, sha256=digest)))
@@ -122,7 +123,8 @@ def test_a_run_generates_both_modes(wan, tmp_path):
 
 def test_a_run_with_fast_clips_does_not_resume_with_another_lora(wan, tmp_path):
     assert distillation.pinned(wan) == wan
-    requested, run = with_fast(wan.with_overrides(BOTH), tmp_path / "lora"), Run(str(tmp_path / "run"))
+    requested = with_fast(wan.with_overrides(BOTH), tmp_path / "lora")
+    run = Run(str(tmp_path / "run"))
     run.open(distillation.pinned(requested), "b" * 64)
     run.open(distillation.pinned(run.recipe()), "b" * 64)
     write_stand_in(wan, tmp_path / "lora", seed=1)
@@ -163,7 +165,8 @@ def test_check_warns_of_a_missing_lora_unless_the_run_needs_it(wan):
 )
 def test_the_lora_is_in_the_memory_estimates_and_fits_the_documented_gpus(name, gpu_gib, experts):
     both = recipe.load(name, BOTH)
-    size, without = published_sizes(both), both.without_fast_mode()
+    size = published_sizes(both)
+    without = both.without_fast_mode()
     two_copies_gib = 2 * experts * 631_344_264 / memory.GIB  # The size of the published file for Wan 2.1.
     for estimate in (memory.sampling_memory, lambda *model: memory.replica_memory(*model, memory.Replica())):
         assert two_copies_gib <= estimate(both, size).total - estimate(without, size).total <= 1.1 * two_copies_gib
@@ -176,7 +179,9 @@ def test_the_size_of_a_local_lora_is_read_from_its_file(wan):
 
 
 def test_generate_makes_a_fast_video_with_an_existing_adapter(wan, tmp_path):
-    run, state, out = Run(str(tmp_path / "run")), published_lora(wan), str(tmp_path / "ada.mp4")
+    run = Run(str(tmp_path / "run"))
+    state = published_lora(wan)
+    out = str(tmp_path / "ada.mp4")
     run.open(wan.with_overrides({"fast.lora": "models/Wan2.1-Distill-Loras"}), base_sha256(wan))
     manifest = adapters.AdapterManifest(base_sha256(wan), "", 4, 8, owner="t", consent="form")
     adapters.publish(run.location, "ada", adapters.to_bytes(state, 4, 8), manifest)
@@ -187,5 +192,6 @@ def test_generate_makes_a_fast_video_with_an_existing_adapter(wan, tmp_path):
     assert "magicid models fetch --recipe wan-480p" in " ".join(rejected.stderr.split())
     assert CliRunner().invoke(app, [*command, f"--fast.lora={wan.fast.lora}"]).exit_code == 0
     frames = load_backbone(wan, parts=("vae",)).decode(reference_latents(wan, [(state, 2)], "a man jumps", 0))[0]
-    expected, actual = decode_mp4(encode_mp4(frames, 16))[0], decode_mp4(storage.read_bytes(out))[0]
+    expected = decode_mp4(encode_mp4(frames, 16))[0]
+    actual = decode_mp4(storage.read_bytes(out))[0]
     assert abs(expected.astype(int) - actual).mean() < 0.5

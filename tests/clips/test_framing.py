@@ -35,7 +35,8 @@ def test_a_photo_is_trained_on_in_its_own_shape(clip: tuple[int, int], photo_hei
 
 @pytest.mark.parametrize("clip", [*CLIPS, (48, 48)])
 def test_copies_that_were_cropped_to_the_clips_shape_keep_the_clips_size(clip: tuple[int, int]) -> None:
-    aspect, random = clip[0] / clip[1], np.random.default_rng(0)
+    aspect = clip[0] / clip[1]
+    random = np.random.default_rng(0)
     for height, width in random.integers(48, 5000, (300, 2)).tolist():
         assert clip_size(min(height, round(width * aspect)), min(width, round(height / aspect)), *clip) == clip
 
@@ -89,7 +90,8 @@ def test_the_face_worlds_photo_clips_are_unchanged(tmp_path: Path) -> None:
     faces = IdentityReward.from_pretrained(
         resolve(recipe.rewards.identity), detection_size=recipe.rewards.detection_size
     )
-    ids, pixels = hashlib.sha256(), hashlib.sha256()
+    ids = hashlib.sha256()
+    pixels = hashlib.sha256()
     for row in read_manifest(str(EXAMPLES))[0]:
         person = check_identity(row, recipe, faces, None, str(tmp_path))
         for clip in wanted.static_clips(recipe, "0" * 64, person):

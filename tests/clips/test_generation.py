@@ -58,7 +58,8 @@ def test_training_clips_are_shorter_and_evaluation_clips_stay_the_same(tmp_path)
     full = tiny_recipe("wan-480p", tiny_folder("wan-480p", tmp_path / "model"), sampling__frames=9, **counts)
     short = full.with_overrides({"repository.frames": 5})
     Image.new("RGB", (48, 32)).save(tmp_path / "photo.png")
-    ada, prompts = Identity("ada", "", ["photo.png"], "woman"), [Prompt("p", "a person nods", "training")]
+    ada = Identity("ada", "", ["photo.png"], "woman")
+    prompts = [Prompt("p", "a person nods", "training")]
 
     def requests(recipe):
         return [

@@ -7,7 +7,8 @@ from magicid.clips import model_lock
 
 
 def test_time_after_an_early_release_and_other_threads_time_are_not_counted(monkeypatch):
-    now, lock = 0, model_lock.ModelLock()
+    now = 0
+    lock = model_lock.ModelLock()
     monkeypatch.setattr(model_lock, "time", SimpleNamespace(perf_counter=lambda: now))
     with lock, ThreadPoolExecutor(1) as other:
         now = 20

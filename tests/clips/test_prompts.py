@@ -106,7 +106,8 @@ def test_smaller_counts_take_the_first_prompts_and_larger_ones_are_rejected() ->
 
 
 def test_answers_are_read_as_json_or_line_by_line() -> None:
-    first, second = "A {class_word} runs up a hill.", "A {class_word} opens the red door."
+    first = "A {class_word} runs up a hill."
+    second = "A {class_word} opens the red door."
     assert usable(json.dumps([first, second])) == [first, second]
     assert usable(f"Sure, here they are:\n```json\n{json.dumps([first])}\n```") == [first]
     assert usable(f'1. {first}\n2) "{second}"\n- {first}\nHope that helps!') == [first, second]
@@ -219,9 +220,16 @@ def test_a_weak_or_missing_local_model_is_reported(tmp_path: Path, monkeypatch: 
     tokens = llama_tokenizer(["a", "person", "jumps"])
     tokens.save_pretrained(tmp_path)
     config = LlamaConfig(
-        vocab_size=len(tokens), hidden_size=8, intermediate_size=8, num_hidden_layers=1, num_attention_heads=1,
-        max_position_embeddings=4096, bos_token_id=1, eos_token_id=2, pad_token_id=3,
-    )  # fmt: skip
+        vocab_size=len(tokens),
+        hidden_size=8,
+        intermediate_size=8,
+        num_hidden_layers=1,
+        num_attention_heads=1,
+        max_position_embeddings=4096,
+        bos_token_id=1,
+        eos_token_id=2,
+        pad_token_id=3,
+    )
     LlamaForCausalLM(config).save_pretrained(tmp_path)
     monkeypatch.setattr("magicid.clips.prompt_models._NEW_TOKENS", 16)
     with pytest.raises(RecipeError, match="gave 0 usable prompts of 2") as caught:
@@ -242,9 +250,16 @@ def test_prompts_come_from_a_local_model(tmp_path: Path, monkeypatch: pytest.Mon
     tokens.chat_template = "{{ messages[0]['content'] }}"
     tokens.save_pretrained(tmp_path)
     config = LlamaConfig(
-        vocab_size=len(tokens), hidden_size=8, intermediate_size=8, num_hidden_layers=1, num_attention_heads=1,
-        max_position_embeddings=4096, bos_token_id=1, eos_token_id=2, pad_token_id=3,
-    )  # fmt: skip
+        vocab_size=len(tokens),
+        hidden_size=8,
+        intermediate_size=8,
+        num_hidden_layers=1,
+        num_attention_heads=1,
+        max_position_embeddings=4096,
+        bos_token_id=1,
+        eos_token_id=2,
+        pad_token_id=3,
+    )
     LlamaForCausalLM(config).save_pretrained(tmp_path)
     requests = []
 

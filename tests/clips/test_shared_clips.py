@@ -22,7 +22,8 @@ class Runs:
     """Creates runs that share a clip folder, and records which clips they sample."""
 
     def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.folder, self.sampled = folder, []
+        self.folder = folder
+        self.sampled = []
         self.model = tiny_folder("wan-480p", folder / "model")
         make = generation.Generator._make
 
@@ -37,7 +38,8 @@ class Runs:
         recipe = tiny_recipe("wan-480p", self.model, fleet__shared_clips=shared, repository__base_clips=2)
         run = Run(str(self.folder / name))
         generator = Generator(recipe, run, job="1")
-        sha256, ann = generator.backbone.base_sha256, Identity("ann", "team-a", [])
+        sha256 = generator.backbone.base_sha256
+        ann = Identity("ann", "team-a", [])
         wanted = base_clips(recipe, sha256, PROMPTS, "woman")
         wanted += trained_clips(recipe, sha256, PROMPTS, ann, AdapterFile("none.safetensors", "0"))[:1]
         return run, list(generator.make(wanted))

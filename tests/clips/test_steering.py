@@ -68,12 +68,11 @@ def test_steering_raises_likeness_for_an_independent_recogniser(likeness, clips)
 
 @pytest.mark.parametrize("steps", [7, 12, 50])
 def test_a_clip_is_steered_once_per_level_for_any_number_of_steps(likeness, steps) -> None:
-    steering, moves = (
-        Steering(likeness, lambda picture: (np.empty((0, 5)), np.empty((0, 5, 2))), torch.ones(1, 4), 1),
-        0,
-    )
+    steering = Steering(likeness, lambda picture: (np.empty((0, 5)), np.empty((0, 5, 2))), torch.ones(1, 4), 1)
+    moves = 0
     backbone = likeness.autoencoder.with_sampling(steps=steps, frames=1)
-    scheduler, latents = backbone.new_scheduler(), torch.zeros((1, *backbone.latent_shape()))
+    scheduler = backbone.new_scheduler()
+    latents = torch.zeros((1, *backbone.latent_shape()))
     backbone.model.set_steps(scheduler, steps)
     for sigma in scheduler.sigmas[1:].tolist():
         if steering.is_due(sigma):

@@ -36,7 +36,8 @@ RELEASED_IDS = {  # The ids of a sampled clip, a photo clip and the text setting
 @pytest.mark.parametrize("name", RELEASED_IDS)
 def test_only_wans_sampled_clips_and_embeddings_changed_ids_with_its_correction(name: str) -> None:
     sizes = {"sampling.frames": 17, "sampling.height": 64, "sampling.width": 64, "repository.sampling_steps": 4}
-    recipe, corrected = recipes.load(name, sizes), name.startswith("wan")
+    recipe = recipes.load(name, sizes)
+    corrected = name.startswith("wan")
     clip = base_clips(recipe, BASE, [schema.Prompt("1", "a {class_word} waves", "training")], "woman")[0]
     photo = static_clips(recipe, BASE, PERSON)[0]
     clip_id, photo_id, text_settings = RELEASED_IDS[name]
@@ -64,7 +65,8 @@ def test_only_clips_for_preferences_have_the_repositorys_sampling_steps() -> Non
     assert sampling_steps(quick, schema.EVALUATION_CLIP) == usual.sampling.steps
 
     def ids(recipe: recipes.Recipe) -> list[str]:
-        prompts, adapter = [schema.Prompt("1", "a {class_word} waves", "training")], AdapterFile("sft", BASE)
+        prompts = [schema.Prompt("1", "a {class_word} waves", "training")]
+        adapter = AdapterFile("sft", BASE)
         return [clip.clip_id for clip in trained_clips(recipe, BASE, prompts, PERSON, adapter)]
 
     assert ids(usual) == ids(same)  # The id depends on the step count, not on which key set it.
@@ -78,7 +80,8 @@ def test_still_frames_are_requested_only_if_selection_uses_them() -> None:
         ({"selection.fronts": "all", "selection.still_pairs": 18}, True),
         ({"selection.dynamic_pairs": 0}, False),
     ):
-        recipe, prompts = recipes.load("face-world", settings), [schema.Prompt("1", "a {class_word} waves", "training")]
+        recipe = recipes.load("face-world", settings)
+        prompts = [schema.Prompt("1", "a {class_word} waves", "training")]
         for clip in trained_clips(recipe, BASE, prompts, PERSON, AdapterFile("sft", BASE)):
             assert clip.still_uri == (
                 f"personal/{PERSON.identity_id}/{clip.clip_id}-still.safetensors" if wanted else None

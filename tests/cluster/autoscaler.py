@@ -111,9 +111,12 @@ def _ray_state(nodes, config, gpus, bundles):
         resources = config.get_node_resources(node.node_type)
         gpus -= int(resources.get("GPU", 0))
         state.node_states.add(
-            node_id=node.cloud_instance_id.encode(), instance_id=node.cloud_instance_id, status=autoscaler_pb2.RUNNING,
-            ray_node_type_name=node.node_type, total_resources=resources,
-        )  # fmt: skip
+            node_id=node.cloud_instance_id.encode(),
+            instance_id=node.cloud_instance_id,
+            status=autoscaler_pb2.RUNNING,
+            ray_node_type_name=node.node_type,
+            total_resources=resources,
+        )
     if gpus > 0:
         state.pending_resource_requests.add(count=gpus).request.resources_bundle.update({"GPU": 1, "CPU": 4})
     if bundles and all(node.total_resources.get("GPU", 0) < len(bundles) for node in state.node_states):

@@ -19,9 +19,11 @@ Manifest = dict[str, Any]
 def documents(*names: str) -> list[Manifest]:
     """Load all YAML documents of the named files in cluster/, or of every Kubernetes manifest if none is named."""
     files = [CLUSTER / name for name in names] or sorted(
-        file for folder in ("gke", "kuberay", "kueue", "monitoring") for file in (CLUSTER / folder).glob("*.yaml")
+        file
+        for folder in ("gke", "kuberay", "kueue", "monitoring")
+        for file in (CLUSTER / folder).glob("*.yaml")
         if file.name != "job-patch.yaml"
-    )  # fmt: skip
+    )
     return [item for file in files for item in json.loads(_as_json(file))]
 
 

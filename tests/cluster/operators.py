@@ -75,10 +75,11 @@ def customized(gateway: Manifest, kind: str, resource: Manifest) -> Manifest:
     maps = {d["metadata"]["name"]: d for d in documents("kuberay/gateway.yaml") if d["kind"] == "ConfigMap"}
     label = "gateway.istio.io/defaults-for-class"
     patches = [
-        m for m in maps.values()
+        m
+        for m in maps.values()
         if m["metadata"].get("labels", {}).get(label) == gateway["spec"]["gatewayClassName"]
         and m["metadata"]["namespace"] == "istio-system"
-    ]  # fmt: skip
+    ]
     if infrastructure := gateway["spec"].get("infrastructure"):
         patches.append(maps[infrastructure["parametersRef"]["name"]])
     for patch in patches:
@@ -145,9 +146,10 @@ def reaches(source: Pod, target: Pod, port: int, protocol: str = "TCP", more_pol
 
 def _allows(policies: list[Manifest], pod: Pod, direction: str, peer: Pod, port: Manifest) -> bool:
     applicable = [
-        p for p in policies
+        p
+        for p in policies
         if pod.namespace == NAMESPACE and direction in p["policyTypes"] and selects(p["podSelector"], pod.labels)
-    ]  # fmt: skip
+    ]
     side = "from" if direction == "Ingress" else "to"
     rules = [rule for policy in applicable for rule in policy.get(direction.lower(), [])]
     return not applicable or any(

@@ -71,9 +71,11 @@ def _operator_schemas() -> dict[tuple[str, str], dict[str, Any]]:
                 schemas[f"{crd['group']}/{version['name']}", crd["names"]["kind"]] = schema
         return schemas
     versions = {
-        "gateway": "gateway.networking.k8s.io/v1", "kuberay": "ray.io/v1", "kueue": "kueue.x-k8s.io/v1beta2",
+        "gateway": "gateway.networking.k8s.io/v1",
+        "kuberay": "ray.io/v1",
+        "kueue": "kueue.x-k8s.io/v1beta2",
         "prometheus": "monitoring.coreos.com/v1",
-    }  # fmt: skip
+    }
     for name, api_version in versions.items():
         transcribed = yaml.safe_load((_TRANSCRIBED / f"{name}.yaml").read_text())
         for kind, spec in transcribed["kinds"].items():

@@ -143,9 +143,15 @@ def test_ray_up_mounts_the_token_where_the_image_user_can_read_it(
 
     machine = FakeSubprocess()
     runner = DockerCommandRunner(
-        config["docker"], log_prefix="", node_id="head", auth_config=config["auth"], cluster_name="magicid",
-        provider=SimpleNamespace(external_ip=lambda _: "192.0.2.1"), process_runner=machine, use_internal_ip=False,
-    )  # fmt: skip
+        config["docker"],
+        log_prefix="",
+        node_id="head",
+        auth_config=config["auth"],
+        cluster_name="magicid",
+        provider=SimpleNamespace(external_ip=lambda _: "192.0.2.1"),
+        process_runner=machine,
+        use_internal_ip=False,
+    )
     for target, source in config["file_mounts"].items():
         runner.run_rsync_up(source, target, {"docker_mount_if_possible": True})
     runner.run_init(as_head=True, file_mounts=config["file_mounts"], sync_run_yet=True)

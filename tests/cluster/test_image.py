@@ -72,7 +72,8 @@ def test_image_has_no_secrets_and_pins_every_source() -> None:
 
 def test_base_image_needs_no_newer_driver_than_the_locked_torch() -> None:
     (version,) = re.findall(r"^ARG CUDA=nvidia/cuda:(\d+\.\d+)", DOCKERFILE, re.M)
-    base, runtime = Version(version), Version(locked("requirements.lock")["nvidia-cuda-runtime"])
+    base = Version(version)
+    runtime = Version(locked("requirements.lock")["nvidia-cuda-runtime"])
     assert base.major == runtime.major
     assert base <= runtime
 
@@ -104,7 +105,8 @@ def test_copied_paths_exist_and_are_not_ignored() -> None:
 @pytest.mark.slow
 def test_copied_files_install_a_complete_package(tmp_path: Path) -> None:
     """Run the Dockerfile's install step on only the copied files, and check that no data file is missing."""
-    source, target = tmp_path / "src", tmp_path / "code"
+    source = tmp_path / "src"
+    target = tmp_path / "code"
     source.mkdir()
     for line in INSTRUCTIONS:
         if line.startswith("COPY") and "--from" not in line and "requirements.lock" not in line:

@@ -168,7 +168,8 @@ def _drain_s(template: Manifest) -> int:
     shell, flag, script = container(template)["lifecycle"]["preStop"]["exec"]["command"]
     assert (shell, flag) == ("bash", "-c")
     words = shlex.split(script)
-    deadline, wait = words[words.index("--deadline-remaining-seconds") + 1], words[words.index("sleep") + 1]
+    deadline = words[words.index("--deadline-remaining-seconds") + 1]
+    wait = words[words.index("sleep") + 1]
     assert deadline == wait
     return int(wait)
 
@@ -214,7 +215,8 @@ def test_cluster_requires_a_token_and_keeps_work_off_the_head(kind: str) -> None
 
 def test_pods_have_only_the_privileges_they_need() -> None:
     for name, template in ray_pods():
-        spec, ray_container = template["spec"], container(template)
+        spec = template["spec"]
+        ray_container = container(template)
         assert spec["automountServiceAccountToken"] is name.endswith("head"), name  # only the autoscaler needs it
         assert spec["serviceAccountName"] == "magicid", name
         assert ray_container["resources"]["requests"] == ray_container["resources"]["limits"], name

@@ -44,7 +44,8 @@ def disk(group):
 @pytest.mark.parametrize(("group", "count"), GROUPS.items())
 def test_nodes_and_pods_match_their_instance_type(instances, group, count):
     instance = instances[group]
-    (gpu,), cpus = instance["GpuInfo"]["Gpus"], instance["VCpuInfo"]["DefaultVCpus"]
+    (gpu,) = instance["GpuInfo"]["Gpus"]
+    cpus = instance["VCpuInfo"]["DefaultVCpus"]
     assert (gpu["Name"], gpu["Count"], gpu["MemoryInfo"]["SizeInMiB"]) == ("H100", count, 80 * 1024)
     assert TYPES[group]["resources"] == {"CPU": cpus, "GPU": count}
     assert requested(group, "nvidia.com/gpu") == count

@@ -14,6 +14,14 @@ def row(clip: str, person: str = "ann", method: str = "hpo", face: float | None 
         "frames": 13,
     } | fields
     return MetricRow(
-        clip_id=f"{method}-{person}-{clip}", identity_id=person, method=method, face_sim=face, face_detect_rate=1.0,
-        fps=8, height=48, width=48, video_uri=None, **values,
-    )  # fmt: skip
+        clip_id=f"{method}-{person}-{clip}",
+        identity_id=person,
+        method=method,
+        face_sim=face,
+        face_detect_rate=1.0,
+        fps=8,
+        height=48,
+        width=48,
+        video_uri=None,
+        **values,
+    )

@@ -17,12 +17,26 @@ def new_run(folder, **overrides):
 def clips_of(person, method, step, likeness, sha256="", clips=6):
     return [
         MetricRow(
-            storage.sha256_json([person, method, step, likeness, seed])[:32], person, method, f"prompt {seed}", seed,
-            likeness + 0.01 * (seed - 2.5), 1.0, 8.0 + seed, 0.9, 8, 13, 48, 48, f"personal/{person}/clip.mp4",
-            step=step, adapter_sha256=sha256, warp_error=3.0,
+            storage.sha256_json([person, method, step, likeness, seed])[:32],
+            person,
+            method,
+            f"prompt {seed}",
+            seed,
+            likeness + 0.01 * (seed - 2.5),
+            1.0,
+            8.0 + seed,
+            0.9,
+            8,
+            13,
+            48,
+            48,
+            f"personal/{person}/clip.mp4",
+            step=step,
+            adapter_sha256=sha256,
+            warp_error=3.0,
         )
         for seed in range(clips)
-    ]  # fmt: skip
+    ]
 
 
 def publish(run, person, likeness, step=200, method="hpo", clips=6, release=adapters.FINAL):

@@ -38,7 +38,8 @@ def head(faces):
         image = photo(name).copy()
         if top:
             face = faces.detect(image)[0]
-            (left, forehead, right, _), (x, y) = face.box, face.landmarks[:2].mean(axis=0)
+            (left, forehead, right, _) = face.box
+            (x, y) = face.landmarks[:2].mean(axis=0)
             brows = int((forehead + y) / 2)
             cover = np.zeros(image.shape[:2], np.uint8)
             cv2.ellipse(
@@ -98,7 +99,8 @@ def test_another_photo_and_a_few_dim_or_warm_scenes_raise_no_flag(head, names, t
 @pytest.mark.parametrize("top", [None, "bald", WHITE])
 @pytest.mark.parametrize("names", ["a1 a2", "b1 b2"])
 def test_a_clearly_lighter_or_darker_person_is_flagged(head, names, top):
-    light, dark = [head(name, top) for name in names.split()], head("c", top)
+    light = [head(name, top) for name in names.split()]
+    dark = head("c", top)
     for photos, shown, direction in ((light, dark, "darker"), ([dark], light[1], "lighter")):
         rows = rows_of(photos, scenes(shown))
         in_same_light = [replace(row, light=row.photo_light) for row in rows]
@@ -112,7 +114,8 @@ def test_a_clearly_lighter_or_darker_person_is_flagged(head, names, top):
     [(DIM, "darker"), (WARM, "yellower"), ((1, 0.92, 1.1), "redder"), ((0.75, 0.9, 1.2), "bluer")],
 )
 def test_tinted_skin_in_most_clips_is_flagged_unless_a_photo_or_the_scene_has_the_tint(head, gain, direction):
-    plain, in_light = head("b2"), lit(head("b2"), gain)
+    plain = head("b2")
+    in_light = lit(head("b2"), gain)
     tinted = only_face(plain, in_light)
     skin = compare(rows_of([plain], [tinted, tinted, plain]))[0]
     assert direction in skin.warning[0]
@@ -137,7 +140,8 @@ def test_one_stop_less_exposure_raises_no_flag(head, name):
 @pytest.mark.parametrize("name", ["a1", "a2", "b1", "b2", "c", "d"])
 @pytest.mark.parametrize(("factor", "direction"), [(0, "greyer"), (2.5, "more saturated")])
 def test_grey_or_oversaturated_skin_is_flagged(head, name, factor, direction):
-    plain, changed = head(name), in_lab(head(name), (1, factor, factor))
+    plain = head(name)
+    changed = in_lab(head(name), (1, factor, factor))
     for shown in (changed, only_face(plain, changed)):
         skin = compare(rows_of([plain], [shown] * 3), base_rows=rows_of([plain], [plain] * 3))[0]
         assert direction in skin.warning[0]
@@ -174,7 +178,8 @@ def test_a_recipe_with_steady_light_flags_a_smaller_difference(head):
 
 def test_a_full_beard_is_not_taken_for_skin(head):
     image, landmarks = head("b2")
-    bearded, (eyes, mouth) = image.copy(), landmarks[[0, 3], 1]
+    bearded = image.copy()
+    (eyes, mouth) = landmarks[[0, 3], 1]
     beard = bearded[int(eyes + 0.4 * (mouth - eyes)) :]
     beard[:] = np.random.default_rng(0).integers(0, 110, (*beard.shape[:2], 1))
     assert warnings([(bearded, landmarks)], scenes(head("b1"))) == {}
@@ -201,7 +206,8 @@ def test_only_visible_parts_of_the_person_are_compared(head):
     brows = int(landmarks[:2, 1].min()) - 10
     mask = np.full(image.shape[:2], 255, np.uint8)
     mask[:brows] = 0
-    cropped, faceless = (image[brows:], landmarks - (0, brows)), (image, landmarks * np.nan)
+    cropped = (image[brows:], landmarks - (0, brows))
+    faceless = (image, landmarks * np.nan)
     for rows in (rows_of([whole], [whole] * 3, [mask]), rows_of([whole, faceless], [cropped] * 3)):
         assert [each.part for each in compare(rows)] == ["skin"]
     assert compare(rows_of([whole], [whole, whole, faceless])) == []
@@ -222,6 +228,7 @@ def test_the_metrics_measure_the_head_whose_face_they_verify(faces, definition, 
 
 
 def test_a_run_stores_the_colours(head, tmp_path):
-    run, rows = Run(str(tmp_path)), rows_of([head("a1"), head("a2")], [head("c")])
+    run = Run(str(tmp_path))
+    rows = rows_of([head("a1"), head("a2")], [head("c")])
     run.append("evaluation/ada", rows, MetricRow)
     assert run.read_parts("evaluation/ada", MetricRow) == rows

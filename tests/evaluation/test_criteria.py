@@ -59,7 +59,8 @@ def test_a_difference_that_light_explains_is_a_hint_and_no_problem():
     ids=str,
 )
 def test_a_narrow_pass_of_any_criterion_is_not_clear(doubt):
-    rows, base = clips(4, **doubt), clips(clip_t=[30])
+    rows = clips(4, **doubt)
+    base = clips(clip_t=[30])
     assert measure(SETTINGS, rows, base).problems == []
     assert not passes_clearly(SETTINGS, rows, base)
 

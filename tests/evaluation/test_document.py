@@ -29,10 +29,17 @@ def curve_rows() -> list[MetricRow]:
                     face = 0.1 + 0.002 * step + rng.normal(0, 0.02)
                     rows.append(
                         row(
-                            f"{clip}", person, method, face, dynamic_magnitude=flow + rng.normal(0, 0.3), step=step,
-                            head_motion=flow / 5, video_features=[face, flow], train_seed=0,
+                            f"{clip}",
+                            person,
+                            method,
+                            face,
+                            dynamic_magnitude=flow + rng.normal(0, 0.3),
+                            step=step,
+                            head_motion=flow / 5,
+                            video_features=[face, flow],
+                            train_seed=0,
                         )
-                    )  # fmt: skip
+                    )
     return [dataclasses.replace(r, clip_id=f"{r.clip_id}-{r.step}") for r in rows]
 
 
@@ -111,8 +118,10 @@ def test_only_figures_with_data_are_drawn(written) -> None:
     folder, _ = written
     plotted = figures.draw_all(curve_rows())
     assert set(plotted) == {
-        "identity_against_motion_dynamic_magnitude", "identity_against_motion_head_motion", "motion_by_step",
-    }  # fmt: skip
+        "identity_against_motion_dynamic_magnitude",
+        "identity_against_motion_head_motion",
+        "motion_by_step",
+    }
     picture = plotted["identity_against_motion_head_motion"]
     assert ElementTree.fromstring(picture["svg"]).tag.endswith("svg")
     assert picture["png"].startswith(b"\x89PNG")

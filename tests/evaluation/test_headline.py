@@ -19,10 +19,13 @@ def clips(method: str, step: int, face: float, motion: float, noise: float = 0.0
     return [
         dataclasses.replace(
             row(str(number), person, method, face + noise * rng.normal(), dynamic_magnitude=motion, step=step),
-            clip_id=f"{method}-{step}-{number}", head_motion=motion / 10, action=1.0,
+            clip_id=f"{method}-{step}-{number}",
+            head_motion=motion / 10,
+            action=1.0,
         )
-        for person in PEOPLE for number in range(6)
-    ]  # fmt: skip
+        for person in PEOPLE
+        for number in range(6)
+    ]
 
 
 CURVE = [*clips("base", 0, 0.0, 10), *clips("sft", 50, 0.2, 6), *clips("sft", 100, 0.4, 4)]
@@ -30,7 +33,8 @@ CURVE = [*clips("base", 0, 0.0, 10), *clips("sft", 50, 0.2, 6), *clips("sft", 10
 
 def test_motion_is_compared_at_equal_identity_and_identity_at_equal_motion() -> None:
     by_measure = {result.measure: result for result in headline.beyond([*CURVE, *clips("hpo", 100, 0.3, 8)])}
-    flow, head = by_measure["dynamic_magnitude"], by_measure["head_motion"]
+    flow = by_measure["dynamic_magnitude"]
+    head = by_measure["head_motion"]
     assert (flow.method, flow.step, flow.curve) == ("hpo", 100, ("sft", ""))
     assert flow.motion.mean == pytest.approx(8 / 5)  # halfway between 6 and 4
     assert flow.reached == (True, True)

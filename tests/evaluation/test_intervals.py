@@ -34,7 +34,8 @@ def test_clips_of_one_person_are_resampled_individually() -> None:
     assert (wide.mean, wide.low, wide.high) == (0.5, 0.0, 1.0)
     assert (narrow.low, narrow.high) == (0.5, 0.5)
     values = np.random.default_rng(0).normal(3, 2, 400)
-    interval, half = hierarchical(values, [0] * 400), 1.96 * values.std() / 20
+    interval = hierarchical(values, [0] * 400)
+    half = 1.96 * values.std() / 20
     assert (interval.low, interval.high) == (
         pytest.approx(interval.mean - half, abs=0.03),
         pytest.approx(interval.mean + half, abs=0.03),
@@ -65,7 +66,9 @@ def test_paired_comparisons_cancel_variation_between_clips() -> None:
 
 
 def test_the_order_of_rows_changes_nothing() -> None:
-    values, people, seeds = [1.0, 2, 3, 4], ["b", "a", "b", "a"], [1, 0, 0, 0]
+    values = [1.0, 2, 3, 4]
+    people = ["b", "a", "b", "a"]
+    seeds = [1, 0, 0, 0]
     first = hierarchical(values, people, seeds)
     order = [2, 1, 0, 3]
     reordered = hierarchical([values[i] for i in order], [people[i] for i in order], [seeds[i] for i in order])

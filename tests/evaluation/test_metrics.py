@@ -50,8 +50,10 @@ class KnownClassifier:
 
     def predict(self, frames_BFHWC):
         assert frames_BFHWC.ndim == 5
-        actions, places = np.full((len(frames_BFHWC), 8), 0.5 / 7), np.full((len(frames_BFHWC), 8), 0.6 / 7)
-        actions[:, 2], places[:, 3] = 0.5, 0.4
+        actions = np.full((len(frames_BFHWC), 8), 0.5 / 7)
+        places = np.full((len(frames_BFHWC), 8), 0.6 / 7)
+        actions[:, 2] = 0.5
+        places[:, 3] = 0.4
         return actions, places
 
 
@@ -128,7 +130,8 @@ def test_landmarks_give_a_pose() -> None:
     turned = face.copy()
     turned[2, 0] = 8
     assert landmark_pose(turned)[2] > 0.3
-    c, s = math.cos(0.3), math.sin(0.3)
+    c = math.cos(0.3)
+    s = math.sin(0.3)
     tilted = landmark_pose(face @ np.array([[c, s], [-s, c]]))
     assert tilted[4] == pytest.approx(0.3)
     assert tilted[2] == pytest.approx(0, abs=1e-9)
@@ -213,7 +216,8 @@ def test_the_photo_cache_distinguishes_photos_with_equal_first_bytes() -> None:
             return super().images([image[-1:, -1:] for image in images])
 
     walls = np.full((2, 600, 600, 3), 255, np.uint8)  # The photos differ only in their last pixel.
-    walls[0, -1, -1], walls[1, -1, -1] = 0, 60
+    walls[0, -1, -1] = 0
+    walls[1, -1, -1] = 60
     rows = EmbeddingMetrics(Corner()).measure([Sample(angles(0), 8, photos=[photo]) for photo in walls])
     assert [row["clip_i"] for row in rows] == pytest.approx([100, 50])
 
@@ -235,17 +239,31 @@ def test_clip_loads_from_a_folder(tmp_path) -> None:
 
     tokenizer = clip_tokenizer(["a", "person", "nods"])
     torch.manual_seed(0)
-    text = {"vocab_size": len(tokenizer), "hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1,
-            "num_attention_heads": 2, "bos_token_id": tokenizer.bos_token_id, "eos_token_id": tokenizer.eos_token_id,
-            "pad_token_id": tokenizer.pad_token_id}  # fmt: skip
-    vision = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2,
-              "image_size": 32, "patch_size": 8}  # fmt: skip
+    text = {
+        "vocab_size": len(tokenizer),
+        "hidden_size": 16,
+        "intermediate_size": 16,
+        "num_hidden_layers": 1,
+        "num_attention_heads": 2,
+        "bos_token_id": tokenizer.bos_token_id,
+        "eos_token_id": tokenizer.eos_token_id,
+        "pad_token_id": tokenizer.pad_token_id,
+    }
+    vision = {
+        "hidden_size": 16,
+        "intermediate_size": 16,
+        "num_hidden_layers": 1,
+        "num_attention_heads": 2,
+        "image_size": 32,
+        "patch_size": 8,
+    }
     CLIPModel(CLIPConfig(text_config=text, vision_config=vision, projection_dim=8)).save_pretrained(tmp_path)
     processor = CLIPImageProcessor(size={"shortest_edge": 32}, crop_size={"height": 32, "width": 32})
     CLIPProcessor(image_processor=processor, tokenizer=tokenizer).save_pretrained(tmp_path)
     embedder = ClipEmbedder.from_pretrained(tmp_path)
     frames = moving_texture(2, 3.0, size=64)
-    vectors, prompt = embedder.images(list(frames)), embedder.text("a person nods")
+    vectors = embedder.images(list(frames))
+    prompt = embedder.text("a person nods")
     assert vectors.shape == (2, 8)
     assert np.linalg.norm(vectors, axis=1) == pytest.approx(np.ones(2), abs=1e-5)
     assert np.linalg.norm(prompt) == pytest.approx(1, abs=1e-5)
@@ -266,7 +284,9 @@ def test_frechet_distance_of_known_sets() -> None:
     assert frechet_distance(a, a) == pytest.approx(0, abs=1e-9)
     assert frechet_distance(a, a + np.float64([3, 0, 4])) == pytest.approx(25)
     assert frechet_distance(a, 2 * a - a.mean(0)) == pytest.approx(np.trace(np.cov(a.T)))  # (s - 2 s)^2 along each axis
-    narrow, wide = np.array([[0.0], [2.0]]), np.array([[0.0], [6.0]])  # variances 2 and 18, means 1 and 3
+    # variances 2 and 18, means 1 and 3
+    narrow = np.array([[0.0], [2.0]])
+    wide = np.array([[0.0], [6.0]])
     assert frechet_distance(narrow, wide) == pytest.approx(4 + 2 + 18 - 2 * math.sqrt(36))
     with pytest.raises(ValueError, match="cannot be compared"):
         frechet_distance(a, a[:, :2])

@@ -62,7 +62,8 @@ def test_seven_pixels_a_step_are_dynamic_and_four_are_not() -> None:
 
 
 def test_warp_error_separates_flicker_from_motion() -> None:
-    moving, still = shifted(5, 3.0), shifted(1, 0).repeat(5, 0)
+    moving = shifted(5, 3.0)
+    still = shifted(1, 0).repeat(5, 0)
     flicker = np.clip(still + np.float32([0, 12, 0, 12, 0])[:, None, None, None], 0, 255).astype(np.uint8)
     moving_row, flicker_row = MotionMetrics().measure([Sample(moving, 8), Sample(flicker, 8)])
     assert moving_row["warp_error"] < 6

@@ -38,15 +38,19 @@ def test_a_location_name_distinguishes_methods_of_different_runs(tmp_path) -> No
     results.write(str(tmp_path / "y.jsonl"), [row("1")])
     result = results.read([f"{tmp_path}/a=b/x.jsonl=v1.2", f"{tmp_path}/y.jsonl", f"{tmp_path}/a=b"])
     assert [(r.method, r.setting) for r in result] == [
-        ("hpo", "v1.2, beta=50"), ("base", ""), ("hpo", ""), ("hpo", "beta=50"),
-    ]  # fmt: skip
+        ("hpo", "v1.2, beta=50"),
+        ("base", ""),
+        ("hpo", ""),
+        ("hpo", "beta=50"),
+    ]
 
 
 def test_groups_have_means_intervals_and_nulls() -> None:
     rows = [row("1", face=0.2), row("2", face=0.4), row("1", "bob", face=0.9), row("3", face=None)]
     rows += [row("1", method="sft", face=0.1, step=60)]
     result = {(e.group, e.measure): e for e in results.estimates(rows, ["face_sim"], ["method", "step"])}
-    hpo, sft = result[("hpo", 0), "face_sim"].interval, result[("sft", 60), "face_sim"]
+    hpo = result[("hpo", 0), "face_sim"].interval
+    sft = result[("sft", 60), "face_sim"]
     assert hpo.mean == pytest.approx((0.3 + 0.9) / 2)
     assert (hpo.clips, hpo.people) == (3, 2)
     assert result[("hpo", 0), "face_sim"].nulls == 1
@@ -59,8 +63,12 @@ def test_a_clip_without_a_face_is_not_verified() -> None:
 
 
 def test_methods_are_compared_on_the_same_prompt_and_seed() -> None:
-    first = [row(str(i), p, face=None, dynamic_magnitude=1.3 * i, train_seed=s)
-             for i in range(1, 9) for p in ("a", "b") for s in (0, 1)]  # fmt: skip
+    first = [
+        row(str(i), p, face=None, dynamic_magnitude=1.3 * i, train_seed=s)
+        for i in range(1, 9)
+        for p in ("a", "b")
+        for s in (0, 1)
+    ]
     base = [row(str(i), p, method="base", dynamic_magnitude=float(i)) for i in range(1, 12) for p in ("a", "b")]
     result = results.compare(first, base, "dynamic_magnitude", ratio)
     assert (result.mean, result.low, result.high) == (pytest.approx(1.3), pytest.approx(1.3), pytest.approx(1.3))
@@ -79,7 +87,9 @@ def test_methods_are_compared_on_the_same_prompt_and_seed() -> None:
 
 
 def test_rows_of_an_older_model_revision_are_dropped_once_they_are_regenerated(tmp_path) -> None:
-    run, finished, old = Run(str(tmp_path)), row("1", "bob"), row("1", "ann")
+    run = Run(str(tmp_path))
+    finished = row("1", "bob")
+    old = row("1", "ann")
     new = dataclasses.replace(old, clip_id="sampled again", model_revision=1)
     external = row("2", "ann", method="other", base_sha256="another model")
     run.append("evaluation/bob", [finished], MetricRow)

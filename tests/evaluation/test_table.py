@@ -15,10 +15,21 @@ from magicid.schema import MetricRow
 
 def row(number: int, identity="ann", method="hpo", face=0.5, motion=2.0, prompt=0.25) -> MetricRow:
     return MetricRow(
-        clip_id=f"{identity}{method}{number:03d}", identity_id=identity, method=method, prompt="p", seed=number,
-        face_sim=face, face_detect_rate=1.0, dynamic_magnitude=motion, prompt_score=prompt, fps=8, frames=13, height=48,
-        width=48, video_uri=None,
-    )  # fmt: skip
+        clip_id=f"{identity}{method}{number:03d}",
+        identity_id=identity,
+        method=method,
+        prompt="p",
+        seed=number,
+        face_sim=face,
+        face_detect_rate=1.0,
+        dynamic_magnitude=motion,
+        prompt_score=prompt,
+        fps=8,
+        frames=13,
+        height=48,
+        width=48,
+        video_uri=None,
+    )
 
 
 def test_identities_are_sorted_by_name_and_methods_by_training_order() -> None:

@@ -37,7 +37,8 @@ def test_one_wrong_trait_fails_a_clip_against_the_parameters_and_the_photos(metr
 
 
 def test_the_renderers_truth_is_a_further_column(metrics):
-    look, glasses = LOOK.copy(), PARAMETERS.index("glasses")
+    look = LOOK.copy()
+    glasses = PARAMETERS.index("glasses")
     look[glasses] = look[glasses] < 0.5
     (row,) = metrics.measure_many([Sample(FRAMES, 8, photos=list(render_photos(LOOK, 5, 1)), true_look=look)])
     assert (row["traits"], row["true_traits"], row["true_trait_colours"]) == (1, 0, 1)

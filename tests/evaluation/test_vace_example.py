@@ -30,16 +30,26 @@ NEW_PHOTO = EXAMPLES / "identities/ada/05.png"
 def narrow_vace(folder):
     parts = WanPipeline.from_pretrained(tiny_wan_folder(folder / "wan")).components
     parts["transformer"] = WanVACETransformer3DModel(
-        num_attention_heads=2, attention_head_dim=12, in_channels=4, out_channels=4, text_dim=16, freq_dim=32,
-        ffn_dim=32, num_layers=2, rope_max_seq_len=32, vace_layers=[0], vace_in_channels=2 * 4 + 64,
-    )  # fmt: skip
+        num_attention_heads=2,
+        attention_head_dim=12,
+        in_channels=4,
+        out_channels=4,
+        text_dim=16,
+        freq_dim=32,
+        ffn_dim=32,
+        num_layers=2,
+        rope_max_seq_len=32,
+        vace_layers=[0],
+        vace_in_channels=2 * 4 + 64,
+    )
     WanVACEPipeline(**parts).save_pretrained(folder / "vace")
     return str(folder / "vace")
 
 
 @pytest.mark.slow
 def test_vace_and_the_adapter_are_scored_on_the_same_clips_against_new_photos(tmp_path, capsys):
-    main, model = runpy.run_path(EXAMPLES / "vace.py")["main"], narrow_vace(tmp_path)
+    main = runpy.run_path(EXAMPLES / "vace.py")["main"]
+    model = narrow_vace(tmp_path)
     run = fake_run.fill(str(tmp_path / "run"), ("ada",), takes=2, pairs=False)
     manifest = tmp_path / "new.jsonl"
     manifest.write_text(

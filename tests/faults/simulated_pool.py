@@ -69,7 +69,8 @@ class SimulatedPool:
 
     def _execute(self):
         self._supervisor.open_execution("w", dict(self._missing))
-        self._unsent, actors = list(self._missing), {}
+        self._unsent = list(self._missing)
+        actors = {}
         size = min(self.size, len(self._unsent))
         while self._unsent or any(actor.is_busy for actor in actors.values()):
             self.now += 1
@@ -93,7 +94,8 @@ class SimulatedPool:
             self._supervisor.exited(name)
 
     def _live(self, name, actor):
-        supervisor, kind = self._supervisor, self.gpus[actor.gpu]
+        supervisor = self._supervisor
+        kind = self.gpus[actor.gpu]
         if not supervisor.register(name, Process(GpuId("n", "n", str(actor.gpu)), "w")):
             raise Exit
         supervisor.begin(name, LOADING, LOADING)
@@ -134,7 +136,9 @@ class SimulatedPool:
             self.outcomes |= outcomes
 
     def _work(self, name, kind, item, block):
-        supervisor, key, fault = self._supervisor, str(item), self.items[item]
+        supervisor = self._supervisor
+        key = str(item)
+        fault = self.items[item]
         if self.computed[item]:
             return "completed"
         try:

@@ -29,8 +29,10 @@ SETTINGS = {
 
 
 def test_a_broken_gpu_does_not_change_the_published_adapter(tmp_path, monkeypatch):
-    people, log = job.write_people(tmp_path, "ada"), tmp_path / "log"
-    undisturbed, disturbed = tmp_path / "undisturbed", tmp_path / "disturbed"
+    people = job.write_people(tmp_path, "ada")
+    log = tmp_path / "log"
+    undisturbed = tmp_path / "undisturbed"
+    disturbed = tmp_path / "disturbed"
     with monkeypatch.context() as patch:
         patch.setenv("RAY_OVERRIDE_RESOURCES", '{"CPU": 8, "GPU": 2}')
         patch.setenv("PYTHONPATH", str(Path(__file__).with_name("broken_gpu")), prepend=os.pathsep)

@@ -33,7 +33,9 @@ class Endpoint(Replica):
 
     def __init__(self, folder, kinds):
         super().__init__(folder)
-        self.kinds, self.runs, self.may_return = kinds, Counter(), threading.Event()
+        self.kinds = kinds
+        self.runs = Counter()
+        self.may_return = threading.Event()
         self.metrics = [FakeMetrics() for _ in kinds]
         self.workers = [self.new_worker(gpu) for gpu in range(len(kinds))]
 

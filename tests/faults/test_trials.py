@@ -21,7 +21,8 @@ from ray_jobs.runtime.trials import GPU_WAIT_S, LOADING, NODE_WAIT_S, Death, Pro
 
 class Job(Trials):
     def __init__(self, gpus, size=1, is_fixed=False, can_grow=False):
-        self.now, self.started = 0.0, 0
+        self.now = 0.0
+        self.started = 0
         super().__init__(lambda: Capacity({"n": gpus}, can_grow), is_fixed, lambda: self.now)
         self.open_workload("w", size, ())
 

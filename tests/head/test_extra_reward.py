@@ -14,7 +14,9 @@ pytestmark = [pytest.mark.process_timing, pytest.mark.slow, pytest.mark.xdist_gr
 
 
 def test_the_example_adds_its_own_pairs_and_its_run_opens_without_it(finished, home, tmp_path):
-    out, log = shutil.copytree(finished, tmp_path / "run"), home / "job.log"  # The report is written again below.
+    # The report is written again below.
+    out = shutil.copytree(finished, tmp_path / "run")
+    log = home / "job.log"
     run = Run(str(out))
     clips = run.read_parts("scored", ScoredClip)
     for clip in clips:

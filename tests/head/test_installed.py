@@ -30,7 +30,9 @@ def test_the_commands_run_from_the_installed_wheel(installed: Path, tmp_path: Pa
 
 
 def test_a_submitted_batch_turns_the_example_into_a_gallery(finished, head, home, tmp_path) -> None:
-    run, out = shutil.copytree(finished, tmp_path / "run"), tmp_path / "videos"  # The job adds records to the run.
+    # The job adds records to the run.
+    run = shutil.copytree(finished, tmp_path / "run")
+    out = tmp_path / "videos"
     options = f"--run {run} --requests videos.csv --out {out} --strict"
     assert "Rows: 6 completed" in sh(f"magicid submit batch {options}", ROOT / "examples", head)
     assert not list(run.glob("sent_tables/*")), "the job removes the uploaded table"

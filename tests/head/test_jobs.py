@@ -21,13 +21,18 @@ pytestmark = [pytest.mark.process_timing, pytest.mark.slow, pytest.mark.xdist_gr
 def submit(head: dict[str, str], people: Path, out: Path, *more: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "ray_jobs.submit", "--working-dir", ".", "--identities", str(people)]
     return subprocess.run(
-        [*command, "--out", str(out), *more], cwd=job.ROOT, env={**head, "COLUMNS": "300"}, timeout=900,
-        capture_output=True, text=True,
-    )  # fmt: skip
+        [*command, "--out", str(out), *more],
+        cwd=job.ROOT,
+        env={**head, "COLUMNS": "300"},
+        timeout=900,
+        capture_output=True,
+        text=True,
+    )
 
 
 def test_a_second_submit_follows_the_running_job_or_resumes_an_ended_one(head: dict[str, str], tmp_path: Path) -> None:
-    people, out = tmp_path / "people.jsonl", tmp_path / "my run"
+    people = tmp_path / "people.jsonl"
+    out = tmp_path / "my run"
     people.write_text(json.dumps({"id": "x", "owner": "t", "photos": ["missing.png"]}) + "\n")
     name = submission_id(str(out))
 
@@ -48,8 +53,9 @@ def test_a_second_submit_follows_the_running_job_or_resumes_an_ended_one(head: d
     assert resumed.stdout.count("no identity of") == 1, "each start has its own log"
     drivers = storage.list_files(f"{out}/driver", ".json")
     assert [file.rsplit("/", 1)[1] for file in drivers if "lease" in file] == [
-        "lease-00000001.json", "lease-00000002.json",
-    ]  # fmt: skip
+        "lease-00000001.json",
+        "lease-00000002.json",
+    ]
     newest_lease = lease.newest(Run(str(out)))
     assert newest_lease is not None
     assert newest_lease["submission"] == f"{name}-2"
@@ -80,7 +86,8 @@ def test_a_run_directory_inside_the_uploaded_code_is_rejected(head: dict[str, st
 
 
 def test_submission_errors_are_reported_with_their_cause(head: dict[str, str], tmp_path: Path) -> None:
-    people, stranger = tmp_path / "people.jsonl", {**head, "RAY_AUTH_TOKEN": "0" * 32}
+    people = tmp_path / "people.jsonl"
+    stranger = {**head, "RAY_AUTH_TOKEN": "0" * 32}
     assert job.submit(["true"], stranger).returncode != 0
     wrong = submit(stranger, people, tmp_path / "run")
     assert wrong.returncode == 2

@@ -59,7 +59,8 @@ with BatchMetrics().exporting(batch, "s3://bucket/ended"):
 @pytest.mark.slow
 @pytest.mark.xdist_group("ray")
 def test_prometheus_reads_every_figure(head: dict[str, str], metrics_port: int, tmp_path: Path) -> None:
-    out, headers = tmp_path / "metrics", json.dumps(scrape.headers(head["RAY_AUTH_TOKEN"]))
+    out = tmp_path / "metrics"
+    headers = json.dumps(scrape.headers(head["RAY_AUTH_TOKEN"]))
     environment = {name: value for name, value in head.items() if name != "RAY_ADDRESS"}  # It names the job server.
     command = [sys.executable, "-c", SCRIPT, str(metrics_port), str(out), headers]
     subprocess.run(command, env=environment, check=True, cwd=tmp_path, timeout=300)

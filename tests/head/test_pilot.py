@@ -17,9 +17,11 @@ pytestmark = [pytest.mark.process_timing, pytest.mark.slow, pytest.mark.xdist_gr
 
 def test_a_pilot_reuses_the_served_version_and_compares_another_seed_and_fast_mode(head, home, finished, tmp_path):
     out = shutil.copytree(finished, tmp_path / "run")
-    run, people = Run(str(out)), home / "people" / "pilot.jsonl"
+    run = Run(str(out))
+    people = home / "people" / "pilot.jsonl"
     people.write_text((home / "people" / "demo.jsonl").read_text().splitlines()[0])
-    served, records = adapters.served(run.location, "ada"), ledger.read(run)
+    served = adapters.served(run.location, "ada")
+    records = ledger.read(run)
     write_stand_in(recipe.load("demo"), tmp_path / "lora")
 
     command = f"python -m ray_jobs.pilot --recipe demo --identities {people} --out {out} {SMALL}"

@@ -106,7 +106,8 @@ def test_every_file_is_declared_and_deleting_a_person_leaves_only_the_other(fini
 
 
 def test_resuming_the_finished_run_locally_changes_nothing(finished: Path, home: Path, head: dict[str, str]) -> None:
-    before, adapter = job.clips(finished), job.adapter_sha256(finished, "ada")
+    before = job.clips(finished)
+    adapter = job.adapter_sha256(finished, "ada")
     here = {name: value for name, value in head.items() if name not in ("RAY_ADDRESS", "RAY_AUTH_MODE")}
     command = f"magicid run --recipe demo --identities people/demo.jsonl --out runs/submitted --strict {SMALL}"
     assert sh(f"{command}; echo exit code $?", home, here).endswith("exit code 4\n")  # the manifest has bad rows

@@ -23,9 +23,13 @@ def test_the_shipped_config_serves_a_video(head: dict[str, str], home: Path, tmp
     with deployed(head, home / "head.log", tmp_path, "team-a", **settings) as endpoint:
         assert endpoint.get("/readyz").json()["replicas"] == 0, "the endpoint is ready while it is scaled to zero"
         video, content = endpoint.generate(
-            model="hunyuan-480p:ada", prompt="a {class_word} jumps on the beach", seed=7, size="48x48", num_frames=5,
+            model="hunyuan-480p:ada",
+            prompt="a {class_word} jumps on the beach",
+            seed=7,
+            size="48x48",
+            num_frames=5,
             num_inference_steps=2,
-        )  # fmt: skip
+        )
     assert video["lora_version"] == adapter.version
     frames, fps = decode_mp4(content)
     assert (frames.shape, fps) == ((5, 48, 48, 3), 24)

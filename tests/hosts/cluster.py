@@ -28,7 +28,9 @@ class Cluster:
     """
 
     def __init__(self, network: Network, resources: str = "--num-cpus=2", *, dashboard: bool = False) -> None:
-        self.network, self._resources, self._dashboard = network, resources, dashboard
+        self.network = network
+        self._resources = resources
+        self._dashboard = dashboard
         network.environment |= QUICK_FAILURE_DETECTION
         self.head = network.add("head")
         self.workers: list[Host] = []

@@ -23,7 +23,8 @@ class Driver:
     """A process that stays connected to the cluster until `close`. Its output goes to `log`."""
 
     def __init__(self, cluster: Cluster, log: Path) -> None:
-        self._cluster, self._log = cluster, log
+        self._cluster = cluster
+        self._log = log
         self._connection, other_end = Pipe()
         with other_end:
             arguments = ["python", "-m", __name__, str(other_end.fileno())]

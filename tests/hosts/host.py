@@ -52,8 +52,12 @@ def hold_namespaces(options: Sequence[str], steps: Sequence[str]) -> subprocess.
     """Run shell commands in new namespaces, and keep those until the returned process's input is closed."""
     holder = subprocess.Popen(
         ["unshare", *options, "bash", "-ec", "\n".join([*steps, "(echo up; exec cat)", "exit"])],
-        stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env={"PATH": SYSTEM_PATH}, start_new_session=True,
-    )  # fmt: skip
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+        env={"PATH": SYSTEM_PATH},
+        start_new_session=True,
+    )
     assert holder.stdout.readline() == "up\n", f"one of these commands failed: {steps}"
     return holder
 
@@ -77,7 +81,10 @@ class Host:
     """
 
     def __init__(self, name: str, address: str, disk: Path, shared: Sequence[Path]) -> None:
-        self.name, self.address, self.disk, self.data = name, address, disk, disk / "srv/data"
+        self.name = name
+        self.address = address
+        self.disk = disk
+        self.data = disk / "srv/data"
         self.environment = dict(ENVIRONMENT)
         for folder in ("tmp", "srv/home", "srv/data"):
             (disk / folder).mkdir(parents=True)
@@ -111,9 +118,12 @@ class Host:
         """Run a shell script to its end. The result's `stdout` includes its error output."""
         result = subprocess.run(
             self.command(f"timeout --verbose --signal=KILL {timeout} bash --norc -c {shlex.quote(script)}"),
-            stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, errors="replace",
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            errors="replace",
             start_new_session=True,
-        )  # fmt: skip
+        )
         assert not (check and result.returncode), f"{self.name}: {script}\n{result.stdout[-6000:]}"
         return result
 
@@ -127,12 +137,17 @@ class Host:
         with log.open("ab") as output:
             return subprocess.Popen(
                 self.command(f"exec {shlex.join(arguments)}"),
-                stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True, **options,
-            )  # fmt: skip
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                start_new_session=True,
+                **options,
+            )
 
     def processes(self) -> dict[int, str]:
         """Return the command lines of the host's processes, by the process ids that the test sees."""
-        namespace, found = os.readlink(f"/proc/{self.holder.pid}/ns/pid_for_children"), {}
+        namespace = os.readlink(f"/proc/{self.holder.pid}/ns/pid_for_children")
+        found = {}
         for pid in set(psutil.pids()) - self._holding_pids:
             with suppress(OSError, psutil.Error):  # The process exited in the meantime.
                 if os.readlink(f"/proc/{pid}/ns/pid") == namespace and (words := psutil.Process(pid).cmdline()):

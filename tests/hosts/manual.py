@@ -60,13 +60,17 @@ class ManualCluster:
     def __init__(
         self, network: Network, folder: Path, overrides: dict[str, object] | None = None, head_resources: str = CPU_NODE
     ) -> None:
-        self.network, self._node_files = network, folder / "node"
-        self.minio, self.postgres = network.add("minio"), network.add("postgres")
+        self.network = network
+        self._node_files = folder / "node"
+        self.minio = network.add("minio")
+        self.postgres = network.add("postgres")
         credentials = start_minio(self.minio)
         self.bucket = s3fs.S3FileSystem(
-            endpoint_url=f"http://127.0.0.1:{network.forward(self.minio, 9000)}", use_listings_cache=False,
-            key=credentials["AWS_ACCESS_KEY_ID"], secret=credentials["AWS_SECRET_ACCESS_KEY"],
-        )  # fmt: skip
+            endpoint_url=f"http://127.0.0.1:{network.forward(self.minio, 9000)}",
+            use_listings_cache=False,
+            key=credentials["AWS_ACCESS_KEY_ID"],
+            secret=credentials["AWS_SECRET_ACCESS_KEY"],
+        )
         start_postgres(self.postgres)
         self.postgres.run(f"{find_postgres()}/createdb -h /tmp -U magicid magicid")
 
@@ -122,7 +126,8 @@ class ManualCluster:
 
     def api(self, node: Host) -> httpx.Client:
         """Return an HTTP client of team-a whose requests go from the client's host to a node's proxy."""
-        port, key = self.network.forward(self.client, 8000, node.address), (self.client.data / "team-a.key").read_text()
+        port = self.network.forward(self.client, 8000, node.address)
+        key = (self.client.data / "team-a.key").read_text()
         headers = {"Authorization": f"Bearer {key.strip()}"}
         api = httpx.Client(base_url=f"http://127.0.0.1:{port}", headers=headers, timeout=60, trust_env=False)
         return self.network.enter_context(api)

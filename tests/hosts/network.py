@@ -57,7 +57,8 @@ class Network(ExitStack):
         _compile_project()
         self.hosts: list[Host] = []
         self.environment = {**RAY_ENVIRONMENT, "RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32)}
-        self._shared, self._own_name_is_loopback = [path.resolve() for path in shared], own_name_is_loopback
+        self._shared = [path.resolve() for path in shared]
+        self._own_name_is_loopback = own_name_is_loopback
         self._disks = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="hosts-", dir="/tmp")))
         self._switch = hold_namespaces(["--net"], ["ip link add switch type bridge", "ip link set switch up"])
         self.callback(self._switch.communicate)

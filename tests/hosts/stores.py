@@ -20,7 +20,8 @@ def start_minio(host: Host) -> dict[str, str]:
         shutil.copy(program, host.data / "minio")
         program = "./minio"
     (host.data / "s3/bucket").mkdir(parents=True)
-    secret, url = secrets.token_hex(16), f"http://{host.address}:9000"
+    secret = secrets.token_hex(16)
+    url = f"http://{host.address}:9000"
     settings = f"MINIO_ROOT_USER=magicid MINIO_ROOT_PASSWORD={secret} MINIO_UPDATE=off MINIO_BROWSER=off"
     settings += " MINIO_API_DELETE_CLEANUP_INTERVAL=1s"  # By default, deleted objects stay on its disk for 5 minutes.
     log = host.start(f"{settings} '{program}' server s3 --address {host.address}:9000", "minio")

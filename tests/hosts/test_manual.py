@@ -64,7 +64,9 @@ def scan(hosts, excerpts):
 def test_a_person_is_trained_served_and_deleted_on_separate_hosts(tmp_path):
     with Network() as network:
         cluster = ManualCluster(network, tmp_path)
-        client, head, bucket = cluster.client, cluster.head, cluster.bucket
+        client = cluster.client
+        head = cluster.head
+        bucket = cluster.bucket
         workers = cluster.add_workers("node-a", "node-b")
 
         report = client.run(commands("Check the nodes")).stdout
@@ -82,7 +84,8 @@ def test_a_person_is_trained_served_and_deleted_on_separate_hosts(tmp_path):
         assert created.is_success, created.text
         path = f"/v1/videos/{created.json()['id']}"
         assert wait_for(lambda: api.get(path).json()["status"] in ("completed", "failed"), 600), cluster.serve_status()
-        video, (adapter,) = api.get(path).json(), bucket.glob(PERSONAL_FILES["adapter"])
+        video = api.get(path).json()
+        (adapter,) = bucket.glob(PERSONAL_FILES["adapter"])
         assert (video["status"], video["lora_version"]) == ("completed", Path(adapter).parent.name), video
         assert decode_mp4(api.get(f"{path}/content").content)[0].shape == (5, 96, 96, 3)
         assert cluster.hosts_running("magicid:Api") == cluster.hosts_running("magicid:Dispatcher") == [head]

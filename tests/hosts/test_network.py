@@ -14,7 +14,8 @@ CURL_TIMED_OUT = 28
 
 @pytest.mark.distributed
 def test_hosts_share_only_the_named_folder_and_have_no_route_out(network, tmp_path):
-    one, two = network.add("one"), network.add("two")
+    one = network.add("one")
+    two = network.add("two")
     private = ["/tmp/mine", "~/mine", "mine", "/dev/shm/mine"]
     one.run(f"touch {' '.join(private)} {tmp_path}/ours")
     two.run(" && ".join([f"test -e {tmp_path}/ours", *(f"test ! -e {path}" for path in private)]))
@@ -31,7 +32,8 @@ def test_hosts_share_only_the_named_folder_and_have_no_route_out(network, tmp_pa
 
 @pytest.mark.distributed
 def test_a_cut_is_silent_until_it_is_healed(network):
-    store, client = network.add("store"), network.add("client")
+    store = network.add("store")
+    client = network.add("client")
     probe = f"curl -s {start_minio(store)['AWS_ENDPOINT_URL']}"
     network.cut(client)
     assert client.run(f"{probe} --max-time 1", check=False).returncode == CURL_TIMED_OUT

@@ -142,7 +142,8 @@ def _routes():
         document = create_api(ServeSettings(), mock.Mock()).openapi()
     for path, operations in document["paths"].items():
         for method, operation in operations.items():
-            name, parameters = f"route {path} {method.upper()}", operation.get("parameters", ())
+            name = f"route {path} {method.upper()}"
+            parameters = operation.get("parameters", ())
             yield _requiring(name, [each["name"] for each in parameters if each.get("required")])
             yield f"{name} is {operation['operationId']}"
             for each in parameters:

@@ -14,8 +14,11 @@ from magicid.world import SAME_PERSON
 def test_the_vae_round_trip_lowers_face_similarity_but_keeps_the_identity() -> None:
     clips, decoded, photos, decoded_photos = measure(recipe.load("face-world"), count=1)
     assert [row.name for row in (clips, decoded, photos, decoded_photos)] == [
-        "clips", "clips, decoded", "photos", "photos, decoded",
-    ]  # fmt: skip
+        "clips",
+        "clips, decoded",
+        "photos",
+        "photos, decoded",
+    ]
     assert clips.similarities.shape == decoded.similarities.shape == (len(clips.owners), 13)
     assert len(photos.owners) == 6
     assert clips.clips.mean() > 0.75

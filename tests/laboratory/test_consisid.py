@@ -40,26 +40,57 @@ def tiny_faces(photo: np.ndarray) -> Face:
 def weights(tmp_path_factory):
     torch.manual_seed(0)
     transformer = ConsisIDTransformer3DModel(
-        num_attention_heads=2, attention_head_dim=16, in_channels=8, out_channels=4, time_embed_dim=2,
-        text_embed_dim=16, num_layers=1, sample_width=2, sample_height=2, sample_frames=9, patch_size=2,
-        temporal_compression_ratio=4, max_text_seq_length=16, use_rotary_positional_embeddings=True,
-        use_learned_positional_embeddings=True, cross_attn_interval=1, is_kps=False, is_train_face=True,
-        cross_attn_dim_head=1, cross_attn_num_heads=1, LFE_id_dim=2, LFE_vit_dim=2, LFE_depth=5, LFE_dim_head=8,
-        LFE_num_heads=2, LFE_num_id_token=1, LFE_num_querie=1, LFE_output_dim=21, LFE_ff_mult=1, LFE_num_scale=1,
-    )  # fmt: skip
-    vae = AutoencoderKLCogVideoX(
-        down_block_types=("CogVideoXDownBlock3D",) * 4, up_block_types=("CogVideoXUpBlock3D",) * 4,
-        block_out_channels=(8, 8, 8, 8), latent_channels=4, layers_per_block=1, norm_num_groups=2,
+        num_attention_heads=2,
+        attention_head_dim=16,
+        in_channels=8,
+        out_channels=4,
+        time_embed_dim=2,
+        text_embed_dim=16,
+        num_layers=1,
+        sample_width=2,
+        sample_height=2,
+        sample_frames=9,
+        patch_size=2,
         temporal_compression_ratio=4,
-    )  # fmt: skip
+        max_text_seq_length=16,
+        use_rotary_positional_embeddings=True,
+        use_learned_positional_embeddings=True,
+        cross_attn_interval=1,
+        is_kps=False,
+        is_train_face=True,
+        cross_attn_dim_head=1,
+        cross_attn_num_heads=1,
+        LFE_id_dim=2,
+        LFE_vit_dim=2,
+        LFE_depth=5,
+        LFE_dim_head=8,
+        LFE_num_heads=2,
+        LFE_num_id_token=1,
+        LFE_num_querie=1,
+        LFE_output_dim=21,
+        LFE_ff_mult=1,
+        LFE_num_scale=1,
+    )
+    vae = AutoencoderKLCogVideoX(
+        down_block_types=("CogVideoXDownBlock3D",) * 4,
+        up_block_types=("CogVideoXUpBlock3D",) * 4,
+        block_out_channels=(8, 8, 8, 8),
+        latent_channels=4,
+        layers_per_block=1,
+        norm_num_groups=2,
+        temporal_compression_ratio=4,
+    )
     pieces = [("<pad>", 0.0), ("</s>", 0.0), ("<unk>", 0.0), ("▁", -4.0)]
     tokens = T5Tokenizer(vocab=pieces + [(chr(c), -5.0) for c in range(ord("a"), ord("z") + 1)], extra_ids=0)
     encoder = T5EncoderModel(T5Config(vocab_size=len(tokens), d_model=16, d_kv=8, d_ff=16, num_layers=1, num_heads=2))
     folder = tmp_path_factory.mktemp("consisid")
     ConsisIDPipeline(
-        tokenizer=tokens, text_encoder=encoder.eval(), vae=vae, transformer=transformer,
+        tokenizer=tokens,
+        text_encoder=encoder.eval(),
+        vae=vae,
+        transformer=transformer,
         scheduler=CogVideoXDDIMScheduler(),
-    ).save_pretrained(folder)  # fmt: skip
+    ).save_pretrained(folder)
     return folder
 
 
@@ -69,7 +100,8 @@ def test_clips_use_the_evaluate_layout_and_are_not_regenerated(weights, tmp_path
     people = {name: rng.integers(1, 255, (16, 16, 3), np.uint8) for name in ("ann", "bob")}
     people["nobody"] = np.zeros((16, 16, 3), np.uint8)
     requests = {name: [("a man nods", 7), ("a man jumps", 8)] for name in people}
-    out, messages = str(tmp_path), []
+    out = str(tmp_path)
+    messages = []
     assert make_clips(model, people, requests, out, messages.append) == 4
     assert "nobody was skipped" in messages[-1]
     listed = list_clips(out)

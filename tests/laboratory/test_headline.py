@@ -44,7 +44,8 @@ def test_more_motion_at_equal_identity_and_more_identity_at_equal_motion(tmp_pat
     }
     for (method, measure), comparison in comparisons.items():
         print(method, measure, comparison.motion, comparison.identity)
-    flow, head = comparisons["hpo", "dynamic_magnitude"], comparisons["hpo", "head_motion"]
+    flow = comparisons["hpo", "dynamic_magnitude"]
+    head = comparisons["hpo", "head_motion"]
     assert flow.motion.mean > 1.3
     assert head.motion.mean > 1.1
     assert flow.identity.mean > 0.1

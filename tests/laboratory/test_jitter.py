@@ -12,8 +12,10 @@ from magicid.laboratory.jitter import WINDOWS, Row, markdown, measure, shaken
 @pytest.mark.studies
 def test_a_window_of_three_reduces_the_reward_for_shaking() -> None:
     rows = {row.name: row.rewards.mean(1) for row in measure(recipe.load("face-world"), count=1, prompts=6)}
-    acting, shaking = rows["the renderer's clips"], rows["photos that shake"]
-    window_1, window_3 = WINDOWS.index(1), WINDOWS.index(3)
+    acting = rows["the renderer's clips"]
+    shaking = rows["photos that shake"]
+    window_1 = WINDOWS.index(1)
+    window_3 = WINDOWS.index(3)
     assert shaking[window_1] > 1.2 * acting[window_1], "the paper's motion reward favours jitter"
     assert shaking[window_3] / acting[window_3] < 0.75 * shaking[window_1] / acting[window_1]
     wandering = rows["photos that wander"]

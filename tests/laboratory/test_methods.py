@@ -97,7 +97,8 @@ def test_a_study_rejects_an_override_that_it_would_ignore(key, value, tmp_path):
 
 
 def test_a_variant_needs_hpo_steps_to_override_hpo():
-    settings, overrides = recipe.load("demo"), {"hpo.beta": 1.0, "hpo.steps": 7}
+    settings = recipe.load("demo")
+    overrides = {"hpo.beta": 1.0, "hpo.steps": 7}
     check_overrides(Plan((Variant("hpo", overrides, validated=True),), hpo_steps=()), settings)
     with pytest.raises(RecipeError, match="ends after SFT"):
         check_overrides(Plan((Variant("hpo", overrides),), hpo_steps=()), settings)

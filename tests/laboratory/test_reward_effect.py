@@ -19,10 +19,12 @@ def test_stored_results_are_summarised_in_standard_deviations_and_never_mixed(tm
     for person in range(4):
         for variant, sign in reward_effect.SIGNS.items():
             result = {
-                "reward": np.array([0.0, 10, 20]) + 100 * person + 5 * sign, "pairs": np.array([7 * abs(sign)]),
-                "face_sim": np.array([0.2, 0.6, 0.7]), "dynamic_magnitude": np.ones(3),
+                "reward": np.array([0.0, 10, 20]) + 100 * person + 5 * sign,
+                "pairs": np.array([7 * abs(sign)]),
+                "face_sim": np.array([0.2, 0.6, 0.7]),
+                "dynamic_magnitude": np.ones(3),
                 "frames": np.zeros((3, 8, 8, 3), np.uint8),
-            }  # fmt: skip
+            }
             storage.write_arrays(tmp_path / f"dev-{person}-{variant}.safetensors", result)
     arguments = [str(tmp_path), "examples.blue_clothes:BlueClothes"]
     reward_effect.main(arguments)

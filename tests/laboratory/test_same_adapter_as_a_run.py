@@ -153,7 +153,8 @@ def test_a_study_and_a_run_give_identical_weights_metrics_and_verdicts(tmp_path,
     monkeypatch.setattr(retention, "MIN_CLIPS", 1)
     monkeypatch.setattr(retention, "INTACT_MOTION", 3.0)
     monkeypatch.setattr(_stills, "check_stills", check_stills := mock.Mock(wraps=_stills.check_stills))
-    settings, folder = recipe.load("demo", SMALLEST), tmp_path / "study"
+    settings = recipe.load("demo", SMALLEST)
+    folder = tmp_path / "study"
     person, other = people("dev", 2, photos=2)
     person = replace(person, photos=person.photos[[0, 1, 1]], captions=(person.captions[0], "", ""))
     run = finished_run(settings, person, tmp_path)

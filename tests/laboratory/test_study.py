@@ -95,7 +95,8 @@ def test_a_study_resumes_from_existing_results(tmp_path: Path) -> None:
         )
         assert resumed.keys() == rows.keys()
         for key, row in rows.items():  # CPU rounding depends on memory alignment, so the last digits may differ.
-            columns, resumed_columns = vars(row), vars(resumed[key])
+            columns = vars(row)
+            resumed_columns = vars(resumed[key])
             if row.method != "paper":
                 assert resumed_columns == columns
             for name, value in columns.items():
@@ -142,7 +143,8 @@ def test_people_whom_a_job_would_stop_count_as_failed_and_are_not_trained_again(
     settings = recipe.load("demo", TINY)
     no_pairs = {"selection.dynamic_pairs": 0, "repository.trained_clips": 1}
     variants = Variant("strict", {"sft.min_likeness": 0.9}, named=False), Variant("unpaired", no_pairs, named=False)
-    plan, messages = Plan(variants, hpo_steps=(1,), people=1, prompts=1, one_room=True), []
+    plan = Plan(variants, hpo_steps=(1,), people=1, prompts=1, one_room=True)
+    messages = []
     with measuring_in_process(settings) as pool:
         study = Study(plan, 0, settings, pool, tmp_path, say=messages.append)
         assert {row.method for row in study.run()} == {"base", "renderer", "sft_captions"}

@@ -51,7 +51,8 @@ def test_the_person_takes_every_place_among_the_strangers() -> None:
 
 
 def test_the_person_and_the_stranger_are_rated_in_their_own_places() -> None:
-    subjects, clip = people("dev", 2), Asked("stranger", (None, 0), "a person nods in the kitchen", 1)
+    subjects = people("dev", 2)
+    clip = Asked("stranger", (None, 0), "a person nods in the kitchen", 1)
     studio = Studio(recipe.load("demo"), subjects[:1], {})
     person, other = (acting(subject, [clip.prompt], [1])[0] for subject in subjects)
     for tiles, expected in (([other, person], [1, 0, 0]), ([person, person], [1, 1, 1]), ([person, other], [0, 1, 0])):

@@ -40,7 +40,8 @@ def test_train_sft_can_train_the_tokens() -> None:
     first = torch.full((2, 4), 0.5)
     tokens = LearningTokens(MeanTokenBackbone(), first)
     engine = Engine(tokens, precision="float32", device=torch.device("cpu"))
-    clips, text = {"photo": torch.full((4, 1, 16, 16), 3.0)}, {"encoder_hidden_states": torch.zeros(1, 2, 4)}
+    clips = {"photo": torch.full((4, 1, 16, 16), 3.0)}
+    text = {"encoder_hidden_states": torch.zeros(1, 2, 4)}
     settings = recipe.Sft(steps=70, learning_rate=0.3, weight_decay=0)
     trained = train_sft(engine, tokens, clips, {"photo": text}, settings, recipe.Trainer(precision="float32"))
     learnt = tokens.adapter(trained.lora_state)[TOKENS]

@@ -23,7 +23,8 @@ CLIPS, TEXTS = torch.randn(3, *SHAPE, generator=torch.Generator().manual_seed(0)
 
 
 def make_trainer(messages: list[str]) -> Trainer:
-    backbone, settings = TinyBackbone(), recipe.load("face-world").model_copy(update={"trainer": trainer_settings()})
+    backbone = TinyBackbone()
+    settings = recipe.load("face-world").model_copy(update={"trainer": trainer_settings()})
     modules = backbone.lora_target_modules()
     engine = create_engine(backbone.transformer, modules, LORA, settings.trainer, kind="torch", device="cpu")
     return Trainer(engine, backbone, settings, messages.append)

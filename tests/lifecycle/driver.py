@@ -52,11 +52,18 @@ class Driver:
     """
 
     def __init__(self, run: Run, recipe: Recipe, fence: int) -> None:
-        self.run, self.recipe, self.job = run, recipe, f"start{fence}"
+        self.run = run
+        self.recipe = recipe
+        self.job = f"start{fence}"
         self.accounts = Accounts(
-            recipe, run, Ledger(run, fence, every_s=0), Display(Console(file=io.StringIO(), quiet=True)), NoMetrics(),
-            Traces(run.location, NoOpTracerProvider()), time.time,
-        )  # fmt: skip
+            recipe,
+            run,
+            Ledger(run, fence, every_s=0),
+            Display(Console(file=io.StringIO(), quiet=True)),
+            NoMetrics(),
+            Traces(run.location, NoOpTracerProvider()),
+            time.time,
+        )
         self.arrivals = Arrivals(self.accounts, run.path(SENT_LIST), self.job)
         self.arrivals.begin()
         self.started: list[ManifestRow] = []

@@ -146,7 +146,8 @@ class Enrolments(RuleBasedStateMachine):
     def delete_two_people_at_once(self) -> None:
         """The second API process deletes a person after the first has read the ledger, and before it writes it."""
         self.run_undisturbed()
-        first, second = self.person(0), self.person(1)
+        first = self.person(0)
+        second = self.person(1)
         write = storage.write_bytes
         accepted = []
 

@@ -42,7 +42,10 @@ class Faults:
     @contextmanager
     def installed(self) -> Iterator[None]:
         """Patch the storage and the clocks. Thread pools run inline, so that a kill always hits the same write."""
-        faults, storage_call, seconds, nanoseconds = self, files.call_with_retries, time.time, time.time_ns
+        faults = self
+        storage_call = files.call_with_retries
+        seconds = time.time
+        nanoseconds = time.time_ns
 
         def call(verb, *arguments):
             if verb in ("write", "remove") and self._writes_left is not None:

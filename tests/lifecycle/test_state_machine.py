@@ -94,10 +94,12 @@ class Person:
 class Lifecycle(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
-        self.cleanup, self.faults = ExitStack(), Faults()
+        self.cleanup = ExitStack()
+        self.faults = Faults()
         self.folder = Path(self.cleanup.enter_context(tempfile.TemporaryDirectory()))
         self.cleanup.enter_context(self.faults.installed())
-        self.run, self.people = Run(str(self.folder / "run")), list[Person]()
+        self.run = Run(str(self.folder / "run"))
+        self.people = list[Person]()
         self.driver: Driver | None = None
         self.starts = self.imports = 0
 
@@ -184,7 +186,8 @@ class Lifecycle(RuleBasedStateMachine):
 
     @rule(number=ANYONE)
     def import_an_adapter(self, number: int) -> None:
-        person, self.imports = self.people[number], self.imports + 1
+        person = self.people[number]
+        self.imports = self.imports + 1
         check = partial(adapters.check_may_enter, self.run.location, person.id, person.marker)
         if person.is_denied:
             with pytest.raises(AdapterError):
@@ -225,7 +228,8 @@ class Lifecycle(RuleBasedStateMachine):
     @rule()
     def restart(self) -> None:
         """Kill the driver, and restart the endpoint."""
-        self.driver, self.catalog = None, Catalog(self.run.location, "model", BASE_SHA256, refresh_s=0)
+        self.driver = None
+        self.catalog = Catalog(self.run.location, "model", BASE_SHA256, refresh_s=0)
 
     @rule(offset_s=st.sampled_from([-86_400 * 400, -3600, 0, 3600]))
     def skew_the_clock(self, offset_s: int) -> None:
@@ -336,7 +340,8 @@ def test_no_denied_person_is_trained_or_served_and_other_people_are_unchanged(ex
 
 
 def test_the_injected_faults_reach_the_product(tmp_path: Path) -> None:
-    run, faults = str(tmp_path), Faults()
+    run = str(tmp_path)
+    faults = Faults()
     with faults.installed():
         faults.clock_offset_s = -86_400 * 400
         skewed = consent.withdraw(run, "ada")

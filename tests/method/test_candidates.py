@@ -26,11 +26,19 @@ def clips(kind: str, *rewards: tuple[float | None, float | None]) -> list[Scored
     """Return one clip for each (identity reward, motion reward) pair, with the seeds 0, 1, ..."""
     return [
         ScoredClip(
-            f"{kind}{seed}", kind, "ada", "sft", "p", "a person nods", seed, video_uri=f"{kind}{seed}.mp4",
-            identity_reward=likeness, motion_reward=motion,
+            f"{kind}{seed}",
+            kind,
+            "ada",
+            "sft",
+            "p",
+            "a person nods",
+            seed,
+            video_uri=f"{kind}{seed}.mp4",
+            identity_reward=likeness,
+            motion_reward=motion,
         )
         for seed, (likeness, motion) in enumerate(rewards)
-    ]  # fmt: skip
+    ]
 
 
 TRAINED = clips(TRAINED_CLIP, (0.2, 1.0), (0.4, 2.0), (0.6, 3.0), (0.8, 6.0))
@@ -74,7 +82,9 @@ def test_a_seed_that_one_adapter_lacks_is_ignored_for_all() -> None:
 
 
 def test_failures_of_one_checkpoint_leave_another_at_least_four_clips() -> None:
-    good, better, failed = (0.5, 2.0), (0.9, 2.0), (None, None)
+    good = (0.5, 2.0)
+    better = (0.9, 2.0)
+    failed = (None, None)
     kept = {60: clips("a", failed, failed, *[good] * 4), 120: clips("b", better, better, good, good, failed, failed)}
     judged = judge(clips(TRAINED_CLIP, *[good] * 6), kept)
     assert [candidate.likeness for candidate in judged] == pytest.approx([0.5, 0.5, 0.7])
@@ -88,7 +98,9 @@ def test_a_further_version_is_not_promoted_on_one_clip_of_six(scored, is_held_ba
 
 
 def test_adapters_without_a_clip_in_common_are_judged_by_those_they_have() -> None:
-    no_face, first, second = (None, 2.0), clips("a", (0.3, 2.0), (None, 2.0)), clips("b", (None, 2.0), (0.6, 2.0))
+    no_face = (None, 2.0)
+    first = clips("a", (0.3, 2.0), (None, 2.0))
+    second = clips("b", (None, 2.0), (0.6, 2.0))
     judged = judge(TRAINED, {25: first, 50: second})
     assert [candidate.likeness for candidate in judged] == pytest.approx([0.5, 0.6, 0.7])
     # The SFT clip with the same seed has no face.
@@ -97,7 +109,8 @@ def test_adapters_without_a_clip_in_common_are_judged_by_those_they_have() -> No
 
 
 def test_an_adapter_without_a_face_or_a_clip_is_no_candidate() -> None:
-    good, faceless = clips("a", (0.5, 2.0)), clips("b", (None, 2.0))
+    good = clips("a", (0.5, 2.0))
+    faceless = clips("b", (None, 2.0))
     assert [candidate.step for candidate in judge(TRAINED, {25: good, 50: faceless, 75: []})] == [0, 25]
     assert judge(TRAINED, {50: faceless}) == []
     assert judge(clips(TRAINED_CLIP, (None, 2.0)), {50: good}) == []
@@ -171,7 +184,9 @@ def test_few_clips_need_a_larger_loss_of_prompt_reward(count: int, worse: bool) 
 
 @pytest.mark.parametrize("eroded", [candidate(0.8, 1.5, 7.0, step=2), candidate(0.8, 1.7, 6.3, step=2)])
 def test_small_losses_cannot_add_up_over_rounds(eroded: Candidate) -> None:
-    sft, current, steady = candidate(0.4, 2.0, 8.0), candidate(0.5, 1.7, 7.0), candidate(0.6, 1.7, 7.0, step=1)
+    sft = candidate(0.4, 2.0, 8.0)
+    current = candidate(0.5, 1.7, 7.0)
+    steady = candidate(0.6, 1.7, 7.0, step=1)
     assert not is_worse(eroded, current)
     assert is_worse(eroded, current, sft)
     assert best(sft, [steady, eroded], current) == steady

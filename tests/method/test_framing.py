@@ -30,7 +30,8 @@ def nods(radius, speed):
     y, x = np.mgrid[:144, :248].astype(np.float32)
     frames = []
     for time in range(-3, 4):
-        dx, dy = x - 124, y - 84 - time * speed * radius
+        dx = x - 124
+        dy = y - 84 - time * speed * radius
         mask = np.clip(radius - np.hypot(dx, dy / 1.25), 0, 1)[..., None]
         moved = cv2.remap(head, dx + 1.3 * radius, dy + 1.6 * radius, cv2.INTER_CUBIC)
         frames.append((wall * (1 - mask) + mask * moved).round().astype(np.uint8))

@@ -107,7 +107,8 @@ def test_other_seeds_add_little_noise_if_the_seed_decides_the_movement():
 
 
 def test_gains_and_losses_of_subtle_clips_cancel():
-    base, own = [0.04, 2, 0, 3, 0.05, 5, 0, 2.5, 0.8, 0], [0, 2, 0.04, 3, 0, 5, 0.05, 2.5, 0, 0.8]
+    base = [0.04, 2, 0, 3, 0.05, 5, 0, 2.5, 0.8, 0]
+    own = [0, 2, 0.04, 3, 0, 5, 0.05, 2.5, 0, 0.8]
     assert retention.measure(takes(BASE_CLIP, base), takes(TRAINED_CLIP, own)).motion == pytest.approx(1)
 
 

@@ -65,7 +65,8 @@ def test_the_warning_names_a_cause_in_the_settings():
 
 
 def test_an_independent_reward_ranks_most_prompts_and_no_reward_changes_the_other_pairs():
-    random, counts = np.random.default_rng(0), []
+    random = np.random.default_rng(0)
+    counts = []
     for _ in range(30):
         clips = [
             clip(str(n), "V_t", *random.uniform(0.5, 0.7, 3), prompt=str(n % 10), still_uri="s") for n in range(20)

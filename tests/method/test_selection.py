@@ -53,12 +53,15 @@ def test_static_pairs_match_a_worked_example() -> None:
 
 def test_dynamic_pairs_prefer_one_prompt_while_there_are_enough() -> None:
     clips = [
-        clip("w", "V_t", 0.9, 3, 9, prompt="nods"), clip("x", "V_s", 0.4, 1, 3, prompt="nods"),
+        clip("w", "V_t", 0.9, 3, 9, prompt="nods"),
+        clip("x", "V_s", 0.4, 1, 3, prompt="nods"),
         clip("y", "V_s", 0.1, 1, 3, prompt="jumps"),
-    ]  # fmt: skip
+    ]
     for same, count, expected in (
-        (True, 1, [("w", "x")]), (True, 2, [("w", "y"), ("w", "x")]), (False, 1, [("w", "y")]),
-    ):  # fmt: skip
+        (True, 1, [("w", "x")]),
+        (True, 2, [("w", "y"), ("w", "x")]),
+        (False, 1, [("w", "y")]),
+    ):
         selected = select_pairs("ann", clips, rules(dynamic_pairs=count, same_prompt=same))
         assert names(selected.pairs, "P_dy") == expected
         assert {p.prompt for p in selected.pairs} == {"nods"}
@@ -83,8 +86,9 @@ def test_everything_dropped_has_a_reason() -> None:
     }
     problems = [r.problem for r in selected.dropped if r.kind == "pair"]
     assert problems == [
-        "no P_id pair: 1 complete V_id and 0 complete V_s clips", "no P_dy pair: no complete V_s or V_t clip",
-    ]  # fmt: skip
+        "no P_id pair: 1 complete V_id and 0 complete V_s clips",
+        "no P_dy pair: no complete V_s or V_t clip",
+    ]
 
 
 def test_a_photo_without_a_partner_is_reported() -> None:
@@ -161,7 +165,8 @@ def test_one_kind_of_pair_alone() -> None:
 
 
 def test_a_static_winner_is_trained_under_its_losers_prompt_or_its_own() -> None:
-    photo, base = clip("photo", "V_id", 0.9, prompt="a person"), clip("base", "V_s", 0.1, prompt="a person nods")
+    photo = clip("photo", "V_id", 0.9, prompt="a person")
+    base = clip("base", "V_s", 0.1, prompt="a person nods")
     for static_prompt, prompt in (("loser", "a person nods"), ("own", "a person")):
         (pair,) = select_pairs("ann", [photo, base], rules(static_prompt=static_prompt)).pairs
         assert (pair.winner_id, pair.prompt, pair.text_uri) == ("photo", prompt, f"text/{prompt}")

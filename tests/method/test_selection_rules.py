@@ -87,7 +87,9 @@ def draw_clips(count, rng):
         return clip(name, kind, identity, motion, rng.choice([None, *range(1, 11)]), **columns)
 
     for number in range(count):
-        name, kind, prompt = f"{number:02d}", rng.choice(["V_id", "V_s", "V_t", "V_t"]), rng.choice("pq")
+        name = f"{number:02d}"
+        kind = rng.choice(["V_id", "V_s", "V_t", "V_t"])
+        prompt = rng.choice("pq")
         motion = rng.choice([None, 0.0, 0.01, 0.02, 0.03, 0.05, 0.5, 2.0, 4 * rng.random()])
         flaws = {"has_cut": rng.random() < 0.1, "presence": rng.choice([None, 0.7, 0.8, 1.0, 1.0])}
         yield draw(name, kind, motion, prompt=prompt, **({} if kind == "V_id" else flaws))
@@ -113,14 +115,16 @@ OTHER_RULES = st.builds(
 @settings(max_examples=150)
 @given(data=st.data(), count=st.integers(0, 24), seed=st.integers(), side=st.sampled_from([48, 704]))
 def test_pairs_and_fronts_follow_the_rules(drawn_rules, data, count, seed, side):
-    rule, rng = data.draw(drawn_rules), random.Random(seed)
+    rule = data.draw(drawn_rules)
+    rng = random.Random(seed)
     clips = list(draw_clips(count, rng))
     selected = select_pairs("ann", rng.sample(clips, len(clips)), rule, shorter_side=side)
     assert selected == select_pairs("ann", clips, rule, shorter_side=side), "the order of the clips must not matter"
     for ids, front in zip((selected.upper, selected.lower), fronts(clips, rule)):
         assert set(ids) == {each.clip_id for each in front}
 
-    static, dynamic = static_pairs(clips, rule), dynamic_pairs(clips, rule, side)
+    static = static_pairs(clips, rule)
+    dynamic = dynamic_pairs(clips, rule, side)
     for kind, expected, limit in (("P_id", static, rule.static_pairs), ("P_dy", dynamic, rule.dynamic_pairs)):
         assert names(selected.pairs, kind) == [(winner.clip_id, loser.clip_id) for winner, loser in expected]
         is_reported = any(row.problem.startswith(f"no {kind} pair") for row in selected.dropped)

@@ -58,7 +58,8 @@ def test_a_shard_counts_whatever_its_name(model):
 def test_a_run_and_an_adapter_that_counted_stray_files_stay_valid_for_these_weights_only(model, tmp_path):
     for name in STRAYS[::2]:
         storage.write_bytes(model / name, b"stray")
-    run, stored = Run(str(tmp_path / "run")), released_hash(model)
+    run = Run(str(tmp_path / "run"))
+    stored = released_hash(model)
     run.open(WORLD, stored)
     weights = save({f"transformer.block.lora_{side}.weight": torch.ones(1, 1) for side in "AB"})
     adapter = adapters.publish(run.location, "ada", weights, adapters.AdapterManifest(stored, "", 1, 1))

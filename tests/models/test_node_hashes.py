@@ -22,7 +22,8 @@ def hashed(tmp_path, monkeypatch):
         storage.write_bytes(tmp_path / "model" / name, name.encode() * MIN_BYTES)
     monkeypatch.setenv("MAGICID_MODEL_CACHE", str(tmp_path / "cache"))
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "tmp"))
-    names, sha256_file = [], storage.sha256_file
+    names = []
+    sha256_file = storage.sha256_file
 
     def slowly(file):
         names.append(file.name)

@@ -79,7 +79,8 @@ def assert_same_bits(actual, expected):
 def test_the_copy_loads_the_same_bits_and_keeps_the_models_hash(wan, tmp_path, name, dtype, parts):
     folder = wan if name == "wan-480p" else tiny_folder(name, tmp_path / name)
     recipe = in_16_bits(folder, name, dtype)
-    (expected, _), sha256 = load(recipe), folder_sha256(folder, ("transformer", "vae"))
+    (expected, _) = load(recipe)
+    sha256 = folder_sha256(folder, ("transformer", "vae"))
     assert (prepare(recipe), prepare(recipe)) == (parts, [])
     weights, copied = load(recipe)
     assert_same_bits(weights, expected)
@@ -169,7 +170,8 @@ def forbid_hashing(monkeypatch):
 
 
 def test_a_node_copies_only_the_weights_that_it_loads_and_then_needs_no_bucket(wan, monkeypatch):
-    recipe, expected = in_bucket(wan), base_sha256(in_16_bits(wan))
+    recipe = in_bucket(wan)
+    expected = base_sha256(in_16_bits(wan))
     forbid_hashing(monkeypatch)
     assert load_backbone(recipe, parts=("transformer",)).base_sha256 == expected
     assert weights_on_node(recipe) == {COPY}

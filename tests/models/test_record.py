@@ -14,7 +14,8 @@ from magicid.models.record import RECORD
 def test_a_file_is_read_again_only_when_it_has_changed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("transformer/model.safetensors", "vae/model.safetensors"):
         storage.write_bytes(tmp_path / name, name.encode())
-    read, sha256_file = [], storage.sha256_file
+    read = []
+    sha256_file = storage.sha256_file
     monkeypatch.setattr(storage, "sha256_file", lambda file: read.append(file.parent.name) or sha256_file(file))
 
     def hashed() -> tuple[str, list[str]]:

@@ -70,7 +70,8 @@ def test_the_published_layout_gives_every_text_the_ids_it_was_trained_with(publi
 
 
 def test_the_published_layout_makes_the_same_clip(published: Path) -> None:
-    prompt, seed = PROMPTS[0], 7
+    prompt = PROMPTS[0]
+    seed = 7
     clips = []
     for path in ("world:video", str(published)):
         backbone = load_backbone(_recipe(path))
@@ -93,7 +94,8 @@ def test_a_tokenizer_that_loses_spaces_is_rejected(published: Path, tmp_path: Pa
 
 def test_an_older_run_with_garbled_prompts_is_readable_but_cannot_resume(published: Path, tmp_path: Path) -> None:
     for path, name in (("world:video", "world"), (str(published), "published")):
-        settings, run = _recipe(path), Run(str(tmp_path / name))
+        settings = _recipe(path)
+        run = Run(str(tmp_path / name))
         run.open(settings, "base")
         run.open(settings, "base")
         marker = storage.read_json(run.path("run.json"))

@@ -65,7 +65,8 @@ def test_a_node_without_the_folder_writes_nothing(requirements):
 
 
 def test_a_late_copy_fails_although_it_has_the_marker_and_another_nodes_receipt(tmp_path, monkeypatch):
-    folder, asked = SharedFolder.mark("--out", "run"), []
+    folder = SharedFolder.mark("--out", "run")
+    asked = []
 
     def origin_sees(file):
         asked.append(file)
@@ -82,7 +83,8 @@ def test_a_late_copy_fails_although_it_has_the_marker_and_another_nodes_receipt(
 
 
 def test_a_driver_removes_the_markers_of_killed_drivers_only():
-    other, _ = SharedFolder.mark("--out", "run"), SharedFolder.mark("--out", "run", role="driver")
+    other = SharedFolder.mark("--out", "run")
+    _ = SharedFolder.mark("--out", "run", role="driver")
     SharedFolder.mark("--out", "run", role="driver").unmark()
     other.check("a")
     assert len(storage.list_relative("run")) == 1

@@ -95,7 +95,9 @@ def test_problems_are_merged_and_the_file_stays_accepted(tmp_path, caplog):
 
 
 def test_prompts_that_were_stored_without_corrections_do_not_look_changed(tmp_path):
-    texts, run, warnings = [f"{text} --d 1" for text in TEXTS], Run(str(tmp_path / "run")), []
+    texts = [f"{text} --d 1" for text in TEXTS]
+    run = Run(str(tmp_path / "run"))
+    warnings = []
     settings = recipe_with(tmp_path / "p.txt", "\n".join(texts), **{"backbone.path": "absent"})
     run.write("prompts.parquet", with_splits(texts, settings.prompts), Prompt)
     run_prompts.warn_if_changed(run, settings, warnings.append)
@@ -112,7 +114,9 @@ def test_a_missing_or_huge_file_and_a_second_source_are_rejected(tmp_path):
 
 
 def test_a_run_reads_the_upload_and_then_needs_no_file(tmp_path):
-    file, run, warnings = tmp_path / "prompts.txt", Run(str(tmp_path / "run")), []
+    file = tmp_path / "prompts.txt"
+    run = Run(str(tmp_path / "run"))
+    warnings = []
     settings = recipe_with(file, LINES)
     run_prompts.upload(run, str(file), settings)
     file.unlink()

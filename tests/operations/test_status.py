@@ -73,7 +73,8 @@ def test_failures_are_counted_by_reason_and_shown_in_pages(run: Run) -> None:
         console.print(status_view.render_failures(current, page))
         return console.file.getvalue()  # type: ignore[attr-defined]
 
-    first, last = rendered(1), rendered(3)
+    first = rendered(1)
+    last = rendered(3)
     lines = first.splitlines()
     assert [line.split() for line in lines[1:3]] == [["250", "…", "has", "no", "face"], ["1", "out", "of", "luck"]]
     assert len([line for line in lines if line.startswith("p")]) == 100  # 99 of them, and the line that names the page
@@ -88,8 +89,9 @@ def test_counts_progress_cost_and_failures(run: Run) -> None:
     assert "last heartbeat 3 s ago" in str(current.driver)
     assert current.states == {"done": 1, "running": 1, "waiting": 1, "failed": 1}
     assert {t.owner: dict(t.states) for t in current.tenants} == {
-        "a": {"done": 1, "running": 1}, "b": {"waiting": 1, "failed": 1},
-    }  # fmt: skip
+        "a": {"done": 1, "running": 1},
+        "b": {"waiting": 1, "failed": 1},
+    }
     assert current.stages == {"hpo": 1}
     assert {t.owner: t.oldest_wait_s for t in current.tenants} == {"a": None, "b": 600.0}
     assert current.seconds == {"sft": 70.0, "hpo": 60.0, "GenerateClips": 25.0}
@@ -154,15 +156,34 @@ def test_a_missing_run_is_an_error_and_an_empty_run_is_not(tmp_path: Path) -> No
 def test_json_is_complete_and_stable(run: Run) -> None:
     data = json.loads(json.dumps(status.to_json(status.read(run, NOW))))
     assert list(data) == [
-        "format", "run", "at", "driver", "states", "stages", "tenants", "device_seconds", "device_seconds_total",
-        "planned_person", "left_s", "attempts", "under_way", "failed", "stills",
-        "verified", "verdicts",
-    ]  # fmt: skip
+        "format",
+        "run",
+        "at",
+        "driver",
+        "states",
+        "stages",
+        "tenants",
+        "device_seconds",
+        "device_seconds_total",
+        "planned_person",
+        "left_s",
+        "attempts",
+        "under_way",
+        "failed",
+        "stills",
+        "verified",
+        "verdicts",
+    ]
     assert data["format"] == 1
     assert data["driver"] == {
-        "state": "running", "host": socket.gethostname(), "pid": os.getpid(), "start": 7, "began": NOW - 1000,
-        "heard_s": 3.0, "submission": "s-1",
-    }  # fmt: skip
+        "state": "running",
+        "host": socket.gethostname(),
+        "pid": os.getpid(),
+        "start": 7,
+        "began": NOW - 1000,
+        "heard_s": 3.0,
+        "submission": "s-1",
+    }
     assert data["states"] == {"waiting": 1, "running": 1, "interrupted": 0, "done": 1, "failed": 1, "cancelled": 0}
     assert list(data["stages"]) == list(ledger.STAGES)
     assert data["device_seconds_total"] == 155.0
@@ -171,9 +192,15 @@ def test_json_is_complete_and_stable(run: Run) -> None:
     ]
     (failed,) = data["failed"]
     assert failed == {
-        "identity": "di", "owner": "b", "stage": "sft", "problem": "out of luck", "action": "toss again",
-        "attempts": {"sft": 4.0}, "failed_clips": 2, "ended": NOW,
-    }  # fmt: skip
+        "identity": "di",
+        "owner": "b",
+        "stage": "sft",
+        "problem": "out of luck",
+        "action": "toss again",
+        "attempts": {"sft": 4.0},
+        "failed_clips": 2,
+        "ended": NOW,
+    }
     (_, b) = data["tenants"]
     assert (b["owner"], b["states"]["waiting"], b["oldest_wait_s"], b["device_seconds"]) == ("b", 1, 600.0, {})
 
@@ -224,7 +251,8 @@ def test_the_view_shows_the_driver_progress_cost_and_failures(run: Run) -> None:
 
 
 def test_names_of_tenants_can_be_read_on_80_columns(run: Run) -> None:
-    writer, names = Ledger(run, 8, every_s=0), [f"marketing-{number}" for number in range(20)]
+    writer = Ledger(run, 8, every_s=0)
+    names = [f"marketing-{number}" for number in range(20)]
     for name in names:
         for state in ledger.STATES:
             writer.update(f"{name}-{state}", owner=name, state=state, arrived=NOW - 12_000, seconds={"sft": 123_456.0})

@@ -46,7 +46,8 @@ def difference(first, second):
 def run(tmp_path, monkeypatch):
     """A `demo` run with two adapters that change nothing. Only ada has photos, and her last one shows bruno."""
     monkeypatch.chdir(tmp_path)
-    demo, settings = Run("run"), recipe.load("demo", {"sampling.steps": 2, "sampling.steering": 0})
+    demo = Run("run")
+    settings = recipe.load("demo", {"sampling.steps": 2, "sampling.steering": 0})
     demo.open(settings, base_sha256(settings))
     layer = "transformer.transformer_blocks.0.attn.to_q"
     for rank, name in enumerate(("ada", "imported"), 1):
@@ -164,7 +165,8 @@ def test_a_photo_that_was_taken_down_is_neither_animated_nor_steered_toward(run)
 
 
 def test_after_all_uploads_are_deleted_faces_are_verified_but_no_photo_is_animated(run):
-    name, uploads = "enrolled-0123456789abcdef", ["a", "b", "c"]
+    name = "enrolled-0123456789abcdef"
+    uploads = ["a", "b", "c"]
     store_identity(run.location, name, ADA)
     run.write(identity_uri(name), [replace(run.identity(name), originals=uploads)], Identity)
     for sha256 in uploads:

@@ -75,8 +75,14 @@ def test_a_cropped_photo_causes_a_warning(tmp_path: Path, face: int, head: str) 
 def test_each_bad_photo_is_skipped_with_a_warning(tmp_path: Path) -> None:
     good = [photo((angle, 25), seed=angle) for angle in (0, 10, 20)]
     bad = [
-        b"", b"a text", good[0][:200], photo(seed=7), photo((0, 25), (90, 25), seed=8), photo((0, 12), seed=9), good[1],
-    ]  # fmt: skip
+        b"",
+        b"a text",
+        good[0][:200],
+        photo(seed=7),
+        photo((0, 25), (90, 25), seed=8),
+        photo((0, 12), seed=9),
+        good[1],
+    ]
     person = check(tmp_path, good + bad)
     assert len(person.photos) == len(person.references) == 3
     expected = [
@@ -131,9 +137,7 @@ def test_an_outlier_is_skipped(tmp_path: Path) -> None:
     person = check(tmp_path, photos)
     assert len(person.photos) == 3
     mean = np.cos(np.deg2rad([120, 110, 100])).mean()
-    assert person.warnings == [
-        f"in/2.png does not look like the same person as the others (similarity {mean:.2f})"
-    ]  # fmt: skip
+    assert person.warnings == [f"in/2.png does not look like the same person as the others (similarity {mean:.2f})"]
     np.testing.assert_allclose(np.array(person.references)[:, 0], np.cos(np.deg2rad([0, 10, 20])), atol=1e-6)
 
 

@@ -52,8 +52,9 @@ def test_an_ambiguous_semicolon_in_captions_is_rejected(tmp_path: Path) -> None:
     for captions in ("a woman; she smiles", "a {class_word} at sea; asleep", "a woman at sea;a woman\nin the snow"):
         rows, (rejected,) = read(captions)
         assert (rows, rejected.problem) == (
-            [], f"people.csv row 1: captions {captions!r} may be 2 captions, or have a ';' within one"
-        )  # fmt: skip
+            [],
+            f"people.csv row 1: captions {captions!r} may be 2 captions, or have a ';' within one",
+        )
     for captions in ("a woman at sea; a woman at home", "a woman at sea;at home", "in the snow; at sea", "a woman; "):
         assert read(captions)[0][0].captions == [part.strip() for part in captions.split(";")]
     assert read("a woman; she smiles\nat home")[0][0].captions == ["a woman; she smiles", "at home"]
@@ -85,9 +86,12 @@ def test_pasted_paths_are_normalised(tmp_path: Path, monkeypatch: pytest.MonkeyP
     cells = ["'ada/1.png'", "~/2.png", "file:///data/my%20photos/3.png", " ada\\4.png ", "s3://bucket/a b.png"]
     (row,) = rows_of(tmp_path, "people.jsonl", json.dumps({"id": "ada", "photos": cells}))
     assert row.photos == [
-        f"{tmp_path}/ada/1.png", "/home/ann/2.png", "/data/my photos/3.png", f"{tmp_path}/ada/4.png",
+        f"{tmp_path}/ada/1.png",
+        "/home/ann/2.png",
+        "/data/my photos/3.png",
+        f"{tmp_path}/ada/4.png",
         "s3://bucket/a b.png",
-    ]  # fmt: skip
+    ]
     for path in ("C:\\Photos\\1.png", "file:///C:/Photos/1.png", "\\\\server\\photos\\1.png"):
         (tmp_path / "people.jsonl").write_text(json.dumps({"id": "ada", "photos": [path]}))
         _, (rejected,) = read_manifest(str(tmp_path / "people.jsonl"))
@@ -149,8 +153,11 @@ def test_a_file_name_in_the_wrong_case_is_reported(tmp_path: Path) -> None:
 def test_oversized_cells_are_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     good = {"id": "ada", "photos": ["1.png"]}
     long = {
-        "owner": "x" * 1001, "consent": "x" * 1001, "photos": ["x" * 20_000], "overrides": {"sft.prompt": "x" * 10_001}
-    }  # fmt: skip
+        "owner": "x" * 1001,
+        "consent": "x" * 1001,
+        "photos": ["x" * 20_000],
+        "overrides": {"sft.prompt": "x" * 10_001},
+    }
     for column, value in {**long, "photos ": ["1.png"] * 10_001}.items():
         (tmp_path / "people.jsonl").write_text(json.dumps({**good, column.strip(): value}))
         _, (rejected,) = read_manifest(str(tmp_path / "people.jsonl"))
@@ -202,8 +209,11 @@ def test_every_folder_is_either_read_or_rejected(tmp_path: Path) -> None:
     (target / "gil").symlink_to(tmp_path / "nowhere")
     rows, rejected = read_manifest(str(target))
     assert {row.id: [os.path.basename(photo) for photo in row.photos] for row in rows} == {
-        "ada": ["1.jfif"], "bob": ["1.HEIC"], "chidi": ["1"], "eve": ["1.png"],
-    }  # fmt: skip
+        "ada": ["1.jfif"],
+        "bob": ["1.HEIC"],
+        "chidi": ["1"],
+        "eve": ["1.png"],
+    }
     dana, fay, gil = rejected
     assert (dana.name, fay.name, gil.name) == ("dana", "fay", "gil")
     assert "people/dana has no photo in a supported format; it holds 2 .cr2" in dana.problem

@@ -23,7 +23,8 @@ LIMITS = Identities()
 
 @pytest.mark.parametrize("scheme", ["", "memory://"])
 def test_the_uploaded_manifest_matches_the_original(scheme: str, tmp_path: Path) -> None:
-    people, run = write(tmp_path, ada="form-1", bo="form-2"), f"{scheme}{tmp_path}/run"
+    people = write(tmp_path, ada="form-1", bo="form-2")
+    run = f"{scheme}{tmp_path}/run"
     sent = sending.send(people, run, LIMITS)
     assert (sent.people, sent.photos, sent.rejected, sent.missing) == (2, 4, [], [])
     (ada, bo), _ = read_manifest(sent.location)
@@ -38,7 +39,9 @@ def test_the_uploaded_manifest_matches_the_original(scheme: str, tmp_path: Path)
 
 
 def test_unchanged_files_are_not_uploaded_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    people, run, written = write(tmp_path, ada="form-1", bo="form-2"), str(tmp_path / "run"), []
+    people = write(tmp_path, ada="form-1", bo="form-2")
+    run = str(tmp_path / "run")
+    written = []
     write_bytes = storage.write_bytes
     monkeypatch.setattr(storage, "write_bytes", lambda path, data: written.append(path) or write_bytes(path, data))
     for expected in (6, 0):  # four photos, the manifest and the first grants
@@ -51,7 +54,8 @@ def test_unchanged_files_are_not_uploaded_again(tmp_path: Path, monkeypatch: pyt
 
 
 def test_photos_of_people_without_consent_are_not_uploaded(tmp_path: Path) -> None:
-    people, run = write(tmp_path, ada="no", bo="", cy="yes"), str(tmp_path / "run")
+    people = write(tmp_path, ada="no", bo="", cy="yes")
+    run = str(tmp_path / "run")
     rows, _ = read_manifest(sending.send(people, run, LIMITS).location)
     assert [(row.id, row.consent) for row in rows] == [("ada", "no"), ("bo", None), ("cy", "yes")], (
         "the job will reject them"
@@ -62,7 +66,8 @@ def test_photos_of_people_without_consent_are_not_uploaded(tmp_path: Path) -> No
 
 
 def test_a_deleted_person_is_removed_and_not_uploaded_again(tmp_path: Path) -> None:
-    people, run = write(tmp_path, ada="yes", bo="yes"), str(tmp_path / "run")
+    people = write(tmp_path, ada="yes", bo="yes")
+    run = str(tmp_path / "run")
     location = sending.send(people, run, LIMITS).location
     assert {"sent/ada", "sent.jsonl: 1 rows"} <= set(sweep.delete(run, "ada"))
     assert scan(run, "ada", set()).found == []
@@ -87,7 +92,8 @@ def test_deletion_removes_only_the_persons_own_row(tmp_path: Path) -> None:
 
 
 def test_replaced_photos_are_removed_and_missing_photos_and_people_are_reported(tmp_path: Path) -> None:
-    people, run = write(tmp_path, ada="yes", bo="yes"), str(tmp_path / "run")
+    people = write(tmp_path, ada="yes", bo="yes")
+    run = str(tmp_path / "run")
     sending.send(people, run, LIMITS)
     (tmp_path / "ada" / "both.png").write_text("somebody else's, corrected")
     (tmp_path / "bo" / "both.png").unlink()
@@ -110,7 +116,8 @@ def test_a_folder_that_is_missing_locally_keeps_its_uploaded_photos(tmp_path: Pa
 
 
 def test_a_withdrawal_removes_the_uploaded_photos(tmp_path: Path) -> None:
-    people, run = write(tmp_path, ada="yes", bo="yes"), str(tmp_path / "run")
+    people = write(tmp_path, ada="yes", bo="yes")
+    run = str(tmp_path / "run")
     sending.send(people, run, LIMITS)
     people = write(tmp_path, ada="no", bo="yes")
     for photo in (tmp_path / "ada").iterdir():
@@ -122,7 +129,8 @@ def test_a_withdrawal_removes_the_uploaded_photos(tmp_path: Path) -> None:
 
 
 def test_changing_the_case_of_an_id_does_not_upload_the_person_twice(tmp_path: Path) -> None:
-    people, run = write(tmp_path, ada="yes", bo="yes"), str(tmp_path / "run")
+    people = write(tmp_path, ada="yes", bo="yes")
+    run = str(tmp_path / "run")
     sending.send(people, run, LIMITS)
     text = Path(people).read_text()
     Path(people).write_text(text.replace('"id": "ada"', '"id": "ADA"'))
@@ -132,7 +140,8 @@ def test_changing_the_case_of_an_id_does_not_upload_the_person_twice(tmp_path: P
 
 
 def test_a_person_deleted_during_the_upload_is_not_restored(tmp_path: Path, monkeypatch) -> None:
-    people, run = write(tmp_path, ada="yes", bo="yes"), str(tmp_path / "run")
+    people = write(tmp_path, ada="yes", bo="yes")
+    run = str(tmp_path / "run")
     write_bytes = storage.write_bytes
 
     def write_and_delete(path: str, data: bytes) -> str:

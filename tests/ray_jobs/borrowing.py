@@ -28,7 +28,9 @@ def main(folder, asked):
     """Print the number of nodes that each step has added, and the GPUs that its pass has borrowed."""
     ray.init(log_to_driver=False, logging_level="ERROR")
     stages.STAGES = (probes.Generate, probes.Motion, probes.Semantics)
-    settings, added, borrowed = recipe.load("wan-480p"), {}, {}
+    settings = recipe.load("wan-480p")
+    added = {}
+    borrowed = {}
     lender = idle_gpus.IdleGpus(settings, Run(folder), mock.MagicMock(), lambda _: True)
 
     def record(step):

@@ -62,7 +62,8 @@ def main(folder: str, asked: str) -> None:
     from ray_jobs.training.turns import Training
 
     ray.init(log_to_driver=False, logging_level="ERROR")
-    settings, run = recipe.load("hunyuan-480p"), Run(folder)
+    settings = recipe.load("hunyuan-480p")
+    run = Run(folder)
     clips = [Clip(f"{number}", TRAINED_CLIP, "ada", "sft", "", "", 0) for number in range(CLIPS)]
     people = [Training(f"p{number}", "sft", 1) for number in range(PEOPLE)]
 
@@ -73,7 +74,8 @@ def main(folder: str, asked: str) -> None:
         while now == before or time.monotonic() - changed < SETTLED_S:
             time.sleep(0.5)
             if (after := Path(asked).read_text()) != now:
-                now, changed = after, time.monotonic()
+                now = after
+                changed = time.monotonic()
         return now.split()[-1]
 
     print(nodes_requested_after(passes.generate_and_score, settings, run, "job", clips, print), flush=True)

@@ -113,7 +113,10 @@ def start(
         serve_gpus: how many of the GPUs Ray Serve holds. None means that it does not run.
         drive: the job to run.
     """
-    run_recipe, run, outcome, at = run_recipe or settings(), Run(str(out)), Outcome(), dict(at or {})
+    run_recipe = run_recipe or settings()
+    run = Run(str(out))
+    outcome = Outcome()
+    at = dict(at or {})
     progress = Accounts.progress
     namespace = "other" if serve_gpus is None else "serve"
 
@@ -130,10 +133,15 @@ def start(
                 continue
             digests = [storage.sha256_bytes(storage.read_bytes(p)) if Path(p).exists() else "" for p in row.photos]
             identity = Identity(
-                row.id, row.owner, [f"identities/{row.id}/photo-1.png"], row.class_word or "person",
-                overrides=row.overrides, originals=digests if any(digests) else [], row_sha256=settings_sha256(row),
+                row.id,
+                row.owner,
+                [f"identities/{row.id}/photo-1.png"],
+                row.class_word or "person",
+                overrides=row.overrides,
+                originals=digests if any(digests) else [],
+                row_sha256=settings_sha256(row),
                 references=[[1.0, 0.0]],
-            )  # fmt: skip
+            )
             run.write(identity_uri(row.id), [identity], Identity)
             yield row.id, None
 
@@ -157,7 +165,8 @@ def start(
         is_wanted: object,
     ) -> None:
         for training in trainings:
-            name, uri = f"{training.identity_id}/{training.folder}", identity_uri(training.identity_id)
+            name = f"{training.identity_id}/{training.folder}"
+            uri = identity_uri(training.identity_id)
             inputs = storage.read_bytes(run.path(uri)) if run.has(uri) else b""  # a test may have deleted the person
             # A pilot's variants differ only in their folders.
             folder = run.stored_name(training.uri("")).removeprefix("training/").rstrip("/")
@@ -187,17 +196,22 @@ def start(
     try:
         with ExitStack() as stack:
             for owner, name, stand_in in (
-                (Accounts, "progress", hooked), (checks, "check_photos", check),
-                (passes, "_stream_through_pools", clips), (Job, "run_task", call),
-                (trainers, "can_stay", lambda *_: False), (trainers, "train", train),
-                (customize, "FleetMetrics", NoMetrics), (customize, "summarise", end),
+                (Accounts, "progress", hooked),
+                (checks, "check_photos", check),
+                (passes, "_stream_through_pools", clips),
+                (Job, "run_task", call),
+                (trainers, "can_stay", lambda *_: False),
+                (trainers, "train", train),
+                (customize, "FleetMetrics", NoMetrics),
+                (customize, "summarise", end),
                 (customize, "write_report", lambda accounts, **_: report(accounts)),
                 (customize, "base_sha256", lambda _: "base"),
-                (idle_gpus, "count_placeable", lambda _, groups: groups), (idle_gpus, "CLAIM_S", 0),
+                (idle_gpus, "count_placeable", lambda _, groups: groups),
+                (idle_gpus, "CLAIM_S", 0),
                 (customize.ray, "cluster_resources", lambda: {"CPU": 2.0, "GPU": float(gpus)}),
                 (customize.ray, "available_resources", lambda: {"GPU": float(gpus - (serve_gpus or 0))}),
                 (customize.ray.util, "list_named_actors", lambda **_: [{"namespace": namespace}]),
-            ):  # fmt: skip
+            ):
                 stack.enter_context(patch.object(owner, name, stand_in))
             drive(customize.Driver(run_recipe, run, people, Display(Console(file=io.StringIO())), lease))
     finally:

@@ -57,9 +57,17 @@ def command(out: Path, identities: Path, **overrides: object) -> list[str]:
     settings = {**SMALL, **{key.replace("__", "."): value for key, value in overrides.items()}}
     options = [f"--{key}={json.dumps(value)}" for key, value in settings.items()]
     return [
-        sys.executable, "-m", "ray_jobs.customize", "--recipe", "face-world",
-        "--identities", str(identities), "--out", str(out), *options,
-    ]  # fmt: skip
+        sys.executable,
+        "-m",
+        "ray_jobs.customize",
+        "--recipe",
+        "face-world",
+        "--identities",
+        str(identities),
+        "--out",
+        str(out),
+        *options,
+    ]
 
 
 def on_gpus(name: str, people: Path, out: Path, model: Path, **sizes: object) -> list[str]:
@@ -112,7 +120,8 @@ def wait_for(
 
 def session_processes(leader: subprocess.Popen[bytes]) -> dict[int, str]:
     """Return the command lines of the job's descendant processes, by process id (Linux only)."""
-    parents, names = {}, {}
+    parents = {}
+    names = {}
     for entry in Path("/proc").iterdir():
         if not entry.name.isdigit():
             continue
@@ -171,12 +180,17 @@ def adapter_sha256(out: Path, identity_id: str) -> str:
 
 def submit(arguments: list[str], environment: dict[str, str]) -> subprocess.CompletedProcess[str]:
     """Run `ray job submit --working-dir . -- ...` from the checkout, and wait for the job to end."""
-    ray, end = Path(sys.executable).parent / "ray", time.monotonic() + 120
+    ray = Path(sys.executable).parent / "ray"
+    end = time.monotonic() + 120
     while True:
         done = subprocess.run(
             [str(ray), "job", "submit", "--working-dir", ".", "--", *arguments],
-            cwd=ROOT, env=environment, capture_output=True, text=True, timeout=900,
-        )  # fmt: skip
+            cwd=ROOT,
+            env=environment,
+            capture_output=True,
+            text=True,
+            timeout=900,
+        )
         if "No available agent" not in done.stderr or time.monotonic() > end:  # its agent may start late
             return done
         time.sleep(2)

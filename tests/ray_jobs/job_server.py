@@ -14,15 +14,19 @@ class Cluster:
     def __init__(self) -> None:
         self.logs: dict[str, str] = {}
         self.jobs: dict[str, JobDetails] = {}
-        self.log, self.exit_code = "", 0
+        self.log = ""
+        self.exit_code = 0
 
     def submit_job(self, submission_id: str, entrypoint: str, **_: Any) -> None:
         if submission_id in self.jobs:
             raise RuntimeError(f"Job with submission_id {submission_id} already exists.")
         self.jobs[submission_id] = JobDetails(
-            type=JobType.SUBMISSION, submission_id=submission_id, entrypoint=entrypoint,
-            status=JobStatus.FAILED if self.exit_code else JobStatus.SUCCEEDED, driver_exit_code=self.exit_code,
-        )  # fmt: skip
+            type=JobType.SUBMISSION,
+            submission_id=submission_id,
+            entrypoint=entrypoint,
+            status=JobStatus.FAILED if self.exit_code else JobStatus.SUCCEEDED,
+            driver_exit_code=self.exit_code,
+        )
         self.logs[submission_id] = self.log
 
     def list_jobs(self) -> list[JobDetails]:

@@ -25,7 +25,8 @@ class Node:
 
     def __init__(self, arguments: list[str], environment: dict[str, str], log: Path) -> None:
         self.log = log
-        self._arguments, self._environment = arguments, environment
+        self._arguments = arguments
+        self._environment = environment
         self._start()
 
     def _start(self) -> None:
@@ -33,8 +34,11 @@ class Node:
         with self.log.open("wb") as output:
             self.process = subprocess.Popen(
                 [str(ray), "start", "--block", "--disable-usage-stats", NO_LOG_MONITOR, *self._arguments],
-                env=self._environment, stdout=output, stderr=subprocess.STDOUT, start_new_session=True,
-            )  # fmt: skip
+                env=self._environment,
+                stdout=output,
+                stderr=subprocess.STDOUT,
+                start_new_session=True,
+            )
 
     def wait_until_up(self) -> None:
         """Wait until the node has joined. Restart it if it misses Ray's 30 s start limit, as on a busy machine."""
@@ -89,7 +93,8 @@ def alone(folder: Path, *more: str) -> Iterator[dict[str, str]]:
     try:
         head.wait_until_up()
         submitter = {**environment, "RAY_ADDRESS": f"http://127.0.0.1:{dashboard}"}
-        ray, end = Path(sys.executable).parent / "ray", time.monotonic() + START_S
+        ray = Path(sys.executable).parent / "ray"
+        end = time.monotonic() + START_S
         while subprocess.run([str(ray), "job", "list"], env=submitter, capture_output=True).returncode != 0:
             assert head.alive, head.log.read_text()[-3000:]
             assert time.monotonic() < end, "the head does not answer"

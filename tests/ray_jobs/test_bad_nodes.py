@@ -19,8 +19,10 @@ RECIPE = "--recipe demo --backbone.path=models/video --sft.auto_caption=false --
 
 
 def test_a_bad_node_is_named_and_no_person_is_blamed(network, tmp_path):
-    head, worker = network.add("head"), network.add("node-a")
-    node, run = f"node node-a ({worker.address})", Run(str(tmp_path / "run"))
+    head = network.add("head")
+    worker = network.add("node-a")
+    node = f"node node-a ({worker.address})"
+    run = Run(str(tmp_path / "run"))
     shutil.copytree(WEIGHTS / "demo_video", head.data / "models/video")
     shutil.copytree(WEIGHTS / "video", worker.data / "models/video")
     shutil.copytree(ROOT / "examples/identities/ada", tmp_path / "identities/ada")

@@ -35,9 +35,11 @@ def screen() -> io.StringIO:
 @pytest.fixture
 def accounts(tmp_path: Path, screen: io.StringIO) -> Iterator[Accounts]:
     """The bookkeeping of a run that has just started."""
-    settings, run = recipe.load("face-world"), Run(str(tmp_path))
+    settings = recipe.load("face-world")
+    run = Run(str(tmp_path))
     lease = Lease.take(run, settings.fleet.lease_s)
-    display, traces = Display(Console(file=screen, width=200)), Traces(run.location, provider())
+    display = Display(Console(file=screen, width=200))
+    traces = Traces(run.location, provider())
     accounts = Accounts(settings, run, Ledger(run, lease.fence), display, NoMetrics(), traces)
     yield accounts
     accounts.ledger.close()

@@ -41,7 +41,9 @@ def likeness(clip):
 def test_only_unclear_verdicts_get_further_clips_in_shared_passes(tmp_path, interrupted):
     people = instant.manifest(tmp_path, list(map(instant.person, PEOPLE)))
     settings = instant.settings(evaluation__clips=12, evaluation__stop_early_after=1, evaluation__sft_identities=1)
-    make, made, run = passes.generate_and_score, [], Run(str(tmp_path / "run"))
+    make = passes.generate_and_score
+    made = []
+    run = Run(str(tmp_path / "run"))
 
     def recording(settings, run, job, clips, *arguments, **keywords):
         result = make(settings, run, job, clips, *arguments, **keywords)
@@ -73,7 +75,8 @@ def test_the_gpu_recipes_stop_except_the_papers():
 
 
 def test_a_stored_run_keeps_its_hash_and_all_its_clips(tmp_path):
-    run, stored = Run(str(tmp_path)), recipe.load("wan-480p", {"evaluation.stop_early_after": 0})
+    run = Run(str(tmp_path))
+    stored = recipe.load("wan-480p", {"evaluation.stop_early_after": 0})
     run.open(stored, "base")
     assert "stop_early" not in (tmp_path / "recipe.toml").read_text()
     assert run.recipe_for("wan-480p", {}).evaluation.stops == []

@@ -127,7 +127,8 @@ def test_a_damaged_row_stops_no_other_enrolment(run):
 
 def test_the_endpoints_job_hands_the_run_over_to_a_waiting_operator(run, tmp_path, monkeypatch):
     enqueue(run, FIRST)
-    lease, messages = Lease.take(run, 60, submission="run-0123abcd-enrolments-2"), []
+    lease = Lease.take(run, 60, submission="run-0123abcd-enrolments-2")
+    messages = []
     monkeypatch.setattr(handover.time, "sleep", lambda _: lease.release())
     handover.wait_for_enrolments(run, messages.append)
     monkeypatch.undo()

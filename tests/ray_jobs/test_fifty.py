@@ -37,7 +37,8 @@ REDUCED = {
 
 def write_people(folder: Path) -> Path:
     """Render face-world photos of all people, and write their manifest."""
-    owners, rows = [name for name, count in TENANTS.items() for _ in range(count)], []
+    owners = [name for name, count in TENANTS.items() for _ in range(count)]
+    rows = []
     looks = sample_people(len(owners), 4_500_000)
     for number, owner in enumerate(owners):
         places = []
@@ -53,11 +54,13 @@ def write_people(folder: Path) -> Path:
 
 
 def test_fifty_people_survive_a_lost_machine(network, tmp_path):
-    out, run = tmp_path / "run", Run(str(tmp_path / "run"))
+    out = tmp_path / "run"
+    run = Run(str(tmp_path / "run"))
     options = [f"--{key}={value}" for key, value in REDUCED.items()] + ["--fleet.weights={west = 2}"]
     arguments = ["python", "-m", "ray_jobs.customize", "--recipe", "face-world"]
     arguments += ["--identities", str(write_people(tmp_path)), "--out", str(out), *options]
-    cluster, began = Cluster(network, dashboard=True), time.monotonic()
+    cluster = Cluster(network, dashboard=True)
+    began = time.monotonic()
     cluster.grow_to(2)
     client = cluster.add_client()
 

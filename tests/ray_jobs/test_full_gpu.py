@@ -16,7 +16,9 @@ SETTINGS = {"stills.times": 0, "evaluation.clips": 0, "hpo.validation_clips": 0,
 
 def test_the_job_continues_for_everyone_and_names_each_setting_once(tmp_path, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).with_name("full_gpu")), prepend=os.pathsep)
-    out, log, people = tmp_path / "run", tmp_path / "log", job.write_people(tmp_path, "ada", "bruno")
+    out = tmp_path / "run"
+    log = tmp_path / "log"
+    people = job.write_people(tmp_path, "ada", "bruno")
     assert job.finish(job.command(out, people, **SETTINGS), log) == 0, log.read_text()
 
     enabled = json.loads((out / "memory.json").read_text())["enabled"]

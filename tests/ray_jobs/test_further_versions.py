@@ -50,7 +50,8 @@ def test_only_people_below_the_target_get_further_rounds_and_the_others_are_publ
     def likeness(clip) -> float:
         return 0.8 if clip.identity_id == "bo" else by_folder(hpo=0.4, hpo_2=0.5, hpo_3=0.55)(clip)
 
-    people, out = manifest(tmp_path, [person("ada"), person("bo")]), tmp_path / "run"
+    people = manifest(tmp_path, [person("ada"), person("bo")])
+    out = tmp_path / "run"
     outcome = start(people, out, settings(hpo__rounds=3, hpo__target_likeness=0.7), likeness=likeness)
     assert sorted(outcome.trained) == ["ada/hpo", "ada/hpo-2", "ada/hpo-3", "ada/sft", "bo/hpo", "bo/sft"]
     assert outcome.published == ["bo", "ada"]
@@ -61,7 +62,8 @@ def test_only_people_below_the_target_get_further_rounds_and_the_others_are_publ
 
 
 def test_a_round_that_makes_the_adapter_worse_is_discarded_also_after_a_restart(tmp_path: Path) -> None:
-    people, out = manifest(tmp_path, [person("ada")]), tmp_path / "run"
+    people = manifest(tmp_path, [person("ada")])
+    out = tmp_path / "run"
     arguments = {"run_recipe": settings(hpo__rounds=3), "likeness": by_folder(hpo=0.5, hpo_2=0.35)}
     with pytest.raises(LeaseError):
         start(people, out, at={"publish": stop}, **arguments)
@@ -75,7 +77,8 @@ def test_a_round_that_makes_the_adapter_worse_is_discarded_also_after_a_restart(
 
 
 def test_retrain_continues_the_served_version_and_can_be_rolled_back(out: Path, tmp_path: Path) -> None:
-    first, during = served(out), []
+    first = served(out)
+    during = []
     assert CliRunner().invoke(app, ["retrain", str(out), "ada"]).exit_code == 0
     at = {"hpo": lambda *_: during.append(served(out))}
     outcome = start(str(tmp_path / "people.jsonl"), out, at=at, likeness=by_folder(published=0.5, hpo_2=0.6))
@@ -134,7 +137,8 @@ def test_a_rejected_person_can_be_retrained_but_a_blocked_one_cannot(out: Path, 
 
 @pytest.mark.parametrize("photos", [["x.png"], ["x.png", "y.png"]], ids=["continued", "restarted"])
 def test_a_version_that_validates_worse_is_kept_but_not_promoted(out: Path, tmp_path: Path, photos: list[str]) -> None:
-    first, people = served(out), manifest(tmp_path, [person("ada", photos=photos, training_revision=2)])
+    first = served(out)
+    people = manifest(tmp_path, [person("ada", photos=photos, training_revision=2)])
     outcome = start(people, out, likeness=by_folder(published=0.5, hpo=0.4, hpo_2=0.4))
     record = outcome.records["ada"]
     assert (record.state, record.promoted) == (ledger.DONE, False)
@@ -150,12 +154,14 @@ def test_a_version_that_validates_worse_is_kept_but_not_promoted(out: Path, tmp_
 def test_new_photos_restart_the_training_and_replace_what_the_old_ones_left(
     out: Path, tmp_path: Path, interrupted: str | None
 ) -> None:
-    first, old_clips = served(out), Run(str(out)).read_parts("scored/ada", ScoredClip)
+    first = served(out)
+    old_clips = Run(str(out)).read_parts("scored/ada", ScoredClip)
     for clip in old_clips:
         storage.write_bytes(str(out / clip_uri(clip.clip_id, ".mp4")), b"pixels")
     (tmp_path / "x.png").write_text("another photo under the same name")
     commands.send(Run(str(out)), commands.RETRAIN, ["ada"])
-    people, likeness = str(tmp_path / "people.jsonl"), by_folder(published=0.5, hpo=0.7)
+    people = str(tmp_path / "people.jsonl")
+    likeness = by_folder(published=0.5, hpo=0.7)
     if interrupted:
         with pytest.raises(LeaseError):
             start(people, out, at={interrupted: stop}, likeness=likeness)
@@ -169,7 +175,8 @@ def test_new_photos_restart_the_training_and_replace_what_the_old_ones_left(
 
 
 def test_rejected_new_photos_lose_nothing(out: Path, tmp_path: Path) -> None:
-    first, before = served(out), sorted(out.glob("*/ada/**/*.parquet"))
+    first = served(out)
+    before = sorted(out.glob("*/ada/**/*.parquet"))
     people = manifest(tmp_path, [person("ada", photos=["y.png"], training_revision=2)])
     outcome = start(people, out, rejected_photos=IdentityError("y.png shows no face", "replace it"))
     assert (outcome.states(), served(out)) == ({"ada": ledger.FAILED}, first)
@@ -196,7 +203,8 @@ def retrain(out: Path, revision: int, **arguments):
 
 
 def test_small_losses_of_several_rounds_add_up_against_the_served_version(tmp_path: Path) -> None:
-    out, two_rounds = tmp_path / "run", settings(hpo__rounds=2, hpo__target_likeness=0.55)
+    out = tmp_path / "run"
+    two_rounds = settings(hpo__rounds=2, hpo__target_likeness=0.55)
     retrain(out, 1, run_recipe=two_rounds, likeness=by_folder(hpo=0.56))
     first = served(out)
     outcome = retrain(out, 2, run_recipe=two_rounds, likeness=by_folder(published=0.56, hpo_2=0.52, hpo_3=0.48))
@@ -223,7 +231,8 @@ def test_a_version_is_compared_with_the_one_that_a_rollback_has_restored_meanwhi
 
 @pytest.mark.parametrize("interrupted", [False, True])
 def test_a_version_that_was_rolled_back_and_deleted_is_not_used_again(out: Path, interrupted: bool) -> None:
-    first, second = served(out), retrain(out, 2).records["ada"].adapter
+    first = served(out)
+    second = retrain(out, 2).records["ada"].adapter
     if interrupted:
         with pytest.raises(LeaseError):
             retrain(out, 3, at={"validation clips": stop})

@@ -23,7 +23,9 @@ FACE_WORLD = {
 def test_two_people_on_two_gpus_of_which_one_is_lost(network, tmp_path):
     """The lost node is not replaced, and the head has no GPU, so the run must finish on one GPU."""
     people = job.write_people(tmp_path, "ada", "bruno")
-    model, out, log = published_world(tmp_path / "HunyuanVideo"), tmp_path / "run", tmp_path / "log"
+    model = published_world(tmp_path / "HunyuanVideo")
+    out = tmp_path / "run"
+    log = tmp_path / "log"
     cluster = Cluster(network, "--num-cpus=16 --num-gpus=1", dashboard=True)
     cluster.grow_to(2)
     command = ["ray", "job", "submit", "--", "python", "-m", "ray_jobs.customize"]
@@ -35,8 +37,9 @@ def test_two_people_on_two_gpus_of_which_one_is_lost(network, tmp_path):
     process.wait(1500)
     assert process.returncode == 0, log.read_text()[-4000:]
     assert {name: record.state for name, record in ledger.read(Run(str(out))).items()} == {
-        "ada": ledger.DONE, "bruno": ledger.DONE,
-    }  # fmt: skip
+        "ada": ledger.DONE,
+        "bruno": ledger.DONE,
+    }
     assert [len(adapters.list_versions(str(out), name)) for name in ("ada", "bruno")] == [1, 1]
     parts = list((out / "scored" / "ada").glob("part-*.parquet"))
     assert len(parts) <= 7, "a file for each block of clips, not for each clip"

@@ -19,7 +19,8 @@ def start(tmp_path, monkeypatch):
     def start_on(*found, **overrides):
         monkeypatch.setattr(gpus.ray, "nodes", lambda: [{"NodeID": "a", "Alive": True, "Resources": {"GPU": 1}}])
         monkeypatch.setattr(gpus, "_gpus_of", lambda nodes: list(found))
-        run, lines = Run(str(tmp_path)), []
+        run = Run(str(tmp_path))
+        lines = []
         overrides = {key.replace("__", "."): value for key, value in overrides.items()}
         stored, running = gpus.fit_to_cluster(recipes.load("wan22-5b", overrides), run, overrides, lines.append)
         run.open(stored, "base")

@@ -20,18 +20,28 @@ def config(provider, node):
     """Return an autoscaler config with a head without CPUs and up to fifteen GPU nodes."""
     kind = {"node_config": {}, "min_workers": 0}
     return {
-        "cluster_name": "growing", "max_workers": 15, "upscaling_speed": 100.0, "idle_timeout_minutes": 10,
-        "provider": {"type": "external", "disable_node_updaters": True, "disable_launch_config_check": True,
-                     "launch_multiple": True, **provider},
+        "cluster_name": "growing",
+        "max_workers": 15,
+        "upscaling_speed": 100.0,
+        "idle_timeout_minutes": 10,
+        "provider": {
+            "type": "external",
+            "disable_node_updaters": True,
+            "disable_launch_config_check": True,
+            "launch_multiple": True,
+            **provider,
+        },
         "head_node_type": "head",
         "available_node_types": {
             "head": {**kind, "resources": {"CPU": 0}, "max_workers": 0},
             "gpu": {**kind, "max_workers": 15, **node},
         },
-        "file_mounts": {}, "auth": {}, "file_mounts_sync_continuously": False,
+        "file_mounts": {},
+        "auth": {},
+        "file_mounts_sync_continuously": False,
         **{name: [] for name in ("cluster_synced_files", "rsync_exclude", "rsync_filter")},
         **{f"{whose}_commands": [] for whose in COMMANDS},
-    }  # fmt: skip
+    }
 
 
 def output_of(workload, node, network, tmp_path, start_with=""):
@@ -39,7 +49,9 @@ def output_of(workload, node, network, tmp_path, start_with=""):
 
     If `start_with` holds options of `ray start`, each node that the autoscaler requests starts on a new host.
     """
-    asked, settings, log = tmp_path / "asked", tmp_path / "cluster.json", tmp_path / "log"
+    asked = tmp_path / "asked"
+    settings = tmp_path / "cluster.json"
+    log = tmp_path / "log"
     asked.write_text("0\n")
     settings.write_text(json.dumps(config({"module": "tests.ray_jobs.growing.Asked", "file": str(asked)}, node)))
 

@@ -12,7 +12,8 @@ from ray_jobs.training.turns import Ended
 
 
 def test_only_a_failed_pass_releases_the_prepared_groups():
-    idle, groups = IdleGpus(None, None, None, None), Mock()
+    idle = IdleGpus(None, None, None, None)
+    groups = Mock()
     idle._prepared[threading.get_ident()] = groups
     with idle.releasing_on_error():
         pass
@@ -26,7 +27,8 @@ def test_only_a_failed_pass_releases_the_prepared_groups():
 def test_only_a_group_that_never_started_stops_further_groups(monkeypatch, tries, groups_started):
     idle = IdleGpus(recipe.load("wan-480p", {"sft.masked": False}), None, Mock(), lambda _: True)
     groups = Mock(gpus=2, train=lambda _, __, on_end, ___: on_end("ada", Ended("failed", tries, 0.0)))
-    idle._start, idle._allowance = Mock(return_value=groups), lambda _: 2
+    idle._start = Mock(return_value=groups)
+    idle._allowance = lambda _: 2
     monkeypatch.setattr(idle_gpus, "fit_on_nodes", lambda *_: True)
     for stage in ("sft", "hpo"):
         idle.train(stage, [Mock()], Mock(), Mock())

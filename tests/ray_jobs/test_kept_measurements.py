@@ -77,7 +77,8 @@ def test_a_version_keeps_its_measurements_until_it_is_deleted(run, first, column
     second = train(run, 0.9, training_revision=2, **columns)
     assert verdict(run, first.version) == before
     assert [row.face_sim for row in verified.read_held_out(run, "ada", first.version)] == [0.8] * 6
-    old, new = own_rows(run, first.version), own_rows(run, second)
+    old = own_rows(run, first.version)
+    new = own_rows(run, second)
     assert [row.face_sim for row in old + new] == [0.8, 0.8, 0.9, 0.9]
     assert all(storage.read_bytes(run.path(row.video_uri)).decode() == row.clip_id for row in old)
 

@@ -17,7 +17,8 @@ from tests.ray_jobs.instant import manifest, person
 
 @pytest.mark.parametrize(("after_hpo", "is_flagged"), [(0.9, False), (0.6, True)])
 def test_the_summary_the_report_and_the_manifest_show_the_kept_motion(tmp_path, monkeypatch, after_hpo, is_flagged):
-    shares, output = {"base": 1.0, "sft": 0.5, "hpo": after_hpo, "photo": 0.0}, []
+    shares = {"base": 1.0, "sft": 0.5, "hpo": after_hpo, "photo": 0.0}
+    output = []
 
     def scored(clip):
         share = shares[clip.method]
@@ -42,7 +43,8 @@ def test_the_summary_the_report_and_the_manifest_show_the_kept_motion(tmp_path, 
 
     monkeypatch.setattr(instant, "keep", lambda run, clips: rows.keep(run, list(map(scored, clips))))
     monkeypatch.setattr(method, "choose_pairs", choose_pairs)
-    out, settings = tmp_path / "run", instant.settings(repository__trained_clips=4, hpo__motion_guidance=2)
+    out = tmp_path / "run"
+    settings = instant.settings(repository__trained_clips=4, hpo__motion_guidance=2)
     outcome = instant.start(manifest(tmp_path, [person("ada")]), out, settings, report=report)
 
     ((_, published),) = adapters.list_manifests(str(out), "ada")

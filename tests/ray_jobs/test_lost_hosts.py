@@ -32,7 +32,8 @@ def cut_and_replace(trial: Trial, process: str, expected_hosts: int) -> float:
     """Cut a host that runs the process, add a host as an autoscaler does, and return the seconds until a new result."""
     hosts = [host for host in trial.cluster.workers if host.runs(process)]
     assert len(hosts) == expected_hosts
-    host, cut_at = trial.random.choice(hosts), time.monotonic()
+    host = trial.random.choice(hosts)
+    cut_at = time.monotonic()
 
     def cut(_) -> str:
         trial.cluster.network.cut(host)

@@ -45,7 +45,8 @@ def test_each_lossless_setting_is_enabled_and_reported_once_and_remembered(run, 
 
 @pytest.mark.parametrize(("stage", "keys"), [("sft", [SFT_CHECKPOINTING, ACTIVATIONS]), ("hpo", [ACTIVATIONS])])
 def test_a_training_that_runs_out_of_memory_turns_sfts_checkpointing_back_on(run, stage, keys):
-    planned, lines = SMALL_HOST.with_overrides({SFT_CHECKPOINTING: False}), []
+    planned = SMALL_HOST.with_overrides({SFT_CHECKPOINTING: False})
+    lines = []
     fallback = MemoryFallback(run, lines.append)
     while fallback.recover(failed := fallback.apply(planned), training_stage(stage, failed)):
         assert not MemoryFallback(run, print).apply(planned).sft_skips_checkpointing
@@ -72,7 +73,8 @@ def test_a_float8_run_does_not_fall_back_to_streaming(run):
 
 def test_the_users_settings_win_over_new_and_remembered_ones(run):
     assert MemoryFallback(run, print).recover(SETTINGS, "decoding")
-    own, fallback = SETTINGS.with_overrides({TEXT: False}), MemoryFallback(run, print, {WHOLE_GPU, GENERATION})
+    own = SETTINGS.with_overrides({TEXT: False})
+    fallback = MemoryFallback(run, print, {WHOLE_GPU, GENERATION})
     assert (fallback.apply(own), fallback.recover(own, "decoding")) == (own, False)
     assert layout.undeclared([FILE]) == []
 
@@ -84,7 +86,9 @@ def test_a_damaged_file_changes_nothing(run, tmp_path, text):
 
 
 def test_a_scorer_gets_its_own_phase_for_the_unfinished_clips(run, monkeypatch):
-    started, generated, finished = [], [], []
+    started = []
+    generated = []
+    finished = []
 
     def run_phase(phase, _, job, clips):
         pools = [stage.pool for stage in phase.processes[0].stages]

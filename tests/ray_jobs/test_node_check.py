@@ -59,7 +59,8 @@ def test_every_model_of_a_run_is_checked_by_a_stage():
 
 
 def test_a_bad_node_stops_the_job_without_failing_a_person_and_the_job_resumes(tmp_path):
-    people, out = instant.manifest(tmp_path, [instant.person("ada")]), tmp_path / "run"
+    people = instant.manifest(tmp_path, [instant.person("ada")])
+    out = tmp_path / "run"
     with pytest.raises(NodeError):
         instant.start(people, out, at={"publish": fail_check})
     assert ledger.read(Run(str(out)))["ada"].state == ledger.RUNNING
@@ -70,7 +71,8 @@ def test_a_bad_node_stops_the_job_without_failing_a_person_and_the_job_resumes(t
 def test_neither_a_pass_nor_the_other_trainers_continue_after_a_failed_check():
     with pytest.raises(NodeError):
         retry_until_done(lambda: [1], fail_check, "the pools cannot work")
-    stopped, trainer = [], Future()
+    stopped = []
+    trainer = Future()
     trainer.set_exception(NodeError("node a has another model", "copy it"))
     turns = SimpleNamespace(stop=SimpleNamespace(remote=stopped.extend))
     with pytest.raises(NodeError):

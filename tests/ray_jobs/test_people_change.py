@@ -35,7 +35,8 @@ pytestmark = pytest.mark.slow
 
 
 def test_a_run_resumes_after_its_driver_stops(tmp_path: Path) -> None:
-    people, out = manifest(tmp_path, [person("ada"), person("bo", "b")]), tmp_path / "run"
+    people = manifest(tmp_path, [person("ada"), person("bo", "b")])
+    out = tmp_path / "run"
     with pytest.raises(LeaseError):
         start(people, out, at={"hpo": stop})
     outcome = start(people, out)
@@ -51,7 +52,8 @@ def test_a_run_resumes_after_its_driver_stops(tmp_path: Path) -> None:
 
 
 def test_one_wave_trains_while_the_other_generates_clips(tmp_path: Path) -> None:
-    trains, makes = Event(), Event()
+    trains = Event()
+    makes = Event()
     people = manifest(tmp_path, [person("ada"), person("bo")])
 
     def ada_trains(accounts: Accounts, name: str) -> None:
@@ -69,7 +71,8 @@ def test_one_wave_trains_while_the_other_generates_clips(tmp_path: Path) -> None
 
 
 def test_a_window_of_one_runs_identities_one_after_the_other(tmp_path: Path) -> None:
-    published, people = list[int](), manifest(tmp_path, [person("ada"), person("bo")])
+    published = list[int]()
+    people = manifest(tmp_path, [person("ada"), person("bo")])
     at = {"bo/check": lambda accounts, _: published.append(accounts.ledger.records["ada"].published_revision)}
     assert len(start(people, tmp_path / "run", settings(fleet__window=1), at, gpus=2).published) == 2
     assert published == [1]
@@ -86,7 +89,8 @@ def test_a_published_early_checkpoint_is_evaluated_and_left_out_of_the_curve(tmp
 
     run_recipe = settings(hpo__steps=9, hpo__validate_every=3, evaluation__every=3)
     start(manifest(tmp_path, [person("ada")]), tmp_path / "run", run_recipe, {"hpo": keeps}, likeness=early)
-    before, run = run_recipe.sft.steps, Run(str(tmp_path / "run"))
+    before = run_recipe.sft.steps
+    run = Run(str(tmp_path / "run"))
     for folder, steps in (("evaluation", {3}), ("curve", {6})):
         rows = run.read_parts(f"{folder}/ada", MetricRow)
         assert {row.step - before for row in rows if row.method == "hpo"} == steps
@@ -111,7 +115,8 @@ def test_an_identity_whose_overrides_train_no_adapter_fails_alone(tmp_path: Path
 
 
 def test_a_changed_row_is_not_trained_under_its_old_id(tmp_path: Path) -> None:
-    out, rows = tmp_path / "run", [person(name) for name in ("ada", "bo", "cy")]
+    out = tmp_path / "run"
+    rows = [person(name) for name in ("ada", "bo", "cy")]
     with pytest.raises(LeaseError):
         start(manifest(tmp_path, rows), out, at={"photo clips": stop})
     captions = {"captions": ["a {class_word} in the snow"]}
@@ -128,7 +133,8 @@ def test_a_changed_row_is_not_trained_under_its_old_id(tmp_path: Path) -> None:
 
 
 def test_a_changed_row_is_detected_even_if_the_ledger_is_lost(tmp_path: Path) -> None:
-    out, rows = tmp_path / "run", [person("ada"), person("bo")]
+    out = tmp_path / "run"
+    rows = [person("ada"), person("bo")]
     (tmp_path / "x.png").write_text("a photo")
     with pytest.raises(LeaseError):
         start(manifest(tmp_path, rows), out, at={"photo clips": stop})
@@ -152,12 +158,14 @@ def test_a_corrected_row_applies_to_later_waves_and_is_rejected_in_the_running_o
 
 
 def test_consent_may_be_withdrawn_until_the_end(tmp_path: Path) -> None:
-    out, rows = tmp_path / "run", [person("ada", consent="form-1"), person("bo", consent="form-1")]
+    out = tmp_path / "run"
+    rows = [person("ada", consent="form-1"), person("bo", consent="form-1")]
     run_recipe = settings(identities__require_consent=True)
     at = {"sft": lambda *_: manifest(tmp_path, [person("ada"), rows[1]])}
     outcome = start(manifest(tmp_path, rows), out, run_recipe, at)
     assert (outcome.published, "ada/hpo" in outcome.trained) == (["bo"], False)
-    ada, delete = outcome.records["ada"], f"magicid identities delete ada --run {out}"
+    ada = outcome.records["ada"]
+    delete = f"magicid identities delete ada --run {out}"
     left = "photos and clips and training files"
     assert (ada.state, ada.problem) == (ledger.FAILED, f"ada has no consent reference; the run still has {left} of ada")
     assert f"remove them: {delete}; if they consent, correct the row and run" in str(ada.action)
@@ -173,7 +181,8 @@ def test_consent_may_be_withdrawn_until_the_end(tmp_path: Path) -> None:
 
 
 def test_a_withdrawal_by_command_stops_a_running_job_whose_manifest_still_grants(tmp_path: Path) -> None:
-    out, rows = tmp_path / "run", [person(name, consent_status="granted", consent="form-1") for name in ("ada", "bo")]
+    out = tmp_path / "run"
+    rows = [person(name, consent_status="granted", consent="form-1") for name in ("ada", "bo")]
 
     def withdraw(*_: object) -> None:
         consent.withdraw(str(out), "ada")
@@ -185,7 +194,8 @@ def test_a_withdrawal_by_command_stops_a_running_job_whose_manifest_still_grants
 
 
 def test_an_unfinished_identity_that_left_the_manifest_fails_on_resume(tmp_path: Path) -> None:
-    out, rows = tmp_path / "run", [person("ada"), person("bo")]
+    out = tmp_path / "run"
+    rows = [person("ada"), person("bo")]
     with pytest.raises(LeaseError):
         start(manifest(tmp_path, rows), out, at={"sft": stop})
     outcome = start(manifest(tmp_path, rows[:1]), out)
@@ -198,7 +208,9 @@ def test_an_unfinished_identity_that_left_the_manifest_fails_on_resume(tmp_path:
 
 @pytest.mark.parametrize("stage", ["photo clips", "sft", "trained clips", "hpo"])
 def test_deleting_a_person_during_a_stage_leaves_no_data(tmp_path: Path, stage: str) -> None:
-    out, marks, rows = tmp_path / "run", set[str](), [person("ada"), person("bo")]
+    out = tmp_path / "run"
+    marks = set[str]()
+    rows = [person("ada"), person("bo")]
 
     def delete(accounts: Accounts, _: str) -> None:
         accounts.reject("photo", "ada", MagicIDError("1.png is dark", "replace it"))
@@ -260,7 +272,8 @@ def test_a_corrected_row_retries_a_failed_identity_but_not_a_cancelled_one(tmp_p
 
 def test_a_corrected_row_resets_the_attempt_counters(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(customize, "uuid", SimpleNamespace(uuid4=lambda: SimpleNamespace(hex="start")))
-    rows, left = [person("ada"), person("bo")], list[str]()
+    rows = [person("ada"), person("bo")]
+    left = list[str]()
 
     def dies(accounts: Accounts, name: str) -> None:
         Attempts(accounts.run, "start", 3).begin(f"PhotoChecker-{name}-photos")
@@ -292,7 +305,8 @@ def test_two_deletions_survive_a_storage_error(tmp_path: Path) -> None:
     people = manifest(tmp_path, [person(name) for name in ("ada", "bo", "cy")])
 
     def delete(accounts: Accounts, _: str) -> None:
-        forget, away = accounts.ledger.forget, [StorageError("the storage is away", "wait")]
+        forget = accounts.ledger.forget
+        away = [StorageError("the storage is away", "wait")]
 
         def forgets(name: str) -> None:
             forget(name)
@@ -310,7 +324,9 @@ def test_two_deletions_survive_a_storage_error(tmp_path: Path) -> None:
 def test_one_failed_identity_does_not_stop_its_wave_and_keeps_its_clips(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    people, out, seen = manifest(tmp_path, [person("ada"), person("bo")]), tmp_path / "run", list[Record]()
+    people = manifest(tmp_path, [person("ada"), person("bo")])
+    out = tmp_path / "run"
+    seen = list[Record]()
     trained_clips = method.clips_for_pairs
 
     def broken(job: Job, member: WaveMember) -> list[Clip]:
@@ -329,7 +345,8 @@ def test_one_failed_identity_does_not_stop_its_wave_and_keeps_its_clips(
 
 @pytest.mark.parametrize("begun", ["check", "done"])
 def test_photos_are_compared_by_content_and_not_by_path(tmp_path: Path, begun: str) -> None:
-    people, out = tmp_path / "people", tmp_path / "run"
+    people = tmp_path / "people"
+    out = tmp_path / "run"
     for name in ("ada", "bo"):
         (people / name).mkdir(parents=True)
         for number in "12":

@@ -33,12 +33,22 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Run:
     rows = [{"id": name, "owner": "t", "photos": photos, "class_word": "person"} for name in names]
     (folder / "people.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     arguments = job.command(
-        folder / "run", folder / "people.jsonl",
-        repository__trained_clips=4, repository__base_clips=4, repository__attempts=CAP, sampling__steps=2,
-        sft__steps=4, hpo__steps=4, hpo__validate_every=0, evaluation__clips=0,
+        folder / "run",
+        folder / "people.jsonl",
+        repository__trained_clips=4,
+        repository__base_clips=4,
+        repository__attempts=CAP,
+        sampling__steps=2,
+        sft__steps=4,
+        hpo__steps=4,
+        hpo__validate_every=0,
+        evaluation__clips=0,
         resources__max_failures=CAP - 1,
-        fleet__clip_limit_s=15, fleet__step_limit_s=30, fleet__memory_limit_gib=1, fleet__window=len(names),
-    )  # fmt: skip
+        fleet__clip_limit_s=15,
+        fleet__step_limit_s=30,
+        fleet__memory_limit_gib=1,
+        fleet__window=len(names),
+    )
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("MAGICID_POISON", str(folder))
         path = [str(Path(__file__).parent / "poison"), str(job.ROOT), os.environ.get("PYTHONPATH", "")]

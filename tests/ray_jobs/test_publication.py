@@ -26,7 +26,8 @@ def test_sft_waits_for_no_base_clips_and_publication_for_no_evaluation(tmp_path:
 
 
 def test_metrics_join_the_published_version_even_after_a_restart(tmp_path: Path) -> None:
-    people, out = manifest(tmp_path, [person("ada")]), tmp_path / "run"
+    people = manifest(tmp_path, [person("ada")])
+    out = tmp_path / "run"
     with pytest.raises(LeaseError):
         start(people, out, at={"evaluation": stop})
     ((published, before),) = adapters.list_manifests(str(out), "ada")
@@ -47,7 +48,9 @@ def test_on_gpus_people_of_one_class_word_share_the_base_models_evaluation_clips
 
 
 def test_a_preview_is_served_until_the_finished_version_exists(tmp_path: Path) -> None:
-    people, out, run_recipe = manifest(tmp_path, [person("ada")]), tmp_path / "run", settings(sft__preview=True)
+    people = manifest(tmp_path, [person("ada")])
+    out = tmp_path / "run"
+    run_recipe = settings(sft__preview=True)
     with pytest.raises(LeaseError):
         start(people, out, run_recipe, at={"pairs": stop})
     assert releases(out) == ["preview"]
@@ -68,7 +71,8 @@ def test_an_alias_that_names_the_preview_moves_to_the_finished_version(tmp_path:
 
 
 def test_a_preview_never_replaces_a_finished_version(tmp_path: Path) -> None:
-    out, run_recipe = tmp_path / "run", settings(sft__preview=True)
+    out = tmp_path / "run"
+    run_recipe = settings(sft__preview=True)
     start(manifest(tmp_path, [person("ada")]), out, run_recipe)
     finished = adapters.served(str(out), "ada")
     with pytest.raises(LeaseError):

@@ -26,7 +26,8 @@ class Ray:
     """A fake whose `init` fails on the first `late` calls and leaves a process behind, as the real `ray.init` does."""
 
     def __init__(self, late: int, error: Exception) -> None:
-        self.late, self.error = late, error
+        self.late = late
+        self.error = error
         self.asked: list[str] = []
         self.left: list[subprocess.Popen[bytes]] = []
 

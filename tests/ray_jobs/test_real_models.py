@@ -26,14 +26,25 @@ def test_two_people_are_distinguished_and_trained(tmp_path: Path) -> None:
         {"id": name, "consent": "form-1", "class_word": "woman", "photos": [str(PHOTOS / f"{p}.jpg") for p in photos]}
         for name, photos in PEOPLE.items()
     ]
-    people, out, log = tmp_path / "people.jsonl", tmp_path / "run", tmp_path / "job.log"
+    people = tmp_path / "people.jsonl"
+    out = tmp_path / "run"
+    log = tmp_path / "job.log"
     people.write_text("".join(json.dumps(row) + "\n" for row in rows))
     arguments = job.command(
-        out, people, identities__min_photos=2, rewards__identity=str(identity_folder(tmp_path / "faces")),
-        rewards__detection_size=640, rewards__semantics=str(vision_folder()), rewards__semantics_question="shows",
-        rewards__semantics_frames=1, repository__base_clips=1, repository__trained_clips=2, selection__still_pairs=2,
-        selection__static_pairs=0, evaluation__clips=0,
-    )  # fmt: skip
+        out,
+        people,
+        identities__min_photos=2,
+        rewards__identity=str(identity_folder(tmp_path / "faces")),
+        rewards__detection_size=640,
+        rewards__semantics=str(vision_folder()),
+        rewards__semantics_question="shows",
+        rewards__semantics_frames=1,
+        repository__base_clips=1,
+        repository__trained_clips=2,
+        selection__still_pairs=2,
+        selection__static_pairs=0,
+        evaluation__clips=0,
+    )
     assert job.finish(arguments, log) == 0, log.read_text()[-3000:]
     run = Run(str(out))
     scored = run.read_parts("scored", ScoredClip)

@@ -29,16 +29,28 @@ from tests.tiny_models import tiny_hunyuan_folder, tiny_recipe, tiny_wan_folder
 
 def around_the_face(model: IdentityReward, picture: np.ndarray) -> np.ndarray:
     """Return the left, top, right and bottom margins around the face, as fractions of the face's size."""
-    (x1, y1, x2, y2), (height, width) = model.detect(picture)[0].box, picture.shape[:2]
+    (x1, y1, x2, y2) = model.detect(picture)[0].box
+    (height, width) = picture.shape[:2]
     return np.array([x1, y1, width - x2, height - y2]) / [x2 - x1, y2 - y1, x2 - x1, y2 - y1]
 
 
 def pair_of(winner: Clip, loser: Clip) -> Pair:
     return Pair(
-        winner.clip_id, "ann", "P_id", 0, loser.prompt, str(loser.text_uri),
-        winner.clip_id, winner.kind, str(winner.latents_uri), [0.9, 0.0, 5.0],
-        loser.clip_id, loser.kind, str(loser.latents_uri), [0.1, 1.0, 5.0],
-    )  # fmt: skip
+        winner.clip_id,
+        "ann",
+        "P_id",
+        0,
+        loser.prompt,
+        str(loser.text_uri),
+        winner.clip_id,
+        winner.kind,
+        str(winner.latents_uri),
+        [0.9, 0.0, 5.0],
+        loser.clip_id,
+        loser.kind,
+        str(loser.latents_uri),
+        [0.1, 1.0, 5.0],
+    )
 
 
 @pytest.mark.slow
@@ -47,12 +59,23 @@ def test_real_photos_are_trained_on_without_cropping_the_head(name: str, togethe
     """Train on one clip at a time, as when memory is short, or on several clips `together`."""
     make = tiny_wan_folder if name.startswith("wan") else tiny_hunyuan_folder
     recipe = tiny_recipe(
-        name, make(tmp_path / "video"), sampling__height=128, sampling__width=224, identities__min_photos=2,
-        repository__base_clips=1, sft__steps=3, sft__batch_size=2, hpo__steps=1, hpo__learning_rate=1e-3,
-        hpo__batch_size=2, hpo__validate_every=0, trainer__precision="float32",
+        name,
+        make(tmp_path / "video"),
+        sampling__height=128,
+        sampling__width=224,
+        identities__min_photos=2,
+        repository__base_clips=1,
+        sft__steps=3,
+        sft__batch_size=2,
+        hpo__steps=1,
+        hpo__learning_rate=1e-3,
+        hpo__batch_size=2,
+        hpo__validate_every=0,
+        trainer__precision="float32",
         trainer__gradient_checkpointing=not together,
-    )  # fmt: skip
-    run, base = Run(str(tmp_path / "run")), base_sha256(recipe)
+    )
+    run = Run(str(tmp_path / "run"))
+    base = base_sha256(recipe)
     run.open(recipe, base)
     faces = IdentityReward.from_pretrained(identity_folder(tmp_path / "faces"))
     sent = [str(PHOTOS / "a1.jpg"), str(PHOTOS / "a2.jpg")]
@@ -71,7 +94,8 @@ def test_real_photos_are_trained_on_without_cropping_the_head(name: str, togethe
         picture = inflate_photo(copy, recipe.sampling.frames, height, width)
         latents = generator.backbone.encode_video(picture[None])[0]
         assert torch.equal(read_latents(run.location, str(clip.latents_uri)), latents)
-        shown, there = around_the_face(faces, picture[0]), around_the_face(faces, read_image(original))
+        shown = around_the_face(faces, picture[0])
+        there = around_the_face(faces, read_image(original))
         assert (shown > np.minimum(there, [0.3, 0.6, 0.3, 0.3]) - 0.05).all(), "hair, ears and chin"
 
     worker = TrainingWorker(recipe, run, engine="torch")

@@ -51,7 +51,8 @@ FAST_CLIPS = {"evaluation.quality": "both"}  # This adds evaluation clips, and l
 @pytest.fixture(scope="module")
 def home(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return the user's working directory, with the recipe's models fetched into `models/`."""
-    folder, publishers = tmp_path_factory.mktemp("home"), tmp_path_factory.mktemp("publishers")
+    folder = tmp_path_factory.mktemp("home")
+    publishers = tmp_path_factory.mktemp("publishers")
     raft = publish(publishers)
     shutil.copytree(real_segmenter.segmenter_folder(), publishers / real_segmenter.MODEL, dirs_exist_ok=True)
     with hub_server(publishers) as server:
@@ -179,9 +180,11 @@ def test_the_endpoint_serves_the_adapter_on_the_same_gpu(head: dict[str, str], h
     run = str(home / "run")
     with deployed(head, home / "head.log", tmp_path, "team-a", recipe="wan22-5b", adapters=run) as endpoint:
         request = {
-            "model": "wan22-5b:alex", "prompt": "a {class_word} walks on the beach", "size": f"{WIDTH}x{HEIGHT}",
+            "model": "wan22-5b:alex",
+            "prompt": "a {class_word} walks on the beach",
+            "size": f"{WIDTH}x{HEIGHT}",
             "num_frames": FRAMES,
-        }  # fmt: skip
+        }
         standard = endpoint.generate(**request, num_inference_steps=2)
         fast = endpoint.generate(**request, quality="fast")
     (published,) = adapters.list_versions(run, "alex")

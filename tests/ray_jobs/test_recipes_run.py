@@ -58,7 +58,8 @@ def test_a_production_recipe_runs_on_a_tiny_folder(name: str, tmp_path: Path) ->
         trainer__log_every=1,
         trainer__precision="float32",
     )
-    run, base = Run(str(tmp_path / "run")), base_sha256(recipe)
+    run = Run(str(tmp_path / "run"))
+    base = base_sha256(recipe)
     run.open(recipe, base)
     storage.write_bytes(run.path("identities/ada/photo-1.png"), PHOTO.read_bytes())
     ada = Identity("ada", "team", ["identities/ada/photo-1.png"], class_word="woman")
@@ -109,10 +110,21 @@ def test_a_production_recipe_runs_on_a_tiny_folder(name: str, tmp_path: Path) ->
         assert np.array_equal(again, encoded[0].float().numpy())
 
     pair = Pair(
-        "pair", "ada", "P_id", 0, moving.prompt, str(moving.text_uri),
-        still.clip_id, still.kind, str(still.latents_uri), [0.9, 0.0, 5.0],
-        moving.clip_id, moving.kind, str(moving.latents_uri), [0.1, 1.0, 5.0],
-    )  # fmt: skip
+        "pair",
+        "ada",
+        "P_id",
+        0,
+        moving.prompt,
+        str(moving.text_uri),
+        still.clip_id,
+        still.kind,
+        str(still.latents_uri),
+        [0.9, 0.0, 5.0],
+        moving.clip_id,
+        moving.kind,
+        str(moving.latents_uri),
+        [0.1, 1.0, 5.0],
+    )
     run.write("pairs/ada.parquet", [pair], Pair)
     face = [4.0, 4.0, 10.0, 4.0, 7.0, 7.0, 5.0, 10.0, 9.0, 10.0]  # random weights produce no face
     followed = FaceClip(trained[0].clip_id, str(trained[0].latents_uri), str(trained[0].text_uri), [face, None, face])

@@ -15,12 +15,25 @@ from ray_jobs.steps.short_tasks import choose_pairs
 
 
 def test_pairs_and_both_fronts_are_kept_in_the_run(tmp_path: Path) -> None:
-    run, settings = Run(str(tmp_path)), recipe.load("face-world")
+    run = Run(str(tmp_path))
+    settings = recipe.load("face-world")
     run.write("identities/ada/identity.parquet", [Identity("ada", "t", ["1.png"], references=[[1.0, 0.0]])], Identity)
     clip = ScoredClip(
-        "moves", "V_t", "ada", "sft", "p", "a person nods", 1, latents_uri="l", text_uri="t", still_uri="s",
-        embeddings=[[0.6, 0.8], [0.8, 0.6]], motion_reward=2.0, semantics_reward=8.0, still_semantics=3.0,
-    )  # fmt: skip
+        "moves",
+        "V_t",
+        "ada",
+        "sft",
+        "p",
+        "a person nods",
+        1,
+        latents_uri="l",
+        text_uri="t",
+        still_uri="s",
+        embeddings=[[0.6, 0.8], [0.8, 0.6]],
+        motion_reward=2.0,
+        semantics_reward=8.0,
+        still_semantics=3.0,
+    )
     stands = replace(clip, clip_id="stands", motion_reward=0.5, semantics_reward=2.0, still_uri=None)
     run.write("scored/ada/part-1.parquet", [clip, stands], ScoredClip)
 

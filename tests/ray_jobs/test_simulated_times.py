@@ -32,7 +32,8 @@ def test_a_node_without_hashes_reads_the_original_and_the_copy_once():
 
 
 def test_an_evaluation_clip_has_50_steps_instead_of_20():
-    times, generator = Times(WAN.with_overrides({"repository.frames": 0}), Nodes()), Process((GenerateClips,), 1, 1)
+    times = Times(WAN.with_overrides({"repository.frames": 0}), Nodes())
+    generator = Process((GenerateClips,), 1, 1)
     evaluated, paired = (times.clip(generator, *clips(kind, 1)) - DECODED_S for kind in (EVALUATION_CLIP, TRAINED_CLIP))
     assert evaluated / paired == pytest.approx(50 / 20)
 

@@ -40,11 +40,13 @@ def test_smaller_blocks_fill_idle_gpus_but_ask_an_autoscaler_for_no_more(clips, 
 @pytest.mark.parametrize(
     ("keys", "sft", "hpo"),
     [
-        ({"sft.masked": False}, [4, 2], [8, 5, 4, 2]), ({"fleet.hpo_gpus": 3}, [], [2]),
-        ({"fleet.spread": False}, [], []), ({"resources.workers_per_slot": 2}, [], []),
+        ({"sft.masked": False}, [4, 2], [8, 5, 4, 2]),
+        ({"fleet.hpo_gpus": 3}, [], [2]),
+        ({"fleet.spread": False}, [], []),
+        ({"resources.workers_per_slot": 2}, [], []),
         ({"resources.worker_gpus": 0.5}, [], []),
     ],
-)  # fmt: skip
+)
 def test_the_sizes_of_token_groups_follow_the_recipe(keys, sft, hpo):
     assert [group_sizes(recipe.load("wan-480p", keys), stage) for stage in ("sft", "hpo")] == [sft, hpo]
 
@@ -111,7 +113,8 @@ def test_spare_gpus_generate_the_base_models_clips_during_sft(
 ):
     if not has_group:  # as with masks
         monkeypatch.setattr(idle_gpus, "group_sizes", lambda *_: [])
-    make, limits = passes.generate_and_score, []
+    make = passes.generate_and_score
+    limits = []
 
     def watched(*arguments, **options):
         if {clip.kind for clip in arguments[3]} == {BASE_CLIP}:
@@ -122,9 +125,13 @@ def test_spare_gpus_generate_the_base_models_clips_during_sft(
 
     monkeypatch.setattr(passes, "generate_and_score", watched)
     run_recipe = settings(
-        resources__worker_gpus=1, resources__slots=0, resources__generator__gpus=1, resources__generator__max_size=0,
-        repository__base_clips=10, hpo__motion_guidance=1,
-    )  # fmt: skip
+        resources__worker_gpus=1,
+        resources__slots=0,
+        resources__generator__gpus=1,
+        resources__generator__max_size=0,
+        repository__base_clips=10,
+        hpo__motion_guidance=1,
+    )
     outcome = start(manifest(tmp_path, [person("ada")]), tmp_path / "run", run_recipe, gpus=gpus)
     assert (limits, outcome.events.count(BASE_CLIP), outcome.published) == (ahead, 10, ["ada"])
 

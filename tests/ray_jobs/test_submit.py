@@ -179,7 +179,8 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
 def test_each_submission_prints_only_its_own_jobs_log(cluster: Cluster) -> None:
     arguments = ["--identities", "s3://b/people.jsonl", "--out", "s3://b/run"]
     for log, code in (("ada has no face\n", 1), ("bo is trained\n", 1), ("all are done\n", 0)):
-        cluster.log, cluster.exit_code = log, code
+        cluster.log = log
+        cluster.exit_code = code
         result = CliRunner().invoke(app, arguments)
         assert result.exit_code == code
         assert [name for name in ("ada", "bo", "all") if f"{name} " in result.output] == [log.split()[0]]

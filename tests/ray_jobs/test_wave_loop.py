@@ -72,7 +72,9 @@ def test_twelve_people_who_enrol_one_after_another_all_train_at_once_on_64_gpus(
 
 
 def test_one_person_more_than_fits_starts_and_the_next_follows_when_the_cluster_has_grown(run):
-    second_trains, third_trains, before_growth = Event(), Event(), []
+    second_trains = Event()
+    third_trains = Event()
+    before_growth = []
 
     def first(accounts, _):
         enrol(run, SECOND)
@@ -118,7 +120,9 @@ def test_a_new_person_starts_during_an_evaluation_which_makes_way_and_resumes(ru
 
 @pytest.mark.parametrize(("serve_gpus", "limit"), [(None, 4), (4, 2)])
 def test_an_evaluation_leaves_a_wave_half_of_the_gpus_that_serve_does_not_hold(run, monkeypatch, serve_gpus, limit):
-    make, limits, second_trains = passes.generate_and_score, [], Event()
+    make = passes.generate_and_score
+    limits = []
+    second_trains = Event()
 
     def noting_the_limit(recipe, run, job, wanted, finished, generated, max_processes, **options):
         limits.extend({(clip.identity_id, max_processes) for clip in wanted if clip.kind == "evaluation"})

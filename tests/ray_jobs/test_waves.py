@@ -29,7 +29,9 @@ class Run:
     def __init__(self, cost: dict[str, float] | None = None, **fleet: object) -> None:
         self.rows: list[ManifestRow] = []
         self.records: dict[str, Record] = {}
-        self.fleet, self.cost, self.now = Fleet(**fleet), cost or {}, 1000 * HOUR  # type: ignore[arg-type]
+        self.fleet = Fleet(**fleet)  # type: ignore[arg-type]
+        self.cost = cost or {}  # type: ignore[arg-type]
+        self.now = 1000 * HOUR  # type: ignore[arg-type]
 
     def add(self, owner: str, count: int = 1, **more: object) -> list[str]:
         """Add `count` people of an owner who arrive now, and return their ids."""
@@ -60,7 +62,8 @@ def owners(names: list[str]) -> Counter[str]:
 
 def test_each_identity_is_scheduled_exactly_once() -> None:
     run = Run()
-    names, seen = run.add("a", 5) + run.add("b", 2), list[str]()
+    names = run.add("a", 5) + run.add("b", 2)
+    seen = list[str]()
     while wave := run.begin(3):
         run.end(wave)
         seen += wave
@@ -71,7 +74,9 @@ def test_each_identity_is_scheduled_exactly_once() -> None:
 @pytest.mark.parametrize("at_once", [1, 2])
 def test_weights_are_kept_over_the_waves_of_a_run(at_once: int) -> None:
     """With waves of three, a 10% share means one person in every third or fourth wave, not in all or in none."""
-    run, begun, open_ = Run(weights={"a": 9.0}), list[str](), list[list[str]]()
+    run = Run(weights={"a": 9.0})
+    begun = list[str]()
+    open_ = list[list[str]]()
     run.add("a", 100)
     run.add("b", 100)
     for _ in range(20):
@@ -83,7 +88,8 @@ def test_weights_are_kept_over_the_waves_of_a_run(at_once: int) -> None:
 
 
 def test_a_tenant_with_costlier_identities_gets_no_more_gpu_time() -> None:
-    run, begun = Run(cost={"a": 3.0, "b": 1.0}), list[str]()
+    run = Run(cost={"a": 3.0, "b": 1.0})
+    begun = list[str]()
     run.add("a", 100)
     run.add("b", 100)
     for _ in range(20):
@@ -134,7 +140,8 @@ def test_priority_and_deadlines_apply_only_within_a_tenant() -> None:
 
 def test_a_near_deadline_goes_first() -> None:
     run = Run(deadline_lead_s=24 * HOUR)
-    first, hurried = run.add("a", 2, priority=5), run.add("a", deadline=run.now + 48 * HOUR)
+    first = run.add("a", 2, priority=5)
+    hurried = run.add("a", deadline=run.now + 48 * HOUR)
     assert run.begin(1) == first[:1]
     run.now += 24 * HOUR
     assert run.begin(2) == [*hurried, first[1]]
@@ -174,12 +181,21 @@ def test_a_window_limits_the_identities_in_flight() -> None:
 @pytest.mark.parametrize(
     ("gpus", "waves", "expected"),
     [
-        (64, [], 64), (64, [64], 64), (64, [64, 64], 0),  # a batch
-        (64, [1] * 64, 64), (64, [1] * 65, 0), (65, [1] * 65, 65),  # enrolments, on a cluster that grows
-        (1, [1], 4), (1, [1, 1], 0), (1, [4], 0), (2, [4], 4),
-        (0, [], 16), (0, [1], 0), (0, [0], 0),
+        (64, [], 64),
+        (64, [64], 64),
+        (64, [64, 64], 0),  # a batch
+        (64, [1] * 64, 64),
+        (64, [1] * 65, 0),
+        (65, [1] * 65, 65),  # enrolments, on a cluster that grows
+        (1, [1], 4),
+        (1, [1, 1], 0),
+        (1, [4], 0),
+        (2, [4], 4),
+        (0, [], 16),
+        (0, [1], 0),
+        (0, [0], 0),
     ],
-)  # fmt: skip
+)
 def test_a_further_wave_starts_while_everyone_in_training_has_a_gpu(gpus, waves, expected) -> None:
     assert room(recipe.load("wan-480p"), gpus, waves) == expected
 
@@ -211,7 +227,8 @@ def test_people_who_enrol_at_random_wait_little_longer_than_one_person_alone(gpu
     assert simulated.busy == pytest.approx(busy, abs=0.02)
     assert simulated.ratio <= 1.3
     spread = waits("wan-480p", gpus, load)
-    median, p95 = spread.median / simulated.median, spread.p95 / simulated.p95
+    median = spread.median / simulated.median
+    p95 = spread.p95 / simulated.p95
     assert (median, p95) == pytest.approx(with_lending, abs=0.03)
     advice = "run `python -m benchmarks.bench_fleet --save` and `make docs`"
     for saved, current in zip(saved_waits("wan-480p", gpus, load), (spread, simulated), strict=True):
@@ -237,7 +254,8 @@ def test_a_run_takes_little_longer_than_its_gpus_must_work(people: int, gpus: in
 
 @pytest.mark.process_timing
 def test_the_simulation_gives_a_free_gpu_to_an_actor_before_a_trainer_as_ray_does() -> None:
-    gpus, order = Gpus(1), list[str]()
+    gpus = Gpus(1)
+    order = list[str]()
 
     async def work(name: str) -> None:
         order.append(name)

@@ -41,7 +41,8 @@ def test_the_paper_recipe_holds_the_papers_numbers() -> None:
 
 
 def test_each_model_is_used_as_its_authors_publish_it() -> None:
-    hunyuan, wan = recipe.load("hunyuan-480p"), recipe.load("wan-480p")
+    hunyuan = recipe.load("hunyuan-480p")
+    wan = recipe.load("wan-480p")
     for settings, fps, guidance, shift, tokens in ((hunyuan, 24, 6.0, 7.0, 256), (wan, 16, 5.0, 5.0, 512)):
         sampling = settings.sampling
         assert (sampling.fps, sampling.steps, sampling.guidance_scale, sampling.shift) == (fps, 50, guidance, shift)
@@ -88,13 +89,15 @@ def test_a_missing_recipe_names_the_nearest() -> None:
 
 
 def test_an_override_changes_the_value_and_the_hash() -> None:
-    plain, changed = recipe.load("face-world"), recipe.load("face-world", {"hpo.beta": 17})
+    plain = recipe.load("face-world")
+    changed = recipe.load("face-world", {"hpo.beta": 17})
     assert changed.hpo.beta == 17
     assert changed.sha256 != plain.sha256
 
 
 def test_resources_do_not_change_the_content_hash() -> None:
-    plain, moved = recipe.load("face-world"), recipe.load("face-world", {"resources.slots": 9})
+    plain = recipe.load("face-world")
+    moved = recipe.load("face-world", {"resources.slots": 9})
     assert moved.sha256 != plain.sha256
     assert moved.content_sha256 == plain.content_sha256
     assert recipe.load("face-world", {"hpo.beta": 17}).content_sha256 != plain.content_sha256

@@ -57,7 +57,8 @@ def test_the_hashes_are_those_of_version_0_1_0():
     ],
 )
 def test_a_key_changes_only_its_own_hashes(key, value, changed):
-    before, after = hashes(DEFAULTS), hashes(DEFAULTS.with_overrides({key: value}))
+    before = hashes(DEFAULTS)
+    after = hashes(DEFAULTS.with_overrides({key: value}))
     assert [name for name in before if before[name] != after[name]] == changed.split()
 
 

@@ -58,7 +58,8 @@ def test_every_difference_from_the_demo_has_a_reason():
 
 
 def test_the_trial_otherwise_learns_like_the_full_recipe():
-    trial, full = learning_settings("wan-trial"), learning_settings("wan-480p")
+    trial = learning_settings("wan-trial")
+    full = learning_settings("wan-480p")
     assert {key for key in full if trial[key] != full[key]} == TRIAL_CHANGES
 
 

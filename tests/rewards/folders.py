@@ -21,7 +21,8 @@ def _constant(name: str, values) -> onnx.NodeProto:
 
 def detector(path: Path) -> None:
     """Write a 64 x 64 SCRFD-style detector that finds grid-aligned 8 px red blocks and 16 px green blocks as faces."""
-    nodes, outputs = [_constant("pairs", np.int64([-1, 1])), _constant("scale", np.float32(40))], []
+    nodes = [_constant("pairs", np.int64([-1, 1])), _constant("scale", np.float32(40))]
+    outputs = []
     nodes.append(_constant("half", np.float32(0.5)))
     for stride, channel in ((8, 0), (16, 1), (32, None)):
         cells = (CANVAS // stride) ** 2
@@ -130,19 +131,35 @@ def semantics_folder(folder: Path, ten_is_one_token: bool = False) -> Path:
     torch.manual_seed(0)
     config = Qwen2_5_VLConfig(
         vision_config={
-            "depth": 1, "hidden_size": 16, "out_hidden_size": 32, "num_heads": 2, "intermediate_size": 16,
-            "patch_size": 4, "spatial_merge_size": 2, "temporal_patch_size": 2, "window_size": 16,
+            "depth": 1,
+            "hidden_size": 16,
+            "out_hidden_size": 32,
+            "num_heads": 2,
+            "intermediate_size": 16,
+            "patch_size": 4,
+            "spatial_merge_size": 2,
+            "temporal_patch_size": 2,
+            "window_size": 16,
             "fullatt_block_indexes": [0],
         },
         text_config={
-            "vocab_size": len(tokenizer), "hidden_size": 32, "intermediate_size": 32, "num_hidden_layers": 2,
-            "num_attention_heads": 2, "num_key_value_heads": 2, "max_position_embeddings": 512,
+            "vocab_size": len(tokenizer),
+            "hidden_size": 32,
+            "intermediate_size": 32,
+            "num_hidden_layers": 2,
+            "num_attention_heads": 2,
+            "num_key_value_heads": 2,
+            "max_position_embeddings": 512,
             "rope_parameters": {"rope_type": "default", "rope_theta": 10000.0, "mrope_section": [4, 2, 2]},
-            "bos_token_id": None, "eos_token_id": token("<|im_end|>"), "pad_token_id": token("<|endoftext|>"),
+            "bos_token_id": None,
+            "eos_token_id": token("<|im_end|>"),
+            "pad_token_id": token("<|endoftext|>"),
             "initializer_range": 0.5,
         },
-        image_token_id=token("<|image_pad|>"), video_token_id=token("<|video_pad|>"),
-        vision_start_token_id=token("<|vision_start|>"), vision_end_token_id=token("<|vision_end|>"),
-    )  # fmt: skip
+        image_token_id=token("<|image_pad|>"),
+        video_token_id=token("<|video_pad|>"),
+        vision_start_token_id=token("<|vision_start|>"),
+        vision_end_token_id=token("<|vision_end|>"),
+    )
     Qwen2_5_VLForConditionalGeneration(config).save_pretrained(folder)
     return folder

@@ -18,8 +18,10 @@ class Brightness(Reward):
 class Aesthetics(Brightness):
     name = "aesthetics"
     model = "hf://example/aesthetics"
-    cpus, gpus = 3, 0.1
-    parameters, parameter_bytes = 8 * 2**30, 2
+    cpus = 3
+    gpus = 0.1
+    parameters = 8 * 2**30
+    parameter_bytes = 2
 
     def setup(self):
         (self.folder / "head.json").read_text()

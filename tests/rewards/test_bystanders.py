@@ -71,9 +71,20 @@ class Studio:
 
     def clip(self, name, names, motion=1.0, **columns):
         clip = ScoredClip(
-            name, TRAINED_CLIP, "ada", "sft", "p", "a person at a market", 0, latents_uri=name, text_uri="text",
-            still_uri=f"{name}.still", motion_reward=motion, semantics_reward=5 + motion, **columns,
-        )  # fmt: skip
+            name,
+            TRAINED_CLIP,
+            "ada",
+            "sft",
+            "p",
+            "a person at a market",
+            0,
+            latents_uri=name,
+            text_uri="text",
+            still_uri=f"{name}.still",
+            motion_reward=motion,
+            semantics_reward=5 + motion,
+            **columns,
+        )
         return with_identity_reward([with_embeddings(clip, self.frames(*names), self, FPS)], self.references)[0]
 
 

@@ -211,7 +211,8 @@ def test_a_guarding_reward_must_score_half_of_a_checkpoints_clips(failures, tole
 
 @pytest.mark.parametrize("reward", [NAME, "motion"])
 def test_a_run_does_not_resume_with_other_reward_weights(reward, settings, tmp_path, monkeypatch):
-    run, folder = Run(str(tmp_path / "run")), tmp_path / "model"
+    run = Run(str(tmp_path / "run"))
+    folder = tmp_path / "model"
     if reward == NAME:
         monkeypatch.setattr(Brightness, "model", str(folder))
     else:

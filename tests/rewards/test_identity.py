@@ -92,7 +92,8 @@ def test_a_face_that_fills_the_picture_is_found_in_photos_and_clips_alike() -> N
     class Detector:
         """A fake detector that misses faces above 300 px, as SCRFD does."""
 
-        input_size, static_input_size = (640, 640), None
+        input_size = (640, 640)
+        static_input_size = None
 
         def detect(self, image: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
             side = int(image.any((1, 2)).sum())
@@ -101,12 +102,15 @@ def test_a_face_that_fills_the_picture_is_found_in_photos_and_clips_alike() -> N
             return np.array([[0, 0, side, side, 0.9]]), LANDMARKS[None] / 8 * side
 
     class Recogniser:
-        input_size, input_shape, output_shape = (112, 112), [None], (1, 4)
+        input_size = (112, 112)
+        input_shape = (None,)
+        output_shape = (1, 4)
 
         def get_feat(self, crops: list[np.ndarray]) -> np.ndarray:
             return np.ones((len(crops), 4))
 
-    model, portrait = IdentityReward(Detector(), Recogniser()), np.full((480, 480, 3), 99, np.uint8)
+    model = IdentityReward(Detector(), Recogniser())
+    portrait = np.full((480, 480, 3), 99, np.uint8)
     (face,) = model.detect(portrait)
     np.testing.assert_allclose(model.embed(portrait[None]), face.embedding[None])
 
@@ -182,7 +186,9 @@ def test_frames_are_rated_at_the_same_time_with_the_same_results(tmp_path, monke
     folder = real_faces.identity_folder(tmp_path / "sface")
     one, two = (IdentityReward.from_pretrained(folder, threads=1, parallel_frames=count) for count in (1, 2))
     frames = np.concatenate([inflate_photo(real_faces.photo(name), 1, 480, 832) for name in ("a1", "b1")])
-    expected, both_running, run = one.embed(frames), threading.Barrier(2), onnxruntime.InferenceSession.run
+    expected = one.embed(frames)
+    both_running = threading.Barrier(2)
+    run = onnxruntime.InferenceSession.run
 
     def run_together(*arguments):
         both_running.wait(60)

@@ -61,7 +61,8 @@ def test_no_face_makes_the_decoder_exceed_the_planned_pixels(world, monkeypatch)
     """This holds for large, late and fast faces, after their random jitter, in training and in steering."""
     likeness, _, _ = world
     face = np.array([[-5, -5], [5, -5], [0, 0], [-4, 5], [4, 5]], np.float32)
-    latents, shares = torch.empty(1, 1, 4, 1280 // likeness.spatial, 1280 // likeness.spatial), []
+    latents = torch.empty(1, 1, 4, 1280 // likeness.spatial, 1280 // likeness.spatial)
+    shares = []
 
     def record_size(window):
         frames = likeness.temporal * (window.shape[2] - 1) + 1
@@ -94,7 +95,8 @@ def test_look_through_respects_the_pixel_limit(world) -> None:
 def test_the_face_is_decoded_without_tiles_in_space_or_time(world) -> None:
     """Overlapping tiles would keep 30% more for the backward pass than the plan counts."""
     likeness, clip, embeddings = world
-    vae, latent_frames = likeness.autoencoder.pipeline.vae, []
+    vae = likeness.autoencoder.pipeline.vae
+    latent_frames = []
     latents = clip.latents[None, :, :1].repeat(1, 1, 6, 1, 1)  # longer than a temporal tile
     with vae.decoder.register_forward_pre_hook(lambda module, inputs: latent_frames.append(inputs[0].shape[2])):
         likeness(latents, [Look(5, (-1,), clip.landmarks[:1], generator(0))], torch.from_numpy(embeddings[:1]))

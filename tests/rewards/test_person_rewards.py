@@ -28,7 +28,8 @@ GUIDE = (Path(__file__).parents[2] / "docs/extending.md").read_text()
 
 
 class Shade(PersonReward):
-    name, tolerance = "shade", 10
+    name = "shade"
+    tolerance = 10
 
     def setup(self, scale=0):
         self.scale = scale
@@ -55,7 +56,8 @@ def run(settings, tmp_path, monkeypatch):
     stage = stages.scorer_of(Shade)(settings, run, "job")
 
     def score(name, kind, level, **columns):
-        uri, video = f"{name}.mp4", encode_mp4(np.full((5, 32, 32, 3), level, np.uint8), 8)
+        uri = f"{name}.mp4"
+        video = encode_mp4(np.full((5, 32, 32, 3), level, np.uint8), 8)
         columns |= {"video_uri": uri, "video_sha256": storage.write_bytes(run.path(uri), video)}
         rows.keep(run, list(stage.process([clip(name, kind, embeddings=[[1.0, 0.0]], **columns)])))
 
@@ -106,7 +108,8 @@ def test_unusable_features_fail_their_clip(settings, monkeypatch, features, prob
 
 
 def test_a_failed_photo_is_left_out_and_a_failed_comparison_is_recorded():
-    own, failed = clip("a", "V_t", extra_features={"shade": [1, 2]}), clip("b", "V_id", extra_errors={"shade": "dark"})
+    own = clip("a", "V_t", extra_features={"shade": [1, 2]})
+    failed = clip("b", "V_id", extra_errors={"shade": "dark"})
     assert Shade.with_score(own, [failed, own]).reward("shade") == 200
     assert Shade.with_score(own, [failed]).reward_error("shade") == "no photo has features: dark"
     longer = replace(own, extra_features={"shade": [1, 2, 3]})

@@ -37,10 +37,14 @@ def panned(picture: np.ndarray, frames: int, step: float) -> np.ndarray:
     height, width = picture.shape[:2]
     view = width - round(step * (frames - 1))
     image = Image.fromarray(picture)
-    return np.stack([
-        np.asarray(image.resize((view, height), Image.Resampling.BICUBIC, box=(step * t, 0, step * t + view, height)))
-        for t in range(frames)
-    ])  # fmt: skip
+    return np.stack(
+        [
+            np.asarray(
+                image.resize((view, height), Image.Resampling.BICUBIC, box=(step * t, 0, step * t + view, height))
+            )
+            for t in range(frames)
+        ]
+    )
 
 
 def test_one_face_is_found_where_there_is_one(model) -> None:
@@ -100,7 +104,8 @@ def row(tmp_path, **pictures: np.ndarray) -> ManifestRow:
 
 def test_photos_of_strangers_two_faces_or_no_face_are_flagged(model, tmp_path) -> None:
     settings = recipe.load("hunyuan-480p", {"identities.min_photos": 2, "identities.outlier_similarity": 0.3})
-    astronaut, pair = sample_picture("astronaut"), np.concatenate([photo("b1"), photo("b1")], axis=1)
+    astronaut = sample_picture("astronaut")
+    pair = np.concatenate([photo("b1"), photo("b1")], axis=1)
     pictures = {
         "first": photo("b1"),
         "second": photo("b2"),
@@ -122,7 +127,8 @@ def test_face_metrics_of_a_clip_of_a_real_person(model, embeddings) -> None:
     clip = panned(photo("b1"), 3, 12.0)
     hidden = clip.copy()
     hidden[2] = 127  # the face is gone in one of three frames
-    same_person, stranger = embeddings["b2"][None], embeddings["a2"][None]
+    same_person = embeddings["b2"][None]
+    stranger = embeddings["a2"][None]
     metrics = Metrics([FaceMetrics(model)], model)
     right, wrong, gone = metrics.measure_many(
         [Sample(clip, 8, "", same_person), Sample(clip, 8, "", stranger), Sample(hidden, 8, "", same_person)]

@@ -28,7 +28,9 @@ class Network:
     """Builds an ONNX file with random weights, one node at a time."""
 
     def __init__(self) -> None:
-        self.nodes, self.weights, self.random = [], {}, np.random.default_rng(0)
+        self.nodes = []
+        self.weights = {}
+        self.random = np.random.default_rng(0)
 
     def add(self, operator: str, *inputs: str | np.ndarray, **options) -> str:
         names = []
@@ -76,11 +78,13 @@ class Network:
 
 def resnet_100(path: Path, width: int) -> Path:
     """Write a ResNet-100 with antelopev2's layout. The published model has `width` 64."""
-    network, in_channels = Network(), width
+    network = Network()
+    in_channels = width
     x = network.add("PRelu", network.conv("data", width, 3), network.normal(width, 1, 1, scale=0.25))
     for stage, blocks in enumerate([3, 13, 30, 3]):
         for block in range(blocks):
-            out_channels, stride = width << stage, {"strides": [1 + (block == 0)] * 2}
+            out_channels = width << stage
+            stride = {"strides": [1 + (block == 0)] * 2}
             inner = network.conv(network.batch_norm(x, in_channels), out_channels, in_channels)
             inner = network.add("PRelu", inner, network.normal(out_channels, 1, 1, scale=0.25))
             inner = network.conv(inner, out_channels, out_channels, gain=0.2, **stride)
@@ -141,7 +145,8 @@ def test_people_of_the_face_world_have_insightfaces_embeddings(world) -> None:
 
 def test_real_people_are_distinguished(tmp_path) -> None:
     folder = real_faces.identity_folder(tmp_path / "real")
-    recogniser, faces = Recogniser.from_pretrained(folder), IdentityReward.from_pretrained(folder)
+    recogniser = Recogniser.from_pretrained(folder)
+    faces = IdentityReward.from_pretrained(folder)
     a1, a2, b1 = (assert_agree(recogniser, faces, real_faces.photo(name)) for name in ("a1", "a2", "b1"))
     assert a1 @ a2 > 0.55
     assert max(a1 @ b1, a2 @ b1) < 0.35
@@ -150,7 +155,8 @@ def test_real_people_are_distinguished(tmp_path) -> None:
 @pytest.mark.parametrize("width", [8, pytest.param(64, marks=pytest.mark.soak)])
 def test_a_resnet_100_as_antelopev2_publishes_it(tmp_path, width: int) -> None:
     file = resnet_100(identity_folder(tmp_path / "antelopev2") / "recognizer.onnx", width)
-    recogniser, crops = Recogniser.from_pretrained(file.parent), noise(1)
+    recogniser = Recogniser.from_pretrained(file.parent)
+    crops = noise(1)
     expected = by_onnxruntime(file, crops)
     np.testing.assert_allclose(recogniser.embed_crops(crops), expected, atol=1e-5 * np.linalg.norm(expected))
 
@@ -170,7 +176,8 @@ FLAT = {
 
 @pytest.mark.parametrize("flat", FLAT)
 def test_every_operator_matches_onnxruntime(tmp_path, flat: str) -> None:
-    network, (flatten, batch) = Network(), FLAT[flat]
+    network = Network()
+    (flatten, batch) = FLAT[flat]
     x = network.add("Mul", network.add("Sub", "data", np.float32(0.1), name="Sub"), np.float32(0.9), name="Mul")
     x = network.conv(x, 8, 3, strides=[2, 2], dilations=[2, 2], pads=[2] * 4)
     slopes = network.add("Reshape", network.normal(8), np.int64([1, 8, 1, 1]))  # as MXNet exports them
@@ -191,7 +198,8 @@ def test_every_operator_matches_onnxruntime(tmp_path, flat: str) -> None:
     used = {node.op_type for node in network.nodes}
     assert OPERATORS.keys() - used <= {"Flatten", "Gather", "Shape", "Concat"}
     file = network.save(identity_folder(tmp_path / "faces") / "recognizer.onnx", 12, batch)
-    recogniser, crops = Recogniser.from_pretrained(file.parent), noise(3)
+    recogniser = Recogniser.from_pretrained(file.parent)
+    crops = noise(3)
     session = onnxruntime.InferenceSession(str(file), providers=["CPUExecutionProvider"])
     expected = np.concatenate([session.run(None, {"data": crop[None].numpy()})[0] for crop in crops])
     # Float32 rounding alone reaches 1.1e-5 of the largest value on some CPUs.

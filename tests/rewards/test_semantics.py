@@ -68,7 +68,8 @@ def test_a_certain_answer_gives_exactly_that_rating(rating: int) -> None:
 
 def test_vanishing_probabilities_still_give_a_rating() -> None:
     row = np.full(12, -2000.0)
-    row[3], row[4] = -1000.0, -1000.0
+    row[3] = -1000.0
+    row[4] = -1000.0
     assert expected_rating({(): row, (1,): row}, TWO_TOKENS) == pytest.approx(3.5)
 
 
@@ -95,14 +96,17 @@ def brute_force(model: SemanticsReward, inputs) -> np.ndarray:
     tokenizer = model.processor.tokenizer
     result = []
     for rating in range(1, 11):
-        ids, mask, types = inputs["input_ids"], inputs["attention_mask"], inputs["mm_token_type_ids"]
+        ids = inputs["input_ids"]
+        mask = inputs["attention_mask"]
+        types = inputs["mm_token_type_ids"]
         probability = 1.0
         for token in tokenizer(str(rating), add_special_tokens=False)["input_ids"]:
             given = {**inputs, "input_ids": ids, "attention_mask": mask, "mm_token_type_ids": types}
             with torch.no_grad():
                 probability *= float(model.model(**given).logits[0, -1].softmax(-1)[token])
             ids = torch.cat([ids, torch.tensor([[token]])], 1)
-            mask, types = torch.cat([mask, mask[:, :1]], 1), torch.cat([types, types[:, :1] * 0], 1)
+            mask = torch.cat([mask, mask[:, :1]], 1)
+            types = torch.cat([types, types[:, :1] * 0], 1)
         result.append(probability)
     values = np.array(result)
     if len(model.answers[9]) == 2:

@@ -51,7 +51,8 @@ def test_the_recognisers_distinguish_unseen_people(name: str, people, clips) -> 
         [[identity_reward(embedded, r) for r in references] for embedded in (model.embed(c) for c in clips.frames)],
         dtype=float,
     )
-    same_person, others = np.diag(rewards), rewards[~np.eye(PEOPLE, dtype=bool)]
+    same_person = np.diag(rewards)
+    others = rewards[~np.eye(PEOPLE, dtype=bool)]
     assert same_person.mean() > others.mean() + 0.3
     assert (rewards.argmax(1) == np.arange(PEOPLE)).mean() >= 0.8
     empty = render_scene(np.arange(4), np.arange(4), 48)
@@ -84,7 +85,8 @@ def test_the_metrics_flow_is_the_true_motion(clips) -> None:
 @shipped("prompt")
 def test_right_prompts_are_rated_above_wrong_ones(clips) -> None:
     model = SemanticsReward.from_pretrained(resolve("world:prompt"), frames=SETTINGS.rewards.semantics_frames)
-    right, wrong = [], []
+    right = []
+    wrong = []
     for frames, action, place in zip(clips.frames, clips.actions, clips.places):
         right.append(model.score(frames, caption(int(action), int(place)), 8))
         wrong.append(model.score(frames, caption((int(action) + 3) % len(ACTIONS), int(place)), 8))
@@ -116,7 +118,8 @@ def test_the_classifier_recognises_the_action_and_the_place(clips) -> None:
     labels = [(int(action), int(place)) for action, place in zip(clips.actions, clips.places)]
     prompts = [caption(a, p, variant=1) for a, p in labels] + [caption((a + 3) % 8, p) for a, p in labels]
     rows = metrics.measure_many([Sample(f, 8, prompt) for f, prompt in zip([*clips.frames, *clips.frames], prompts)])
-    right, wrong = rows[: len(labels)], rows[len(labels) :]
+    right = rows[: len(labels)]
+    wrong = rows[len(labels) :]
     assert np.mean([row["prompt_score"] for row in right]) > 0.7
     assert np.mean([row["prompt_score"] for row in wrong]) < 0.2
     assert [row["action"] for row in right] == [1.0] * len(labels)

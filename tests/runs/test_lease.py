@@ -125,7 +125,9 @@ def test_a_driver_stops_after_several_others_took_over(run: Run) -> None:
 
 @pytest.mark.process_timing
 def test_only_one_of_many_simultaneous_drivers_gets_the_lease(run: Run) -> None:
-    ready, taken, rejected = threading.Barrier(6), [], []
+    ready = threading.Barrier(6)
+    taken = []
+    rejected = []
 
     def start() -> None:
         ready.wait()
@@ -164,7 +166,10 @@ def test_a_driver_stops_if_it_cannot_write_heartbeats_for_a_lease_period(
 @pytest.mark.parametrize("is_checked", [True, False])
 def test_a_hanging_heartbeat_blocks_neither_check_nor_release(run, monkeypatch, is_checked):
     monkeypatch.setattr(lease, "_MIN_WAIT_S", 0)
-    held, hangs, responds, exists = Lease.take(run, LEASE_S), threading.Event(), threading.Event(), storage.exists
+    held = Lease.take(run, LEASE_S)
+    hangs = threading.Event()
+    responds = threading.Event()
+    exists = storage.exists
     monkeypatch.setattr(storage, "exists", lambda location: hangs.set() or (responds.wait(30) and exists(location)))
     assert hangs.wait(30)
     before = storage.fingerprints(run.location)
@@ -181,7 +186,8 @@ def test_a_hanging_heartbeat_blocks_neither_check_nor_release(run, monkeypatch, 
 
 @pytest.mark.process_timing
 def test_a_takeover_during_a_slow_heartbeat_is_noticed(run, monkeypatch):
-    held, write = stop_heartbeat(Lease.take(run, LEASE_S)), storage.write_json
+    held = stop_heartbeat(Lease.take(run, LEASE_S))
+    write = storage.write_json
 
     def write_slowly(location, content):
         threading.Event().wait(LEASE_S)

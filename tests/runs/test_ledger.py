@@ -25,8 +25,10 @@ def test_a_reader_sees_only_flushed_changes(run: Run) -> None:
     writer.flush()
     writer.add_seconds("ada", sft=2.0, hpo=1.0)
     writer.add_seconds("ada", sft=0.5)
-    assert ledger.read(run) == {**writer.records, "ada": ledger.Record(
-        "ada", "studio", ledger.RUNNING, attempts={"sft": 1.0}, deadline=12.5)}  # fmt: skip
+    assert ledger.read(run) == {
+        **writer.records,
+        "ada": ledger.Record("ada", "studio", ledger.RUNNING, attempts={"sft": 1.0}, deadline=12.5),
+    }
     writer.close()
     assert ledger.read(run)["ada"].seconds == {"sft": 2.5, "hpo": 1.0}
 
@@ -82,7 +84,9 @@ def test_changes_of_a_failed_write_are_written_later(run: Run, monkeypatch: pyte
 
 def test_a_reader_retries_when_its_files_were_merged(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ledger, "_MERGED", 3)
-    writer, original_read, interruptions = Ledger(run, 1, every_s=0), ledger._read, []
+    writer = Ledger(run, 1, every_s=0)
+    original_read = ledger._read
+    interruptions = []
 
     def change(times: int) -> None:
         for _ in range(times):

@@ -28,9 +28,15 @@ def after(*events: lifecycle.Event) -> Record | None:
 
 @pytest.mark.parametrize(
     "late",
-    [lifecycle.Finished(4.0), lifecycle.Failed(MagicIDError("a", "b"), 4.0), lifecycle.Requeued(), LISTED,
-     lifecycle.Started(4.0), lifecycle.Progressed("hpo", 1, 2)],
-)  # fmt: skip
+    [
+        lifecycle.Finished(4.0),
+        lifecycle.Failed(MagicIDError("a", "b"), 4.0),
+        lifecycle.Requeued(),
+        LISTED,
+        lifecycle.Started(4.0),
+        lifecycle.Progressed("hpo", 1, 2),
+    ],
+)
 def test_a_cancellation_outlasts_late_events_and_their_time_is_still_charged(late):
     cancelled = (LISTED, lifecycle.Started(2.0), lifecycle.Cancelled(3.0))
     assert after(*cancelled, late) == after(*cancelled)

@@ -57,7 +57,8 @@ def models():
 @pytest.fixture
 def replica(bench, models):
     """A worker whose adapters change nothing. `run_next` returns the outcome of the next job."""
-    endpoint, metrics = bench.endpoint, FakeMetrics()
+    endpoint = bench.endpoint
+    metrics = FakeMetrics()
     metrics.cache = lambda _: None
     judge = Judge(models[1].faces, DEMO.evaluation.same_person, endpoint.run)
     clips = ClipWriter(endpoint.settings.clips_location, BASE_SHA256, endpoint.signer)

@@ -24,7 +24,8 @@ class Deployment:
     """A client of the deployed endpoint. `log` is the Ray head's log, which a timeout shows."""
 
     def __init__(self, client: httpx.Client, log: Path) -> None:
-        self.client, self._log = client, log
+        self.client = client
+        self._log = log
 
     def get(self, path: str, until: Callable[[httpx.Response], bool] = lambda response: True) -> httpx.Response:
         """Repeat a request until its response has the status 200 and satisfies `until`."""
@@ -54,7 +55,8 @@ class Deployment:
 @contextmanager
 def deployed(head: dict[str, str], log: Path, folder: Path, tenant: str, **settings: str) -> Iterator[Deployment]:
     """Deploy the shipped configuration with these settings and its data in `folder`, and yield a client of `tenant`."""
-    database, (port,) = f"sqlite:///{folder / 'records.sqlite'}", free_ports(1)
+    database = f"sqlite:///{folder / 'records.sqlite'}"
+    (port,) = free_ports(1)
     config = yaml.safe_load((ROOT / "serve/config.yaml").read_text())
     config["http_options"] |= {"host": "127.0.0.1", "port": port}
     arguments = config["applications"][0]["args"]

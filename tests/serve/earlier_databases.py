@@ -34,7 +34,8 @@ def _first_release_database(database_url: str) -> Database:
 
 
 def _database_at_revision(database_url: str, revision: str) -> Database:
-    opened, config = _first_release_database(database_url), Config()
+    opened = _first_release_database(database_url)
+    config = Config()
     config.set_main_option("script_location", str(Path(migrations.__file__).parent))
     with opened.session() as connection:
         config.attributes["connection"] = connection

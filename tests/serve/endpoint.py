@@ -90,7 +90,8 @@ class Endpoint:
         self.settings = ServeSettings.model_validate(
             {"recipe": BASE, "adapters": self.run, "data": str(folder / "data"), **values}
         )
-        self.ada, self.bruno = publish(self.run, "ada", "team-a"), publish(self.run, "bruno", "team-b")
+        self.ada = publish(self.run, "ada", "team-a")
+        self.bruno = publish(self.run, "bruno", "team-b")
         self.database = migrated_database(self.settings.database_url)
         self.jobs = JobStore(
             self.database,
@@ -99,13 +100,16 @@ class Endpoint:
             retention_s=self.settings.retention_s,
             max_queued=self.settings.max_queued,
         )
-        self.tenants, self.audit = TenantStore(self.database), AuditLog(self.database)
+        self.tenants = TenantStore(self.database)
+        self.audit = AuditLog(self.database)
         self.keys = {name: self.tenants.add(name) for name in ("team-a", "team-b")}
         self.keys["root"] = self.tenants.add("root", admin=True)
         self.engine = EngineStatus(1)
-        self.signer, self.links = open_signer(self.settings), Links(self.database)
+        self.signer = open_signer(self.settings)
+        self.links = Links(self.database)
         limits = EnrolmentLimits(self.settings.max_identities, self.settings.max_trainings, min_photos=3)
-        self.enrolments, self.photos = EnrolmentStore(self.database, base, limits), PhotoStore(self.database, 20)
+        self.enrolments = EnrolmentStore(self.database, base, limits)
+        self.photos = PhotoStore(self.database, 20)
         self.photo_checks = photo_checks or InProcessPhotoChecks(recipe.load(BASE))
         self.catalog = Catalog(self.run, base, BASE_SHA256, refresh_s=0, is_enrolled=self.enrolments.has)
         self.deleter = Deleter(self.settings, self.database, self.jobs, self.tenants, self.enrolments, self.photos, 0)

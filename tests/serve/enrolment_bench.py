@@ -51,7 +51,9 @@ class FakeJob:
     """Counts submissions. The job counts as running until the test says otherwise."""
 
     def __init__(self):
-        self.submissions, self.running, self.reachable = 0, False, True
+        self.submissions = 0
+        self.running = False
+        self.reachable = True
 
     def is_running(self):
         if not self.reachable:
@@ -69,7 +71,9 @@ class Bench:
     def __init__(self, folder: Path, photo_checks=None, **settings):
         settings = {"enrolment": True, "webhook_secret": "whsec_" + "A" * 40, **settings}
         self.endpoint = Endpoint(folder, photo_checks or FakePhotoChecks(), **settings)
-        self.run, self.job, self.lacks_gpus = Run(self.endpoint.run), FakeJob(), False
+        self.run = Run(self.endpoint.run)
+        self.job = FakeJob()
+        self.lacks_gpus = False
         self.clock = Clock()
         self.clock.now = self.endpoint.database.clock()
         self.endpoint.enrolments.clock = self.clock
@@ -82,10 +86,14 @@ class Bench:
 
     def restart_dispatcher(self):
         self.reconciler = Reconciler(
-            self.endpoint.enrolments, self.endpoint.photos, self.run, self.job,
-            max_attempts=self.endpoint.settings.training_attempts, catalog_s=CATALOG_S,
+            self.endpoint.enrolments,
+            self.endpoint.photos,
+            self.run,
+            self.job,
+            max_attempts=self.endpoint.settings.training_attempts,
+            catalog_s=CATALOG_S,
             lacks_gpus=lambda: self.lacks_gpus,
-        )  # fmt: skip
+        )
         self._resume_deletions_at = 0.0
 
     def reconcile(self, after_s: float = 0):
@@ -126,7 +134,8 @@ class Bench:
 
     def store_still(self, identity: str, step: int, image, likeness: float | None):
         """Store a PIL image as the only still of an SFT step, as the job does."""
-        file, uri = io.BytesIO(), stills.image_uri(identity, step, 1)
+        file = io.BytesIO()
+        uri = stills.image_uri(identity, step, 1)
         image.save(file, "JPEG")
         storage.write_bytes(self.run.path(uri), file.getvalue())
         stills.store(self.run, identity, stills.StillSet(step, [stills.Still("a person nods", uri, likeness)]))

@@ -21,10 +21,13 @@ from tests.serve.worker_bench import FakeClipWriter, FakeMetrics
 class Sampler:
     """Each call takes one second of `clock`. The `on_*` hooks let a test inject faults."""
 
-    max_batch, swaps = 4, 0
+    max_batch = 4
+    swaps = 0
 
     def __init__(self):
-        self.clock, self.rows, self.admitted = 0.0, {}, []
+        self.clock = 0.0
+        self.rows = {}
+        self.admitted = []
         self.on_admit = self.on_step = self.on_decode = lambda *_: None
 
     def admit(self, key, request, *_, **__):
@@ -57,9 +60,12 @@ class Replica:
     """A database, a run with ada's adapter, and a worker that `start` creates."""
 
     def __init__(self, folder):
-        self.run, self.clock = str(folder), Clock()
+        self.run = str(folder)
+        self.clock = Clock()
         self.database = migrated_database(f"sqlite:///{folder}/records.sqlite")
-        self.jobs, self.sampler, self.clips = open_store(self.database, self.clock), Sampler(), FakeClipWriter()
+        self.jobs = open_store(self.database, self.clock)
+        self.sampler = Sampler()
+        self.clips = FakeClipWriter()
         tensors = {f"transformer.proj.lora_{side}.weight": torch.ones(1, 2) for side in "AB"}
         manifest = AdapterManifest("b" * 64, "", 1, 1.0, consent="form 1")
         version = adapters.publish(self.run, "ada", adapters.to_bytes(tensors, 1, 1.0), manifest).version

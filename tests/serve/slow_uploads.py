@@ -16,7 +16,9 @@ class Upload:
     """A request body that counts how many of its bytes the server has asked for."""
 
     def __init__(self, size: int, proceed: asyncio.Event | None = None) -> None:
-        self.size, self.read, self._proceed = size, 0, proceed
+        self.size = size
+        self.read = 0
+        self._proceed = proceed
 
     async def __aiter__(self) -> AsyncIterator[bytes]:
         while self.read < self.size:

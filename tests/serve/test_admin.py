@@ -25,7 +25,8 @@ def without_key_cache_wait(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_tenant_is_added_used_granted_and_removed(tmp_path: Path) -> None:
-    setting, run = f"data={tmp_path}", CliRunner().invoke
+    setting = f"data={tmp_path}"
+    run = CliRunner().invoke
     added = run(app, ["add", "team-a", setting, "--weight", "2", "--max-open", "7"])
     assert added.exit_code == 0, added.output
     key = added.stdout.strip()
@@ -62,7 +63,8 @@ def test_a_tenant_is_added_used_granted_and_removed(tmp_path: Path) -> None:
 
 
 def test_rotate_prints_only_the_new_key_and_keeps_the_tenants_settings(tmp_path: Path) -> None:
-    setting, run = f"data={tmp_path}", CliRunner().invoke
+    setting = f"data={tmp_path}"
+    run = CliRunner().invoke
     old = run(app, ["add", "team-a", setting, "--weight", "2"]).stdout.strip()
     assert run(app, ["set", "team-a", setting, "--max-open", "7", "--gpu-seconds-per-month", "inf"]).exit_code == 0
     kept = run(app, ["rotate", "team-a", setting, "--keep", "12h"])
@@ -88,13 +90,15 @@ def test_rotate_prints_only_the_new_key_and_keeps_the_tenants_settings(tmp_path:
 def test_remove_finishes_or_cancels_the_tenants_queue_as_chosen(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    setting, run = f"data={tmp_path}", CliRunner().invoke
+    setting = f"data={tmp_path}"
+    run = CliRunner().invoke
     jobs = open_jobs(ServeSettings(data=str(tmp_path)))
 
     def left(*arguments: str, **options: Any) -> tuple[int, str]:
         """Remove a tenant with one running and one queued video. Return the exit code and the videos' states."""
         run(app, ["add", "team-a", setting])
-        running, waiting = make_job(jobs, "team-a"), make_job(jobs, "team-a")
+        running = make_job(jobs, "team-a")
+        waiting = make_job(jobs, "team-a")
         claim(jobs)
         done = run(app, ["remove", "team-a", setting, *arguments], **options)
         videos = [jobs.get(job.id, None) for job in (running, waiting)]
@@ -110,7 +114,8 @@ def test_remove_finishes_or_cancels_the_tenants_queue_as_chosen(
 
 
 def test_the_queue_of_a_removed_tenant_can_be_cancelled_later(tmp_path: Path) -> None:
-    setting, run = f"data={tmp_path}", CliRunner().invoke
+    setting = f"data={tmp_path}"
+    run = CliRunner().invoke
     jobs = open_jobs(ServeSettings(data=str(tmp_path)))
     run(app, ["add", "team-a", setting])
     waiting = make_job(jobs, "team-a")
@@ -121,7 +126,8 @@ def test_the_queue_of_a_removed_tenant_can_be_cancelled_later(tmp_path: Path) ->
 
 
 def test_reusing_a_removed_tenants_name_prints_a_warning(tmp_path: Path) -> None:
-    setting, run = f"data={tmp_path}", CliRunner().invoke
+    setting = f"data={tmp_path}"
+    run = CliRunner().invoke
     run(app, ["add", "team-a", setting])
     assert run(app, ["remove", "team-a", setting]).output == "", "an empty queue needs no prompt"
     again = run(app, ["add", "team-a", setting])

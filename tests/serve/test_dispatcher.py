@@ -307,9 +307,13 @@ def test_deletions_and_the_reconciler_do_not_wait_for_each_other(tmp_path: Path)
     bench = Bench(tmp_path)
     both_running = threading.Barrier(3, timeout=20)
     subject = Dispatcher(
-        bench.settings, bench.jobs, bench.call, lambda: None,
-        reconcile_enrolments=both_running.wait, resume_deletions=both_running.wait,
-    )  # fmt: skip
+        bench.settings,
+        bench.jobs,
+        bench.call,
+        lambda: None,
+        reconcile_enrolments=both_running.wait,
+        resume_deletions=both_running.wait,
+    )
 
     async def run() -> None:
         task = asyncio.create_task(subject.run())

@@ -187,7 +187,8 @@ magicid.errors.MagicIDError: torch cannot use CUDA — see whether `nvidia-smi` 
 
 @pytest.mark.process_timing
 def test_the_banner_waits_until_requests_reach_the_api() -> None:
-    app, statuses = FastAPI(), [503, 503, 200]
+    app = FastAPI()
+    statuses = [503, 503, 200]
     app.get("/healthz")(lambda: Response(status_code=statuses.pop(0)))
     with Server(app) as server:
         local.wait_until_open(int(server.address.rpartition(":")[2]))

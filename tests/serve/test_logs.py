@@ -33,7 +33,8 @@ def read_logs() -> Iterator[Any]:
     logs.set_up("INFO", stream)
     yield lambda: [json.loads(line) for line in stream.getvalue().splitlines()]
     for logger, (handlers, propagate, level) in zip(loggers, before):
-        logger.handlers, logger.propagate = handlers, propagate
+        logger.handlers = handlers
+        logger.propagate = propagate
         logger.setLevel(level)
 
 
@@ -46,10 +47,17 @@ def test_a_request_is_logged_as_one_line_with_its_id(tmp_path: Path, read_logs: 
         client.get("/v1/videos/video_none?key=sk-1", headers=headers)
     first, second = read_logs()
     assert first | {"time": "", "ms": 0} == {
-        "time": "", "level": "INFO", "logger": "magicid.serve", "message": first["message"], "method": "POST",
-        "route": "/v1/videos", "status": 200, "ms": 0, "tenant": "team-a",
+        "time": "",
+        "level": "INFO",
+        "logger": "magicid.serve",
+        "message": first["message"],
+        "method": "POST",
+        "route": "/v1/videos",
+        "status": 200,
+        "ms": 0,
+        "tenant": "team-a",
         "request_id": response.headers["x-request-id"],
-    }  # fmt: skip
+    }
     assert (second["route"], second["status"]) == ("/v1/videos/{video_id}", 404)
     everything = json.dumps([first, second])
     assert SECRET not in everything

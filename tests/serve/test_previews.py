@@ -59,7 +59,8 @@ def test_the_images_go_with_their_video(site, end):
 
 
 def test_a_deletion_during_the_rendering_leaves_no_image(site, monkeypatch):
-    video_id, render = site.video("ada"), previews._thumbnail
+    video_id = site.video("ada")
+    render = previews._thumbnail
 
     def delete_and_render(*arguments):
         ok(site.a.delete(f"/v1/videos/{video_id}"))

@@ -78,7 +78,8 @@ def test_a_failing_database_or_disk_is_reported_everywhere(
     failing: set[str],
     cause: str,
 ) -> None:
-    now, later = time.monotonic, [0]
+    now = time.monotonic
+    later = [0]
     monkeypatch.setattr(readiness.time, "monotonic", lambda: now() + later[0])
     checks = ReadinessChecks(endpoint.database, endpoint.settings.clips_location, lambda: endpoint.engine)
     checks.log_changes()
@@ -109,7 +110,8 @@ def test_other_callers_do_not_wait_for_unresponsive_storage(
     endpoint: Endpoint, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     checks = ReadinessChecks(endpoint.database, endpoint.settings.clips_location, lambda: endpoint.engine)
-    check_started, may_respond = threading.Event(), threading.Event()
+    check_started = threading.Event()
+    may_respond = threading.Event()
 
     def hang(location: str) -> None:
         check_started.set()
@@ -141,7 +143,8 @@ def test_a_failed_request_is_logged_with_the_databases_message(caplog: pytest.Lo
 @pytest.mark.process_timing
 @pytest.mark.parametrize("failure", [DATABASE, CLIPS, readiness.MODERATION])
 def test_a_hanging_check_counts_as_failed_until_it_ends(endpoint, monkeypatch, failure):
-    now, may_respond = 0, threading.Event()
+    now = 0
+    may_respond = threading.Event()
     monkeypatch.setattr(readiness, "time", SimpleNamespace(monotonic=lambda: now))
 
     def check(name):

@@ -25,7 +25,10 @@ QUIET = ["a", ""] * 20  # These requests never overlap.
 
 async def simulate(queue, clock, arrivals, per_second=1):
     """Send each second's requests to a classifier that needs a second. Return the accepted and the refused."""
-    accepted, refused, started, requests = [], [], [], []
+    accepted = []
+    refused = []
+    started = []
+    requests = []
 
     async def request(tenant):
         sent_at = clock.now
@@ -72,7 +75,8 @@ def test_a_queue_remembers_that_its_work_does_not_run_in_parallel(clock):
 
 
 def test_long_tasks_do_not_start_together_in_the_hope_that_they_run_in_parallel(clock):
-    queue, started = WorkQueue("checks", 32, 8, clock=clock), []
+    queue = WorkQueue("checks", 32, 8, clock=clock)
+    started = []
 
     async def request(tenant):
         async with queue.turn(tenant, 25):
@@ -94,7 +98,9 @@ def test_tenants_take_turns(clock):
 
 
 def test_abandoned_work_keeps_its_slot_until_it_ends_and_waiting_work_never_starts():
-    queue, gate, done = WorkQueue("checks", 1, 1), threading.Event(), []
+    queue = WorkQueue("checks", 1, 1)
+    gate = threading.Event()
+    done = []
 
     async def scenario():
         abandoned = await queue.start("a", lambda: done.append("started") or gate.wait(60), 0.01)
@@ -110,7 +116,9 @@ def test_abandoned_work_keeps_its_slot_until_it_ends_and_waiting_work_never_star
 
 
 def test_waiting_thumbnails_hold_no_request_thread(tmp_path, monkeypatch):
-    bench, gate, render = Bench(tmp_path), threading.Event(), previews._thumbnail
+    bench = Bench(tmp_path)
+    gate = threading.Event()
+    render = previews._thumbnail
     cached, new = (f"/v1/videos/{finished(bench, bench.a)}/content?variant=thumbnail" for _ in range(2))
     bench.a.get(cached).raise_for_status()
     monkeypatch.setattr(previews, "_thumbnail", lambda *arguments: gate.wait(60) and render(*arguments))
@@ -132,8 +140,11 @@ def test_waiting_thumbnails_hold_no_request_thread(tmp_path, monkeypatch):
 
 
 def test_the_idle_dispatcher_does_not_read_the_stored_videos(tmp_path):
-    bench, ticks, counts = Bench(tmp_path), [], []
-    video, database = finished(bench, bench.a), bench.endpoint.database
+    bench = Bench(tmp_path)
+    ticks = []
+    counts = []
+    video = finished(bench, bench.a)
+    database = bench.endpoint.database
     sa.event.listen(
         database.engine, "checkout", lambda sqlite, *_: sqlite.set_progress_handler(lambda: ticks.append(1), 10)
     )

@@ -245,7 +245,8 @@ def test_two_senders_at_once_send_a_message_once(
 ) -> None:
     for _ in range(10):
         finish(receiver.url)
-    start, acknowledged = threading.Barrier(2), []
+    start = threading.Barrier(2)
+    acknowledged = []
 
     def send() -> None:
         sender = open_sender(database, clock)
@@ -304,7 +305,8 @@ def test_a_name_is_looked_up_once_and_all_its_addresses_are_checked(
 
 @pytest.mark.process_timing
 def test_a_slow_name_server_delays_no_other_tenant(database, clock, receiver, finish, monkeypatch):
-    slow_lookups, release = [], threading.Event()
+    slow_lookups = []
+    release = threading.Event()
 
     def resolve(host, port, *_, **__):
         if host.endswith(".slow.test"):
@@ -366,8 +368,14 @@ def test_public_addresses(address: str, public: bool) -> None:
 
 @pytest.mark.parametrize(
     "url",
-    ["https://example.com/hook", "http://example.com:8080/x?y=1", "https://8.8.8.8/", "https://bücher.example/", "https://[2606:4700::1]/"],
-)  # fmt: skip
+    [
+        "https://example.com/hook",
+        "http://example.com:8080/x?y=1",
+        "https://8.8.8.8/",
+        "https://bücher.example/",
+        "https://[2606:4700::1]/",
+    ],
+)
 def test_urls_that_may_be_called(url: str) -> None:
     check_url(url)
 

@@ -27,10 +27,26 @@ def store_people(bench: Bench) -> None:
         }
         likenesses = [0.9] * 8 + [0.1 if name == "chidi" else 0.9] * 4
         rows = [
-            MetricRow("c", name, "hpo", "p", seed, face, 1, 1, 1, 8, 13, 48, 48, None,
-                      adapter_sha256=adapter.sha256, **columns)
+            MetricRow(
+                "c",
+                name,
+                "hpo",
+                "p",
+                seed,
+                face,
+                1,
+                1,
+                1,
+                8,
+                13,
+                48,
+                48,
+                None,
+                adapter_sha256=adapter.sha256,
+                **columns,
+            )
             for seed, face in enumerate(likenesses)
-        ]  # fmt: skip
+        ]
         run.append(f"evaluation/{name}", rows, MetricRow)
         state = {"dana": "running", "eve": "failed"}.get(name, "done")
         bench.record(name, state=state, adapter=adapter.version, problem=f"cannot read {run.location}")

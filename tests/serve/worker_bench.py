@@ -50,7 +50,8 @@ class PausableSampler(BatchSampler):
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
-        self.unpaused, self.step_permits = threading.Event(), threading.Semaphore(0)
+        self.unpaused = threading.Event()
+        self.step_permits = threading.Semaphore(0)
         self.break_with: Exception | None = None
         self.unpaused.set()
 
@@ -106,7 +107,8 @@ class FakeMetrics:
     def __init__(self) -> None:
         self.outcomes: list[str] = []
         self.batches: list[tuple[int, int]] = []
-        self.swaps, self.seconds = 0, 0.0
+        self.swaps = 0
+        self.seconds = 0.0
         self.verdicts: list[bool] = []
 
     def step(self, seconds: float, rows: int, identities: int, swaps: int) -> None:
@@ -157,11 +159,9 @@ class Bench:
             )
         self.database = migrated_database(f"sqlite:///{folder / 'records.sqlite'}")
         self.jobs = self.store(lambda: time.time())
-        self.sampler, self.clips, self.metrics = (
-            PausableSampler(self.backbone, max_batch=4),
-            FakeClipWriter(),
-            FakeMetrics(),
-        )
+        self.sampler = PausableSampler(self.backbone, max_batch=4)
+        self.clips = FakeClipWriter()
+        self.metrics = FakeMetrics()
         self.worker = self.new_worker("one", self.jobs)
 
     def store(self, clock: Callable[[], float]) -> JobStore:

@@ -14,7 +14,8 @@ from tests import tiny_models
 from tests.models.backbones.conftest import folders  # noqa: F401 (pytest finds fixtures by name)
 from tests.simulated_gpu.device import DEVICE, allocated_bytes, set_memory_limit
 
-tiny_models.DEVICE, tiny_models.ROUNDING = DEVICE, tiny_models.GPU_ROUNDING
+tiny_models.DEVICE = DEVICE
+tiny_models.ROUNDING = tiny_models.GPU_ROUNDING
 torch.cuda.memory_allocated = allocated_bytes
 
 UNSUPPORTED = {

@@ -86,7 +86,8 @@ class Peaks(dict[str, float]):
 
 @contextmanager
 def _counting() -> Iterator[Peaks]:
-    peaks, host_copy = Peaks(), offload._host_copy
+    peaks = Peaks()
+    host_copy = offload._host_copy
 
     def counted_host_copy(tensor):
         copy = host_copy(tensor)
@@ -105,7 +106,8 @@ def _backbone(recipe: Recipe, *parts: str, **options) -> full_size.FullSizeBackb
 
 def _adapter(backbone: full_size.FullSizeBackbone) -> dict[str, torch.Tensor]:
     """Return an adapter of the recipe's rank for all experts, under its published names."""
-    rank, state = backbone.recipe.lora.rank, {}
+    rank = backbone.recipe.lora.rank
+    state = {}
     for name, layer in backbone.transformer.named_modules():
         if re.fullmatch(backbone.lora_target_modules(), name):
             state[f"{name}.lora_A.weight"] = torch.zeros(rank, layer.in_features)
@@ -141,8 +143,10 @@ def trainer(recipe: Recipe, face_frames: int) -> Peaks:
         clip = torch.empty(backbone.with_sampling(frames=recipe.training_frames).latent_shape())
         tokens = recipe.backbone.max_sequence_length
         text = backbone.model.random_text(backbone.transformer.config, tokens, torch.device("cpu"))
-        hpo, reference = recipe.hpo.model_copy(update={"steps": 1}), lora.initial_state(engine.shapes, 0)
-        pairs, clips = Pairs(pair=PairTensors("pair", "P_dy", clip, clip, text)), {}
+        hpo = recipe.hpo.model_copy(update={"steps": 1})
+        reference = lora.initial_state(engine.shapes, 0)
+        pairs = Pairs(pair=PairTensors("pair", "P_dy", clip, clip, text))
+        clips = {}
         if hpo.likeness:
             hpo = hpo.model_copy(update={"head_colour": 1.0})  # Turning it on must not exceed the estimate.
             likeness = Likeness(_backbone(recipe, "vae"), full_size.FullSizeRecogniser())
@@ -156,7 +160,8 @@ def trainer(recipe: Recipe, face_frames: int) -> Peaks:
         objective = build_objective(context, data)
         peaks.count("HPO", lambda: optimize(context, objective, reference))
         if recipe.sft_skips_checkpointing:
-            sft, masks = recipe.sft.model_copy(update={"steps": 1}), {"photo": torch.ones(8, 8)}
+            sft = recipe.sft.model_copy(update={"steps": 1})
+            masks = {"photo": torch.ones(8, 8)}
             inputs = (engine, backbone, {"photo": clip[:, :1]}, {"photo": text}, sft, recipe.trainer)
             peaks.count("SFT", lambda: train_sft(*inputs, masks=masks, skip_checkpointing=True))
     return peaks
@@ -191,7 +196,8 @@ def replica(recipe: Recipe, settings: Replica) -> Peaks:
         # One adapter beyond the limit: the cache loads a new one before it evicts an old one.
         while len(cache) <= max(2 * settings.max_batch, settings.cache_bytes // cache[0].nbytes):
             cache.append(LoraWeights.from_published(state, recipe.lora.alpha, backbone.transformer))
-        likeness, clip = Likeness(backbone, full_size.FullSizeRecogniser()), recipe.sampling
+        likeness = Likeness(backbone, full_size.FullSizeRecogniser())
+        clip = recipe.sampling
         request = VideoRequest("a man", clip.frames, clip.height, clip.width, clip.fps, 9, clip.guidance_scale, 0)
         frame = None if recipe.backbone.why_no_first_frame() else _clip(recipe)[0]
         for row in range(settings.max_batch):

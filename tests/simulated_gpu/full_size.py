@@ -65,7 +65,8 @@ def _skip_repeated_chunks(vae, half: nn.Module) -> None:
 
     These chunks repeat the third one's allocations. The count misses at most one tile's pixels, 0.05 GiB.
     """
-    forward, results = half.forward, []
+    forward = half.forward
+    results = []
 
     def forward_or_allocate(x, feat_cache, **options):
         if feat_cache[0] is None:
@@ -110,9 +111,11 @@ class _ResidualUnit(nn.Module):
     def __init__(self, inputs: int, outputs: int, stride: int) -> None:
         super().__init__()
         self.path = nn.Sequential(
-            nn.BatchNorm2d(inputs), nn.Conv2d(inputs, outputs, 3, 1, 1), nn.PReLU(outputs),
+            nn.BatchNorm2d(inputs),
+            nn.Conv2d(inputs, outputs, 3, 1, 1),
+            nn.PReLU(outputs),
             nn.Conv2d(outputs, outputs, 3, stride, 1),
-        )  # fmt: skip
+        )
         self.shortcut = nn.Conv2d(inputs, outputs, 1, stride) if stride > 1 else nn.Identity()
 
     def forward(self, x):
@@ -120,7 +123,8 @@ class _ResidualUnit(nn.Module):
 
 
 def _resnet_100() -> nn.Module:
-    layers, width = [nn.Conv2d(3, 64, 3, 1, 1), nn.PReLU(64)], 64
+    layers = [nn.Conv2d(3, 64, 3, 1, 1), nn.PReLU(64)]
+    width = 64
     for outputs, units in ((64, 3), (128, 13), (256, 30), (512, 3)):
         layers += [_ResidualUnit(width, outputs, 2), *(_ResidualUnit(outputs, outputs, 1) for _ in range(units - 1))]
         width = outputs
@@ -132,7 +136,9 @@ class FullSizeRecogniser(Recogniser):
 
     def __init__(self) -> None:
         nn.Module.__init__(self)
-        self._side, self._mean, self._std = 112, 127.5, 127.5
+        self._side = 112
+        self._mean = 127.5
+        self._std = 127.5
         self._network = without_weights(_resnet_100).to(DEVICE)
 
 

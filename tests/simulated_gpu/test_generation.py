@@ -53,7 +53,8 @@ def model(request, folders, detector):  # noqa: F811
 
 
 def test_pipeline_matches_the_cpu_and_steers(model):
-    backbone, on_cpu = model.backbone, load_backbone(model.recipe, device="cpu", only_clips=True)
+    backbone = model.backbone
+    on_cpu = load_backbone(model.recipe, device="cpu", only_clips=True)
     for adapter in (model.adapters[1], None, model.adapters[0]):
         backbone.load_adapter(adapter)
         on_cpu.load_adapter(adapter)
@@ -68,7 +69,8 @@ def test_pipeline_matches_the_cpu_and_steers(model):
 
 
 def test_endpoint_batch_matches_the_pipeline(model):
-    backbone, sampling = model.backbone, model.recipe.sampling
+    backbone = model.backbone
+    sampling = model.recipe.sampling
     pipeline = load_backbone(model.recipe, device=DEVICE, only_clips=True)
     pipeline.load_adapter(model.adapters[0])
     expected = pipeline.sample([PROMPT], [SEED])
@@ -103,7 +105,8 @@ def test_steering_raises_face_similarity_with_the_trained_face_world_model():
 def test_a_steered_video_of_two_people_starts_from_a_frame(folders, detector):  # noqa: F811 -- a fixture
     detector.faces = FACE_BOXES
     model = Model(folders, "wan22-5b", "")
-    backbone, clip = model.backbone, model.recipe.sampling
+    backbone = model.backbone
+    clip = model.recipe.sampling
     frame = np.random.default_rng(0).integers(0, 256, (clip.height, clip.width, 3), dtype=np.uint8)
     expected = backbone.sample([PROMPT], [SEED], model.adapters, [model.steering(2)], [frame])
     assert relative_error(expected[:, :, :1], backbone.encode_first_frame(frame)) < 1e-4

@@ -37,7 +37,8 @@ def backbone(folders):
 
 
 def bytes_needed(call):
-    before, _ = allocated_bytes(), take_peak_bytes()
+    before = allocated_bytes()
+    _ = take_peak_bytes()
     call()
     return take_peak_bytes() - before
 
@@ -59,9 +60,11 @@ def test_videos_that_fit_alone_succeed_after_their_batch_has_failed(backbone):
 
 
 def test_a_failed_steering_or_decoding_frees_its_memory_while_its_error_is_kept(backbone):
-    sampler, request = BatchSampler(backbone, max_batch=1), VideoRequest("a man", 13, 32, 48, 8, 3, 5.0, 1)
+    sampler = BatchSampler(backbone, max_batch=1)
+    request = VideoRequest("a man", 13, 32, 48, 8, 3, 5.0, 1)
     latents = torch.zeros(1, 4, 4, 4, 6, device=DEVICE)
-    one_decode, before = bytes_needed(lambda: backbone.decode(latents)), allocated_bytes()
+    one_decode = bytes_needed(lambda: backbone.decode(latents))
+    before = allocated_bytes()
 
     set_memory_limit(before + 2 * one_decode)
     face = (np.ones((1, 5)), np.ones((1, 5, 2), np.float32))

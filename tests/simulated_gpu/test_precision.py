@@ -40,7 +40,8 @@ def test_flash_attention_gets_16_bit_tensors_in_training(folders, monkeypatch, n
     monkeypatch.setattr(registry, "_active_backend", registry._active_backend)  # diffusers sets it for the process
     recipe = tiny_recipe(name, folders[name], backbone__dtype=dtype, backbone__attention="flash", sft__steps=1)
     backbone = load_backbone(recipe, device=DEVICE)
-    clips, texts = {"a": torch.randn(backbone.latent_shape())}, {"a": backbone.encode_prompts(["a man"])}
+    clips = {"a": torch.randn(backbone.latent_shape())}
+    texts = {"a": backbone.encode_prompts(["a man"])}
     train_sft(engine_for(backbone, recipe), backbone, clips, texts, recipe.sft, recipe.trainer)
     assert dtypes == {torch.bfloat16}
 

@@ -36,7 +36,8 @@ def test_trained_reward_models_of_the_face_world(clip):
 def test_reward_architectures_of_the_gpu_recipes(tmp_path):
     """The models are Qwen2.5-VL and the large RAFT, with random weights."""
     noise = np.random.default_rng(0).integers(0, 255, (8, 56, 56, 3), np.uint8)
-    qwen, raft = semantics_folder(tmp_path / "qwen"), motion_folder(tmp_path / "raft", "raft_large")
+    qwen = semantics_folder(tmp_path / "qwen")
+    raft = motion_folder(tmp_path / "raft", "raft_large")
 
     def scores_on(device, dtype):
         return [

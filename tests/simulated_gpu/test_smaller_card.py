@@ -42,7 +42,8 @@ class Card:
     def __enter__(self):
         gc.collect()
         self.processes += 1
-        self.before, _ = allocated_bytes(), take_peak_bytes()
+        self.before = allocated_bytes()
+        _ = take_peak_bytes()
         set_memory_limit(self.before + self.share * self.reported if self.reported else None)
 
     def __exit__(self, *_):
@@ -58,7 +59,8 @@ def test_generation_continues_with_the_same_clips(tmp_path, monkeypatch):
         folders, "wan-480p", "", repository__base_clips=2, sampling__height=16, sampling__width=16
     )
     wanted = base_clips(settings, base_sha256(settings), load_prompts(settings.prompts), "man")
-    card, lines = Card(), []
+    card = Card()
+    lines = []
 
     def run_phase(phase, run, job, clips):
         with card:
@@ -85,13 +87,20 @@ def test_generation_continues_with_the_same_clips(tmp_path, monkeypatch):
 @pytest.mark.usefixtures("deepspeed_on_device")
 def test_training_continues_with_the_same_adapters_or_fails_with_advice(folders, tmp_path, monkeypatch):
     settings = bfloat16_recipe(
-        folders, "wan-480p", "", sft__steps=2, stills__times=0, sft__min_likeness=0, fleet__spread=False,
+        folders,
+        "wan-480p",
+        "",
+        sft__steps=2,
+        stills__times=0,
+        sft__min_likeness=0,
+        fleet__spread=False,
         trainer__gradient_checkpointing=False,  # With only two blocks, checkpoints leave little to offload.
-    )  # fmt: skip
+    )
     text = load_backbone(settings, parts=("text",)).encode_prompts(["a man"])
     files = {"text": {name: value.float().numpy() for name, value in text.items()}}
     files["latents"] = {"latents": torch.randn(4, 1, 32, 32).numpy()}
-    card, accounts = Card(), mock.MagicMock()
+    card = Card()
+    accounts = mock.MagicMock()
     accounts.ledger.records.get.return_value.state = ledger.RUNNING
 
     def run_trainer(recipe, run, trainings, *callbacks):
@@ -138,10 +147,8 @@ def test_a_rehearsal_fails_if_a_part_fits_only_alone(monkeypatch):
     monkeypatch.setattr(rehearsal_parts, "device_name", lambda: DEVICE)
     monkeypatch.setattr(torch.cuda, "reset_peak_memory_stats", take_peak_bytes)
     monkeypatch.setattr(torch.cuda, "max_memory_allocated", take_peak_bytes)
-    settings, before = (
-        recipes.load("face-world", {"sampling.frames": 5, "rewards.semantics_frames": 5}),
-        allocated_bytes(),
-    )
+    settings = recipes.load("face-world", {"sampling.frames": 5, "rewards.semantics_frames": 5})
+    before = allocated_bytes()
     with mock.patch.object(rehearsal_parts, "other_models_bytes", return_value=0):
         alone = rehearsal_parts.measure("vae", settings)
     gc.collect()

@@ -34,7 +34,8 @@ def test_training_changes_every_tensor_and_resumes_exactly(folders, tmp_path, na
     )
     text = load_backbone(recipe, parts=("text",), device=DEVICE).encode_prompts(["a man jumps"])
     worker = TrainingWorker(recipe, None, DEVICE)
-    engine, backbone = worker.engine, worker.backbone
+    engine = worker.engine
+    backbone = worker.backbone
     backbone.hold(len(backbone.model.experts) - 1)
     winner, loser = torch.randn(2, *backbone.latent_shape())
     after_sft = train_sft(

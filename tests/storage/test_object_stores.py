@@ -162,7 +162,8 @@ def test_a_store_that_cannot_create_exclusively_says_so(tmp_path: Path, monkeypa
 
 
 def test_a_consent_writer_that_is_overtaken_takes_the_next_number(store: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    run, create_bytes = f"{store}/consent-run", storage.create_bytes
+    run = f"{store}/consent-run"
+    create_bytes = storage.create_bytes
 
     def overtaken(location: str, data: bytes) -> bool:
         monkeypatch.setattr(storage, "create_bytes", create_bytes)

@@ -43,9 +43,11 @@ class Handler(BaseHTTPRequestHandler):
             store.closed.wait()
             return
         store.uploads.append(received)
-        status, body = 200, b"" if self.command == "PUT" else store.content
+        status = 200
+        body = b"" if self.command == "PUT" else store.content
         if store.is_private and "Authorization" not in self.headers:
-            status, body = 401, b'{"error": {"message": "Anonymous caller has no access"}}'
+            status = 401
+            body = b'{"error": {"message": "Anonymous caller has no access"}}'
         elif "/storage/v1/" in self.path and "alt=media" not in self.path:
             body = json.dumps({"name": "file", "bucket": "bucket", "size": len(body), "generation": "1"}).encode()
         with suppress(ConnectionError):
@@ -68,8 +70,12 @@ def store(request, monkeypatch, scale):
         monkeypatch.delenv(name)
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as store, Relay(store.server_port) as store.link:
         store.socket.listen(256)
-        store.url, store.content, store.uploads = f"{request.param}://bucket/file", b"data", []
-        store.ignores, store.is_private, store.closed = lambda _: False, False, threading.Event()
+        store.url = f"{request.param}://bucket/file"
+        store.content = b"data"
+        store.uploads = []
+        store.ignores = lambda _: False
+        store.is_private = False
+        store.closed = threading.Event()
         environment = {
             **dict.fromkeys(["AWS_ENDPOINT_URL", "STORAGE_EMULATOR_HOST"], f"http://127.0.0.1:{store.link.port}"),
             **dict.fromkeys(["AWS_SHARED_CREDENTIALS_FILE", "AWS_CONFIG_FILE", "BOTO_CONFIG"], os.devnull),
@@ -189,7 +195,8 @@ def test_a_missed_lookup_of_the_role_is_repeated(store, monkeypatch, misses):
         credentials.credentials = Token()
 
     class Token:
-        valid, expiry = True, None
+        valid = True
+        expiry = None
 
         def apply(self, headers):
             headers["Authorization"] = "Bearer test"

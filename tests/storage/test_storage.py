@@ -45,7 +45,8 @@ def test_bytes_json_arrays_and_tables_survive_a_round_trip(location: str) -> Non
 
 
 def test_a_listing_follows_symbolic_links(tmp_path: Path) -> None:
-    run, other = tmp_path / "run", tmp_path / "other"
+    run = tmp_path / "run"
+    other = tmp_path / "other"
     storage.write_bytes(run / "a" / "one", b"1")
     storage.write_bytes(other / "two", b"22")
     (run / "b").symlink_to(other)
@@ -102,7 +103,8 @@ def test_a_damaged_file_is_named(reader: object, tmp_path: Path) -> None:
 
 
 def test_a_run_rejects_another_recipe(tmp_path: Path) -> None:
-    run, plain = Run(str(tmp_path)), recipe.load("face-world")
+    run = Run(str(tmp_path))
+    plain = recipe.load("face-world")
     run.open(plain, "base")
     run.open(plain, "base")
     with pytest.raises(StorageError, match="started with another recipe"):
@@ -113,8 +115,10 @@ def test_a_run_rejects_another_recipe(tmp_path: Path) -> None:
 
 @pytest.mark.process_timing
 def test_one_of_two_concurrent_starts_sets_the_recipe(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    run, recipes = Run(str(tmp_path)), [recipe.load("face-world", {"hpo.beta": beta}) for beta in (100, 999)]
-    exists, both = storage.exists, threading.Barrier(2)
+    run = Run(str(tmp_path))
+    recipes = [recipe.load("face-world", {"hpo.beta": beta}) for beta in (100, 999)]
+    exists = storage.exists
+    both = threading.Barrier(2)
 
     def looked(location: str) -> bool:
         found = exists(location)
@@ -133,7 +137,8 @@ def test_one_of_two_concurrent_starts_sets_the_recipe(tmp_path: Path, monkeypatc
 
 
 def test_a_run_older_than_a_key_resumes_with_its_default(tmp_path: Path) -> None:
-    run, plain = Run(str(tmp_path)), recipe.load("face-world")
+    run = Run(str(tmp_path))
+    plain = recipe.load("face-world")
     run.open(plain, "base")
     lines = (tmp_path / "recipe.toml").read_text().splitlines(keepends=True)
     (tmp_path / "recipe.toml").write_text("".join(line for line in lines if line != "every = 0\n"))
@@ -148,7 +153,8 @@ def test_a_run_older_than_a_key_resumes_with_its_default(tmp_path: Path) -> None
 
 
 def test_a_run_resumes_with_its_stored_values_after_a_shipped_recipe_changed(tmp_path: Path) -> None:
-    run, overrides = Run(str(tmp_path / "run")), {"hpo.beta": 3}
+    run = Run(str(tmp_path / "run"))
+    overrides = {"hpo.beta": 3}
     assert run.recipe_for("face-world", overrides) == recipe.load("face-world", overrides)
     begun = recipe.load("face-world", {**overrides, "sampling.fps": 24, "identities.max_photos": 9})  # as shipped then
     run.open(begun, "base")

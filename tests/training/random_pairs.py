@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from typing import ClassVar
+
 from magicid.training.pairs import PairTensors
 
 
 class Pairs(dict[str, PairTensors]):
     """A source of pairs that is held in memory."""
 
-    kinds, sha256 = {"pair": "P_dy"}, ""
+    kinds: ClassVar = {"pair": "P_dy"}
+    sha256 = ""

@@ -95,7 +95,8 @@ def photos_of_other_shapes(
     tensors = {f"sft/{n}": t for n, t in train_sft(engine, backbone, clips, texts, sft, trainer).lora_state.items()}
     masked = train_sft(engine, backbone, clips, texts, sft, trainer, masks={"photo1": torch.ones(8, 8).tril()})
     tensors |= {f"masked/{n}": t for n, t in masked.lora_state.items()}
-    pairs, one_step = MemoryPairs(3, 2, photos=PHOTOS), settings().model_copy(update={"steps": 1, "batch_size": 5})
+    pairs = MemoryPairs(3, 2, photos=PHOTOS)
+    one_step = settings().model_copy(update={"steps": 1, "batch_size": 5})
     result = train_hpo(engine, backbone, pairs, reference, one_step, trainer, 6.0)
     return tensors | {f"hpo/{n}": t for n, t in result.lora_state.items()}
 
@@ -104,7 +105,8 @@ def with_motion_guidance(
     engine: Engine, backbone: TinyBackbone, reference: lora.LoraState, trainer: recipe.Trainer
 ) -> dict[str, Tensor]:
     """Run a step with pairs and one without, with the face-identity loss and then with the hold loss alone."""
-    sparse, tensors = settings().model_copy(update={"steps": 2, "pair_every": 2}), {}
+    sparse = settings().model_copy(update={"steps": 2, "pair_every": 2})
+    tensors = {}
     for name, face in (("face", followed()), ("hold", None)):
         result = train_hpo(engine, backbone, MemoryPairs(), reference, sparse, trainer, 6.0, followed=face, hold=hold())
         tensors |= {f"{name}/{n}": t for n, t in result.lora_state.items()}
@@ -122,7 +124,8 @@ class PairsFailingOnRankOne(MemoryPairs):
 
 def stop_together() -> None:
     """Check that an error on one worker, while loading a pair or during validation, stops both workers."""
-    backbone, trainer = TinyBackbone(), trainer_settings()
+    backbone = TinyBackbone()
+    trainer = trainer_settings()
     engine = create_engine(
         backbone.transformer, backbone.lora_target_modules(), LORA, trainer, kind="torch", device="cpu"
     )
@@ -147,7 +150,10 @@ def stop_together() -> None:
 
 
 def main() -> None:
-    rank, world_size, folder, stages = int(sys.argv[1]), int(sys.argv[2]), Path(sys.argv[3]), sys.argv[4]
+    rank = int(sys.argv[1])
+    world_size = int(sys.argv[2])
+    folder = Path(sys.argv[3])
+    stages = sys.argv[4]
     dist.init_process_group("gloo", init_method=f"file://{folder}/store", rank=rank, world_size=world_size)
     for stage in map(int, stages):
         tensors = train("deepspeed", stage, checkpointing=False)

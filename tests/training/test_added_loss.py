@@ -40,7 +40,8 @@ def add_loss(monkeypatch):
 
 
 def test_it_is_trained_logged_and_reported_as_the_only_clip_loss(add_loss, tmp_path):
-    title, run = add_loss(1.0).title, Run(str(tmp_path))
+    title = add_loss(1.0).title
+    run = Run(str(tmp_path))
     (row,) = optimize(*prepared(steps=1)).history
     assert min(row["base_distance"], row["face_gradient_norm"]) > 0
     write_log(run, "ada", "hpo", [row])

@@ -28,7 +28,8 @@ def checkpoint(step: int) -> Checkpoint:
 
 
 def test_a_checkpoint_round_trips(tmp_path: Path) -> None:
-    store, written = CheckpointStore(str(tmp_path), "hpo"), checkpoint(4)
+    store = CheckpointStore(str(tmp_path), "hpo")
+    written = checkpoint(4)
     store.save(written)
     read = store.resume("r", "s")
     assert read is not None

@@ -31,7 +31,8 @@ HPO = recipe.Hpo(likeness=1, head_colour=1)
 class PixelDecoder:
     """Stands for a VAE whose latents are the rearranged pixels of a still clip."""
 
-    pipeline, recipe = SimpleNamespace(vae=None), recipe.load("demo")
+    pipeline = SimpleNamespace(vae=None)
+    recipe = recipe.load("demo")
 
     def __init__(self):
         self.decoded_pixels = []
@@ -71,7 +72,8 @@ def distance(colours, head):
 
 def point(landmarks, down):
     """Return the pixel (x, y) that lies `down` eye-to-mouth distances below the eyes."""
-    eyes, mouth = landmarks[:2].mean(0), landmarks[3:].mean(0)
+    eyes = landmarks[:2].mean(0)
+    mouth = landmarks[3:].mean(0)
     return (eyes + down * (mouth - eyes)).round().astype(int)
 
 
@@ -129,7 +131,8 @@ def test_hair_that_changes_between_the_photos_is_free_but_the_skin_is_not(heads)
 
 def test_a_head_that_leaves_the_frame_counts_only_where_it_is_visible(heads):
     pixels, mask, landmarks = heads["a1"]
-    colours, half = HeadColours.of([heads["a1"], heads["a2"]]), pixels[:, : point(landmarks, 0)[0]]
+    colours = HeadColours.of([heads["a1"], heads["a2"]])
+    half = pixels[:, : point(landmarks, 0)[0]]
     assert distance(colours, (half, mask, landmarks)) < 1e-3
     assert distance(colours, (half // 2, mask, landmarks)) > 0.03
     assert distance(colours, (pixels, mask, landmarks + 5000)) == 0
@@ -138,11 +141,13 @@ def test_a_head_that_leaves_the_frame_counts_only_where_it_is_visible(heads):
 @pytest.mark.parametrize("size", [3, 6, 9, 20, 35])
 def test_the_hair_stays_within_the_pixel_limit_and_never_displaces_the_face(size, recogniser):
     decoder = PixelDecoder()
-    scorer, latents = Likeness(decoder, recogniser), torch.zeros(1).expand(1, 192, 3, 160, 160)
+    scorer = Likeness(decoder, recogniser)
+    latents = torch.zeros(1).expand(1, 192, 3, 160, 160)
     landmarks = np.stack([size * np.array([[-5, -5], [5, -5], [0, 0], [-4, 5], [4, 5]], np.float32) + 600] * 9)
     for visit in range(6):
         chosen = [scorer.look("clip", landmarks, 0, visit)]
-        (face,), (head,) = scorer.decode(latents, chosen), scorer.decode(latents, chosen, with_hair=True)
+        (face,) = scorer.decode(latents, chosen)
+        (head,) = scorer.decode(latents, chosen, with_hair=True)
         assert (head.corner <= face.corner).all()
         assert (head.corner + head.pictures.shape[:1:-1] >= face.corner + face.pictures.shape[:1:-1]).all()
     assert max(decoder.decoded_pixels) <= FACE_PIXELS

@@ -43,7 +43,8 @@ def test_the_target_takes_the_base_models_changes_over_time_but_not_its_appearan
     def clip(*frames):
         return torch.tensor(frames).view(1, 1, -1, 1, 1)
 
-    still_person, moving_stranger = clip(5.0, 5.0, 5.0), clip(0.0, 1.0, 2.0)
+    still_person = clip(5.0, 5.0, 5.0)
+    moving_stranger = clip(0.0, 1.0, 2.0)
     assert guided_target(still_person, moving_stranger, 1.0).flatten().tolist() == [4, 5, 6]
     moving_person = clip(4.0, 5.0, 6.0)
     assert torch.equal(guided_target(moving_person, moving_stranger, 3.0), moving_person)
@@ -80,7 +81,9 @@ def test_a_high_noise_expert_learns_the_guided_target_without_the_face_loss():
             -1
         ]
 
-    trained, untrained = last_row(3e-3), last_row(1e-12)  # Both see the same noise.
+    # Both see the same noise.
+    trained = last_row(3e-3)
+    untrained = last_row(1e-12)
     assert "likeness" not in trained
     assert trained["held"] < 0.9 * untrained["held"]
 

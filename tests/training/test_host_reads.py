@@ -42,7 +42,8 @@ def test_a_step_reads_a_few_numbers_and_no_gradient(stage, limit):
             settings = SFT.model_copy(update={"steps": 2, "batch_size": 1})
             train_sft(engine, backbone, CLIPS, TEXTS, settings, trainer, on_step=reads.next_step)
         else:
-            settings, reference = hpo_settings(steps=2, batch_size=1), reference_of(engine)
+            settings = hpo_settings(steps=2, batch_size=1)
+            reference = reference_of(engine)
             train_hpo(engine, backbone, MemoryPairs(), reference, settings, trainer, 6.0, on_step=reads.next_step)
     sizes = reads.steps[1]
     assert len(sizes) <= limit < len(sizes) + len(engine.shapes), "one read per LoRA tensor must exceed the limit"

@@ -145,7 +145,8 @@ def test_the_error_names_a_missing_package(monkeypatch: pytest.MonkeyPatch) -> N
 def test_unknown_loggers_are_rejected_and_loggers_do_not_change_the_recipe_hash() -> None:
     with pytest.raises(RecipeError, match=r"training.loggers"):
         recipe.load("face-world", {"training.loggers": ["papyrus"]})
-    plain, with_logger = recipe.load("face-world"), recipe.load("face-world", {"training.loggers": ["mlflow"]})
+    plain = recipe.load("face-world")
+    with_logger = recipe.load("face-world", {"training.loggers": ["mlflow"]})
     assert with_logger.content_sha256 == plain.content_sha256
 
 

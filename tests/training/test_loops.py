@@ -39,7 +39,8 @@ from magicid.training.sft import shown_in_step, train_sft
 @pytest.mark.slow
 def test_hpo_resumes_bit_for_bit(tmp_path: Path) -> None:
     engine, backbone, trainer = make_engine()
-    settings, reference = hpo_settings(steps=7), reference_of(engine)
+    settings = hpo_settings(steps=7)
+    reference = reference_of(engine)
     uninterrupted = train_hpo(engine, backbone, MemoryPairs(), reference, settings, trainer, 6.0)
     store = CheckpointStore(str(tmp_path), "hpo")
     with pytest.raises(Killed):
@@ -76,7 +77,8 @@ def test_sft_learns_each_clip_under_its_own_caption() -> None:
     errors = {}
     for name, clean in CLIPS.items():
         drawn = draw(settings.seed, name, 0, clean.shape, trainer.shift)
-        noise, sigma = drawn.noise[None], drawn.sigma[None]
+        noise = drawn.noise[None]
+        sigma = drawn.sigma[None]
         with torch.no_grad():
             velocity = backbone.predict_velocity(add_noise(clean[None], noise, sigma), sigma, texts[name], 1.0)
         errors[name] = float(((velocity - (noise - clean)) ** 2).mean())
@@ -157,11 +159,19 @@ def test_the_learning_rate_decays_over_the_last_steps() -> None:
 def test_settings_hash_matches_checkpoints_from_before_newer_settings(tmp_path: Path) -> None:
     """The expected hash is the one stored when HPO had no `likeness`, `hold` or `decay` setting."""
     engine, backbone, trainer = make_engine()
-    settings, pairs = hpo_settings(steps=2), MemoryPairs()
+    settings = hpo_settings(steps=2)
+    pairs = MemoryPairs()
     first_keys = {
-        "learning_rate", "weight_decay", "batch_size", "beta", "anchor", "static_share", "max_grad_norm", "noise_draws",
+        "learning_rate",
+        "weight_decay",
+        "batch_size",
+        "beta",
+        "anchor",
+        "static_share",
+        "max_grad_norm",
+        "noise_draws",
         "seed",
-    }  # fmt: skip
+    }
     before = settings.model_dump(mode="json", include=first_keys)
     pinned = sha256_json({"hpo": before, "shift": trainer.shift, "guidance_scale": 6.0, "pairs": pairs.sha256})
     store = CheckpointStore(str(tmp_path), "hpo")
@@ -189,7 +199,8 @@ def test_switching_adapters_keeps_only_the_policy_trainable() -> None:
     engine, backbone, _ = make_engine()
     engine.reset(reference_of(engine), learning_rate=1e-3, weight_decay=0.0)
     engine.set_reference(lora.initial_state(engine.shapes, 0))  # B = 0: the base itself
-    latents, text = torch.randn(1, *SHAPE), tiny_text("a")
+    latents = torch.randn(1, *SHAPE)
+    text = tiny_text("a")
     outputs = {}
     with torch.no_grad():
         for name in ("policy", "reference", "policy"):
@@ -205,7 +216,8 @@ def test_switching_adapters_keeps_only_the_policy_trainable() -> None:
 
 def test_resuming_with_a_different_reference_is_rejected(tmp_path: Path) -> None:
     engine, backbone, trainer = make_engine()
-    reference, store = reference_of(engine), CheckpointStore(str(tmp_path), "hpo")
+    reference = reference_of(engine)
+    store = CheckpointStore(str(tmp_path), "hpo")
     train_hpo(engine, backbone, MemoryPairs(), reference, hpo_settings(steps=2), trainer, 6.0, store)
     moved = {name: tensor + 1e-6 for name, tensor in reference.items()}
     with pytest.raises(ReferenceMovedError, match="SFT adapter"):
@@ -214,7 +226,8 @@ def test_resuming_with_a_different_reference_is_rejected(tmp_path: Path) -> None
 
 def test_resuming_with_different_settings_or_pairs_is_rejected(tmp_path: Path) -> None:
     engine, backbone, trainer = make_engine()
-    reference, store = reference_of(engine), CheckpointStore(str(tmp_path), "hpo")
+    reference = reference_of(engine)
+    store = CheckpointStore(str(tmp_path), "hpo")
     train_hpo(engine, backbone, MemoryPairs(), reference, hpo_settings(steps=2), trainer, 6.0, store)
     for settings, pairs in ((hpo_settings(beta=51.0), MemoryPairs()), (hpo_settings(), MemoryPairs(1, 1))):
         with pytest.raises(TrainingError, match="other settings"):
@@ -226,7 +239,8 @@ def test_resuming_with_different_settings_or_pairs_is_rejected(tmp_path: Path) -
 @pytest.mark.parametrize("checkpointing", [False, True])
 def test_a_loss_that_is_not_finite_takes_no_step_and_keeps_the_checkpoint(tmp_path: Path, checkpointing: bool) -> None:
     engine, backbone, trainer = make_engine(gradient_checkpointing=checkpointing, checkpoint_every=1)
-    store, reference = CheckpointStore(str(tmp_path), "hpo"), reference_of(engine)
+    store = CheckpointStore(str(tmp_path), "hpo")
+    reference = reference_of(engine)
     settings = hpo_settings(batch_size=1, static_share=0.4)
     broken = MemoryPairs(1, 3, broken={"id0"})  # the first P_id pair comes at the third or fourth step
     with pytest.raises(NonFiniteLossError, match="not finite"):
@@ -253,10 +267,12 @@ def test_validation_runs_at_its_interval_without_gradients() -> None:
 @pytest.mark.slow
 def test_validation_survives_a_kill_and_does_not_affect_training(tmp_path: Path) -> None:
     engine, backbone, trainer = make_engine()  # checkpoints every 2 steps
-    settings, reference = hpo_settings(steps=5, validate_every=2), reference_of(engine)
+    settings = hpo_settings(steps=5, validate_every=2)
+    reference = reference_of(engine)
     plain = settings.model_copy(update={"validate_every": 0})
     uninterrupted = train_hpo(engine, backbone, MemoryPairs(), reference, plain, trainer, 6.0)
-    store, done = CheckpointStore(str(tmp_path), "hpo"), []
+    store = CheckpointStore(str(tmp_path), "hpo")
+    done = []
 
     def validate(step: int) -> None:
         torch.manual_seed(step)
@@ -341,7 +357,9 @@ def test_bfloat16_losses_match_float32_and_adapters_stay_float32() -> None:
 @pytest.mark.parametrize("skipped", [{"own1"}, {"own0", "own1", "own2"}])
 def test_hpo_skips_clips_whose_face_is_too_large_to_decode(skipped: set[str], caplog) -> None:
     engine, backbone, trainer = make_engine()
-    faces, settings, reference = followed(), hpo_settings(steps=1, likeness=1.0), reference_of(engine)
+    faces = followed()
+    settings = hpo_settings(steps=1, likeness=1.0)
+    reference = reference_of(engine)
     usable = {name: clip for name, clip in faces.clips.items() if name not in skipped}
     without = replace(faces, clips=usable) if usable else None
     expected = train_hpo(engine, backbone, MemoryPairs(), reference, settings, trainer, 6.0, followed=without)

@@ -21,13 +21,16 @@ def train(masks, settings=MASKED, **options):
 
 def test_the_target_is_the_photo_inside_the_mask_and_the_base_model_outside():
     engine, backbone, _ = make_engine()
-    clean, text, sigma = CLIPS["photo0"][None], TEXTS["photo0"], torch.tensor([0.5])
+    clean = CLIPS["photo0"][None]
+    text = TEXTS["photo0"]
+    sigma = torch.tensor([0.5])
     noise = torch.randn_like(clean)
     inputs = (add_noise(clean, noise, sigma), sigma, text, 1.0)
     base = backbone.predict_velocity(*inputs)  # A new adapter changes nothing.
     engine.reset(reference_of(engine), learning_rate=0, weight_decay=0)
     velocity = backbone.predict_velocity(*inputs)
-    inside, outside = (velocity - noise + clean)[..., :2].square().mean(), (velocity - base)[..., 2:].square().mean()
+    inside = (velocity - noise + clean)[..., :2].square().mean()
+    outside = (velocity - base)[..., 2:].square().mean()
     loss = masked_errors(engine, backbone, clean, noise, sigma, text, 1.0, LEFT_HALF[None, None, None])
     assert outside > 0
     assert (loss - inside).item() == pytest.approx(0.5 * outside.item(), rel=0.05)
@@ -42,7 +45,8 @@ def test_a_mask_fits_any_compression_and_a_photo_without_one_is_learned_whole():
 
 
 def test_all_steps_show_single_frames_and_keep_their_noise_levels(monkeypatch):
-    draws, seen = sft.sample_batch_noise, []
+    draws = sft.sample_batch_noise
+    seen = []
 
     def watched(seed, keys, shape, shift, noise_range):
         seen.append((shape[1], shift))
@@ -55,7 +59,8 @@ def test_all_steps_show_single_frames_and_keep_their_noise_levels(monkeypatch):
 
 @pytest.mark.slow
 def test_a_training_resumes_bit_for_bit_and_only_with_its_masks(tmp_path):
-    masks, checkpoints = {"photo0": LEFT_HALF}, CheckpointStore(str(tmp_path), "sft")
+    masks = {"photo0": LEFT_HALF}
+    checkpoints = CheckpointStore(str(tmp_path), "sft")
     with pytest.raises(Killed):
         train(masks, checkpoints=checkpoints, on_step=kill_at(3))
     with pytest.raises(TrainingError, match="settings"):

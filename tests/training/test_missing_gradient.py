@@ -23,7 +23,8 @@ KINDS = ["torch", pytest.param("deepspeed", marks=[pytest.mark.slow, pytest.mark
 
 
 def make_engine(kind="torch", **changes):
-    backbone, trainer = TinyBackbone(), trainer_settings(checkpoint_every=1, **changes)
+    backbone = TinyBackbone()
+    trainer = trainer_settings(checkpoint_every=1, **changes)
     engine = create_engine(backbone.transformer, backbone.lora_target_modules(), LORA, trainer, kind=kind, device="cpu")
     return engine, backbone, trainer
 

@@ -18,7 +18,8 @@ GUIDED = {"likeness": 1, "motion_guidance": 2}
 
 def prepared(noise_range=(0.0, 1.0), **changes):
     engine, backbone, trainer = make_engine(noise_range=noise_range)
-    context, face = TrainingContext(engine, backbone, hpo_settings(**changes), trainer, 6.0), followed()
+    context = TrainingContext(engine, backbone, hpo_settings(**changes), trainer, 6.0)
+    face = followed()
     data = RoundData(MemoryPairs(), face.clips, 4, lambda: (face.likeness, face.person), hold().motion_weight)
     return context, build_objective(context, data), reference_of(engine)
 
@@ -27,19 +28,29 @@ def prepared(noise_range=(0.0, 1.0), **changes):
 @pytest.mark.parametrize("changes", [GUIDED, {"likeness": 1}, {"motion_guidance": 2}, {}])
 def test_a_checkpoint_of_the_released_function_resumes_bit_for_bit(tmp_path, changes):
     context, objective, reference = prepared(steps=3, pair_every=2, **changes)
-    checkpoints, hpo = CheckpointStore(str(tmp_path), "hpo"), context.settings
+    checkpoints = CheckpointStore(str(tmp_path), "hpo")
+    hpo = context.settings
     with pytest.raises(Killed):
         train_hpo(
-            context.engine, context.backbone, MemoryPairs(), reference, hpo, context.trainer, 6.0, checkpoints,
-            followed=followed() if hpo.likeness else None, hold=hold() if hpo.motion_guidance else None,
+            context.engine,
+            context.backbone,
+            MemoryPairs(),
+            reference,
+            hpo,
+            context.trainer,
+            6.0,
+            checkpoints,
+            followed=followed() if hpo.likeness else None,
+            hold=hold() if hpo.motion_guidance else None,
             on_step=kill_at(2),
-        )  # fmt: skip
+        )
     resumed, whole = (optimize(context, objective, reference, store) for store in (checkpoints, None))
     assert equal(resumed.lora_state, whole.lora_state)
 
 
 class BaseDistance(ClipLoss):
-    weight, frozen_models = 100.0, ("base",)
+    weight = 100.0
+    frozen_models = ("base",)
 
     def __call__(self, batch, prediction):
         distance = (prediction.velocity - prediction.frozen["base"]).abs().flatten(1).mean(1)
@@ -49,7 +60,8 @@ class BaseDistance(ClipLoss):
 @pytest.mark.slow
 def test_a_further_loss_is_trained_and_logged_without_a_further_pass():
     context, objective, reference = prepared(steps=1, **GUIDED)
-    plain, passes = optimize(context, objective, reference), context.backbone.calls
+    plain = optimize(context, objective, reference)
+    passes = context.backbone.calls
     losses = replace(objective.clip_losses, losses=[*objective.clip_losses.losses, BaseDistance()])
     extended = optimize(context, replace(objective, clip_losses=losses), reference)
     assert context.backbone.calls == 2 * passes

@@ -58,7 +58,8 @@ def train(motion_weight, **changes):
 @pytest.mark.slow
 @pytest.mark.parametrize(("motion_weight", "further_passes"), [(2, 2), (0, 0)])
 def test_the_contrast_costs_one_pass_per_step_and_only_for_a_guided_person(motion_weight, further_passes):
-    (plain, passes), (contrasted, more_passes) = train(motion_weight), train(motion_weight, prompt_contrast=0.4)
+    (plain, passes) = train(motion_weight)
+    (contrasted, more_passes) = train(motion_weight, prompt_contrast=0.4)
     assert more_passes - passes == further_passes
     assert equal(plain, contrasted) == (not motion_weight)
 

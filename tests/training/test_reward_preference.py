@@ -20,7 +20,8 @@ class WithRewardPair(MemoryPairs):
 @pytest.mark.slow
 def test_reward_pairs_are_learned_in_their_own_batches_and_resume_exactly(tmp_path):
     context, plain, reference = prepared(steps=7, pair_every=5, **GUIDED)
-    objective, checkpoints = replace(plain, pairs=WithRewardPair()), CheckpointStore(str(tmp_path), "hpo")
+    objective = replace(plain, pairs=WithRewardPair())
+    checkpoints = CheckpointStore(str(tmp_path), "hpo")
     without, whole = (optimize(context, each, reference) for each in (plain, objective))
     losses = {row["step"]: row["reward_loss"] for row in whole.history if "reward_loss" in row}
     assert list(losses) == [1, 3, 5, 7]

@@ -26,7 +26,8 @@ def test_single_frames_without_checkpointing_give_the_same_adapter(tmp_path, nam
     settings = tiny_recipe(name, tiny_folder(name, tmp_path), **steps)
     backbone = load_backbone(settings)
     data = {"photo": torch.randn(backbone.latent_shape())}, {"photo": backbone.encode_prompts(["a man"])}
-    transformer, modules = backbone.transformer, backbone.lora_target_modules()
+    transformer = backbone.transformer
+    modules = backbone.lora_target_modules()
     engine = create_engine(transformer, modules, settings.lora, settings.trainer, kind="torch", device="cpu")
 
     def train(skip):
@@ -35,6 +36,7 @@ def test_single_frames_without_checkpointing_give_the_same_adapter(tmp_path, nam
             result = train_sft(engine, backbone, *data, settings.sft, settings.trainer, skip_checkpointing=skip)
         return result.lora_state, counted.call_count
 
-    (faster, fewer_blocks), (usual, all_blocks) = train(skip=True), train(skip=False)
+    (faster, fewer_blocks) = train(skip=True)
+    (usual, all_blocks) = train(skip=False)
     assert 0 < fewer_blocks == all_blocks / 2
     torch.testing.assert_close(faster, usual, rtol=0, atol=0)

@@ -21,7 +21,8 @@ class Killed(Exception):
 
 
 def make_engine(**changes: object) -> tuple[Engine, TinyBackbone, recipe.Trainer]:
-    backbone, trainer = TinyBackbone(), trainer_settings(**changes)
+    backbone = TinyBackbone()
+    trainer = trainer_settings(**changes)
     engine = create_engine(
         backbone.transformer, backbone.lora_target_modules(), LORA, trainer, kind="torch", device="cpu"
     )

@@ -64,7 +64,9 @@ class HunyuanVideo15(VideoModel):
         return latents / vae["scaling_factor"]
 
     def forward_flops(self, transformer, video_tokens, text_tokens):
-        width, blocks, tokens = self.width(transformer), transformer["num_layers"], video_tokens + text_tokens
+        width = self.width(transformer)
+        blocks = transformer["num_layers"]
+        tokens = video_tokens + text_tokens
         return Flops(24 * blocks * tokens * width**2, 4 * blocks * tokens**2 * width)
 
     def lora_target_modules(self, lora):

@@ -38,23 +38,39 @@ def write_pipeline(folder):
     tokenizer = llama_tokenizer(WORDS)
     tokenizer.chat_template = "a " * 108 + "{{ messages[-1].content }} the"  # The pipeline drops the first 108 tokens.
     qwen = transformers.Qwen2_5_VLTextConfig(
-        vocab_size=len(tokenizer), hidden_size=16, intermediate_size=16, num_hidden_layers=3, num_attention_heads=2,
-        num_key_value_heads=2, rope_parameters={"rope_type": "default", "mrope_section": [1, 1, 2]},
-        bos_token_id=None, eos_token_id=None,
-    )  # fmt: skip
+        vocab_size=len(tokenizer),
+        hidden_size=16,
+        intermediate_size=16,
+        num_hidden_layers=3,
+        num_attention_heads=2,
+        num_key_value_heads=2,
+        rope_parameters={"rope_type": "default", "mrope_section": [1, 1, 2]},
+        bos_token_id=None,
+        eos_token_id=None,
+    )
     byt5 = transformers.T5Config(vocab_size=384, d_model=8, d_kv=4, d_ff=8, num_layers=1, num_heads=2)
     diffusers.HunyuanVideo15Pipeline(
-        text_encoder=transformers.Qwen2_5_VLTextModel(qwen), tokenizer=tokenizer,
-        text_encoder_2=transformers.T5EncoderModel(byt5), tokenizer_2=transformers.ByT5Tokenizer(),
+        text_encoder=transformers.Qwen2_5_VLTextModel(qwen),
+        tokenizer=tokenizer,
+        text_encoder_2=transformers.T5EncoderModel(byt5),
+        tokenizer_2=transformers.ByT5Tokenizer(),
         transformer=diffusers.HunyuanVideo15Transformer3DModel(
-            in_channels=9, out_channels=4, num_attention_heads=2, attention_head_dim=12, num_layers=1,
-            num_refiner_layers=1, text_embed_dim=16, text_embed_2_dim=8, image_embed_dim=8, rope_axes_dim=(4, 4, 4),
+            in_channels=9,
+            out_channels=4,
+            num_attention_heads=2,
+            attention_head_dim=12,
+            num_layers=1,
+            num_refiner_layers=1,
+            text_embed_dim=16,
+            text_embed_2_dim=8,
+            image_embed_dim=8,
+            rope_axes_dim=(4, 4, 4),
             task_type="t2v",
         ),
         vae=diffusers.AutoencoderKLHunyuanVideo15(latent_channels=4, block_out_channels=(8,) * 5, layers_per_block=1),
         scheduler=diffusers.FlowMatchEulerDiscreteScheduler(shift=5.0),
         guider=diffusers.ClassifierFreeGuidance(guidance_scale=6.0),
-    ).save_pretrained(folder)  # fmt: skip
+    ).save_pretrained(folder)
     return folder
 
 
@@ -66,11 +82,19 @@ def folder(tmp_path_factory):
 @pytest.fixture(scope="module")
 def recipe(folder):
     return tiny_recipe(
-        "hunyuan-480p", folder, backbone__kind="tests.video_models.hunyuan15:MODEL", repository__base_clips=2,
+        "hunyuan-480p",
+        folder,
+        backbone__kind="tests.video_models.hunyuan15:MODEL",
+        repository__base_clips=2,
         sft__masked=False,  # Whole clips exercise the model's own frame step.
-        sft__steps=2, sft__learning_rate=1e-2, hpo__steps=2, hpo__learning_rate=1e-2, hpo__likeness=0.0,
-        trainer__precision="float32", lora__alpha=4,
-    )  # fmt: skip
+        sft__steps=2,
+        sft__learning_rate=1e-2,
+        hpo__steps=2,
+        hpo__learning_rate=1e-2,
+        hpo__likeness=0.0,
+        trainer__precision="float32",
+        lora__alpha=4,
+    )
 
 
 def plain_latents(folder, state=None):
@@ -80,9 +104,14 @@ def plain_latents(folder, state=None):
     if state:
         pipeline.transformer.load_lora_adapter(state)
     return pipeline(
-        PROMPT, height=32, width=48, num_frames=5, num_inference_steps=3, output_type="latent",
+        PROMPT,
+        height=32,
+        width=48,
+        num_frames=5,
+        num_inference_steps=3,
+        output_type="latent",
         generator=torch.Generator().manual_seed(SEED),
-    ).frames  # fmt: skip
+    ).frames
 
 
 def train(recipe, run):
@@ -96,10 +125,21 @@ def train(recipe, run):
     (photo,) = through(EncodePhotos(recipe, run, "test"), static_clips(recipe, base, person))
     assert (clip.error, photo.error) == (None, None)
     pair = Pair(
-        "pair", "cleo", "P_id", 0, clip.prompt, clip.text_uri,
-        photo.clip_id, photo.kind, photo.latents_uri, [0.9, 0.0, 5.0],
-        clip.clip_id, clip.kind, clip.latents_uri, [0.1, 1.0, 5.0],
-    )  # fmt: skip
+        "pair",
+        "cleo",
+        "P_id",
+        0,
+        clip.prompt,
+        clip.text_uri,
+        photo.clip_id,
+        photo.kind,
+        photo.latents_uri,
+        [0.9, 0.0, 5.0],
+        clip.clip_id,
+        clip.kind,
+        clip.latents_uri,
+        [0.1, 1.0, 5.0],
+    )
     run.write("pairs/cleo.parquet", [pair], Pair)
     worker = TrainingWorker(recipe, run, engine="torch")
     for training in (Training("cleo", "sft", 2, examples=[vars(photo)]), Training("cleo", "hpo", 2)):
@@ -117,10 +157,12 @@ def test_the_model_passes_the_checks_and_samples_like_its_pipeline(recipe, folde
 
 def test_a_person_is_trained_and_served(recipe, folder, tmp_path, monkeypatch, start_replica) -> None:  # noqa: F811 -- a fixture
     sft, hpo = train(recipe, Run(str(tmp_path / "run")))
-    before, after = storage.read_arrays(sft), storage.read_arrays(hpo)
+    before = storage.read_arrays(sft)
+    after = storage.read_arrays(hpo)
     assert all(before[key].any() and not np.array_equal(before[key], after[key]) for key in after if ".lora_B." in key)
 
-    served, decode_all = [], BatchSampler.decode_all
+    served = []
+    decode_all = BatchSampler.decode_all
     monkeypatch.setattr(BatchSampler, "decode_all", lambda self, clips: served.extend(clips) or decode_all(self, clips))
     monkeypatch.setattr("tests.serve.endpoint.BASE_SHA256", base_sha256(recipe))
     manifest = adapters.AdapterManifest(base_sha256(recipe), recipe.sha256, 4, 4, owner="team-a", consent="form")

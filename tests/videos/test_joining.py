@@ -26,7 +26,8 @@ def test_a_chain_has_each_frame_once_and_never_changes_the_earlier_frames(side):
     frames = brightening(17, side)
     video = encode_mp4(frames[:5], 24)
     for start in (4, 8, 12):
-        before, tail = decode_mp4(video)[0], read_tail(video)
+        before = decode_mp4(video)[0]
+        tail = read_tail(video)
         assert (tail.frames, tail.fps) == (start + 1, 24)
         np.testing.assert_array_equal(tail.last_frame, before[-1])
         video = join(video, frames[start : start + 5], 24)

@@ -24,7 +24,8 @@ def test_a_calm_path_moves_less_but_still_moves(action):
 
 
 def test_a_continuation_starts_in_the_given_pose_and_ends_on_the_path():
-    pose, path = photo_poses(1, np.random.default_rng(0))[0, 0], simple_path(2, calm=False)
+    pose = photo_poses(1, np.random.default_rng(0))[0, 0]
+    path = simple_path(2, calm=False)
     continuation = starting_from(pose, path)
     assert np.array_equal(continuation[0], pose)
     assert np.array_equal(continuation[5:], path[5:])
@@ -44,7 +45,8 @@ def test_training_keeps_the_encoder_and_needs_no_evaluation_network(tmp_path, mo
 
     def changed_modules(part):
         file = f"{part}/diffusion_pytorch_model.safetensors"
-        before, after = load_file(tmp_path / "video" / file), load_file(tmp_path / "demo_video" / file)
+        before = load_file(tmp_path / "video" / file)
+        after = load_file(tmp_path / "demo_video" / file)
         return {name.split(".")[0] for name in before if not torch.equal(before[name], after[name])}
 
     assert changed_modules("vae") == {"decoder"}
@@ -53,7 +55,8 @@ def test_training_keeps_the_encoder_and_needs_no_evaluation_network(tmp_path, mo
 
 @pytest.mark.studies
 def test_the_shipped_model_keeps_one_face_per_clip_and_follows_the_prompt():
-    asked, backbone = ask(32), load_backbone(recipe.load("demo"), device="cpu")
+    asked = ask(32)
+    backbone = load_backbone(recipe.load("demo"), device="cpu")
     clips = backbone.decode(backbone.sample(asked.prompts, list(range(SEED, SEED + 32))))
     recogniser = IdentityReward.from_pretrained(WEIGHTS / "identity_metric")
     embeddings = [recogniser.embed(frames) for frames in clips]

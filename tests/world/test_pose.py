@@ -23,7 +23,8 @@ def model() -> HeadPose:
 
 
 def test_estimated_head_motion_matches_the_ground_truth(pool, model) -> None:
-    estimated, true = model.poses(pool.frames), in_heads(targets(pool.pose))
+    estimated = model.poses(pool.frames)
+    true = in_heads(targets(pool.pose))
     assert np.linalg.norm((estimated - true) * LENGTHS, axis=-1).mean() < 0.1  # half head heights
     motion = np.array([[head_motion(p, FPS) for p in poses] for poses in (estimated, true)])
     assert motion[0].mean() / motion[1].mean() == pytest.approx(1, abs=0.05)

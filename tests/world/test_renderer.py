@@ -30,9 +30,12 @@ def clips() -> RenderedClips:
 def _sample_bilinear(image_HWC: np.ndarray, x: np.ndarray, y: np.ndarray) -> np.ndarray:
     """Sample the image at fractional pixel coordinates with bilinear interpolation."""
     height, width, _ = image_HWC.shape
-    x, y = np.clip(x, 0, width - 1.001), np.clip(y, 0, height - 1.001)
-    x0, y0 = x.astype(int), y.astype(int)
-    fx, fy = (x - x0)[..., None], (y - y0)[..., None]
+    x = np.clip(x, 0, width - 1.001)
+    y = np.clip(y, 0, height - 1.001)
+    x0 = x.astype(int)
+    y0 = y.astype(int)
+    fx = (x - x0)[..., None]
+    fy = (y - y0)[..., None]
     top = image_HWC[y0, x0] * (1 - fx) + image_HWC[y0, x0 + 1] * fx
     bottom = image_HWC[y0 + 1, x0] * (1 - fx) + image_HWC[y0 + 1, x0 + 1] * fx
     return top * (1 - fy) + bottom * fy
@@ -40,17 +43,21 @@ def _sample_bilinear(image_HWC: np.ndarray, x: np.ndarray, y: np.ndarray) -> np.
 
 def test_warping_by_the_flow_reconstructs_the_previous_frame(clips: RenderedClips) -> None:
     rows, columns = np.mgrid[:48, :48].astype(np.float64)
-    warped_errors, unwarped_errors, valid_fractions = [], [], []
+    warped_errors = []
+    unwarped_errors = []
+    valid_fractions = []
     for clip in range(len(clips.frames)):
         frames = clips.frames[clip].astype(np.float64)
         for t in range(12):
-            flow, valid = clips.flow[clip, t], clips.flow_valid[clip, t]
+            flow = clips.flow[clip, t]
+            valid = clips.flow_valid[clip, t]
             moving = valid & (np.hypot(flow[..., 0], flow[..., 1]) > 0.5)
             warped = _sample_bilinear(frames[t + 1], columns + flow[..., 0], rows + flow[..., 1])
             warped_errors.append(np.abs(warped - frames[t]).mean(-1)[moving])
             unwarped_errors.append(np.abs(frames[t + 1] - frames[t]).mean(-1)[moving])
             valid_fractions.append(valid.mean())
-    error, still = np.concatenate(warped_errors), np.concatenate(unwarped_errors)
+    error = np.concatenate(warped_errors)
+    still = np.concatenate(unwarped_errors)
     # The remaining error comes from interpolating across one-pixel edges.
     assert np.median(error) < 2.0
     assert error.mean() < 0.5 * still.mean()
@@ -63,7 +70,8 @@ def test_flow_matches_the_landmark_displacement() -> None:
     max_error = 0.0
     for clip in range(8):
         for t in range(12):
-            here, there = clips.landmarks[clip, t, 2], clips.landmarks[clip, t + 1, 2]
+            here = clips.landmarks[clip, t, 2]
+            there = clips.landmarks[clip, t + 1, 2]
             column, row = (int(v) for v in np.floor(here))
             if 0 <= column < 96 and 0 <= row < 96:
                 # A pixel centre lies up to half a pixel from the landmark; rotation and zoom account for the slack.
@@ -83,7 +91,8 @@ def test_a_still_person_moves_less_than_any_action(clips: RenderedClips) -> None
 
 def test_landmarks_and_boxes_match_the_face_geometry(clips: RenderedClips) -> None:
     left, top, right, bottom = (clips.boxes[..., None, i] for i in range(4))
-    x, y = clips.landmarks[..., 0], clips.landmarks[..., 1]
+    x = clips.landmarks[..., 0]
+    y = clips.landmarks[..., 1]
     assert ((x > left) & (x < right) & (y > top) & (y < bottom)).mean() == 1.0
     assert (clips.landmarks[:, :, 0, 0] < clips.landmarks[:, :, 1, 0]).all()
     assert (clips.landmarks[:, :, 3, 0] < clips.landmarks[:, :, 4, 0]).all()
@@ -145,7 +154,8 @@ def test_photos_are_reproducible_and_crowds_fill_both_halves() -> None:
     assert photos.shape == (5, 96, 96, 3)
     np.testing.assert_array_equal(photos, render_photos(people[0], 5, 1))
     assert all((photos[i] != photos[i + 1]).mean() > 0.5 for i in range(4))
-    crowd, empty = render_crowd(people, 2, 7), render_scene([2], [7], 96)[0]
+    crowd = render_crowd(people, 2, 7)
+    empty = render_scene([2], [7], 96)[0]
     changed = (crowd != empty).any(-1)
     assert changed[:, :48].mean() > 0.15
     assert changed[:, 48:].mean() > 0.15

@@ -101,7 +101,8 @@ def test_flow_error_below_a_pixel_and_below_dis() -> None:
 
 
 def test_motion_score_correlates_with_the_true_flow() -> None:
-    pool, reward = _clips(), MotionReward.from_pretrained(WEIGHTS / "motion")
+    pool = _clips()
+    reward = MotionReward.from_pretrained(WEIGHTS / "motion")
     true = np.linalg.norm(pool.flow[:10].astype(np.float32), axis=-1).mean((1, 2, 3))
     scores = np.array([reward.score(clip) for clip in pool.frames[:10]])
     assert np.corrcoef(true, scores)[0, 1] > 0.9
@@ -118,7 +119,8 @@ def test_rating_model_prefers_correct_prompts() -> None:
 
 def test_packed_ratings_equal_production() -> None:
     """Questions packed into one sequence get the same ratings as the reward's separate conversations."""
-    pool, reward = _clips(), SemanticsReward.from_pretrained(WEIGHTS / "prompt", frames=13)
+    pool = _clips()
+    reward = SemanticsReward.from_pretrained(WEIGHTS / "prompt", frames=13)
     encode = train_prompt.PackedEncoder(AutoProcessor.from_pretrained(WEIGHTS / "prompt"))
     model = AutoModelForImageTextToText.from_pretrained(WEIGHTS / "prompt", dtype=torch.float32).eval()
     prompts = [
@@ -141,7 +143,8 @@ def test_target_ratings() -> None:
 
 
 def test_classifier_predicts_action_and_place() -> None:
-    pool, model = _clips(), ActionPlaceClassifier.from_pretrained(WEIGHTS / "classifier")
+    pool = _clips()
+    model = ActionPlaceClassifier.from_pretrained(WEIGHTS / "classifier")
     actions, places = model.predict(pool.frames)
     assert actions.shape == (48, len(ACTIONS))
     assert places.shape == (48, len(PLACES))

@@ -79,7 +79,8 @@ def test_aligned_crops_put_the_eyes_on_the_template() -> None:
 
 
 def test_threshold_and_verification() -> None:
-    same, different = np.array([0.9, 0.8, 0.7, 0.3], np.float32), np.array([0.1, 0.2, 0.4, 0.5], np.float32)
+    same = np.array([0.9, 0.8, 0.7, 0.3], np.float32)
+    different = np.array([0.1, 0.2, 0.4, 0.5], np.float32)
     threshold = identity.best_threshold(same, different)
     assert 0.5 <= threshold < 0.7
     assert identity.verification(same, different, threshold) == 0.875
@@ -121,6 +122,12 @@ def test_tokenizer_keeps_words_whole_and_digits_apart() -> None:
     tokenizer = make_tokenizer(RATING_QUESTION)
     assert tokenizer.tokenize("10") == ["1", "0"]
     assert tokenizer.tokenize(" a woman who nods in the kitchen") == [
-        "Ġa", "Ġwoman", "Ġwho", "Ġnods", "Ġin", "Ġthe", "Ġkitchen",
-    ]  # fmt: skip
+        "Ġa",
+        "Ġwoman",
+        "Ġwho",
+        "Ġnods",
+        "Ġin",
+        "Ġthe",
+        "Ġkitchen",
+    ]
     assert tokenizer.decode(tokenizer("Zürich, 雪!")["input_ids"]) == "Zürich, 雪!"

@@ -60,7 +60,8 @@ def make_uv(buildah: Buildah) -> str:
 def link_locked_packages(folder: Path) -> None:
     """Fill a folder with links to the image's packages, and to no development package."""
     names = locked(IMAGE)
-    wanted, excluded = set(), set()
+    wanted = set()
+    excluded = set()
     for package in metadata.distributions(path=[PACKAGES]):
         files = [file.parts for file in package.files or () if file.parts[0] != ".."]
         if canonicalize_name(package.name) in names:

@@ -94,7 +94,8 @@ def test_versions_of_one_run_are_compared_and_a_person_without_one_is_named(run)
 
 
 def test_other_photos_are_named_and_another_network_or_size_is_not_comparable(run, tmp_path):
-    folder, settings = str(tmp_path / "tool"), run.recipe().evaluation
+    folder = str(tmp_path / "tool")
+    settings = run.recipe().evaluation
     results.write(f"{folder}/part.parquet", side("tool", frames=17, fps=16).rows)
     for recogniser, likeness in ((settings.identity, "cannot tell"), ("models/sface", "not comparable")):
         _setup.write(folder, _setup.Setup.of(settings.model_copy(update={"identity": recogniser}), "/other.csv"))
@@ -162,7 +163,8 @@ def test_sides_without_shared_clips_are_rejected_unless_another_side_has_some():
 
 @pytest.mark.slow
 def test_among_500_people_an_early_stop_makes_no_winner_and_the_page_stays_small(tmp_path):
-    rng, (template,) = np.random.default_rng(0), clips_of("ada", "hpo", 200, 0.5, clips=1)
+    rng = np.random.default_rng(0)
+    (template,) = clips_of("ada", "hpo", 200, 0.5, clips=1)
     full, stopped = (Side(name, [], Run(str(tmp_path))) for name in ("full", "stopped"))
     for person in range(500):
         for each in (full, stopped):
@@ -197,7 +199,8 @@ def test_a_deletion_removes_the_page_even_while_it_is_being_built(run):
 @pytest.mark.process_timing
 def test_the_clips_play_and_fit_a_phone(run, browser):
     assert command(*(f"{run.location}=variant-{number}" for number in range(5))).exit_code == 0
-    tab, errors = browser.new_page(viewport={"width": 390, "height": 800}), []
+    tab = browser.new_page(viewport={"width": 390, "height": 800})
+    errors = []
     tab.on("pageerror", lambda error: errors.append(error))
     tab.goto(Path(run.path(output.PAGE)).as_uri())
     tab.locator("video").first.scroll_into_view_if_needed()

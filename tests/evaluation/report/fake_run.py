@@ -58,7 +58,8 @@ PAIRS = {"selection.static_pairs": 20, "selection.dynamic_pairs": 40, "selection
 
 def fill(location: str, names: tuple[str, ...] = ("ada", "bruno"), *, takes: int = 7, pairs: bool = True) -> Run:
     """Write a finished run with the given people, without report.html, and return it."""
-    run, rng = Run(location), np.random.default_rng(3)
+    run = Run(location)
+    rng = np.random.default_rng(3)
     run.open(recipe.load("face-world"), "b" * 64)
     people = [_identity(run, name, rng) for name in names]
     for person in people:
@@ -131,9 +132,13 @@ def _identity(run: Run, name: str, rng: np.random.Generator) -> Identity:
         storage.write_bytes(run.path(photos[-1]), _png(name, 3 * number))
     reference = _unit(rng.normal(size=16))
     return Identity(
-        identity_id=name, owner="studio", photos=photos, consent="form-17", references=[reference.tolist()] * 2,
+        identity_id=name,
+        owner="studio",
+        photos=photos,
+        consent="form-17",
+        references=[reference.tolist()] * 2,
         warnings=["photo-5.png was left out: it shows two faces"],
-    )  # fmt: skip
+    )
 
 
 def _unit(vector: NDArray[np.float64]) -> NDArray[np.float64]:
@@ -152,14 +157,22 @@ def _scored(
     missing = kind == TRAINED_CLIP and k == 3
     storage.write_bytes(run.path(clip_uri(clip_id, ".mp4")), _mp4(owner if person else "dana", round(motion)))
     return ScoredClip(
-        clip_id=clip_id, kind=kind, identity_id=person.identity_id if person else None,
+        clip_id=clip_id,
+        kind=kind,
+        identity_id=person.identity_id if person else None,
         method={BASE_CLIP: "base", TRAINED_CLIP: "sft", STATIC_CLIP: "photo"}[kind],
-        prompt_id="p", prompt=PROMPTS[k % len(PROMPTS)] if kind != STATIC_CLIP else "a person", seed=k,
-        latents_uri=clip_uri(clip_id, ".safetensors"), text_uri="text/t.safetensors",
-        embeddings=None if missing else faces, identity_error="no face was found in any frame" if missing else None,
-        motion_reward=motion, semantics_reward=float(rng.uniform(3, 9)),
-        still_uri=clip_uri(clip_id, STILL_SUFFIX) if kind == TRAINED_CLIP else None, still_semantics=3.0 + k % 4,
-    )  # fmt: skip
+        prompt_id="p",
+        prompt=PROMPTS[k % len(PROMPTS)] if kind != STATIC_CLIP else "a person",
+        seed=k,
+        latents_uri=clip_uri(clip_id, ".safetensors"),
+        text_uri="text/t.safetensors",
+        embeddings=None if missing else faces,
+        identity_error="no face was found in any frame" if missing else None,
+        motion_reward=motion,
+        semantics_reward=float(rng.uniform(3, 9)),
+        still_uri=clip_uri(clip_id, STILL_SUFFIX) if kind == TRAINED_CLIP else None,
+        still_semantics=3.0 + k % 4,
+    )
 
 
 def _measured(run: Run, person: Identity, method: str, k: int, rng: np.random.Generator) -> MetricRow:
@@ -170,16 +183,32 @@ def _measured(run: Run, person: Identity, method: str, k: int, rng: np.random.Ge
         storage.write_bytes(run.path(uri), _mp4(name, MOVES[method] + k / 3))
     face, motion, prompt = LEVELS[method]
     return MetricRow(
-        clip_id=clip_id, identity_id=person.identity_id, method=method, prompt=PROMPTS[k % len(PROMPTS)], seed=1000 + k,
+        clip_id=clip_id,
+        identity_id=person.identity_id,
+        method=method,
+        prompt=PROMPTS[k % len(PROMPTS)],
+        seed=1000 + k,
         face_sim=None if method == "base" and k == 2 else face + float(rng.normal(0, 0.06)),
-        face_detect_rate=1.0 if k else 0.75, dynamic_magnitude=motion * float(rng.lognormal(0, 0.2)),
-        prompt_score=float(np.clip(prompt + rng.normal(0, 0.2), 0, 1)), fps=FPS, frames=FRAMES, height=SIDE, width=SIDE,
-        video_uri=uri, face_sim_missing0=face, dynamic_degree=1.0, head_motion=motion / 5 + float(rng.normal(0, 0.1)),
-        temporal_flickering=0.97 - motion / 500, warp_error=3.0, temporal_consistency=0.98, action=float(k % 3 > 0),
-        place=1.0, step={"base": 0, "sft": 60}.get(method, 160),
+        face_detect_rate=1.0 if k else 0.75,
+        dynamic_magnitude=motion * float(rng.lognormal(0, 0.2)),
+        prompt_score=float(np.clip(prompt + rng.normal(0, 0.2), 0, 1)),
+        fps=FPS,
+        frames=FRAMES,
+        height=SIDE,
+        width=SIDE,
+        video_uri=uri,
+        face_sim_missing0=face,
+        dynamic_degree=1.0,
+        head_motion=motion / 5 + float(rng.normal(0, 0.1)),
+        temporal_flickering=0.97 - motion / 500,
+        warp_error=3.0,
+        temporal_consistency=0.98,
+        action=float(k % 3 > 0),
+        place=1.0,
+        step={"base": 0, "sft": 60}.get(method, 160),
         colours={"skin": [52 if (person.identity_id, method) == ("bruno", "hpo") else 70, 14, 24], "hair": [30, 9, 12]},
         photo_colours={"skin": [[68, 15, 22], [76, 13, 25]], "hair": [[26, 8, 10], [31, 10, 14]]},
-    )  # fmt: skip
+    )
 
 
 def _candidates(run: Run) -> list[Candidate]:
@@ -205,12 +234,18 @@ def _sft_row(step: int, rng: np.random.Generator) -> dict[str, float]:
 def _hpo_row(step: int, rng: np.random.Generator) -> dict[str, float]:
     inside = 1.6 * (1 - math.exp(-step / 60)) + float(rng.normal(0, 0.2))
     return {
-        "step": float(step), "loss": math.log1p(math.exp(-inside)), "inside": inside,
-        "accuracy": 1 / (1 + math.exp(-2 * inside)), "gradient_factor": 1 / (1 + math.exp(inside)),
-        "policy_winner": 0.42 - 0.02 * inside, "policy_loser": 0.44 + 0.02 * inside,
-        "reference_winner": 0.42 + float(rng.normal(0, 0.01)), "reference_loser": 0.44 + float(rng.normal(0, 0.01)),
-        "gradient_norm": 0.4 + float(rng.normal(0, 0.05)), "steps_per_second": 1.2,
-    }  # fmt: skip
+        "step": float(step),
+        "loss": math.log1p(math.exp(-inside)),
+        "inside": inside,
+        "accuracy": 1 / (1 + math.exp(-2 * inside)),
+        "gradient_factor": 1 / (1 + math.exp(inside)),
+        "policy_winner": 0.42 - 0.02 * inside,
+        "policy_loser": 0.44 + 0.02 * inside,
+        "reference_winner": 0.42 + float(rng.normal(0, 0.01)),
+        "reference_loser": 0.44 + float(rng.normal(0, 0.01)),
+        "gradient_norm": 0.4 + float(rng.normal(0, 0.05)),
+        "steps_per_second": 1.2,
+    }
 
 
 def _manifest(run: Run, person: Identity) -> None:
@@ -220,10 +255,16 @@ def _manifest(run: Run, person: Identity) -> None:
     folder = run.path("adapters", person.identity_id, version[:12])
     digest = storage.write_bytes(storage.join(folder, "pytorch_lora_weights.safetensors"), data)
     content: dict[str, Any] = {
-        "identity_id": person.identity_id, "version": version[:12], "sha256": digest, "base_sha256": "b" * 64,
-        "recipe_sha256": "c" * 64, "rank": 8, "alpha": 8, "created": "2026-01-01T00:00:00+00:00",
+        "identity_id": person.identity_id,
+        "version": version[:12],
+        "sha256": digest,
+        "base_sha256": "b" * 64,
+        "recipe_sha256": "c" * 64,
+        "rank": 8,
+        "alpha": 8,
+        "created": "2026-01-01T00:00:00+00:00",
         "metrics": {"face_sim": 0.6012, "face_sim_low": 0.57, "face_sim_high": 0.63, "face_sim_n": 7.0},
-    }  # fmt: skip
+    }
     storage.write_json(storage.join(folder, "manifest.json"), content)
 
 

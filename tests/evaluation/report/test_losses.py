@@ -14,7 +14,9 @@ PREFERENCE = "preference loss (Diffusion-DPO)"
 
 
 def test_the_logs_the_masks_and_the_lost_motion_decide(tmp_path):
-    run, demo, ada = Run(str(tmp_path)), recipe.load("demo"), Identity("ada", "team", [])
+    run = Run(str(tmp_path))
+    demo = recipe.load("demo")
+    ada = Identity("ada", "team", [])
     assert losses.read(run, ada, demo) == {}
     for stage in ("sft", "hpo"):
         write_log(run, "ada", stage, [{"step": 1.0, "loss": 0.5}])

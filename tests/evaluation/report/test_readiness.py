@@ -32,7 +32,8 @@ HELD_OUT = {"ada": [0.9] * 4, "bruno": [0.9, 0.545, 0.544, 0.9], "chidi": [0.4] 
 @pytest.fixture(scope="module")
 def job(tmp_path_factory):
     """The run and the output of a job that warns about dana. As if it had been killed, it leaves no report."""
-    folder, output = tmp_path_factory.mktemp("job"), []
+    folder = tmp_path_factory.mktemp("job")
+    output = []
 
     def likeness(clip):
         if clip.kind == "evaluation":
@@ -112,7 +113,8 @@ def test_the_recipe_sets_the_share_that_ready_needs(run):
 
 
 def test_a_colour_that_hpo_has_moved_is_flagged_and_shown_beside_that_of_the_photos(run):
-    skin, photos = {"base": 30, "sft": 70, "hpo": 50}, {"skin": [[70, 15, 20]]}
+    skin = {"base": 30, "sft": 70, "hpo": 50}
+    photos = {"skin": [[70, 15, 20]]}
     change_metrics(run, lambda row: replace(row, colours={"skin": [skin[row.method], 15, 20]}, photo_colours=photos))
     assert rows_of(run)["ada"].state == State.FLAGGED
     page = build_report(run, 0)
@@ -135,9 +137,14 @@ def test_everyone_has_a_row_and_the_worst_comes_first(run):
     run.write("rejected.parquet", [Rejected("identity", "../gus", "invalid id", "rename it")], Rejected)
     rows = rows_of(run)
     assert [(name, row.state.label) for name, row in rows.items()] == [
-        ("../gus", "failed"), ("eve", "failed"), ("chidi", "flagged"), ("dana", "flagged"), ("finn", "unfinished"),
-        ("bruno", "ready"), ("ada", "ready"),
-    ]  # fmt: skip
+        ("../gus", "failed"),
+        ("eve", "failed"),
+        ("chidi", "flagged"),
+        ("dana", "flagged"),
+        ("finn", "unfinished"),
+        ("bruno", "ready"),
+        ("ada", "ready"),
+    ]
     assert "does not resemble the person" in rows["dana"].problems[0].problem
     assert "2 of 7 people are ready" in build_report(run, 0)
 

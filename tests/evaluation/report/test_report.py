@@ -92,7 +92,8 @@ def test_every_pair_and_both_fronts_are_drawn(run: Run, page: str) -> None:
 def _pair(
     winner: str, loser: str, rank: int, loser_kind: str = "V_s", rewards: list[float | None] | None = None
 ) -> Pair:
-    won, lost = [0.5, 2.0, 8.0], rewards or [0.1, 1.9, 7.9]
+    won = [0.5, 2.0, 8.0]
+    lost = rewards or [0.1, 1.9, 7.9]
     return Pair(winner + loser, "ada", "P_dy", rank, "p", "", winner, "V_t", "", won, loser, loser_kind, "", lost)
 
 
@@ -112,7 +113,8 @@ def test_a_pair_is_named_after_the_reward_in_which_it_differs_most() -> None:
     rows = [
         RewardRow("c", "V_t", "p", a, b, c, None, None, None, False, False) for a, b, c in ((0.1, 0, 1), (0.5, 2, 8))
     ]
-    likeness, motion = _pair("a", "x", 0), _pair("a", "still", 1, "V_still", [0.4, 0.0, 7.0])
+    likeness = _pair("a", "x", 0)
+    motion = _pair("a", "still", 1, "V_still", [0.4, 0.0, 7.0])
     photo = _pair("a", "y", 2, "V_s", [0.2, 3.0, None])  # Static photo clips have no R_sem.
     unknown = _pair("a", "old", 3, "V_still", [None, None, None])
     assert pareto.lessons(rows, [likeness, motion, photo, unknown]) == {"ax": 0, "astill": 1, "ay": 0}
@@ -154,8 +156,9 @@ def test_a_browser_plays_the_pairs_and_highlights_the_hovered_pair(page: str, tm
         pair.hover()
         assert pairs.locator("path.lit").count() == 1
         assert {dot.get_attribute("data-clip-id") for dot in pairs.locator(".dot.lit").all()} == {
-            pair.get_attribute("data-w"), pair.get_attribute("data-l")
-        }  # fmt: skip
+            pair.get_attribute("data-w"),
+            pair.get_attribute("data-l"),
+        }
         assert problems == []
 
 
@@ -182,7 +185,8 @@ def test_every_metric_fits_the_screen_and_the_main_table_has_the_prompt_score(tm
 
 
 def test_the_curve_names_the_chosen_adapter(page: str) -> None:
-    ada, bruno = row_of(page, "ada"), row_of(page, "bruno")
+    ada = row_of(page, "ada")
+    bruno = row_of(page, "bruno")
     assert ada.count(">chosen</text>") == 2  # likeness and motion
     assert "step 60 <b>0.55</b>" in ada
     assert "chosen</text>" not in bruno, "older runs have no candidates to plot"

@@ -50,5 +50,7 @@ def test_the_gradient_norms_share_a_chart_if_they_were_logged() -> None:
 
     assert lines() == [["loss"]]
     assert lines(pair_gradient_norm=2.0, face_gradient_norm=1.0, saturated=0.0) == [
-        ["loss"], ["pair gradient norm", "face gradient norm"], ["saturated"],
-    ]  # fmt: skip
+        ["loss"],
+        ["pair gradient norm", "face gradient norm"],
+        ["saturated"],
+    ]

@@ -57,7 +57,8 @@ def page_data(folder: Path) -> dict:
 
 @pytest.mark.slow
 def test_only_the_key_reveals_the_methods(run: Run, study_dir: Path) -> None:
-    key, data = storage.read_json(str(study_dir / "key.json")), page_data(study_dir)
+    key = storage.read_json(str(study_dir / "key.json"))
+    data = page_data(study_dir)
     clips = [clip for page_set in data["sets"] for clip in page_set["clips"]]
     assert len(clips) == len(set(clips)) == 9
     assert sorted(key["clips"]) == sorted(clips)
@@ -124,7 +125,8 @@ def test_rates_and_intervals_match_known_values() -> None:
 
 
 def answers_file(study_dir: Path, name: str, prefer: str, **changes) -> Path:
-    key, data = storage.read_json(str(study_dir / "key.json")), page_data(study_dir)
+    key = storage.read_json(str(study_dir / "key.json"))
+    data = page_data(study_dir)
     rows = []
     for page_set in data["sets"]:
         choice = next(clip for clip in page_set["clips"] if key["clips"][clip] == prefer)

@@ -21,7 +21,8 @@ class Detector:
     """A fake face detector that returns the same faces for every image."""
 
     def __init__(self, *faces: list[float]) -> None:
-        self.faces, self.looks = np.array(faces).reshape(-1, 5), 0
+        self.faces = np.array(faces).reshape(-1, 5)
+        self.looks = 0
 
     def boxes(self, picture: np.ndarray) -> tuple[np.ndarray, None]:
         self.looks += 1
@@ -40,7 +41,8 @@ class RecordingSteering:
     """A fake steering object that records the model's predictions and adds a constant to the latents."""
 
     def __init__(self, change: float = 0.0) -> None:
-        self.change, self.seen = change, []
+        self.change = change
+        self.seen = []
 
     def is_due(self, sigma: float) -> bool:
         return 0 < sigma < 0.9

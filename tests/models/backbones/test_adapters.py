@@ -45,7 +45,8 @@ def test_published_training_sampling_and_the_plain_pipeline_agree(
         pipeline.transformer_2.load_lora_adapter(str(tmp_path), weight_name=WEIGHTS_NAME, prefix="transformer_2")
     torch.testing.assert_close(plain_call(pipeline, recipe), adapted, atol=1e-5, rtol=0)
 
-    text, sigma = backbone.encode_prompts(PROMPTS), torch.tensor([0.3, 0.8])
+    text = backbone.encode_prompts(PROMPTS)
+    sigma = torch.tensor([0.3, 0.8])
     with torch.no_grad():
         trained = training.predict_velocity(base, sigma, text, 1.0)
         sampled = backbone.predict_velocity(base, sigma, text, 1.0)
@@ -77,7 +78,8 @@ def test_an_adapter_of_a_different_rank_replaces_the_loaded_one(folders: dict[st
     recipe = tiny_recipe("hunyuan-480p", folders["hunyuan-480p"])
     small = published_lora(recipe, 1, rank=2)
     large = published_lora(recipe, 2, rank=8)
-    backbone, fresh = load_backbone(recipe), load_backbone(recipe)
+    backbone = load_backbone(recipe)
+    fresh = load_backbone(recipe)
     backbone.load_adapter(small)
     backbone.load_adapter(large)
     fresh.load_adapter(large)
@@ -99,11 +101,18 @@ def test_double_means_the_dual_stream_blocks(folders: dict[str, Path]) -> None:
 @pytest.mark.parametrize(
     ("name", "added"),
     [
-        ("hunyuan-480p", {"transformer_blocks.0.ff.net.0.proj", "transformer_blocks.0.ff.net.2",
-                          "single_transformer_blocks.0.proj_mlp", "single_transformer_blocks.0.proj_out"}),
+        (
+            "hunyuan-480p",
+            {
+                "transformer_blocks.0.ff.net.0.proj",
+                "transformer_blocks.0.ff.net.2",
+                "single_transformer_blocks.0.proj_mlp",
+                "single_transformer_blocks.0.proj_out",
+            },
+        ),
         ("wan-480p", {f"blocks.{block}.ffn.net.{layer}" for block in (0, 1) for layer in ("0.proj", "2")}),
     ],
-)  # fmt: skip
+)
 def test_all_layers_adds_the_video_feed_forward_layers(folders: dict[str, Path], name: str, added: set[str]) -> None:
     modules = {}
     for layers in ("attention", "all"):

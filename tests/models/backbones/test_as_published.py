@@ -38,7 +38,8 @@ def run_to_end(sampler):
 def test_four_steps_call_the_transformer_at_the_published_timesteps(folders, name):
     """The values are those that LightX2V's four-step LoRAs for Wan are trained on, at shift 5."""
     settings = {"sampling__shift": 5, "sampling__steps": 4, "sampling__guidance_scale": 1}
-    backbone, calls = load_backbone(tiny_recipe(name, folders[name], **settings)), []
+    backbone = load_backbone(tiny_recipe(name, folders[name], **settings))
+    calls = []
     for expert in backbone.model.experts:
         getattr(backbone.pipeline, expert).register_forward_pre_hook(
             lambda module, args, kwargs, expert=expert: calls.append((expert, float(kwargs["timestep"].max()))),
@@ -81,7 +82,8 @@ def test_wan_tokenizes_and_counts_the_cleaned_text(folders):
     """Wan's authors apply ftfy, resolve HTML entities twice and collapse whitespace."""
     recipe = tiny_recipe("wan-480p", folders["wan-480p"])
     backbone = load_backbone(recipe, parts=("text",))
-    prompt, cleaned = " a ｍａｎ，\n “nods” &amp;amp; cafÃ© ", 'a man, "nods" & café'
+    prompt = " a ｍａｎ，\n “nods” &amp;amp; cafÃ© "
+    cleaned = 'a man, "nods" & café'
     tokenizer = type(backbone.pipeline.tokenizer)
     with mock.patch.object(tokenizer, "__call__", autospec=True, side_effect=tokenizer.__call__) as tokenize:
         backbone.encode_prompts([prompt])
@@ -95,10 +97,11 @@ def test_wan_tokenizes_and_counts_the_cleaned_text(folders):
 @pytest.mark.gpu
 def test_an_autoencoder_that_overflows_in_float16_runs_again_in_float32(folders):
     half, full = (
-        load_backbone(tiny_recipe("hunyuan-480p", folders["hunyuan-480p"], backbone__dtype=dtype), parts=("vae",),
-                      device=DEVICE)
+        load_backbone(
+            tiny_recipe("hunyuan-480p", folders["hunyuan-480p"], backbone__dtype=dtype), parts=("vae",), device=DEVICE
+        )
         for dtype in ("bfloat16", "float32")
-    )  # fmt: skip
+    )
     vae = half.pipeline.vae
     for part in (vae.encoder, vae.decoder):
         weight = part.conv_in.conv.weight
@@ -130,7 +133,8 @@ def test_non_finite_decoder_output_is_an_error_in_the_job_and_the_endpoint(folde
     ):
         with pytest.raises(GenerationError, match="decoder returned NaN or infinite"):
             backbone.sample(["a man"], [1], people=[state, state])
-        sampler, request = BatchSampler(backbone, max_batch=2), request_for(backbone)
+        sampler = BatchSampler(backbone, max_batch=2)
+        request = request_for(backbone)
         sampler.admit("two people", request_for(backbone, people=2), lora, lora)
     with pytest.raises(GenerationError, match="decoder returned NaN or infinite"):
         sampler.decode_all([(latents, request)])

@@ -20,7 +20,8 @@ class DuringAttention(TorchFunctionMode):
 
     def __init__(self, function):
         super().__init__()
-        self.function, self.result = function, None
+        self.function = function
+        self.result = None
 
     def __torch_function__(self, func, types, args=(), kwargs=None):
         if self.result is None and "scaled_dot_product" in str(func):
@@ -38,7 +39,8 @@ def process_state():
 def test_the_vae_decodes_the_same_pixels_while_the_transformer_attends(folders, backend):
     before = process_state()
     recipe = tiny_recipe("wan-480p", folders["wan-480p"], backbone__attention=backend, sampling__steps=1)
-    backbone, latents = load_backbone(recipe, only_clips=True), torch.randn(1, 4, 1, 4, 4)
+    backbone = load_backbone(recipe, only_clips=True)
+    latents = torch.randn(1, 4, 1, 4, 4)
     mode = DuringAttention(lambda: (backbone.pixels(latents), process_state()))
     forward = backbone.transformer.forward
 

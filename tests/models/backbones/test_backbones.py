@@ -268,7 +268,9 @@ def test_the_loop_and_its_callback_equal_the_pipelines_in_bfloat16(folders: dict
     backbone = load_backbone(
         tiny_recipe(name, folders[name], backbone__dtype="bfloat16"), parts=("transformer", "text")
     )
-    text, sampling, pipeline = backbone.encode_prompts(PROMPTS), backbone.recipe.sampling, backbone.pipeline
+    text = backbone.encode_prompts(PROMPTS)
+    sampling = backbone.recipe.sampling
+    pipeline = backbone.pipeline
 
     def after_step(pipeline, step, timestep, tensors):
         return {"latents": tensors["latents"] + step * timestep / 1e4 * pipeline.scheduler.clean}
@@ -277,8 +279,13 @@ def test_the_loop_and_its_callback_equal_the_pipelines_in_bfloat16(folders: dict
     noise, pipeline.scheduler = backbone.start_clips(SEEDS)
     with float32_velocity(getattr(pipeline, expert) for expert in backbone.model.experts):
         expected = pipeline(
-            height=sampling.height, width=sampling.width, num_frames=sampling.frames, latents=noise,
-            num_inference_steps=sampling.steps, output_type="latent", callback_on_step_end=after_step,
+            height=sampling.height,
+            width=sampling.width,
+            num_frames=sampling.frames,
+            latents=noise,
+            num_inference_steps=sampling.steps,
+            output_type="latent",
+            callback_on_step_end=after_step,
             **backbone.call_arguments(text),
-        ).frames  # fmt: skip
+        ).frames
     assert (latents - expected).norm() < 0.01 * expected.norm()

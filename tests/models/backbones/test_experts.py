@@ -19,7 +19,8 @@ NAME = "wan22-480p"
 
 def test_experts_are_swapped_under_the_same_lora(folders: dict[str, Path]) -> None:
     recipe = tiny_recipe(NAME, folders[NAME])
-    both, single = load_backbone(recipe), load_backbone(recipe, parts=("transformer",), expert=0)
+    both = load_backbone(recipe)
+    single = load_backbone(recipe, parts=("transformer",), expert=0)
     text = both.encode_prompts(["a man jumps"])
     latents = torch.randn(1, *both.latent_shape(), generator=torch.Generator().manual_seed(0))
     with torch.no_grad():

@@ -67,7 +67,8 @@ def test_compiled_blocks_make_the_same_clip_with_one_adapter_after_another(
     folders: dict[str, Path], monkeypatch: pytest.MonkeyPatch, name: str, others: dict[str, Any]
 ) -> None:
     """On the CPU, the traced graph runs uncompiled, because compiling would take minutes."""
-    graphs, generate = [], lookup_backend(faster.COMPILER)
+    graphs = []
+    generate = lookup_backend(faster.COMPILER)
 
     def compiler(graph: torch.fx.GraphModule, inputs: list[Any]) -> Any:
         graphs.append(graph)
@@ -127,7 +128,10 @@ def test_an_unusable_attention_backend_is_rejected(folders: dict[str, Path]) -> 
 def test_a_float8_base_model_trains_and_serves(folders: dict[str, Path], name: str) -> None:
     """Rounding to 8 bits changes weights by 3% on average, and must change gradients and clips by little more."""
     settings = [tiny_recipe(name, folders[name], backbone__storage_dtype=dtype) for dtype in ("", "float8")]
-    gradients, velocities, clips, sizes = [], [], [], []
+    gradients = []
+    velocities = []
+    clips = []
+    sizes = []
     for variant in settings:
         backbone = load_backbone(variant, parts=("transformer", "text"), device=DEVICE, expert=0)
         transformer = backbone.transformer
@@ -158,7 +162,8 @@ def test_a_float8_base_model_trains_and_serves(folders: dict[str, Path], name: s
 
 def test_a_run_can_resume_with_different_kernels(tmp_path: Path) -> None:
     """Compilation and the attention backend affect only rounding, whereas the step cache changes the clips."""
-    plain, recipe_file = recipe.load("hunyuan-480p"), tmp_path / "own.toml"
+    plain = recipe.load("hunyuan-480p")
+    recipe_file = tmp_path / "own.toml"
     assert recipe.load("hunyuan-480p", {"backbone.compile": True}).content_sha256 == plain.content_sha256
     assert recipe.load("hunyuan-480p", {"backbone.cache": "first-block"}).content_sha256 != plain.content_sha256
     recipe_file.write_text(plain.to_toml().replace("[backbone]", '[backbone]\ncache = "first-block"'))

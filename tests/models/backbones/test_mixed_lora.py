@@ -49,7 +49,8 @@ class Case:
     def alone(self, row: int, state: dict[str, Tensor] | None) -> Tensor:
         self.peft.load_adapter(state)
         text = {key: value[row : row + 1] for key, value in self.text.items()}
-        latents, sigma = self.latents[row : row + 1], self.sigma[row : row + 1]
+        latents = self.latents[row : row + 1]
+        sigma = self.sigma[row : row + 1]
         with torch.no_grad():
             return self.peft.predict_velocity(latents, sigma, text, float(self.guidance[row]))[0]
 
@@ -80,7 +81,8 @@ def test_buffers_are_refilled_in_any_order(case: Case) -> None:
 
 
 def test_the_scale_belongs_to_the_row(case: Case) -> None:
-    lora, state = case.loras[1], case.states[1]
+    lora = case.loras[1]
+    state = case.states[1]
     halved = {key: tensor * 0.5 if ".lora_B." in key else tensor for key, tensor in state.items()}
     for rows in ([lora.scaled(0.5), lora, lora.scaled(0)], [lora.scaled(0.5), lora.scaled(0.5)], [lora, lora]):
         actual = case.together(list(rows))
@@ -125,7 +127,8 @@ def test_an_adapter_of_some_modules_leaves_the_others(folders: dict[str, Path]) 
 
 
 def test_loras_that_do_not_fit_are_rejected(case: Case, folders: dict[str, Path]) -> None:
-    state, transformer = case.states[0], case.mixed.transformer
+    state = case.states[0]
+    transformer = case.mixed.transformer
     key = next(key for key in state if ".lora_A." in key)
     for broken in (
         {},

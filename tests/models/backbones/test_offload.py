@@ -41,7 +41,8 @@ def test_a_tiled_vae_keeps_shapes_and_nearly_the_values(folders, name, height):
         for tile in (False, True)
     )
     clip = np.broadcast_to(np.linspace(0, 255, 64, dtype=np.uint8)[:, None], (1, 5, height, 64, 3))
-    latents, tiled_latents = whole.encode_video(clip), tiled.encode_video(clip)
+    latents = whole.encode_video(clip)
+    tiled_latents = tiled.encode_video(clip)
     assert tiled_latents.shape == latents.shape == (1, *whole.latent_shape())
     assert 0 < float((tiled_latents - latents).norm() / latents.norm()) < 0.1
     difference = tiled.decode(latents).astype(float) - whole.decode(latents)

@@ -56,7 +56,8 @@ class Case:
         self.grid = self.backbone.token_grid()
         whose = np.random.default_rng(0).integers(0, 3, (2, len(self.grid)))
         first, last = (TokenAssignment.of(row, 2, DEVICE) for row in whose)
-        self.whose, self.apart = whose, [first, None, last]
+        self.whose = whose
+        self.apart = [first, None, last]
         random = torch.Generator().manual_seed(0)
         self.latents = torch.randn((3, *self.backbone.latent_shape()), generator=random).to(DEVICE)
         text = self.backbone.encode_prompts([TWO, "a man jumps", TWO])
@@ -122,7 +123,8 @@ def test_a_text_that_is_longer_than_the_clip_attends_to_all_of_itself() -> None:
 
 
 def test_text_sees_each_part_of_a_wide_clip_as_the_first_one() -> None:
-    grid, config = Grid(2, 2, 6, 4, 8), {"rope_axes_dim": (4, 4, 8), "rope_theta": 256.0}
+    grid = Grid(2, 2, 6, 4, 8)
+    config = {"rope_axes_dim": (4, 4, 8), "rope_theta": 256.0}
     origins = Origins.of(grid, 3, config)
     rope = HunyuanVideoRotaryPosEmbed(1, 1, config["rope_axes_dim"], config["rope_theta"])
     placed = apply_rotary_emb(torch.ones(1, len(grid), 2, 16), rope(torch.zeros(1, 1, 2, 2, 6)), sequence_dim=1)
@@ -215,7 +217,8 @@ def test_regions_are_heads_and_bodies() -> None:
 
 
 def test_loading_the_detector_opens_no_other_model() -> None:
-    folder, picture = resolve(recipes.load("face-world").rewards.identity), np.zeros((48, 96, 3), np.uint8)
+    folder = resolve(recipes.load("face-world").rewards.identity)
+    picture = np.zeros((48, 96, 3), np.uint8)
     from insightface import model_zoo
 
     opened: list[str] = []

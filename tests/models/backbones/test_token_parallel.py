@@ -30,7 +30,8 @@ DTYPES = [torch.bfloat16, torch.float32, torch.float8_e4m3fn, torch.bfloat16, to
 
 def velocity(model, grid=(3, 3, 3), *, timestep=500.0, first_frame=False, text=16):
     """Run one pass on `grid` tokens. Two ranks hold 14 and 13 of the default 27."""
-    device, (frames, rows, columns) = next(model.parameters()).device, grid
+    device = next(model.parameters()).device
+    (frames, rows, columns) = grid
     timesteps = timestep + torch.arange(ROWS)
     if first_frame:
         timesteps = timesteps[:, None] * (torch.arange(frames * rows * columns) >= rows * columns)
@@ -44,7 +45,9 @@ def velocity(model, grid=(3, 3, 3), *, timestep=500.0, first_frame=False, text=1
 @torch.inference_mode()
 def mixed_batch(model, grid=(3, 3, 3), **options):
     """The rows are a standard video, a fast one, and one of two people."""
-    first, second, fast = random_lora(model), random_lora(model), random_lora(model, extracted=True)
+    first = random_lora(model)
+    second = random_lora(model)
+    fast = random_lora(model, extracted=True)
     owners = np.random.default_rng(0).integers(3, size=np.prod(grid))
     apart = TokenAssignment.of(owners, 2, next(model.parameters()).device)
     mixed = MixedLora(model, ".*", text_layers=video_models.get("wan").text_layers)

@@ -89,7 +89,8 @@ def test_gradients_are_correct_when_a_block_is_recomputed_after_another_forward_
     backbone.transformer.enable_gradient_checkpointing(checkpoint_function)
     texts = [backbone.encode_prompts([prompt] * 2) for prompt in (SHORT, LONG)]
     texts.append(stack_text([backbone.encode_prompts([prompt]) for prompt in (SHORT, LONG)]))
-    latents, sigma = torch.randn(2, *backbone.latent_shape()), torch.tensor([0.3, 0.6])
+    latents = torch.randn(2, *backbone.latent_shape())
+    sigma = torch.tensor([0.3, 0.6])
     inputs = [latents.clone().requires_grad_() for _ in texts]
     losses = [backbone.predict_velocity(x, sigma, text, 1.0).square().sum() for x, text in zip(inputs, texts)]
     for x, text, loss in zip(inputs, texts, losses):  # Run the backward passes after all forward passes.

@@ -75,7 +75,9 @@ def test_a_missing_path_downloads_nothing(tmp_path: Path, cache: Path) -> None:
 
 @pytest.mark.process_timing
 def test_other_processes_wait_for_the_download(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    folder, started, populated = tmp_path / "model", threading.Event(), []
+    folder = tmp_path / "model"
+    started = threading.Event()
+    populated = []
 
     def make(working: Path) -> None:
         started.set()

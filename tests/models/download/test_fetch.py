@@ -57,14 +57,21 @@ def test_fetched_models_are_ready(hub: HubServer, tmp_path: Path, monkeypatch: p
     assert "fast mode is unavailable" in second_recipe.stderr, "this Hub lacks the optional LoRA"
     assert "models/raft is already complete" in second_recipe.stdout
     assert {"/".join(path.split("/")[:2]) for path in hub.downloads()} == {
-        "Wan-AI/Wan2.1-T2V-14B-Diffusers", "packs/antelopev2.zip",
-    }  # fmt: skip
+        "Wan-AI/Wan2.1-T2V-14B-Diffusers",
+        "packs/antelopev2.zip",
+    }
 
     models = tmp_path / "models"
     assert sorted(folder.name for folder in models.iterdir() if not folder.name.startswith(".")) == [
-        "HunyuanVideo", "Qwen2.5-VL-7B-Instruct", "Wan2.1-T2V-14B-Diffusers", "antelopev2", "auraface", "raft",
-        "sam2.1-hiera-tiny", "sface",
-    ]  # fmt: skip
+        "HunyuanVideo",
+        "Qwen2.5-VL-7B-Instruct",
+        "Wan2.1-T2V-14B-Diffusers",
+        "antelopev2",
+        "auraface",
+        "raft",
+        "sam2.1-hiera-tiny",
+        "sface",
+    ]
     assert not list(models.glob(".*.partial"))
     record = json.loads((models / "HunyuanVideo" / RECORD).read_text())
     assert record["revision"] == COMMIT

@@ -156,10 +156,12 @@ def test_a_full_disk_is_reported(server: HubServer, monkeypatch: pytest.MonkeyPa
 
 @pytest.mark.process_timing
 def test_a_killed_fetch_leaves_one_partial_file_and_keeps_complete_files(server: HubServer, tmp_path: Path) -> None:
-    published, target = server.root / "studio" / "flow", tmp_path / "models" / "flow"
+    published = server.root / "studio" / "flow"
+    target = tmp_path / "models" / "flow"
     for name in ("later", "latest"):
         shutil.copy(published / "model.safetensors", published / f"{name}.safetensors")
-    server.truncate_at, server.stall_until = 100_000, threading.Event()
+    server.truncate_at = 100_000
+    server.stall_until = threading.Event()
     code = (
         "import sys; from pathlib import Path; from magicid.models.download.fetch import *;"
         "fetch(Source('flow', 'rewards.motion', 'MIT', 'studio/flow'), Path(sys.argv[1]))"
@@ -187,7 +189,8 @@ def test_a_killed_fetch_leaves_one_partial_file_and_keeps_complete_files(server:
 
 
 def test_a_rewards_weights_in_other_formats_are_fetched_or_named(hub: HubServer, caplog) -> None:
-    published, names = hub.root / "studio" / "looks", ["head.onnx", "labels.json", "predictor.pth"]
+    published = hub.root / "studio" / "looks"
+    names = ["head.onnx", "labels.json", "predictor.pth"]
     published.mkdir(parents=True)
     for name in names:
         (published / name).write_text("{}")

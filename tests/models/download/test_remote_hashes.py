@@ -76,7 +76,8 @@ def sync_like_aws(bucket, folder):
 def test_a_node_hashes_only_changed_files_of_an_uploaded_model(bucket, tmp_path, monkeypatch, is_synced):
     expected = locations.folder_sha256(locations.resolve("world:video"))
     folder = sync_like_aws(bucket, tmp_path / "node") if is_synced else cache.local_copy(bucket)
-    hashed, sha256_file = [], storage.sha256_file
+    hashed = []
+    sha256_file = storage.sha256_file
     monkeypatch.setattr(storage, "sha256_file", lambda file: hashed.append(file) or sha256_file(file))
     assert (locations.folder_sha256(folder), hashed) == (expected, [])
     (folder / WEIGHTS).write_bytes(bytes((folder / WEIGHTS).stat().st_size))

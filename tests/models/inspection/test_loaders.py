@@ -62,7 +62,7 @@ def pointer(file: Path) -> None:
         ("rewards.semantics", "chat_template.json", Path.unlink, "chat_template.json is missing"),
         ("rewards.semantics", "model.safetensors", truncate, "damaged"),
     ],
-)  # fmt: skip
+)
 def test_each_defect_is_reported(
     originals: dict[str, Path], tmp_path: Path, key: str, file: str, damage: Callable[[Path], object], message: str
 ) -> None:

@@ -82,7 +82,8 @@ def lora(layer: str, outputs: int = W, inputs: int = W, suffixes=("lora_down.wei
 def extracted(layers: dict[str, tuple[int, ...]]):
     """Return a LoRA of every parameter, as extraction tools write it, and the changes of the authors' parameters."""
     torch.manual_seed(0)
-    tensors, changes = {}, {}
+    tensors = {}
+    changes = {}
     for layer, shape in layers.items():
         if layer.endswith("modulation"):
             tensors[layer.replace("modulation", "diff_m")] = changes[layer] = 0.1 * torch.randn(shape)
@@ -90,7 +91,8 @@ def extracted(layers: dict[str, tuple[int, ...]]):
         if len(shape) == 1 or layer in ("patch_embedding", "head.head"):
             tensors[f"{layer}.diff"] = changes[f"{layer}.weight"] = 0.1 * torch.randn(shape)
         else:
-            down, up = 0.3 * torch.randn(4, *shape[1:]), 0.3 * torch.randn(shape[0], 4, *[1] * (len(shape) - 2))
+            down = 0.3 * torch.randn(4, *shape[1:])
+            up = 0.3 * torch.randn(shape[0], 4, *[1] * (len(shape) - 2))
             tensors |= {f"{layer}.lora_down.weight": down, f"{layer}.lora_up.weight": up}
             tensors[f"{layer}.alpha"] = torch.tensor(1)
             changes[f"{layer}.weight"] = (up.flatten(1) @ down.flatten(1)).view(shape) / 4
@@ -107,7 +109,8 @@ def in_comfyui_names(tensors):
 
 def hunyuan_changes(changes):
     """Convert the changes to diffusers' names. Its converter splits `linear1` only at the real model's width."""
-    changes, split = dict(changes), {}
+    changes = dict(changes)
+    split = {}
     for kind in ("weight", "bias"):
         rows = changes.pop(f"single_blocks.0.linear1.{kind}").split([W, W, W, 2 * W])
         for module, part in zip(("attn.to_q", "attn.to_k", "attn.to_v", "proj_mlp"), rows):
@@ -138,7 +141,8 @@ def test_an_extracted_lora_acts_on_its_row_as_if_it_were_merged(recipes, tmp_pat
 
     model = video_models.get(recipe.backbone.kind)
     transformer = getattr(diffusers, model.transformer).from_pretrained(recipe.backbone.path, subfolder="transformer")
-    latents, text = torch.randn(3, 4, 2, 4, 4), model.random_text(transformer.config, 5, torch.device("cpu"))
+    latents = torch.randn(3, 4, 2, 4, 4)
+    text = model.random_text(transformer.config, 5, torch.device("cpu"))
     inputs = {name: tensor.repeat_interleave(3, 0) for name, tensor in text.items()}
     inputs |= {"timestep": 1000 * torch.rand((3, 8) if "token" in case else 3), "hidden_states": latents}
     inputs |= model.guidance_inputs(transformer.config, 6.0, latents)
@@ -196,7 +200,9 @@ def test_every_spelling_names_the_same_module(recipes, tmp_path, layer, suffixes
 def test_a_small_alpha_does_not_round_the_lora_away(recipes, tmp_path, dtype, alpha_in) -> None:
     tensors = {key: (0.01 * tensor).to(dtype) for key, tensor in lora("blocks.0.self_attn.q").items()}
     down, up = (tensor.float() for tensor in tensors.values())
-    alpha, file, metadata = 3e-5, tmp_path / "adapter_model.safetensors", None
+    alpha = 3e-5
+    file = tmp_path / "adapter_model.safetensors"
+    metadata = None
     if alpha_in == "tensor":
         tensors["blocks.0.self_attn.q.alpha"] = torch.tensor(alpha)
     elif alpha_in == "metadata":
@@ -228,7 +234,9 @@ def test_layers_of_absent_parts_are_left_out_and_reported(recipes, tmp_path, cap
 
 
 def test_two_files_must_be_for_different_experts(recipes, tmp_path) -> None:
-    recipe, high, low = recipes["wan22-480p"], lora("blocks.0.self_attn.q"), lora("transformer_2.blocks.1.attn1.to_k")
+    recipe = recipes["wan22-480p"]
+    high = lora("blocks.0.self_attn.q")
+    low = lora("transformer_2.blocks.1.attn1.to_k")
     contents = {"high": high, "low": low, "both": high | low}
     files = {name: write(tmp_path / f"{name}.safetensors", tensors) for name, tensors in contents.items()}
     both = lora_formats.read([files["both"]], recipe).tensors

@@ -21,7 +21,8 @@ from tests.runs.declared import read_files
 
 
 def started_run(folder: Path, *people: str) -> Run:
-    run, settings = Run(str(folder)), recipe.load("face-world")
+    run = Run(str(folder))
+    settings = recipe.load("face-world")
     run.open(settings, "b" * 64)
     run.write("prompts.parquet", prompts.load_prompts(settings.prompts), Prompt)
     book = ledger.Ledger(run, 1, every_s=0)
@@ -44,7 +45,8 @@ def test_an_id_that_is_a_column_state_or_folder_name_deletes_no_other_data(name:
     commands.send(run, commands.CANCEL, ["ada", name])
     others = [Rejected("stage", "report", "out of memory", "retry"), Rejected("photo", "ada", "blurred", "replace it")]
     run.write("rejected.parquet", [*others, Rejected("photo", name, "blurred", "replace it")], Rejected)
-    before, records = read_files(tmp_path), ledger.read(run)
+    before = read_files(tmp_path)
+    records = ledger.read(run)
 
     sweep.delete(run.location, name)
 
@@ -106,12 +108,15 @@ def test_indexed_clips_are_deleted_with_their_rows(tmp_path: Path) -> None:
 
 
 def test_a_clip_without_a_row_is_deleted_if_an_earlier_model_revision_named_it(tmp_path: Path) -> None:
-    run, settings, prompt = Run(str(tmp_path)), recipe.load("wan-480p"), Prompt("p", "a {class_word} nods", "training")
+    run = Run(str(tmp_path))
+    settings = recipe.load("wan-480p")
+    prompt = Prompt("p", "a {class_word} nods", "training")
     run.open(settings, "b" * 64)
     run.write("prompts.parquet", [prompt], Prompt)
     videos = {}
     for name in ("ada", "bruno"):
-        person, uri = Identity(name, "team-a", []), training_uri(name, "sft", adapters.WEIGHTS_NAME)
+        person = Identity(name, "team-a", [])
+        uri = training_uri(name, "sft", adapters.WEIGHTS_NAME)
         run.write(identity_uri(name), [person], Identity)
         adapter = wanted.AdapterFile(uri, storage.write_bytes(run.path(uri), name.encode()))
         clip = wanted.trained_clips(settings, "b" * 64, [prompt], person, adapter)[0]
@@ -122,7 +127,8 @@ def test_a_clip_without_a_row_is_deleted_if_an_earlier_model_revision_named_it(t
 
 
 def test_a_damaged_file_of_the_person_does_not_block_the_deletion(tmp_path: Path) -> None:
-    run, clip = started_run(tmp_path, "ada"), "a" * 32
+    run = started_run(tmp_path, "ada")
+    clip = "a" * 32
     run.append("scored/ada", [ScoredClip(clip, "V_t", "ada", "sft", "p", "a person nods", 1)], ScoredClip)
     damaged = ["scored/ada/part-0.parquet", identity_uri("ada"), "adapters/ada/0a/.manifest.json.1f.partial"]
     for name in (*damaged, clip_uri(clip, ".mp4")):
@@ -141,7 +147,8 @@ def test_a_damaged_shared_table_is_named_after_the_photos_are_gone(tmp_path: Pat
 
 
 def test_the_report_is_deleted_even_if_the_first_attempt_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    run, remove = started_run(tmp_path, "ada"), storage.remove
+    run = started_run(tmp_path, "ada")
+    remove = storage.remove
     storage.write_bytes(run.path("report.html"), b"everyone's photos")
 
     def fail_for_the_report(location: str) -> None:

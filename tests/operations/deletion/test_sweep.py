@@ -168,7 +168,8 @@ def test_repeating_an_interrupted_deletion_completes_it(
 ) -> None:
     run = finished_run(str(tmp_path), ("ada", "bruno"))
     marks = sweep.traces_of(run, "ada")
-    remove, calls = storage.remove, []
+    remove = storage.remove
+    calls = []
 
     def fail_sometimes(location: str) -> None:
         calls.append(location)
@@ -189,7 +190,8 @@ def test_repeating_an_interrupted_deletion_completes_it(
 
 
 def test_clips_of_intermediate_adapters_are_deleted(finished_run, tmp_path: Path) -> None:
-    run, made = finished_run(str(tmp_path), ("ada", "bruno")), {}
+    run = finished_run(str(tmp_path), ("ada", "bruno"))
+    made = {}
     for name in ("ada", "bruno"):  # a worker generated the clips and was killed before it wrote their rows
         uri = training_uri(name, "hpo", "steps/step-000020.safetensors")
         ref = wanted.AdapterFile(uri, storage.write_arrays(run.path(uri), {name: np.ones(1)}))
@@ -210,7 +212,8 @@ def test_clips_of_intermediate_adapters_are_deleted(finished_run, tmp_path: Path
 
 
 def test_unrecorded_moving_photos_of_an_earlier_version_are_deleted(finished_run, tmp_path: Path) -> None:
-    run, made = finished_run(str(tmp_path), ("ada", "bruno")), {}
+    run = finished_run(str(tmp_path), ("ada", "bruno"))
+    made = {}
     for name in ("ada", "bruno"):  # a killed worker generated the clip with a per-identity override
         person = replace(run.identity(name), overrides={"sft.moving": "3"})
         run.write(identity_uri(name), [person], Identity)
@@ -224,7 +227,8 @@ def test_unrecorded_moving_photos_of_an_earlier_version_are_deleted(finished_run
 
 
 def test_caption_embeddings_are_deleted(finished_run, tmp_path: Path) -> None:
-    run, made = finished_run(str(tmp_path), ("ada", "bruno")), {}
+    run = finished_run(str(tmp_path), ("ada", "bruno"))
+    made = {}
     for name in ("ada", "bruno"):  # equal captions and an override; no row names the clips yet
         captions = ["a {class_word} in the snow"] * 9
         person = replace(run.identity(name), captions=captions, overrides={"sft.prompt": '"a {class_word}, seen"'})
@@ -269,9 +273,12 @@ def test_the_proof_finds_what_an_erasure_missed(finished_run, tmp_path: Path) ->
     found = dict(scan(run.location, "ada", marks).found)
     assert found.pop("broken.parquet").startswith("it cannot be read")
     assert found == {
-        "new/status.json": "its content", "other.json": "its content", "notes.html": "its content",
-        "text/x.safetensors": "its content", "new/ada.bin": "its name",
-    }  # fmt: skip
+        "new/status.json": "its content",
+        "other.json": "its content",
+        "notes.html": "its content",
+        "text/x.safetensors": "its content",
+        "new/ada.bin": "its name",
+    }
 
 
 @pytest.mark.process_timing
@@ -380,7 +387,8 @@ def test_a_deletion_leaves_no_empty_folder_or_consent_entry(finished_run, tmp_pa
 def test_a_deletion_does_not_list_other_peoples_files(
     finished_run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    run, listed = finished_run(str(tmp_path), ("ada", "bruno")), []
+    run = finished_run(str(tmp_path), ("ada", "bruno"))
+    listed = []
     file_sizes = storage.file_sizes
     monkeypatch.setattr(storage, "file_sizes", lambda place: listed.append(place) or file_sizes(place))
     sweep.erase_person(run.location, "ada")

@@ -110,8 +110,10 @@ def test_a_dry_run_prints_the_cost_and_writes_nothing(run, people, tmp_path, mon
 @pytest.mark.parametrize("is_file", [False, True])
 def test_a_recipe_file_has_the_variants_settings_and_leaves_the_memory_settings_open(run, tmp_path, is_file):
     (tmp_path / "mine.toml").write_text('extends = "wan-480p"\n[lora]\nrank = 4\n')
-    name, overrides = str(tmp_path / "mine.toml") if is_file else "wan-480p", {"sft.steps": 7}
-    settings, explicit = recipe.load(name, overrides), recipe.explicit_keys(name, overrides)
+    name = str(tmp_path / "mine.toml") if is_file else "wan-480p"
+    overrides = {"sft.steps": 7}
+    settings = recipe.load(name, overrides)
+    explicit = recipe.explicit_keys(name, overrides)
     changes = {"hpo.seed": 1, "selection.reward_pairs": 0}
     file = recipe_files.write(run, name, settings, explicit, variants.parse("a:hpo.seed=1,selection.reward_pairs=0"))
     assert recipe.load(file).sha256 == settings.with_overrides(changes).sha256

@@ -74,7 +74,8 @@ def files(out):
 
 
 def test_a_new_run_shares_sft_and_clips_and_repeats_no_work(tmp_path):
-    out, texts = tmp_path / "run", ("short:sft.steps=5", SEED, "both:sft.steps=5,hpo.seed=1", "sft:hpo.steps=0")
+    out = tmp_path / "run"
+    texts = ("short:sft.steps=5", SEED, "both:sft.steps=5,hpo.seed=1", "sft:hpo.steps=0")
     work, sides = try_variants(out, *texts)
     assert [(each.stage, each.steps) for each in work.trainings] == [("sft", 60), ("hpo", 120), ("sft", 5)] + [
         ("hpo", 120)
@@ -94,7 +95,9 @@ def test_a_new_run_shares_sft_and_clips_and_repeats_no_work(tmp_path):
 def test_an_existing_run_keeps_its_files_and_its_pending_retraining(out):
     run = Run(str(out))
     commands.send(run, commands.RETRAIN, ["ada"])
-    before, records, version = files(out), ledger.read(run), served(out)
+    before = files(out)
+    records = ledger.read(run)
+    version = served(out)
     verdict = Assessor(run, {}).assess("ada")
     work, sides = try_variants(out, SEED, rows=[person("ada", training_revision=5)], likeness=lambda _: 0.95)
     assert set(work.events) == {"hpo", CANDIDATE_CLIP, "publish", EVALUATION_CLIP}
@@ -215,7 +218,8 @@ def test_one_deletion_covers_all_variants(out, is_running):
 
 def test_a_retraining_that_repeats_a_variant_makes_it_final(out):
     try_variants(out, SEED)
-    run, variant = Run(str(out)), adapters.list_versions(str(out), "ada")[-1]
+    run = Run(str(out))
+    variant = adapters.list_versions(str(out), "ada")[-1]
     revisions.write(run, "ada", revisions.Revision(2))
     final = adapters.AdapterManifest("base", "recipe", 1, 1)
     short_tasks.publish(run, "ada", revisions.published_file("ada", variant.sha256), final, range(0))

@@ -33,7 +33,10 @@ def test_counted_operations_are_those_of_the_real_transformer(kind: str) -> None
     model = video_models.get(kind)
     sizes = {**model.configuration, **dict.fromkeys(model.blocks, 1)}
     cls = getattr(diffusers, model.transformer)
-    frames, height, width = 6, 60, 104  # latents of 21 frames at 480x832
+    # latents of 21 frames at 480x832
+    frames = 6
+    height = 60
+    width = 104
     with FakeTensorMode():
         transformer = cls(**sizes).eval().requires_grad_(False)
         transformer.enable_gradient_checkpointing(partial(checkpoint, use_reentrant=False, determinism_check="none"))
@@ -69,8 +72,13 @@ def test_training_flops_include_recomputation_and_the_backward_pass() -> None:
 
 
 def test_reference_errors_are_counted_once_for_each_draw() -> None:
-    keys = {"hpo.steps": 1000, "selection.static_pairs": 10, "selection.dynamic_pairs": 30, "hpo.static_share": 0.1,
-            "selection.still_pairs": 0}  # fmt: skip
+    keys = {
+        "hpo.steps": 1000,
+        "selection.static_pairs": 10,
+        "selection.dynamic_pairs": 30,
+        "hpo.static_share": 0.1,
+        "selection.still_pairs": 0,
+    }
     # 100 visits of 10 pairs meet all 8 draws of each, 900 visits of 30 pairs too
     assert costs.new_draws(recipe.load("hunyuan-480p", {**keys, "hpo.noise_draws": 8})) == 80 + 240
     assert costs.new_draws(recipe.load("hunyuan-480p", {**keys, "hpo.noise_draws": 0})) == 1000
@@ -81,8 +89,15 @@ def test_stages_follow_the_recipe() -> None:
     h100 = cards.CARDS["h100"]
     whole = plan.plan(recipe.load("hunyuan-480p", {"stills.times": 0}), h100)
     assert [stage.amount for stage in whole.stages] == [
-        "2000 steps", "10 clips", "20 clips", "150 steps", "12 clips", "12 clips", "12 clips", "12 clips",
-    ]  # fmt: skip
+        "2000 steps",
+        "10 clips",
+        "20 clips",
+        "150 steps",
+        "12 clips",
+        "12 clips",
+        "12 clips",
+        "12 clips",
+    ]
     without = {
         "stills.times": 0,
         "selection.static_pairs": 0,
@@ -213,7 +228,8 @@ def test_fewer_sampling_steps_and_single_pictures_cost_less() -> None:
         whole = plan.plan(recipe.load("hunyuan-paper", keys))
         return {stage.name: stage.flops for stage in whole.stages}
 
-    usual, steps = flops(), flops(repository__sampling_steps=25)
+    usual = flops()
+    steps = flops(repository__sampling_steps=25)
     assert steps["clips of the SFT model"] == usual["clips of the SFT model"] / 2
     assert steps["evaluation of the adapters"] == usual["evaluation of the adapters"]
     assert flops(sft__pictures=0.75)["SFT"] < 0.27 * usual["SFT"]  # a quarter, and what single frames take

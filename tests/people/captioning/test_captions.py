@@ -67,14 +67,19 @@ def test_missing_captions_are_added_and_existing_ones_are_kept(tmp_path: Path) -
     (truth,) = [json.loads(line) for line in (EXAMPLES / "manifest.jsonl").read_text().splitlines() if '"ada"' in line]
     shutil.copytree(EXAMPLES / "ada", tmp_path / "ada")
     (tmp_path / "ada" / "02.png").write_text("this is no picture")
-    row = {**truth, "captions": ["mine: a {class_word}", "", "", "", ""], "deadline": "2030-01-01T00:00:00+00:00",
-           "recipe.hpo.beta": 9}  # fmt: skip
+    row = {
+        **truth,
+        "captions": ["mine: a {class_word}", "", "", "", ""],
+        "deadline": "2030-01-01T00:00:00+00:00",
+        "recipe.hpo.beta": 9,
+    }
     (tmp_path / "people.jsonl").write_text(json.dumps(row) + "\n")
     out = str(tmp_path / "captioned.jsonl")
     result = cli.invoke(
-        app, ["identities", "caption", str(tmp_path / "people.jsonl"), "--out", out, "--device", "cpu"],
+        app,
+        ["identities", "caption", str(tmp_path / "people.jsonl"), "--out", out, "--device", "cpu"],
         env={"COLUMNS": "500"},
-    )  # fmt: skip
+    )
     assert result.exit_code == 1, result.output
     assert "ada/02.png is text, not an image" in result.output
     (before,), _ = read_manifest(str(tmp_path / "people.jsonl"))

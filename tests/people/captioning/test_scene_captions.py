@@ -23,11 +23,22 @@ def test_the_caption_is_built_around_the_placeholder():
 @pytest.mark.parametrize(
     "answer",
     [
-        "", "...", "I'm sorry, but I can't help with that.", "not visible.", "a wall, a wall, a wall, a wall.",
-        "wall wall wall.", "Ada Lovelace.", "standing beside Lovelace.", 'a sign that reads "ada".', "a woman walking.",
-        "smiling, with hair down.", "a coat and glasses.", "stroking a beard.", "sitting at his desk.",
+        "",
+        "...",
+        "I'm sorry, but I can't help with that.",
+        "not visible.",
+        "a wall, a wall, a wall, a wall.",
+        "wall wall wall.",
+        "Ada Lovelace.",
+        "standing beside Lovelace.",
+        'a sign that reads "ada".',
+        "a woman walking.",
+        "smiling, with hair down.",
+        "a coat and glasses.",
+        "stroking a beard.",
+        "sitting at his desk.",
     ],
-)  # fmt: skip
+)
 def test_an_unusable_answer_is_never_used(answer):
     assert scene_caption(lambda *_: answer) == ""
     answers = ANSWERS | {"The background shows": answer}
@@ -35,5 +46,6 @@ def test_an_unusable_answer_is_never_used(answer):
 
 
 def test_every_sentence_of_the_face_world_is_usable():
-    actions, places = (None, *range(len(language.ACTIONS))), range(len(language.PLACES))
+    actions = (None, *range(len(language.ACTIONS)))
+    places = range(len(language.PLACES))
     assert all(is_usable(language.caption(action, place)) for action in actions for place in places)

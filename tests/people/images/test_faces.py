@@ -58,7 +58,8 @@ class TiltedFaceReader:
 
     def detect(self, image_HWC: NDArray[np.uint8]) -> Sequence[FakeFace]:
         upright = np.array([[-10, -10], [10, -10], [0, 0], [-8, 12], [8, 12]], np.float32)
-        sine, cosine = np.sin(np.deg2rad(self.degrees)), np.cos(np.deg2rad(self.degrees))
+        sine = np.sin(np.deg2rad(self.degrees))
+        cosine = np.cos(np.deg2rad(self.degrees))
         landmarks = upright @ np.array([[cosine, sine], [-sine, cosine]], np.float32)
         return [FakeFace(landmarks + 50, np.array([20, 20, 80, 80], np.float32), np.ones(1, np.float32))]
 
@@ -96,8 +97,10 @@ def test_a_photo_that_lost_its_exif_is_reported_as_rotated(tmp_path: Path, faces
     settings = recipes.load("hunyuan-480p", {"sft.masked": False})
     person = check_identity(row, settings, faces, None, str(tmp_path / "run"))
     assert [warning.split("its face is upright after ")[-1] for warning in person.warnings] == [
-        "a quarter turn to the right", "half a turn", "a quarter turn to the left"
-    ]  # fmt: skip
+        "a quarter turn to the right",
+        "half a turn",
+        "a quarter turn to the left",
+    ]
     assert len(person.photos) == 3
 
 

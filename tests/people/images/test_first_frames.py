@@ -18,14 +18,16 @@ from tests.real_faces import identity_folder, photo
 
 
 def test_the_visible_label_is_removed_from_a_photo():
-    wall, face = np.full((192, 192, 3), 128, np.uint8), SimpleNamespace(box=(64, 64, 128, 128), embedding=np.ones(1))
+    wall = np.full((192, 192, 3), 128, np.uint8)
+    face = SimpleNamespace(box=(64, 64, 128, 128), embedding=np.ones(1))
     frame = first_frame(with_label(wall[None])[0], 96, 96, SimpleNamespace(detect=lambda _: [face]), np.ones((1, 1)), 0)
     np.testing.assert_allclose(frame, 128, atol=8)
 
 
 @pytest.mark.slow
 def test_a_stranger_and_a_bystander_that_enrolment_ignores_are_rejected(tmp_path):
-    faces, real = IdentityReward.from_pretrained(identity_folder(tmp_path)), recipe.load("wan22-5b")
+    faces = IdentityReward.from_pretrained(identity_folder(tmp_path))
+    real = recipe.load("wan22-5b")
     check = (960, 928, faces, references_of([photo("a2")], faces), real.evaluation.same_person)
     frame = first_frame(photo("a1"), *check)
     assert frame.shape == (960, 928, 3)

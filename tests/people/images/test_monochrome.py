@@ -25,7 +25,8 @@ def test_grey_and_sepia_are_told_from_faded_colours(file, tmp_path):
         return is_monochrome(np.asarray(Image.open(tmp_path / "copy.jpg")), face_box)
 
     photo = Image.open(file)
-    grey, faded = photo.convert("L"), ImageEnhance.Color(photo).enhance(0.5)
+    grey = photo.convert("L")
+    faded = ImageEnhance.Color(photo).enhance(0.5)
     sepia = ImageOps.colorize(grey, "black", "white", "#a0703c")
     assert list(map(judge, [photo, faded, grey, sepia])) == [False, False, True, True]
 

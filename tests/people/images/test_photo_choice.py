@@ -51,7 +51,8 @@ def test_sampling_continues_until_a_rare_person_stands_out_from_class_images(tmp
 @pytest.mark.slow
 def test_a_camera_roll_takes_bounded_time_and_memory(tmp_path):
     row = folder_row(tmp_path, pictures([PARTNER] * 400 + [PERSON] * 800))
-    seen, held = [], []
+    seen = []
+    held = []
 
     class Reader(PictureReader):
         def detect(self, image_HWC):

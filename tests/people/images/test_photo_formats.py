@@ -43,7 +43,9 @@ def wide_profile() -> bytes:
         b"bXYZ": b"XYZ " + bytes(4) + fixed(0.1571, 0.0666, 0.7841),
         **dict.fromkeys((b"rTRC", b"gTRC", b"bTRC"), curve),
     }
-    offset, table, body = 132 + 12 * len(tags), b"", b""
+    offset = 132 + 12 * len(tags)
+    table = b""
+    body = b""
     for name, value in tags.items():
         table += name + struct.pack(">II", offset + len(body), len(value))
         body += value + bytes(-len(value) % 4)
@@ -83,7 +85,8 @@ def with_h273_codes(picture: Image.Image, kind: str, primaries: int, transfer: i
     if kind == "HEIF":
         return heic(picture, save_nclx_profile=True, color_primaries=primaries, transfer_characteristics=transfer)
     if kind == "PNG":
-        data, chunk = encoded(picture, "PNG"), b"cICP" + bytes([primaries, transfer, 0, 1])
+        data = encoded(picture, "PNG")
+        chunk = b"cICP" + bytes([primaries, transfer, 0, 1])
         return data[:33] + struct.pack(">I", 4) + chunk + struct.pack(">I", zlib.crc32(chunk)) + data[33:]
     data = encoded(picture, "AVIF", quality=100, subsampling="4:4:4")
     position = data.index(b"colrnclx") + 8

@@ -19,7 +19,8 @@ from openpyxl.worksheet.worksheet import Worksheet
 
 def xlsx(text: str, edit: Callable[[Worksheet], object] = lambda sheet: None, first: str = "A1") -> bytes:
     """Build an Excel workbook from CSV text, storing integers as numbers."""
-    book, data = openpyxl.Workbook(), io.BytesIO()
+    book = openpyxl.Workbook()
+    data = io.BytesIO()
     corner = book.active[first]
     for down, cells in enumerate(csv.reader(io.StringIO(text))):
         for right, cell in enumerate(cells):
@@ -32,7 +33,8 @@ def xlsx(text: str, edit: Callable[[Worksheet], object] = lambda sheet: None, fi
 
 def ods(*rows: str, styles: str = "", packed: str = "") -> bytes:
     """Build a LibreOffice workbook. A row is XML or cells separated by |, and `packed` goes into its manifest.xml."""
-    names, data = ("office", "style", "table", "text"), io.BytesIO()
+    names = ("office", "style", "table", "text")
+    data = io.BytesIO()
     spaces = " ".join(f'xmlns:{name}="urn:oasis:names:tc:opendocument:xmlns:{name}:1.0"' for name in names)
     body = "".join(row if row.startswith("<") else ods_row(row) for row in rows)
     content = (

@@ -126,7 +126,10 @@ def second_sheet(title: str, state: str, first: str = "id") -> Callable[[Workshe
 
     def edit(sheet: Worksheet) -> None:
         other = sheet.parent.copy_worksheet(sheet)
-        other.title, other.sheet_state, other["A2"], sheet["A1"] = title, state, "eve", first
+        other.title = title
+        other.sheet_state = state
+        other["A2"] = "eve"
+        sheet["A1"] = first
 
     return edit
 

@@ -138,7 +138,8 @@ def test_clocks_do_not_order_events(run: str, monkeypatch: pytest.MonkeyPatch) -
 @pytest.mark.parametrize("scheme", ["", "memory://"])
 @pytest.mark.parametrize("first", ["grant", "withdraw"])
 def test_a_withdrawal_wins_a_tie(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, scheme: str, first: str) -> None:
-    run, append = f"{scheme}{tmp_path}", consent_log.append
+    run = f"{scheme}{tmp_path}"
+    append = consent_log.append
     consent.withdraw(run, "ada")
     calls = {"grant": lambda: consent.grant(run, "ada", "form-18"), "withdraw": lambda: consent.withdraw(run, "ada")}
 
@@ -198,7 +199,8 @@ def test_a_stale_manifest_sends_no_photos_of_a_person_who_withdrew(tmp_path: Pat
 
 
 def test_a_submission_that_is_stricter_than_the_run_withdraws_nobody(tmp_path: Path, run: str) -> None:
-    people, lenient = write(tmp_path, ada=""), recipe.load("face-world")
+    people = write(tmp_path, ada="")
+    lenient = recipe.load("face-world")
     sending.send(people, run, lenient.identities)
     storage.write_bytes(f"{run}/recipe.toml", lenient.to_toml().encode())
     assert sending.send(people, run, LIMITS).held_back == ["ada"]
@@ -234,8 +236,11 @@ def test_a_withdrawal_counts_in_any_row_of_a_person_and_in_a_broken_row(tmp_path
     permission.note(run, rows, LIMITS)
     assert rejected == []
     assert [(event.identity_id, event.status) for event in consent.history(run)] == [
-        ("ada", "withdrawn"), ("bo", "withdrawn"), ("cy", "granted"), ("di", "unconfirmed"),
-    ]  # fmt: skip
+        ("ada", "withdrawn"),
+        ("bo", "withdrawn"),
+        ("cy", "granted"),
+        ("di", "unconfirmed"),
+    ]
     with pytest.raises(IdentityError, match="consent_status says 'maybe' — write granted or withdrawn"):
         permission.check_consent(rows[-1], LIMITS)
     (tmp_path / "people.csv").write_text("id,photos,consent_staus\nada,1.png,withdrawn\n")
@@ -341,7 +346,8 @@ def test_a_damaged_event_denies_only_its_person_until_a_grant(run: str) -> None:
 
 def test_checking_one_person_reads_no_other_persons_events(run: str, monkeypatch: pytest.MonkeyPatch) -> None:
     permission.note(run, [ManifestRow(f"p{n}", [], consent="no" if n % 2 else "yes") for n in range(20)], LIMITS)
-    opened, open_fs = [], storage.open_fs
+    opened = []
+    open_fs = storage.open_fs
     for module in (storage.files, storage.listing):
         monkeypatch.setattr(module, "open_fs", lambda location: opened.append(location) or open_fs(location))
     assert permission.read(run, only=["p1"]).denial_reason("p1") == "no"

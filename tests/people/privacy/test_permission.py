@@ -41,7 +41,8 @@ def test_a_storage_outage_does_not_grant_permission(tmp_path: Path, monkeypatch:
 
 
 def test_watch_caches_and_reads_only_new_events(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    run, clock = str(tmp_path), SimpleNamespace(now=0.0)
+    run = str(tmp_path)
+    clock = SimpleNamespace(now=0.0)
     permission.note(run, rows(ada="no"), LIMITS)
     watch = permission.Watch(run, lambda: clock.now)
     assert watch.now(2).denial_reason("ada") == "no"

@@ -53,7 +53,8 @@ def test_a_person_can_turn_masks_off_but_cannot_name_another_segmenter(ada):
 
 @pytest.mark.parametrize("source", ["folder", "list", "zip", "bucket", "sent folder", "sent zip"])
 def test_a_users_mask_is_used_and_is_no_photo(ada, tmp_path, source):
-    location, files = "people", sorted(Path("people/ada").iterdir())
+    location = "people"
+    files = sorted(Path("people/ada").iterdir())
     if source == "list":
         Path(location := "people.csv").write_text(
             f"id,photos,captions\nada,{';'.join(map(str, files))},;person at home;;\n"
@@ -94,7 +95,8 @@ def test_an_uploaded_mask_follows_the_local_one(ada, tmp_path):
 
 @pytest.mark.parametrize("kind", ["larger", "cut-out", "opaque", "16 bits", "rotated"])
 def test_masks_from_other_tools_are_understood(ada, kind):
-    mask, exif = Image.fromarray(OWN), Image.Exif()
+    mask = Image.fromarray(OWN)
+    exif = Image.Exif()
     if kind == "rotated":
         exif[EXIF_ORIENTATION] = TURN_RIGHT
         Image.open(ada.photos[0]).rotate(90).save(ada.photos[0], exif=exif)
@@ -162,7 +164,8 @@ def test_another_tools_mask_is_reported_in_the_terminal(ada, name):
 
 
 def test_a_users_mask_and_the_face_are_cropped_like_the_photo(tmp_path):
-    pixels, box = np.zeros((600, 3000, 3), np.uint8), np.array([2000, 200, 2150, 400], np.float32)
+    pixels = np.zeros((600, 3000, 3), np.uint8)
+    box = np.array([2000, 200, 2150, 400], np.float32)
     pixels[200:400, 2000:2150] = 255
     framed = frame(pixels, box, 480, 832)
     Image.fromarray(pixels).save(tmp_path / "mask.png")

@@ -39,7 +39,8 @@ def test_the_mask_has_the_head_and_the_body_but_no_bystander(tmp_path: Path) -> 
     assert person.warnings == []
 
     for photo_uri, mask_uri, face_weights in zip(person.photos, person.masks, ([255], [255, 0]), strict=True):
-        pixels, mask = read_image(str(tmp_path / photo_uri)), read_mask(str(tmp_path / mask_uri))
+        pixels = read_image(str(tmp_path / photo_uri))
+        mask = read_mask(str(tmp_path / mask_uri))
         assert mask.shape == pixels.shape[:2]
         boxes = [face.box.astype(int) for face in faces.detect(pixels)]
         assert [np.median(mask[y1:y2, x1:x2]) for x1, y1, x2, y2 in boxes] == face_weights

@@ -25,7 +25,8 @@ def write(path, frames=PAN, codec="libx264", *, prepare=lambda stream: None, mux
         quality = {"crf": "4"} if codec.startswith("lib") else {}  # FFmpeg's own encoders have no such option.
         stream = container.add_stream(codec, rate=RATE, options={**quality, "qmax": "4", "g": "20", **options})
         frames = [av.VideoFrame.from_ndarray(each) if isinstance(each, np.ndarray) else each for each in frames]
-        stream.codec_context.height, stream.codec_context.width = frames[0].height, frames[0].width
+        stream.codec_context.height = frames[0].height
+        stream.codec_context.width = frames[0].width
         prepare(stream)
         for timestamp, frame in enumerate(frames, first):
             frame.pts = timestamp
@@ -81,14 +82,16 @@ def test_metadata_need_not_be_utf8(tmp_path):
 
 @pytest.mark.parametrize(("packet", "next_keyframe"), [(0, 20), (65, 80), (119, 120)])
 def test_damage_is_skipped_up_to_the_next_keyframe(tmp_path, packet, next_keyframe):
-    video, warnings = write(tmp_path / "a.mp4", bf="0"), []
+    video = write(tmp_path / "a.mp4", bf="0")
+    warnings = []
     zero_packet(video, packet)
     assert shown(sample_frames(video, 121, warnings.append)) == [*range(packet), *range(next_keyframe, 121)]
     assert "damaged and were skipped" in warnings[0]
 
 
 def test_damaged_frames_are_used_if_there_are_hardly_any_others(tmp_path):
-    video, warnings = write(tmp_path / "a.mp4", g="250", bf="0"), []
+    video = write(tmp_path / "a.mp4", g="250", bf="0")
+    warnings = []
     zero_packet(video, 3)
     assert len(sample_frames(video, 12, warnings.append)) == 12
     assert "most of the video is damaged" in warnings[0]
@@ -96,14 +99,16 @@ def test_damaged_frames_are_used_if_there_are_hardly_any_others(tmp_path):
 
 @pytest.mark.parametrize(("name", "muxer"), [("a.mp4", {"movflags": "faststart"}), ("a.mkv", None)])
 def test_an_incomplete_copy_gives_its_first_part(tmp_path, name, muxer):
-    video, warnings = write(tmp_path / name, muxer=muxer), []
+    video = write(tmp_path / name, muxer=muxer)
+    warnings = []
     video.write_bytes(video.read_bytes()[: video.stat().st_size // 2])
     assert len(shown(sample_frames(video, 12, warnings.append))) >= 11
     assert "ends after 2 of its 5 seconds" in warnings[0]
 
 
 def test_a_lost_middle_part_is_reported(tmp_path):
-    video, warnings = write(tmp_path / "a.mkv", bf="0"), []
+    video = write(tmp_path / "a.mkv", bf="0")
+    warnings = []
     zero_packet(video, 40)
     assert shown(sample_frames(video, 121, warnings.append)) == [*range(40), *range(60, 121)]
     assert "no frames for 0.8 seconds" in warnings[0]
@@ -118,7 +123,8 @@ def test_a_stream_without_its_start_begins_at_a_keyframe(tmp_path):
 
 
 def test_the_decoded_frames_are_limited_in_number_and_size(tmp_path, monkeypatch):
-    video, warnings = write(tmp_path / "a.mp4", g="250", bf="0"), []
+    video = write(tmp_path / "a.mp4", g="250", bf="0")
+    warnings = []
     monkeypatch.setattr(video_files, "_MAX_DECODED", 30)
     assert shown(sample_frames(video, 3, warnings.append)) == [0, 15, 30]
     assert "90 of its 121 frames were skipped" in warnings[0]

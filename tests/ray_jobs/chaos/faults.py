@@ -72,7 +72,8 @@ def kill_cluster(trial: Trial) -> str:
 def cut_off(trial: Trial) -> str:
     """Freeze a worker node for longer than the health check allows, and then let it continue."""
     number = trial.random.randrange(len(trial.cluster.workers))
-    node, seconds = trial.cluster.workers[number], HEALTH_CHECK_S + trial.random.randrange(20)
+    node = trial.cluster.workers[number]
+    seconds = HEALTH_CHECK_S + trial.random.randrange(20)
     stopped = list(node.processes())
     for pid in stopped:
         nodes.send(pid, signal.SIGSTOP)
@@ -98,7 +99,8 @@ def fill_disk(trial: Trial) -> str:
 def store_errors(trial: Trial) -> str:
     """Make some or all object store requests fail or reset for a while."""
     assert trial.place.proxy is not None
-    seconds, share = 10 + trial.random.randrange(40), trial.random.choice([0.2, 0.5, 1.0])
+    seconds = 10 + trial.random.randrange(40)
+    share = trial.random.choice([0.2, 0.5, 1.0])
     dice = random.Random(trial.outcome.seed)
     faults: list[Any] = [
         (503, "<Error><Code>SlowDown</Code></Error>"),

@@ -58,7 +58,8 @@ def place_for(kind: str, folder: Path) -> Iterator[Place]:
             subprocess.run(["umount", "-l", str(mount)], check=True)
     elif kind == "store":
         with s3_server(folder / "s3.log") as environment, fault_proxy(environment["AWS_ENDPOINT_URL"]) as proxy:
-            whole, before = {**environment, "AWS_ENDPOINT_URL": proxy.url}, dict(os.environ)
+            whole = {**environment, "AWS_ENDPOINT_URL": proxy.url}
+            before = dict(os.environ)
             os.environ.update(environment)  # this process bypasses the proxy
             try:
                 with forgotten("s3"):

@@ -62,9 +62,11 @@ def in_flight(files: dict[str, str]) -> int:
 def unreadable(place: Place, files: dict[str, str]) -> list[str]:
     """Parse each file according to its format, and return a message for each one that is corrupt."""
     readers: dict[str, Callable[[str], Any]] = {
-        ".parquet": storage.read_table, ".json": storage.read_json, ".safetensors": storage.read_arrays,
+        ".parquet": storage.read_table,
+        ".json": storage.read_json,
+        ".safetensors": storage.read_arrays,
         ".mp4": lambda location: clips.decode_mp4(storage.read_bytes(location)),
-    }  # fmt: skip
+    }
     broken = []
     for name in files:
         try:

@@ -21,9 +21,17 @@ def as_row(outcome: Outcome) -> str:
     """Format an outcome as a row of the Markdown table."""
     held = "yes" if not outcome.problems else "**no**: " + "; ".join(outcome.problems).replace("|", "/")[:300]
     cells = [
-        outcome.kind, outcome.seed, f"{outcome.share:.0%}", outcome.what, outcome.submissions, outcome.adapters,
-        outcome.in_flight, outcome.again, f"{outcome.seconds:.0f}", held,
-    ]  # fmt: skip
+        outcome.kind,
+        outcome.seed,
+        f"{outcome.share:.0%}",
+        outcome.what,
+        outcome.submissions,
+        outcome.adapters,
+        outcome.in_flight,
+        outcome.again,
+        f"{outcome.seconds:.0f}",
+        held,
+    ]
     return "| " + " | ".join(str(cell) for cell in cells) + " |\n"
 
 

@@ -61,7 +61,8 @@ class Trial:
     """One run on its own cluster, into which faults can be injected. The hosts share `folder`."""
 
     def __init__(self, kind: str, seed: int, folder: Path, place: Place, arguments: Sequence[str] = ()) -> None:
-        self.folder, self.place = folder, place
+        self.folder = folder
+        self.place = place
         self.arguments = arguments or smallest(place.out)
         network = Network(folder)
         network.environment |= place.environment

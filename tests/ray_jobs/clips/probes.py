@@ -36,7 +36,8 @@ def is_running(pid):
 
 class Probe(ClipStage):
     def setup(self):
-        gpus, own = [f"{socket.gethostname()}:{gpu}" for gpu in ray.get_gpu_ids()], self.gpu_share(self.recipe)
+        gpus = [f"{socket.gethostname()}:{gpu}" for gpu in ray.get_gpu_ids()]
+        own = self.gpu_share(self.recipe)
         # The process stays alive for a moment after Ray has released its GPU; a real model takes longer to load.
         deadline = time.monotonic() + 10
         while (resident := own + self._share_of_others(gpus)) > 1 and time.monotonic() < deadline:
@@ -64,19 +65,26 @@ class Probe(ClipStage):
 
 
 class Generate(Probe):
-    name, pool, gpu_stage = "Generate", "generator", "generation"
+    name = "Generate"
+    pool = "generator"
+    gpu_stage = "generation"
 
 
 class Motion(Probe):
-    name, pool, gpu_stage = "Motion", "motion", "motion"
+    name = "Motion"
+    pool = "motion"
+    gpu_stage = "motion"
 
 
 class Semantics(Probe):
-    name, pool, gpu_stage = "Semantics", "semantics", "semantics"
+    name = "Semantics"
+    pool = "semantics"
+    gpu_stage = "semantics"
 
 
 class Identity(Probe):
-    name, pool = "Identity", "identity"
+    name = "Identity"
+    pool = "identity"
 
 
 @ray.remote(num_cpus=0)

@@ -54,7 +54,8 @@ def expected(tmp_path_factory, wanted):
 
 @pytest.mark.slow
 def test_the_next_block_is_denoised_during_encoding_and_gives_the_same_rows(tmp_path, monkeypatch, wanted, expected):
-    both_denoised, encode = threading.Barrier(2, timeout=60), generation.encode_mp4
+    both_denoised = threading.Barrier(2, timeout=60)
+    encode = generation.encode_mp4
 
     def encode_together(*arguments):
         both_denoised.wait()
@@ -94,7 +95,9 @@ class Company:
     """Stands in for the stages. Each clip lingers for others to join it, and `met` lists the clips at each start."""
 
     def __init__(self, out_of_memory=()):
-        self.running, self.met, self.out_of_memory = [], [], list(out_of_memory)
+        self.running = []
+        self.met = []
+        self.out_of_memory = list(out_of_memory)
 
     def __call__(self, clip, on_turn):
         self.running.append(clip.clip_id)
@@ -113,15 +116,18 @@ def overlap_of(company):
 
 
 def test_at_most_two_different_clips_run_at_once():
-    company, clips = Company(), [replace(PLAIN[0], identity_id="bo"), *PLAIN]
+    company = Company()
+    clips = [replace(PLAIN[0], identity_id="bo"), *PLAIN]
     assert overlap_of(company).map(clips) == clips
     assert all(len(set(names)) == len(names) <= 2 for names in company.met)
 
 
 def test_a_clip_that_was_running_when_a_process_died_runs_alone(tmp_path):
-    run, company = Run(str(tmp_path)), Company()
+    run = Run(str(tmp_path))
+    company = Company()
     process = stages.StageGroup(of=[], recipe=RECIPE, run=run, job="job")
-    attempts, key = Attempts(run, "job", 3), clip_key("Overlap", PLAIN[1])
+    attempts = Attempts(run, "job", 3)
+    key = clip_key("Overlap", PLAIN[1])
     process._carry = lambda *_: attempts.count(key)
     assert process._new_overlap().map(PLAIN[1:2]) == [1], "a crash would leave this"
     assert attempts.begin(key) == 1
@@ -145,7 +151,8 @@ def test_clips_do_not_overlap_if_one_could_make_another_fail(changes):
 
 @pytest.mark.parametrize("definition", ["person", "acting"])
 def test_a_repeated_photo_gets_its_motion_reward_without_any_flow(definition):
-    model, frames = MotionReward(DisFlow(), definition=definition), np.repeat(shot("a1")[:1], 3, axis=0)
+    model = MotionReward(DisFlow(), definition=definition)
+    frames = np.repeat(shot("a1")[:1], 3, axis=0)
     measured = model.measure(frames)
     with mock.patch.object(DisFlow, "forward", side_effect=AssertionError):
         scored = with_motion(ScoredClip("photo", STATIC_CLIP, "ada", "photo", "", "", 0), frames, model)

@@ -36,7 +36,8 @@ def test_blocks_keep_the_order_are_small_and_have_rows_of_one_folder() -> None:
 
 
 def test_a_good_row_counts_and_one_that_failed_is_tried_again(tmp_path: Path) -> None:
-    run, base = Run(str(tmp_path)), clip("base", identity_id=None, kind="V_s", method="base")
+    run = Run(str(tmp_path))
+    base = clip("base", identity_id=None, kind="V_s", method="base")
     run.append("scored/ada", [clip("a"), clip("b", error="it fell"), clip("c", motion_error="no card")], ScoredClip)
     run.append("scored/ada", [clip("b"), clip("a", error="late")], ScoredClip)
     run.append("scored/_shared", [base], ScoredClip)
@@ -69,7 +70,8 @@ def test_only_a_pass_of_photos_leaves_out_the_transformer() -> None:
 def test_a_failing_pass_is_restarted_until_it_stops_making_progress(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ray_data, "PAUSE_S", 0)
     monkeypatch.setattr(ray_data.gc, "collect", lambda: 0)  # There are no actors to free, and it takes a second.
-    todo, passes = list(range(8)), list[int]()
+    todo = list(range(8))
+    passes = list[int]()
 
     def work(missing: object) -> None:
         passes.append(len(todo))

@@ -39,8 +39,12 @@ def clips(kind: str, name: str = "ada") -> list[Clip]:
 
 @pytest.mark.parametrize("recipe_name", ["wan-480p", "wan22-480p"], ids=["one phase", "two phases"])
 def test_a_pause_ends_the_pass_after_the_current_clip(pools, tmp_path, monkeypatch, recipe_name):
-    settings, run, wanted = recipe.load(recipe_name), Run(str(tmp_path)), clips(EVALUATION_CLIP)
-    pause, generated, finished = Pause(run, "job"), [], []
+    settings = recipe.load(recipe_name)
+    run = Run(str(tmp_path))
+    wanted = clips(EVALUATION_CLIP)
+    pause = Pause(run, "job")
+    generated = []
+    finished = []
 
     def generate(stage, block):
         generated.extend(block)

@@ -44,9 +44,11 @@ def started(monkeypatch):
 def test_a_scorer_out_of_memory_stops_the_job_and_the_next_start_generates_nothing_again(
     started, tmp_path, monkeypatch
 ):
-    settings, run = recipe.load("face-world", SETTINGS), Run(str(tmp_path))
+    settings = recipe.load("face-world", SETTINGS)
+    run = Run(str(tmp_path))
     wanted = base_clips(settings, base_sha256(settings), load_prompts(settings.prompts), "man")
-    generated, finished = [], []
+    generated = []
+    finished = []
 
     with (
         mock.patch.object(MotionReward, "measure", side_effect=torch.OutOfMemoryError()),

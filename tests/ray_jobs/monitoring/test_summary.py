@@ -19,7 +19,8 @@ from ray_jobs.monitoring.summary import summarise
 def test_results_are_printed_with_absolute_locations(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A submitted job's working directory differs from that of the user who reads its log."""
     monkeypatch.chdir(tmp_path)
-    run, console = Run(str(tmp_path / "run")), Console(file=io.StringIO(), width=80)
+    run = Run(str(tmp_path / "run"))
+    console = Console(file=io.StringIO(), width=80)
     book = ledger.Ledger(run, 1, every_s=0)
     for name in ("ada", "bo"):
         book.update(name, owner="a", state=ledger.DONE, adapter="v1")

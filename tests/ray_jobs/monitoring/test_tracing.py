@@ -37,9 +37,12 @@ def test_an_identity_is_a_tree_of_its_stages(spans: tuple[Traces, InMemorySpanEx
     assert [span.name for span in stages] == ["check", "sft", "hpo"]
     assert root.name == "identity"
     assert root.attributes == {
-        "magicid.run": "s3://bucket/run", "magicid.identity": "ada", "magicid.owner": "studio",
-        "magicid.state": "done", "magicid.adapter": "v1",
-    }  # fmt: skip
+        "magicid.run": "s3://bucket/run",
+        "magicid.identity": "ada",
+        "magicid.owner": "studio",
+        "magicid.state": "done",
+        "magicid.adapter": "v1",
+    }
     for span in stages:
         assert span.parent is not None
         assert root.context is not None
@@ -64,8 +67,11 @@ def test_a_failure_marks_its_stage_and_the_root_span(spans: tuple[Traces, InMemo
     assert root.attributes is not None
     assert root.attributes["magicid.state"] == "failed"
     traces.close()  # the driver stops: bo is open
-    states = {s.attributes["magicid.identity"]: s.attributes["magicid.state"] for s in exporter.get_finished_spans()
-              if s.attributes and "magicid.identity" in s.attributes}  # fmt: skip
+    states = {
+        s.attributes["magicid.identity"]: s.attributes["magicid.state"]
+        for s in exporter.get_finished_spans()
+        if s.attributes and "magicid.identity" in s.attributes
+    }
     assert states == {"ada": "failed", "bo": "interrupted"}
     traces.end("bo", "done")  # a late call is ignored
     assert len(exporter.get_finished_spans()) == 5

@@ -38,7 +38,8 @@ def pools(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, float]]:
 
 
 def test_only_missing_captions_of_people_who_ask_for_them_are_generated(tmp_path: Path, pools: list) -> None:
-    run, on_gpu = Run(str(tmp_path)), RECIPE.with_overrides({"resources.semantics.gpus": 0.25})
+    run = Run(str(tmp_path))
+    on_gpu = RECIPE.with_overrides({"resources.semantics.gpus": 0.25})
     outcomes = checks.check_photos(
         on_gpu, run, "job", [ENROLLED, ORDINARY], lambda person: pools.append(person.identity_id)
     )
@@ -57,7 +58,8 @@ def test_a_refusal_is_discarded_unless_the_run_started_earlier(
     tmp_path: Path, pools: list, monkeypatch, correct
 ) -> None:
     monkeypatch.setattr(captioning.captions, "load_model", lambda *_: SimpleNamespace(answer=lambda *_: "Sorry."))
-    run, settings = Run(str(tmp_path)), RECIPE.with_overrides({"identities.correct_captions": correct})
+    run = Run(str(tmp_path))
+    settings = RECIPE.with_overrides({"identities.correct_captions": correct})
     assert dict(checks.check_photos(settings, run, "job", [ENROLLED])) == {"ada": None}
     assert run.identity("ada").captions[1] == ("" if correct else "A {class_word}: Sorry")
     assert ("no usable answer" in str(run.identity("ada").warnings)) == correct
@@ -70,7 +72,8 @@ def test_the_model_is_not_loaded_if_every_photo_has_a_caption(tmp_path: Path, po
 
 
 def test_a_missing_model_fails_only_the_people_who_need_it(tmp_path: Path, pools: list) -> None:
-    run, broken = Run(str(tmp_path)), RECIPE.with_overrides({"rewards.semantics": "models/none"})
+    run = Run(str(tmp_path))
+    broken = RECIPE.with_overrides({"rewards.semantics": "models/none"})
     problems = dict(checks.check_photos(broken, run, "job", [ENROLLED, ORDINARY]))
     assert problems["bruno"] is None
     assert "photos cannot be captioned" in str(problems["ada"])
@@ -78,7 +81,8 @@ def test_a_missing_model_fails_only_the_people_who_need_it(tmp_path: Path, pools
 
 
 def test_new_photos_that_cannot_be_captioned_leave_the_earlier_copies_unchanged(tmp_path: Path, pools: list) -> None:
-    run, broken = Run(str(tmp_path)), RECIPE.with_overrides({"rewards.semantics": "models/none"})
+    run = Run(str(tmp_path))
+    broken = RECIPE.with_overrides({"rewards.semantics": "models/none"})
     assert dict(checks.check_photos(RECIPE, run, "job", [ADA])) == {"ada": None}
     before = {uri: (tmp_path / uri).read_bytes() for uri in run.identity("ada").photos}
     replaced = dataclasses.replace(ENROLLED, photos=ADA.photos[::-1])

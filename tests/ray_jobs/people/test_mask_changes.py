@@ -21,7 +21,8 @@ from tests.people.segmentation.masked_photos import MASKED, SEGMENTED, write_pho
 
 
 def start(folder: Path, row: ManifestRow, *, masked: bool = True) -> tuple[Run, Ledger]:
-    run, settings = Run(str(folder / "run")), MASKED.with_overrides({"sft.masked": masked})
+    run = Run(str(folder / "run"))
+    settings = MASKED.with_overrides({"sft.masked": masked})
     run.open(settings, "base")
     checks.PhotoChecker(settings, run, "job").check(row)
     ledger = Ledger(run, 1, every_s=0)
@@ -33,7 +34,8 @@ def start(folder: Path, row: ManifestRow, *, masked: bool = True) -> tuple[Run, 
 @pytest.mark.parametrize("masked", [True, False])
 def test_added_replaced_and_removed_masks_are_changes(tmp_path, masked):
     row = write_photos(tmp_path)
-    state, mask = start(tmp_path, row, masked=masked), tmp_path / "people/ada/01-masklabel.png"
+    state = start(tmp_path, row, masked=masked)
+    mask = tmp_path / "people/ada/01-masklabel.png"
     mask.touch()
     assert is_as_begun(row, *state)
     added = shutil.copy(mask, mask.with_name("02-masklabel.png"))

@@ -69,7 +69,8 @@ def test_a_person_resumes_although_an_earlier_version_overlooked_a_file(tmp_path
         file.writestr("image.jpg", "a photo")
     row = expand_archives(ManifestRow("ada", [str(archive)], "a"))
     earlier = ManifestRow("ada", [f"{archive}/image.jpg"], "a")
-    run, settings = Run(str(tmp_path / "run")), recipe.load("face-world")
+    run = Run(str(tmp_path / "run"))
+    settings = recipe.load("face-world")
     run.open(settings, "base")
     digests = [storage.sha256_bytes(b"a photo")]
     person = Identity("ada", "a", [], originals=digests, row_sha256=originals.settings_sha256(earlier))

@@ -14,7 +14,8 @@ class HoldingMaker:
     """Holds each video in the forest until the file `release` exists, and names its host in `held-<person>`."""
 
     def __init__(self, run, *arguments):
-        self._maker, self._folder = load_maker(run, *arguments), Path(run).parent
+        self._maker = load_maker(run, *arguments)
+        self._folder = Path(run).parent
         with (self._folder / "loads").open("a") as loads:
             print(f"{socket.gethostname()}:{os.getpid()}", file=loads)
 

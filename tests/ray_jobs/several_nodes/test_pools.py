@@ -88,7 +88,8 @@ def test_a_trainer_that_asked_first_gets_a_free_gpu_before_generators(cluster, t
     cluster.grow_to(1)
     monkeypatch.setattr(trainers, "remote_fit", probes.trainer.remote)
     monkeypatch.setattr(stages, "STAGES", (probes.Generate,))
-    settings, run = recipe.load("hunyuan-480p"), Run(str(tmp_path))
+    settings = recipe.load("hunyuan-480p")
+    run = Run(str(tmp_path))
     busy = placement_group([{"GPU": 1}] * int(ray.cluster_resources()["GPU"]))
     ray.get(busy.ready())
     with ThreadPoolExecutor() as threads:
@@ -107,7 +108,8 @@ def test_a_generator_starts_the_next_block_while_it_scores_the_first(cluster, tm
     cluster.grow_to(1)
     monkeypatch.setattr(stages, "STAGES", (probes.Generate, probes.Motion))
     monkeypatch.setattr(passes, "block_size", lambda *_: 1)
-    run, hold = Run(str(tmp_path)), tmp_path / "Motion-waits"
+    run = Run(str(tmp_path))
+    hold = tmp_path / "Motion-waits"
     hold.touch()
     with ThreadPoolExecutor() as threads:
         running = threads.submit(make, recipe.load("hunyuan-480p", {"resources.generator.max_size": 1}), run, clips=3)
@@ -121,7 +123,8 @@ def test_a_generator_starts_the_next_block_while_it_scores_the_first(cluster, tm
 @in_driver
 def test_the_cpu_pool_grows_while_clips_wait_for_it(cluster, tmp_path):
     cluster.grow_to(1)
-    run, hold = Run(str(tmp_path)), tmp_path / "Identity-waits"
+    run = Run(str(tmp_path))
+    hold = tmp_path / "Identity-waits"
     hold.touch()
     with ThreadPoolExecutor() as threads:
         running = threads.submit(make, recipe.load("hunyuan-480p", {"resources.identity.cpus": 1}), run, clips=20)
@@ -135,7 +138,8 @@ def test_the_cpu_pool_grows_while_clips_wait_for_it(cluster, tmp_path):
 @in_driver
 def test_scorers_grow_with_the_generators_when_a_gpu_arrives_during_the_pass(cluster, tmp_path):
     cluster.grow_to(1)
-    run, hold = Run(str(tmp_path)), tmp_path / "Generate-waits"
+    run = Run(str(tmp_path))
+    hold = tmp_path / "Generate-waits"
     hold.touch()
 
     def count(stage):
@@ -155,7 +159,8 @@ def test_scorers_grow_with_the_generators_when_a_gpu_arrives_during_the_pass(clu
 @in_driver
 def test_the_passes_of_two_waves_finish_on_two_gpus(cluster, tmp_path):
     cluster.grow_to(2)
-    settings, run = recipe.load("wan22-480p"), Run(str(tmp_path))
+    settings = recipe.load("wan22-480p")
+    run = Run(str(tmp_path))
     with ThreadPoolExecutor() as threads:
         made = [clip for own in threads.map(lambda owner: make(settings, run, owner, clips=4), "ab") for clip in own]
     assert [set(clip.seconds) for clip in made] == [EVERY_STAGE] * 8
@@ -173,7 +178,8 @@ def test_a_local_prompt_model_runs_in_a_task_that_requested_a_gpu(cluster, monke
 def test_a_pass_on_two_gpus_finishes_on_one_when_the_other_is_lost(cluster, tmp_path, monkeypatch):
     cluster.grow_to(2)
     monkeypatch.setattr(stages, "STAGES", (probes.Generate,))
-    run, hold = Run(str(tmp_path)), tmp_path / "Generate-waits"
+    run = Run(str(tmp_path))
+    hold = tmp_path / "Generate-waits"
     hold.touch()
     with ThreadPoolExecutor() as threads:
         running = threads.submit(make, recipe.load("hunyuan-480p"), run)
@@ -192,7 +198,8 @@ def test_a_token_group_takes_only_one_nodes_free_gpus_and_hands_back_a_failure(c
     host = cluster.add_worker("--num-cpus=4 --num-gpus=4")
     monkeypatch.setattr(token_groups, "remote_fit", probes.trainer.remote)
     monkeypatch.setattr("ray_jobs.runtime.placement.RELEASE_S", 1.0)
-    accounts, ended = mock.MagicMock(), {}
+    accounts = mock.MagicMock()
+    ended = {}
     lender = idle_gpus.IdleGpus(recipe.load("wan-480p"), Run(str(tmp_path)), accounts, lambda _: True)
     busy = placement_group([{"GPU": 1}], bundle_label_selector=[{"host": host}])
     try:

@@ -26,12 +26,22 @@ from tests.tiny_models import tiny_hunyuan_folder, tiny_recipe
 def test_two_workers_share_a_model_and_one_loses_the_storage(cluster, driver, tmp_path):
     cluster.grow_to(2)
     settings = tiny_recipe(
-        "hunyuan-480p", tiny_hunyuan_folder(tmp_path / "video"), sft__steps=4, trainer__checkpoint_every=1,
-        trainer__precision="float32", trainer__zero_stage=3, resources__workers_per_slot=2,
-        resources__worker_cpus=0.5, resources__worker_gpus=1, rewards__identity="world:identity", stills__times=2,
-        stills__steps=2, stills__count=1,
-    )  # fmt: skip
-    run, backbone = Run(str(tmp_path / "run")), load_backbone(settings, parts=("text",))
+        "hunyuan-480p",
+        tiny_hunyuan_folder(tmp_path / "video"),
+        sft__steps=4,
+        trainer__checkpoint_every=1,
+        trainer__precision="float32",
+        trainer__zero_stage=3,
+        resources__workers_per_slot=2,
+        resources__worker_cpus=0.5,
+        resources__worker_gpus=1,
+        rewards__identity="world:identity",
+        stills__times=2,
+        stills__steps=2,
+        stills__count=1,
+    )
+    run = Run(str(tmp_path / "run"))
+    backbone = load_backbone(settings, parts=("text",))
     text = backbone.encode_prompts(["a woman"])
     storage.write_arrays(run.path("text.safetensors"), {name: tensor.numpy() for name, tensor in text.items()})
     storage.write_arrays(run.path("photo.safetensors"), {"latents": torch.randn(backbone.latent_shape()).numpy()})
@@ -54,7 +64,9 @@ def test_two_workers_share_a_model_and_one_loses_the_storage(cluster, driver, tm
         "the second worker was there, and lost the storage"
     )
     assert {name: (bool(outcome.error), outcome.tries) for name, outcome in ended.items()} == {
-        "training-alone": (False, 2), "none": (True, 1), "bo": (False, 1),
-    }  # fmt: skip
+        "training-alone": (False, 2),
+        "none": (True, 1),
+        "bo": (False, 1),
+    }
     assert all(run.has(training_uri(name, "sft", WEIGHTS_FILE)) for name in ("training-alone", "bo"))
     assert [(made.step, made.error) for made in stills.read(run, "bo")] == [(0, ""), (2, ""), (4, "")]

@@ -47,7 +47,9 @@ def live_hosts():
 def test_stopping_pod_finishes_its_work_accepts_no_new_work_and_exits(cluster, driver, tmp_path):
     (group,) = (g for g in ray_clusters()["serve"]["workerGroupSpecs"] if g["groupName"] == "gpu-spot")
     cluster.grow_to(1)
-    pod, end, log = cluster.workers[0], tmp_path / "end", tmp_path / "hook.log"
+    pod = cluster.workers[0]
+    end = tmp_path / "end"
+    log = tmp_path / "hook.log"
     for route in ("local_raylet_healthz", "healthz"):
         probe = f"curl -s --retry 30 --retry-delay 1 --retry-all-errors --fail http://127.0.0.1:52365/api/{route}"
         assert "success" in pod.run(probe).stdout

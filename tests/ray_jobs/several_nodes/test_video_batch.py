@@ -37,9 +37,11 @@ def bucket(cluster, monkeypatch):
     job = {"RAY_JOB_CONFIG_JSON_ENV_VAR": json.dumps({"runtime_env": {"env_vars": credentials}})}
     monkeypatch.setattr(cluster.head, "environment", cluster.head.environment | credentials | job)
     yield s3fs.S3FileSystem(
-        endpoint_url=f"http://127.0.0.1:{cluster.network.forward(minio, 9000)}", use_listings_cache=False,
-        key=credentials["AWS_ACCESS_KEY_ID"], secret=credentials["AWS_SECRET_ACCESS_KEY"],
-    )  # fmt: skip
+        endpoint_url=f"http://127.0.0.1:{cluster.network.forward(minio, 9000)}",
+        use_listings_cache=False,
+        key=credentials["AWS_ACCESS_KEY_ID"],
+        secret=credentials["AWS_SECRET_ACCESS_KEY"],
+    )
     minio.kill()
 
 
@@ -51,7 +53,8 @@ def test_a_workbook_is_delivered_despite_a_killed_worker_and_a_withdrawal(cluste
     def holders():
         return {file.name: host for file in tmp_path.glob("held-*") if (host := file.read_text())}
 
-    run, log = str(tmp_path / "run"), tmp_path / "log"
+    run = str(tmp_path / "run")
+    log = tmp_path / "log"
     Run(run).open(recipe.load(people.RECIPE, {"sampling.steps": 2}), people.base_sha256())
     for seed, name in enumerate(["ada", "bruno", "chidi"]):
         people.publish(run, name, seed, "team")

@@ -13,7 +13,8 @@ def test_four_workers_with_uneven_tokens_train_like_one(tmp_path):
     folder = tiny_folder("wan-480p", tmp_path / "model")
     wan_transformer(heads=4).save_pretrained(folder / "transformer")
     recipe = tiny_recipe("wan-480p", folder, **SETTINGS)
-    alone, split = Run(str(tmp_path / "alone")), Run(str(tmp_path / "split"))
+    alone = Run(str(tmp_path / "alone"))
+    split = Run(str(tmp_path / "split"))
     _, trainings = train_alone(recipe, alone, split)
     assert on_ranks(train_together, tmp_path, [(recipe, split, trainings)], ranks=4) == [{7, 9}] * 3 + [{6, 9}]
     assert_same_training("wan-480p", alone, split)

@@ -33,11 +33,19 @@ class Bench:
 
     def __init__(self, folder, name="hunyuan-480p", *, batched=False, baseline=False):
         self.recipe = tiny_recipe(
-            name, tiny_folder(name, folder / "video"), sft__steps=2, sft__learning_rate=0.05, stills__times=2,
-            stills__count=2, stills__steps=4, trainer__checkpoint_every=1, trainer__precision="float32",
-            trainer__gradient_checkpointing=not batched, stills__baseline=baseline,
+            name,
+            tiny_folder(name, folder / "video"),
+            sft__steps=2,
+            sft__learning_rate=0.05,
+            stills__times=2,
+            stills__count=2,
+            stills__steps=4,
+            trainer__checkpoint_every=1,
+            trainer__precision="float32",
+            trainer__gradient_checkpointing=not batched,
+            stills__baseline=baseline,
             **({"sampling__shift": 5.0} if name == "wan22-480p" else {}),  # so that each expert takes two steps
-        )  # fmt: skip
+        )
         self.run = Run(str(folder / "run"))
         self.task = Training("ada", "sft", 2, examples=prepare_stills(self.recipe, self.run, "ada"))
         self.worker = TrainingWorker(self.recipe, self.run, engine="torch")

@@ -37,7 +37,9 @@ MODELS = {
 @pytest.fixture(scope="module")
 def trained(tmp_path_factory):
     """Return each model's run on one worker and on two, and the ranks' token counts."""
-    root, runs, jobs = tmp_path_factory.mktemp("token-group"), {}, []
+    root = tmp_path_factory.mktemp("token-group")
+    runs = {}
+    jobs = []
     for name, changes in reversed(MODELS.items()):
         recipe = tiny_recipe(name, tiny_folder(name, root / name), **SETTINGS | changes)
         alone, split = runs[name] = Run(str(root / f"{name}-alone")), Run(str(root / f"{name}-split"))

@@ -40,11 +40,12 @@ def test_a_pass_waits_only_for_the_trainers_that_the_cluster_has_room_for(share,
 def local_ray(monkeypatch: pytest.MonkeyPatch) -> None:
     """Replace the Ray calls of `trainers.train` with in-process stubs."""
     here = SimpleNamespace(
-        get=lambda answer: answer, cluster_resources=lambda: {"CPU": 2.0},
+        get=lambda answer: answer,
+        cluster_resources=lambda: {"CPU": 2.0},
         get_runtime_context=lambda: SimpleNamespace(get_node_id=lambda: "ab" * 28),
         remote=lambda cls: SimpleNamespace(options=lambda **_: SimpleNamespace(remote=lambda *a: LocalActor(cls(*a)))),
         exceptions=ray.exceptions,
-    )  # fmt: skip
+    )
     monkeypatch.setattr(trainers, "ray", here)
 
 
@@ -62,7 +63,8 @@ def test_each_outcome_is_reported_once_and_a_crashed_trainer_raises(
             turns.end.remote("1", training.identity_id)
 
     monkeypatch.setattr(trainers, "fit", fit)
-    ended, people = list[str](), [Training(name, "sft", 4) for name in ("ada", "bo", "cy")]
+    ended = list[str]()
+    people = [Training(name, "sft", 4) for name in ("ada", "bo", "cy")]
     with pytest.raises(TrainingError, match="the trainer broke"):
         trainers.train(
             recipe.load("face-world"),
@@ -139,7 +141,8 @@ def test_a_trainer_that_holds_whole_cpus_exits_after_each_stage(started_workers,
 @pytest.mark.usefixtures("local_ray")
 @pytest.mark.parametrize("worker_cpus", [0.2, 1], ids=["resident", "for one stage"])
 def test_the_driver_stops_the_trainings_that_are_no_longer_wanted(tmp_path: Path, monkeypatch, worker_cpus) -> None:
-    unwanted, ended = set[str](), dict[str, Ended]()
+    unwanted = set[str]()
+    ended = dict[str, Ended]()
 
     def fit(_: object, run: Run, turns: Any, name: str, workers: int) -> None:
         while not turns.next.remote(name, again=False):
@@ -155,14 +158,16 @@ def test_the_driver_stops_the_trainings_that_are_no_longer_wanted(tmp_path: Path
     with trainers.JobTrainers(settings, Run(str(tmp_path)), lambda name: name not in unwanted) as job_trainers:
         job_trainers.train([Training(name, "sft", 4) for name in ("ada", "bo")], lambda _: None, ended.__setitem__)
     assert {name: (outcome.error, outcome.seconds > 0) for name, outcome in ended.items()} == {
-        "ada": (STOPPED, True), "bo": (STOPPED, False),
-    }  # fmt: skip
+        "ada": (STOPPED, True),
+        "bo": (STOPPED, False),
+    }
 
 
 @pytest.mark.process_timing
 def test_a_pass_waits_for_earlier_trainers_only_and_trainers_not_for_each_other() -> None:
     waiting = WaitingTrainers()
-    earlier, later = waiting.waiting(), waiting.waiting()
+    earlier = waiting.waiting()
+    later = waiting.waiting()
     with ThreadPoolExecutor(1) as threads:
         earlier.__enter__()
         generating = threads.submit(waiting.wait_for_earlier)
@@ -184,7 +189,9 @@ def test_a_trainer_does_not_stay_if_another_stage_could_wait_for_its_resources(k
 def test_a_trainer_that_never_gets_resources_does_not_block_the_stage(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    threads, room, ended = ThreadPoolExecutor(), Event(), list[str]()
+    threads = ThreadPoolExecutor()
+    room = Event()
+    ended = list[str]()
 
     def fit(_: object, run: Run, turns: Any, name: str, workers: int, workload: str) -> None:
         if name != "slot-1":

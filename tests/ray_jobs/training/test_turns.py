@@ -24,8 +24,11 @@ def test_each_identity_is_assigned_once() -> None:
     assert begin(turns, "3") is None, "nobody is left, and no model is loaded for it"
     view = turns.view()
     assert ({name: outcome.error for name, outcome in view.ended.items()}, view.held, view.waiting, view.problem) == (
-        {"ada": "", "bo": "no examples", "cy": ""}, {}, 0, "",
-    )  # fmt: skip
+        {"ada": "", "bo": "no examples", "cy": ""},
+        {},
+        0,
+        "",
+    )
 
 
 def test_a_restarted_worker_resumes_its_identity_until_the_attempts_are_used_up() -> None:

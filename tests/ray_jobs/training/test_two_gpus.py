@@ -47,13 +47,15 @@ def killed(tmp_path, monkeypatch):
 @pytest.mark.distributed
 def test_hpo_takes_both_idle_gpus_survives_a_killed_rank_and_equals_one_process(killed, tmp_path, monkeypatch):
     recipe = tiny_recipe("wan-480p", tiny_folder("wan-480p", tmp_path / "video"), **SETTINGS)
-    alone, split = Run(str(tmp_path / "alone")), Run(str(tmp_path / "split"))
+    alone = Run(str(tmp_path / "alone"))
+    split = Run(str(tmp_path / "split"))
     worker = TrainingWorker(recipe, alone, DEVICE, engine="torch")
     train(worker, write_inputs(recipe, alone))
     shutil.copytree(alone.location, split.location)
     train(worker, HPO)
 
-    lines, ended = [], {}
+    lines = []
+    ended = {}
     display = SimpleNamespace(say=lambda line, *_: lines.append(line))
     accounts = SimpleNamespace(display=display, ledger=SimpleNamespace(records={}), add_training=lambda *_: None)
     monkeypatch.setenv("RAY_ADDRESS", "local")
@@ -104,14 +106,22 @@ def test_a_whole_job_shards_its_trainers_and_streams_its_generators_weights(kill
 
 @pytest.mark.soak
 def test_a_whole_job_trains_on_both_gpus_survives_a_killed_rank_and_equals_one_process(killed, tmp_path):
-    alone, split, log = Run(str(tmp_path / "alone")), Run(str(tmp_path / "split")), tmp_path / "job.log"
+    alone = Run(str(tmp_path / "alone"))
+    split = Run(str(tmp_path / "split"))
+    log = tmp_path / "job.log"
     settings = SETTINGS | {
-        "backbone.max_sequence_length": 32, "repository.base_clips": 1, "repository.trained_clips": 2,
-        "repository.sampling_steps": 0, "selection.min_identity_gap": -2, "hpo.validation_clips": 1,
-        "evaluation.clips": 0, "resources.generator.max_size": 1,
+        "backbone.max_sequence_length": 32,
+        "repository.base_clips": 1,
+        "repository.trained_clips": 2,
+        "repository.sampling_steps": 0,
+        "selection.min_identity_gap": -2,
+        "hpo.validation_clips": 1,
+        "evaluation.clips": 0,
+        "resources.generator.max_size": 1,
         "sft.masked": False,  # Masked SFT has no clips to split.
-    }  # fmt: skip
-    people, model = job.write_people(tmp_path, "ada"), tiny_folder("wan-480p", tmp_path / "video")
+    }
+    people = job.write_people(tmp_path, "ada")
+    model = tiny_folder("wan-480p", tmp_path / "video")
     arguments = job.on_gpus("wan-480p", people, Path(split.location), model, **settings)
     assert job.finish([sys.executable, "-m", "ray_jobs.customize", *arguments], log) == 0, log.read_text()[-3000:]
     assert all(f"{stage} of ada runs on 2 GPUs" in log.read_text() for stage in ("sft", "hpo"))

@@ -42,10 +42,17 @@ def ignore_progress(step: int, metrics: dict[str, float]) -> None:
 def worker(tmp_path: Path) -> TrainingWorker:
     """Return a worker that has finished SFT. HPO has four steps and saves an adapter and a checkpoint after each."""
     recipe = tiny_recipe(
-        "hunyuan-480p", tiny_hunyuan_folder(tmp_path / "video"), sft__steps=1, hpo__steps=4, hpo__validate_every=1,
-        trainer__checkpoint_every=1, trainer__log_every=1, trainer__precision="float32",
-        fleet__clip_limit_s=CLIP_S, fleet__step_limit_s=STEP_S,
-    )  # fmt: skip
+        "hunyuan-480p",
+        tiny_hunyuan_folder(tmp_path / "video"),
+        sft__steps=1,
+        hpo__steps=4,
+        hpo__validate_every=1,
+        trainer__checkpoint_every=1,
+        trainer__log_every=1,
+        trainer__precision="float32",
+        fleet__clip_limit_s=CLIP_S,
+        fleet__step_limit_s=STEP_S,
+    )
     run = Run(str(tmp_path / "run"))
     text = load_backbone(recipe, parts=("text",)).encode_prompts(["a woman"])
     storage.write_arrays(run.path("text.safetensors"), {name: tensor.numpy() for name, tensor in text.items()})
@@ -67,7 +74,8 @@ def worker(tmp_path: Path) -> TrainingWorker:
 def test_steps_and_checkpoints_have_separate_time_limits(
     worker: TrainingWorker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    limit, seen = [0.0], dict[str, set[float]]()
+    limit = [0.0]
+    seen = dict[str, set[float]]()
     monkeypatch.setattr(process_limits, "start_time_limit", lambda seconds: limit.append(seconds))
 
     def noting(name: str, call: Callable[..., object]) -> Callable[..., object]:
@@ -98,7 +106,8 @@ def test_intermediate_adapters_are_saved(worker: TrainingWorker) -> None:
 @pytest.mark.slow
 def test_a_further_round_starts_from_the_given_adapter_which_is_also_its_reference(worker: TrainingWorker) -> None:
     worker.train(HPO, ignore_progress)
-    run, second = worker.run, replace(HPO, hpo_round=2, reference_uri=HPO.uri())
+    run = worker.run
+    second = replace(HPO, hpo_round=2, reference_uri=HPO.uri())
     run.write(pairs_uri("ada", 2), run.read(pairs_uri("ada"), Pair), Pair)
     worker.train(second, ignore_progress)
 
@@ -114,7 +123,8 @@ def test_a_further_round_starts_from_the_given_adapter_which_is_also_its_referen
 
 @pytest.mark.slow
 def test_a_stopped_training_ends_after_its_step_and_resumes_to_the_same_adapter(worker, monkeypatch) -> None:
-    turns, steps = Turns([HPO], 1), list[int]()
+    turns = Turns([HPO], 1)
+    steps = list[int]()
     report = turns.report_progress
 
     def stop_in_step_two(name: str, step: int, metrics: dict[str, float]) -> bool:
@@ -148,5 +158,7 @@ def test_columns_that_a_resumed_older_checkpoint_lacks_are_stored_and_charted(tm
     storage.write_table(tmp_path / "log.parquet", history, log_schema(history))
     charts = curves.charts({"hpo": storage.read_table(tmp_path / "log.parquet")})
     assert {line.name: line.last for chart in charts for line in chart.lines} == {
-        "loss": "0.6", "saturated": "0.25", "other": "2",
-    }  # fmt: skip
+        "loss": "0.6",
+        "saturated": "0.25",
+        "other": "2",
+    }

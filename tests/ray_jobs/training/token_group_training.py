@@ -71,7 +71,8 @@ def train_alone(recipe, alone, split):
 def train_together(device, jobs):
     """Return the numbers of tokens that this rank computed in the last model's passes."""
     for recipe, run, trainings in jobs:
-        worker, seen = TrainingWorker(recipe, run, device, token_group=True), set()
+        worker = TrainingWorker(recipe, run, device, token_group=True)
+        seen = set()
         layer = worker.backbone.transformer.blocks[0].ffn
         layer.register_forward_pre_hook(lambda _, inputs, seen=seen: seen.add(inputs[0].shape[1]))
         for training in trainings:

@@ -43,7 +43,9 @@ pytestmark = pytest.mark.filterwarnings("ignore:The Sora API:DeprecationWarning"
 def test_the_openai_client_animates_a_photo_and_continues_the_video(bench, replica):
     replica.judge.same_person = -1  # The adapter is untrained.
     with Server(bench.endpoint.app) as server, connect(server, bench.endpoint.keys["team-a"]) as client:
-        videos, call, extra = client.videos, {"prompt": "a person nods"}, QUICK | {"seed": 1}
+        videos = client.videos
+        call = {"prompt": "a person nods"}
+        extra = QUICK | {"seed": 1}
         # The client's types allow objects as `input_reference` and `video`, but it then insists on files.
         photo = {"input_reference": {"file_id": "photo-1.png"}}
         video = videos.create(model=f"{BASE}:ada", extra_body=extra | photo, **call)
@@ -52,7 +54,8 @@ def test_the_openai_client_animates_a_photo_and_continues_the_video(bench, repli
         distances = [distance(frames[0], inflate_photo(photo, 1, SIDE, SIDE)) for photo in ADA]
         assert distances[1] < min(distances[0], distances[2]) / 3
         for total in (17, 21):
-            earlier, before = video, frames
+            earlier = video
+            before = frames
             source = {"video": {"id": earlier.id}}
             video = videos.extend(video=openai.omit, seconds="0.6", extra_body=extra | source, **call)
             assert replica.run_next() == "completed"
@@ -119,7 +122,8 @@ def test_a_source_that_is_deleted_or_replaced_in_the_meantime_is_not_used(bench,
 
 @pytest.mark.parametrize(("setting", "flag"), [("moderation", "moderated"), ("visible_label", "labelled")])
 def test_a_source_video_needs_the_enabled_safeguards_and_the_same_tenant(bench, monkeypatch, setting, flag):
-    before, after = finished(bench, bench.a), finished(bench, bench.a, replace(VERIFIED, **{flag: True}))
+    before = finished(bench, bench.a)
+    after = finished(bench, bench.a, replace(VERIFIED, **{flag: True}))
     monkeypatch.setitem(vars(bench.endpoint.settings), setting, True)
     assert "no record of" in error_of(extend(bench.a, before), 400)["message"]
     ok(extend(bench.a, after))
@@ -170,7 +174,8 @@ def test_only_the_owner_sees_and_animates_photos_and_a_grant_allows_continuing(b
     def requests(client):
         return client.get(route), client.get(photo["thumbnail_url"]), animate(client, photo["file_id"])
 
-    route, theirs = f"/v1/models/{BASE}:ada/photos", finished(bench, bench.a)
+    route = f"/v1/models/{BASE}:ada/photos"
+    theirs = finished(bench, bench.a)
     photo = ok(bench.a.get(route))["data"][2]
     assert {error_of(response, 404)["code"] for response in requests(bench.b)} == {"model_not_found"}
     bench.endpoint.tenants.grant("team-b", "ada")
@@ -197,7 +202,8 @@ def test_a_continuation_needs_a_verified_video_of_the_same_people_within_the_lim
     unverified = [finished(bench, bench.root, made) for made in (None, GenerationResult(1, 1, (Likeness(0.1, False),)))]
     for video_id in unverified:
         assert "face verification" in error_of(extend(bench.root, video_id), 400)["message"]
-    single, pair = finished(bench, bench.root), finished(bench, bench.root, people=["ada", "bruno"])
+    single = finished(bench, bench.root)
+    pair = finished(bench, bench.root, people=["ada", "bruno"])
     with_stranger = finished(bench, bench.root, people=[None, "ada"])
     for video_id, fields, param in (
         (with_stranger, {"people": ["ada", None]}, "model"),
@@ -223,10 +229,13 @@ def test_a_continuation_needs_a_verified_video_of_the_same_people_within_the_lim
 
 
 def test_these_requests_are_deduplicated_audited_and_budgeted_like_others(bench):
-    first, second, key = finished(bench, bench.a), finished(bench, bench.a), {"Idempotency-Key": "k"}
+    first = finished(bench, bench.a)
+    second = finished(bench, bench.a)
+    key = {"Idempotency-Key": "k"}
     (video_id,) = {ok(extend(bench.a, first, key))["id"] for _ in range(2)}
     assert error_of(extend(bench.a, second, key), 422)["code"] == "idempotency_key_reused"
-    animated, uri = bench.endpoint.jobs.get(ok(animate(bench.a))["id"], None), "identities/ada/photo-0.png"
+    animated = bench.endpoint.jobs.get(ok(animate(bench.a))["id"], None)
+    uri = "identities/ada/photo-0.png"
     sha256 = storage.sha256_bytes(storage.read_bytes(bench.run.path(uri)))
     assert animated.request.source == Source("photo", "photo-0.png", uri, sha256)
     details = {entry.subject: entry.detail for entry in bench.endpoint.audit.read()}

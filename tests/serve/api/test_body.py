@@ -31,7 +31,8 @@ def test_multipart_and_json_bodies_are_equivalent(endpoint: Endpoint, client: ht
 
 
 def test_malformed_body_is_rejected(endpoint: Endpoint, client: httpx.Client) -> None:
-    url, as_json = "/v1/videos", {"Content-Type": "application/json"}
+    url = "/v1/videos"
+    as_json = {"Content-Type": "application/json"}
     assert error_of(client.post(url, content=b"{", headers=as_json), 400)["code"] == "invalid_json"
     assert error_of(client.post(url, content=b'{"prompt": "\xff"}', headers=as_json), 400)["code"] == "invalid_json"
     assert error_of(client.post(url, content=b'{"prompt": "\\ud800"}', headers=as_json), 400)["param"] == "prompt"

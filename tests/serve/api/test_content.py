@@ -19,12 +19,14 @@ from tests.serve.endpoint import BASE, BASE_SHA256, Endpoint
 
 def test_content_is_served_whole_in_ranges_and_as_images(endpoint: Endpoint, client: httpx.Client) -> None:
     job = finished_job(endpoint, client, model=f"{BASE}:ada", seed=5)
-    data, url = storage.read_bytes(endpoint.file(job)), f"/v1/videos/{job.id}/content"
+    data = storage.read_bytes(endpoint.file(job))
+    url = f"/v1/videos/{job.id}/content"
     whole = client.get(url)
     assert whole.content == data
     assert storage.sha256_bytes(whole.content) == job.video_sha256
     assert (whole.headers["content-type"], whole.headers["accept-ranges"]) == ("video/mp4", "bytes")
-    etag, size = whole.headers["etag"], len(data)
+    etag = whole.headers["etag"]
+    size = len(data)
 
     def ranged(value: str, **headers: str) -> httpx.Response:
         return client.get(url, headers={"Range": value, **headers})
@@ -77,7 +79,8 @@ def test_every_variant_has_a_provenance_manifest(endpoint: Endpoint, client: htt
     assert manifest.claim is not None
     assert (manifest.claim.base_sha256, manifest.claim.adapter_version) == (BASE_SHA256, endpoint.ada.version)
     assert manifest.claim == provenance.read(storage.read_bytes(endpoint.file(job))).claim
-    url, tag = str(response.url), response.headers["etag"]
+    url = str(response.url)
+    tag = response.headers["etag"]
     assert client.get(url, headers={"If-None-Match": tag}).status_code == 304
     part = client.get(url, headers={"Range": "bytes=0-9"})
     assert part.status_code == (206 if variant == "video" else 200), "images ignore Range"

@@ -96,7 +96,8 @@ def test_an_interrupted_take_down_can_be_repeated_and_stays_in_force_after_a_res
 
 
 def test_a_continuation_that_completes_during_a_take_down_is_deleted_too(site, monkeypatch):
-    first, deny = site.complete(animate(site.a)), MediaDeletion.take_down
+    first = site.complete(animate(site.a))
+    deny = MediaDeletion.take_down
 
     def continue_and_deny(*arguments):
         site.complete(extend(site.a, first))
@@ -110,7 +111,8 @@ def test_a_continuation_that_completes_during_a_take_down_is_deleted_too(site, m
 @either_version
 def test_a_trace_leads_to_every_part_and_to_every_copy(site, is_upgraded):
     first, middle, last = site.chain()
-    beginning, joined = site.download(first), site.download(last)
+    beginning = site.download(first)
+    joined = site.download(last)
     photo_sha256 = storage.sha256_file(site.folder / "run/identities/ada/photo-0.png")
     if is_upgraded:
         site.upgrade_from_0018()
@@ -171,7 +173,8 @@ def test_a_retry_finds_its_video_after_the_photo_is_replaced_or_deleted(site, is
 
 
 def test_a_continuation_uses_the_served_version_once_its_sources_is_deleted(site):
-    first, older = site.complete(animate(site.a)), site.endpoint.ada.version
+    first = site.complete(animate(site.a))
+    older = site.endpoint.ada.version
     newer = publish(site.endpoint.run, "ada", "team-a", 2.0).version
     assert ok(extend(site.a, first))["lora_version"] == older
     pinned = ok(extend(site.a, first, KEY, model=f"{BASE}:ada@{older}"))

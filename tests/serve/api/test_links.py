@@ -33,7 +33,8 @@ def test_signed_link_downloads_the_video_without_a_key(endpoint: Endpoint, serve
 
 def test_tampered_link_is_rejected(endpoint: Endpoint, server: Server) -> None:
     with as_tenant(server, endpoint, "team-a") as client, httpx.Client(trust_env=False) as player:
-        job, other = finished_job(endpoint, client), finished_job(endpoint, client)
+        job = finished_job(endpoint, client)
+        other = finished_job(endpoint, client)
         url = httpx.URL(link(client, job.id))
         assert player.get(url).status_code == 200
         later = url.copy_set_param("expires", int(url.params["expires"]) + 1)
@@ -56,7 +57,8 @@ def test_link_is_valid_across_processes_until_it_expires(endpoint: Endpoint) -> 
     assert tenant is not None
     links, other_process = (Links(endpoint.database, clock=lambda: now[0]) for _ in range(2))
     query = dict(pair.split("=") for pair in links.query("video", tenant).split("&"))
-    expires, signature = int(query["expires"]), query["signature"]
+    expires = int(query["expires"])
+    signature = query["signature"]
     assert 1800 <= expires - now[0] <= 3600
     assert other_process.holder("video", expires, signature, [tenant]) == tenant
     now[0] = expires
@@ -66,8 +68,11 @@ def test_link_is_valid_across_processes_until_it_expires(endpoint: Endpoint) -> 
 def test_link_stops_working_with_its_video_or_key(endpoint: Endpoint, server: Server) -> None:
     with httpx.Client(trust_env=False) as player:
         with as_tenant(server, endpoint, "team-a") as client, as_tenant(server, endpoint, "root") as admin:
-            deleted, job = finished_job(endpoint, client), finished_job(endpoint, client)
-            deleted_url, url, admin_url = link(client, deleted.id), link(client, job.id), link(admin, job.id)
+            deleted = finished_job(endpoint, client)
+            job = finished_job(endpoint, client)
+            deleted_url = link(client, deleted.id)
+            url = link(client, job.id)
+            admin_url = link(admin, job.id)
             client.delete(f"/v1/videos/{deleted.id}")
         assert [player.get(candidate).status_code for candidate in (deleted_url, url, admin_url)] == [403, 200, 200]
         endpoint.tenants.remove("team-a")

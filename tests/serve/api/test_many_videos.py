@@ -82,7 +82,8 @@ def test_filters_select_and_page_on_both_databases(store, clock):
 
 
 def test_sqlite_reads_a_filtered_page_from_an_index(tmp_path):
-    database, plans = migrated_database(f"sqlite:///{tmp_path}/records.sqlite"), []
+    database = migrated_database(f"sqlite:///{tmp_path}/records.sqlite")
+    plans = []
 
     @sa.event.listens_for(database.engine, "before_cursor_execute")
     def explain(connection, cursor, statement, parameters, *_):

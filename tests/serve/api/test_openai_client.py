@@ -141,7 +141,9 @@ class ResponseDropper:
     """Lets the app process the first `times` POSTs, but aborts the connection before responding."""
 
     def __init__(self, app: ASGIApp, times: int) -> None:
-        self.app, self.remaining, self.posts = app, times, 0
+        self.app = app
+        self.remaining = times
+        self.posts = 0
         self.server: Server | None = None
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:

@@ -55,13 +55,15 @@ def test_people_are_stored_from_left_to_right(endpoint: Endpoint, client: httpx.
 
 def test_strangers_keep_their_places(endpoint: Endpoint, client: httpx.Client) -> None:
     Run(endpoint.run).write(identity_uri("ada"), [Identity("ada", "team-a", [], class_word="woman")], Identity)
-    ada, prompt = f"ada@{endpoint.ada.version}", "a {class_word} and a {class_word}"
+    ada = f"ada@{endpoint.ada.version}"
+    prompt = "a {class_word} and a {class_word}"
     made = post(client, prompt=prompt, people=[None, "ada", None], lora={"name": "oil"}, require_verified=True)
     assert (made["people"], made["size"], made["prompt"]) == ([None, ada, None], "144x48", "a person and a woman")
     job = endpoint.claim()
     assert (job.request.people, job.request.strangers) == (1, (0, 2))
     assert [adapter.target.identity_id for adapter in job.adapters] == ["ada", "oil"]
-    form, key = {"prompt": (None, "a"), "people": (None, '["ada", null]')}, {"Idempotency-Key": "k"}
+    form = {"prompt": (None, "a"), "people": (None, '["ada", null]')}
+    key = {"Idempotency-Key": "k"}
     assert client.post("/v1/videos", files=form, headers=key).json()["people"] == [ada, None]
     error_of(client.post("/v1/videos", json={"prompt": "a", "people": [None, "ada"]}, headers=key), 422)
 
@@ -130,7 +132,8 @@ def test_prompts_name_the_people_in_turn(endpoint: Endpoint, client: httpx.Clien
 
 
 def test_people_not_found_has_a_readable_message(endpoint: Endpoint, client: httpx.Client) -> None:
-    made, job = post(client, people=["ada", "eve"]), endpoint.claim()
+    made = post(client, people=["ada", "eve"])
+    job = endpoint.claim()
     assert endpoint.jobs.leases.fail(job.id, job.fence, PEOPLE_NOT_FOUND)
     error = client.get(f"/v1/videos/{made['id']}").json()["error"]
     assert error["code"] == "people_not_found"

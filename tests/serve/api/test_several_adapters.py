@@ -44,7 +44,8 @@ def test_person_and_style_are_stored_and_returned(
     endpoint: Endpoint, client: httpx.Client, fields: dict[str, Any]
 ) -> None:
     video = post(client, seed=7, **fields)
-    ada, oil = newest(endpoint, "ada"), newest(endpoint, "oil")
+    ada = newest(endpoint, "ada")
+    oil = newest(endpoint, "oil")
     assert video["lora"] == [{"name": ada, "scale": 0.8}, {"name": oil, "scale": 1.5}]
     assert (video["model"], f"ada@{video['lora_version']}", video["lora_scale"]) == (f"{BASE}:{ada}", ada, 0.8)
     assert client.get(f"/v1/videos/{video['id']}").json()["lora"] == video["lora"]
@@ -62,7 +63,8 @@ def test_person_and_style_are_stored_and_returned(
 
 
 def test_single_adapter_formats_are_accepted(endpoint: Endpoint, client: httpx.Client) -> None:
-    ada, oil = newest(endpoint, "ada"), newest(endpoint, "oil")
+    ada = newest(endpoint, "ada")
+    oil = newest(endpoint, "oil")
     cases: list[tuple[dict[str, Any], list[tuple[str, float]]]] = [
         ({}, []),
         ({"lora": []}, []),
@@ -191,7 +193,8 @@ def test_shared_style_is_usable_by_all_and_deletable_only_by_admins(
 
 
 def test_versions_and_aliases_resolve_for_each_adapter(endpoint: Endpoint, client: httpx.Client) -> None:
-    old, new = newest(endpoint, "oil"), publish(endpoint.run, "oil", "team-a", value=4.0).version
+    old = newest(endpoint, "oil")
+    new = publish(endpoint.run, "oil", "team-a", value=4.0).version
 
     def resolved(name: str) -> str:
         return str(post(client, lora=[BOTH[0], {"name": name}])["lora"][1]["name"])
@@ -227,7 +230,8 @@ def test_deleting_a_person_deletes_videos_with_several_adapters(
     endpoint.tenants.grant("team-b", "ada")
     with as_tenant(server, endpoint, "team-b") as guest:
         guest_job = finished_job(endpoint, guest, lora=[{"name": "bruno"}, {"name": "ada"}][::order])
-    owner_job, style = finished_job(endpoint, client, lora=BOTH[::order]), finished_job(endpoint, client, lora=BOTH[1])
+    owner_job = finished_job(endpoint, client, lora=BOTH[::order])
+    style = finished_job(endpoint, client, lora=BOTH[1])
     assert client.delete("/v1/identities/ada").json()["videos"] == 2
     assert [storage.exists(endpoint.file(job)) for job in (guest_job, owner_job, style)] == [False, False, True]
     assert [video["id"] for video in client.get("/v1/videos").json()["data"]] == [style.id]

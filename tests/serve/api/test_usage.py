@@ -35,7 +35,8 @@ def test_usage_is_counted_on_the_day_a_video_ends(database: Database) -> None:
     store.cancel(make_job(store, "c").id, "c")  # used no GPU time
     for job in store.list(None)[0]:
         store.cleanup.forget([job.id])
-    first, second = date(1970, 1, 1), date(1970, 1, 2)
+    first = date(1970, 1, 1)
+    second = date(1970, 1, 2)
     assert usage.read(database, first, second, None) == [
         TenantUsage(tenant="a", videos=3, gpu_seconds=12.5),
         TenantUsage(tenant="b", videos=1, gpu_seconds=2.5),

@@ -66,7 +66,8 @@ def test_only_a_key_that_can_train_the_person_is_advised_to(bench):
 
 
 def test_each_warning_of_the_job_gets_plain_words_and_its_own_advice():
-    scores, settings = SimpleNamespace(likeness=-1, motion_kept=0.1, prompt_kept=0.1), recipe.load(BASE)
+    scores = SimpleNamespace(likeness=-1, motion_kept=0.1, prompt_kept=0.1)
+    settings = recipe.load(BASE)
     warnings = adapter_warnings(settings, scores, sft_fallback="HPO lost") | adapter_warnings(settings, None)
     reworded = [Problem("training_warning", "does not resemble", "", cause=code) for code in warnings]
     advice = dict(for_tenant(problem, can_train=True, is_held=False) for problem in reworded)
@@ -105,7 +106,8 @@ def test_hints_reach_the_tenant_and_the_status(bench, monkeypatch):
 
 
 def test_each_version_has_its_own_verdict(bench):
-    trained, added = bench.endpoint.ada.version, publish(bench.run.location, "ada", "team-a", 2).version
+    trained = bench.endpoint.ada.version
+    added = publish(bench.run.location, "ada", "team-a", 2).version
     names = ["ada", f"ada@{trained}", f"ada@{added}"]
     assert [ok(verdict(bench.a, name))["state"] for name in names] == ["flagged", "ready", "not_measured"]
     adapters.set_alias(bench.run.location, "ada", "prod", trained)

@@ -66,7 +66,9 @@ def test_a_restored_run_knows_where_a_persons_videos_were_delivered(site: Site) 
 
 
 def test_more_deleted_people_add_no_files_to_a_backup_and_none_is_forgotten(site: Site) -> None:
-    run, deleted, counts = site.run.location, [], []
+    run = site.run.location
+    deleted = []
+    counts = []
     for name in ("1", "2"):
         deleted.append(site.create(site.a, name))
         ok(site.a.delete(f"/v1/identities/{name}"))

@@ -134,7 +134,8 @@ def test_an_unreadable_old_backup_blocks_nothing(site: Site, monkeypatch, part: 
 
 
 def test_neither_a_later_backup_nor_an_outage_is_skipped(site: Site, monkeypatch) -> None:
-    old, new = site.back_up(), site.back_up()
+    old = site.back_up()
+    new = site.back_up()
     with monkeypatch.context() as patch:
         make_unreadable(patch, new)
         assert f"the later backup {new.name} is unreadable" in site.restore(old, code=2)

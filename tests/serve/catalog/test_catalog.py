@@ -52,7 +52,9 @@ def test_versions_are_ordered_by_sequence_after_those_of_earlier_releases(tmp_pa
     for version in old:
         file = f"{run}/adapters/ada/{version}/{adapters.MANIFEST_NAME}"
         storage.write_json(file, {key: value for key, value in storage.read_json(file).items() if key != "sequence"})
-    ahead, behind = publish(run, "ada", 3, day=20), publish(run, "ada", 4, day=10)  # two nodes with skewed clocks
+    # two nodes with skewed clocks
+    ahead = publish(run, "ada", 3, day=20)
+    behind = publish(run, "ada", 4, day=10)
 
     def orders() -> list[list[str]]:
         return [
@@ -87,7 +89,8 @@ def resolved_version(catalog: Catalog, name: str, caller: Tenant = STUDIO, draw:
 
 
 def test_names_resolve_to_versions_and_aliases(run: str) -> None:
-    first, second = publish(run, "ada", 2, day=1), publish(run, "ada", 1, day=2)
+    first = publish(run, "ada", 2, day=1)
+    second = publish(run, "ada", 1, day=2)
     clock = Clock()
     catalog = Catalog(run, "face-world", BASE, clock=clock)
     assert catalog.resolve("face-world", STUDIO, draw=0) == Target("face-world")
@@ -113,12 +116,28 @@ def test_names_resolve_to_versions_and_aliases(run: str) -> None:
 @pytest.mark.parametrize(
     "name",
     [
-        "", "face", "face-world2", "face-world:", "face-world:@", "face-world:eve", "face-world:ada@",
-        "face-world:ada@no", "face-world:ada@latest@latest", "other:ada", ":ada", "ada", "face-world:../ada",
-        "face-world:ada/", "face-world:ADA", "face-world:ada@..", "face-world:ada@../ada", "face-world:.",
-        "face-world:ada\n", "face-world:" + "a" * 5000,
+        "",
+        "face",
+        "face-world2",
+        "face-world:",
+        "face-world:@",
+        "face-world:eve",
+        "face-world:ada@",
+        "face-world:ada@no",
+        "face-world:ada@latest@latest",
+        "other:ada",
+        ":ada",
+        "ada",
+        "face-world:../ada",
+        "face-world:ada/",
+        "face-world:ADA",
+        "face-world:ada@..",
+        "face-world:ada@../ada",
+        "face-world:.",
+        "face-world:ada\n",
+        "face-world:" + "a" * 5000,
     ],
-)  # fmt: skip
+)
 def test_invalid_names_are_unknown_models(tmp_path: Path, name: str) -> None:
     publish(str(tmp_path), "ada", 1)
     (tmp_path / "adapters" / "notes.txt").write_text("")
@@ -129,7 +148,8 @@ def test_invalid_names_are_unknown_models(tmp_path: Path, name: str) -> None:
 
 
 def test_a_canary_gets_its_share(run: str) -> None:
-    first, second = publish(run, "ada", 1), publish(run, "ada", 2)
+    first = publish(run, "ada", 1)
+    second = publish(run, "ada", 2)
     adapters.set_alias(run, "ada", "prod", first, canary_version=second, canary_share=0.1)
     catalog = Catalog(run, "face-world", BASE)
     draws = [step / 100 for step in range(100)]
@@ -156,7 +176,8 @@ def test_only_the_owner_admins_and_grantees_may_use_an_identity(run: str) -> Non
 
 
 def test_versions_of_another_owner_are_hidden(run: str) -> None:
-    first, second = publish(run, "ada", 1), publish(run, "ada", 2, owner="rival")
+    first = publish(run, "ada", 1)
+    second = publish(run, "ada", 2, owner="rival")
     adapters.set_alias(run, "ada", "prod", first, canary_version=second, canary_share=1)
     adapters.set_alias(run, "ada", "beta", second)
     catalog = Catalog(run, "face-world", BASE)
@@ -167,7 +188,8 @@ def test_versions_of_another_owner_are_hidden(run: str) -> None:
 
 
 def test_models_list_versions_and_current_aliases(run: str) -> None:
-    first, second = publish(run, "ada", 2, day=1), publish(run, "ada", 1, day=2)
+    first = publish(run, "ada", 2, day=1)
+    second = publish(run, "ada", 1, day=2)
     adapters.set_alias(run, "ada", "prod", second)
     adapters.set_alias(run, "ada", "prod", first, canary_version=second, canary_share=0.1)
     assert Catalog(run, "face-world", BASE).models(STUDIO) == [
@@ -187,7 +209,8 @@ def test_models_list_versions_and_current_aliases(run: str) -> None:
 
 
 def test_adapters_of_another_base_are_not_offered(run: str) -> None:
-    first, foreign = publish(run, "ada", 1), publish(run, "ada", 2, base=OTHER)
+    first = publish(run, "ada", 1)
+    foreign = publish(run, "ada", 2, base=OTHER)
     publish(run, "zoe", 1, base=OTHER)
     adapters.set_alias(run, "ada", "beta", foreign)
     catalog = Catalog(run, "face-world", BASE)
@@ -202,7 +225,8 @@ def test_adapters_of_another_base_are_not_offered(run: str) -> None:
 
 
 def test_changes_appear_after_the_refresh_interval(run: str) -> None:
-    first, clock = publish(run, "ada", 1), Clock()
+    first = publish(run, "ada", 1)
+    clock = Clock()
     catalog = Catalog(run, "face-world", BASE, refresh_s=2, clock=clock)
     assert [model.identity for model in catalog.models(STUDIO)] == [None, "ada"]
     assert resolved_version(catalog, "face-world:ada") == first
@@ -237,7 +261,8 @@ def test_files_are_read_once(run: str, monkeypatch: pytest.MonkeyPatch) -> None:
         for seed in (1, 2):
             version = publish(run, person, seed)
         adapters.set_alias(run, person, "prod", version)
-    reads, real = [], storage.read_bytes
+    reads = []
+    real = storage.read_bytes
     monkeypatch.setattr(storage, "read_bytes", lambda location: (reads.append(location), real(location))[1])
     clock = Clock()
     catalog = Catalog(run, "face-world", BASE, clock=clock)
@@ -261,11 +286,14 @@ def test_files_are_read_once(run: str, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.process_timing
 def test_lookups_do_not_block_during_a_full_listing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    run, clock, real = str(tmp_path), Clock(), adapters.listing
+    run = str(tmp_path)
+    clock = Clock()
+    real = adapters.listing
     for person in ("ada", "zoe"):
         publish(run, person, 1)
     catalog = Catalog(run, "face-world", BASE, clock=clock)
-    started, resume = threading.Event(), threading.Event()
+    started = threading.Event()
+    resume = threading.Event()
 
     def slow(run: str, identity_id: str | None = None) -> dict[str, dict[str, str]]:
         listing = real(run, identity_id)
@@ -300,8 +328,10 @@ def test_lookups_do_not_block_during_a_full_listing(tmp_path: Path, monkeypatch:
 
 
 def test_corrupt_files_hide_nothing_else_and_are_logged_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    run, clock = str(tmp_path), Clock()
-    first, second = publish(run, "ada", 1), publish(run, "ada", 2)
+    run = str(tmp_path)
+    clock = Clock()
+    first = publish(run, "ada", 1)
+    second = publish(run, "ada", 2)
     publish(run, "bea", 1), publish(run, "zoe", 1)
     adapters.set_alias(run, "bea", "prod", publish(run, "bea", 2))
     adapters.set_alias(run, "bea", "prod", publish(run, "bea", 3))
@@ -327,7 +357,9 @@ def test_corrupt_files_hide_nothing_else_and_are_logged_once(tmp_path: Path, cap
 def test_temporarily_unreadable_file_is_retried(
     run: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    first, clock, real = publish(run, "ada", 1), Clock(), storage.read_bytes
+    first = publish(run, "ada", 1)
+    clock = Clock()
+    real = storage.read_bytes
 
     def broken(location: str) -> bytes:
         raise StorageError("slow down", "wait")
@@ -343,7 +375,8 @@ def test_temporarily_unreadable_file_is_retried(
 
 def test_a_half_published_adapter_is_not_offered(tmp_path: Path) -> None:
     run = str(tmp_path)
-    first, second = publish(run, "ada", 1), publish(run, "ada", 2)
+    first = publish(run, "ada", 1)
+    second = publish(run, "ada", 2)
     (tmp_path / "adapters" / "ada" / second / "manifest.json").unlink()
     assert resolved_version(Catalog(run, "face-world", BASE), "face-world:ada") == first
 
@@ -364,7 +397,8 @@ def test_a_run_without_adapters_serves_its_base(tmp_path: Path) -> None:
 
 
 def test_previews_and_held_versions_are_marked_and_do_not_replace_a_final_one(tmp_path: Path) -> None:
-    run, versions = str(tmp_path), {}
+    run = str(tmp_path)
+    versions = {}
     for seed, release in enumerate(("preview", "final", "held"), start=1):
         versions[release] = publish(run, "ada", seed, release=release)
         catalog = Catalog(run, "base", BASE)

@@ -28,7 +28,8 @@ def unfinished(site):
 
 def test_people_who_are_deleted_during_an_outage_stay_deleted(tmp_path, database_url):
     site = Studio(tmp_path, database=database_url)
-    identity, video = enrol_with_copies(site).identity_id, finished(site, site.a)
+    identity = enrol_with_copies(site).identity_id
+    video = finished(site, site.a)
     consent.withdraw(site.run.location, identity, "a complaint")
     with outage(tmp_path / "run"), outage(tmp_path / "data/clips"):
         error_of(site.a.delete("/v1/identities/42"), 503)
@@ -94,7 +95,8 @@ def test_only_an_admin_lifts_an_admins_take_down(tmp_path, database_url):
 
 
 def test_a_cascade_reaches_a_deleted_or_replaced_photo_without_videos(site, monkeypatch):
-    person, photos = enrol_with_copies(site), "/v1/identities/42/photos"
+    person = enrol_with_copies(site)
+    photos = "/v1/identities/42/photos"
     with monkeypatch.context() as patch:
         refuse_removal(patch, "/uploads/")
         error_of(site.a.put(f"{photos}/0.jpg", content="another photo"), 503)

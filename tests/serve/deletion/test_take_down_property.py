@@ -44,8 +44,13 @@ class Item:
 
 class History:
     def __init__(self, folder, seed, patch):
-        self.site, self.random, self.patch = Studio(folder), random.Random(seed), patch
-        self.items, self.stored, self.denied, self.backups = [], set(), set(), []
+        self.site = Studio(folder)
+        self.random = random.Random(seed)
+        self.patch = patch
+        self.items = []
+        self.stored = set()
+        self.denied = set()
+        self.backups = []
         self.is_broken = False
         self.in_force = set()  # The content, whether an admin sent it and whether it cascades, for uploads' take-downs.
         self.enrolled = enrol_with_copies(self.site)
@@ -89,12 +94,12 @@ class History:
     def upload(self, name="", content=""):
         if not self.is_enrolled:
             return
-        name, content = name or f"upload-{len(self.items)}", content or f"the content {len(self.items)}."
-        is_admin, lifts = self.random.random() < 0.3, self.count_lifts()
-        client, earlier = (
-            self.site.root if is_admin else self.site.a,
-            {each for each in self.in_force if content in each},
-        )
+        name = name or f"upload-{len(self.items)}"
+        content = content or f"the content {len(self.items)}."
+        is_admin = self.random.random() < 0.3
+        lifts = self.count_lifts()
+        client = self.site.root if is_admin else self.site.a
+        earlier = {each for each in self.in_force if content in each}
         is_allowed = is_admin or not any(by_admin for _, by_admin, _ in earlier)
         response = client.put(f"/v1/identities/{self.enrolled.identity_id}/photos/{name}", content=content)
         if not (self.is_broken and response.status_code == 503):
@@ -147,7 +152,8 @@ class History:
         sources |= {photo for photo in self.trained if self.is_enrolled and photo.content not in cascaded}
         if not (item := self.pick(sources if cascade else self.served, kind)):
             return
-        url, before = f"{self.path(item)}?cascade={cascade}", self.served
+        url = f"{self.path(item)}?cascade={cascade}"
+        before = self.served
         with ExitStack() as stack:
             for folder in ("run", "data/clips") if has_outage else ():
                 stack.enter_context(outage(self.site.folder / folder))
@@ -221,7 +227,8 @@ class History:
 
     def check(self, items):
         for item in sorted(items):
-            client, is_served = self.client(item), item in self.served
+            client = self.client(item)
+            is_served = item in self.served
             if item.kind == "video":
                 assert self.site.root.get(item.link).status_code == (200 if is_served else 403), item
             if not is_served:

@@ -37,7 +37,8 @@ __all__ = ["site"]
 
 
 def test_a_clip_that_cannot_be_removed_holds_up_nothing_else(site, monkeypatch, caplog):
-    stuck, other = finished(site, site.a), finished(site, site.a)
+    stuck = finished(site, site.a)
+    other = finished(site, site.a)
     with monkeypatch.context() as patch:
         refuse_removal(patch, stuck)
         error_of(site.a.delete(f"/v1/videos/{stuck}"), 503)
@@ -52,7 +53,8 @@ def test_a_clip_that_cannot_be_removed_holds_up_nothing_else(site, monkeypatch, 
 
 
 def test_no_statement_grows_with_the_number_of_a_persons_videos(tmp_path, database_url):
-    site, sizes = Studio(tmp_path, database=database_url), []
+    site = Studio(tmp_path, database=database_url)
+    sizes = []
     database = site.endpoint.database
     copy_video(database, post(site.a, model=f"{BASE}:ada")["id"], range(3 * removals.BATCH))
     sa.event.listen(database.engine, "before_cursor_execute", lambda *call: sizes.append(len(call[3])))
@@ -89,7 +91,8 @@ def test_overload_and_a_database_error_only_postpone_a_removal(site, monkeypatch
 def test_a_restore_brings_back_no_photo_video_or_link(site, lost):
     enrol(site, new=ADA[0])
     (upload,) = [photo for photo in site.endpoint.photos.of(site.get()["identity"]) if photo.name == "new"]
-    first, kept = finished(site, site.a), finished(site, site.a)
+    first = finished(site, site.a)
+    kept = finished(site, site.a)
     copies = [site.complete(extend(site.a, first)), site.complete(animate(site.a, "new", "42"))]
     links = [ok(site.a.get(f"/v1/videos/{video}"))["content_url"] for video in (first, *copies)]
     site.back_up()
@@ -182,7 +185,8 @@ def test_the_photo_of_a_manifests_person_is_denied_even_to_a_running_video(site)
 
 @pytest.mark.parametrize("kind", ["photo", "video"])
 def test_a_request_that_was_validated_before_a_take_down_is_denied(site, monkeypatch, kind):
-    video, queue = site.complete(animate(site.a)), videos._queue
+    video = site.complete(animate(site.a))
+    queue = videos._queue
     monkeypatch.setattr(videos, "_queue", lambda *call: ok(site.a.delete(f"{COPY}?cascade=true")) and queue(*call))
     assert error_of(animate(site.a) if kind == "photo" else extend(site.a, video), 404)["code"] == f"{kind}_not_found"
     assert site.stored() == []
@@ -190,7 +194,8 @@ def test_a_request_that_was_validated_before_a_take_down_is_denied(site, monkeyp
 
 @pytest.mark.parametrize(("copies", "kept"), [([0, 1, 2, 3], [0, 2, 3]), ([1, 2, 3], [3])])
 def test_a_replica_forgets_the_embedding_of_a_deleted_upload(site, copies, kept):
-    identity, run = site.create(site.a, photos=4), site.run.location
+    identity = site.create(site.a, photos=4)
+    run = site.run.location
     store_identity(run, identity, [np.full((2, 2, 3), value, np.uint8) for value in copies])
     originals = [photo.sha256 for photo in site.endpoint.photos.of(identity)]
     person = replace(site.run.identity(identity), originals=originals, references=[[value] for value in copies])
@@ -250,7 +255,8 @@ def test_a_video_id_as_a_photos_name_reaches_no_other_tenants_videos(site):
 
 @pytest.mark.parametrize("image", ["avatar", "photos/photo-0.png/thumbnail", "still"])
 def test_a_small_image_waits_for_its_turn_and_is_denied_after_a_take_down_meanwhile(site, image):
-    person, url = "ada", f"/v1/models/{BASE}:ada/{image}"
+    person = "ada"
+    url = f"/v1/models/{BASE}:ada/{image}"
     if image == "still":
         site.store_still(person := site.enrol(site.a), 20, Image.new("RGB", (96, 96)), None)
         url = ok(site.a.get(f"/v1/identities/{person}/stills"))["data"][0]["url"]
@@ -280,7 +286,8 @@ def test_after_a_take_down_the_other_photos_are_hashed_only_if_they_change(site)
 
 def test_a_backup_reads_only_new_records_into_one_file_and_forgets_none(site):
     made = [finished(site, site.a) for _ in range(4)]
-    first, reads = site.back_up(), []
+    first = site.back_up()
+    reads = []
     for video in made[:3]:
         ok(site.a.delete(f"/v1/videos/{video}"))
         with mock.patch.object(storage, "read_bytes", wraps=storage.read_bytes) as read:

@@ -16,7 +16,8 @@ class Tenant:
     """A client that repeats a request until the server responds, as apps do."""
 
     def __init__(self, served, name, person):
-        self.served, self.name = served, name
+        self.served = served
+        self.name = name
         self.photos = sorted((ROOT / "examples" / "identities" / person).glob("*.png"))
         self.headers = {"Authorization": f"Bearer {served.add_tenant(name)}"}
 

@@ -84,7 +84,8 @@ def test_the_page_and_the_example_client_take_a_person_from_upload_to_video(
     served: Served, browser: Browser, tmp_path: Path
 ) -> None:
     address = str(served.client.base_url).rstrip("/")
-    page_key, example_key = served.add_tenant("page"), served.add_tenant("example")
+    page_key = served.add_tenant("page")
+    example_key = served.add_tenant("example")
     environment = {**os.environ, "MAGICID_API_KEY": example_key, "MAGICID_URL": address}
     command = [sys.executable, ROOT / "examples/enrol.py", "42", "form-18", *write_photos(tmp_path / "a", EXAMPLE_SEED)]
     with subprocess.Popen(command, cwd=tmp_path, env=environment, stdout=subprocess.PIPE, text=True) as example:

@@ -121,7 +121,8 @@ def test_a_video_carries_signed_provenance(served: Served, published: dict[str, 
 def test_a_new_version_and_an_alias_are_seen_without_a_restart(
     served: Served, run: Path, published: dict[str, AdapterRef]
 ) -> None:
-    old, new = published[NAMES[2]], people.publish(str(run), NAMES[2], 77, OWNER)
+    old = published[NAMES[2]]
+    new = people.publish(str(run), NAMES[2], 77, OWNER)
     adapters.set_alias(str(run), NAMES[2], "prod", old.version)
     served.wait(
         lambda: new.version in served.client.get("/v1/models").text and "prod" in served.client.get("/v1/models").text,
@@ -152,7 +153,8 @@ def test_a_damaged_adapter_fails_only_its_own_video(served: Served, run: Path) -
     Path(broken.weights).write_bytes(data)
     served.wait(lambda: "broken" in served.client.get("/v1/models").text, 20)
     # The tenant has no grant for this new identity, but it is the identity's owner.
-    bad, good = served.post("broken", 130)["id"], served.post(NAMES[3], 131)["id"]
+    bad = served.post("broken", 130)["id"]
+    good = served.post(NAMES[3], 131)["id"]
     assert served.finished(good)["status"] == "completed"
     ended = served.wait(lambda: (video := served.get(bad)) and video["status"] == "failed" and video, 20)
     assert ended["error"]["code"] == "adapter_unusable"

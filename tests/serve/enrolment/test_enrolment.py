@@ -56,7 +56,8 @@ def test_an_identity_goes_from_photos_to_a_video(tmp_path, database_url):
     assert not [file for file in files if "jpg" in file]
 
     bench.finish(identity, seconds={"sft": 5.0})
-    ready, model = bench.get(), f"face-world:{identity}"
+    ready = bench.get()
+    model = f"face-world:{identity}"
     assert (ready["status"], ready["progress"], ready["model"], ready["gpu_seconds"]) == ("ready", 100, model, 5)
     assert [(event["type"], event["data"]) for event in bench.events()] == [
         ("identity.ready", {"id": "42", "identity": identity, "revision": 1, "model": model})
@@ -119,10 +120,16 @@ def test_limits_are_stated_and_enforced(bench):
 
 def test_invalid_identities_are_rejected_and_leave_nothing(bench):
     for field, value in [
-        ("id", "../ada"), ("id", "42\n"), ("id", "enrolled-" + "0" * 16), ("class_word", "<b>"),
-        ("consent_status", "withdrawn"), ("consent", " "), ("consent", "she said no"),
-        ("webhook_url", "ftp://hooks.example.com"), ("owner", "team-b"),
-    ]:  # fmt: skip
+        ("id", "../ada"),
+        ("id", "42\n"),
+        ("id", "enrolled-" + "0" * 16),
+        ("class_word", "<b>"),
+        ("consent_status", "withdrawn"),
+        ("consent", " "),
+        ("consent", "she said no"),
+        ("webhook_url", "ftp://hooks.example.com"),
+        ("owner", "team-b"),
+    ]:
         response = bench.a.post("/v1/identities", json={"id": "42", **CONSENT, field: value})
         assert error_of(response, 400)["param"] == field
     assert code(bench.a.post("/v1/identities", json={"id": "42"}), 400) == "missing_required_parameter"
@@ -141,15 +148,21 @@ def test_a_repeated_creation_returns_the_same_identity(bench):
 
 
 def test_tenants_may_use_the_same_id_and_cannot_reach_each_others_identities(bench):
-    of_a, of_b = bench.enrol(bench.a), bench.enrol(bench.b)
+    of_a = bench.enrol(bench.a)
+    of_b = bench.enrol(bench.b)
     bench.create(bench.b, "ada", photos=0)  # team-a has a published identity with this id
     bench.finish(of_a)
     assert (bench.get()["status"], ok(bench.b.get(PERSON))["status"]) == ("ready", "queued")
     for method, path, body in [
-        ("GET", "", None), ("DELETE", "", None), ("POST", "/train", None), ("POST", "/cancel", None),
-        ("POST", "/rollback", None), ("PUT", "/consent", CONSENT), ("PUT", "/photos/0.jpg", "x"),
+        ("GET", "", None),
+        ("DELETE", "", None),
+        ("POST", "/train", None),
+        ("POST", "/cancel", None),
+        ("POST", "/rollback", None),
+        ("PUT", "/consent", CONSENT),
+        ("PUT", "/photos/0.jpg", "x"),
         ("DELETE", "/photos/0.jpg", None),
-    ]:  # fmt: skip
+    ]:
         foreign, unknown = (
             bench.b.request(method, f"/v1/identities/{name}{path}", json=body) for name in (of_a, "none")
         )
@@ -206,7 +219,8 @@ def test_the_old_version_is_served_until_a_further_one_is_ready_and_after_a_roll
 
 
 def test_an_interrupted_deletion_of_a_running_identity_can_be_repeated_and_frees_its_id(bench, monkeypatch):
-    identity, other = bench.enrol(bench.a, webhook_url=HOOK), bench.enrol(bench.b)
+    identity = bench.enrol(bench.a, webhook_url=HOOK)
+    other = bench.enrol(bench.b)
     bench.record(identity, state="running", stage="sft")
 
     def unavailable(*_):
@@ -233,7 +247,8 @@ def test_an_interrupted_deletion_of_a_running_identity_can_be_repeated_and_frees
 
 
 def test_a_photo_that_is_checked_during_the_deletion_is_not_stored(bench, monkeypatch):
-    identity, check = bench.create(bench.a), bench.endpoint.photo_checks.check
+    identity = bench.create(bench.a)
+    check = bench.endpoint.photo_checks.check
 
     async def check_slowly(data, others):
         sweep.delete(bench.run.location, identity)
@@ -246,7 +261,8 @@ def test_a_photo_that_is_checked_during_the_deletion_is_not_stored(bench, monkey
 
 def test_removing_a_tenant_can_cancel_its_trainings(bench, monkeypatch):
     monkeypatch.setattr(admin, "KEY_CACHE_S", 0)
-    _, other = bench.enrol(bench.a), bench.enrol(bench.b)
+    _ = bench.enrol(bench.a)
+    other = bench.enrol(bench.b)
     arguments = ["remove", "team-a", "--queue", "cancel", f"data={bench.endpoint.settings.data}"]
     assert CliRunner().invoke(admin.app, arguments).exit_code == 0
     bench.reconcile()

@@ -41,7 +41,8 @@ def png(pixels: np.ndarray) -> bytes:
 
 def upload(checker: PhotoChecker, photos: list[bytes]) -> list[tuple[bool, str]]:
     """Check photos in order, as the endpoint does, and return each verdict."""
-    fingerprints, verdicts = [], []
+    fingerprints = []
+    verdicts = []
     for photo in photos:
         verdict = checker.check(photo, fingerprints)
         assert verdict.message == MESSAGES.get(verdict.code, "")

@@ -104,7 +104,8 @@ def test_a_job_that_cannot_start_is_retried_with_pauses_and_then_fails_the_enrol
     bench.enrol(bench.a, webhook_url=HOOK)
     submitted_at = []
     for second in range(1, 35):  # The pauses are 5, 10 and 20 seconds.
-        bench.job.running, before = False, bench.job.submissions
+        bench.job.running = False
+        before = bench.job.submissions
         bench.restart_dispatcher()
         bench.reconcile(after_s=1)
         submitted_at += [second] * (bench.job.submissions - before)
@@ -133,7 +134,8 @@ def test_a_node_that_stops_every_job_fails_nobody(bench):
 
 
 def test_a_job_that_is_killed_again_and_again_fails_nobody_while_it_makes_progress(bench):
-    identity, _ = bench.enrol(bench.b), bench.enrol(bench.a)
+    identity = bench.enrol(bench.b)
+    _ = bench.enrol(bench.a)
     for step in range(1, 7):
         bench.record(identity, state="running", stage="sft", done=step, total=6)
         bench.job.running = False
@@ -256,9 +258,15 @@ def test_a_database_that_is_older_than_the_run_requests_the_next_free_revision(b
 
 @pytest.mark.parametrize(
     ("name", "cluster", "serving", "expected"),
-    [("wan-480p", 1, 1, True), ("wan-480p", 1, 0.5, True), ("wan-480p", 0, 0, True), ("wan-480p", 2, 1, False),
-     ("face-world", 0, 0, False), ("face-world", 1, 1, True)],
-)  # fmt: skip
+    [
+        ("wan-480p", 1, 1, True),
+        ("wan-480p", 1, 0.5, True),
+        ("wan-480p", 0, 0, True),
+        ("wan-480p", 2, 1, False),
+        ("face-world", 0, 0, False),
+        ("face-world", 1, 1, True),
+    ],
+)
 def test_training_lacks_gpus_if_serving_holds_them(name, cluster, serving, expected):
     assert lacks_gpus(recipe.load(name).resources, cluster, serving) is expected
 

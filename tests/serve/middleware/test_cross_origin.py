@@ -52,7 +52,8 @@ def test_allowed_origin_may_call_the_api_and_read_errors(tmp_path: Path) -> None
 
 
 def test_rejected_preflight_does_not_close_the_startup_gate(tmp_path: Path) -> None:
-    app, methods = Endpoint(tmp_path, allowed_origins=ALLOWED).app, []
+    app = Endpoint(tmp_path, allowed_origins=ALLOWED).app
+    methods = []
 
     async def counted(scope: Scope, receive: Receive, send: Send) -> None:
         methods.append(scope["method"])

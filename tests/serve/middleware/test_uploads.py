@@ -71,13 +71,15 @@ def test_the_headers_reject_an_upload_before_it_is_read(
     ("name", "code"), [("full", "too_many_photos"), ("queued", "training_in_progress"), ("43", "identity_not_found")]
 )
 def test_a_photo_that_the_identity_cannot_take_is_not_read(client: httpx.AsyncClient, name: str, code: str) -> None:
-    upload, headers = Upload(LIMIT), {"Content-Length": str(LIMIT)}
+    upload = Upload(LIMIT)
+    headers = {"Content-Length": str(LIMIT)}
     response = asyncio.run(client.put(ROUTE.replace("42", name), content=upload, headers=headers))
     assert (response.json()["error"]["code"], upload.read, response.headers.get("connection")) == (code, 0, None)
 
 
 def test_a_photo_beyond_the_rate_limit_is_not_read(endpoint: Endpoint, client: httpx.AsyncClient) -> None:
-    name, upload = f"tenant-{uuid.uuid4().hex}", Upload(LIMIT)
+    name = f"tenant-{uuid.uuid4().hex}"
+    upload = Upload(LIMIT)
     endpoint.tenants.add(name, key=name, requests_per_minute=1)
     client.headers["Authorization"] = f"Bearer {name}"
     assert asyncio.run(client.post("/v1/identities", json={"id": "42", **CONSENT})).status_code == 200

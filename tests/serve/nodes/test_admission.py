@@ -24,7 +24,11 @@ DEMO = recipe.load("demo")
 
 class Cluster:
     def __init__(self, folder, monkeypatch):
-        self.folder, self.now, self.dead, self._monkeypatch, entries = folder, 0, set(), monkeypatch, {}
+        self.folder = folder
+        self.now = 0
+        self.dead = set()
+        self._monkeypatch = monkeypatch
+        entries = {}
 
         def put(key, value, overwrite=True):
             exists = key.encode() in entries
@@ -239,7 +243,8 @@ def test_a_hanging_check_is_reported_until_it_passes(cluster, monkeypatch):
 
 
 def test_the_databases_time_limit_starts_after_the_imports(cluster, monkeypatch):
-    events, time_limit = [], admission.Admission._time_limit
+    events = []
+    time_limit = admission.Admission._time_limit
     monkeypatch.setattr("serve.nodes.checks.import_module", events.append)
     monkeypatch.setattr(
         admission.Admission, "_time_limit", lambda *given: events.append(given[1]) or time_limit(*given)

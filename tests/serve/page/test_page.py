@@ -113,7 +113,8 @@ def test_queue_is_shown_and_videos_can_be_cancelled_and_deleted(endpoint: Endpoi
 
 
 def test_version_and_strength_are_sent_and_errors_are_shown(endpoint: Endpoint, page: Page) -> None:
-    old, new = endpoint.ada, publish(endpoint.run, "ada", "team-a", value=2.0)
+    old = endpoint.ada
+    new = publish(endpoint.run, "ada", "team-a", value=2.0)
     adapters.set_alias(endpoint.run, "ada", "prod", old.version)
     sign_in(page, endpoint.keys["team-a"])
     expect(page.get_by_label("Version").locator("option").first).to_have_text(f"prod ({old.version})")
@@ -241,7 +242,8 @@ def test_fast_quality_is_selected_shown_and_restored(browser: Browser, tmp_path:
     endpoint = Endpoint(tmp_path, recipe=str(tmp_path / "recipe.toml"), base=BASE)
     with Server(endpoint.app) as server, open_page(browser, server.address, quick_timers=True) as page:
         sign_in(page, endpoint.keys["team-a"])
-        quality, steps = page.get_by_label("Quality"), page.get_by_label("Steps")
+        quality = page.get_by_label("Quality")
+        steps = page.get_by_label("Steps")
         expect(quality).to_have_value("standard")
         page.get_by_label("Prompt", exact=True).fill("a person nods")
         page.get_by_text("Advanced settings", exact=True).click()
@@ -323,7 +325,8 @@ def test_examples_are_understood_and_unknown_words_are_named(endpoint: Endpoint,
 def test_code_snippets_match_the_form_and_contain_no_key(
     endpoint: Endpoint, page: Page, server: Server, tmp_path: Path
 ) -> None:
-    prompt, key = 'it\'s "$(a)"\n\\<i>', endpoint.keys["team-a"]
+    prompt = 'it\'s "$(a)"\n\\<i>'
+    key = endpoint.keys["team-a"]
     store_identity(endpoint.run, "ada")
     sign_in(page, key)
     page.get_by_text("Code", exact=True).click()

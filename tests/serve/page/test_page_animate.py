@@ -151,7 +151,8 @@ def test_a_continuation_offers_no_other_people_or_adapters(bench, page):
 
 
 def test_another_take_of_a_continuation_has_its_own_seed_and_thumbnail(bench, page):
-    endpoint, seeds = bench.endpoint, set()
+    endpoint = bench.endpoint
+    seeds = set()
     writer = ClipWriter(endpoint.settings.clips_location, BASE_SHA256, endpoint.signer)
     finished(bench, bench.a)
     sign_in(page, endpoint.keys["team-a"])

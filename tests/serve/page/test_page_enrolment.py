@@ -133,7 +133,8 @@ def test_an_upload_is_retried_and_a_lasting_failure_is_shown(bench: Bench, page:
 def test_training_is_watched_cancelled_retried_and_used(bench: Bench, page: Page) -> None:
     identity = bench.create(bench.a)
     open_people(page, bench.endpoint.keys["team-a"])
-    state, note = page.locator("#identity-state"), page.locator("#identity-note")
+    state = page.locator("#identity-state")
+    note = page.locator("#identity-note")
     button(page, "Start training").click()
     expect(state).to_have_text("Queued")
     expect(page.locator("#drop")).to_be_hidden()

@@ -143,7 +143,8 @@ def test_an_old_replica_cannot_claim_a_video_with_a_field_that_it_would_ignore(d
         "cost",  # This field is newer, but it does not affect the video.
     ]
     assert set(asdict(REQUEST)) == {*first_fields, *later_fields}, "a new field needs a line in needed_version"
-    store, call = open_store(database), {"request_id": "r", "dedupe_key": "k", "dedupe_s": 0}
+    store = open_store(database)
+    call = {"request_id": "r", "dedupe_key": "k", "dedupe_s": 0}
     for name, value in later_fields.items():
         job, _ = store.create("t", ADA, replace(REQUEST, **{name: value}), **call)
         assert not _is_claimable_before_0008(database, job.id), name
@@ -289,10 +290,12 @@ def test_the_audit_log_is_read_in_order_and_cannot_be_changed(database: Database
 def test_leases_and_expiry_times_use_the_databases_clock(
     make_postgres: Callable[[], str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    url, real = make_postgres(), time.time
+    url = make_postgres()
+    real = time.time
     Database(url).migrate()
     here = Database(url)
-    store, tenants = open_store(here), TenantStore(here)
+    store = open_store(here)
+    tenants = TenantStore(here)
     old = tenants.add("t")
     new = tenants.rotate("t", keep_s=600)
     job = make_job(store, "t")

@@ -46,9 +46,18 @@ def test_a_job_is_read_back_as_it_was_created(store: JobStore, clock: Clock) -> 
         "t", ADA, REQUEST, request_id="r1", dedupe_key="k", dedupe_s=60, webhook_url="https://example.com/hook"
     )
     expected = Job(
-        id=job.id, tenant="t", request_id="r1", target=ADA, request=REQUEST, status=QUEUED, progress=0, attempt=1,
-        fence=0, created_at=1000.0, webhook_url="https://example.com/hook",
-    )  # fmt: skip
+        id=job.id,
+        tenant="t",
+        request_id="r1",
+        target=ADA,
+        request=REQUEST,
+        status=QUEUED,
+        progress=0,
+        attempt=1,
+        fence=0,
+        created_at=1000.0,
+        webhook_url="https://example.com/hook",
+    )
     assert (job, new) == (expected, True)
     assert store.get(job.id, "t") == store.get(job.id, None) == expected
     assert make_job(store).id != job.id
@@ -189,9 +198,11 @@ def test_a_claim_is_held_by_heartbeats_and_ends_with_its_video(store: JobStore, 
     created = make_job(store)
     clock.now = 1010
     job = claim(store, "w")
-    assert job == replace(
-        created, status=IN_PROGRESS, worker="w", fence=1, started_at=1010.0, lease_until=1040.0
-    ) == store.get(job.id, None)  # fmt: skip
+    assert (
+        job
+        == replace(created, status=IN_PROGRESS, worker="w", fence=1, started_at=1010.0, lease_until=1040.0)
+        == store.get(job.id, None)
+    )
     clock.now = 1039
     assert store.leases.heartbeat("w", {job.id: (1, 40)}) == set()
     assert store.leases.heartbeat("w", {job.id: (1, 30)}) == set()
@@ -201,9 +212,16 @@ def test_a_claim_is_held_by_heartbeats_and_ends_with_its_video(store: JobStore, 
     assert store.leases.reclaim() == []
     assert store.leases.complete(job.id, 1, video_uri="a/b.mp4", video_sha256="abc")
     assert store.get(job.id, None) == replace(
-        job, status=COMPLETED, progress=100, completed_at=1069.0, expires_at=1669.0, worker=None, lease_until=None,
-        video_uri="a/b.mp4", video_sha256="abc",
-    )  # fmt: skip
+        job,
+        status=COMPLETED,
+        progress=100,
+        completed_at=1069.0,
+        expires_at=1669.0,
+        worker=None,
+        lease_until=None,
+        video_uri="a/b.mp4",
+        video_sha256="abc",
+    )
 
 
 def test_an_expired_lease_requeues_the_job_and_fences_out_its_old_worker(store: JobStore, clock: Clock) -> None:
@@ -243,7 +261,8 @@ def test_a_video_fails_after_max_attempts_lost_workers(store: JobStore, clock: C
 
 
 def test_a_released_video_is_first_in_line_again(store: JobStore) -> None:
-    first, second = make_job(store), make_job(store)
+    first = make_job(store)
+    second = make_job(store)
     held = claim(store)
     store.leases.heartbeat("w", {held.id: (1, 50)})
     assert store.leases.release(held.id, held.fence)
@@ -256,7 +275,8 @@ def test_a_released_video_is_first_in_line_again(store: JobStore) -> None:
 
 
 def test_cancelling_fails_a_queued_job_and_flags_a_running_job(store: JobStore, clock: Clock) -> None:
-    running, waiting = make_job(store), make_job(store)
+    running = make_job(store)
+    waiting = make_job(store)
     held = claim(store)
     stopped = store.cancel(waiting.id, "t")
     assert (stopped.status, stopped.error_code, stopped.completed_at) == (FAILED, CANCELLED, 1000.0)
@@ -383,7 +403,8 @@ def test_a_finished_job_queues_one_webhook_in_the_same_transaction(store: JobSto
 
 
 def test_finished_jobs_expire_after_the_retention_time(store: JobStore, clock: Clock) -> None:
-    done, waiting = make_job(store), make_job(store)
+    done = make_job(store)
+    waiting = make_job(store)
     store.leases.complete(claim(store).id, 1, video_uri="clips/1.mp4", video_sha256="s")
     clock.now += 600
     assert store.cleanup.expired() == []
@@ -412,7 +433,8 @@ def test_purging_an_identity_deletes_all_its_jobs(store: JobStore, clock: Clock)
 
 
 def test_purging_an_identity_deletes_jobs_where_it_is_one_of_several_adapters(store: JobStore) -> None:
-    style, other = Target("base:oil@v1", "oil", "v1", "run/oil/v1", "team-b"), replace(ADA, owner="team-b")
+    style = Target("base:oil@v1", "oil", "v1", "run/oil/v1", "team-b")
+    other = replace(ADA, owner="team-b")
     beside = [ScaledTarget(style, 0.5), ScaledTarget(replace(style, identity_id="ink"), 2.0), ScaledTarget(ADA, 1.0)]
     both = make_job(store, target=replace(ADA, identity_id="eve"), further=beside)
     assert both.further == store.get(both.id, None).further == tuple(beside)
@@ -440,7 +462,8 @@ def test_an_old_replica_cannot_claim_a_video_that_needs_newer_features(
         with database.session() as connection:
             connection.execute(sa.update(jobs).where(jobs.c.id == job.id).values(values))
 
-    one, several = make_job(store), make_job(store, **options)
+    one = make_job(store)
+    several = make_job(store, **options)
     claim_as_before(one)
     for _ in range(2):
         with pytest.raises(sa.exc.IntegrityError):
@@ -473,7 +496,8 @@ def test_pages_contain_every_job_once_even_with_equal_creation_times(store: JobS
     expected = [job.id for job in sorted(created, key=lambda job: (job.created_at, job.id))]
     for order, expected_ids in (("asc", expected), ("desc", expected[::-1])):
         seen: list[str] = []
-        more, after = True, None
+        more = True
+        after = None
         while more:
             page, more = store.list("t", limit=3, after=after, order=order)
             seen += [job.id for job in page]

@@ -32,7 +32,8 @@ class Site:
     """A migrated database behind a relay and optionally PgBouncer, with a healthy client and one that can be lost."""
 
     def __init__(self, stack, url, scale, is_pooled):
-        self._stack, self.name = stack, url.database
+        self._stack = stack
+        self.name = url.database
         self.minute_s = max(60 * scale, 12)  # CPU time, and libpq's shortest timeout of 2 s, do not scale down.
         self.limits = TimeLimits(*(scale * seconds for seconds in astuple(LIMITS)))
         self.threads = stack.enter_context(ThreadPoolExecutor(40))

@@ -125,7 +125,8 @@ def test_grants_are_given_and_revoked(store: TenantStore) -> None:
 
 
 def test_owners_and_admins_need_no_grant(store: TenantStore) -> None:
-    ada, root = signed_in(store, store.add("ada")), signed_in(store, store.add("root", admin=True))
+    ada = signed_in(store, store.add("ada"))
+    root = signed_in(store, store.add("root", admin=True))
     assert may_use(ada, "x", "ada")
     assert may_use(root, "x", "ada")
     assert not may_use(ada, "x", "bob")
@@ -183,7 +184,8 @@ def test_a_reused_name_inherits_nothing_from_the_removed_tenant(
     jobs = open_store(database, clock)
     store.add("ada")
     for _ in range(2):
-        made, waiting = make_job(jobs, "ada"), make_job(jobs, "ada")
+        made = make_job(jobs, "ada")
+        waiting = make_job(jobs, "ada")
         job = claim(jobs)
         jobs.leases.complete(job.id, job.fence, video_uri="v", video_sha256="0", gpu_seconds=2.5)
         store.remove("ada")
@@ -205,7 +207,8 @@ def test_other_processes_see_a_change_within_a_second(
 ) -> None:
     now = [50.0]
     monkeypatch.setattr(time, "monotonic", lambda: now[0])
-    other, key = TenantStore(database), store.add("ada")
+    other = TenantStore(database)
+    key = store.add("ada")
     assert signed_in(other, key).grants == frozenset()
     store.grant("ada", "carla")
     assert signed_in(store, key).grants == {"carla"}, "the changing process sees it at once"

@@ -187,7 +187,8 @@ def test_the_bounds_hold_under_many_threads() -> None:
     cache = AdapterCache(load, 4 * SIZE)
 
     def work(seed: int) -> int:
-        draw, rejected = random.Random(seed), 0
+        draw = random.Random(seed)
+        rejected = 0
         for _ in range(300):
             location = draw.choice("abcdefgh")
             try:
@@ -251,8 +252,10 @@ def test_a_damaged_or_mismatched_adapter_is_rejected(
     run, base, transformer = published
     shutil.copytree(run, tmp_path / "run")
     (first, second), (foreign,) = (folders_of(tmp_path / "run", identity) for identity in ("ada", "bruno"))
-    weights, manifest_file = first / WEIGHTS_NAME, first / MANIFEST_NAME
-    data, manifest = weights.read_bytes(), json.loads(manifest_file.read_text())
+    weights = first / WEIGHTS_NAME
+    manifest_file = first / MANIFEST_NAME
+    data = weights.read_bytes()
+    manifest = json.loads(manifest_file.read_text())
     match = {
         "absent": "is incomplete",
         "corrupt": "truncated or corrupt",

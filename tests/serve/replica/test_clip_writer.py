@@ -24,7 +24,8 @@ def test_a_stored_clip_has_its_index_first_and_keeps_every_frame(tmp_path: Path)
     uri, digest = ClipWriter(settings.clips_location, BASE_SHA256, open_signer(settings)).write(job, frames)
     video = storage.read_bytes(storage.join(settings.clips_location, uri))
     assert storage.sha256_bytes(video) == digest
-    boxes, at = [], 0
+    boxes = []
+    at = 0
     while at < len(video):
         boxes.append(video[at + 4 : at + 8])
         at += int.from_bytes(video[at : at + 4], "big")

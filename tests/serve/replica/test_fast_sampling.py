@@ -53,7 +53,8 @@ def assert_same(actual, expected):
 
 
 def test_the_engine_matches_the_reference_with_a_person_and_a_style(family):
-    person, style = family.loras[0], family.loras[1].scaled(0.5)
+    person = family.loras[0]
+    style = family.loras[1].scaled(0.5)
     family.engine.admit("styled", family.fast, person, style)
     family.engine.admit("standard", family.standard, person)
     family.engine.admit("base", replace(family.fast, seed=8))
@@ -95,7 +96,8 @@ class Push:
 
 
 def test_steering_sees_the_predicted_clip_at_the_published_noise_levels(family):
-    in_engine, in_run = Push(), Push()
+    in_engine = Push()
+    in_run = Push()
     family.engine.admit("v", family.fast, family.loras[0], steering=in_engine)
     family.backbone.load_adapter(family.states[0])
     expected = family.backbone.with_quality("fast").sample([PROMPT], [SEED], steering=[in_run])
@@ -103,7 +105,8 @@ def test_steering_sees_the_predicted_clip_at_the_published_noise_levels(family):
 
     levels, adds_noise = PUBLISHED[family.recipe.backbone.kind]
     assert [sigma for sigma, _, _ in in_engine.seen] == pytest.approx(levels[1:])
-    random, (sigma, latents, clean) = torch.Generator().manual_seed(SEED), in_engine.seen[0]
+    random = torch.Generator().manual_seed(SEED)
+    (sigma, latents, clean) = in_engine.seen[0]
     noises = [torch.randn(latents.shape, generator=random) for _ in range(2)]
     assert_same(latents, (1 - sigma) * clean + sigma * noises[adds_noise])
 
@@ -117,7 +120,8 @@ def test_the_distillation_lora_applies_to_all_people_of_a_video(family, monkeypa
     for name, (down, up) in lora.tensors.items():
         merged.transformer.get_submodule(name).weight.data += lora.scale * up @ down
     merged.load_distillation(lora.scaled(0))
-    wide, people = {"width": 96, "height": 32}, family.states[:2]
+    wide = {"width": 96, "height": 32}
+    people = family.states[:2]
     expected = merged.with_quality("fast").with_sampling(**wide).sample([PROMPT], [SEED], people=people)
 
     family.engine.admit("v", replace(family.fast, people=2, **wide), *family.loras[:2])
@@ -130,8 +134,11 @@ def test_strangers_equal_adapters_of_zeros_in_a_batch_with_an_ordinary_video(fam
     monkeypatch.setattr(pipeline, "_face_detector", lambda folder, size, threshold: Detector(3))
     monkeypatch.setattr(pipeline, "resolve", Path)
     monkeypatch.setattr("magicid.models.backbones.people.LOOKS", (0.98,))  # Each detection decodes the clip.
-    (person, style), engine, wide = family.loras, family.engine, {"width": 96, "height": 32}
-    fast, ordinary = replace(family.fast, **wide), replace(family.standard, **wide)
+    (person, style) = family.loras
+    engine = family.engine
+    wide = {"width": 96, "height": 32}
+    fast = replace(family.fast, **wide)
+    ordinary = replace(family.standard, **wide)
     engine.admit("zeros", replace(fast, people=3), person.scaled(0), person, person.scaled(0), style, steering=Push())
     engine.admit("ordinary", ordinary, person)
     expected = finish(engine)
@@ -171,7 +178,8 @@ def test_an_extracted_lora_also_changes_biases_and_norms(tmp_path):
         "time_projection.1": model.condition_embedder.time_proj,
         "head.head": model.proj_out,
     }.items():
-        down, up = 0.2 * torch.randn(4, layer.in_features), 0.2 * torch.randn(layer.out_features, 4)
+        down = 0.2 * torch.randn(4, layer.in_features)
+        up = 0.2 * torch.randn(layer.out_features, 4)
         tensors |= {f"{name}.lora_down.weight": down, f"{name}.lora_up.weight": up}
         layer.weight += up @ down
     for name, parameter in {

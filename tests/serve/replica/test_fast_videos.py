@@ -48,7 +48,8 @@ def wan(tmp_path_factory):
 
 def test_a_fast_wan_480p_video_takes_4_transformer_passes_instead_of_100(wan, tmp_path, start_replica):
     with serving(wan, tmp_path) as (endpoint, client):
-        worker, rows = start_replica(endpoint.settings), []
+        worker = start_replica(endpoint.settings)
+        rows = []
         worker.sampler._backbone.transformer.register_forward_hook(lambda _, __, output: rows.append(len(output[0])))
         for fields, quality, passes in (({"quality": "fast"}, "fast", 4), ({}, "standard", 100)):
             rows.clear()
@@ -111,7 +112,8 @@ def test_without_its_file_only_fast_mode_is_unavailable(wan, tmp_path, start_rep
 def test_a_lora_of_another_model_fails_only_fast_videos(wan, tmp_path, start_replica, caplog):
     foreign = with_fast(recipe.load("face-world"), tmp_path / "lora").fast.lora
     with serving(wan.with_overrides({"fast.lora": foreign, "sampling.steps": 1}), tmp_path) as (endpoint, client):
-        worker, video = start_replica(endpoint.settings), post(client, quality="fast")
+        worker = start_replica(endpoint.settings)
+        video = post(client, quality="fast")
         assert "fast videos will fail on this replica" in caplog.text
         assert worker.claim_next_job().result(120) == "fast_unavailable"
         assert "`standard`" in client.get(f"/v1/videos/{video['id']}").json()["error"]["message"]
@@ -137,7 +139,8 @@ def test_a_real_replica_steers_and_verifies_fast_videos(tmp_path, start_replica)
     run.write(identity_uri("ada"), [Identity("ada", "t", [], references=references)], Identity)
     storage.write_bytes(run.path("recipe.toml"), world.to_toml().encode())
     settings = ServeSettings(recipe=run.path("recipe.toml"), adapters=run.location, data=str(tmp_path / "data"))
-    worker, store = start_replica(settings), open_jobs(settings)
+    worker = start_replica(settings)
+    store = open_jobs(settings)
     worker._judge.get().rate = FakeJudge(0.3, 0.6).rate
 
     request = VideoRequest("a person nods in the kitchen", 13, 48, 48, 8, 4, 2.5, 1, quality="fast")

@@ -55,10 +55,17 @@ def plain(recipe, request, frame, state=None, cache=None):
         pipeline.transformer.enable_cache(cache)
     return pipeline(
         **({} if frame is None else {"image": Image.fromarray(frame)}),
-        prompt=request.prompt, negative_prompt=recipe.sampling.negative_prompt, height=32, width=64, num_frames=9,
-        num_inference_steps=request.steps, guidance_scale=request.guidance_scale, max_sequence_length=16,
-        generator=torch.Generator().manual_seed(request.seed), output_type="latent",
-    ).frames  # fmt: skip
+        prompt=request.prompt,
+        negative_prompt=recipe.sampling.negative_prompt,
+        height=32,
+        width=64,
+        num_frames=9,
+        num_inference_steps=request.steps,
+        guidance_scale=request.guidance_scale,
+        max_sequence_length=16,
+        generator=torch.Generator().manual_seed(request.seed),
+        output_type="latent",
+    ).frames
 
 
 def test_clips_from_a_frame_and_from_text_equal_diffusers(recipe, backbone) -> None:
@@ -69,7 +76,9 @@ def test_clips_from_a_frame_and_from_text_equal_diffusers(recipe, backbone) -> N
 
 
 def test_videos_with_and_without_a_first_frame_share_the_endpoints_batch(recipe, backbone) -> None:
-    served, state, timesteps = load_backbone(recipe), trained_lora(recipe, seed=1, rank=4)[1], []
+    served = load_backbone(recipe)
+    state = trained_lora(recipe, seed=1, rank=4)[1]
+    timesteps = []
     served.transformer.register_forward_pre_hook(
         lambda module, args, kwargs: timesteps.append(kwargs["timestep"].shape), with_kwargs=True
     )

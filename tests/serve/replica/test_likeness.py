@@ -55,7 +55,8 @@ def subjects() -> list[Person]:
 def test_a_clip_is_compared_with_the_photos_of_the_run_until_the_person_is_deleted(
     tmp_path: Path, subjects: list[Person]
 ) -> None:
-    run, prompt = str(tmp_path), ["a person nods in the kitchen"]
+    run = str(tmp_path)
+    prompt = ["a person nods in the kitchen"]
     for name, subject in zip(("ada", "bruno"), subjects):
         store_identity(run, name, subject.photos)
     judge = Judge.from_recipe(RECIPE, run)
@@ -126,7 +127,9 @@ def test_candidates_are_generated_until_one_is_verified(
 
 
 def test_a_verified_candidate_without_a_copy_is_preferred(bench: Bench) -> None:
-    copied, single, unlike = Likeness(0.9, True, True), Likeness(0.6, True, False), Likeness(0.3, False, False)
+    copied = Likeness(0.9, True, True)
+    single = Likeness(0.6, True, False)
+    unlike = Likeness(0.3, False, False)
     ratings = iter([copied, single, unlike, copied, unlike])
     bench.restart(judge=JudgeWithoutPhotos(rate=lambda job, frames: (next(ratings),)))
     for delivered, candidates in ((single, 2), (copied, 3)):
@@ -156,7 +159,8 @@ def test_require_verified_fails_a_video_without_a_verified_candidate(
 
 
 def test_a_candidate_without_its_people_is_followed_by_another(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    step, failing = bench.sampler.step, [True, False, True, True]
+    step = bench.sampler.step
+    failing = [True, False, True, True]
 
     def without_people() -> list[Sample]:
         return [
@@ -242,7 +246,8 @@ def test_a_blend_of_people_does_not_count_for_any_of_them(
     bruno = ScaledTarget(replace(ADA, identity_id="bruno"), 1.0)
     call: dict[str, Any] = {"request_id": "r", "dedupe_key": "k", "dedupe_s": 0.0}
     store.create("t", ADA, replace(REQUEST, people=side_by_side), further=[bruno], **call)
-    job, made = claim(store), GenerationResult(7, 1, (Likeness(0.3, False), Likeness(0.2, False)))
+    job = claim(store)
+    made = GenerationResult(7, 1, (Likeness(0.3, False), Likeness(0.2, False)))
     store.leases.complete(job.id, job.fence, video_uri="v", video_sha256="0", made=made)
     assert [item.identity_id for item in store.verified(None)] == counted
 

@@ -45,7 +45,8 @@ def test_photos_are_embedded_during_the_first_video_and_dropped_after_a_withdraw
     enrol(bench.run, "person-0", 1)
     bench.restart(judge=(judge := Judge(Faces(), 0.5, bench.run, "frame")))
     bench.sampler.unpaused.clear()
-    jobs, first = [bench.create_job(1), bench.create_job(1)], bench.take()
+    jobs = [bench.create_job(1), bench.create_job(1)]
+    first = bench.take()
     until(lambda: judge.faces.photos)
     bench.sampler.unpaused.set()
     assert first.result(30) == bench.take().result(30) == "completed"

@@ -104,7 +104,8 @@ def mixture(model: Model) -> list[tuple[VideoRequest, int | None]]:
 
 @pytest.mark.gpu
 def test_a_mixed_batch_equals_separate_runs_and_the_plain_pipeline(model: Model) -> None:
-    sampler, cases = model.sampler(), mixture(model)
+    sampler = model.sampler()
+    cases = mixture(model)
     loras = [None if number is None else model.loras[number] for _, number in cases]
     waiting = {f"video {row}": (request, loras[row]) for row, (request, _) in enumerate(cases)}
     results: dict[str, Tensor] = {}
@@ -125,7 +126,8 @@ def test_a_mixed_batch_equals_separate_runs_and_the_plain_pipeline(model: Model)
 
 @pytest.mark.gpu
 def test_a_steered_video_matches_the_pipeline_and_does_not_affect_others(model: Model) -> None:
-    sampler, other = model.sampler(), replace(REQUEST, seed=8)
+    sampler = model.sampler()
+    other = replace(REQUEST, seed=8)
     sampler.admit("steered", REQUEST, steering=RecordingSteering(0.5))
     sampler.admit("other", other)
     results = finish(sampler)
@@ -155,7 +157,8 @@ def test_several_adapters_on_one_video_match_diffusers(model: Model, tmp_path: P
         VideoRequest(prompt, **numbers, guidance_scale=sampling.guidance_scale, seed=seed, lora_scale=weights[0])
         for prompt, seed in zip(PROMPTS, SEEDS, strict=True)
     ]
-    sampler, (first, *further) = model.sampler(), weights
+    sampler = model.sampler()
+    (first, *further) = weights
     added = [model.loras[number].scaled(weights[number]) for number in further]
     sampler.admit("both", requests[0], model.loras[first], *added)
     sampler.admit("one", requests[0], model.loras[first])
@@ -261,7 +264,8 @@ def test_a_video_dropped_during_its_last_step_is_not_returned(hunyuan: Model) ->
 
 
 def test_non_finite_values_fail_only_their_row(hunyuan: Model) -> None:
-    sampler, good = hunyuan.sampler(), hunyuan.loras[0]
+    sampler = hunyuan.sampler()
+    good = hunyuan.loras[0]
     huge = LoraWeights({name: (a * 1e30, b * 1e30) for name, (a, b) in good.tensors.items()}, good.scale)
     sampler.admit("bad", REQUEST, huge)
     sampler.admit("good", REQUEST, good)
@@ -298,7 +302,8 @@ def test_a_batch_that_runs_out_of_memory_continues_row_by_row(hunyuan: Model) ->
 
 @pytest.mark.process_timing
 def test_videos_join_from_other_threads_while_the_batch_runs(hunyuan: Model) -> None:
-    sampler, results = hunyuan.sampler(), {}
+    sampler = hunyuan.sampler()
+    results = {}
     requests = {str(number): replace(REQUEST, seed=number, prompt=f"a man jumps {number}") for number in range(8)}
     with ThreadPoolExecutor(4) as pool:
         joins = [

@@ -43,7 +43,8 @@ class Steerer:
     recogniser = RECOGNISER
 
     def __init__(self, *faces):
-        self.faces, self.calls = list(faces), []
+        self.faces = list(faces)
+        self.calls = []
 
     def clip(self, people, strength, seed):
         self.calls.append((people, strength, seed))
@@ -52,7 +53,8 @@ class Steerer:
 
 class Steering:
     def __init__(self, faces):
-        self.faces, self.moved_toward = faces, set()
+        self.faces = faces
+        self.moved_toward = set()
 
     def is_due(self, sigma):
         return sigma > 0
@@ -130,7 +132,8 @@ def test_a_video_records_the_steering_of_the_clip_that_was_delivered(bench, monk
 
 @pytest.mark.slow
 def test_a_real_replica_reports_steering_only_if_the_clip_was_moved(tmp_path, monkeypatch):
-    run, face_world = str(tmp_path / "run"), recipe.load(people.RECIPE)
+    run = str(tmp_path / "run")
+    face_world = recipe.load(people.RECIPE)
     ref = people.publish(run, "ada", 7, "t")
     faces = IdentityReward.from_pretrained(resolve(face_world.rewards.identity), detection_size=128)
     references = references_of(list(laboratory_people("test", 1)[0].photos), faces).tolist()
@@ -154,7 +157,8 @@ def test_a_real_replica_reports_steering_only_if_the_clip_was_moved(tmp_path, mo
 
     try:
         for steps, expected in ((4, "applied"), (1, "no_face")):  # one step leaves no noise level at which to steer
-            (status, frames), (_, unsteered) = generate(steps, 0.3), generate(steps, 0.0)
+            (status, frames) = generate(steps, 0.3)
+            (_, unsteered) = generate(steps, 0.0)
             assert (status, np.array_equal(frames, unsteered)) == (expected, expected != "applied")
     finally:
         replica.worker.stop()

@@ -72,7 +72,8 @@ def test_a_video_with_two_adapters_applies_and_releases_both(bench: Bench) -> No
     bench.worker = bench.new_worker("small", bench.jobs, cache_bytes=1)  # room for what one video needs
     bench.worker.start()
     style = ScaledTarget(bench.targets[2], 1.5)
-    both, one = bench.create_job(1, [style], lora_scale=0.5), bench.create_job(1, lora_scale=0.5)
+    both = bench.create_job(1, [style], lora_scale=0.5)
+    one = bench.create_job(1, lora_scale=0.5)
     assert [bench.take().result(30) for _ in range(2)] == ["completed"] * 2
     first, second = (bench.load(str(target.location)) for target in bench.targets[1:])
     plain = BatchSampler(load_backbone(bench.recipe), max_batch=1)
@@ -96,7 +97,8 @@ def test_videos_in_one_batch_share_its_gpu_time(bench: Bench) -> None:
     bench.sampler.unpaused.clear()
     for _ in range(4):
         bench.create_job()
-    taken, started = [bench.take() for _ in range(4)], time.monotonic()
+    taken = [bench.take() for _ in range(4)]
+    started = time.monotonic()
     bench.sampler.unpaused.set()
     assert [future.result(30) for future in taken] == ["completed"] * 4
     (total,) = usage.read(bench.database, date.min, date.max, "t")
@@ -149,7 +151,8 @@ def test_no_more_jobs_are_claimed_than_fit_the_batch(bench: Bench) -> None:
 @pytest.mark.process_timing
 def test_the_next_video_begins_while_a_clip_is_written(bench: Bench) -> None:
     bench.sampler.max_batch = 1
-    first, second = bench.create_job(seed=1), bench.create_job(seed=2)
+    first = bench.create_job(seed=1)
+    second = bench.create_job(seed=2)
     bench.clips.gate.clear()
     written = bench.take()
     written.slot_freed.result(30)
@@ -164,7 +167,9 @@ def test_the_next_video_begins_while_a_clip_is_written(bench: Bench) -> None:
 
 
 def test_the_next_video_is_denoised_and_decoded_while_a_candidate_is_rated(bench: Bench, monkeypatch) -> None:
-    may_rate, decoded, decode_all = threading.Event(), [], bench.sampler.decode_all
+    may_rate = threading.Event()
+    decoded = []
+    decode_all = bench.sampler.decode_all
     monkeypatch.setattr(bench.sampler, "decode_all", lambda clips: decoded.extend(clips) or decode_all(clips))
     bench.restart(judge=JudgeWithoutPhotos(rate=lambda *_: may_rate.wait(60) and (Likeness(0.1, False),)))
     bench.sampler.max_batch = 1
@@ -261,7 +266,8 @@ def test_swaps_are_counted(bench: Bench) -> None:
 def test_a_video_cancelled_while_its_adapter_is_loaded_keeps_none_in_memory(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    go, load = threading.Event(), bench.load
+    go = threading.Event()
+    load = bench.load
 
     def slow(location: str) -> LoraWeights:
         assert go.wait(30)
@@ -310,7 +316,8 @@ def test_a_disconnecting_caller_does_not_cancel_the_video(bench: Bench) -> None:
 def test_a_damaged_adapter_fails_only_its_own_video(bench: Bench) -> None:
     location = str(bench.targets[1].location)
     Path(location, adapters.WEIGHTS_NAME).write_bytes(b"broken")
-    bad, good = bench.create_job(1), bench.create_job(2)
+    bad = bench.create_job(1)
+    good = bench.create_job(2)
     outcomes = [bench.take().result(30) for _ in range(2)]
     assert outcomes == ["adapter_unusable", "completed"]
     assert (bench.job_row(bad).status, bench.job_row(bad).error_code) == (FAILED, "adapter_unusable")
@@ -423,7 +430,8 @@ def test_a_stopped_worker_requeues_its_unfinished_videos(bench: Bench) -> None:
 @pytest.mark.process_timing
 def test_a_clip_that_cannot_be_stored_is_retried(bench: Bench) -> None:
     bench.clips.outage = StorageError("the bucket is unavailable", "wait")
-    job, other = bench.create_job(seed=1), bench.create_job(seed=2)
+    job = bench.create_job(seed=1)
+    other = bench.create_job(seed=2)
     assert [bench.take().result(30) for _ in range(2)] == ["storage_failed"] * 2
     assert [bench.job_row(item).status for item in (job, other)] == [IN_PROGRESS] * 2, "until the leases lapse"
     bench.clips.outage = None

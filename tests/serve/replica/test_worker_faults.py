@@ -78,7 +78,8 @@ def test_the_gpu_time_of_an_interrupted_video_is_counted(replica, interruption):
 
 
 def test_every_attempt_and_candidate_is_counted_once_even_if_the_database_fails(replica, monkeypatch):
-    record, fail_once = replica.jobs.leases.record_gpu_time, raising(OUTAGE)
+    record = replica.jobs.leases.record_gpu_time
+    fail_once = raising(OUTAGE)
     monkeypatch.setattr(replica.jobs.leases, "record_gpu_time", lambda seconds: fail_once() or record(seconds))
     replica.queue(candidates=2)
     replica.clips.outage = OUTAGE
@@ -181,7 +182,8 @@ class Gpu:
     """Fails while the tensor of an earlier failed attempt is alive, as a full GPU does."""
 
     def __init__(self, error_type):
-        self.error_type, self.failed = error_type, []
+        self.error_type = error_type
+        self.failed = []
 
     def run(self, *, fits):
         if not fits or any(tensor() is not None for tensor in self.failed):
@@ -193,8 +195,10 @@ class Gpu:
 
 @pytest.mark.parametrize("error_type", [torch.OutOfMemoryError, GpuMemoryError])
 def test_a_prompt_that_runs_out_of_memory_is_retried_on_an_idle_gpu_and_fails_only_its_video(replica, error_type):
-    gpu, sampler = Gpu(error_type), replica.sampler
-    needs_idle_gpu, never_fits = 1, 2
+    gpu = Gpu(error_type)
+    sampler = replica.sampler
+    needs_idle_gpu = 1
+    never_fits = 2
     sampler.on_admit = lambda request: gpu.run(
         fits=request.seed != never_fits and not (request.seed == needs_idle_gpu and sampler.rows)
     )
@@ -207,7 +211,8 @@ def test_a_prompt_that_runs_out_of_memory_is_retried_on_an_idle_gpu_and_fails_on
 @pytest.mark.slow
 @pytest.mark.parametrize("error_type", [torch.OutOfMemoryError, GpuMemoryError])
 def test_a_decode_is_retried_only_after_the_failed_attempt_is_freed(replica, error_type):
-    gpu, attempts = Gpu(error_type), []
+    gpu = Gpu(error_type)
+    attempts = []
 
     def decode(seeds):
         attempts.append(seeds)
@@ -251,7 +256,8 @@ def test_a_withdrawal_stops_a_video_before_its_next_candidate_and_before_it_is_s
 
 @pytest.mark.process_timing
 def test_a_worker_whose_lease_renewal_hangs_fails_its_health_check(replica, monkeypatch):
-    hangs, may_respond = threading.Event(), threading.Event()
+    hangs = threading.Event()
+    may_respond = threading.Event()
     replica.start(take=0)
     monkeypatch.setattr(replica.worker._claims, "renew_leases", lambda: (hangs.set(), may_respond.wait(60)))
     assert hangs.wait(60)

@@ -31,7 +31,8 @@ class ModerationService:
     """Records what it receives. It returns `failure` instead of a result if that is set, and waits for `gate`."""
 
     def __init__(self):
-        self.texts, self.images = [], []
+        self.texts = []
+        self.images = []
         self.failure: Response | None = None
         self.gate = threading.Event()
         self.gate.set()

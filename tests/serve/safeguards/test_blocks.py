@@ -136,7 +136,8 @@ def test_a_blocked_person_of_a_manifest_cannot_be_enrolled_either(bench, steps):
 
 
 def test_the_job_skips_a_blocked_person_and_a_withdrawal_outlasts_the_block(tmp_path):
-    run, row = str(tmp_path), ManifestRow("ada", [], consent="form-1")
+    run = str(tmp_path)
+    row = ManifestRow("ada", [], consent="form-1")
     assert [blocks.block(run, "ADA"), blocks.block(run, "ada")] == [True, False]
     permission.note(run, [row], Identities())
     consent.grant(run, "ada", "form-2")

@@ -38,7 +38,8 @@ class PausedModel(torch.nn.Module):
 
     def __init__(self):
         super().__init__()
-        self.gate, self.tenants = threading.Event(), []
+        self.gate = threading.Event()
+        self.tenants = []
 
     def forward(self, input_ids, **_):
         if tenant := current_caller().tenant:
@@ -50,7 +51,8 @@ class PausedModel(torch.nn.Module):
 @pytest.fixture
 def paused(bench, tmp_path, monkeypatch):
     """Give the endpoint a paused classifier. `post` sends a prompt, and `checks` counts those in the classifier."""
-    folder, model = tmp_path / "classifier", PausedModel()
+    folder = tmp_path / "classifier"
+    model = PausedModel()
     letters = [prefix + letter for letter in sorted(set(LONG) - {" "}) for prefix in ("", "##")]
     words = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", *letters]
     transformers.BertTokenizer({word: index for index, word in enumerate(words)}).save_pretrained(folder)

@@ -45,7 +45,8 @@ def test_only_the_accepted_video_is_classified(tmp_path, classify, code, max_que
 
 def test_a_retry_succeeds_if_its_first_attempt_has_just_filled_the_queue(tmp_path, classify):
     bench = moderated(Bench(tmp_path, max_queued=1))
-    first, jobs = ok(request_video(bench, "k")), bench.endpoint.jobs
+    first = ok(request_video(bench, "k"))
+    jobs = bench.endpoint.jobs
     with mock.patch.object(jobs, "duplicate", wraps=jobs.duplicate, side_effect=[None, mock.DEFAULT]):
         assert ok(request_video(bench, "k"))["id"] == first["id"]
 

@@ -135,11 +135,17 @@ class Moderated(Bench):
         """Start a worker and let it take the next video. Return the future of the outcome."""
         self.sampler.has_cat = list(has_cat)
         self.worker = Worker(
-            "worker", self.sampler, AdapterCache(lambda _: self.lora, 1 << 30), self.endpoint.jobs,
-            ClipWriter(self.endpoint.settings.clips_location, BASE_SHA256, self.endpoint.signer), NoMetrics(),
-            lease_s=0.2, run=self.run.location, judge=LaterIsBetter(),
+            "worker",
+            self.sampler,
+            AdapterCache(lambda _: self.lora, 1 << 30),
+            self.endpoint.jobs,
+            ClipWriter(self.endpoint.settings.clips_location, BASE_SHA256, self.endpoint.signer),
+            NoMetrics(),
+            lease_s=0.2,
+            run=self.run.location,
+            judge=LaterIsBetter(),
             moderation=ClipModeration(self.moderation, 2, retry_s=0.02, **clip_options),
-        )  # fmt: skip
+        )
         self.worker.start()
         return self.worker.claim_next_job()
 
@@ -174,8 +180,10 @@ def moderated(tmp_path, checks, model, service):
 
 def phone_photo(image):
     """Return a JPEG as a phone stores it: large, on its side, and with the orientation and a place in its metadata."""
-    exif, file = Image.Exif(), io.BytesIO()
-    exif[0x0112], exif[0x010E] = 6, "taken at home"
+    exif = Image.Exif()
+    file = io.BytesIO()
+    exif[0x0112] = 6
+    exif[0x010E] = "taken at home"
     image.resize((1500, 1500)).rotate(90).save(file, "JPEG", exif=exif)
     return file.getvalue()
 

@@ -40,7 +40,8 @@ RULE = '[[image]]\nmodel = "{}"\ncategory = "cats"\nlabels = ["{}"]\n'
 
 @pytest.mark.process_timing
 def test_the_openai_client_and_ours_get_the_same_results(service):
-    theirs, ours = openai.OpenAI(base_url=f"{service.address}/v1", api_key=KEY).moderations, moderator(service)
+    theirs = openai.OpenAI(base_url=f"{service.address}/v1", api_key=KEY).moderations
+    ours = moderator(service)
     for text, category in ((GLOOMY, "gloom"), (CHEERFUL, None)):
         assert (theirs.create(input=text).results[0].flagged, ours.check_text(text)) == (bool(category), category)
     file = io.BytesIO()
@@ -188,7 +189,8 @@ def test_the_example_policy_has_the_documented_error_rates():
 
 
 def test_only_a_real_model_without_moderation_warns():
-    off, on = settings.load({}), settings.load({"moderation": EXAMPLE})
+    off = settings.load({})
+    on = settings.load({"moderation": EXAMPLE})
     assert "moderation is off" in startup_warning(off, recipe.load("wan22-5b"))
     assert startup_warning(on, recipe.load("wan22-5b")) is startup_warning(off, recipe.load("face-world")) is None
 

@@ -28,8 +28,10 @@ class LimitedService:
 
     def __init__(self):
         self.now = self.free_at = self.gap_s = 0
-        self.accepted, self.rejected_at = [], []
-        self.rejection, self.result = None, {"flagged": False}
+        self.accepted = []
+        self.rejected_at = []
+        self.rejection = None
+        self.result = {"flagged": False}
 
     def sleep(self, seconds):
         self.now += seconds
@@ -69,14 +71,16 @@ def repeat(check, limited):
 
 @pytest.mark.parametrize("gap_s", [1, 60])
 def test_a_clip_passes_a_rate_limit_with_one_accepted_request_per_frame(limited, gap_s):
-    limited.gap_s, client = gap_s, moderator()
+    limited.gap_s = gap_s
+    client = moderator()
     assert repeat(lambda: client.check_images(FRAMES), limited) is None
     assert len(limited.accepted) == len(set(limited.accepted)) == 8
     assert (limited.now, len(limited.rejected_at)) == (7 * gap_s, 7)
 
 
 def test_the_verdicts_of_one_clip_do_not_count_for_another(limited):
-    limited.gap_s, client = 60, moderator()
+    limited.gap_s = 60
+    client = moderator()
     with pytest.raises(ModerationUnavailable, match="for the next 60 s"):
         client.check_images(FRAMES)
     repeat(lambda: client.check_images(FRAMES[::-1]), limited)
@@ -95,13 +99,16 @@ def test_the_verdicts_of_one_clip_do_not_count_for_another(limited):
     ],
 )
 def test_nothing_is_sent_during_a_pause(limited, rejection, rejected_at, accepted_at):
-    limited.free_at, limited.rejection, client = 4, rejection, moderator()
+    limited.free_at = 4
+    limited.rejection = rejection
+    client = moderator()
     repeat(lambda: client.check_text("a person nods"), limited)
     assert (limited.rejected_at, limited.now) == (rejected_at, accepted_at)
 
 
 def test_a_probe_passes_a_limit_of_one_request_a_minute(limited, tmp_path):
-    limited.gap_s, passed = 60, set()
+    limited.gap_s = 60
+    passed = set()
     checks = PolicyChecks(service_policy(tmp_path, URL), recipe.Identities())
     repeat(lambda: probe(checks, passed), limited)
     assert len(limited.accepted) == 2
@@ -109,7 +116,8 @@ def test_a_probe_passes_a_limit_of_one_request_a_minute(limited, tmp_path):
 
 @pytest.mark.process_timing
 def test_parallel_requests_are_limited_across_checks(limited):
-    together, client = threading.Barrier(3, timeout=20), moderator(max_parallel=2, timeout_s=0.01)
+    together = threading.Barrier(3, timeout=20)
+    client = moderator(max_parallel=2, timeout_s=0.01)
 
     def handle(request):
         together.wait()

@@ -80,7 +80,8 @@ def test_a_training_waits_until_the_person_in_the_photos_is_attested(bench):
     bench.restart_dispatcher()
     assert (bench.waits_for(), bench.job.submissions) == ("photos_differ", 0)
 
-    exif, phone_photo = Image.Exif(), io.BytesIO()
+    exif = Image.Exif()
+    phone_photo = io.BytesIO()
     exif[0x0112] = 6
     Image.open(io.BytesIO(SELFIE)).convert("RGB").resize((900, 900)).rotate(90).save(
         phone_photo, "JPEG", exif=exif, quality=100

@@ -22,7 +22,8 @@ GREY = np.full((5, 48, 48, 3), 128, np.uint8)
 
 def generate(bench, *, visible_label=False, **fields):
     """Request a video, store a grey clip for it as a replica does, and return its id and its file."""
-    endpoint, video = bench.endpoint, post(bench.a, model=f"{BASE}:ada", **fields)
+    endpoint = bench.endpoint
+    video = post(bench.a, model=f"{BASE}:ada", **fields)
     job = endpoint.claim()
     writer = ClipWriter(endpoint.settings.clips_location, BASE_SHA256, endpoint.signer, visible_label=visible_label)
     uri, digest = writer.write(job, GREY)
@@ -66,7 +67,8 @@ def test_a_file_leads_to_its_request_even_after_the_person_is_deleted(bench, tmp
 
 def test_a_copied_id_proves_nothing_and_a_reencoded_file_has_none(bench, tmp_path):
     _, video = generate(bench)
-    claim, other_clip = provenance.read(video).claim, encode_mp4(GREY // 2, 8)
+    claim = provenance.read(video).claim
+    other_clip = encode_mp4(GREY // 2, 8)
     stranger = provenance.Signer.self_made(tmp_path / "stranger")
     code, shown = trace(bench, tmp_path, provenance.sign(other_clip, claim, stranger))
     assert (code, shown["authentic"]) == (1, "not proven")

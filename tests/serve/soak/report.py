@@ -28,7 +28,8 @@ start and at the end, other work included.
 def trial(name: str) -> Iterator[dict[str, object]]:
     """Yield a dict for the trial's measurements, and write its row at the end, even if the trial fails."""
     measurements: dict[str, object] = {}
-    started, load = time.monotonic(), os.getloadavg()[0]
+    started = time.monotonic()
+    load = os.getloadavg()[0]
     try:
         yield measurements
     except BaseException as error:

@@ -29,7 +29,8 @@ def versions_when_ready(tenant):
 
 
 def test_a_person_survives_the_cluster_and_gets_further_versions(served):
-    run, tenant = Run(served.settings["adapters"]), Tenant(served, "studio", "ada")
+    run = Run(served.settings["adapters"])
+    tenant = Tenant(served, "studio", "ada")
     identity = tenant.enrol()
     tenant.wait_for(PERSON, lambda state: state["stage"] == "sft")
     served.kill_all()

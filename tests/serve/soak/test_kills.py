@@ -46,7 +46,8 @@ def kill_and_count(
     served: Served, published: dict[str, AdapterRef], victims: list[str], measurements: dict[str, object]
 ) -> None:
     """Request two videos before each kill, kill after a seeded random delay, and then check all videos."""
-    rng, requested = random.Random(SEED), {}
+    rng = random.Random(SEED)
+    requested = {}
     with VideoPoller(served.get) as watch:
         for number, victim in enumerate(victims):
             for request_number in (2 * number, 2 * number + 1):

@@ -41,7 +41,8 @@ class Endpoint:
         self.store = network.add("store")
         network.environment |= start_minio(self.store)
         database = start_postgres(self.store)
-        self.head, client = network.add("head"), network.add("client")
+        self.head = network.add("head")
+        client = network.add("client")
         self.api_hosts = [network.add(f"api-{number}") for number in (1, 2)]
         self.replica_hosts = [network.add(f"replica-{number}") for number in (1, 2)]
         self.hosts = [*self.api_hosts, *self.replica_hosts]
@@ -104,7 +105,8 @@ class Endpoint:
         return self._videos()
 
     def _videos(self) -> list[dict]:
-        videos, page = [], {"has_more": True}
+        videos = []
+        page = {"has_more": True}
         while page["has_more"]:
             after = {"after": videos[-1]["id"]} if videos else {}
             page = self.request("GET", "/v1/videos", params={"limit": 100, **after}).json()
@@ -123,7 +125,8 @@ def test_thirty_cuts_lose_no_video_and_undo_no_take_down(network, tmp_path) -> N
     leaving = sorted({*shown} - {"ada"})
     for seed, name in enumerate(["ada", *leaving]):
         people.publish(str(tmp_path / "run"), name, seed, "team")
-    endpoint, dice = Endpoint(network, tmp_path), random.Random(30)
+    endpoint = Endpoint(network, tmp_path)
+    dice = random.Random(30)
     endpoint.wait_until_restored()
     video_by_path = {}
     for number, name in enumerate(shown):
@@ -141,7 +144,8 @@ def test_thirty_cuts_lose_no_video_and_undo_no_take_down(network, tmp_path) -> N
                 assert endpoint.request("POST", "/v1/videos", json=video_body(name, 0)).status_code in (403, 404)
 
     with trial(f"{len(CUTS)} cuts of API and replica hosts") as measurements:
-        gaps, victims = [], Counter()
+        gaps = []
+        victims = Counter()
         with Traffic(endpoint.clients, "ada") as traffic:
             for seconds, path in zip(CUTS, video_by_path, strict=True):
                 host = dice.choice(endpoint.hosts)

@@ -63,12 +63,17 @@ def check_videos(
     served: Served, requested: dict[str, int], watch: VideoPoller, refs: dict[str, Any], measurements: dict[str, object]
 ) -> None:
     """Check the version and likeness of every video, and the pixels of one video per person."""
-    person_indices, identifier = zipf(REQUESTS), sitters.FaceIdentifier()
+    person_indices = zipf(REQUESTS)
+    identifier = sitters.FaceIdentifier()
     assert len(requested) == REQUESTS
     assert watch.regressions == []
-    ranks, margins, unseen, compared = [], [], 0, set()
+    ranks = []
+    margins = []
+    unseen = 0
+    compared = set()
     for video_id, number in requested.items():
-        video, name = watch.seen[video_id], sitters.NAMES[person_indices[number]]
+        video = watch.seen[video_id]
+        name = sitters.NAMES[person_indices[number]]
         assert video is not None
         assert (video["status"], video["lora_version"]) == (COMPLETED, refs[name].version)
         frames = served.frames(video_id)

@@ -41,12 +41,21 @@ def config(moderation, tmp_path):
     shipped["http_options"] = {"host": "127.0.0.1", "port": free_ports(1)[0]}
     shipped["controller_options"]["runtime_env"]["env_vars"]["RAY_SERVE_PROXY_READY_CHECK_TIMEOUT_S"] = "60"
     shipped["applications"][0]["args"] |= {
-        "recipe": "face-world", "adapters": str(tmp_path / "run"), "data": str(tmp_path / "data"), "database": "",
-        "clips": "", "api_replicas": 1, "max_replicas": 1, "replica_cpus": 0.5, "replica_gpus": 0, "threads": 1,
-        "max_steps": STEPS, "moderation": service_policy(tmp_path, moderation.address),
+        "recipe": "face-world",
+        "adapters": str(tmp_path / "run"),
+        "data": str(tmp_path / "data"),
+        "database": "",
+        "clips": "",
+        "api_replicas": 1,
+        "max_replicas": 1,
+        "replica_cpus": 0.5,
+        "replica_gpus": 0,
+        "threads": 1,
+        "max_steps": STEPS,
+        "moderation": service_policy(tmp_path, moderation.address),
         "certificate": str(tmp_path / "signing" / certificates.CERTIFICATE_NAME),
         "private_key": str(tmp_path / "signing" / certificates.KEY_NAME),
-    }  # fmt: skip
+    }
     return shipped
 
 

@@ -40,10 +40,17 @@ class Traffic:
     """
 
     def __init__(self, clients: Sequence[httpx.Client], person: str) -> None:
-        self.videos, self.accepted_at, self.taken_down, self.statuses = [], [], [], Counter()
-        self._clients, self._person, self._numbers = clients, person, itertools.count()
-        self._unanswered, self._lock = deque[Request](), threading.Lock()
-        self._stop, self._threads = threading.Event(), ThreadPoolExecutor()
+        self.videos = []
+        self.accepted_at = []
+        self.taken_down = []
+        self.statuses = Counter()
+        self._clients = clients
+        self._person = person
+        self._numbers = itertools.count()
+        self._unanswered = deque[Request]()
+        self._lock = threading.Lock()
+        self._stop = threading.Event()
+        self._threads = ThreadPoolExecutor()
 
     def __enter__(self) -> Traffic:
         self._running = [self._threads.submit(self._request_videos, client) for client in self._clients]

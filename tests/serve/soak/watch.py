@@ -21,7 +21,8 @@ class VideoPoller:
     """
 
     def __init__(self, get: Callable[[str], dict[str, Any] | None]) -> None:
-        self._get, self._stop = get, threading.Event()
+        self._get = get
+        self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
         self.seen: dict[str, dict[str, Any] | None] = {}
         self.regressions: list[str] = []

@@ -17,12 +17,16 @@ class Campaign:
     """A run with ada and bruno, and a destination. `while_making` is called with each video's request."""
 
     def __init__(self, folder):
-        self.run, self.out, self.table = str(folder / "run"), folder / "out", folder / "videos.csv"
+        self.run = str(folder / "run")
+        self.out = folder / "out"
+        self.table = folder / "videos.csv"
         Run(self.run).open(recipe.load(people.RECIPE), people.base_sha256())
         self.versions = {
             name: people.publish(self.run, name, seed, "team").version for name, seed in (("ada", 1), ("bruno", 3))
         }
-        self.made, self.loaded, self.while_making = [], [], lambda request: None
+        self.made = []
+        self.loaded = []
+        self.while_making = lambda request: None
 
     def generate(self, *rows, header="person,prompt,file,seed,note", **options):
         self.table.write_text("\n".join([header, *rows, ""]))

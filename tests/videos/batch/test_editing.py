@@ -204,7 +204,8 @@ def test_the_results_are_refreshed_while_the_job_runs(campaign, monkeypatch):
 
 
 def test_slow_refreshes_take_at_most_two_percent_of_the_time(campaign, monkeypatch):
-    pauses, durations = [], []
+    pauses = []
+    durations = []
 
     def write_slowly(run, destination, results, **options):
         durations.append(5 * 1.5 ** len(durations))

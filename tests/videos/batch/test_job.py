@@ -135,7 +135,8 @@ def test_an_interrupted_batch_resumes_with_its_versions(campaign):
     with pytest.raises(KeyboardInterrupt):
         campaign.generate("ada,nods", "ada,talks")
     assert campaign.column("status") == ["completed", "pending"]
-    old, new = campaign.versions["ada"], people.publish(campaign.run, "ada", 2, "team").version
+    old = campaign.versions["ada"]
+    new = people.publish(campaign.run, "ada", 2, "team").version
     campaign.while_making = lambda request: None
     campaign.generate("ada,nods", "ada,talks", f"ada@{new},jumps")
     assert campaign.made == ["talks", "jumps"]

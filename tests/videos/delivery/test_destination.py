@@ -95,7 +95,8 @@ def test_a_missing_video_and_an_edited_row_are_generated_again(run, out):
 
 
 def test_text_stays_text_in_the_tables_and_the_gallery(run, out):
-    prompt, columns = "=1+1 <img src=x>", {"status": "gold", "@id": "007"}
+    prompt = "=1+1 <img src=x>"
+    columns = {"status": "gold", "@id": "007"}
     opening.write_results(run, out, [Result(2, "invalid", ["<i>"], prompt, problem=prompt, columns=columns)])
 
     (row,) = csv.DictReader(Path(out.path("results.csv")).read_text("utf-8-sig").splitlines())

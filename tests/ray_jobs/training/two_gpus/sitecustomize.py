@@ -14,7 +14,9 @@ def kill_rank_one_in_its_second_step(preference):
     """Rank 0 is then waiting for its tokens. The file $MAGICID_TEST_KILLED records the group's size and backend."""
     import torch.distributed as dist
 
-    mark, plain, steps = Path(os.environ["MAGICID_TEST_KILLED"]), preference.accumulate_pair_gradients, []
+    mark = Path(os.environ["MAGICID_TEST_KILLED"])
+    plain = preference.accumulate_pair_gradients
+    steps = []
 
     def pair_gradients(engine, *args, **kwargs):
         if steps and engine.rank == 1 and not mark.exists():

@@ -40,9 +40,12 @@ def test_two_ranks_serve_the_videos_of_one_process_also_after_one_is_killed(narr
     monkeypatch.setenv("MAGICID_TEST_FRAMES", str(tmp_path))
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join([str(Path(__file__).with_name("hooks")), str(ROOT)]))
 
-    recipe, run = narrow("wan22-5b").with_overrides({"sampling.steps": 4}), tmp_path / "run"
+    recipe = narrow("wan22-5b").with_overrides({"sampling.steps": 4})
+    run = tmp_path / "run"
     (tmp_path / "recipe.toml").write_text(recipe.to_toml())
-    alone, weights, lora = load_backbone(recipe, device=device), published_lora(recipe), recipe.lora
+    alone = load_backbone(recipe, device=device)
+    weights = published_lora(recipe)
+    lora = recipe.lora
     manifest = adapters.AdapterManifest(alone.base_sha256, "", rank=lora.rank, alpha=lora.alpha)
     adapters.publish(str(run), "ada", adapters.to_bytes(weights, lora.rank, lora.alpha), manifest)
     alone.load_adapter(weights)

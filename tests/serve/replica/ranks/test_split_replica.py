@@ -45,7 +45,8 @@ def mixed_batch(recipe, channel=None):
     torch.manual_seed(0)
     ada, bruno, fast = (random_lora(backbone.transformer, extracted=number == 2) for number in range(3))
     sampler = BatchSampler(backbone, max_batch=5, distillation=fast, model=channel and Leader(backbone, channel))
-    side, random = 3 * backbone.token_grid().pixels, np.random.default_rng(0)
+    side = 3 * backbone.token_grid().pixels
+    random = np.random.default_rng(0)
     request = replace(REQUEST, frames=9, height=side, width=side)
     sampler.admit("scaled", replace(request, lora_scale=0.5), ada)
     sampler.step()
@@ -79,7 +80,8 @@ def test_two_ranks_generate_the_videos_of_one_process(narrow, name, videos, stre
 
 @pytest.mark.parametrize("name", ["wan-480p", "wan22-5b"])
 def test_three_uneven_strips_have_no_seams_and_leave_the_decoder_unchanged(narrow, name):
-    backbone, heights = load_backbone(narrow(name), parts=("vae",)), []
+    backbone = load_backbone(narrow(name), parts=("vae",))
+    heights = []
     backbone.pipeline.vae.decoder.register_forward_pre_hook(lambda _, inputs: heights.append(inputs[0].shape[3]))
     latents = torch.randn(1, 4, 3, 5, 4, generator=torch.Generator().manual_seed(0))
     with ranks(decode_strips, narrow(name), size=3) as channel, channel.command("decode", latents):
@@ -102,7 +104,8 @@ def test_a_clip_that_is_not_finite_leaves_the_ranks_in_step(narrow):
 
 def test_all_blocks_and_adapters_share_one_compiled_graph_and_dropped_adapters_leave_the_followers(narrow):
     torch.compiler.reset()
-    compiled, compiler = narrow("wan-480p").with_overrides({"backbone.compile": True}), CompileCounter()
+    compiled = narrow("wan-480p").with_overrides({"backbone.compile": True})
+    compiler = CompileCounter()
     backbone = load_backbone(compiled, only_clips=True, compiler=compiler)
     fast = random_lora(backbone.transformer, extracted=True)
     with ranks(follow, narrow("wan-480p")) as channel:
@@ -118,17 +121,18 @@ class Replica:
     """A worker on two ranks with a database and one published adapter."""
 
     def __init__(self, recipe, folder, channel):
-        self.channel, self.backbone, run = channel, load_backbone(recipe), str(folder / "run")
-        base, lora = self.backbone.base_sha256, recipe.lora
+        self.channel = channel
+        self.backbone = load_backbone(recipe)
+        run = str(folder / "run")
+        base = self.backbone.base_sha256
+        lora = recipe.lora
         manifest = adapters.AdapterManifest(base, "", rank=lora.rank, alpha=lora.alpha, owner="t")
         ref = adapters.publish(run, "ada", adapters.to_bytes(published_lora(recipe), lora.rank, lora.alpha), manifest)
         self.target = Target("base:ada", "ada", ref.version, location=ref.location, owner="t")
         self.database = migrated_database(f"sqlite:///{folder / 'records.sqlite'}")
         self.jobs = JobStore(self.database, lease_s=60, max_attempts=3, retention_s=600, max_queued=10)
-        self.sampler, self.clips = (
-            PausableSampler(self.backbone, max_batch=2, model=channel and Leader(self.backbone, channel)),
-            FakeClipWriter(),
-        )
+        self.sampler = PausableSampler(self.backbone, max_batch=2, model=channel and Leader(self.backbone, channel))
+        self.clips = FakeClipWriter()
         load = functools.partial(load_adapter, base_sha256=base, transformer=self.backbone.transformer)
         parts = (self.sampler, AdapterCache(load, 1 << 30), self.jobs, self.clips, FakeMetrics())
         self.worker = Worker("one", *parts, lease_s=60, gpus=2, run=run)
@@ -220,7 +224,8 @@ def test_retried_jobs_do_not_share_a_batch_again(replica):
 
 
 def test_jobs_return_to_the_queue_while_rank_0_is_stuck_as_with_nccl(replica):
-    stuck, released = threading.Event(), threading.Event()
+    stuck = threading.Event()
+    released = threading.Event()
 
     def wait(*_):
         stuck.set()
