@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 import subprocess
 import sys
 from functools import cache
@@ -217,3 +218,10 @@ def test_a_recipe_is_read_without_model_code() -> None:
         "heavy = {'torch', 'ray', 'diffusers', 'insightface'} & set(sys.modules); assert not heavy, heavy"
     )
     subprocess.run([sys.executable, "-c", script], check=True, cwd=ROOT)
+
+
+def test_no_test_module_is_imported() -> None:
+    """Shared builders and fixtures belong in a module whose name says what they are."""
+    files = [file for folder in ("tests", "benchmarks") for file in (ROOT / folder).rglob("*.py")]
+    test_module = re.compile(r"^\s*(?:from|import) tests[\w.]*(?:\.| import )test_", re.M)
+    assert [str(file.relative_to(ROOT)) for file in files if test_module.search(file.read_text())] == []

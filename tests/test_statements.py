@@ -1,4 +1,4 @@
-"""Each statement of the source and the tests does one thing. The formatter and the linter cannot check these two rules."""
+"""Each statement of the source and the tests does one thing. No formatter or linter checks these two rules."""
 
 import ast
 from pathlib import Path

@@ -203,7 +203,9 @@ def _send_trial(
     os.environ.update(TORCHINDUCTOR_CACHE_DIR=cache, TRITON_CACHE_DIR=cache)
     try:
         if measure is None:
-            from magicid.operations.planning._tuning_trial import compare as measure  # This imports torch.
+            from magicid.operations.planning._tuning_trial import compare  # This imports torch.
+
+            measure = compare
         trial = measure(recipe, candidate)
     except Exception as error:
         detail = error.problem if isinstance(error, MagicIDError) else f"{type(error).__name__}: {error}"
