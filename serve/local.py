@@ -7,6 +7,7 @@ Pass the webhook secret as $MAGICID_WEBHOOK_SECRET to keep it out of the process
 
 from __future__ import annotations
 
+import io
 import json
 import logging
 import re
@@ -16,7 +17,7 @@ import sys
 import textwrap
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import redirect_stdout, suppress
 from pathlib import Path
 from typing import Annotated
 
@@ -237,7 +238,10 @@ def serve_until_interrupted(values: dict[str, str], port: int, ready: Callable[[
         while True:
             time.sleep(3600)
     except KeyboardInterrupt:
-        serve.shutdown()
+        # Serve's controller ends by killing itself, which Ray prints as a failed task. Real problems go to stderr.
+        with redirect_stdout(io.StringIO()):
+            serve.shutdown()
+            ray.shutdown()
 
 
 def wait_until_open(port: int, timeout_s: float = 60) -> None:
