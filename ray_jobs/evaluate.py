@@ -15,6 +15,7 @@ import ray
 import typer
 
 from magicid import recipe
+from magicid._faults import GivenUp
 from magicid.evaluation import folder, resumable
 from magicid.evaluation.metrics import Metrics
 from magicid.operations._node_check import Requirements
@@ -49,7 +50,10 @@ class MeasureForeign:
 
     def _measure(self, clip: folder.ForeignClip) -> MetricRow:
         errors: list[Exception] = []
-        referee().begin(clip.clip_id)
+        try:
+            referee().begin(clip.clip_id)
+        except GivenUp as error:
+            return folder._failed_row(clip, self.method, error)
         with time_limit(self.limit_s):
             row = folder._measure_one(clip, self.people, self.metrics, self.method, errors.append)
         referee().end(clip.clip_id)

@@ -48,6 +48,15 @@ def problems(run: str, identity_id: str, findings: Findings) -> Iterator[str]:
         yield f"{problem}: repeat this command once it is reachable and idle, or {by_hand}"
 
 
+def confirmations_of_old_versions(run: str, identity_id: str, gone: Sequence[str]) -> list[str]:
+    """Return those of the `gone` locations whose old versions an earlier deletion has reported. Raises StorageError.
+
+    The confirmation of any other destination is about its missing videos.
+    """
+    reported = [run, *deletions._destinations_with_old_versions(Run(run), identity_id)]
+    return [location for location in reported if removal.is_confirmed(location, gone)]
+
+
 def find_old_versions(run: str, identity_id: str, gone: Sequence[str], findings: Findings) -> list[str]:
     """Return the run and the destinations whose buckets may keep old versions of the person's files.
 

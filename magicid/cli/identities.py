@@ -236,10 +236,11 @@ def delete_identity(
         traces = sweep.traces_of(Run(location), identity)
         shared_photos = same_photos.kept_with(Run(location), identity)
         copies = sweep.pushed_to(location, identity)
+        expired = _batch_deletion.confirmations_of_old_versions(location, identity, confirm_gone or ())
         removed = sweep.delete(location, identity)
         in_batches = remove_person(location, identity, confirm_gone or ())  # It visits only the uncleared ones.
         removed += in_batches.removed
-        old_versions = _batch_deletion.find_old_versions(location, identity, confirm_gone or (), in_batches)
+        old_versions = _batch_deletion.find_old_versions(location, identity, expired, in_batches)
         remaining = scan(location, identity, traces)
         mentions = [(name, _reason_for_keeping(name, shared_photos) or reason) for name, reason in remaining.found]
         for name in removed:

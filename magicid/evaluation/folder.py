@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import PurePosixPath
 from typing import TYPE_CHECKING, Any
@@ -152,14 +152,6 @@ def _measure_one(
     on_error: Callable[[Exception], None],
 ) -> MetricRow:
     """Act as `measure_one`, and pass the error that a row reports to `on_error`."""
-    clip_fields = {
-        "clip_id": clip.clip_id,
-        "identity_id": clip.identity_id,
-        "method": method,
-        "prompt": clip.prompt,
-        "seed": clip.seed,
-        "video_uri": clip.location,
-    }
     person = _references_for(clip.identity_id, people) if people is not None else PersonReferences(None, [])
     try:
         if person is None:
@@ -173,8 +165,24 @@ def _measure_one(
         raise  # a stored row would keep the clip from being measured again
     except MagicIDError as error:
         on_error(error)
-        sizes = dict.fromkeys(("fps", "frames", "height", "width"), 0)
-        values = {**dict.fromkeys(COLUMNS), **sizes, "error": str(error)}
+        return _failed_row(clip, method, error)
+    return _row(clip, method, values)
+
+
+def _failed_row(clip: ForeignClip, method: str, error: MagicIDError) -> MetricRow:
+    sizes = dict.fromkeys(("fps", "frames", "height", "width"), 0)
+    return _row(clip, method, {**dict.fromkeys(COLUMNS), **sizes, "error": str(error)})
+
+
+def _row(clip: ForeignClip, method: str, values: Mapping[str, object]) -> MetricRow:
+    clip_fields = {
+        "clip_id": clip.clip_id,
+        "identity_id": clip.identity_id,
+        "method": method,
+        "prompt": clip.prompt,
+        "seed": clip.seed,
+        "video_uri": clip.location,
+    }
     return schema.from_row(MetricRow, {**values, **clip_fields})
 
 

@@ -67,7 +67,11 @@ def _note_old_versions(run: Run, identity_id: str, destination: str) -> None:
 
 def _destinations_with_old_versions(run: Run, identity_id: str) -> list[str]:
     """Return the destinations that `_note_old_versions` has recorded. Raises StorageError."""
-    return list(tombstones.read(run.location, identity_id).get("old_versions_in", []))
+    return _old_versions_by_hash(run, tombstones.id_hash(identity_id))
+
+
+def _old_versions_by_hash(run: Run, id_hash: str) -> list[str]:
+    return list(tombstones._read_by_hash(run.location, id_hash).get("old_versions_in", []))
 
 
 def _file(run: Run, identity_id: str) -> str:

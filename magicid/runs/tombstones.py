@@ -36,8 +36,12 @@ def read(run: str, identity_id: str) -> dict[str, Any]:
     Raises:
         StorageError: the tombstone cannot be read.
     """
+    return _read_by_hash(run, id_hash(identity_id))
+
+
+def _read_by_hash(run: str, person: str) -> dict[str, Any]:
     try:
-        return dict(storage.read_json(_file(run, identity_id)))
+        return dict(storage.read_json(storage.join(run, TOMBSTONES, f"{person}.json")))
     except StorageError as error:
         if storage.is_missing(error):
             return {}

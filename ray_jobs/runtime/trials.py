@@ -134,16 +134,20 @@ class Trials:
         """Record that a process starts an item, and return the item's unexplained failures on other GPUs.
 
         Raises:
-            GivenUp: The item has failed on two GPUs.
+            GivenUp: The item has failed on two GPUs, or keeps crashing the only one.
         """
         if not (found := self._find(process_id)):
             return 0
         process, workload = found
+        action = "see its worker's log, and raise fleet.clip_limit_s if that shows a timeout"
+        failures = self._health.failures_of(process.workload, key)
         if key in workload.at_fault and key != LOADING:
-            problem = f"given up after it failed on two GPUs: {workload.at_fault[key]}"
-            raise GivenUp(problem, "see its worker's log, and raise fleet.clip_limit_s if that shows a timeout")
+            raise GivenUp(f"given up after it failed on two GPUs: {workload.at_fault[key]}", action)
+        # Not every workload counts its items' attempts in a run. One-item failures exclude a block's bystanders.
+        if sum(len(each.items) == 1 for each in failures) > _MAX_FAILURES_OF_AN_ITEM and key != LOADING:
+            raise GivenUp(f"given up after {len(failures)} failures: {failures[-1].problem}", action)
         process.items[key] = block
-        elsewhere = sum(process.gpu not in each.gpus for each in self._health.failures_of(process.workload, key))
+        elsewhere = sum(process.gpu not in each.gpus for each in failures)
         return min(elsewhere, MAX_SUSPECT_GPUS)
 
     @actor_method
@@ -165,7 +169,7 @@ class Trials:
             workload.loaded_on |= gpus
             return
         for failure in self._health.recent_failures(process.gpu):  # The GPU works, so its second opinions count now.
-            if failure.workload == process.workload and not failure.is_setup and self._is_second(failure):
+            if failure.workload == process.workload and not failure.is_setup and self._has_failed_elsewhere(failure):
                 self._confirm(failure)
         self._health.prove(gpus)
         workload.crashed.discard(key)
@@ -299,7 +303,7 @@ class Trials:
             return Verdict.REPEAT
 
         can_repeat = self._can_repeat(failure)
-        if self._is_second(failure) and (was_proven or not can_repeat):
+        if self._has_failed_elsewhere(failure) and (was_proven or not can_repeat):
             self._confirm(failure)
             return Verdict.CONFIRMED
         if not can_repeat:
@@ -307,7 +311,7 @@ class Trials:
         self._messages.append(f"{process.gpu} failed: {problem}. Its work is repeated on another GPU.")
         return Verdict.REPEAT
 
-    def _is_second(self, failure: OpenFailure) -> bool:
+    def _has_failed_elsewhere(self, failure: OpenFailure) -> bool:
         """Return whether a failure has one item, which had failed on other GPUs before.
 
         A lack of memory restarts the whole pool, so only another lack of memory confirms it.

@@ -95,7 +95,10 @@ class UploadedVideo(BaseModel):
     advice: list[Explanation] = Field([], description="All advice for an accepted video. The first is also in `code`.")
     video: str | None = Field(None, description="The id that a retake names in `replaces`, or null if it was rejected.")
     replaced: list[str] = Field([], description="The names of the earlier video's stills that this request removed.")
-    photos: list[IdentityPhoto] = Field(description="The chosen stills in the video's order, including rejected ones.")
+    photos: list[IdentityPhoto] = Field(
+        description="The chosen stills in the video's order, including rejected ones. An accepted video omits those "
+        "for which there was no room."
+    )
     odd_photos: list[str] = Field(description="The names of the stored photos that now have the warning `odd_photo`.")
 
 

@@ -12,7 +12,7 @@ identity manifest.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -146,7 +146,7 @@ class PersonDeletion:
         file_failures.raise_first()
 
         self._lift_photo_take_downs(request)
-        removed.old_versions_in += self._versioned_locations(identity_id)
+        removed.old_versions_in += self._versioned_locations([blocks.id_hash(identity_id)])
         return self._complete(request, removed, are_files_gone=are_files_gone, is_resumed=is_resumed)
 
     def find_earlier_deletions(self, sender: Sender, requested_id: str) -> set[str]:
@@ -191,8 +191,9 @@ class PersonDeletion:
         pending_hashes = {blocks.id_hash(name) for name in pending_ids}
         for id_hash in own_hashes - pending_hashes:
             removed.destinations_not_cleared += left_by_deletion(self.run.location, id_hash)
-        removed.old_versions_in += self._versioned_locations(requested_id)
-        self.hide_other_tenants_batches(sender, requested_id, removed, is_repeated=True)
+        removed.old_versions_in += self._versioned_locations(own_hashes)
+        if blocks.id_hash(requested_id) in id_hashes:  # An enrolled person's generated id never passes to another.
+            self.hide_other_tenants_batches(sender, requested_id, removed, is_repeated=True)
         return "pending" if "pending" in statuses else self._status_in_run(*resumable_ids)
 
     def hide_other_tenants_batches(
@@ -200,7 +201,7 @@ class PersonDeletion:
     ) -> None:
         """Drop the destinations of another tenant's person with the same id from `removed`, which a response shows.
 
-        A destination belongs to the first audited deletion that names it. If none does, it is newer than those.
+        A destination belongs to the first audited deletion that names it. One that no entry names is the current one's.
         """
         entries = AuditLog(self.database).deletions_of(identity_id)
 
@@ -220,10 +221,10 @@ class PersonDeletion:
         """Return the locations of the run and of the endpoint's videos, by their names without credentials."""
         return {storage.public_name(each): each for each in (self.run.location, self.settings.clips_location)}
 
-    def _versioned_locations(self, identity_id: str) -> list[str]:
-        """Return the locations whose buckets keep old versions of the person's removed files."""
+    def _versioned_locations(self, id_hashes: Iterable[str]) -> list[str]:
+        """Return the locations whose buckets keep old versions of these people's removed files."""
         stores = [name for name, location in self._own_stores().items() if keeps_old_versions(location)]
-        return stores + deletions._destinations_with_old_versions(self.run, identity_id)
+        return stores + [each for person in id_hashes for each in deletions._old_versions_by_hash(self.run, person)]
 
     def _deny(self, request: DeletionRequest, failures: Failures) -> bool:
         """Try to mark the person as deleted, and return whether that succeeded."""

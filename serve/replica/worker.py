@@ -66,7 +66,7 @@ class Worker:
         lease_s: A claim lapses if it is not renewed for this many seconds.
         gpus: The number of GPUs that the tenants are charged for; a replica without a GPU counts as one.
         gpu_name: Identifies the replica's GPUs, also after a restart. By default, it is the worker's name.
-        call_limit_s: Returns the seconds that one GPU call may take for a request, or for None by default. 0 means
+        call_limit_s: Returns the seconds that one GPU call may take for a request. None gives the default. 0 means
             no limit.
         run: The absolute location of the run whose adapters are served.
         judge: Scores the face similarity of clips; None if this replica has no recogniser for scoring.

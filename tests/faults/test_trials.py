@@ -8,9 +8,10 @@ import pytest
 import ray
 
 from magicid import recipe
-from magicid._faults import EveryItemFails
+from magicid._faults import EveryItemFails, GivenUp
 from magicid.errors import MagicIDError
-from magicid.runs._referee import Verdict
+from magicid.runs._referee import Verdict, refereed_by
+from ray_jobs.evaluate import MeasureForeign
 from ray_jobs.runtime import deaths, gpu_process, gpu_time_limits
 from ray_jobs.runtime.capacity import Capacity
 from ray_jobs.runtime.gpu_health import GpuId
@@ -181,3 +182,24 @@ def test_the_limits_on_a_gpu_allow_for_streamed_weights():
     assert on_gpu.clip() >= on_cpu.clip() + 2 * 15 * settings.sampling.steps
     assert on_gpu.training().step_limit_s > on_cpu.training().step_limit_s
     assert gpu_time_limits.GpuTimeLimits(recipe.load("face-world"), "cuda").clip() == 0
+
+
+def test_an_item_that_always_crashes_the_only_gpu_is_given_up():
+    job = Job(gpus=1, is_fixed=True)
+
+    def crash_repeatedly():
+        for _ in range(50):
+            job.exited(job.start(0, "bad"), Death.OWN)
+
+    with pytest.raises(GivenUp, match="given up after"):
+        crash_repeatedly()
+    job.finish(0, "good")
+
+
+def test_an_evaluation_stores_an_error_for_a_clip_that_was_given_up():
+    actor = object.__new__(MeasureForeign)
+    actor.method = "theirs"
+    clip = mock.Mock(clip_id="c", identity_id="ada", prompt="p", seed=1, location="c.mp4")
+    with refereed_by(mock.Mock(begin=mock.Mock(side_effect=GivenUp("it failed twice", "see the log")))):
+        row = actor._measure(clip)
+    assert (row.clip_id, row.face_sim, row.error) == ("c", None, "it failed twice — see the log")

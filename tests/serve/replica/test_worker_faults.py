@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from magicid import recipe
+from magicid import adapters, recipe
 from magicid.errors import GenerationError, GpuMemoryError, StorageError
 from magicid.models.backbones.people import PeopleNotFound
 from magicid.models.download import hub
@@ -21,6 +21,7 @@ from magicid.videos._generation import likeness
 from serve.replica import gpu_time
 from serve.replica.optional_model import OptionalModel
 from serve.schema import FAILED, QUEUED, Likeness
+from tests.reviews import decide
 from tests.serve.faulty_replica import Replica
 from tests.serve.worker_bench import JudgeWithoutPhotos, until
 
@@ -252,6 +253,12 @@ def test_a_withdrawal_stops_a_video_before_its_next_candidate_and_before_it_is_s
     assert replica.outcomes(judge=judge_of(verified=False)) == ["not_consented"]
     assert (replica.jobs.get(job.id, "t").status, replica.sampler.admitted, replica.clips.kept) == (FAILED, [0], {})
     assert replica.gpu_seconds() == (3 if error else 4)
+
+
+def test_a_rejection_stops_a_running_video(replica):
+    replica.sampler.on_step = lambda: decide(replica.run, adapters.find(replica.run, "ada"), "rejected")
+    replica.queue()
+    assert (replica.outcomes(), replica.clips.kept) == (["not_approved"], {})
 
 
 @pytest.mark.process_timing

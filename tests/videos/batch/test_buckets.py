@@ -175,6 +175,23 @@ def test_the_proof_names_each_bucket_that_keeps_old_versions_and_the_deletion_en
     assert (result.exit_code, f"--confirm-gone {versioned_bucket}/run" in result.output) == (1, True)
 
 
+def test_confirming_a_missing_video_does_not_confirm_old_versions(campaign, versioned_bucket):
+    campaign.out = f"{versioned_bucket}/out"
+    (video,) = campaign.generate("ada,nods,a")
+    storage.remove(video.location)
+    assert delete(campaign, "ada").status == "pending"
+    assert delete(campaign, "ada", "--confirm-gone", campaign.out).status == "old_versions_remain"
+
+
+def test_a_repeated_deletion_by_the_tenants_own_id_reports_old_versions(tmp_path):
+    bench = Bench(tmp_path)
+    identity = bench.create(bench.a, "42")
+    repeatable = {"Idempotency-Key": "1"}
+    assert not ok(bench.a.delete("/v1/identities/42", headers=repeatable))["old_versions_remain"]
+    deletions._note_old_versions(bench.run, identity, "s3://bucket/out")  # A batch's destination was cleared later.
+    assert ok(bench.a.delete("/v1/identities/42", headers=repeatable))["old_versions_remain"]
+
+
 def test_the_endpoint_reports_that_its_videos_bucket_keeps_old_versions(tmp_path, versioned_bucket):
     bench = Bench(tmp_path, clips=f"{versioned_bucket}/clips")
     response = ok(bench.a.delete("/v1/identities/ada"))
