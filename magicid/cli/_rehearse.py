@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import asdict
+from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -115,11 +116,14 @@ def _format_result(row: Row) -> str:
 def _tune(settings: Recipe) -> None:
     """Print each candidate's result as it arrives, and then the settings to use."""
     from magicid.operations.planning import _tuning as tuning
+    from magicid.operations.planning._tuning_trial import compare
     from magicid.utils.devices import device_name
 
     found: list[Trial] = []
     for trial in tuning.trials(
-        settings, tuning.installed_backends(on_gpu=device_name() != "cpu"), tuning.run_in_subprocess
+        settings,
+        tuning.installed_backends(on_gpu=device_name() != "cpu"),
+        partial(tuning.run_in_subprocess, measure=compare),
     ):
         if not found:
             typer.echo(f"Each candidate takes turns with the default settings, with {trial.setup}.")

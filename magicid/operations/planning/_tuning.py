@@ -166,8 +166,8 @@ def work_of_a_person(recipe: Recipe) -> tuple[float, int]:
 def run_in_subprocess(
     recipe: Recipe,
     candidate: Candidate,
+    measure: Callable[[Recipe, Candidate], Trial],
     time_limit_s: float = TIME_LIMIT_S,
-    measure: Callable[[Recipe, Candidate], Trial] | None = None,
 ) -> Trial:
     """Measure a candidate in a new process. An error, a crash or a hang becomes the trial's `problem`."""
     context = multiprocessing.get_context("spawn")
@@ -197,15 +197,11 @@ def _send_trial(
     recipe: Recipe,
     candidate: Candidate,
     cache: str,
-    measure: Callable[[Recipe, Candidate], Trial] | None,
+    measure: Callable[[Recipe, Candidate], Trial],
 ) -> None:
     # An earlier candidate's kernels must not shorten this one's compilation.
     os.environ.update(TORCHINDUCTOR_CACHE_DIR=cache, TRITON_CACHE_DIR=cache)
     try:
-        if measure is None:
-            from magicid.operations.planning._tuning_trial import compare  # This imports torch.
-
-            measure = compare
         trial = measure(recipe, candidate)
     except Exception as error:
         detail = error.problem if isinstance(error, MagicIDError) else f"{type(error).__name__}: {error}"

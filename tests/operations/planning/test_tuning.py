@@ -52,7 +52,7 @@ def test_the_command_prints_the_settings_and_their_saving(monkeypatch):
         Candidate("flex"): Trial(Candidate("flex"), problem="its process crashed"),
     }
     monkeypatch.setattr(tuning, "installed_backends", lambda on_gpu: ["", "flex"])
-    monkeypatch.setattr(tuning, "run_in_subprocess", lambda _, candidate: results[candidate])
+    monkeypatch.setattr(tuning, "run_in_subprocess", lambda _, candidate, measure: results[candidate])
     output = CliRunner().invoke(app, ["rehearse", "--recipe", "wan-480p", "--tune"]).output
     assert "flex: skipped, because its process crashed" in output
     assert "flex, compiled: skipped" in output
@@ -81,7 +81,7 @@ def hang(settings, candidate):
     ("measure", "limit_s", "problem"), [(crash, 300, "crashed with exit code -9"), (hang, 1, "not finish within 1 s")]
 )
 def test_a_crash_or_a_hang_ends_only_its_candidate(measure, limit_s, problem):
-    assert problem in tuning.run_in_subprocess(FACE_WORLD, CUDNN, limit_s, measure).problem
+    assert problem in tuning.run_in_subprocess(FACE_WORLD, CUDNN, measure, limit_s).problem
 
 
 @pytest.mark.parametrize("name", ["wan-trial", "hunyuan-480p"])
@@ -119,7 +119,9 @@ def narrow(costs):
 
 @pytest.mark.slow
 def test_a_candidate_is_really_compiled_in_its_own_process():
-    trial = tuning.run_in_subprocess(FACE_WORLD, COMPILED)
+    from magicid.operations.planning._tuning_trial import compare
+
+    trial = tuning.run_in_subprocess(FACE_WORLD, COMPILED, compare)
     assert trial.problem == ""
     assert len(trial.ratios) == 7
     assert trial.compile_s > 10 * trial.pass_s, "compiling takes seconds, and a pass of this model milliseconds"

@@ -16,6 +16,7 @@ from starlette.exceptions import HTTPException
 
 import serve
 from magicid import storage
+from magicid.adapters._decisions import DecisionRefused, NotApproved
 from serve.api.errors import ERROR_CODES, field_error, from_exception
 from serve.readiness import FAILURE_DESCRIPTIONS
 from serve.records.enrolment_rows import EnrolmentError
@@ -40,6 +41,7 @@ def test_error_codes_list_exactly_the_codes_and_statuses_in_the_source() -> None
     # These codes reach `ApiError` through variables, so the search for literals cannot find them.
     converted = [from_exception(HTTPException(status)) for status in (400, 404, 405)]
     converted.append(field_error({"loc": ("prompt",), "msg": "Field required", "type": "missing"}))
+    converted += [from_exception(kind("problem", "action")) for kind in (NotApproved, DecisionRefused)]
     indirect = {(error.status, error.code) for error in converted}
     indirect |= {(429, kind.code) for kind in CapacityError.__subclasses__()}
     indirect |= {(ERROR_CODES[kind.code][0], kind.code) for kind in EnrolmentError.__subclasses__()}

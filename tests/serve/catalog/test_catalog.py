@@ -202,6 +202,7 @@ def test_models_list_versions_and_current_aliases(run: str) -> None:
             class_word="person",
             versions=[first, second],
             releases={first: "final", second: "final"},
+            decisions={first: "pending", second: "pending"},
             default_version=first,
             aliases={"prod": Alias(version=first, canary_version=second, canary_share=0.1)},
         ),
@@ -263,7 +264,13 @@ def test_files_are_read_once(run: str, monkeypatch: pytest.MonkeyPatch) -> None:
         adapters.set_alias(run, person, "prod", version)
     reads = []
     real = storage.read_bytes
-    monkeypatch.setattr(storage, "read_bytes", lambda location: (reads.append(location), real(location))[1])
+
+    def read_and_count(location: str) -> bytes:
+        if not location.endswith("/approval.json"):  # The run's policy is read once per refresh.
+            reads.append(location)
+        return real(location)
+
+    monkeypatch.setattr(storage, "read_bytes", read_and_count)
     clock = Clock()
     catalog = Catalog(run, "face-world", BASE, clock=clock)
     resolved_version(catalog, "face-world:ada")
@@ -365,6 +372,7 @@ def test_temporarily_unreadable_file_is_retried(
         raise StorageError("slow down", "wait")
 
     catalog = Catalog(run, "face-world", BASE, clock=clock)
+    catalog.published.policy()  # Without it, an unreadable storage is an error instead of an unknown model.
     monkeypatch.setattr(storage, "read_bytes", broken)
     with pytest.raises(UnknownModel):
         catalog.resolve("face-world:ada", STUDIO, draw=0)
