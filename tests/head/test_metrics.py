@@ -20,10 +20,14 @@ from types import SimpleNamespace
 import ray
 from magicid.runs.ledger import Record
 from ray_jobs.monitoring.metrics import BatchMetrics, FleetMetrics
+from ray_jobs.runtime.gpu_health import GpuId
+from ray_jobs.runtime.quarantine import QuarantineMetrics
 
 port, out, headers = int(sys.argv[1]), sys.argv[2], json.loads(sys.argv[3])
 ray.init(address="auto", log_to_driver=False, logging_level="ERROR")
 worker = ray.get_runtime_context().get_worker_id()
+quarantines = QuarantineMetrics()
+quarantines.report({GpuId("id", "node-1", "0")})
 found = FleetMetrics()
 found.spent("ada", {"GenerateClips": 30.0, "ScoreMotion": 2.0, "ScoreIdentity": 0.0})
 found.spent(None, {"GenerateClips": 5.0})
@@ -82,6 +86,7 @@ def test_prometheus_reads_every_figure(head: dict[str, str], metrics_port: int, 
     assert value("under_way", stage="sft") == 0  # the newest report counts
     assert value("queue_age_seconds", owner="v") == 10
     assert value("queue_age_seconds", owner="t") == 0  # this owner no longer has a waiting identity
+    assert value("quarantined_gpu") == 1
     assert value("attempts_total", stage="sft") == 2
     assert value("device_seconds_total", stage="GenerateClips", identity="ada") == 30
     assert value("device_seconds_total", stage="GenerateClips", identity="shared") == 5
