@@ -76,7 +76,7 @@ def test_a_person_is_created_and_each_photo_gets_its_feedback(bench: Bench, page
     screenshot(page, "people-new")
     page.keyboard.press("Space")
     button(page, "Create").click()
-    expect(page.locator("#identity-note")).to_have_text("Add 3 photos to start training.")
+    expect(page.locator("#identity-note")).to_have_text("Add a selfie video or 3 photos to start training.")
     expect(page.locator("#consent-note")).to_contain_text(MARKUP)
     expect(button(page, "Start training")).to_be_disabled()
     assert (bench.get()["class_word"], bench.get()["consent"]) == ("woman", MARKUP)
@@ -101,7 +101,7 @@ def test_a_person_is_created_and_each_photo_gets_its_feedback(bench: Bench, page
     button(page, "Dismiss group.jpg").click()
     button(page, f"Remove {odd_name}").click()
     expect(photos).to_have_count(3)
-    expect(page.locator("#identity-note")).to_have_text("Add 1 more photo to start training.")
+    expect(page.locator("#identity-note")).to_have_text("Add a selfie video or 1 more photo to start training.")
 
     button(page, "Add a person").click()
     page.get_by_label("Id", exact=True).fill("42")
