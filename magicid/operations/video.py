@@ -80,6 +80,7 @@ def generate_video(
     video = _pinned_video(run, recipe, places, prompt, seed, quality, start)
     maker = VideoMaker(run, recipe, device, Safeguards(), step_cache=recipe.backbone.cache)
     made = maker.make(video, start.frame, start.video) if start else maker.make(video)
+    video.check_permission(run)  # The person may have withdrawn during the generation.
     storage.write_bytes(out, made.mp4)
     _warn_about(made.result)
 

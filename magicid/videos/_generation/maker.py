@@ -139,7 +139,9 @@ class VideoMaker:
                 if candidates.count == video.request.candidates:  # Otherwise the rating may call for another clip.
                     self.model_lock.release()
                 candidates.keep_if_best(frames, self._rate(video, frames), *targets.outcome(steering))
-            self._check_permission(video)
+            # The caller checks again before it stores the video, so only moderation or a further candidate needs this.
+            if self._policy or (may_continue and not candidates.are_enough):
+                self._check_permission(video)
         return candidates
 
     @reading_input()

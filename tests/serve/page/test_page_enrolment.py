@@ -357,7 +357,7 @@ def test_an_owner_retries_an_upload_and_sees_stills_until_an_admin_blocks_the_pe
 
 def test_the_page_links_to_the_api_and_shows_whole_code_samples(bench: Bench, page: Page) -> None:
     sign_in(page, bench.endpoint.keys["team-a"])
-    assert "paths" in ok(bench.a.get(page.get_by_role("link", name="API").get_attribute("href")))
+    assert "POST /v1/videos" in bench.a.get(page.get_by_role("link", name="API").get_attribute("href")).text
     page.locator("#code summary").click()
     for sample in (page.locator("#python"), page.locator("#curl")):
         expect(sample).to_contain_text("MAGICID_API_KEY")

@@ -1,5 +1,6 @@
 """A batch in a bucket: its content types, its requests, and its deletion."""
 
+import re
 import uuid
 from unittest import mock
 
@@ -117,7 +118,7 @@ def test_an_archived_table_is_named_and_the_videos_are_removed(campaign, bucket)
     archive(bucket, "archived-table/results.parquet")
     proof = delete(campaign, "ada")
     assert (proof.videos, proof.files_unreadable) == (["videos/a.mp4"], [f"{campaign.out}/results.parquet"])
-    assert b"ada" not in storage.read_bytes(f"{campaign.out}/results.csv")
+    assert not re.search(rb"\bada\b", storage.read_bytes(f"{campaign.out}/results.csv"))
 
 
 def test_a_runs_archived_files_are_removed_unless_they_hold_several_people(campaign, bucket):

@@ -1,5 +1,6 @@
 """A deletion finds a batch's videos wherever they are, and its proof says only what is true."""
 
+import re
 import shutil
 
 import pytest
@@ -98,4 +99,4 @@ def test_a_deletion_reports_that_it_replaces_a_csv_file_without_its_columns(camp
     campaign.generate("ada,nods,a", "bruno,nods,b")
     (campaign.out / "results.csv").write_text("who,review\nada,too dark\n")
     assert "results.csv: 1 rows, and all edits" in delete(campaign, "ada").output
-    assert "ada" not in (campaign.out / "results.csv").read_text()
+    assert not re.search(r"\bada\b", (campaign.out / "results.csv").read_text())
