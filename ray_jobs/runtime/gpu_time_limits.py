@@ -21,7 +21,7 @@ class GpuTimeLimits:
     def __init__(self, recipe: Recipe, device: str) -> None:
         self._recipe = recipe
         self._clip_limit = ClipLimit(recipe, device)
-        self._streaming_s = _STREAMING_S if device.startswith("cuda") else 0.0
+        self._streaming_s = _STREAMING_S if str(device).startswith("cuda") else 0.0
 
     def clip(self, request: VideoRequest | None = None) -> float:
         """Return the limit for one clip of a request, or by default of the recipe."""

@@ -25,7 +25,7 @@ def _node_gpus() -> list[Gpu]:
     """Return a cluster node's GPUs as if they were empty, because Ray's other processes will release their memory."""
     gpu_support.reveal_gpus()
     gpus = [replace(gpu, used_gib=0.0) for gpu in local_gpus()]
-    return _sharing_host_memory(gpus, node_gpu_count() or len(gpus))
+    return _sharing_host_memory(gpus, node_gpu_count() or len(gpus)) if gpus else []
 
 
 def node_gpu_count() -> float:

@@ -171,7 +171,9 @@ def test_a_small_gpu_gets_memory_saving_settings_or_an_error() -> None:
     assert {finding.level for finding in findings if finding.subject.startswith("memory")} == {"ok"}
     assert "backbone.tile_vae=true (changes results)" in only(findings, "memory of the job").problem
     assert "host memory" in only(findings, "memory of the endpoint").problem
-    findings = check(recipe.load("wan-480p"), gpu_gib=22)
+    assert "memory.stream_for_training" in only(check(recipe.load("wan-480p"), gpu_gib=22), "memory of the job").problem
+    without_streaming = {"memory.stream_for_training": 0, "memory.stream_for_generation": 0}
+    findings = check(recipe.load("wan-480p", without_streaming), gpu_gib=22, explicit=without_streaming)
     assert only(findings, "memory of a training worker").level == "error"
     assert only(findings, "memory of the job").action.endswith(
         "use the recipe wan-trial (which only checks a set-up) or wan22-5b"
@@ -197,8 +199,8 @@ def test_a_gpu_without_a_memory_figure_is_named(fake_gpus, memory: str) -> None:
 def test_without_a_gpu_check_names_the_size_that_is_needed(fake_gpus) -> None:  # noqa: F811
     fake_gpus()
     finding = only(check(recipe.load("wan-480p")), "memory of the job")
-    smallest = float(finding.problem.split()[-2])
-    levels = [only(check(recipe.load("wan-480p"), gpu_gib=smallest + more), finding.subject).level for more in (-1, 1)]
+    smallest = float(finding.problem.split()[-2])  # With little to spare, a GPU gets a warning too.
+    levels = [only(check(recipe.load("wan-480p"), gpu_gib=smallest + more), finding.subject).level for more in (-1, 2)]
     assert (finding.level, levels) == ("ok", ["error", "ok"])
 
 
