@@ -27,6 +27,7 @@ from serve.api import enrolled, moderation, own_ids
 from serve.api.call import Authorized, Call
 from serve.api.enrolled import StoredName
 from serve.api.errors import ApiError
+from serve.api.file_schemas import file_content
 from serve.api.model_photos import ModelName, authorize_photos, training_photo_paths
 from serve.api.models.fields import constant
 from serve.api.thumbnails import JPEG_RESPONSE
@@ -39,9 +40,7 @@ PHOTO_SIDE_PX = 512
 _MP4 = "video/mp4"
 _MP4_RESPONSE: dict[str, Any] = {
     "response_class": Response,
-    "responses": {
-        200: {"description": "The clip.", "content": {_MP4: {"schema": {"type": "string", "format": "binary"}}}}
-    },
+    "responses": {200: {"description": "The clip.", "content": file_content(_MP4)}},
 }
 
 router = APIRouter(tags=["reviews"])
