@@ -49,8 +49,8 @@ _LEASE_S = 20.0
 _REPLAYED_ACTIONS = ("identity.delete", "identity.block", "identity.unblock", "video.delete", DECISION)
 _UNKNOWN_HISTORY = (
     "warning the earlier database was lost or damaged: repeat every `magicid admin rotate`, `add`, `remove`, `set`, "
-    "`grant` and `revoke` since the backup and, if the run was lost too, every withdrawal, block, deletion, "
-    "rejection and `magicid adapters approval`"
+    "`grant` and `revoke` since the backup and, if the run was lost too, every withdrawal, block and deletion, "
+    "and every rejection and `magicid adapters approval`"
 )
 
 
