@@ -2,14 +2,13 @@
 
 import sys
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 from typer.testing import CliRunner
 
 from magicid import adapters, api
 from magicid.errors import GpuMemoryError, MagicIDError, ModerationUnavailable
-from magicid.evaluation.verdict import Assessor
+from magicid.evaluation.verdict import Assessor, Verdict
 from magicid.people.privacy import consent
 from magicid.recipe import Pool
 from magicid.runs.attempts import Attempts
@@ -207,7 +206,7 @@ def test_a_missing_policy_is_reported_by_a_dry_run(campaign):
 
 def test_every_ready_person_gets_every_prompt(campaign, tmp_path, monkeypatch, capsys):
     def with_ready_ada(self, name, version, assess=Assessor.assess):
-        return SimpleNamespace(problems=[]) if name == "ada" else assess(self, name, version)
+        return Verdict(name, [], version) if name == "ada" else assess(self, name, version)
 
     (prompts := tmp_path / "prompts.txt").write_text("# Spring\na {class_word} nods\n\n- a person talks\n")
     with pytest.raises(MagicIDError, match="no person of the run is ready"):
