@@ -9,6 +9,7 @@ import pytest
 from tests.ray_jobs.chaos import places, scenarios, table, trial
 from tests.ray_jobs.chaos.results import Reference
 from tests.ray_jobs.chaos.trial import Outcome
+from tests.soak_size import sized
 
 pytestmark = [pytest.mark.timeout(2 * trial.ONE_START_S), pytest.mark.xdist_group("ray")]
 
@@ -19,7 +20,7 @@ def reference(tmp_path_factory: pytest.TempPathFactory) -> Reference:
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize(("kind", "seed"), scenarios.TRIALS)
+@pytest.mark.parametrize(("kind", "seed"), sized(full=scenarios.TRIALS, small=[("store", 1)]))
 def test_a_fault_does_not_change_the_results(kind: str, seed: int, reference: Reference, tmp_path: Path) -> None:
     if kind == "disk full" and not places.can_mount():
         print("skipped: a small disk cannot be mounted here")

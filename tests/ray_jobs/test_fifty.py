@@ -21,18 +21,29 @@ from magicid.runs.directory import Run
 from magicid.world.renderer import render_photos, sample_people
 from tests.hosts.cluster import Cluster
 from tests.ray_jobs import job
+from tests.soak_size import sized
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(5400)]
 
-TENANTS = {"north": 8, "south": 12, "west": 30}
-LOST_AT = 10  # the node is killed once this many identities are done
-PHOTOS, END_S = 4, 4800
+TENANTS = sized(full={"north": 8, "south": 12, "west": 30}, small={"north": 1, "south": 1, "west": 1})
+PEOPLE = sum(TENANTS.values())
+LOST_AT = sized(full=10, small=1)  # the node is killed once this many identities are done
+PHOTOS = 4
+END_S = 4800
 REDUCED = {
     "stills.times": 0,
-    "repository.trained_clips": 4, "repository.base_clips": 4, "sampling.steps": 3, "sft.steps": 8, "hpo.steps": 8,
-    "hpo.batch_size": 2, "hpo.noise_draws": 2, "hpo.validate_every": 0, "trainer.checkpoint_every": 4,
-    "evaluation.clips": 0, "selection.motion_tolerance": 9,
-}  # fmt: skip
+    "repository.trained_clips": 4,
+    "repository.base_clips": 4,
+    "sampling.steps": 3,
+    "sft.steps": 8,
+    "hpo.steps": 8,
+    "hpo.batch_size": 2,
+    "hpo.noise_draws": 2,
+    "hpo.validate_every": 0,
+    "trainer.checkpoint_every": 4,
+    "evaluation.clips": 0,
+    "selection.motion_tolerance": 9,
+}
 
 
 def write_people(folder: Path) -> Path:
@@ -57,6 +68,7 @@ def test_fifty_people_survive_a_lost_machine(network, tmp_path):
     out = tmp_path / "run"
     run = Run(str(tmp_path / "run"))
     options = [f"--{key}={value}" for key, value in REDUCED.items()] + ["--fleet.weights={west = 2}"]
+    options += sized(full=[], small=["--fleet.window=2"])  # A second wave must remain when the node is lost.
     arguments = ["python", "-m", "ray_jobs.customize", "--recipe", "face-world"]
     arguments += ["--identities", str(write_people(tmp_path)), "--out", str(out), *options]
     cluster = Cluster(network, dashboard=True)
@@ -82,7 +94,7 @@ def test_fifty_people_survive_a_lost_machine(network, tmp_path):
         time.sleep(1)
     wait(LOST_AT)
     at_loss = done()
-    assert LOST_AT <= at_loss < sum(TENANTS.values()), ray_job("logs", "fifty")[-3000:]
+    assert LOST_AT <= at_loss < PEOPLE, ray_job("logs", "fifty")[-3000:]
     cluster.kill_worker(0)
     wait(10**9)
     while "RUNNING" in ray_job("status", "fifty"):  # its report is still to be written
@@ -94,9 +106,9 @@ def test_fifty_people_survive_a_lost_machine(network, tmp_path):
     )
     print(shown.stdout)
     assert shown.returncode == 0, shown.stderr
-    assert "finished  50 of 50 identities" in shown.stdout
+    assert f"finished  {PEOPLE} of {PEOPLE} identities" in shown.stdout
     final_status = status.read(run)
-    assert dict(final_status.states) == {ledger.DONE: 50}
+    assert dict(final_status.states) == {ledger.DONE: PEOPLE}
     assert Counter(record.owner for record in final_status.records) == TENANTS
     for record in final_status.records:  # each identity has exactly the version that the status reports
         (version,) = adapters.list_versions(str(out), record.identity_id)

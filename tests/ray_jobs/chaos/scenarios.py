@@ -12,10 +12,8 @@ from tests.ray_jobs.chaos.places import Place, place_for
 from tests.ray_jobs.chaos.results import Reference, clip_names, reference
 from tests.ray_jobs.chaos.trial import Outcome, Trial, judge
 
-TRIALS = [
-    *(("worker", seed) for seed in range(1, 6)), *((kind, seed) for seed in range(1, 4) for kind in FAULTS
-    if kind != "worker"), *(("store", seed) for seed in range(4, 5)),
-]  # fmt: skip
+SEEDS_BY_FAULT = dict.fromkeys(FAULTS, 3) | {"worker": 5, "store": 4}
+TRIALS = [(kind, seed) for kind, seeds in SEEDS_BY_FAULT.items() for seed in range(1, seeds + 1)]
 
 
 def undisturbed(folder: Path) -> Reference:

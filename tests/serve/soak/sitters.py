@@ -1,4 +1,4 @@
-"""Trains and publishes short SFT adapters for 64 face-world people, and identifies the person in a clip."""
+"""Trains and publishes short SFT adapters for many face-world people, and identifies the person in a clip."""
 
 from __future__ import annotations
 
@@ -14,8 +14,11 @@ from magicid.rewards.identity import IdentityReward, identity_reward
 from magicid.training.engines import create_engine
 from magicid.training.sft import train_sft
 from magicid.world.renderer import render_photos, sample_people
+from tests.soak_size import sized
 
-COUNT, PHOTOS, SFT_STEPS = 64, 4, 40
+COUNT = sized(full=64, small=4)
+PHOTOS = 4
+SFT_STEPS = 40
 NAMES = [f"sitter-{number:02d}" for number in range(COUNT)]
 _FIRST_SEED = 9_200_000  # No model was trained on people with seeds from 9,000,000.
 

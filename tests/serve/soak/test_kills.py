@@ -14,17 +14,18 @@ from tests.serve import people
 from tests.serve.served import SAME, Served, difference, prompt
 from tests.serve.soak.report import trial
 from tests.serve.soak.watch import VideoPoller
+from tests.soak_size import sized
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(7200)]
 
 NAMES = [f"person-{number}" for number in range(4)]
-SEED, STEPS = 20, 40
-REPLICA, PROXY, DISPATCHER, EVERYTHING = (
-    "ServeReplica:magicid:Engine",
-    "ProxyActor",
-    "ServeReplica:magicid:Dispatcher",
-    "",
-)
+SEED = 20
+STEPS = 40
+# Each victim is a part of its processes' command lines.
+REPLICA = "ServeReplica:magicid:Engine"
+PROXY = "ProxyActor"
+DISPATCHER = "ServeReplica:magicid:Dispatcher"
+EVERYTHING = ""
 DONE_S = 1800
 
 
@@ -72,13 +73,13 @@ def kill_and_count(
     measurements["backwards"] = len(watch.regressions)
 
 
-def test_twenty_kills_of_replica_proxy_and_everything(tmp_path: Path, published: dict[str, AdapterRef]) -> None:
-    victims = [REPLICA] * 9 + [PROXY] * 6 + [EVERYTHING] * 5
+def test_kills_of_replica_proxy_and_everything(tmp_path: Path, published: dict[str, AdapterRef]) -> None:
+    victims = sized(full=[REPLICA] * 9 + [PROXY] * 6 + [EVERYTHING] * 5, small=[REPLICA, PROXY, EVERYTHING])
     random.Random(SEED).shuffle(victims)
     served = Served(tmp_path / "run", tmp_path, max_attempts=100)
     try:
         served.start()
-        with trial("20 kills of replica, proxy and everything") as measurements:
+        with trial("kills of replica, proxy and everything") as measurements:
             kill_and_count(served, published, victims, measurements)
     finally:
         served.stop()
@@ -88,7 +89,7 @@ def test_kills_of_the_dispatcher(tmp_path: Path, published: dict[str, AdapterRef
     served = Served(tmp_path / "run", tmp_path, max_attempts=100)
     try:
         served.start()
-        with trial("3 kills of the dispatcher") as measurements:
-            kill_and_count(served, published, [DISPATCHER] * 3, measurements)
+        with trial("kills of the dispatcher") as measurements:
+            kill_and_count(served, published, [DISPATCHER] * sized(full=3, small=1), measurements)
     finally:
         served.stop()

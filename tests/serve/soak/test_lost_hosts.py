@@ -24,11 +24,13 @@ from tests.hosts.host import ROOT
 from tests.serve import people
 from tests.serve.soak.report import trial
 from tests.serve.soak.traffic import Traffic, video_body
+from tests.soak_size import sized
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(4 * 3600)]
 
-SHORT_CUT_S, LONG_CUT_S = 15, 90
-CUTS = [SHORT_CUT_S, LONG_CUT_S, SHORT_CUT_S] * 10
+SHORT_CUT_S = 15
+LONG_CUT_S = 90
+CUTS = sized(full=[SHORT_CUT_S, LONG_CUT_S, SHORT_CUT_S] * 10, small=[SHORT_CUT_S, LONG_CUT_S])
 MAX_GAP_S = 90
 PATIENCE_S = 900
 API_NODE, REPLICA_NODE = "--num-cpus=1", "--num-cpus=4 --num-gpus=1 --labels=ray.io/accelerator-type=H100"
@@ -119,7 +121,7 @@ class Endpoint:
         return [path for path in paths if any(name in path for name in names)]
 
 
-def test_thirty_cuts_lose_no_video_and_undo_no_take_down(network, tmp_path) -> None:
+def test_cuts_lose_no_video_and_undo_no_take_down(network, tmp_path) -> None:
     # With each cut, a completed video is taken down: alternately with its person, and alone.
     shown = [f"leaving-{number:02}" if number % 2 else "ada" for number in range(len(CUTS))]
     leaving = sorted({*shown} - {"ada"})

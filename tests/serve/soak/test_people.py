@@ -1,4 +1,4 @@
-"""With 64 people, Zipf-distributed requests and two replicas, each video shows the requested person and version."""
+"""With many people, Zipf-distributed requests and two replicas, each video shows the requested person and version."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ from tests.serve.soak.watch import VideoPoller
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(14_400)]
 
-REQUESTS, STEPS, SEED, REPLICAS = 512, 12, 64, 2
+REQUESTS = 8 * sitters.COUNT
+STEPS = 12
+SEED = 64
+REPLICAS = 2
 
 
 def zipf(count: int) -> list[int]:
@@ -34,7 +37,7 @@ def test_every_video_shows_the_requested_person_and_version(tmp_path: Path) -> N
     started = time.monotonic()
     refs = sitters.train(str(tmp_path / "run"))
     served = Served(tmp_path / "run", tmp_path, min_replicas=REPLICAS, max_replicas=REPLICAS, max_attempts=20)
-    with trial("64 people, 2 replicas") as measurements:
+    with trial(f"{sitters.COUNT} people, {REPLICAS} replicas") as measurements:
         measurements["minutes of SFT"] = f"{(time.monotonic() - started) / 60:.0f}"
         try:
             served.start()
@@ -88,7 +91,7 @@ def check_videos(
             compared.add(name)
             assert difference(frames, people.expected(refs[name], prompt(number), number, STEPS)) < SAME, name
     nearest = float(np.mean([rank == 0 for rank in ranks]))
-    measurements["nearest of 64 is the person asked for"] = f"{100 * nearest:.0f} %"
+    measurements["the nearest person is the requested one"] = f"{100 * nearest:.0f} %"
     measurements["among the nearest 5"] = f"{100 * float(np.mean([rank < 5 for rank in ranks])):.0f} %"
     measurements["no face found in"] = unseen
     measurements["pixels of plain diffusers"] = f"{len(compared)} of {len(compared)} people compared"

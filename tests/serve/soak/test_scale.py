@@ -14,10 +14,14 @@ from tests.serve import people
 from tests.serve.served import SAME, Served, difference, prompt
 from tests.serve.soak.report import trial
 from tests.serve.soak.watch import VideoPoller
+from tests.soak_size import sized
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(7200)]
 
 ENGINE = "ServeReplica:magicid:Engine"
+CYCLES = sized(full=3, small=1)
+VIDEOS = sized(full=40, small=8)
+KILLED_AFTER_VIDEO = sized(full=15, small=3)
 
 
 def replicas(served: Served) -> int:
@@ -30,9 +34,9 @@ def test_scale_to_zero_and_back(tmp_path: Path) -> None:
     served = Served(tmp_path / "run", tmp_path, min_replicas=0, idle_s=3)
     try:
         served.start()
-        with trial("to zero and back, 3 times") as measurements:
+        with trial(f"cycles to zero and back: {CYCLES}") as measurements:
             waits = []
-            for number in range(3):
+            for number in range(CYCLES):
                 served.wait(lambda: replicas(served) == 0, 300)
                 started = time.monotonic()
                 video = served.finished(served.post("ada", number)["id"], 600)
@@ -63,15 +67,16 @@ def test_two_nodes_share_one_database(tmp_path: Path, make_postgres: Callable[[]
         with trial("2 nodes on one PostgreSQL") as measurements:
             with VideoPoller(second.get) as watch:
                 requested = {}
-                for number in range(40):
+                for number in range(VIDEOS):
                     video = nodes[number % 2].post(names[number % 4], number, num_inference_steps=20)
                     requested[video["id"]] = number
                     watch.add(video["id"])
-                    if number == 15:
+                    if number == KILLED_AFTER_VIDEO:
                         first.kill_all()
                         first.start()
                 watch.until_done(1800)
-            again = first.post(names[39 % 4], 39, num_inference_steps=20)  # Repeats a request to the other node.
+            last = VIDEOS - 1  # The second node received this request.
+            again = first.post(names[last % 4], last, num_inference_steps=20)
             assert again["id"] in requested
             measurements |= {"videos": len(requested), "most attempts": watch.attempts()}
             assert watch.regressions == []
