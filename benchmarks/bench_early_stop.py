@@ -52,7 +52,7 @@ def stored_adapters(file: Path, method: str = "") -> Iterator[Clips]:
     rows = results.of_usual_length(results.read([str(file)]))
     base = {(row.identity_id, row.prompt, row.seed): row for row in rows if row.method == "base"}
     trained = [row for row in rows if row.method.startswith(method) and row.method not in ("base", "renderer")]
-    for own in results.grouped(trained, ["identity_id", "train_seed", *results.BY]).values():
+    for own in results.group_rows(trained, ["identity_id", "train_seed", *results.BY]).values():
         clips = [(row, twin) for row in own if (twin := base.get((row.identity_id, row.prompt, row.seed)))]
         if len(clips) >= GPU.clips:
             yield sorted(clips, key=lambda pair: pair[0].seed)

@@ -41,7 +41,7 @@ METHODS = ("vace", "adapter")
 def held_out_clips(run: Run, person: ManifestRow) -> list[MetricRow]:
     """Return the served adapter's clips. Raises IdentityError if there are none, or if a photo is not new."""
     permission.check(run.location, person.id)
-    version = adapters.resolve(run.location, person.id).version
+    version = adapters.resolve_usable_version(run.location, person.id).version
     if {storage.sha256_bytes(read_bytes(photo)) for photo in person.photos} & {*run.identity(person.id).originals}:
         raise IdentityError(f"the run was trained on a photo of {person.id} in this manifest", "list only new photos")
     if clips := [clip for clip in of_version(read_held_out(run, person.id, version), version) if clip.video_uri]:

@@ -32,7 +32,7 @@ from magicid.errors import (
     RewardError,
     StorageError,
     TrainingError,
-    described,
+    error_message,
 )
 from magicid.storage import errors as storage_errors
 from magicid.utils._memory_errors import find_out_of_memory_cause
@@ -124,7 +124,7 @@ def is_unreadable_input(error: BaseException) -> bool:
 def device_problem(error: BaseException) -> str:
     """Return the first line of the error with which a GPU broke, without the errors that wrap it."""
     causes = [cause for cause in _causes(error) if not isinstance(cause, BrokenProcess)] or [error]
-    return described(next(filter(_is_device_error, causes), causes[0])).splitlines()[0]
+    return error_message(next(filter(_is_device_error, causes), causes[0])).splitlines()[0]
 
 
 def quarantine_seconds(earlier: int) -> float:
@@ -233,7 +233,9 @@ class Failure:
             or _has_note(error, _INPUT_NOTE)
         )
         *_, original = _causes(error)
-        return cls(type(original).__name__, described(error), frozenset(filter(None, people) if is_personal else ()))
+        return cls(
+            type(original).__name__, error_message(error), frozenset(filter(None, people) if is_personal else ())
+        )
 
 
 class FailureStreak:

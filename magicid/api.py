@@ -112,7 +112,7 @@ def status(run: Location, *, check_consent: bool = True) -> Status:
     from magicid.runs.directory import Run
 
     location = os.fspath(run)
-    return read(Run(location), not_consented=refusals.refused(location) if check_consent else None)
+    return read(Run(location), not_consented=refusals.denied_identities(location) if check_consent else None)
 
 
 def generate(

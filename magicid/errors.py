@@ -129,7 +129,7 @@ class AdapterError(MagicIDError):
     """An adapter file that is missing, corrupt, or made for another base model."""
 
 
-def described(error: BaseException) -> str:
+def error_message(error: BaseException) -> str:
     """Return an exception's full message.
 
     For exceptions other than MagicIDError, the type name is prepended, because a message such as a KeyError's `'file'`

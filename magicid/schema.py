@@ -177,7 +177,7 @@ class ScoredClip(Clip):
 
 
 @dataclass(frozen=True, slots=True)
-class Made:
+class ClipSummary:
     """The summary of a finished clip that the driver receives. The full row is already stored in the run directory."""
 
     clip_id: str

@@ -49,7 +49,7 @@ from magicid.runs.attempts import Attempts
 from magicid.runs.directory import Run
 from magicid.runs.lease import Lease
 from magicid.runs.ledger import Ledger
-from magicid.runs.lock import rewriting
+from magicid.runs.lock import hold_run_lock
 from magicid.schema import Prompt
 from magicid.training import loggers
 from magicid.utils import _help, external
@@ -137,7 +137,7 @@ class Driver:
 
     def open_ledger(self) -> Ledger:
         """Start writing the run's ledger."""
-        with rewriting(self.run):  # a deletion may be removing a row from the ledger's files
+        with hold_run_lock(self.run):  # a deletion may be removing a row from the ledger's files
             return Ledger(self.run, self.lease.fence, may_write=self.lease.check)
 
 
@@ -154,7 +154,7 @@ def open_run(
         require(location)
         if not is_remote(location):
             check_model(key, resolve(location), settings.backbone.kind)
-    settings = distillation.pinned(settings)
+    settings = distillation.pin_lora_hash(settings)
     with Display(console) as display:
         stored, settings = fit_to_cluster(settings, run, explicit, display.say)
         file_prompts = run_prompts.new_prompts(run, settings)  # before the run stores the recipe, which may be wrong
@@ -276,7 +276,7 @@ def _result(arrivals: Arrivals) -> TrainResult:
 
 def _result_version(run: str, identity_id: str) -> adapters.AdapterRef | None:
     """Return the served version, or else the one that awaits approval. Raises AdapterError if that was rejected."""
-    version = adapters.served(run, identity_id) or _promoted(run, identity_id)
+    version = adapters.served_version(run, identity_id) or _promoted(run, identity_id)
     if version and _decisions.read(run, identity_id).state_of(version.version) == _decisions.REJECTED:
         raise AdapterError(f"a reviewer has rejected its version {version.version}", "retrain the person")
     return version

@@ -40,7 +40,7 @@ from ray_jobs.scheduling.wave_member import WaveMember
 from ray_jobs.scheduling.wave_progress import ClipProgress, TrainingProgress
 from ray_jobs.steps import short_tasks
 from ray_jobs.training.trainers import JobTrainers
-from ray_jobs.training.turns import Ended, Training
+from ray_jobs.training.turns import Training, TrainingOutcome
 
 T = TypeVar("T")
 P = ParamSpec("P")
@@ -220,7 +220,7 @@ class Job:
 
     def _run_trainings(
         self, stage: str, trainings: Sequence[Training], use_spare_gpus: Callable[[int], None] | None
-    ) -> dict[str, Ended]:
+    ) -> dict[str, TrainingOutcome]:
         """Run the trainings until each has succeeded or failed, and return their outcomes by identity id."""
         for training in trainings:
             self.accounts.progress(training.identity_id, stage, 0, training.steps)
@@ -240,7 +240,7 @@ class Job:
         """Run the trainings. One that runs out of GPU memory stays unfinished if a further setting saves memory."""
         attempted = self.fallback.apply(self.recipe)
 
-        def end_or_retry(identity_id: str, outcome: Ended) -> None:
+        def end_or_retry(identity_id: str, outcome: TrainingOutcome) -> None:
             if outcome.out_of_memory and not outcome.tries:
                 return  # Another training ran out of memory before this one started, so this one stays unfinished.
             if outcome.out_of_memory and self.fallback.recover(attempted, training_stage(stage, attempted)):

@@ -32,7 +32,7 @@ from serve.middleware import proxy
 from serve.moderation import deployment as moderation_deployment
 from serve.moderation.checks import startup_warning
 from serve.moderation.deployment import RemoteChecks
-from serve.nodes.deployments import OLD_RELEASE, checked, node_failures
+from serve.nodes.deployments import OLD_RELEASE, node_failures, with_node_check
 from serve.nodes.placement import on_cpu_node, spread_over_cpu_nodes
 from serve.readiness import CLUSTER, MACHINE, MODEL, NODE_RELEASE, TIME_LIMIT_S, BackgroundCheck, EngineStatus, refresh
 from serve.replica.deployment import EngineReplica, is_alive
@@ -229,7 +229,7 @@ def app(arguments: dict[str, Any]) -> Application:
     )(Api)
 
     def bind(deployment: Deployment, *parameters: object) -> Application:
-        return checked(deployment, values).bind(*parameters)
+        return with_node_check(deployment, values).bind(*parameters)
 
     photo_check = bind(photo_deployment.deployment(settings), settings.recipe) if settings.enrolment else None
     moderator = moderation_deployment.deployment(spread_over_cpu_nodes(MODERATION_CPUS, settings.api_replicas))

@@ -60,7 +60,7 @@ def frames(path):
 def test_the_generate_example_writes_the_adapter_s_video(run):
     exec(example("generate"))
     assert frames("two.mp4").shape == (13, 48, 96, 3)
-    adapter = adapters.find(run.location, "ada")
+    adapter = adapters.look_up_version(run.location, "ada")
     assert difference(frames("ada.mp4"), people.expected(adapter, PROMPT, seed=1, steps=4)) < ROUNDING
     marked = provenance.read(Path("ada.mp4").read_bytes())
     assert (marked.state, marked.ai_generated, marked.claim.adapter_version) == ("valid", True, adapter.version)
@@ -74,7 +74,7 @@ def test_the_generate_command_takes_overrides_and_steers_toward_the_photos(run, 
         options = ["--out", f"{name}.mp4", "--sampling.steps=8", f"--sampling.steering={strength}"]
         result = CliRunner().invoke(app, ["generate", run.location, "ADA", PROMPT, *options])
         assert (result.exit_code, result.stdout) == (0, f"{name}.mp4\n")
-    expected = people.expected(adapters.find(run.location, "ada"), PROMPT, 0, steps=8)
+    expected = people.expected(adapters.look_up_version(run.location, "ada"), PROMPT, 0, steps=8)
     assert difference(frames("plain.mp4"), expected) < ROUNDING < difference(frames("steered.mp4"), expected)
 
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from magicid.errors import RewardError, cause, described
+from magicid.errors import RewardError, cause, error_message
 
 
 def test_another_librarys_error_is_described_with_its_type() -> None:
-    assert described(KeyError("file")) == "KeyError: 'file'"
-    assert described(RewardError("no metric model", "put it there")) == "no metric model — put it there"
+    assert error_message(KeyError("file")) == "KeyError: 'file'"
+    assert error_message(RewardError("no metric model", "put it there")) == "no metric model — put it there"
 
 
 def test_the_cause_is_one_line() -> None:

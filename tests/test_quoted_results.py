@@ -39,7 +39,7 @@ def test_the_readmes_generated_table_equals_plain_means(method):
 
 
 def test_the_published_verdicts_follow_from_the_stored_clips():
-    clips = results.grouped(results.read([str(ROOT / "docs/results/job.parquet")]), ["identity_id", "method"])
+    clips = results.group_rows(results.read([str(ROOT / "docs/results/job.parquet")]), ["identity_id", "method"])
     settings = recipe.load("demo").evaluation
     for name, problems in pd.read_json(ROOT / "docs/results/job.json", orient="index").problems.items():
         found = _criteria.measure(settings, clips[name, "published"], clips[name, "base"], clips[name, "sft"])

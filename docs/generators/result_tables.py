@@ -123,4 +123,4 @@ def _estimate(clips: Sequence[MetricRow], base: Sequence[MetricRow], column: str
 def _clips(file: str) -> dict[str, list[MetricRow]]:
     """Return a file's clips by method."""
     rows = results.read([str(DATA / f"{file}.parquet")])
-    return {method: clips for (method,), clips in results.grouped(rows, ["method"]).items()}
+    return {method: clips for (method,), clips in results.group_rows(rows, ["method"]).items()}

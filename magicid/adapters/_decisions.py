@@ -18,7 +18,15 @@ from typing import Literal, cast
 from pydantic import TypeAdapter, ValidationError
 
 from magicid import storage
-from magicid.adapters.versions import PREVIEW, VERSION, AdapterRef, folder_of, listing, read_manifest, release_of
+from magicid.adapters.versions import (
+    PREVIEW,
+    VERSION,
+    AdapterRef,
+    folder_of,
+    list_adapter_files,
+    read_manifest,
+    release_of,
+)
 from magicid.errors import AdapterError, IdentityError, StorageError
 from magicid.people.privacy import permission
 from magicid.storage.locations import _as_argument
@@ -166,7 +174,7 @@ class Decisions:
 
 def read(run: str, identity_id: str, policy: Policy | None = None) -> Decisions:
     """Read an identity's decisions. The run's policy is read too, unless it is given."""
-    return Decisions.from_listing(listing(run, identity_id).get(identity_id, {}), policy or read_policy(run))
+    return Decisions.from_listing(list_adapter_files(run, identity_id).get(identity_id, {}), policy or read_policy(run))
 
 
 def read_details(run: str, identity_id: str, decision: Decision) -> DecisionDetails:

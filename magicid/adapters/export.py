@@ -51,7 +51,7 @@ def export(run: str, adapter: str, out: str, file_format: str = "comfyui") -> Ex
         raise StorageError(f"ComfyUI would not list {storage.public_name(out)}", action)
     if file_format != "comfyui" and out.endswith(".safetensors"):
         raise StorageError(f"a {file_format} export is a folder, not a .safetensors file", "give a folder's name")
-    ref = adapters.resolve(run, adapter)
+    ref = adapters.resolve_usable_version(run, adapter)
     manifest = adapters.verify(ref.location)
     permission.check(run, ref.identity_id, str(manifest.get("consent") or ""))
     tensors = adapters.load(ref.weights)

@@ -1,9 +1,14 @@
 """Decides which version a name selects, and stores an identity's aliases in `adapters/<identity>/aliases.json`.
 
-`find` only looks a version up. `resolve` and `served` return a version to use, so they also follow the reviewers'
-decisions. An alias can have a canary, which is a second version that receives a share of its requests.
+An identity (a person) has several published versions of its adapter. A name is `ada`, `ada@VERSION` or `ada@ALIAS`.
+An alias, such as `prod`, points to a version. It can also have a canary, which is a second version that receives a
+share of its requests. A version is unusable if a reviewer rejected it, or if it lacks a required approval.
 
-The file is small and is replaced atomically. A reader sees either the old or the new aliases, and the last writer wins.
+- `resolve_usable_version` returns the version with which to generate a video, and raises an error if it is unusable.
+- `served_version` does the same for an identity's id, but returns None instead of raising that error.
+- `look_up_version` ignores reviews, so that a command can inspect or delete any version.
+
+The aliases file is replaced atomically. A reader sees either the old or the new aliases, and the last writer wins.
 """
 
 from __future__ import annotations
@@ -24,17 +29,17 @@ from magicid.adapters.versions import (
     VERSION,
     VERSION_LENGTH,
     AdapterRef,
+    canonical_id,
+    complete_versions,
     default_version,
     folder_of,
     latest_version,
+    list_adapter_files,
     list_manifests,
     list_versions,
-    listing,
     read_manifest,
     release_of,
-    spelled,
     verify,
-    whole_versions,
 )
 from magicid.errors import AdapterError
 from magicid.people.privacy import permission
@@ -131,8 +136,10 @@ def _select_usable(
     return version
 
 
-def resolve(run: str, adapter: str) -> AdapterRef:
-    """Return the adapter to use for a name: the `served` version for `IDENTITY`, and otherwise what `find` returns.
+def resolve_usable_version(run: str, adapter: str) -> AdapterRef:
+    """Return the version with which to generate videos for a name.
+
+    `IDENTITY` selects the `served_version`. `look_up_version` describes the other forms of `adapter`.
 
     Raises:
         AdapterError: The identity has no such adapter, or its aliases are damaged or point to a missing version. If
@@ -145,23 +152,23 @@ def resolve(run: str, adapter: str) -> AdapterRef:
 
 
 def _resolve_unchecked(run: str, adapter: str) -> AdapterRef:
-    """Resolve a name as `resolve` does, but return an unusable version instead of raising NotApproved."""
+    """Resolve a name like `resolve_usable_version`, but return an unusable version instead of raising NotApproved."""
     identity_id, _, version = adapter.partition("@")
     if version not in ("", DEFAULT_ALIAS):
-        return find(run, adapter)
-    named = find(run, adapter) if version else None
-    identity_id = spelled(run, identity_id)
+        return look_up_version(run, adapter)
+    named = look_up_version(run, adapter) if version else None
+    identity_id = canonical_id(run, identity_id)
     if ref := _default(run, identity_id, _decisions.read(run, identity_id), version or None) or named:
         return ref
-    newest = find(run, adapter)  # This raises the error for an identity without versions.
+    newest = look_up_version(run, adapter)  # This raises the error for an identity without versions.
     raise AdapterError(
         f"the alias {DEFAULT_ALIAS} of {newest.identity_id} points to a version that is missing or damaged",
         f"point it to another version, or name one, such as {newest.identity_id}@{newest.version}",
     )
 
 
-def find(run: str, adapter: str) -> AdapterRef:
-    """Look up a published adapter by name. Unlike `resolve`, this ignores decisions, and `prod` for a bare identity.
+def look_up_version(run: str, adapter: str) -> AdapterRef:
+    """Look up a published version by name, even a rejected one. A name without `@` does not follow the alias `prod`.
 
     Args:
         adapter: `IDENTITY` for the newest final version (see `default_version`), `IDENTITY@VERSION` (a unique prefix is
@@ -171,7 +178,7 @@ def find(run: str, adapter: str) -> AdapterRef:
         AdapterError: The identity has no such adapter, or the prefix matches several versions.
     """
     identity_id, _, version = adapter.partition("@")
-    identity_id = spelled(run, identity_id)
+    identity_id = canonical_id(run, identity_id)
     manifests = list_manifests(run, identity_id)
     versions = [ref for ref, _ in manifests]
     prefix: str | None = version
@@ -192,7 +199,7 @@ def find(run: str, adapter: str) -> AdapterRef:
     return matches[-1]
 
 
-def served(run: str, identity_id: str) -> AdapterRef | None:
+def served_version(run: str, identity_id: str) -> AdapterRef | None:
     """Return the version that the endpoint serves for an identity's bare name, or None if there is none.
 
     This is the version of the alias `prod`, without its canary, or else the default version. If that was rejected or
@@ -210,12 +217,12 @@ def served(run: str, identity_id: str) -> AdapterRef | None:
 
 
 def _promoted(run: str, identity_id: str) -> AdapterRef | None:
-    """Return the version that would be `served` if nobody reviewed versions. Raises like `served`."""
+    """Return the version that would be served without any reviews. Raises like `served_version`."""
     return _default(run, identity_id, _NO_DECISIONS)
 
 
 def _training_base(run: str, identity_id: str) -> AdapterRef | None:
-    """Return the version that a further training continues and must beat. Raises like `served`.
+    """Return the version that a further training continues and must beat. Raises like `served_version`.
 
     It may be pending. It is a rejected one only if no approved version can take its place.
     """
@@ -232,7 +239,7 @@ def _default(
     return next((ref for ref, _ in manifests if ref.version == version), None)
 
 
-def check_may_enter(run: str, name: str, owner: str, consent: str = "") -> str:
+def check_import_name(run: str, name: str, owner: str, consent: str = "") -> str:
     """Check that an imported adapter may be published under this name in a run.
 
     Args:
@@ -245,7 +252,7 @@ def check_may_enter(run: str, name: str, owner: str, consent: str = "") -> str:
         AdapterError: The name belongs to another owner, or to a person who was deleted or has not consented.
         StorageError: The run cannot be read.
     """
-    name = spelled(run, name)
+    name = canonical_id(run, name)
     owners = {str(read_manifest(ref.location).get("owner")) for ref in list_versions(run, name)}
     if owners - {owner}:
         raise AdapterError(
@@ -304,8 +311,8 @@ def set_alias(
             f"alias {alias}: a canary share of {canary_share:g} is invalid with canary {canary_version or 'none'}",
             "give a canary version together with a share above 0 and at most 1",
         )
-    identity_id = spelled(run, identity_id)
-    versions = whole_versions(listing(run, identity_id).get(identity_id, {}))
+    identity_id = canonical_id(run, identity_id)
+    versions = complete_versions(list_adapter_files(run, identity_id).get(identity_id, {}))
     for required in (version, canary_version) if canary_version else (version,):
         if required not in versions:
             raise AdapterError(f"{identity_id} has no adapter {required!r}", f"it has: {', '.join(versions) or 'none'}")
@@ -328,7 +335,7 @@ def rollback(run: str, identity_id: str, alias: str) -> Alias:
     Raises:
         AdapterError: The alias does not exist or has no earlier version.
     """
-    identity_id = spelled(run, identity_id)
+    identity_id = canonical_id(run, identity_id)
     table = aliases(run, identity_id)
     if alias not in table:
         available = ", ".join(sorted(table)) or "none"
@@ -356,9 +363,9 @@ def delete(run: str, identity_id: str, version: str | None = None) -> list[str]:
         AdapterError: The adapter does not exist, or `version` is given and an alias still points to it.
         StorageError: A file cannot be removed.
     """
-    identity_id = spelled(run, identity_id)
+    identity_id = canonical_id(run, identity_id)
     folder = folder_of(run, identity_id)
-    listed = listing(run, identity_id).get(identity_id, {})
+    listed = list_adapter_files(run, identity_id).get(identity_id, {})
     files = [name for name in listed if not _decisions.parse_name(name)]
     if not files:
         raise AdapterError(f"run {run} has no adapter of {identity_id}", "`magicid adapters list` shows those it has")

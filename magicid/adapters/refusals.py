@@ -14,7 +14,7 @@ from magicid.storage.locations import _as_argument
 _THREADS = 32  # An object store needs tens of milliseconds per manifest.
 
 
-def refused(run: str) -> dict[str, str]:
+def denied_identities(run: str) -> dict[str, str]:
     """Map each person who has a published adapter, but was deleted or has no consent, to the reason.
 
     Each adapter's manifest is read once.
@@ -22,9 +22,9 @@ def refused(run: str) -> dict[str, str]:
     Raises:
         StorageError: The adapters cannot be listed, or a manifest cannot be read.
     """
-    files = adapters.listing(run)
+    files = adapters.list_adapter_files(run)
     permissions = permission.read(run)
-    versions = [(person, version) for person in sorted(files) for version in adapters.whole_versions(files[person])]
+    versions = [(person, version) for person in sorted(files) for version in adapters.complete_versions(files[person])]
 
     def denial_reason(version_key: tuple[str, str]) -> str | None:
         try:

@@ -41,7 +41,7 @@ def push(run: str, adapter: str, to: str, *, public: bool = False) -> AdapterRef
         IdentityError: The person was deleted or has no consent.
         BackboneError, StorageError: The upload failed.
     """
-    ref = adapters.resolve(run, adapter)
+    ref = adapters.resolve_usable_version(run, adapter)
     manifest = adapters.verify(ref.location)
     permission.check(run, ref.identity_id, str(manifest.get("consent") or ""))
     if not manifest.get("class_word") and Run(run).has(identity_uri(ref.identity_id)):
@@ -101,7 +101,7 @@ def pull(source: str, run: str, *, name: str = "", owner: str = "") -> AdapterRe
     original_id = str(stored.get("identity_id") or name)  # a new name must not get around the person's withdrawal
     if denial := permission.read(run, only=[original_id]).why(original_id):
         raise AdapterError(denial.problem, denial.action)
-    name = adapters.check_may_enter(run, name, owner, manifest.consent)
+    name = adapters.check_import_name(run, name, owner, manifest.consent)
     return adapters.publish(run, name, weights, manifest)
 
 

@@ -281,7 +281,7 @@ def parse_manifest(data: bytes, location: str) -> dict[str, Any]:
     return manifest
 
 
-def listing(run: str, identity_id: str | None = None) -> dict[str, dict[str, str]]:
+def list_adapter_files(run: str, identity_id: str | None = None) -> dict[str, dict[str, str]]:
     """List the files under `adapters/` for one identity or for all. This lists storage once and opens no file.
 
     Returns:
@@ -305,10 +305,10 @@ def list_folders(run: str) -> list[str]:
     return storage.list_names(join(run, "adapters"))
 
 
-def whole_versions(files: dict[str, str]) -> list[str]:
+def complete_versions(files: dict[str, str]) -> list[str]:
     """Return the sorted names of the complete versions, which have both a weights file and a manifest.
 
-    `files` is one identity's entry in the result of `listing`.
+    `files` is one identity's entry in the result of `list_adapter_files`.
     """
     folders = {name.split("/")[0] for name in files if name.count("/") == 1}
     return sorted(v for v in folders if f"{v}/{MANIFEST_NAME}" in files and f"{v}/{WEIGHTS_NAME}" in files)
@@ -316,7 +316,7 @@ def whole_versions(files: dict[str, str]) -> list[str]:
 
 def list_identities(run: str) -> list[str]:
     """Return the sorted ids of the identities that have a published adapter."""
-    return sorted(identity_id for identity_id, files in listing(run).items() if whole_versions(files))
+    return sorted(identity_id for identity_id, files in list_adapter_files(run).items() if complete_versions(files))
 
 
 def list_versions(run: str, identity_id: str) -> list[AdapterRef]:
@@ -335,7 +335,7 @@ def list_manifests(run: str, identity_id: str) -> list[tuple[AdapterRef, dict[st
 
 def _manifests(run: str, identity_id: str) -> list[tuple[AdapterRef, dict[str, Any]]]:
     manifests = []
-    for version in whole_versions(listing(run, identity_id).get(identity_id, {})):
+    for version in complete_versions(list_adapter_files(run, identity_id).get(identity_id, {})):
         location = join(folder_of(run, identity_id), version)
         try:
             manifest = read_manifest(location)
@@ -350,11 +350,11 @@ def pushed_to(run: str, identity_id: str, version: str | None = None) -> list[st
 
     If `version` is given, only that version counts. Raises AdapterError or StorageError.
     """
-    folder = join(folder_of(run, spelled(run, identity_id)), *([version] if version else []))
+    folder = join(folder_of(run, canonical_id(run, identity_id)), *([version] if version else []))
     return sorted({target for file in storage.list_files(folder, PUSHED_NAME) for target in storage.read_json(file)})
 
 
-def spelled(run: str, identity_id: str) -> str:
+def canonical_id(run: str, identity_id: str) -> str:
     """Return an id with the capitalisation that the run uses, such as `ada` for `ADA`. Raises StorageError."""
     if ids.is_enrolled(identity_id):
         return ids.key(identity_id)

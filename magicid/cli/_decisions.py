@@ -86,7 +86,7 @@ def _describe_consequences(run: str) -> None:
 
     def has_usable_version(person: str) -> bool:
         with suppress(AdapterError):
-            return adapters.served(run, person) is not None
+            return adapters.served_version(run, person) is not None
         return False
 
     people = adapters.list_identities(run)
@@ -111,7 +111,7 @@ def _decide(run: str, names: list[str], state: State, reviewer: str, reason: str
     from magicid.utils.machine import _user_name
 
     def look_up(name: str) -> AdapterRef:
-        found = adapters.find(run, name)
+        found = adapters.look_up_version(run, name)
         adapter = found if "@" in name else _promoted(run, found.identity_id) or found
         _decisions.check_may_decide(run, adapter, state)
         return adapter
@@ -120,7 +120,7 @@ def _decide(run: str, names: list[str], state: State, reviewer: str, reason: str
         _decisions.decide(run, adapter, state, reviewer or _user_name(), reason)
         served = None
         with suppress(AdapterError):  # `magicid adapters list` reports damaged aliases.
-            served = adapters.served(run, adapter.identity_id)
+            served = adapters.served_version(run, adapter.identity_id)
         in_use = f"videos use {served.version}" if served else "no version is in use"
         return f"{adapter.identity_id}@{adapter.version} is {state}; {in_use}"
 

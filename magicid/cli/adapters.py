@@ -53,9 +53,9 @@ def list_adapters(run: str = RUN) -> None:
     The column `release` says whether a version is final, preview, held or pilot. The column `default` marks the version
     that the endpoint serves to requests that name no version. If the run has reviews, a column shows their decisions.
     """
-    from magicid.adapters import _decisions, listing, release_of
+    from magicid.adapters import _decisions, list_adapter_files, release_of
 
-    versions = published(run)
+    versions = list_adapter_folders(run)
     identities = {adapter.identity_id for adapter in versions}
     aliases = {identity_id: alias_names(run, identity_id) for identity_id in identities}
     served = {identity_id: _served_version(run, identity_id) for identity_id in identities}
@@ -73,7 +73,7 @@ def list_adapters(run: str = RUN) -> None:
     ]
     columns = dict(zip(["identity", "version", "created", "release", "default", "base", "aliases"], zip(*rows)))
     policy = _decisions.read_policy(run)
-    files = listing(run)
+    files = list_adapter_files(run)
     decisions = {name: _decisions.Decisions.from_listing(files.get(name, {}), policy) for name in identities}
     if policy.required or any(each.latest for each in decisions.values()):
         columns["decision"] = tuple(decisions[adapter.identity_id].state_of(adapter.version) for adapter in versions)
@@ -107,7 +107,7 @@ def show_adapter(run: str = RUN, adapter: str = _ADAPTER) -> None:
     from magicid.utils import ids
 
     identity_id, _, version = adapter.partition("@")
-    versions = published(run)
+    versions = list_adapter_folders(run)
     known_id = ids.known_as(identity_id, {a.identity_id for a in versions})
     matches = [a for a in versions if a.identity_id == known_id and a.version.startswith(version)]
     if not matches:
@@ -137,7 +137,7 @@ def verify_adapters(run: str = RUN) -> None:
 
     rows = []
     damaged = 0
-    for adapter in published(run):
+    for adapter in list_adapter_folders(run):
         try:
             adapters.verify(adapter.location)
             rows.append([adapter.identity_id, adapter.version, "intact", ""])
@@ -339,7 +339,7 @@ def add_adapter(
     typer.echo(f"{ref.identity_id}@{ref.version} was published in {run}")
 
 
-def published(run: str) -> list[Adapter]:
+def list_adapter_folders(run: str) -> list[Adapter]:
     """Return all adapter folders of a run, including damaged ones, sorted by identity and then by age.
 
     Raises:
@@ -394,7 +394,7 @@ def _served_version(run: str, identity_id: str) -> str | None:
     from magicid.errors import AdapterError
 
     try:
-        served = adapters.served(run, identity_id)
+        served = adapters.served_version(run, identity_id)
     except AdapterError:  # `magicid adapters list` reports the damage.
         return None
     return served.version if served else None

@@ -81,14 +81,14 @@ def _list_adapters(run: str) -> None:
     The process exits with code 1 if any adapter belongs to a person who has not consented or was deleted.
     """
     from magicid.adapters import refusals
-    from magicid.cli.adapters import published
+    from magicid.cli.adapters import list_adapter_folders
     from magicid.schema import Rejected
 
     columns = ("owner", "consent")
-    versions = published(run)
+    versions = list_adapter_folders(run)
     rows = [[a.identity_id, a.version, *(str(a.manifest.get(name) or "none") for name in columns)] for a in versions]
     show(["identity", "adapter", *columns], rows)
-    errors = refusals.errors(run, refusals.refused(run))
+    errors = refusals.errors(run, refusals.denied_identities(run))
     if errors:
         show_rejected([Rejected("identity", name, error.problem, error.action) for name, error in errors.items()])
         raise typer.Exit(1)
@@ -119,7 +119,7 @@ def check(
     settings = load_recipe(recipe_name, context)
     rows, rejected = _read_and_validate(location, settings)
     workers = min(workers or contact_sheet.default_workers(settings), len(rows) or 1)
-    checked = contact_sheet.look(rows, settings, workers)
+    checked = contact_sheet.check_photos(rows, settings, workers)
     people = list(track(checked, "photos", len(rows), console=Console(stderr=True), transient=True))
     prompt_warnings = run_prompts.file_warnings(settings)
     write_bytes(out, contact_sheet.page(people, rejected, settings.name, prompt_warnings).encode())

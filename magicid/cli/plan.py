@@ -80,7 +80,7 @@ def plan(
     rehearsed = rehearsal.measured_card(settings, rows) if source and source.name == "DEFAULT" else None
 
     def plan_for(card: cards.Card) -> Plan:
-        of_this_model = [local for local in local_gpus if cards.called(local.name) == card]
+        of_this_model = [local for local in local_gpus if cards.match_device_name(local.name) == card]
         card = replace(card, gib=planned_gib(settings, of_this_model) or card.gib)
         on_this_machine = _with_host_memory(settings, of_this_model)
         return rehearsal.with_measurements(planning.plan(on_this_machine, card, share, explicit), rows)

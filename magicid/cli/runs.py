@@ -61,7 +61,7 @@ def status(
     from magicid.operations.status import to_json
     from magicid.runs.directory import Run
 
-    not_consented = refusals.refused(run)  # read once, because it is too slow for every refresh of --watch
+    not_consented = refusals.denied_identities(run)  # read once, because it is too slow for every refresh of --watch
     latest: Status | None = None
 
     def read() -> Status:

@@ -48,8 +48,8 @@ def _file_names(recipe: Recipe) -> list[str]:
         raise BackboneError(f"fast mode's LoRA (fast.lora) cannot be used: {error.problem}", action) from error
 
 
-def pinned(recipe: Recipe) -> Recipe:
-    """Return the recipe of a run with the hash of its LoRA in `fast.sha256`, if the run generates fast clips.
+def pin_lora_hash(recipe: Recipe) -> Recipe:
+    """Return the recipe of a run with the hash of its distillation LoRA in `fast.sha256`, if it makes fast clips.
 
     The ids of fast clips then depend on the LoRA's content, and the run cannot resume with another LoRA.
 

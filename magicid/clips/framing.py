@@ -28,7 +28,7 @@ _BESIDE = 0.3
 
 
 @dataclass(frozen=True)
-class Framed:
+class FramedPhoto:
     """A photo that was cropped and resized for training.
 
     Attributes:
@@ -83,7 +83,7 @@ def clip_size(photo_height: int, photo_width: int, height: int, width: int, step
 
 def frame(
     pixels_HWC: NDArray[np.uint8], face_box: NDArray[np.float32], height: int, width: int, step: int = 16
-) -> Framed:
+) -> FramedPhoto:
     """Crop a photo around the head, and downscale it if it is too large, to prepare it for training.
 
     Training repeats the photo as a clip. `clip_size` chooses that clip's size, and the crop gets its aspect ratio.
@@ -100,7 +100,7 @@ def frame(
     box = (columns.start, rows.start, columns.stop, rows.stop)
     left_out = 1 - kept.shape[0] * kept.shape[1] / (photo_height * photo_width)
     scale = clip_height / kept.shape[0]
-    return Framed(_downscaled(kept, clip_height, clip_width), left_out, head_is_whole, scale, box)
+    return FramedPhoto(_downscaled(kept, clip_height, clip_width), left_out, head_is_whole, scale, box)
 
 
 def crop_around_head(

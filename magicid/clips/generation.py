@@ -28,7 +28,7 @@ from magicid.clips.mp4 import Frames, decode_mp4, encode_mp4, inflate_photo
 from magicid.clips.prompts import NEUTRAL_PROMPT
 from magicid.clips.shared_clips import SharedClips
 from magicid.clips.wanted import frames_of, quality_of, sampling_steps, text_settings_sha256
-from magicid.errors import GenerationError, described
+from magicid.errors import GenerationError, error_message
 from magicid.models.backbones import PARTS, load_backbone
 from magicid.models.backbones.base import TextEmbeddings
 from magicid.models.out_of_memory import explain_out_of_memory
@@ -170,7 +170,7 @@ class Generator:
         assert failure is not None, "a clip has at least one attempt"
         if verdict is not Verdict.REPEAT:
             self._on_error(clip, failure)
-        problem = f"failed {attempts} times: {described(failure)}" if attempts else str(failure)
+        problem = f"failed {attempts} times: {error_message(failure)}" if attempts else str(failure)
         return dataclasses.replace(clip, attempts=attempts, error=problem)
 
     def _make(self, clip: Clip) -> Clip:

@@ -13,7 +13,7 @@ from magicid.evaluation.metrics.sample import Sample
 
 def dynamic_magnitude(frames: NDArray[np.uint8], fps: float, flow: motion.Flow | None = None) -> float:
     """Return the column `dynamic_magnitude` of `MotionMetrics` for one clip."""
-    thinned = motion.checked_frames(motion.thinned(frames, fps), least=2)
+    thinned = motion.checked_frames(motion.subsample_frames(frames, fps), least=2)
     magnitudes = motion.top_magnitudes((flow or motion.dis_flow)(thinned))
     return float(magnitudes.mean()) * motion.REFERENCE_SIDE / min(frames.shape[1:3])
 

@@ -34,7 +34,9 @@ def size(source: Source) -> int:
     if source.file:
         return packs.size(source.url)
     snapshots = (
-        [hub.look(source.repository)] if source.repository else [hub.look_at_file(file) for file in source.hub_files]
+        [hub.list_model_files(source.repository)]
+        if source.repository
+        else [hub.look_at_file(file) for file in source.hub_files]
     )
     return sum(sum(snapshot.sizes.values()) for snapshot in snapshots)
 

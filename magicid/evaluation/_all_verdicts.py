@@ -71,7 +71,7 @@ def export(run: Run, *, all_versions: bool = False) -> list[dict[str, Any]]:
             decisions = _decisions.read(run.location, name, policy)
             manifests = {ref.version: manifest for ref, manifest in adapters.list_manifests(run.location, name)}
             with suppress(AdapterError):  # The verdict names damaged aliases.
-                served = adapters.served(run.location, name)
+                served = adapters.served_version(run.location, name)
         others = [assessor.assess(name, version) for version in manifests if all_versions and version != last.version]
         unpublished = {"owner": record.owner} if (record := assessor.records.get(name)) else {}
         return [

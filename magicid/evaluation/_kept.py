@@ -33,7 +33,7 @@ class KeptShare:
 def kept(rows: Sequence[MetricRow], base_rows: Sequence[MetricRow], *metrics: str) -> KeptShare | None:
     """Compare clips of the same prompts and seeds in the first of `metrics` that they have, or return None."""
     for metric in metrics:
-        own, base = np.reshape([values for _, _, values in results.matched([rows, base_rows], [metric])], (-1, 2)).T
+        own, base = np.reshape([values for _, _, values in results.match_clips([rows, base_rows], [metric])], (-1, 2)).T
         if (total := math.fsum(base)) > 0:
             share = math.fsum(own) / total
             spread = float(np.std(own - share * base, ddof=1)) if len(own) > 1 else math.inf

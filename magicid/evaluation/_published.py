@@ -88,7 +88,7 @@ def _clips_by_place(rows: Iterable[MetricRow], *, from_run: bool) -> dict[tuple[
         "setting",
         *(() if from_run else ("prompt", "seed", "frames", "step", "train_seed")),
     )
-    groups = results.grouped((row for row in rows if row.method not in ("base", "renderer")), fields)
+    groups = results.group_rows((row for row in rows if row.method not in ("base", "renderer")), fields)
     return {place: min(row.clip_id for row in own) for place, own in groups.items()}
 
 
@@ -105,7 +105,7 @@ def _of_run(run: Run) -> RowsWithNotes:
     trained = set(adapters.list_identities(run.location))
     records = ledger.read(run)
     is_only_in_versions = trained and not storage.list_files(run.path("evaluation"))  # As after a restore.
-    stored = {} if is_only_in_versions else results.grouped(results.read([run.location]), ["identity_id"])
+    stored = {} if is_only_in_versions else results.group_rows(results.read([run.location]), ["identity_id"])
     names = sorted({*(name for (name,) in stored), *trained})
 
     def read_person(name: str) -> _Person:

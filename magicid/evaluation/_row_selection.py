@@ -15,7 +15,7 @@ def by_step(rows: Sequence[MetricRow]) -> dict[int, list[MetricRow]]:
     People train for different numbers of steps, and points of different people would not be comparable. A step before
     someone's first adapter therefore has no point.
     """
-    people = [results.grouped(own, ["step"]) for own in results.grouped(rows, ["identity_id"]).values()]
+    people = [results.group_rows(own, ["step"]) for own in results.group_rows(rows, ["identity_id"]).values()]
     return {
         step: [row for own in people for row in own[max(key for key in own if key <= (step,))]]
         for step in sorted({row.step for row in rows})
@@ -38,5 +38,5 @@ def seeds_after_a_stop(rows: Sequence[MetricRow]) -> set[int]:
     """
     trained = [row for row in results._without_checkpoints(rows) if row.method in ("sft", "hpo")]
     seeds = sorted({row.seed for row in trained})
-    own_seeds = [{row.seed for row in own} for own in results.grouped(trained, ["identity_id", "method"]).values()]
+    own_seeds = [{row.seed for row in own} for own in results.group_rows(trained, ["identity_id", "method"]).values()]
     return next((set(seeds[count:]) for count in _STOPS if set(seeds[:count]) in own_seeds), set())

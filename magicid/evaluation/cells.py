@@ -10,12 +10,12 @@ from magicid.evaluation.names import method_name
 from magicid.schema import MetricRow
 
 
-def measured(rows: Sequence[MetricRow], names: Sequence[str]) -> list[str]:
+def measured_metrics(rows: Sequence[MetricRow], names: Sequence[str]) -> list[str]:
     """Return the metrics in `names` that have a value in at least one row."""
     return [name for name in names if any(getattr(row, name) is not None for row in rows)]
 
 
-def named(method: str, setting: str) -> str:
+def method_label(method: str, setting: str) -> str:
     """Return a method's label for tables, such as "HPO" or "HPO, hpo.beta=100".
 
     `setting` lists the recipe keys that were changed for this variant of the method, and may be empty.

@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from magicid.evaluation import headline, paper, results
 from magicid.evaluation._row_selection import steps_text
-from magicid.evaluation.cells import cell, measured, named, number
+from magicid.evaluation.cells import cell, measured_metrics, method_label, number
 from magicid.evaluation.intervals import difference, ratio
 from magicid.evaluation.names import MEASURES, MOTIONS, display_names, method_name
 from magicid.schema import MetricRow
@@ -35,13 +35,13 @@ def against_reconstruction(rows: Sequence[MetricRow], threshold: float | None) -
     relative to the base model. If `threshold` is set, it adds the fraction of clips whose face similarity exceeds the
     threshold. The result is an empty string if there is nothing to compare.
     """
-    by_person = results.grouped(headline.beyond(rows), _COMPARISON_FIELDS)
+    by_person = results.group_rows(headline.compare_with_baselines(rows), _COMPARISON_FIELDS)
     if not by_person:
         return ""
     usual_rows = results.of_usual_length(rows)
     curves = ("base", *headline.RECONSTRUCTION)
     hpo = [row for row in usual_rows if row.method in curves or (row.method, row.setting) == ("hpo", "")]
-    by_prompt = results.grouped(headline.beyond(hpo, "prompt"), _COMPARISON_FIELDS)
+    by_prompt = results.group_rows(headline.compare_with_baselines(hpo, "prompt"), _COMPARISON_FIELDS)
     last = results.last_by_method(rows)
     base = [row for row in usual_rows if row.method == "base"]
     motions = [MEASURES[name].name for name in MOTIONS]
@@ -57,7 +57,7 @@ def against_reconstruction(rows: Sequence[MetricRow], threshold: float | None) -
         method_rows = last[method, setting, step]
         cells = [cell(results.compare(method_rows, base, "action", ratio), 2)]
         cells += [cell(results.share_above(method_rows, "face_sim", threshold), 2)] if threshold is not None else []
-        labels = [named(method, setting), steps_text(method_rows), named(*curve)]
+        labels = [method_label(method, setting), steps_text(method_rows), method_label(*curve)]
         lines.append([*labels, clips, *_curve_cells(by_motion), *cells])
         if (method, setting) == ("hpo", ""):
             prompt_cells = _curve_cells(by_prompt[compared])
@@ -67,7 +67,7 @@ def against_reconstruction(rows: Sequence[MetricRow], threshold: float | None) -
     return f"## Comparison with self-reconstruction\n\n{table(headers, lines, left=3)}\n{_CURVE_NOTE}\n"
 
 
-def _curve_cells(by_motion: Sequence[headline.Beyond]) -> list[str]:
+def _curve_cells(by_motion: Sequence[headline.BaselineComparison]) -> list[str]:
     """Format the table cells that compare one method with a baseline trained on the photos alone.
 
     The motion ratios come first, followed by the face similarity gains. An asterisk means that the method lies outside
@@ -88,17 +88,17 @@ def minus_hpo(rows: Sequence[MetricRow]) -> str:
     last = results.last_by_method(rows)
     baseline = min((row.setting for row in rows if row.method == "hpo"), key=bool, default="")
     hpo = next((method_rows for key, method_rows in last.items() if key[:2] == ("hpo", baseline)), [])
-    measures = measured(hpo, DIFFERENCES)
+    measures = measured_metrics(hpo, DIFFERENCES)
     lines = []
     for (method, setting, _), method_rows in last.items():
         cells = _difference_cells(method_rows, hpo, measures) if method_rows is not hpo else []
         if cells:
-            lines.append([named(method, setting), steps_text(method_rows), *cells])
+            lines.append([method_label(method, setting), steps_text(method_rows), *cells])
     if not lines:
         return ""
     text = table(["method", "steps", "N", *display_names(measures)], lines)
     return (
-        f"## Paired differences from {named('hpo', baseline)}\n\n{text}\n"
+        f"## Paired differences from {method_label('hpo', baseline)}\n\n{text}\n"
         "Each value is the method minus HPO, over clips with the same person, prompt and seed. With several training "
         "runs, the training seed must also match. N is the number of clips that both methods have.\n"
     )
@@ -139,7 +139,7 @@ def beside_paper(rows: Sequence[MetricRow], reference: Sequence[MetricRow]) -> s
     }
     if not any(row.method(by_method) for paper_table in paper.TABLES for row in paper_table.rows):
         return ""
-    measures = measured([row for members in by_method.values() for row in members], results.MEASURES)
+    measures = measured_metrics([row for members in by_method.values() for row in members], results.MEASURES)
 
     def format_cell(method: str, measure: str) -> str:
         if measure == paper.FVD:

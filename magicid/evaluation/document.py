@@ -10,7 +10,7 @@ from typing import Any
 from magicid import storage
 from magicid.evaluation import comparisons, figures, results
 from magicid.evaluation._row_selection import by_step, steps_text
-from magicid.evaluation.cells import cell, measured, named, number
+from magicid.evaluation.cells import cell, measured_metrics, method_label, number
 from magicid.evaluation.intervals import LEVEL
 from magicid.evaluation.metrics.video import LEAST_CLIPS
 from magicid.evaluation.names import MEASURES, display_names
@@ -95,7 +95,7 @@ def to_json(rows: Sequence[MetricRow], reference: Sequence[MetricRow] = ()) -> d
             "measures": {name: vars(estimate) if estimate else None for name, estimate in estimates.items()},
         }
 
-    methods = results.grouped(results.of_usual_length(rows), ["method", "setting"])
+    methods = results.group_rows(results.of_usual_length(rows), ["method", "setting"])
     return {
         "level": LEVEL,
         "conditions": conditions(rows),
@@ -125,7 +125,7 @@ def conditions(rows: Sequence[MetricRow]) -> dict[str, Any]:
 
 def _methods_table(rows: Sequence[MetricRow], reference: Sequence[MetricRow]) -> str:
     last = results.last_steps(rows)
-    measures = measured(last, results.MEASURES)
+    measures = measured_metrics(last, results.MEASURES)
     headers = [
         "method",
         "steps",
@@ -141,7 +141,7 @@ def _methods_table(rows: Sequence[MetricRow], reference: Sequence[MetricRow]) ->
             for measure in measures
         ]
         cells += [number(results.fvd(method_rows, reference), 1)] if reference else []
-        lines.append([named(method, setting), steps_text(method_rows), str(len(method_rows)), *cells])
+        lines.append([method_label(method, setting), steps_text(method_rows), str(len(method_rows)), *cells])
     counts = conditions(last)
     sizes = "; ".join(counts["sizes"])
     return (

@@ -21,7 +21,7 @@ from matplotlib.figure import Figure
 
 from magicid.evaluation import results
 from magicid.evaluation._row_selection import by_step
-from magicid.evaluation.cells import named
+from magicid.evaluation.cells import method_label
 from magicid.evaluation.headline import RECONSTRUCTION
 from magicid.evaluation.intervals import Interval
 from magicid.evaluation.names import MEASURES, MOTIONS, method_name, order
@@ -90,7 +90,7 @@ def _figures(rows: Sequence[MetricRow]) -> Iterator[tuple[str, Figure]]:
 def _with_label_in_method(row: MetricRow) -> MetricRow:
     """Give a labelled run curves of its own. Rows with `key=value` settings belong to the plots of sweeps instead."""
     is_label = row.setting and "=" not in row.setting
-    return replace(row, method=named(row.method, row.setting), setting="") if is_label else row
+    return replace(row, method=method_label(row.method, row.setting), setting="") if is_label else row
 
 
 def identity_against_motion(rows: Sequence[MetricRow], motion: str) -> Figure:
@@ -146,8 +146,8 @@ def face_sim_by_frames(rows: Sequence[MetricRow]) -> Figure:
     Only prompts and training runs that were measured at every length are included.
     """
     kept = []
-    for method_rows in results.grouped(rows, ["method", "identity_id"]).values():
-        lengths = results.grouped(method_rows, ["frames"])
+    for method_rows in results.group_rows(rows, ["method", "identity_id"]).values():
+        lengths = results.group_rows(method_rows, ["frames"])
         if len(lengths) == 1:
             continue
         step = min(max(row.step for row in part) for part in lengths.values())
@@ -157,7 +157,7 @@ def face_sim_by_frames(rows: Sequence[MetricRow]) -> Figure:
     figure = Figure(figsize=(6.4, 3.4))
     axes = figure.subplots()
     for method, colour in _method_colours(rows):
-        lengths = results.grouped((row for row in kept if row.method == method), ["frames"])
+        lengths = results.group_rows((row for row in kept if row.method == method), ["frames"])
         _plot_means(axes, {frames: part for (frames,), part in lengths.items()}, "face_sim", method, colour)
     axes.set(xlabel="frames", ylabel=MEASURES["face_sim"].with_unit, xticks=sorted({row.frames for row in kept}))
     figure.legend(loc="outside right upper")
@@ -279,7 +279,7 @@ def _method_colours(rows: Sequence[MetricRow]) -> list[tuple[str, str]]:
 
 def _varies(rows: Sequence[MetricRow], field: str) -> bool:
     """Return whether at least one method has rows with different values of the attribute `field`."""
-    methods = [method for method, _ in results.grouped(rows, ["method", field])]
+    methods = [method for method, _ in results.group_rows(rows, ["method", field])]
     return len(methods) > len(set(methods))
 
 

@@ -27,7 +27,7 @@ from numpy.typing import NDArray
 from magicid import schema, storage
 from magicid._faults import reading_input
 from magicid.clips.mp4 import read_clip
-from magicid.errors import GpuMemoryError, MagicIDError, StorageError, described
+from magicid.errors import GpuMemoryError, MagicIDError, StorageError, error_message
 from magicid.evaluation.metrics import COLUMNS, Metrics, Sample
 from magicid.rewards.identity import references_of
 from magicid.schema import MetricRow
@@ -105,7 +105,7 @@ def _from_line(folder: str, number: int, line: str, of_people: bool) -> ForeignC
         seed = _seed(row.get("seed", 0))
     except (ValueError, KeyError, TypeError) as error:
         raise StorageError(
-            f"{INDEX}, line {number}: {described(error)}",
+            f"{INDEX}, line {number}: {error_message(error)}",
             "each line needs file, identity and prompt, and may have a whole seed",
         ) from error
     return ForeignClip(storage.join(folder, file), person, prompt, seed)

@@ -33,7 +33,7 @@ Curve = tuple[str, str]
 
 
 @dataclass(frozen=True)
-class Beyond:
+class BaselineComparison:
     """How far a method's last checkpoint exceeds a baseline that trains on the photos alone.
 
     The baseline's checkpoints form a curve of motion against face similarity.
@@ -57,7 +57,7 @@ class Beyond:
     reached: tuple[bool, bool]
 
 
-def beyond(rows: Sequence[MetricRow], whole: str = "identity_id") -> list[Beyond]:
+def compare_with_baselines(rows: Sequence[MetricRow], whole: str = "identity_id") -> list[BaselineComparison]:
     """Compare the methods with each baseline that trains on the photos alone, for both motion metrics.
 
     Each comparison gives the motion ratio at equal face similarity, and the face similarity gain at equal motion.
@@ -70,20 +70,22 @@ def beyond(rows: Sequence[MetricRow], whole: str = "identity_id") -> list[Beyond
     rows = results.of_usual_length(rows)
     curves = {
         key: method_rows
-        for key, method_rows in results.grouped(rows, ["method", "setting"]).items()
+        for key, method_rows in results.group_rows(rows, ["method", "setting"]).items()
         if key[0] in RECONSTRUCTION
     }
     base = [row for row in rows if row.method == "base"]
     comparisons = []
     last = [row for row in results.last_steps(rows) if row.method not in (*RECONSTRUCTION, "base", "renderer")]
-    for (method, setting), method_rows in results.grouped(last, ["method", "setting"]).items():
+    for (method, setting), method_rows in results.group_rows(last, ["method", "setting"]).items():
         step = max(row.step for row in method_rows)
         for key, curve_rows in curves.items():
             checkpoints = [base, *by_step(curve_rows).values()]
             for measure in MOTIONS:
                 comparison = _compare_with_curve(method_rows, [part for part in checkpoints if part], measure, whole)
                 if comparison is not None:
-                    comparisons.append(Beyond(method, setting, step, (key[0], key[1]), measure, *comparison))
+                    comparisons.append(
+                        BaselineComparison(method, setting, step, (key[0], key[1]), measure, *comparison)
+                    )
     return comparisons
 
 
@@ -97,7 +99,7 @@ def _compare_with_curve(
             whether the method's face similarity and motion lie within the curve's range. The result is None if no clip
             was measured for the method and for every checkpoint.
     """
-    matched = results.matched([method_rows, *checkpoints], ["face_sim", measure], whole)
+    matched = results.match_clips([method_rows, *checkpoints], ["face_sim", measure], whole)
     if not matched:
         return None
     clusters, seeds, values = zip(*matched)

@@ -96,7 +96,7 @@ def _labelled(row: MetricRow, name: str) -> MetricRow:
 
 def _combined(rows: Iterable[MetricRow]) -> list[MetricRow]:
     """Remove the duplicate, validation and superseded rows, and check that the rest can be combined."""
-    same_clip = grouped(rows, ["identity_id", *BY, "train_seed", "clip_id"]).values()
+    same_clip = group_rows(rows, ["identity_id", *BY, "train_seed", "clip_id"]).values()
     distinct = [(_without_checkpoints(copies) or copies)[-1] for copies in same_clip]
     current = without_superseded([row for row in distinct if row.method != "validation"])
     _check_definitions(current)
@@ -112,7 +112,7 @@ def _check_definitions(rows: Sequence[MetricRow]) -> None:
     measured = [row for row in rows if row.face_sim is not None]
     if len({face_definition(row.definition) for row in measured}) < 2:
         return
-    for (method, *_), members in grouped(measured, BY).items():
+    for (method, *_), members in group_rows(measured, BY).items():
         if len({face_definition(row.definition) for row in members}) > 1:
             raise StorageError(
                 f"the results of {method!r} were measured with different values of rewards.definition",
@@ -173,7 +173,7 @@ def estimates(
     The groups are in order of first appearance. `seed` is the random seed of the bootstrap.
     """
     all_estimates = []
-    for group, members in grouped(rows, by).items():
+    for group, members in group_rows(rows, by).items():
         for measure in measures:
             interval = estimate(members, measure, seed=seed)
             count = interval.clips if interval else 0
@@ -181,7 +181,7 @@ def estimates(
     return all_estimates
 
 
-def grouped(rows: Iterable[T], by: Sequence[str]) -> dict[tuple[Any, ...], list[T]]:
+def group_rows(rows: Iterable[T], by: Sequence[str]) -> dict[tuple[Any, ...], list[T]]:
     """Group rows by the values of the fields `by`, in order of first appearance."""
     groups: dict[tuple[Any, ...], list[T]] = {}
     for row in rows:
@@ -208,10 +208,10 @@ def last_steps(rows: Sequence[MetricRow]) -> list[MetricRow]:
     checkpoints gets its latest one. Rows of clips with an unusual length are left out.
     """
     usual = of_usual_length(rows)
-    hpo = grouped((row for row in usual if row.method == "hpo"), ["identity_id"])
+    hpo = group_rows((row for row in usual if row.method == "hpo"), ["identity_id"])
     kept = []
-    for members in grouped(usual, ["method", "setting"]).values():
-        for person, own in grouped(_without_checkpoints(members) or members, ["identity_id"]).items():
+    for members in group_rows(usual, ["method", "setting"]).values():
+        for person, own in group_rows(_without_checkpoints(members) or members, ["identity_id"]).items():
             hpo_step = max(row.step for row in hpo.get(person, own))
             steps = {row.step for row in own}
             step = max([step for step in steps if step <= hpo_step] or steps)
@@ -225,10 +225,12 @@ def last_by_method(rows: Sequence[MetricRow]) -> dict[tuple[Any, ...], list[Metr
     The groups are in the order in which result tables list the methods.
     """
     ordered = sorted(last_steps(rows), key=lambda row: (order(row.method), row.setting))
-    return {(*key, max(row.step for row in own)): own for key, own in grouped(ordered, ["method", "setting"]).items()}
+    return {
+        (*key, max(row.step for row in own)): own for key, own in group_rows(ordered, ["method", "setting"]).items()
+    }
 
 
-def matched(
+def match_clips(
     methods: Sequence[Sequence[MetricRow]], measures: Sequence[str], whole: str = "identity_id"
 ) -> list[tuple[str, int, list[float]]]:
     """Match clips across methods by person, prompt, seed, frame count and training seed, for a paired comparison.
@@ -314,7 +316,7 @@ def compare(
 
     Pass another `statistic`, such as `ratio`, to combine the two means differently.
     """
-    matches = matched([first, second], [measure])
+    matches = match_clips([first, second], [measure])
     if not matches:
         return None
     people, trainings, values = zip(*matches)

@@ -23,7 +23,7 @@ SHOWN = ("face_sim", "dynamic_magnitude", "prompt_score")  # The terminal shows 
 
 def by_method(rows: Sequence[MetricRow]) -> dict[tuple[Any, ...], list[MetricRow]]:
     """Group rows by (identity, method). The groups are sorted by identity, then by the display order of the methods."""
-    return results.grouped(
+    return results.group_rows(
         sorted(rows, key=lambda row: (row.identity_id, order(row.method))), ["identity_id", "method"]
     )
 

@@ -55,7 +55,7 @@ def read_held_out(run: Run, identity_id: str, version: str = "") -> list[MetricR
     current = results.without_superseded([row for row in rows if row.method != "validation"])
     kept = [
         min(attempts, key=lambda row: (not (row.adapter_sha256 or "").startswith(version), row.error is not None))
-        for attempts in results.grouped(current, ["method", "prompt", "seed"]).values()
+        for attempts in results.group_rows(current, ["method", "prompt", "seed"]).values()
     ]
     return sorted(kept, key=lambda row: (row.seed, row.prompt))
 

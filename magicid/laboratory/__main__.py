@@ -11,7 +11,7 @@ from magicid.errors import RecipeError
 from magicid.laboratory._overrides import check_overrides
 from magicid.laboratory._verdicts import summary
 from magicid.laboratory.measuring import measuring
-from magicid.laboratory.methods import only
+from magicid.laboratory.methods import restrict_plan
 from magicid.laboratory.plans import PLANS
 from magicid.laboratory.study import SEEDED, Study, clock
 from magicid.utils.devices import device_name
@@ -35,7 +35,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     folder = options.out / options.plan
     log = clock()
     try:
-        plan = only(PLANS[options.plan], options.methods, options.seeds)
+        plan = restrict_plan(PLANS[options.plan], options.methods, options.seeds)
     except ValueError as error:
         parser.error(f"the plan {options.plan} has no {error}")
     try:

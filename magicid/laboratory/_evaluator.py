@@ -13,8 +13,8 @@ from numpy.typing import NDArray
 from magicid.clips.steering import Steerer
 from magicid.laboratory._study_folder import STEERED, StudyFolder
 from magicid.laboratory.clips import Sampler
-from magicid.laboratory.people import StudySubject, acting
-from magicid.laboratory.rows import Asked
+from magicid.laboratory.people import StudySubject, render_true_clips
+from magicid.laboratory.rows import EvaluationClip
 from magicid.training.lora import LoraState
 
 
@@ -39,7 +39,7 @@ class Evaluator:
         """Evaluate the base model's clips and the ground-truth rendered clips for each person's held-out prompts."""
         frames = self.sampler.decode(self.sampler.sample(None, self.prompts, self.seeds))
         for person in subjects:
-            for method, clips in (("base", frames), ("renderer", acting(person, self.prompts, self.seeds))):
+            for method, clips in (("base", frames), ("renderer", render_true_clips(person, self.prompts, self.seeds))):
                 self.folder.rows.measure(method, "", 0, self._clips_to_evaluate(person, 0, clips), person.name)
 
     def evaluate_adapters(
@@ -73,9 +73,11 @@ class Evaluator:
         """
         self.folder.rows.collect(wait=self.device.type == "cpu")
 
-    def _clips_to_evaluate(self, person: StudySubject, train_seed: int, clips: NDArray[np.uint8]) -> list[Asked]:
+    def _clips_to_evaluate(
+        self, person: StudySubject, train_seed: int, clips: NDArray[np.uint8]
+    ) -> list[EvaluationClip]:
         """Attach the person, a prompt and a seed to each clip. Clip i gets the i-th held-out prompt and its seed."""
-        return [Asked(person, train_seed, *fields) for fields in zip(self.prompts, self.seeds, clips)]
+        return [EvaluationClip(person, train_seed, *fields) for fields in zip(self.prompts, self.seeds, clips)]
 
     @cached_property
     def _steerer(self) -> Steerer:

@@ -14,7 +14,7 @@ from magicid.laboratory._evaluator import Evaluator
 from magicid.laboratory._study_folder import StudyFolder, sft_setting
 from magicid.laboratory.clips import Sampler
 from magicid.laboratory.methods import TOKENS_COUNT, TOKENS_RATE, Plan
-from magicid.laboratory.people import StudySubject, acting
+from magicid.laboratory.people import StudySubject, render_true_clips
 from magicid.laboratory.repositories import Repositories, captions_of
 from magicid.laboratory.tokens import LearningTokens, first_tokens
 from magicid.laboratory.training import Examples, Say, Start, Trainer, stacked
@@ -121,7 +121,9 @@ class SftStage:
         prompts = [self.training_prompts[i % len(self.training_prompts)] for i in range(count)]
         first = self.recipe.repository.seed + TRUE_SEED + self.seed * count
         seeds = range(first, first + count)
-        clips = [self.sampler.backbone.encode_video(acting(person, prompts, seeds)) for person in self.people]
+        clips = [
+            self.sampler.backbone.encode_video(render_true_clips(person, prompts, seeds)) for person in self.people
+        ]
         self._train_sft("true_clips", [self._examples(latents, prompts) for latents in clips], at)
 
     def _train_sft(

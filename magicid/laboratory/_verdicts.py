@@ -71,9 +71,9 @@ def validation_problems(settings: Recipe, history: Sequence[Round]) -> list[Prob
 def summary(folder: Path) -> str:
     """Tabulate the verdicts in a study's folder, or return "" if it has none. Each training seed counts once."""
     stored = [Verdicts.read(file) for file in sorted(folder.glob(f"*{SUFFIX}"))]
-    clips = results.grouped(results.of_usual_length(results.read([str(folder)])), results.BY)
+    clips = results.group_rows(results.of_usual_length(results.read([str(folder)])), results.BY)
     lines = []
-    for (method, setting, step), seeds in results.grouped(stored, results.BY).items():
+    for (method, setting, step), seeds in results.group_rows(stored, results.BY).items():
         states = Counter(state for verdicts in seeds for state in verdicts.states)
         counts = [f"{states[State.READY]} of {states.total()}", *(str(states[state]) for state in _STATES)]
         traits = [results.estimate(clips.get((method, setting, step), []), column) for column in _TRAITS]

@@ -19,7 +19,7 @@ from magicid import recipe as recipes
 from magicid.clips.mp4 import inflate_photo
 from magicid.evaluation.intervals import hierarchical
 from magicid.evaluation.metrics import Metrics
-from magicid.laboratory.people import acting, heldout_prompts, people
+from magicid.laboratory.people import heldout_prompts, people, render_true_clips
 from magicid.models.backbones import load_backbone
 from magicid.recipe import Recipe
 from magicid.rewards.identity import IdentityReward
@@ -88,7 +88,7 @@ def measure(recipe: Recipe, count: int = 8, device: str = "cpu") -> list[Row]:
     for person_index, person in enumerate(people("test", count)):
         embeddings = faces.embed(person.photos)
         references.append(embeddings[~np.isnan(embeddings).any(1)])
-        moving.append(acting(person, prompts, seeds))
+        moving.append(render_true_clips(person, prompts, seeds))
         still.append(
             np.stack([inflate_photo(p, sampling.frames, sampling.height, sampling.width) for p in person.photos])
         )

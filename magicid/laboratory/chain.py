@@ -94,7 +94,7 @@ def measure(run: Run, device: str = "cpu") -> list[Chain]:
     steerer = Steerer(backbone)
     chains: list[Chain] = []
     for identity_id in sorted({*run.identity_ids()} & {*adapters.list_identities(run.location)}):
-        adapter = adapters.resolve(run.location, identity_id)
+        adapter = adapters.resolve_usable_version(run.location, identity_id)
         refusals.check(adapter.location)
         starts = FirstFrameLoader(recipe, run, identity_id)
         state = adapters.load(adapter.weights)

@@ -17,7 +17,7 @@ from magicid import recipe as recipes
 from magicid.errors import MagicIDError
 from magicid.evaluation import colour_check, head_colours
 from magicid.evaluation.head_colours import HAIR, SKIN, Floats, Pixels
-from magicid.laboratory.people import StudySubject, acting, heldout_prompts, people
+from magicid.laboratory.people import StudySubject, heldout_prompts, people, render_true_clips
 from magicid.models.locations import resolve
 from magicid.people.segmentation.masks import head_ellipse
 from magicid.recipe import Recipe
@@ -59,7 +59,7 @@ def clip_sets(recipe: Recipe, subjects: Sequence[StudySubject], adapters: dict[s
                 latents = sampler.sample({name: tensor[index] for name, tensor in stack.items()}, prompts, seeds)
                 yield ClipSet(source, person.name, sampler.decode(latents))
     for person in subjects:
-        yield ClipSet("rendered", person.name, acting(person, prompts, seeds))
+        yield ClipSet("rendered", person.name, render_true_clips(person, prompts, seeds))
 
 
 def measure(

@@ -41,7 +41,7 @@ Say = Callable[[str], None]
 
 
 @dataclass(frozen=True)
-class Asked:
+class LabelledPrompts:
     """A list of N prompts, with the action index (N,) and place index (N,) that each prompt names."""
 
     prompts: list[str]
@@ -66,7 +66,7 @@ class Line:
     reached: bool | None = None
 
 
-def ask(count: int) -> Asked:
+def build_prompts(count: int) -> LabelledPrompts:
     """Build `count` prompts that cycle through all (action, place) pairs, with random wordings and class words."""
     rng = np.random.default_rng(SEED)
     numbers = np.arange(count)
@@ -77,10 +77,10 @@ def ask(count: int) -> Asked:
         language.caption(int(a), int(p), class_word=language.CLASS_WORDS[word], variant=int(variant))
         for a, p, (word, variant) in zip(actions, places, words)
     ]
-    return Asked(prompts, actions, places)
+    return LabelledPrompts(prompts, actions, places)
 
 
-def make_clips(recipe: Recipe, asked: Asked, device: str, say: Say) -> Clips:
+def make_clips(recipe: Recipe, asked: LabelledPrompts, device: str, say: Say) -> Clips:
     """Create three clips per prompt, and return them keyed by source.
 
     The sources are the video model (`generated`), the ground-truth renderer (`renderer`), and the rendered clips after
@@ -278,7 +278,7 @@ def measure(recipe: Recipe, count: int, *, device: str = "cpu", sheet: Path | No
     Each source contributes `count` clips. The first table has one row per metric, and the second has one row per
     action. If `sheet` is set, an image with sample frames is saved to that path.
     """
-    asked = ask(count)
+    asked = build_prompts(count)
     clips = make_clips(recipe, asked, device, say)
     if sheet is not None:
         sheet.parent.mkdir(parents=True, exist_ok=True)

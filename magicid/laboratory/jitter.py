@@ -27,7 +27,7 @@ from magicid import recipe as recipes
 from magicid.clips.mp4 import inflate_photo, pan_photo
 from magicid.evaluation.intervals import hierarchical
 from magicid.evaluation.metrics import Metrics, Sample
-from magicid.laboratory.people import acting, heldout_prompts, people
+from magicid.laboratory.people import heldout_prompts, people, render_true_clips
 from magicid.models import locations
 from magicid.models.backbones import load_backbone
 from magicid.recipe import Recipe
@@ -54,7 +54,7 @@ class Row:
     owners: list[int]
 
 
-def shaken(frames: NDArray[np.uint8], rng: np.random.Generator, deviation: float = SHAKEN) -> NDArray[np.uint8]:
+def add_jitter(frames: NDArray[np.uint8], rng: np.random.Generator, deviation: float = SHAKEN) -> NDArray[np.uint8]:
     """Shift each frame of a clip (F, H, W, 3) by an independent Gaussian offset in pixels, repeating the edges."""
     offsets = rng.normal(0, deviation, (len(frames), 2))
     shifted = [
@@ -83,9 +83,9 @@ def measure(recipe: Recipe, count: int = 8, prompts: int = 20, device: str = "cp
     for person_index, person in enumerate(people("test", count)):
         rng = np.random.default_rng(person_index)
         still = [inflate_photo(photo, *size) for photo in person.photos]
-        add("the renderer's clips", list(acting(person, heldout, seeds)), person_index)
+        add("the renderer's clips", list(render_true_clips(person, heldout, seeds)), person_index)
         add("photos that wander", [pan_photo(p, *size, i) for i, p in enumerate(person.photos)], person_index)
-        add("photos that shake", [shaken(clip, rng) for clip in still], person_index)
+        add("photos that shake", [add_jitter(clip, rng) for clip in still], person_index)
         add("photos held still", still, person_index)
     return [Row(name, rewards(reward, np.stack(new_clips)), owners[name]) for name, new_clips in clips.items()]
 

@@ -23,7 +23,7 @@ from magicid.schema import ScoredClip
 
 Frames = NDArray[np.uint8]
 Video = tuple[Frames, int]  # A clip's frames (F, H, W, 3) and its frame rate.
-Kinds = Mapping[str, Sequence[str]]  # The kinds of clip that get each reward, from `registry.rewarded`.
+Kinds = Mapping[str, Sequence[str]]  # The result of `registry.clip_kinds_by_reward`.
 _BATCH = 16  # The number of clips per worker task.
 
 _rewards: dict[str, Reward] = {}

@@ -281,7 +281,7 @@ SMALL = Plan(
 )
 
 
-def only(plan: Plan, methods: Sequence[str] | None, seeds: Sequence[int] | None) -> Plan:
+def restrict_plan(plan: Plan, methods: Sequence[str] | None, seeds: Sequence[int] | None) -> Plan:
     """Restrict a plan to some of its methods and training seeds, so that the most important results can come first.
 
     Args:

@@ -63,7 +63,7 @@ def in_one_room(person: StudySubject) -> StudySubject:
     return replace(person, photos=photos, captions=(f"a {CLASS_WORD}",) * len(photos))
 
 
-def acting(person: StudySubject, prompts: Sequence[str], seeds: Sequence[int]) -> NDArray[np.uint8]:
+def render_true_clips(person: StudySubject, prompts: Sequence[str], seeds: Sequence[int]) -> NDArray[np.uint8]:
     """Render ground-truth clips (N, F, H, W, 3) of the person. Each prompt must name one action and one place."""
     actions, places = zip(*map(language.parse, prompts))
     return render_clips(np.repeat(person.look[None], len(prompts), 0), actions, places, seeds).frames

@@ -26,7 +26,7 @@ from magicid.models.backbones.pipeline import PipelineBackbone
 from magicid.recipe import STANDARD, Recipe
 from magicid.recipe.needed import rates_still_copies
 from magicid.rewards.built_in import OpticalFlow
-from magicid.rewards.registry import rewarded
+from magicid.rewards.registry import clip_kinds_by_reward
 from magicid.rewards.scoring import with_motion
 from magicid.runs.directory import Run
 from magicid.schema import Clip, Identity, ScoredClip
@@ -133,7 +133,7 @@ class Repositories:
 
     def _score(self, settings: Recipe, clips: Sequence[Clip]) -> list[ScoredClip]:
         """Generate and score those of the clips that are new, and return all of them with their raw rewards."""
-        kinds = rewarded(settings)
+        kinds = clip_kinds_by_reward(settings)
         definition = settings.rewards.definition
         rates_copies = rates_still_copies(settings.selection)
         scoring = {

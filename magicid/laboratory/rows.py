@@ -22,7 +22,7 @@ from magicid.schema import MetricRow
 
 
 @dataclasses.dataclass(frozen=True)
-class Asked:
+class EvaluationClip:
     """A clip to evaluate, with its person, training seed, prompt, sampling seed and uint8 frames (F, H, W, 3)."""
 
     person: StudySubject
@@ -68,7 +68,7 @@ class Rows:
         parts = (method, setting.replace(", ", "+").replace("=", "-"), f"{step:04d}", key or self.suffix)
         return self.folder / f"{'-'.join(part for part in parts if part)}.parquet"
 
-    def measure(self, method: str, setting: str, step: int, clips: Sequence[Asked], key: str = "") -> None:
+    def measure(self, method: str, setting: str, step: int, clips: Sequence[EvaluationClip], key: str = "") -> None:
         """Submit clips for evaluation in the background, unless their results file already exists.
 
         Call `collect` later to write the results.
@@ -104,7 +104,7 @@ class Rows:
         ]
         self._pending.append((file, rows, self._measuring.metrics(samples)))
 
-    def _sample(self, clip: Asked) -> Sample:
+    def _sample(self, clip: EvaluationClip) -> Sample:
         person = clip.person
         reference = self._references[clip.person.name]
         if callable(reference):

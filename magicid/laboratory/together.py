@@ -149,7 +149,7 @@ def _check_folder(out: Path, recipe: Recipe, stack: Stack) -> None:
 
 
 @dataclass(frozen=True)
-class Asked:
+class ClipRequest:
     """A clip to generate.
 
     Attributes:
@@ -173,7 +173,7 @@ class Asked:
         return f"{self.way}-{'-'.join(map(str, self.who))}-{self.seed}"
 
 
-def asked(recipe: Recipe, group: str, count: int, clips: int, ways: Sequence[str]) -> list[Asked]:
+def plan_clips(recipe: Recipe, group: str, count: int, clips: int, ways: Sequence[str]) -> list[ClipRequest]:
     """List the clips to generate for `count` people, each of whom is paired with the next person.
 
     Every pair gets `clips` clips in each of the sampling modes in `ways`. The clips cycle through the group's held-out
@@ -190,7 +190,7 @@ def asked(recipe: Recipe, group: str, count: int, clips: int, ways: Sequence[str
                 if way in _STRANGERS:
                     who = [None] * _STRANGERS[way]
                     who.insert(number % (len(who) + 1), left)
-                requests.append(Asked(way, tuple(who), *prompt_and_seed))
+                requests.append(ClipRequest(way, tuple(who), *prompt_and_seed))
     return requests
 
 
@@ -212,7 +212,7 @@ class Studio:
         reward_embeddings = [reward.embed(person.photos) for person in who]
         self.known = [photos[~np.isnan(photos).any(1)] for photos in reward_embeddings]
 
-    def make(self, clip: Asked) -> NDArray[np.uint8]:
+    def make(self, clip: ClipRequest) -> NDArray[np.uint8]:
         """Generate the clip's frames (F, H, W, 3). Raise PeopleNotFound if the sampler cannot locate all people."""
         states = {
             k: self.backbone.lora_state_dict({name: tensors[k] for name, tensors in self.stack.items()})
@@ -238,7 +238,7 @@ class Studio:
             latents = self.backbone.sample([clip.prompt], [clip.seed], people=places, steering=steering)
             return self.backbone.decode(latents)[0]
 
-    def measure(self, clip: Asked, frames: NDArray[np.uint8]) -> dict[str, float]:
+    def measure(self, clip: ClipRequest, frames: NDArray[np.uint8]) -> dict[str, float]:
         """Compute one clip's face similarity, face verification, motion and action metrics, keyed by name."""
         fps = self.recipe.sampling.fps
         width = self.recipe.sampling.width
@@ -253,7 +253,7 @@ class Studio:
             "action": float(np.mean([result["action"] for result in actions])),
         }
 
-    def _face_metrics(self, clip: Asked, found: Sequence[Sequence[Face]]) -> dict[str, float]:
+    def _face_metrics(self, clip: ClipRequest, found: Sequence[Sequence[Face]]) -> dict[str, float]:
         photos = [self.photos[k] for k in clip.named]
         width = self.recipe.sampling.width
         metrics = {
@@ -279,7 +279,7 @@ class Studio:
         }
 
 
-def rows(studio: Studio, clips: Sequence[Asked], out: Path) -> Iterator[dict[str, Any]]:
+def rows(studio: Studio, clips: Sequence[ClipRequest], out: Path) -> Iterator[dict[str, Any]]:
     """Yield the metrics of each clip, generating and evaluating the clip unless its metrics are already in `out`.
 
     New metrics are saved as a JSON file, together with a PNG preview of the clip.
@@ -299,11 +299,11 @@ def rows(studio: Studio, clips: Sequence[Asked], out: Path) -> Iterator[dict[str
         yield json.loads(file.read_text())
 
 
-def _preview_file(out: Path, clip: Asked) -> Path:
+def _preview_file(out: Path, clip: ClipRequest) -> Path:
     return out / "clips" / f"{clip.name}.png"
 
 
-def _preview(out: Path, clip: Asked) -> list[NDArray[np.uint8]]:
+def _preview(out: Path, clip: ClipRequest) -> list[NDArray[np.uint8]]:
     """Return a clip's stored frames at the height of the photos, which is twice their own."""
     strip = Image.open(_preview_file(out, clip))
     large = np.asarray(strip.resize((2 * strip.width, 2 * strip.height), Image.Resampling.BICUBIC))
@@ -330,7 +330,7 @@ def markdown(found: Sequence[dict[str, Any]]) -> str:
     return table(["", *(title for title, _ in MEASURED.values()), "clips", "rejected"], lines)
 
 
-def picture(clips: Sequence[Asked], who: Sequence[StudySubject], out: Path, gap: int = 6) -> Image.Image:
+def picture(clips: Sequence[ClipRequest], who: Sequence[StudySubject], out: Path, gap: int = 6) -> Image.Image:
     """Draw one row per pair of people: a photo of each, then frames of their first clip in each pictured mode.
 
     The modes are `together`, `stranger` and `whole_clip`, as far as `clips` has them. The last two show the pair's
@@ -340,7 +340,7 @@ def picture(clips: Sequence[Asked], who: Sequence[StudySubject], out: Path, gap:
         MagicIDError: `out` holds no clips for any row.
     """
     ways = [way for way in _PICTURED if way == "together" or any(clip.way == way for clip in clips)]
-    first_clips: dict[int, dict[str, Asked]] = {}
+    first_clips: dict[int, dict[str, ClipRequest]] = {}
     for clip in clips:
         if clip.way in ways and _preview_file(out, clip).exists():
             first_clips.setdefault(clip.named[0], {}).setdefault(clip.way, clip)
@@ -379,7 +379,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     subjects = people(options.group, options.people)
     torch.set_num_threads(1)
     following = recipe.hpo.steps if options.following is None else options.following
-    clips = asked(recipe, options.group, options.people, options.clips, options.ways)
+    clips = plan_clips(recipe, options.group, options.people, options.clips, options.ways)
     try:
         if options.adapters:
             stack = read_adapters(options.adapters, subjects)

@@ -11,7 +11,7 @@ from pathlib import Path, PurePosixPath
 from magicid import storage
 from magicid.models.download import cache, partial_copy, remote_hashes
 from magicid.models.download.sources import hub_id
-from magicid.models.inspection.files import broken, is_hidden
+from magicid.models.inspection.files import damaged_model_error, is_hidden
 from magicid.models.record import file_hashes
 
 _CONFIGURATIONS = ("config.json", "generation_config.json")
@@ -53,7 +53,7 @@ class Contents(ABC):
         try:
             return list(json.loads(self.read(index))["weight_map"].values())
         except (ValueError, KeyError, TypeError, AttributeError) as error:
-            raise broken(f"the model's {index} is damaged") from error
+            raise damaged_model_error(f"the model's {index} is damaged") from error
 
 
 @dataclass(frozen=True)
@@ -99,7 +99,7 @@ class RemoteContents(Contents):
         if repository := hub_id(self.location):
             from magicid.models.download import hub
 
-            return sorted(map(hub.converted_name, hub.look(repository).sizes))
+            return sorted(map(hub.converted_name, hub.list_model_files(repository).sizes))
         return sorted(cache.list_uploaded(self.location).sizes)
 
     def names(self, subfolder: str) -> list[str]:

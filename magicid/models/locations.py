@@ -22,7 +22,7 @@ from magicid.errors import BackboneError
 from magicid.models import fingerprint
 from magicid.models.contents import LocalContents, RemoteContents
 from magicid.models.download import cache, partial_copy, remote_hashes, sources
-from magicid.models.inspection.files import FETCH, broken, single_file_error
+from magicid.models.inspection.files import FETCH, damaged_model_error, single_file_error
 from magicid.models.record import file_hashes
 from magicid.recipe import Recipe
 from magicid.storage import public_name
@@ -153,5 +153,5 @@ def hashes_of_files(location: str, names: list[str]) -> list[str]:
     else:
         hashes = file_hashes(resolve(location), names)
     if missing := [name for name in names if name not in hashes]:
-        raise broken(f"a download of {public_name(location)} would not include {missing[0]}")
+        raise damaged_model_error(f"a download of {public_name(location)} would not include {missing[0]}")
     return [hashes[name] for name in names]

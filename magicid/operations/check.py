@@ -153,7 +153,7 @@ def _check_location(key: str, location: str, kind: str) -> str:
     if repository := sources.hub_id(location):
         from magicid.models.download import hub
 
-        hub.check_kind(key, hub.look(repository), kind)
+        hub.check_kind(key, hub.list_model_files(repository), kind)
     else:
         require(location)
         check_model(key, location, kind)

@@ -1,7 +1,8 @@
-"""Lets a further version keep a person's SFT adapter and clips, if only the settings of later stages have changed.
+"""Prepares a retraining that reuses a person's SFT adapter and clips, and repeats only HPO.
 
-A clip's id contains its adapter's hash, so no stored clip can be mistaken for another adapter's. Pairs, checkpoints and
-validation choices are stored under fixed names instead, and have to be removed.
+This is possible if the new recipe has the same SFT settings. A job skips every stage whose results are stored, so the
+previous HPO results must be removed first: pairs, checkpoints and validation choices have fixed file names. Clips can
+stay, because a clip's id contains the hash of the adapter that generated it.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ def remove_hpo_results(run: Run, identity_id: str) -> None:
     }
     kept_clips = {row.clip_id for rows in kept_metrics.values() for row in rows}
     kept_clips |= {row.clip_id for row in run.read_parts(f"scored/{identity_id}", Clip)}
-    # Earlier versions stored clips under their ids alone. Without the checkpoints, a deletion could not find them.
+    # Earlier releases stored clips under their ids alone. Without the checkpoints, a deletion could not find them.
     names = files_named_by(run, traces_of(run, identity_id) - kept_clips)
     names += own_entries(run, identity_id, layout.TABLE_FOLDERS)
     names += [f"training/{identity_id}/{hpo_folder(number)}" for number in run.hpo_rounds(identity_id)]
@@ -51,7 +52,11 @@ def remove_hpo_results(run: Run, identity_id: str) -> None:
 def remove_incomplete_scores(run: Run, recipe: Recipe, identity_id: str) -> None:
     """Remove the scores that lack a still copy's prompt or extra rewards, if the person's recipe needs them.
 
-    The job then scores the stored clips again. It notices a missing still copy by itself. Raises StorageError.
+    A still copy repeats a clip's first frame, and is the loser of a pair. The job scores a clip again if its row is
+    removed here. Rows without a still copy stay, because the job already treats them as unfinished.
+
+    Raises:
+        StorageError: The scores could not be read or rewritten.
     """
     if not (needs_still(recipe.selection) and rates_still_copies(recipe.selection)):
         return

@@ -182,8 +182,8 @@ def read(
 
     Args:
         now: the current time in Unix seconds. None reads the clock.
-        not_consented: maps each identity whose adapters may not be used to the reason, as `refusals.refused` returns
-            it. With None, the status reports nothing about consent.
+        not_consented: maps each identity whose adapters may not be used to the reason, as
+            `refusals.denied_identities` does. With None, the status reports nothing about consent.
         earlier: the run's previous status, whose verdicts are reused for up to a minute.
 
     Raises:

@@ -54,7 +54,7 @@ def generate_video(
         raise MagicIDError(f"there is no quality {quality!r}", f"give {STANDARD} or {FAST}")
     if people is not None:
         _check_people(people, identity, photo, continue_video)
-    places = [None if name is None else adapters.resolve(run, name) for name in people or [identity]]
+    places = [None if name is None else adapters.resolve_usable_version(run, name) for name in people or [identity]]
     named = [adapter for adapter in places if adapter]
     for adapter in named:
         refusals.check(adapter.location)

@@ -22,7 +22,7 @@ from magicid.errors import (
     ManifestError,
     RecipeError,
     TooFewUsablePhotos,
-    described,
+    error_message,
 )
 from magicid.models.backbones.prompt_length import prompt_length
 from magicid.people.captioning._unused_captions import unused_caption_warning
@@ -35,7 +35,7 @@ from magicid.people.originals import row_sha256
 from magicid.people.privacy.permission import check_consent
 from magicid.people.segmentation.masking import store_masks
 from magicid.recipe import Recipe
-from magicid.rewards.registry import rewarded
+from magicid.rewards.registry import clip_kinds_by_reward
 from magicid.runs.directory import photo_uri
 from magicid.schema import Identity
 from magicid.storage import join, public_text, write_bytes
@@ -140,7 +140,9 @@ def _apply_overrides(row: ManifestRow, recipe: Recipe) -> Recipe:
         identity_recipe = recipe.for_identity(row.overrides)
     except RecipeError as error:
         raise IdentityError(f"{row.id}: {error.problem}", error.action) from error
-    if row.overrides and (missing := rewarded(identity_recipe).keys() - rewarded(recipe).keys()):
+    if row.overrides and (
+        missing := clip_kinds_by_reward(identity_recipe).keys() - clip_kinds_by_reward(recipe).keys()
+    ):
         raise IdentityError(
             f"{row.id}: its overrides need the reward {' and '.join(sorted(missing))}, which the run does not have",
             "remove the selection and hpo overrides, or start a run whose recipe uses that reward",
@@ -163,7 +165,7 @@ def _metric_references(photos: list[ChosenPhoto], faces: FaceReader | None) -> t
             else:
                 warnings.append(f"{photo.name} shows no face to the evaluation's recogniser")
         except Exception as error:
-            reason = public_text(described(error))
+            reason = public_text(error_message(error))
             warnings.append(f"{photo.name} cannot be read by the evaluation's recogniser: {reason}")
     return references, warnings
 

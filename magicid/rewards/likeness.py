@@ -32,7 +32,7 @@ MARGIN = FACE_MARGIN
 
 
 @dataclass(frozen=True)
-class Look:
+class FaceSample:
     """The faces of a clip that were selected for one comparison with a person.
 
     Attributes:
@@ -50,7 +50,7 @@ class Look:
 
 @dataclass(frozen=True)
 class DecodedFaces:
-    """The decoded pixels around the faces of a `Look`.
+    """The decoded pixels around the faces of a `FaceSample`.
 
     Attributes:
         pictures: the same window of N frames, as RGB (N, 3, H, W) from 0 to 255, with a gradient.
@@ -58,13 +58,13 @@ class DecodedFaces:
         corner: the position (x, y) of the window's top left pixel in the frame.
     """
 
-    look: Look
+    look: FaceSample
     pictures: Tensor
     frames: list[int]
     corner: NDArray[np.int64]
 
 
-def look(landmarks_F52: NDArray[np.float32], temporal: int, random: torch.Generator) -> Look:
+def sample_faces(landmarks_F52: NDArray[np.float32], temporal: int, random: torch.Generator) -> FaceSample:
     """Pick a random latent frame that shows a face, and return the faces of the video frames that it covers.
 
     Args:
@@ -78,7 +78,7 @@ def look(landmarks_F52: NDArray[np.float32], temporal: int, random: torch.Genera
     latent = int(candidates[int(torch.randint(len(candidates), (), generator=random))])
     frames = faces[latents == latent]
     offsets = tuple(int(frame) - latent * temporal - 1 for frame in frames)
-    return Look(latent, offsets, _jittered(landmarks_F52[frames], random), random)
+    return FaceSample(latent, offsets, _jittered(landmarks_F52[frames], random), random)
 
 
 def _frames_with_face(landmarks_F52: NDArray[np.float32]) -> NDArray[np.intp]:
@@ -132,7 +132,7 @@ class Likeness:
         self.recogniser = recogniser
         self.temporal, self.spatial = autoencoder.compression()
 
-    def look(self, clip_id: str, landmarks_F52: NDArray[np.float32], seed: int, number: int) -> Look | None:
+    def look(self, clip_id: str, landmarks_F52: NDArray[np.float32], seed: int, number: int) -> FaceSample | None:
         """Choose the faces of a clip that one training step compares with the person.
 
         The choice is random, but the same arguments always give the same result. `number` is how many times training
@@ -145,9 +145,9 @@ class Likeness:
         landmarks = self._affordable(landmarks_F52)
         if not len(_frames_with_face(landmarks)):
             return None
-        return look(landmarks, self.temporal, generator(seed, "face", clip_id, number))
+        return sample_faces(landmarks, self.temporal, generator(seed, "face", clip_id, number))
 
-    def look_through(self, landmarks_F52: NDArray[np.float32], random: torch.Generator) -> Look | None:
+    def look_through(self, landmarks_F52: NDArray[np.float32], random: torch.Generator) -> FaceSample | None:
         """Choose faces from across a clip for steering, by taking every third frame that shows a face.
 
         Later frames are dropped until the region to decode fits the pixel limit `FACE_PIXELS`.
@@ -160,7 +160,9 @@ class Likeness:
             frames.pop()
         if not frames:
             return None
-        return Look(self._latent_frame(frames[-1]), tuple(frames), _jittered(landmarks_F52[frames], random), random)
+        return FaceSample(
+            self._latent_frame(frames[-1]), tuple(frames), _jittered(landmarks_F52[frames], random), random
+        )
 
     def _latent_frame(self, frame: int) -> int:
         """Return the latent frame that holds a video frame. Latent frame 0 holds frame 0 alone."""
@@ -190,7 +192,7 @@ class Likeness:
             kept[chosen] = landmarks_F52[chosen]
         return kept
 
-    def __call__(self, clean_BCFHW: Tensor, looks: Sequence[Look], person_BD: Tensor) -> Tensor:
+    def __call__(self, clean_BCFHW: Tensor, looks: Sequence[FaceSample], person_BD: Tensor) -> Tensor:
         """Return, for each clip, the mean cosine similarity between its selected faces and its person.
 
         `clean_BCFHW` holds the clips' latents, `looks` the faces selected in each clip, and `person_BD` one unit face
@@ -198,7 +200,7 @@ class Likeness:
         """
         return self.similarity(self.decode(clean_BCFHW, looks), person_BD)
 
-    def decode(self, clean_BCFHW: Tensor, looks: Sequence[Look], with_hair: bool = False) -> list[DecodedFaces]:
+    def decode(self, clean_BCFHW: Tensor, looks: Sequence[FaceSample], with_hair: bool = False) -> list[DecodedFaces]:
         """Decode the latents around each clip's selected faces, from the first frame on because the VAEs are causal.
 
         Args:
@@ -233,7 +235,9 @@ class Likeness:
                 cosines[row] = (row_values @ person_BD[row]).mean()
         return torch.stack([cosines[row] for row in range(len(decoded))])
 
-    def _window(self, selected: Look, height: int, width: int, with_hair: bool = False) -> tuple[slice, slice, slice]:
+    def _window(
+        self, selected: FaceSample, height: int, width: int, with_hair: bool = False
+    ) -> tuple[slice, slice, slice]:
         """Return the frame, row and column slices of the latents that must be decoded to see the selected faces.
 
         The region is trimmed so that it decodes to at most `FACE_PIXELS` pixels.

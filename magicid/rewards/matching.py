@@ -88,7 +88,7 @@ def match_person(frames: Sequence[FrameFaces], references: NDArray[Any], duratio
     counted = substitutes | person
     excused = excused_frames(list(counted), len(frames), duration_s, last_seen=max(person))
     similarity = _similarity(frames, counted, references)
-    likeness = discounted(similarity, len(counted) / (len(frames) - excused))
+    likeness = scale_by_coverage(similarity, len(counted) / (len(frames) - excused))
     return Match(person, counted, is_certain, likeness, (len(person) + excused) / len(frames))
 
 
@@ -120,8 +120,8 @@ def excused_frames(seen: Sequence[int], count: int, duration_s: float | None, la
     return min(missing, fraction * count)
 
 
-def discounted(similarity: float, visible: float) -> float:
-    """Scale a cosine by the fraction of the clip that it covers. Absence never raises a negative cosine."""
+def scale_by_coverage(similarity: float, visible: float) -> float:
+    """Multiply a cosine similarity by the share of frames that show the face. A negative similarity is unchanged."""
     return min(similarity, similarity * visible)
 
 

@@ -20,7 +20,7 @@ from numpy.typing import ArrayLike, NDArray
 from torch import Tensor
 from torch.nn import functional as F
 
-from magicid.errors import RewardError, described
+from magicid.errors import RewardError, error_message
 from magicid.rewards.identity import IdentityReward
 
 Ints = list[int] | tuple[int, ...]
@@ -49,7 +49,7 @@ class Recogniser(torch.nn.Module):
         except RewardError:
             raise
         except Exception as error:
-            raise RewardError(f"torch cannot run {file}: {described(error)}", action) from error
+            raise RewardError(f"torch cannot run {file}: {error_message(error)}", action) from error
         if not difference < 0.01:
             raise RewardError(
                 f"{file} gives other embeddings in torch than in onnxruntime, by {difference:.1%}", action

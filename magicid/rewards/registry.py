@@ -48,7 +48,7 @@ def extra(recipe: Recipe) -> list[type[Reward]]:
     return [reward for reward in needed(recipe) if reward not in BUILT_IN]
 
 
-def rewarded(recipe: Recipe) -> dict[str, tuple[str, ...]]:
+def clip_kinds_by_reward(recipe: Recipe) -> dict[str, tuple[str, ...]]:
     """Map the name of each needed reward to the kinds of clip that it scores. Without HPO, no clip is scored."""
     return {reward.name: reward.kinds if recipe.hpo.steps else () for reward in needed(recipe)}
 

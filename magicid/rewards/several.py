@@ -12,7 +12,7 @@ from scipy.optimize import linear_sum_assignment
 
 from magicid.models.backbones.regions import follow
 from magicid.rewards.identity import Face
-from magicid.rewards.matching import FrameFaces, discounted, excused_frames, without_bystanders
+from magicid.rewards.matching import FrameFaces, excused_frames, scale_by_coverage, without_bystanders
 from magicid.schema import FRAME_DEFINITION, PERSON_DEFINITION
 
 
@@ -82,7 +82,7 @@ def likenesses(
         if definition != FRAME_DEFINITION:
             seen = np.flatnonzero(tracks[track] >= 0).tolist()
             excused = excused_frames(seen, len(frames), duration_s, last_seen=seen[-1])
-            right[person] = discounted(right[person], len(seen) / (len(frames) - excused))
+            right[person] = scale_by_coverage(right[person], len(seen) / (len(frames) - excused))
         if len(people) > 1:
             wrong[person] = np.delete(cosine[track], person).mean()
     all_seen = float(np.mean([len(boxes) >= len(people) for boxes in detections]))

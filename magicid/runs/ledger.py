@@ -25,7 +25,7 @@ from dataclasses import replace
 from typing import Any
 
 from magicid import schema, storage
-from magicid.errors import LeaseError, MagicIDError, StorageError, TooFewUsablePhotos, described
+from magicid.errors import LeaseError, MagicIDError, StorageError, TooFewUsablePhotos, error_message
 from magicid.runs import lifecycle
 from magicid.runs.directory import Run
 from magicid.runs.lifecycle import CANCELLED, DONE, FAILED, RUNNING, STATES, WAITING, Record
@@ -215,7 +215,7 @@ class Ledger:
             except StorageError as error:
                 self.problem = error
             except Exception as error:  # keep the thread alive, because later writes may succeed
-                self.problem = MagicIDError(described(error), "report this as a defect")
+                self.problem = MagicIDError(error_message(error), "report this as a defect")
 
     def _write_snapshot(self) -> None:
         with self._lock:

@@ -71,7 +71,7 @@ def exists(run: str, identity_id: str) -> bool:
     return read_if_present(_file(run, identity_id)) is not None
 
 
-def erased(run: str) -> set[str]:
+def deleted_id_hashes(run: str) -> set[str]:
     """Return the id hashes of all people who were deleted from a run. Raises StorageError."""
     names, _ = storage.list_folder(storage.join(run, TOMBSTONES))
     return {name.removesuffix(".json") for name in names if name.endswith(".json")}

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from magicid import recipe
-from magicid.errors import NonFiniteLossError, TrainingError, described
+from magicid.errors import NonFiniteLossError, TrainingError, error_message
 from magicid.models.backbones.base import TextEmbeddings, VideoBackbone, add_noise, velocity_target
 from magicid.recipe.hashing import Hash
 from magicid.training.checkpoint import Checkpoint, CheckpointStore, ReferenceErrors
@@ -200,7 +200,7 @@ def _make_picklable(error: Exception) -> Exception:
     try:
         pickle.loads(pickle.dumps(error))
     except Exception:
-        return TrainingError(described(error), "see the logs of the workers")
+        return TrainingError(error_message(error), "see the logs of the workers")
     return error
 
 

@@ -11,7 +11,7 @@ import pkgutil
 import re
 from dataclasses import dataclass
 
-from magicid.errors import BackboneError, MagicIDError, RewardError, described
+from magicid.errors import BackboneError, MagicIDError, RewardError, error_message
 
 _allowed: set[str] = set()
 
@@ -55,7 +55,7 @@ class ExtensionPoint:
             return pkgutil.resolve_name(path)
         except Exception as error:  # The module's own code may raise anything.
             raise self.error(
-                f"cannot import the {self.noun} {path}: {described(error)}",
+                f"cannot import the {self.noun} {path}: {error_message(error)}",
                 f"install its package on every node, or correct {self.key}",
             ) from error
 

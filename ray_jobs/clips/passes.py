@@ -22,12 +22,12 @@ from magicid.recipe import Recipe
 from magicid.runs._fault_rule import KnownFailures
 from magicid.runs.attempts import clip_key
 from magicid.runs.directory import Run, rows_folder
-from magicid.schema import CURVE_CLIP, EVALUATION_CLIP, Clip, Made, MetricRow, ScoredClip, from_row, to_row
+from magicid.schema import CURVE_CLIP, EVALUATION_CLIP, Clip, ClipSummary, MetricRow, ScoredClip, from_row, to_row
 from ray_jobs.clips import layout, stages, stored_prompts
 from ray_jobs.clips.layout import CLIPS_PER_BLOCK, block_size
 from ray_jobs.clips.overlap import CLIPS_AT_ONCE, overlaps
 from ray_jobs.clips.pause import PausableGroup, Pause, PausedError, StoppableStageGroup
-from ray_jobs.clips.rows import best, failure, is_measured
+from ray_jobs.clips.rows import deduplicate_rows, failure, is_measured
 from ray_jobs.runtime.cluster import WAITING_TRAINERS
 from ray_jobs.runtime.memory_fallback import MemoryFallback
 from ray_jobs.runtime.node_check import check_for
@@ -45,14 +45,14 @@ def generate_and_score(
     run: Run,
     job: str,
     wanted: Sequence[Clip],
-    on_stored: Callable[[list[Made]], None],
-    on_generated: Callable[[Sequence[Clip | Made]], None] = lambda _: None,
+    on_stored: Callable[[list[ClipSummary]], None],
+    on_generated: Callable[[Sequence[Clip | ClipSummary]], None] = lambda _: None,
     *,
     max_processes: int | None = None,
     is_wanted: Callable[[str], bool] = lambda _: True,
     idle_gpus: int = 0,
     fallback: MemoryFallback | None = None,
-) -> dict[Key, Made]:
+) -> dict[Key, ClipSummary]:
     """Generate and score the clips in `wanted`, and return a summary of each by (identity id, clip id).
 
     A clip that fails raises no error. Its summary holds the reason instead.
@@ -74,7 +74,7 @@ def generate_and_score(
     if not wanted:
         return {}
     needed_stages = stages.with_work(recipe, wanted)
-    if stored_prompts.are_stored(recipe, run, wanted):
+    if stored_prompts.has_prompt_embeddings(recipe, run, wanted):
         needed_stages[0] = stored_prompts.GenerateFromStoredPrompts
     phases = [
         replace(phase, max_processes=max_processes, idle_gpus=idle_gpus)
@@ -82,7 +82,7 @@ def generate_and_score(
     ]
 
     runner = _PhaseRunner(recipe, run, job, needed_stages[0], on_stored, on_generated, is_wanted, fallback)
-    results: dict[Key, Made] = runner.run_phases(phases, wanted)
+    results: dict[Key, ClipSummary] = runner.run_phases(phases, wanted)
     if any(runner.is_needed(clip) for clip in wanted if result_key(clip) not in results):
         raise PausedError
     return results
@@ -100,8 +100,8 @@ class _PhaseRunner:
     run: Run
     job: str
     generating_stage: type
-    on_stored: Callable[[list[Made]], None]
-    on_generated: Callable[[Sequence[Clip | Made]], None]
+    on_stored: Callable[[list[ClipSummary]], None]
+    on_generated: Callable[[Sequence[Clip | ClipSummary]], None]
     is_wanted: Callable[[str], bool]
     fallback: MemoryFallback | None
 
@@ -168,7 +168,7 @@ def _is_evaluation(clips: Sequence[Clip]) -> bool:
 def _stream_through_pools(phase: layout.Phase, run: Run, job: str, clips: Sequence[Clip]) -> Iterator[list[Any]]:
     """Run the clips through one phase's actor pools, and yield each block of results as it finishes.
 
-    The last phase stores the results and yields `Made` summaries. Earlier phases yield `ScoredClip` objects.
+    The last phase stores the results and yields `ClipSummary` objects. Earlier phases yield `ScoredClip` objects.
     """
     size = block_size(len(clips), phase.idle_gpus)
     main = phase.processes[0]  # Only this pool may use GPUs.
@@ -228,7 +228,7 @@ def _pool_sizes(phase: layout.Phase, process: layout.Process, wanted: int, clips
     return size, size
 
 
-def result_key(clip: Clip | Made) -> Key:
+def result_key(clip: Clip | ClipSummary) -> Key:
     """Return (identity id, clip id).
 
     The clip id alone is not unique, as a base-model clip is scored for many people.
@@ -236,23 +236,25 @@ def result_key(clip: Clip | Made) -> Key:
     return clip.identity_id, clip.clip_id
 
 
-def read_stored_results(run: Run, wanted: Sequence[Clip]) -> dict[Key, Made]:
+def read_stored_results(run: Run, wanted: Sequence[Clip]) -> dict[Key, ClipSummary]:
     """Return the summaries of those clips in `wanted` that are already generated, scored and stored.
 
     Clips that failed are omitted, so that they are retried.
     """
 
-    def read_folder(folder: str, clips: Sequence[Clip]) -> dict[Key, Made]:
+    def read_folder(folder: str, clips: Sequence[Clip]) -> dict[Key, ClipSummary]:
         row_class: type[ScoredClip | MetricRow] = MetricRow if is_measured(clips[0]) else ScoredClip
         rows = run.read_parts(folder, row_class, without=("embeddings", "other_embeddings", "video_features"))
-        succeeded = {clip_id: to_row(row) for clip_id, row in best(rows).items() if not failure(row)}
+        succeeded = {clip_id: to_row(row) for clip_id, row in deduplicate_rows(rows).items() if not failure(row)}
         stored = [clip for clip in clips if clip.clip_id in succeeded]
         # A clip that needs a still copy is complete only if it was stored with one.
         complete = [clip for clip in stored if not clip.still_uri or succeeded[clip.clip_id]["still_uri"]]
-        return {result_key(clip): from_row(Made, {**to_row(clip), **succeeded[clip.clip_id]}) for clip in complete}
+        return {
+            result_key(clip): from_row(ClipSummary, {**to_row(clip), **succeeded[clip.clip_id]}) for clip in complete
+        }
 
     folders = _group_by_folder(wanted)
-    results: dict[Key, Made] = {}
+    results: dict[Key, ClipSummary] = {}
     with ThreadPoolExecutor(READERS) as readers:
         for folder_results in readers.map(read_folder, folders, folders.values()):
             results.update(folder_results)

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 from magicid import schema
 from magicid.runs.directory import Run, rows_folder
-from magicid.schema import CURVE_CLIP, EVALUATION_CLIP, Clip, Made, MetricRow, ScoredClip, to_row
+from magicid.schema import CURVE_CLIP, EVALUATION_CLIP, Clip, ClipSummary, MetricRow, ScoredClip, to_row
 from magicid.storage import sha256_json
 
 Row = TypeVar("Row", bound=ScoredClip | MetricRow)
@@ -44,7 +44,7 @@ def failure(row: ScoredClip | MetricRow) -> str | None:
     return next(filter(None, errors), None)
 
 
-def best(rows: Iterable[Row]) -> dict[str, Row]:
+def deduplicate_rows(rows: Iterable[Row]) -> dict[str, Row]:
     """Choose one row for each clip id, from rows that may contain several attempts at the same clip.
 
     A successful row is preferred to a failed one. After that, a row is preferred if it also has the latents of the
@@ -56,12 +56,12 @@ def best(rows: Iterable[Row]) -> dict[str, Row]:
     return kept
 
 
-def block_name(clips: Sequence[Clip | Made]) -> str:
+def block_name(clips: Sequence[Clip | ClipSummary]) -> str:
     """Return a hash that identifies a set of clips, regardless of their order."""
     return sha256_json(sorted([clip.kind, clip.identity_id or "", clip.clip_id] for clip in clips))[:32]
 
 
-def keep(run: Run, clips: Sequence[ScoredClip]) -> list[Made]:
+def keep(run: Run, clips: Sequence[ScoredClip]) -> list[ClipSummary]:
     """Write the results of a block of clips to one Parquet file, and return a summary of each clip.
 
     All clips must belong in the same folder. Raises StorageError if the file cannot be written.
@@ -75,9 +75,9 @@ def keep(run: Run, clips: Sequence[ScoredClip]) -> list[Made]:
     return [_summary(clip) for clip in clips]
 
 
-def _summary(clip: ScoredClip) -> Made:
+def _summary(clip: ScoredClip) -> ClipSummary:
     row = _metrics(clip) if is_measured(clip) else clip
-    return schema.from_row(Made, {**to_row(clip), "error": row.error, "again": failure(row)})
+    return schema.from_row(ClipSummary, {**to_row(clip), "error": row.error, "again": failure(row)})
 
 
 def _metrics(clip: ScoredClip) -> MetricRow:

@@ -37,7 +37,7 @@ from magicid._faults import Rejection, reading_input, retry_outages
 from magicid.clips.model_lock import ModelLock
 from magicid.clips.mp4 import Frames, decode_mp4
 from magicid.clips.wanted import FAST_SUFFIX
-from magicid.errors import MagicIDError, RewardError, described
+from magicid.errors import MagicIDError, RewardError, error_message
 from magicid.models import out_of_memory
 from magicid.models.backbones import PARTS
 from magicid.recipe import Pool, Recipe
@@ -52,7 +52,7 @@ from magicid.runs.attempts import Attempts, clip_key
 from magicid.runs.directory import Run, identity_uri
 from magicid.schema import EVALUATION_CLIP, REWARD_NAMES, STATIC_CLIP, Clip, ScoredClip
 from ray_jobs.clips.overlap import Overlap, overlaps, own_stream
-from ray_jobs.clips.rows import MeasuredClip, best, is_measured, keep, metric_row
+from ray_jobs.clips.rows import MeasuredClip, deduplicate_rows, is_measured, keep, metric_row
 from ray_jobs.runtime import process_limits, worker_activity
 from ray_jobs.runtime.cluster import own_device
 from ray_jobs.runtime.imports import preload
@@ -170,7 +170,7 @@ class Scorer(ClipStage):
                 self.rule.succeeded(key)
             except Exception as error:
                 self.rule.failed(error, key, [clip.identity_id])
-                scored = self.failed(clip, described(error))
+                scored = self.failed(clip, error_message(error))
             yield dataclasses.replace(scored, seconds=seconds)
 
     def _read_and_score(self, clip: ScoredClip, seconds: dict[str, float]) -> ScoredClip:
@@ -259,7 +259,7 @@ class EncodePhotos(GenerateClips):
                         retry_outages(functools.partial(self.generator.store_prompt, prompt))
             except Exception as error:  # the person trains without stills
                 self.rule.raise_unless_items_fault(error)
-                _log.warning("%s: the stills' prompts could not be encoded: %s", identity_id, described(error))
+                _log.warning("%s: the stills' prompts could not be encoded: %s", identity_id, error_message(error))
         yield from super().process(clips)
 
 
@@ -278,7 +278,7 @@ class ScoreReward(Scorer):
     def concerns(cls, recipe: Recipe, clip: Clip) -> bool:
         if clip.kind == EVALUATION_CLIP and cls.pool not in REWARD_NAMES:  # No metric shows an extra reward's effect.
             return is_measured(clip)
-        return clip.kind in registry.rewarded(recipe).get(cls.pool, ())
+        return clip.kind in registry.clip_kinds_by_reward(recipe).get(cls.pool, ())
 
     def setup(self) -> None:
         threads = process_limits.thread_count(self.recipe.resources.threads)
@@ -296,7 +296,7 @@ class ScoreReward(Scorer):
 
     def _photo_clips(self, identity_id: str) -> list[ScoredClip]:
         rows = self.run.read_parts(f"scored/{identity_id}", ScoredClip, without=("embeddings", "other_embeddings"))
-        return [row for row in best(rows).values() if row.kind == STATIC_CLIP]
+        return [row for row in deduplicate_rows(rows).values() if row.kind == STATIC_CLIP]
 
     def _rates_still_copy(self, clip: Clip) -> bool:
         """Return whether the clip's still copy must be scored too, which a person's overrides may change."""

@@ -15,7 +15,7 @@ from magicid.recipe import Recipe
 from magicid.runs import charges, layout, ledger, lifecycle
 from magicid.runs.directory import Run
 from magicid.runs.ledger import Ledger
-from magicid.schema import Identity, Made, Rejected, to_row
+from magicid.schema import ClipSummary, Identity, Rejected, to_row
 from magicid.utils import ids
 from ray_jobs.monitoring.job_rows import JobRows
 from ray_jobs.monitoring.metrics import devices
@@ -127,7 +127,7 @@ class Accounts:
         if intervals := (before + seconds) // RECORDING_INTERVAL_S - before // RECORDING_INTERVAL_S:
             self._charge(identity_id, {stage: intervals * RECORDING_INTERVAL_S * self._devices[stage]})
 
-    def add_clips(self, made: Sequence[Made]) -> None:
+    def add_clips(self, made: Sequence[ClipSummary]) -> None:
         """Record the device-seconds and the generation attempts of finished clips."""
         costs: dict[str | None, Counter[str]] = {}
         for clip in made:
@@ -182,7 +182,7 @@ class Accounts:
             if remark not in reported:
                 self.display.say(f"{row.id}: {remark}", "yellow")
 
-    def reject_clips(self, failed: Iterable[Made]) -> None:
+    def reject_clips(self, failed: Iterable[ClipSummary]) -> None:
         """Record the clips that failed on every attempt. A shared clip is reported once, not once per identity."""
         for clip in failed:
             name = clip.identity_id

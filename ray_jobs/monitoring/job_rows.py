@@ -1,4 +1,6 @@
-"""Decides which progress rows a training job shows, and names them.
+"""Decides which rows a training job's progress display shows, and names them.
+
+A row is one line in the terminal or the job's log, such as "photo clips, 2 people: 9 of 11, about 1 s left".
 
 People who share a pool of workers share a row, because each person's remaining time depends on the others' clips. Each
 training has its own row. A large run shows only one row, for all its identities.
@@ -19,7 +21,7 @@ MAX_DETAILED_PEOPLE = 8  # runs with at most this many identities show their sta
 
 
 class TrainingRows:
-    """The rows of one wave's trainings, by identity id."""
+    """The rows of the people who are trained together (a wave), by identity id."""
 
     def __init__(self, rows: Mapping[str, Row]) -> None:
         self._rows = rows
@@ -66,7 +68,7 @@ class JobRows:
     def pool(
         self, stage: str, people: Sequence[str], total: int, *, gpus: float = 0.0, done: int = 0, hpo_round: int = 1
     ) -> AbstractContextManager[Row]:
-        """Return `Display.stage` for the photos or clips of these people."""
+        """Return a context that shows one row while an actor pool processes the photos or clips of these people."""
         name = _name(stage, people, hpo_round)
         return self._display.stage(name, total, gpus=gpus, done=done, is_visible=self._is_detailed())
 

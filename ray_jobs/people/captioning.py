@@ -12,7 +12,7 @@ from magicid.errors import BackboneError, GpuMemoryError, MagicIDError, RewardEr
 from magicid.models import out_of_memory
 from magicid.people.captioning import captions
 from magicid.recipe import Recipe
-from magicid.rewards.registry import rewarded
+from magicid.rewards.registry import clip_kinds_by_reward
 from magicid.runs._referee import referee
 from magicid.runs.attempts import Attempts
 from magicid.runs.directory import Run
@@ -36,7 +36,9 @@ def gpu_share(recipe: Recipe) -> float:
     The model is the prompt scorer's, so that scorer's share fits it. Without such a share, the generator's is used.
     """
     resources = recipe.resources
-    return (resources.semantics.gpus if "semantics" in rewarded(recipe) else 0.0) or resources.generator.gpus
+    return (
+        resources.semantics.gpus if "semantics" in clip_kinds_by_reward(recipe) else 0.0
+    ) or resources.generator.gpus
 
 
 def pool_size(recipe: Recipe, photos: int) -> int:

@@ -8,7 +8,7 @@ from contextlib import suppress
 import pyarrow as pa
 
 from magicid import storage
-from magicid.errors import IdentityError, MagicIDError, RecipeError, StorageError, described
+from magicid.errors import IdentityError, MagicIDError, RecipeError, StorageError, error_message
 from magicid.models.locations import resolve
 from magicid.operations._node_check import NodeError
 from magicid.people import identities
@@ -143,7 +143,9 @@ class PhotoChecker:
         except NodeError:
             raise
         except Exception as error:
-            problem = error if isinstance(error, MagicIDError) else IdentityError(described(error), "check its photos")
+            problem = (
+                error if isinstance(error, MagicIDError) else IdentityError(error_message(error), "check its photos")
+            )
             return pack_block([(row.id, problem)])
         return pack_block([(row.id, uncaptioned)])
 

@@ -13,7 +13,7 @@ from magicid.people import originals
 from magicid.people.lists.zipped_photos import expand_archives
 from magicid.people.manifests import ManifestRow
 from magicid.recipe import Recipe
-from magicid.rewards.registry import rewarded
+from magicid.rewards.registry import clip_kinds_by_reward
 from magicid.runs import lifecycle
 from magicid.runs.directory import Run, identity_uri
 from magicid.runs.ledger import Ledger
@@ -77,7 +77,7 @@ def _may_keep_sft(recipe: Recipe, run: Run, ledger: Ledger, row: ManifestRow) ->
     own_recipe = recipe.for_identity(row.overrides)
     return (
         sft_reuse.trains_same_sft(recipe.for_identity(stored), own_recipe)
-        and rewarded(own_recipe).keys() <= rewarded(recipe).keys()
+        and clip_kinds_by_reward(own_recipe).keys() <= clip_kinds_by_reward(recipe).keys()
         and is_as_begun(replace(row, overrides=stored), run, ledger)
     )
 

@@ -26,7 +26,7 @@ from ray_jobs.runtime.placement import count_placeable, wait_for_free_gpus
 from ray_jobs.scheduling import spreading
 from ray_jobs.training.token_groups import TokenParallelTrainers, can_place_now, fit_on_nodes
 from ray_jobs.training.trainers import IsWanted, OnEnd, OnProgress
-from ray_jobs.training.turns import Ended, Training, Turn
+from ray_jobs.training.turns import Training, TrainingOutcome, Turn
 
 PAUSE_S = 3600.0  # no token groups are tried for this long after one failed to start
 CLAIM_S = 5.0  # a pass has this long to take the GPUs that it was lent, which look idle until then
@@ -104,7 +104,7 @@ class IdleGpus:
         def progressed(turn: Turn) -> None:
             on_progress(replace(turn, slots=gpus))
 
-        def ended(name: str, outcome: Ended) -> None:
+        def ended(name: str, outcome: TrainingOutcome) -> None:
             outcome = replace(outcome, seconds=gpus * outcome.seconds)
             if outcome.error and self._is_wanted(name):
                 if not (outcome.tries or outcome.out_of_memory):

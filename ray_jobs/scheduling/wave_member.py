@@ -9,7 +9,7 @@ from magicid.adapters.revisions import Revision
 from magicid.clips.wanted import AdapterFile
 from magicid.people.manifests import ManifestRow
 from magicid.recipe import Recipe
-from magicid.schema import Candidate, Clip, Identity, Made
+from magicid.schema import Candidate, Clip, ClipSummary, Identity
 
 PROMOTION_CLIPS = 6  # the fewest validation clips per adapter that may decide which version is served
 
@@ -48,7 +48,7 @@ class WaveMember:
     identity: Identity
     recipe: Recipe
     revision: Revision = field(default_factory=Revision)
-    clips_by_stage: dict[str, list[Made]] = field(default_factory=dict)
+    clips_by_stage: dict[str, list[ClipSummary]] = field(default_factory=dict)
     trained: dict[str, AdapterFile] = field(default_factory=dict)
     candidates: dict[int, Checkpoint] = field(default_factory=dict)
     reference: AdapterFile | None = None

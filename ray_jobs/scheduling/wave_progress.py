@@ -6,13 +6,13 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 from contextlib import AbstractContextManager
 
-from magicid.schema import Clip, Made
+from magicid.schema import Clip, ClipSummary
 from ray_jobs.clips import passes
 from ray_jobs.monitoring.accounts import Accounts
 from ray_jobs.monitoring.job_rows import TrainingRows
 from ray_jobs.monitoring.progress import Row
 from ray_jobs.scheduling.wave_member import WaveMember
-from ray_jobs.training.turns import STOPPED, Ended, Training, Turn
+from ray_jobs.training.turns import STOPPED, Training, TrainingOutcome, Turn
 
 _ROUND_STAGES = ("trained clips", "validation clips")  # the clip stages that each HPO round repeats
 
@@ -50,7 +50,7 @@ class ClipProgress:
             self._stage, identity_ids, self._wanted.total(), gpus=gpus, done=self._done.total(), hpo_round=hpo_round
         )
 
-    def on_generated(self, bar: Row, block: Sequence[Clip | Made]) -> None:
+    def on_generated(self, bar: Row, block: Sequence[Clip | ClipSummary]) -> None:
         """Count a block of generated clips, which all have the same person."""
         bar.count({passes.result_key(clip): _failure_reason(clip) for clip in block})
         identity_id = block[0].identity_id
@@ -58,7 +58,7 @@ class ClipProgress:
             self._done[identity_id] += len(block)
             self._record(identity_id)
 
-    def on_stored(self, bar: Row, block: list[Made]) -> None:
+    def on_stored(self, bar: Row, block: list[ClipSummary]) -> None:
         """Charge a block's device time, and show the clips whose scoring has failed since they were counted."""
         bar.count({passes.result_key(clip): _failure_reason(clip) for clip in block})
         self._accounts.add_clips(block)
@@ -72,7 +72,7 @@ class TrainingProgress:
 
     def __init__(self, accounts: Accounts, stage: str, trainings: Sequence[Training], bars: TrainingRows) -> None:
         self.bars = bars
-        self.outcomes: dict[str, Ended] = {}
+        self.outcomes: dict[str, TrainingOutcome] = {}
         self._accounts = accounts
         self._stage = stage
         self._trainings = {training.identity_id: training for training in trainings}
@@ -95,7 +95,7 @@ class TrainingProgress:
         new_s = turn.seconds - recorded_s if turn.seconds >= recorded_s else turn.seconds  # A new trainer starts at 0.
         self._accounts.add_training_time(identity_id, self._stage, turn.slots * new_s)
 
-    def on_end(self, identity_id: str, outcome: Ended) -> None:
+    def on_end(self, identity_id: str, outcome: TrainingOutcome) -> None:
         """Record a training's final outcome."""
         self.outcomes[identity_id] = outcome
         self.bars.end(identity_id, outcome.error, was_cancelled=outcome.error == STOPPED)
@@ -105,6 +105,6 @@ class TrainingProgress:
             self._accounts.progress(identity_id, self._stage, steps, steps)
 
 
-def _failure_reason(clip: Clip | Made) -> str:
+def _failure_reason(clip: Clip | ClipSummary) -> str:
     """Return why a clip could not be generated or scored, or "" if it has not failed."""
-    return (clip.again if isinstance(clip, Made) else clip.error) or ""
+    return (clip.again if isinstance(clip, ClipSummary) else clip.error) or ""

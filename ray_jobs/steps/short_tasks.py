@@ -38,7 +38,7 @@ from magicid.runs.directory import (
     training_uri,
 )
 from magicid.schema import Candidate, FaceClip, MetricRow, Pair, Rejected, Retention, RewardRow, ScoredClip
-from ray_jobs.clips.rows import best
+from ray_jobs.clips.rows import deduplicate_rows
 
 CPUS = 0.1  # small, so that these tasks fit beside the actor pools on two cores
 
@@ -131,7 +131,9 @@ def is_worse(run: Run, identity_id: str, served: list[str], new: list[str], reci
 
 def _scored_rows(run: Run, identity_id: str) -> dict[str, ScoredClip]:
     """Return the scored clips of a person and of the base model, by id."""
-    return best(row for part in ("_shared", identity_id) for row in run.read_parts(f"scored/{part}", ScoredClip))
+    return deduplicate_rows(
+        row for part in ("_shared", identity_id) for row in run.read_parts(f"scored/{part}", ScoredClip)
+    )
 
 
 def _tolerances(recipe: Recipe | None) -> dict[str, float]:
@@ -241,7 +243,7 @@ def reward_changes(run: Run, identity_id: str, clip_ids: list[str]) -> list[str]
 
 
 def _metric_rows(run: Run, identity_id: str, clip_ids: list[str]) -> list[MetricRow]:
-    rows = best(run.read_parts(f"evaluation/{identity_id}", MetricRow, without=("video_features",)))
+    rows = deduplicate_rows(run.read_parts(f"evaluation/{identity_id}", MetricRow, without=("video_features",)))
     return [rows[clip_id] for clip_id in clip_ids if clip_id in rows]
 
 

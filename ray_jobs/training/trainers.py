@@ -41,7 +41,7 @@ from ray_jobs.runtime.supervisor import find_supervisor, log_faults, start_super
 from ray_jobs.runtime.tasks import start_task
 from ray_jobs.training.backend import arrow_storage, torch_config
 from ray_jobs.training.slots import at_once, can_stay, has_trainer_per_slot, per_worker
-from ray_jobs.training.turns import Ended, Training, Turn, Turns, View, slots_with_room
+from ray_jobs.training.turns import Training, TrainingOutcome, Turn, Turns, View, slots_with_room
 from ray_jobs.training.worker_loop import PROGRESS_INTERVAL_S, take_turns
 
 CONTROLLER_BYTES = 900 << 20  # memory of a Ray Train controller, in addition to its workers
@@ -50,7 +50,7 @@ PLACEMENT_RETRIES = 10  # one-minute waits for all its workers; after a lost nod
 EXIT_TIMEOUT_S = 120.0  # the longest wait for trainers to exit after the last training has ended
 
 OnProgress = Callable[[Turn], None]
-OnEnd = Callable[[str, Ended], None]
+OnEnd = Callable[[str, TrainingOutcome], None]
 IsWanted = Callable[[str], bool]
 
 

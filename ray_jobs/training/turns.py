@@ -75,12 +75,12 @@ class Turn:
 
 
 @dataclass(frozen=True)
-class Ended:
+class TrainingOutcome:
     """The outcome of a training. `error` is empty if the training produced an adapter.
 
     Attributes:
-        out_of_memory: whether it ended because a GPU ran out of memory. If `tries` is 0, that happened to another
-            training, and this one has not started.
+        out_of_memory: whether the training ended because a GPU ran out of memory. If `tries` is 0, another training
+            ran out of memory before this one started.
     """
 
     error: str
@@ -102,7 +102,7 @@ class View:
     """
 
     held: dict[str, Turn]
-    ended: dict[str, Ended]
+    ended: dict[str, TrainingOutcome]
     waiting: int
     problem: str
     started: int
@@ -129,7 +129,7 @@ class Turns:
         self._is_open = is_open
         self._problem = ""
         self._held: dict[str, Turn] = {}
-        self._ended: dict[str, Ended] = {}
+        self._ended: dict[str, TrainingOutcome] = {}
         self._starts: dict[str, int] = {}
         self._streaks: defaultdict[str, FailureStreak] = defaultdict(FailureStreak)
         self._stop: EveryItemFails | None = None
@@ -150,7 +150,7 @@ class Turns:
         """End these identities' waiting trainings now, and their running ones when the worker next reports a step."""
         for training in [training for training in self._waiting if training.identity_id in identity_ids]:
             self._waiting.remove(training)
-            self._ended[training.identity_id] = Ended(STOPPED, 0, 0.0)
+            self._ended[training.identity_id] = TrainingOutcome(STOPPED, 0, 0.0)
         for turn in self._held.values():
             turn.must_stop |= turn.training.identity_id in identity_ids
 
@@ -234,7 +234,7 @@ class Turns:
         """Mark the worker's current training as ended. An empty `error` means success; any other is a final failure."""
         if (turn := self._held.get(worker)) and turn.training.identity_id == identity_id:
             turn.charge()
-            self._ended[identity_id] = Ended(error, turn.tries, turn.seconds)
+            self._ended[identity_id] = TrainingOutcome(error, turn.tries, turn.seconds)
             del self._held[worker]
             if not error:
                 self._streaks[worker].reset()
@@ -262,7 +262,7 @@ class Turns:
     def fail_waiting(self, error: str) -> None:
         """End all trainings that have not started, because no worker is left."""
         while self._waiting:
-            self._ended[self._waiting.popleft().identity_id] = Ended(error, 0, 0.0)
+            self._ended[self._waiting.popleft().identity_id] = TrainingOutcome(error, 0, 0.0)
 
     @actor_method
     def report_broken_worker(self, problem: str) -> None:

@@ -14,7 +14,7 @@ from typing import Any
 import ray
 
 from magicid._faults import BrokenProcess, EveryItemFails, Failure, Fault, fault_of, retry_outages
-from magicid.errors import GpuMemoryError, MagicIDError, StorageError, described
+from magicid.errors import GpuMemoryError, MagicIDError, StorageError, error_message
 from magicid.runs._fault_rule import KnownFailures
 from magicid.runs._referee import Verdict
 from ray_jobs.runtime.cluster import own_device
@@ -87,7 +87,7 @@ def take_turns(config: dict[str, Any]) -> None:
                 ray.train.collective.barrier()
     except Exception as error:
         process.exit_if_broken(error)
-        ray.get(turns.report_broken_worker.remote(described(error)))
+        ray.get(turns.report_broken_worker.remote(error_message(error)))
         if distributed:  # the other ranks may be waiting for this one
             raise
         return
@@ -136,7 +136,7 @@ def take_turns(config: dict[str, Any]) -> None:
                 process.exit_if_broken(error)
             verdict = referee.judge(key, error)
             if verdict is Verdict.REPEAT:  # Ray Train restarts the slot on other GPUs, from the last checkpoint.
-                ray.get(turns.report_retryable_error.remote(name, training.identity_id, described(error)))
+                ray.get(turns.report_retryable_error.remote(name, training.identity_id, error_message(error)))
                 process.exit()
             referee.end(key)
             again = _report_error(turns, name, training, error, verdict, known_failures)
@@ -161,7 +161,7 @@ def _report_error(
     person = training.identity_id
     fault = fault_of(error)
     if isinstance(error, GpuMemoryError):
-        ray.get(turns.end_out_of_memory.remote(worker, person, described(error)))
+        ray.get(turns.end_out_of_memory.remote(worker, person, error_message(error)))
         return False
     failure = Failure.of(error, [person])
     if failure and known_failures and (fault is not Fault.ITEM or known_failures.add(training.uri())):
@@ -169,5 +169,5 @@ def _report_error(
         ray.get(turns.count_failure.remote(worker, replace(failure, people=frozenset([person]))))
     is_final = fault is Fault.ITEM and (isinstance(error, MagicIDError) or verdict is Verdict.CONFIRMED)
     report = turns.end if is_final else turns.report_retryable_error
-    ray.get(report.remote(worker, person, described(error)))
+    ray.get(report.remote(worker, person, error_message(error)))
     return not is_final

@@ -17,7 +17,7 @@ from magicid.people.manifests import ManifestRow
 from magicid.recipe import Recipe
 from magicid.runs.directory import Run
 from magicid.schema import MetricRow
-from ray_jobs.clips.rows import best
+from ray_jobs.clips.rows import deduplicate_rows
 from ray_jobs.customize import Driver
 from ray_jobs.runtime import job_models
 from ray_jobs.runtime.gpus import fit_to_cluster
@@ -32,7 +32,9 @@ class ModeJob(VariantJob):
     """Evaluates the `baseline` versions in the mode of its recipe, and leaves their own measurements as they are."""
 
     def _existing_version(self, row: ManifestRow) -> dict[str, Any]:
-        return adapters.read_manifest(adapters.find(self.run.location, f"{row.id}@{self._baseline[row.id]}").location)
+        return adapters.read_manifest(
+            adapters.look_up_version(self.run.location, f"{row.id}@{self._baseline[row.id]}").location
+        )
 
     def _stored_rows(self, person: WaveMember) -> list[MetricRow]:
         mode = self.recipe.evaluation.quality
@@ -63,7 +65,7 @@ def measure_missing_mode(driver: Driver, requested: Recipe, rows: Sequence[Manif
     if requests_gpus(requested):  # The LoRA needs memory too.
         unfitted = settings.model_copy(update={"memory": requested.memory, "resources": requested.resources})
         _, settings = fit_to_cluster(unfitted, driver.run, driver.explicit, driver.display.say)
-    settings = distillation.pinned(settings)
+    settings = distillation.pin_lora_hash(settings)
     outcome = Outcome(DEFAULT)
     with driver.display.for_variant(f"{mode} mode"):
         run_variant(
@@ -85,7 +87,7 @@ def _checking_models_of(settings: Recipe, run: Run) -> Run:
 
 
 def _move_measurements(mode: str, view: VariantRun, name: str, version: str) -> None:
-    rows = best(view.read_parts(f"evaluation/{name}", MetricRow))
+    rows = deduplicate_rows(view.read_parts(f"evaluation/{name}", MetricRow))
     for adapter in adapters.list_versions(view.location, name):
         if adapter.version == version:
             _measurements.store(Run(view.location), adapter, rows.values(), mode)

@@ -22,7 +22,7 @@ _FOLDER = "adapters"
 
 def list_files(run: str) -> set[str]:
     """Return the paths of the decisions in a run or its copy, relative to it."""
-    listed = adapters.listing(run).items()
+    listed = adapters.list_adapter_files(run).items()
     return {f"{_FOLDER}/{person}/{name}" for person, names in listed for name in names if _decisions.parse_name(name)}
 
 

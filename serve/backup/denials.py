@@ -41,7 +41,9 @@ _Copies = dict[str, str | bytes | None]
 def deleted_id_hashes(run_location: str) -> set[str]:
     """Return the id hashes of the people who have a tombstone in a run or its copy. Raises StorageError."""
     archived = (uri for uri in deleted_people_archive.unpack(run_location) if posixpath.dirname(uri) == TOMBSTONES)
-    return tombstones.erased(run_location) | {posixpath.basename(uri).removesuffix(".json") for uri in archived}
+    return tombstones.deleted_id_hashes(run_location) | {
+        posixpath.basename(uri).removesuffix(".json") for uri in archived
+    }
 
 
 def run_copies(backup: Backup, report: Callable[[str], None]) -> dict[str, Hashes]:
@@ -213,7 +215,7 @@ class Deletions:
 
     def __init__(self, run: str, copies: Mapping[str, Hashes], log: Iterable[AuditEntry]) -> None:
         self._run = run
-        self._in_force = tombstones.erased(run)
+        self._in_force = tombstones.deleted_id_hashes(run)
         sources = _sources({run: None, **copies}, TOMBSTONES)
         contents = files.for_each(lambda name: _latest_tombstone(sources[name]), sources)
         self._tombstones = {

@@ -65,11 +65,11 @@ def _report_returning_adapters(
     backup: Backup, run: Run, outdated: Collection[str], report: Callable[[str], None]
 ) -> None:
     """Warn about the versions that the run lacks, because a deleted version looks the same as a lost one."""
-    stored = adapters.listing(run.location)
+    stored = adapters.list_adapter_files(run.location)
     returning = [
         f"{name}@{version}"
-        for name, backed_up in sorted(adapters.listing(backup.run_location).items())
-        for version in adapters.whole_versions(backed_up)
+        for name, backed_up in sorted(adapters.list_adapter_files(backup.run_location).items())
+        for version in adapters.complete_versions(backed_up)
         if id_hash(name) not in outdated and f"{version}/manifest.json" not in stored.get(name, {})
     ]
     if not stored and len(returning) > _MAX_NAMED:

@@ -191,7 +191,7 @@ class PublishedAdapters:
         with self._refresh_lock(identity_id):
             if force_refresh or min(self._age(identity_id), self._age(_ALL)) >= self.refresh_s:
                 now = self._clock()
-                listing = adapters.listing(self._run, identity_id)
+                listing = adapters.list_adapter_files(self._run, identity_id)
                 with self._lock:  # update in place, so that concurrent readers never miss an existing identity
                     self._listed |= listing
                     self._listed_at[identity_id] = now
@@ -256,7 +256,7 @@ class PublishedAdapters:
         """
         now = self._clock()
         try:
-            listing = adapters.listing(self._run)
+            listing = adapters.list_adapter_files(self._run)
         except StorageError as error:
             if storage_errors.transient(error):  # A store that is throttled or down must not get thousands of requests.
                 raise
@@ -278,7 +278,7 @@ class PublishedAdapters:
         listing: dict[str, dict[str, str]] = {}
         for name in adapters.list_folders(self._run):
             try:
-                listing |= adapters.listing(self._run, name)
+                listing |= adapters.list_adapter_files(self._run, name)
                 self._warned.discard(name)
             except (AdapterError, StorageError) as error:
                 if storage_errors.transient(error):
@@ -300,7 +300,7 @@ class PublishedAdapters:
         """Read the listed manifests and alias files that are new or changed."""
         changed = {}
         for identity_id, files in listed.items():
-            manifests = [f"{version}/{MANIFEST_NAME}" for version in adapters.whole_versions(files)]
+            manifests = [f"{version}/{MANIFEST_NAME}" for version in adapters.complete_versions(files)]
             for name in (ALIASES_NAME, *manifests):
                 location = self._location(identity_id, name)
                 if name in files and self._files.get(location, ("",))[0] != files[name]:
@@ -330,7 +330,7 @@ class PublishedAdapters:
             return self._files.get(self._location(identity_id, name), ("", None))[1]
 
         versions: dict[tuple[int, str, str], Version] = {}
-        for version in adapters.whole_versions(listed):
+        for version in adapters.complete_versions(listed):
             manifest = content(f"{version}/{MANIFEST_NAME}")
             if manifest is None or (
                 self._base_sha256 and not is_same_model(manifest["base_sha256"], self._base_sha256)

@@ -25,7 +25,7 @@ OLD_RELEASE = "its release has no node check"  # Such a replica can report only 
 _registry: Registry | None = None  # The registry of the endpoint that this process belongs to.
 
 
-def checked(deployment: Deployment, values: dict[str, Any]) -> Deployment:
+def with_node_check(deployment: Deployment, values: dict[str, Any]) -> Deployment:
     """Return a deployment whose replicas wait for their node check before they start.
 
     Args:

@@ -1,7 +1,10 @@
 """Decides which reads of a video's status do not count against the tenant's rate limit.
 
-A longer pause for a tenant with many videos would not be enough. The `openai` client keeps the first pause that it gets
-for a video, and the tenant's other requests can use up the limit.
+A client polls each unfinished video at the interval that the endpoint suggests. With many videos, those polls alone
+would exceed the limit. A poll is therefore free if it keeps that interval, and so is one poll of the finished video.
+
+Suggesting a longer interval to a busy tenant would not be enough. The `openai` client keeps the first interval that it
+gets for a video, and the tenant's other requests can use up the limit.
 """
 
 from __future__ import annotations
@@ -24,6 +27,7 @@ class FreePolls:
         self._clock = clock
         self._lock = threading.Lock()
         self._pruned_at = 0.0
+        # The time before which no further poll is free, by (tenant, video id, completion time).
         self._used_until: dict[tuple[str, str, float | None], float] = {}
 
     def take(self, tenant: str, job: Job) -> bool:

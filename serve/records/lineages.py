@@ -49,8 +49,8 @@ def identity_in(model: str) -> str | None:
     return model.rpartition("@")[0].rpartition(":")[2] or None
 
 
-def of(connection: sa.Connection, job: Job) -> Lineage:
-    """Return what a video contains."""
+def video_lineage(connection: sa.Connection, job: Job) -> Lineage:
+    """Return the photo and the earlier videos that a video shows before its own clip."""
     return job.lineage or starting_from(connection, job.request.source)
 
 
@@ -65,7 +65,7 @@ def ending_with(connection: sa.Connection, video_id: str, num_frames: int | None
     """Return a video's lineage followed by the video itself, even if it was deleted. Pass its length if it is known."""
     if rows := fetch_rows(connection, sa.select(jobs).where(jobs.c.id == video_id)):
         job = to_job(rows[0])
-        earlier = of(connection, job)
+        earlier = video_lineage(connection, job)
         models = (job.target.model, *(adapter.target.model for adapter in job.further))
         video = EarlierVideo(video_id, job.end_user, models, job.request.total_frames)
     elif entry := creation_entry(connection, video_id):

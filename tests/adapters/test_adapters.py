@@ -108,11 +108,11 @@ def test_republishing_a_version_makes_it_the_newest_and_updates_its_manifest(tmp
     run = str(tmp_path)
     first = publish_tiny(run, 1)
     second = publish_tiny(run, 2)
-    assert adapters.find(run, "anna").version == second
+    assert adapters.look_up_version(run, "anna").version == second
     weights = Path(run, "adapters", "anna", first, "pytorch_lora_weights.safetensors").read_bytes()
-    name = adapters.check_may_enter(run, "ANNA", MANIFEST.owner)
+    name = adapters.check_import_name(run, "ANNA", MANIFEST.owner)
     again = publish(run, name, weights, replace(MANIFEST, owner="team-a", consent="form-17"))
-    assert adapters.find(run, "Anna") == again
+    assert adapters.look_up_version(run, "Anna") == again
     assert (again.identity_id, again.version) == ("anna", first)
     manifest = adapters.read_manifest(again.location)
     assert (manifest["owner"], manifest["consent"]) == ("team-a", "form-17")
@@ -125,7 +125,7 @@ def test_a_storage_outage_is_not_reported_as_a_damaged_adapter(
         raise StorageError(f"cannot read {location}: 503", "wait")
 
     monkeypatch.setattr("magicid.adapters.versions.read_bytes", unavailable)
-    for operation in (list_versions, lambda run, name: adapters.check_may_enter(run, name, "somebody else")):
+    for operation in (list_versions, lambda run, name: adapters.check_import_name(run, name, "somebody else")):
         with pytest.raises(StorageError, match="503"):
             operation(str(tmp_path), "anna")
 
@@ -135,8 +135,8 @@ def test_an_ambiguous_version_prefix_is_rejected(tmp_path: Path) -> None:
     versions = [publish_tiny(run, seed) for seed in range(1, 18)]  # Of 17 versions, two start with the same hex digit.
     digit = next(v[0] for v in versions if sum(other[0] == v[0] for other in versions) > 1)
     with pytest.raises(AdapterError, match=rf"anna@{digit} may be \d+ versions: .* — give more digits"):
-        adapters.find(run, f"anna@{digit}")
-    assert adapters.find(run, f"anna@{versions[0][:11]}").version == versions[0]
+        adapters.look_up_version(run, f"anna@{digit}")
+    assert adapters.look_up_version(run, f"anna@{versions[0][:11]}").version == versions[0]
 
 
 def test_rollback_skips_deleted_versions(tmp_path: Path) -> None:
@@ -256,12 +256,16 @@ def test_an_adapter_is_found_by_version_or_alias(tmp_path: Path) -> None:
         publish_tiny(run, seed)
     older, newest = list_versions(run, "anna")
     adapters.set_alias(run, "anna", "prod", older.version)
-    assert adapters.find(run, "anna") == adapters.find(run, "anna@latest") == newest
-    assert adapters.find(run, f"anna@{older.version}") == adapters.find(run, f"anna@{older.version[:6]}") == older
-    assert adapters.find(run, "anna@prod") == older
+    assert adapters.look_up_version(run, "anna") == adapters.look_up_version(run, "anna@latest") == newest
+    assert (
+        adapters.look_up_version(run, f"anna@{older.version}")
+        == adapters.look_up_version(run, f"anna@{older.version[:6]}")
+        == older
+    )
+    assert adapters.look_up_version(run, "anna@prod") == older
     for name in ("anna@test", "bruno"):
         with pytest.raises(AdapterError, match=f"has no adapter {name}"):
-            adapters.find(run, name)
+            adapters.look_up_version(run, name)
 
 
 @pytest.mark.parametrize("name", ["latest", "0123456789ab", "", "a/b", "..", "a b", "ä", "x" * 64, "prod\n"])

@@ -68,21 +68,21 @@ def test_the_requirement_can_be_set_before_a_run_and_for_an_existing_one(run):
     assert "an admin or the owner is required" in output
     assert "1 of 1 people have no approved version" in output
     assert "not required" in magicid("adapters", "approval", run, "--no-require")
-    assert adapters.resolve(run, "ada") == ada
+    assert adapters.resolve_usable_version(run, "ada") == ada
 
 
 @pytest.mark.parametrize("content", [b"", b"{}", b"[]", b"7", b'{"required": "perhaps"}'])
 def test_a_damaged_policy_requires_approval(run, content):
     publish(run, "ada", "team")
     storage.write_bytes(storage.join(run, "approval.json"), content)
-    assert adapters.served(run, "ada") is None
+    assert adapters.served_version(run, "ada") is None
 
 
 def test_a_damaged_decision_stays_in_force(run):
     ada = publish(run, "ada", "team")
     decision = _decisions.decide(run, ada, "rejected", "operator")
     storage.write_bytes(_decisions.location_of(run, "ada", decision), b"{")
-    assert adapters.served(run, "ada") is None
+    assert adapters.served_version(run, "ada") is None
     assert "rejected" in magicid("verdicts", run)
 
 
@@ -90,23 +90,23 @@ def test_the_last_approved_version_stays_in_use_until_its_successor_is_approved(
     require_approval(run)
     first, second, third = (publish(run, "ada", "team", value) for value in (1, 2, 3))
     decide(run, first, "approved")
-    assert adapters.resolve(run, "ada") == first
+    assert adapters.resolve_usable_version(run, "ada") == first
     for version in (first, second, third):
         adapters.set_alias(run, "ada", "prod", version.version)
-    assert adapters.resolve(run, "ada") == adapters.resolve(run, "ada@prod") == first
+    assert adapters.resolve_usable_version(run, "ada") == adapters.resolve_usable_version(run, "ada@prod") == first
     decide(run, second, "approved")
-    assert adapters.served(run, "ada") == second
+    assert adapters.served_version(run, "ada") == second
     assert "videos use " + third.version in magicid("adapters", "approve", run, "ada")
     decide(run, third, "rejected")
-    assert adapters.served(run, "ada") == second
-    assert adapters.find(run, "ada") == third
+    assert adapters.served_version(run, "ada") == second
+    assert adapters.look_up_version(run, "ada") == third
 
 
 def test_a_version_that_nobody_reviewed_does_not_replace_a_rejected_one(run):
     publish(run, "ada", "team", 1)
     decide(run, publish(run, "ada", "team", 2), "rejected")
     with pytest.raises(AdapterError, match="retrain ada, or approve another version") as refusal:
-        adapters.resolve(run, "ada")
+        adapters.resolve_usable_version(run, "ada")
     assert refusal.value.code == "not_approved"
 
 
@@ -115,8 +115,8 @@ def test_an_approved_pilot_variant_does_not_become_the_default(run):
     publish(run, "ada", "team", 1)
     variant = publish(run, "ada", "team", 2, release=adapters.PILOT, variant="short")
     decide(run, variant, "approved")
-    assert adapters.served(run, "ada") is None
-    assert adapters.resolve(run, "ada@short") == variant
+    assert adapters.served_version(run, "ada") is None
+    assert adapters.resolve_usable_version(run, "ada@short") == variant
 
 
 @pytest.mark.parametrize(
@@ -146,9 +146,9 @@ def test_an_owners_approval_counts_only_while_the_operator_accepts_it(run):
     ada = publish(run, "ada", "team")
     _decisions.decide(run, ada, "approved", "tenant:team", by_owner=True)
     require_approval(run)
-    assert adapters.served(run, "ada") is None
+    assert adapters.served_version(run, "ada") is None
     require_approval(run, owners_may_approve=True)
-    assert adapters.served(run, "ada") == ada
+    assert adapters.served_version(run, "ada") == ada
 
 
 def test_a_rejection_outlasts_its_version_but_not_its_person(run):
@@ -158,7 +158,7 @@ def test_a_rejection_outlasts_its_version_but_not_its_person(run):
         adapters.delete(run, "ada")
     assert state_of(run, publish(run, "ada", "team")) == "rejected"
     sweep.delete(run, "ada")
-    assert adapters.listing(run) == {}
+    assert adapters.list_adapter_files(run) == {}
 
 
 def test_a_decision_during_a_deletion_leaves_no_file(run):

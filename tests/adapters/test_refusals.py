@@ -29,7 +29,7 @@ def run(tmp_path: Path) -> str:
 
 
 def test_the_cli_reports_adapters_without_consent(run: str) -> None:
-    assert refusals.refused(run) == {"ada": DENIAL}
+    assert refusals.denied_identities(run) == {"ada": DENIAL}
     result = CliRunner().invoke(app, ["identities", run], env={"COLUMNS": "300"})
     assert result.exit_code == 1
     status = CliRunner().invoke(app, ["status", run], env={"COLUMNS": "300"}).output

@@ -37,7 +37,7 @@ def request_video(site, body):
 
 
 def run_queued_video(site, name):
-    version = adapters.find(site.run, name).version
+    version = adapters.look_up_version(site.run, name).version
     job = SimpleNamespace(adapters=[ScaledTarget(Target(BASE, "ada", version), 1.0)])
     JobAdapters(site.run, None, None, 0).check_permission(job)
     return version
@@ -50,7 +50,7 @@ def check_batch_row(site, name):
 
 
 def run_batch_row(site, name):
-    version = adapters.find(site.run, name).version
+    version = adapters.look_up_version(site.run, name).version
     PinnedVideo(None, (PinnedAdapter("ada", version),)).check_permission(site.run)
     return version
 

@@ -41,21 +41,21 @@ def test_only_the_endpoint_uses_a_canary_and_find_ignores_the_alias(tmp_path: Pa
     adapters.set_alias(run, "zoe", "prod", old.version, canary_version=new.version, canary_share=1.0)
     person = PublishedAdapters(run, "b" * 64).person("zoe", ADMIN)
     assert [person.choose(None, draw).version for draw in (0.5, 1.0)] == [new.version, old.version]
-    assert adapters.resolve(run, "zoe") == adapters.served(run, "zoe") == old
-    assert adapters.resolve(run, f"zoe@{new.version[:6]}") == adapters.find(run, "zoe") == new
+    assert adapters.resolve_usable_version(run, "zoe") == adapters.served_version(run, "zoe") == old
+    assert adapters.resolve_usable_version(run, f"zoe@{new.version[:6]}") == adapters.look_up_version(run, "zoe") == new
 
 
 def test_no_other_version_stands_in_if_the_alias_cannot_be_followed(tmp_path: Path, versions) -> None:
     run = str(tmp_path)
     storage.remove(versions[0].location)
     with pytest.raises(AdapterError, match="prod of zoe points to a version that is missing"):
-        adapters.resolve(run, "zoe")
+        adapters.resolve_usable_version(run, "zoe")
     storage.write_bytes(tmp_path / "adapters/zoe/aliases.json", b"{")
     with pytest.raises(AdapterError, match=r"aliases\.json is damaged"):
-        adapters.resolve(run, "zoe")
+        adapters.resolve_usable_version(run, "zoe")
     with pytest.raises(AdapterError, match="has no adapter nobody"):
-        adapters.resolve(run, "nobody")
-    assert adapters.resolve(run, "zoe@latest") == versions[1]
+        adapters.resolve_usable_version(run, "nobody")
+    assert adapters.resolve_usable_version(run, "zoe@latest") == versions[1]
 
 
 def test_one_unreadable_folder_hides_no_other_identity(tmp_path: Path, versions, monkeypatch, caplog) -> None:

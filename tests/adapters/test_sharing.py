@@ -119,7 +119,7 @@ def test_pushing_to_a_public_repository_requires_the_public_flag(run: Run, hub: 
 
 
 def test_pulling_under_another_name_does_not_get_around_a_withdrawal(run: Run, tmp_path: Path) -> None:
-    copy = shutil.copytree(adapters.find(run.location, "ada").location, tmp_path / "copy")
+    copy = shutil.copytree(adapters.look_up_version(run.location, "ada").location, tmp_path / "copy")
     consent.withdraw(run.location, "ada")
     with pytest.raises(AdapterError, match="ada has not consented"):
         sharing.pull(str(copy), run.location, name="ada2")

@@ -109,7 +109,7 @@ def test_costs_count_the_passes_of_each_mode():
 
 
 def test_a_run_generates_both_modes(wan, tmp_path):
-    settings = distillation.pinned(wan.with_overrides(BOTH))
+    settings = distillation.pin_lora_hash(wan.with_overrides(BOTH))
     run = Run(str(tmp_path))
     state = published_lora(settings)
     digest = storage.write_bytes(run.path(ADAPTER.uri), adapters.to_bytes(state, 4, 8))
@@ -122,16 +122,16 @@ def test_a_run_generates_both_modes(wan, tmp_path):
 
 
 def test_a_run_with_fast_clips_does_not_resume_with_another_lora(wan, tmp_path):
-    assert distillation.pinned(wan) == wan
+    assert distillation.pin_lora_hash(wan) == wan
     requested = with_fast(wan.with_overrides(BOTH), tmp_path / "lora")
     run = Run(str(tmp_path / "run"))
-    run.open(distillation.pinned(requested), "b" * 64)
-    run.open(distillation.pinned(run.recipe()), "b" * 64)
+    run.open(distillation.pin_lora_hash(requested), "b" * 64)
+    run.open(distillation.pin_lora_hash(run.recipe()), "b" * 64)
     write_stand_in(wan, tmp_path / "lora", seed=1)
     with pytest.raises(BackboneError, match=r"but fast\.sha256 is"):
-        distillation.pinned(run.recipe())
+        distillation.pin_lora_hash(run.recipe())
     with pytest.raises(StorageError, match=r"fast\.sha256"):
-        run.open(distillation.pinned(requested), "b" * 64)
+        run.open(distillation.pin_lora_hash(requested), "b" * 64)
 
 
 @pytest.mark.parametrize(

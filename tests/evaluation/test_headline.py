@@ -32,7 +32,9 @@ CURVE = [*clips("base", 0, 0.0, 10), *clips("sft", 50, 0.2, 6), *clips("sft", 10
 
 
 def test_motion_is_compared_at_equal_identity_and_identity_at_equal_motion() -> None:
-    by_measure = {result.measure: result for result in headline.beyond([*CURVE, *clips("hpo", 100, 0.3, 8)])}
+    by_measure = {
+        result.measure: result for result in headline.compare_with_baselines([*CURVE, *clips("hpo", 100, 0.3, 8)])
+    }
     flow = by_measure["dynamic_magnitude"]
     head = by_measure["head_motion"]
     assert (flow.method, flow.step, flow.curve) == ("hpo", 100, ("sft", ""))
@@ -44,7 +46,7 @@ def test_motion_is_compared_at_equal_identity_and_identity_at_equal_motion() -> 
 
 
 def test_the_nearest_end_is_used_outside_the_curves_range() -> None:
-    (flow, _) = headline.beyond([*CURVE, *clips("hpo", 100, 0.6, 12)])
+    (flow, _) = headline.compare_with_baselines([*CURVE, *clips("hpo", 100, 0.6, 12)])
     assert flow.motion.mean == pytest.approx(12 / 4)
     assert flow.identity.mean == pytest.approx(0.6 - 0.0)
     assert flow.reached == (False, False)
@@ -60,21 +62,23 @@ def test_the_range_check_uses_means_weighted_by_person() -> None:
         dataclasses.replace(r, face_sim=0.3 if r.identity_id == "ann" else 0.6) for r in clips("hpo", 100, 0, 8)
     ]
     rows = [r for r in [*CURVE, *hpo_rows] if (r.identity_id, r.seed) in kept]
-    flow = headline.beyond(rows)[0]
+    flow = headline.compare_with_baselines(rows)[0]
     assert flow.motion.mean == pytest.approx(8 / 4)
     assert flow.reached[0] is False
 
 
 def test_a_method_on_the_curve_shows_no_significant_gain() -> None:
     noisy = [*clips("base", 0, 0.0, 10), *clips("sft", 50, 0.2, 6, 0.05), *clips("sft", 100, 0.4, 4, 0.05, 1)]
-    flow = headline.beyond([*noisy, *clips("hpo", 100, 0.3, 5, 0.05, 2)])[0]
+    flow = headline.compare_with_baselines([*noisy, *clips("hpo", 100, 0.3, 5, 0.05, 2)])[0]
     assert flow.motion.low < 1 < flow.motion.high
     assert flow.identity.low < 0 < flow.identity.high
 
 
 def test_resampling_prompts_reflects_the_variance_between_prompts() -> None:
     easy = [dataclasses.replace(r, dynamic_magnitude=5.5 + r.seed) for r in clips("hpo", 100, 0.3, 8)]
-    by_person, by_prompt = (headline.beyond([*CURVE, *easy], whole)[0].motion for whole in ("identity_id", "prompt"))
+    by_person, by_prompt = (
+        headline.compare_with_baselines([*CURVE, *easy], whole)[0].motion for whole in ("identity_id", "prompt")
+    )
     assert by_person.mean == pytest.approx(8 / 5)
     assert by_prompt.mean == pytest.approx(8 / 5)
     assert (by_person.people, by_prompt.people) == (3, 6)
@@ -85,7 +89,7 @@ def test_resampling_prompts_reflects_the_variance_between_prompts() -> None:
 def test_clips_of_another_length_are_excluded() -> None:
     long = [dataclasses.replace(r, frames=25, face_sim=0.9, clip_id=r.clip_id + "-25") for r in clips("hpo", 100, 0, 1)]
     rows = [*CURVE, *clips("hpo", 100, 0.3, 8), *long[:5]]
-    assert headline.beyond(rows)[0].motion.mean == pytest.approx(8 / 5)
+    assert headline.compare_with_baselines(rows)[0].motion.mean == pytest.approx(8 / 5)
     assert {r.frames for r in results.last_steps(rows)} == {13}
     assert {r.step for r in results.last_steps([*rows, *clips("sft", 300, 0.5, 1)])} == {0, 100}, "at equal cost"
 

@@ -37,7 +37,7 @@ def test_every_table_figure_and_study_counts_an_earlier_checkpoint(run):
         12,
     ]
     assert [(step, face.people) for step, face, _ in figures.curve(rows, "hpo", "dynamic_magnitude")] == [(200, 2)]
-    assert [each.identity.people for each in headline.beyond(rows)] == [2]
+    assert [each.identity.people for each in headline.compare_with_baselines(rows)] == [2]
     assert {each.identity_id for each in study.comparisons(run.location, ["sft", "hpo"])} == {"ada", "bo"}
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from magicid.errors import RewardError
-from magicid.evaluation.metrics.motion import is_dynamic, thinned, top_magnitudes
+from magicid.evaluation.metrics.motion import is_dynamic, subsample_frames, top_magnitudes
 from magicid.evaluation.metrics.sample import Sample
 from magicid.evaluation.metrics.vbench import INSTALL, VBenchMetrics
 from magicid.world.renderer import render_clips, sample_people
@@ -46,7 +46,7 @@ def test_vbench_and_is_dynamic_agree_on_vbenchs_flow(tmp_path: Path, strength: f
     samples = [Sample(clip, fps) for clip in clips for fps in (8.0, 16.0)]
     expected = []
     for sample in samples:
-        subsampled = thinned(sample.frames, sample.fps)
+        subsampled = subsample_frames(sample.frames, sample.fps)
         images = torch.from_numpy(subsampled).permute(0, 3, 1, 2).float()
         with torch.no_grad():
             flow = [network(a[None], b[None], iters=20, test_mode=True)[1][0] for a, b in itertools.pairwise(images)]

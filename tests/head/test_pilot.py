@@ -20,7 +20,7 @@ def test_a_pilot_reuses_the_served_version_and_compares_another_seed_and_fast_mo
     run = Run(str(out))
     people = home / "people" / "pilot.jsonl"
     people.write_text((home / "people" / "demo.jsonl").read_text().splitlines()[0])
-    served = adapters.served(run.location, "ada")
+    served = adapters.served_version(run.location, "ada")
     records = ledger.read(run)
     write_stand_in(recipe.load("demo"), tmp_path / "lora")
 
@@ -41,5 +41,5 @@ def test_a_pilot_reuses_the_served_version_and_compares_another_seed_and_fast_mo
     assert "<video" in (out / "comparison.html").read_text()
     assert "seed = 1" in (out / "variants" / "seed.toml").read_text()
     assert [file.parent.name for file in out.glob(f"training/ada/pilot/*/*/{adapters.WEIGHTS_NAME}")] == ["hpo"]
-    assert (adapters.served(run.location, "ada"), ledger.read(run)) == (served, records)
+    assert (adapters.served_version(run.location, "ada"), ledger.read(run)) == (served, records)
     assert layout.undeclared(storage.list_relative(run.location)) == []

@@ -14,8 +14,8 @@ from magicid.laboratory.face_world import (
     SOURCES,
     Line,
     action_lines,
-    ask,
     between_clips,
+    build_prompts,
     clip_lines,
     faces,
     main,
@@ -26,7 +26,7 @@ from magicid.world import language
 
 
 def test_prompts_cover_every_action_and_place_with_balanced_actions() -> None:
-    asked = ask(200)
+    asked = build_prompts(200)
     assert set(zip(asked.actions.tolist(), asked.places.tolist())) == {(a, p) for a in range(8) for p in range(8)}
     assert np.bincount(asked.actions).tolist() == [25] * 8
     parsed = [language.parse(prompt) for prompt in asked.prompts]

@@ -39,7 +39,7 @@ def test_more_motion_at_equal_identity_and_more_identity_at_equal_motion(tmp_pat
     assert mean("sft", 30, "face_sim") < mean("sft", 120, "face_sim")
     comparisons = {
         (comparison.method, comparison.measure): comparison
-        for comparison in headline.beyond(rows)
+        for comparison in headline.compare_with_baselines(rows)
         if comparison.curve == ("sft", "")
     }
     for (method, measure), comparison in comparisons.items():

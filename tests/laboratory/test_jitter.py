@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from magicid import recipe
-from magicid.laboratory.jitter import WINDOWS, Row, markdown, measure, shaken
+from magicid.laboratory.jitter import WINDOWS, Row, add_jitter, markdown, measure
 
 
 @pytest.mark.studies
@@ -26,10 +26,10 @@ def test_a_window_of_three_reduces_the_reward_for_shaking() -> None:
 def test_shaken_frames_are_shifted_independently() -> None:
     frames = np.zeros((5, 9, 9, 3), np.uint8)
     frames[:, 4, 4] = 255
-    shifted = shaken(frames, np.random.default_rng(0))
+    shifted = add_jitter(frames, np.random.default_rng(0))
     centres = [np.argwhere(frame[..., 0] == frame[..., 0].max())[0].tolist() for frame in shifted]
     assert len({tuple(centre) for centre in centres}) > 1
-    assert np.array_equal(shaken(frames, np.random.default_rng(0), deviation=0.0), frames)
+    assert np.array_equal(add_jitter(frames, np.random.default_rng(0), deviation=0.0), frames)
 
 
 def test_the_table_reports_rewards_relative_to_the_first_row() -> None:

@@ -8,13 +8,13 @@ from magicid import recipe
 from magicid.errors import RecipeError
 from magicid.laboratory._other_plans import DEV_CAPTIONS
 from magicid.laboratory._overrides import check_overrides
-from magicid.laboratory.methods import FULL, Plan, Variant, only
+from magicid.laboratory.methods import FULL, Plan, Variant, restrict_plan
 from magicid.laboratory.plans import PLANS
 from magicid.laboratory.study import Study, settings_sha256
 
 
 def test_only_keeps_the_selected_methods_and_seeds() -> None:
-    restricted = only(FULL, ["hpo", "dreambooth"], [1])
+    restricted = restrict_plan(FULL, ["hpo", "dreambooth"], [1])
     assert [variant.method for variant in restricted.variants] == ["hpo"]
     assert (restricted.frames_steps, restricted.tokens_steps, restricted.true_steps, restricted.train_seeds) == (
         (120, 170),
@@ -23,7 +23,7 @@ def test_only_keeps_the_selected_methods_and_seeds() -> None:
         (1,),
     )
     assert restricted.sft_steps == FULL.sft_steps
-    assert only(FULL, None, None) == FULL
+    assert restrict_plan(FULL, None, None) == FULL
 
 
 @pytest.mark.parametrize(
@@ -37,9 +37,9 @@ def test_an_unknown_method_or_seed_is_named_in_the_error(
     methods: list[str] | None, seeds: list[int] | None, named: str
 ) -> None:
     with pytest.raises(ValueError, match=named):
-        only(FULL, methods, seeds)
+        restrict_plan(FULL, methods, seeds)
     with pytest.raises(ValueError, match="dreambooth"):
-        only(DEV_CAPTIONS, ["dreambooth"], None)
+        restrict_plan(DEV_CAPTIONS, ["dreambooth"], None)
 
 
 def test_a_variants_setting_lists_its_overrides() -> None:

@@ -33,7 +33,7 @@ from ray_jobs.job import Job
 from ray_jobs.people import captioning, checks
 from ray_jobs.runtime.ray_data import pack_block, unpack_block
 from ray_jobs.scheduling.wave_member import WaveMember
-from ray_jobs.training.turns import Ended
+from ray_jobs.training.turns import TrainingOutcome
 from ray_jobs.training.worker import TrainingWorker
 
 # Two rounds with two checkpoints each, both kinds of pair, still copies, the face-identity loss and motion guidance.
@@ -76,7 +76,7 @@ class JobWithoutRay(Job):
     def train_here(self, trainings, on_progress, on_end):
         for training in trainings:
             self.worker.train(training, lambda step, metrics: None)
-            on_end(training.identity_id, Ended("", 1, 0.0))
+            on_end(training.identity_id, TrainingOutcome("", 1, 0.0))
 
     def pass_here(self, phase, run, job, clips):
         if photos := [clip for clip in clips if clip.photo_uri]:  # Their stage also encodes the stills' prompts.
@@ -160,7 +160,7 @@ def test_a_study_and_a_run_give_identical_weights_metrics_and_verdicts(tmp_path,
     run = finished_run(settings, person, tmp_path)
     study = finished_study(settings, [person, replace(other, photos=other.photos[[0, 0]])], folder)
 
-    from_run = adapters.load(adapters.served(run.location, person.name).weights)
+    from_run = adapters.load(adapters.served_version(run.location, person.name).weights)
     from_study = study.sampler.backbone.lora_state_dict(load_file(*folder.glob("hpo-*.safetensors")))
     torch.testing.assert_close(from_study, from_run, rtol=0, atol=0)
     assert check_stills.call_args.args[1] == stills.read(run, person.name)

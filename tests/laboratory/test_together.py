@@ -12,12 +12,12 @@ from safetensors.torch import save_file
 
 from magicid import recipe
 from magicid.errors import MagicIDError
-from magicid.laboratory.people import acting, people
-from magicid.laboratory.together import Asked, Studio, asked, main, picture, rows
+from magicid.laboratory.people import people, render_true_clips
+from magicid.laboratory.together import ClipRequest, Studio, main, picture, plan_clips, rows
 from magicid.models.backbones.people import PeopleNotFound
 
 PEOPLE = [SimpleNamespace(photos=np.zeros((1, 96, 96, 3), np.uint8))] * 2
-CLIPS = [Asked("together", who, "a person nods", seed) for who, seed in (((0, 1), 1), ((1, 0), 2), ((0, 1), 3))]
+CLIPS = [ClipRequest("together", who, "a person nods", seed) for who, seed in (((0, 1), 1), ((1, 0), 2), ((0, 1), 3))]
 
 
 def generate(out, accepted_seeds):
@@ -45,16 +45,16 @@ def test_a_picture_without_any_clip_is_an_error(tmp_path) -> None:
 
 
 def test_the_person_takes_every_place_among_the_strangers() -> None:
-    clips = asked(recipe.load("demo"), "dev", 1, 3, ["two_strangers", "alone"])
+    clips = plan_clips(recipe.load("demo"), "dev", 1, 3, ["two_strangers", "alone"])
     assert [clip.who for clip in clips[::2]] == [(0, None, None), (None, 0, None), (None, None, 0)]
     assert [clip.seed for clip in clips[::2]] == [clip.seed for clip in clips[1::2]]
 
 
 def test_the_person_and_the_stranger_are_rated_in_their_own_places() -> None:
     subjects = people("dev", 2)
-    clip = Asked("stranger", (None, 0), "a person nods in the kitchen", 1)
+    clip = ClipRequest("stranger", (None, 0), "a person nods in the kitchen", 1)
     studio = Studio(recipe.load("demo"), subjects[:1], {})
-    person, other = (acting(subject, [clip.prompt], [1])[0] for subject in subjects)
+    person, other = (render_true_clips(subject, [clip.prompt], [1])[0] for subject in subjects)
     for tiles, expected in (([other, person], [1, 0, 0]), ([person, person], [1, 1, 1]), ([person, other], [0, 1, 0])):
         measured = studio.measure(clip, np.concatenate(tiles, axis=2))
         assert [measured[name] for name in ("verified", "stranger_verified", "duplicate_face")] == expected

@@ -175,7 +175,7 @@ class Enrolments(RuleBasedStateMachine):
                 assert again.status_code == 404 or again.json()["status"] == "complete"
             else:
                 assert ok(self.bench.a.get(person.url))["status"] == person.outcome
-                assert person.outcome != "ready" or adapters.served(self.bench.run.location, person.identity)
+                assert person.outcome != "ready" or adapters.served_version(self.bench.run.location, person.identity)
 
     @rule(number=ANYONE, stage=STAGE)
     def cancel_during_a_stage(self, number: int, stage: str) -> None:

@@ -49,7 +49,7 @@ class Backups(Enrolments):
                 assert (self.traces_of(person), bench.a.get(person.url).status_code) == ([], 404)
                 continue
             found = ok(bench.a.get(person.url))
-            assert found["status"] != "ready" or adapters.served(bench.run.location, person.identity)
+            assert found["status"] != "ready" or adapters.served_version(bench.run.location, person.identity)
             if len(found["photos"]) < 3:
                 ok(bench.a.post(f"{person.url}/cancel"))
                 for photo in range(3):

@@ -221,7 +221,9 @@ def test_stray_files_neither_outdate_a_copy_nor_are_loaded(wan):
 def fetch(folder, *options, free=2 * disk_space.RESERVE):
     """Run `magicid models fetch` for the video model alone, and return its output."""
     with (
-        mock.patch.object(downloads, "wanted", return_value=downloads.wanted(in_16_bits(folder))[:1]),
+        mock.patch.object(
+            downloads, "list_recipe_models", return_value=downloads.list_recipe_models(in_16_bits(folder))[:1]
+        ),
         mock.patch("shutil.disk_usage", return_value=mock.Mock(free=free)),
     ):
         result = CliRunner().invoke(
@@ -255,7 +257,7 @@ def test_the_copy_is_estimated_from_the_float32_parts_of_a_listing(text_gb, copy
 
 @pytest.mark.parametrize(("free", "disk", "warnings"), [(70, 60, 0), (69, 46, 1), (55, 46, 2)])
 def test_the_copy_must_fit_beside_the_downloads_and_the_reserve(free, disk, warnings):
-    video, other, *_ = downloads.wanted(load_recipe("wan-trial"))
+    video, other, *_ = downloads.list_recipe_models(load_recipe("wan-trial"))
     with mock.patch("shutil.disk_usage", return_value=mock.Mock(free=free * 10**9)):
         budget = disk_space.budget({video: 29 * 10**9, other: 17 * 10**9}, video, 14 * 10**9)
     assert (budget.disk, len(budget.warnings)) == (disk * 10**9, warnings)

@@ -59,7 +59,9 @@ def run(tmp_path, monkeypatch):
 
 
 def write_video(run, name, frames, identity="ada"):
-    Path(name).write_bytes(signed(encode_mp4(frames, 6), run.recipe(), adapters.find(run.location, identity).version))
+    Path(name).write_bytes(
+        signed(encode_mp4(frames, 6), run.recipe(), adapters.look_up_version(run.location, identity).version)
+    )
     return name
 
 
@@ -90,13 +92,13 @@ def test_a_continuation_is_one_signed_video_without_a_repeated_frame(run):
     assert provenance.read(Path("b.mp4").read_bytes()).state == "valid"
     video = Path("b.mp4").read_bytes()
     assert video.index(b"moov") < video.index(b"mdat")
-    part = f"video {storage.sha256_file(Path(source))}, adapter {adapters.find(run.location, 'ada').version}"
+    part = f"video {storage.sha256_file(Path(source))}, adapter {adapters.look_up_version(run.location, 'ada').version}"
     assert part in " ".join(CliRunner().invoke(app, ["provenance", "b.mp4"]).output.split())
 
 
 def test_a_rejected_versions_video_is_not_continued(run):
     source = write_video(run, "a.mp4", still(ADA[0]))
-    rejected = {adapters.find(run.location, "ada").version: Decision("", 1, "rejected", by_owner=False)}
+    rejected = {adapters.look_up_version(run.location, "ada").version: Decision("", 1, "rejected", by_owner=False)}
     rejecting = mock.patch("magicid.adapters._decisions.read", return_value=Decisions(latest=rejected))
     with rejecting, pytest.raises(MagicIDError, match="was rejected"):
         FirstFrameLoader(run.recipe(), run, "ada").from_video(source)

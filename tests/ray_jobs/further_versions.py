@@ -18,4 +18,4 @@ def by_folder(**likeness: float):
 
 
 def served(out: Path) -> str:
-    return adapters.served(str(out), "ada").version
+    return adapters.served_version(str(out), "ada").version

@@ -34,7 +34,7 @@ from ray_jobs.people import checks
 from ray_jobs.scheduling import idle_gpus
 from ray_jobs.steps import short_tasks
 from ray_jobs.training import trainers
-from ray_jobs.training.turns import Ended, Training
+from ray_jobs.training.turns import Training, TrainingOutcome
 
 SMALL: dict[str, Any] = {
     "repository.trained_clips": 2,
@@ -161,7 +161,7 @@ def start(
         run: Run,
         trainings: Sequence[Any],
         on_progress: object,
-        on_end: Callable[[str, Ended], None],
+        on_end: Callable[[str, TrainingOutcome], None],
         is_wanted: object,
     ) -> None:
         for training in trainings:
@@ -175,7 +175,7 @@ def start(
             outcome.trained.append(name)
             outcome.trainings.append(training)
             outcome.events.append(training.folder)
-            on_end(training.identity_id, Ended("", 1, 2.0))
+            on_end(training.identity_id, TrainingOutcome("", 1, 2.0))
 
     def call(job: Job, function: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
         if function is short_tasks.choose_pairs:

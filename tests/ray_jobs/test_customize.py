@@ -17,7 +17,7 @@ from magicid.people.manifests import ManifestRow
 from magicid.runs.directory import Run, candidates_uri, identity_uri
 from magicid.runs.lease import Lease
 from magicid.runs.ledger import Ledger
-from magicid.schema import Candidate, Identity, Made, Prompt, Rejected, ScoredClip
+from magicid.schema import Candidate, ClipSummary, Identity, Prompt, Rejected, ScoredClip
 from ray_jobs import customize
 from ray_jobs.customize import report_long_prompts
 from ray_jobs.monitoring.accounts import Accounts
@@ -69,7 +69,9 @@ def test_an_unexpected_exception_exits_without_waiting_for_waves(
 
 def test_a_failed_shared_clip_is_reported_once(accounts: Accounts) -> None:
     accounts.ledger.update("ada", owner="team", state="running")
-    failed = [Made(name, "V_s", whose, again="it fell") for name, whose in (("a", "ada"), ("b", None), ("c", "gone"))]
+    failed = [
+        ClipSummary(name, "V_s", whose, again="it fell") for name, whose in (("a", "ada"), ("b", None), ("c", "gone"))
+    ]
     accounts.reject_clips(failed)
     assert [row.name for row in accounts.rejected] == ["a", "b"]
     record = accounts.ledger.records["ada"]

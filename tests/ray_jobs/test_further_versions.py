@@ -58,7 +58,7 @@ def test_only_people_below_the_target_get_further_rounds_and_the_others_are_publ
     assert outcome.events.index("publish") < outcome.events.index("hpo-2")
     references = [task.reference_uri.split("/")[2] for task in outcome.trainings[2:] if task.identity_id == "ada"]
     assert references == ["sft", "hpo", "hpo-2"]
-    assert adapters.read_manifest(adapters.find(str(out), "ada").location)["steps"] == 60 + 3 * 120
+    assert adapters.read_manifest(adapters.look_up_version(str(out), "ada").location)["steps"] == 60 + 3 * 120
 
 
 def test_a_round_that_makes_the_adapter_worse_is_discarded_also_after_a_restart(tmp_path: Path) -> None:
@@ -102,13 +102,13 @@ def test_the_approved_version_is_served_during_and_after_a_retraining(out: Path,
     first = served(out)
     during = []
     require_approval(str(out))
-    decide(str(out), adapters.find(str(out), "ada"), "approved")
+    decide(str(out), adapters.look_up_version(str(out), "ada"), "approved")
     commands.send(Run(str(out)), commands.RETRAIN, ["ada"])
     at = {stage: lambda *_: during.append(served(out)) for stage in ("hpo", "evaluation")}
     start(str(tmp_path / "people.jsonl"), out, at=at, likeness=by_folder(published=0.5, hpo_2=0.6))
     assert [*during, served(out)] == [first] * 3
     assert CliRunner().invoke(app, ["adapters", "approve", str(out), "ada"]).exit_code == 0
-    assert served(out) == adapters.find(str(out), "ada").version != first
+    assert served(out) == adapters.look_up_version(str(out), "ada").version != first
 
 
 def test_a_job_succeeds_while_its_versions_await_approval(out: Path, tmp_path: Path) -> None:
@@ -117,7 +117,7 @@ def test_a_job_succeeds_while_its_versions_await_approval(out: Path, tmp_path: P
         start(str(tmp_path / "people.jsonl"), out, drive=lambda driver: results.append(customize._drive(driver)))
         return results[0]
 
-    ada = adapters.find(str(out), "ada")
+    ada = adapters.look_up_version(str(out), "ada")
     require_approval(str(out))
     assert result() == TrainResult({"ada": ada.location}, {})
     decide(str(out), ada, "rejected")
@@ -125,7 +125,7 @@ def test_a_job_succeeds_while_its_versions_await_approval(out: Path, tmp_path: P
 
 
 def test_a_rejected_person_can_be_retrained_but_a_blocked_one_cannot(out: Path, tmp_path: Path) -> None:
-    rejected = adapters.find(str(out), "ada")
+    rejected = adapters.look_up_version(str(out), "ada")
     decide(str(out), rejected, "rejected")
     assert CliRunner().invoke(app, ["retrain", str(out), "ada"]).exit_code == 0
     start(str(tmp_path / "people.jsonl"), out, likeness=by_folder(published=0.5, hpo_2=0.6))
@@ -142,8 +142,8 @@ def test_a_version_that_validates_worse_is_kept_but_not_promoted(out: Path, tmp_
     outcome = start(people, out, likeness=by_folder(published=0.5, hpo=0.4, hpo_2=0.4))
     record = outcome.records["ada"]
     assert (record.state, record.promoted) == (ledger.DONE, False)
-    assert served(out) == adapters.find(str(out), "ada").version == first
-    assert adapters.read_manifest(adapters.find(str(out), "ada@latest").location)["release"] == "held"
+    assert served(out) == adapters.look_up_version(str(out), "ada").version == first
+    assert adapters.read_manifest(adapters.look_up_version(str(out), "ada@latest").location)["release"] == "held"
     assert f"version {record.adapter} is kept but not served" in outcome.rejected[0].problem
 
     adapters.delete(str(out), "ada", record.adapter)

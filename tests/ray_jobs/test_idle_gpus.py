@@ -8,7 +8,7 @@ import pytest
 from magicid import recipe
 from ray_jobs.scheduling import idle_gpus
 from ray_jobs.scheduling.idle_gpus import IdleGpus
-from ray_jobs.training.turns import Ended
+from ray_jobs.training.turns import TrainingOutcome
 
 
 def test_only_a_failed_pass_releases_the_prepared_groups():
@@ -26,7 +26,7 @@ def test_only_a_failed_pass_releases_the_prepared_groups():
 @pytest.mark.parametrize(("tries", "groups_started"), [(0, 1), (1, 2)])
 def test_only_a_group_that_never_started_stops_further_groups(monkeypatch, tries, groups_started):
     idle = IdleGpus(recipe.load("wan-480p", {"sft.masked": False}), None, Mock(), lambda _: True)
-    groups = Mock(gpus=2, train=lambda _, __, on_end, ___: on_end("ada", Ended("failed", tries, 0.0)))
+    groups = Mock(gpus=2, train=lambda _, __, on_end, ___: on_end("ada", TrainingOutcome("failed", tries, 0.0)))
     idle._start = Mock(return_value=groups)
     idle._allowance = lambda _: 2
     monkeypatch.setattr(idle_gpus, "fit_on_nodes", lambda *_: True)

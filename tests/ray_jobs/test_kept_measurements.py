@@ -50,7 +50,7 @@ def run(trained, tmp_path):
 
 @pytest.fixture
 def first(run):
-    return adapters.served(run.location, "ada")
+    return adapters.served_version(run.location, "ada")
 
 
 def verdict(run, version):

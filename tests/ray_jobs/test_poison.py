@@ -13,7 +13,7 @@ from magicid.runs import ledger
 from magicid.runs.directory import Run
 from magicid.runs.ledger import Record
 from magicid.schema import ScoredClip
-from ray_jobs.clips.rows import best, failure
+from ray_jobs.clips.rows import deduplicate_rows, failure
 from tests.ray_jobs import job
 
 WAYS = ("raise", "hang", "exit", "allocate")
@@ -78,7 +78,7 @@ def test_a_poisoned_clip_is_given_up_with_its_reason(
     run: Run, records: dict[str, Record], stage: str, way: str
 ) -> None:
     name = f"{stage}-{way}"
-    clips = best(run.read_parts(f"scored/{name}", ScoredClip)).values()
+    clips = deduplicate_rows(run.read_parts(f"scored/{name}", ScoredClip)).values()
     (bad,) = [clip for clip in clips if failure(clip)]
     assert len(clips) == 5 + 4
     assert REASONS[way].format(stage=stage) in str(bad.error if stage == "generation" else bad.motion_error)

@@ -54,33 +54,35 @@ def test_a_preview_is_served_until_the_finished_version_exists(tmp_path: Path) -
     with pytest.raises(LeaseError):
         start(people, out, run_recipe, at={"pairs": stop})
     assert releases(out) == ["preview"]
-    preview = adapters.served(str(out), "ada")
+    preview = adapters.served_version(str(out), "ada")
     record = ledger.read(Run(str(out)))["ada"]
     assert (record.adapter, record.published_revision) == (preview.version, 0)
 
     start(people, out, run_recipe)
     assert releases(out) == ["preview", "final"]
-    assert adapters.served(str(out), "ada") == adapters.find(str(out), "ada") != preview
+    assert adapters.served_version(str(out), "ada") == adapters.look_up_version(str(out), "ada") != preview
 
 
 def test_an_alias_that_names_the_preview_moves_to_the_finished_version(tmp_path: Path) -> None:
     out = tmp_path / "run"
-    at = {"hpo": lambda *_: adapters.set_alias(str(out), "ada", "prod", adapters.find(str(out), "ada").version)}
+    at = {
+        "hpo": lambda *_: adapters.set_alias(str(out), "ada", "prod", adapters.look_up_version(str(out), "ada").version)
+    }
     outcome = start(manifest(tmp_path, [person("ada")]), out, settings(sft__preview=True), at)
-    assert adapters.served(str(out), "ada").version == outcome.records["ada"].adapter
+    assert adapters.served_version(str(out), "ada").version == outcome.records["ada"].adapter
 
 
 def test_a_preview_never_replaces_a_finished_version(tmp_path: Path) -> None:
     out = tmp_path / "run"
     run_recipe = settings(sft__preview=True)
     start(manifest(tmp_path, [person("ada")]), out, run_recipe)
-    finished = adapters.served(str(out), "ada")
+    finished = adapters.served_version(str(out), "ada")
     with pytest.raises(LeaseError):
         start(
             manifest(tmp_path, [person("ada", photos=["y.png"], training_revision=2)]), out, run_recipe, {"hpo": stop}
         )
     assert releases(out) == ["preview", "final"]
-    assert adapters.served(str(out), "ada") == finished
+    assert adapters.served_version(str(out), "ada") == finished
 
 
 def test_a_recipe_without_hpo_publishes_no_preview(tmp_path: Path) -> None:

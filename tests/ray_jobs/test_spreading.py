@@ -16,7 +16,7 @@ from ray_jobs.clips import layout, passes, stages
 from ray_jobs.clips.layout import block_size
 from ray_jobs.scheduling import idle_gpus, spreading
 from ray_jobs.training import trainers
-from ray_jobs.training.turns import Ended
+from ray_jobs.training.turns import TrainingOutcome
 from tests.ray_jobs.instant import manifest, person, settings, start
 
 
@@ -86,7 +86,9 @@ def test_a_training_is_charged_for_the_idle_gpus_that_it_gets(groups, tmp_path, 
 
 
 def test_a_training_whose_group_fails_finishes_on_one_gpu(groups, tmp_path):
-    groups.train = lambda _, run, trainings, on_progress, on_end, is_wanted: on_end("p0", Ended("no node", 1, 10.0))
+    groups.train = lambda _, run, trainings, on_progress, on_end, is_wanted: on_end(
+        "p0", TrainingOutcome("no node", 1, 10.0)
+    )
     assert charged(tmp_path) == (4 * 10.0 + 2.0, 4 * 10.0 + 2.0)
 
 

@@ -22,7 +22,7 @@ from ray_jobs.clips.pause import StoppedPeople
 from ray_jobs.scheduling import wave_loop
 from ray_jobs.scheduling.arrivals import Arrivals
 from ray_jobs.training import trainers
-from ray_jobs.training.turns import STOPPED, Ended
+from ray_jobs.training.turns import STOPPED, TrainingOutcome
 from tests.ray_jobs.instant import manifest, person, settings, start
 from tests.reviews import require_approval
 
@@ -285,7 +285,7 @@ def test_a_running_training_learns_that_it_must_stop_and_its_time_is_charged(run
         else:
             commands.send(run, commands.CANCEL, ["ada"])
         wait_until(lambda: not is_wanted("ada"))
-        on_end("ada", Ended(STOPPED, 1, 45.0))
+        on_end("ada", TrainingOutcome(STOPPED, 1, 45.0))
 
     def before_training(accounts, _):
         accounts.ledger.flush()

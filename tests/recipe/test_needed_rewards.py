@@ -6,7 +6,7 @@ import pytest
 
 from magicid import recipe
 from magicid.operations.planning.needed_models import model_locations, optional_locations
-from magicid.rewards.registry import rewarded
+from magicid.rewards.registry import clip_kinds_by_reward
 from magicid.schema import CANDIDATE_CLIP
 
 
@@ -23,18 +23,18 @@ from magicid.schema import CANDIDATE_CLIP
 )
 def test_a_model_that_decides_nothing_is_not_fetched(overrides, expected) -> None:
     settings = recipe.load("face-world", overrides)
-    assert list(rewarded(settings)) == expected
+    assert list(clip_kinds_by_reward(settings)) == expected
     keys = [key.removeprefix("rewards.") for key in model_locations(settings) if key.startswith("rewards.")]
     assert keys == expected
 
 
 @pytest.mark.parametrize("name", recipe.shipped())
 def test_shipped_recipes_choose_pairs_by_three_rewards(name: str) -> None:
-    assert list(rewarded(recipe.load(name))) == ["identity", "motion", "semantics"]
+    assert list(clip_kinds_by_reward(recipe.load(name))) == ["identity", "motion", "semantics"]
 
 
 def test_validation_clips_get_every_reward_that_chooses_a_checkpoint() -> None:
-    kinds = rewarded(recipe.load("face-world"))
+    kinds = clip_kinds_by_reward(recipe.load("face-world"))
     assert [name for name in kinds if CANDIDATE_CLIP in kinds[name]] == ["identity", "motion", "semantics"]
 
 

@@ -123,7 +123,7 @@ def test_the_check_reports_an_unusable_reward(overrides, attributes, problem, mo
 
 def test_downloads_planning_and_pools_read_the_declaration(allowed):
     settings = recipe.load("wan22-5b", {"rewards.extra": AESTHETICS})
-    assert "example/aesthetics" in [model.source.repository for model in downloads.wanted(settings)]
+    assert "example/aesthetics" in [model.source.repository for model in downloads.list_recipe_models(settings)]
     fitted = fitting.fit(settings, published_sizes(settings), 40).recipe
     stage = stages.scorer_of(*registry.extra(fitted))
     assert stage.gpu_share(fitted) == 0.45  # 16 GiB of weights, a margin of 2% and 1.5 GiB for CUDA

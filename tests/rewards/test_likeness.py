@@ -15,7 +15,7 @@ from magicid.models.backbones.base import generator
 from magicid.models.locations import resolve
 from magicid.rewards import FACE_PIXELS
 from magicid.rewards.identity import IdentityReward
-from magicid.rewards.likeness import Likeness, Look, look
+from magicid.rewards.likeness import FaceSample, Likeness, sample_faces
 from magicid.rewards.recogniser import Recogniser
 from magicid.world.renderer import render_clips, sample_people
 
@@ -36,13 +36,13 @@ def test_look_selects_the_faces_of_one_latent_frame() -> None:
     landmarks = np.full((13, 5, 2), np.nan, np.float32)
     face = np.array([[10, 10], [20, 10], [15, 15], [11, 20], [19, 20]], np.float32)
     landmarks[[0, 6, 8]] = face
-    looks = [look(landmarks, 4, generator(0, "look", number)) for number in range(40)]
+    looks = [sample_faces(landmarks, 4, generator(0, "look", number)) for number in range(40)]
     # Frames 5 to 8 belong to latent frame 2.
     assert {(selected.latent, selected.frames) for selected in looks} == {(0, (-1,)), (2, (-3, -1))}
     places = np.concatenate([selected.landmarks for selected in looks])
     assert np.abs(places - face).max() < 5
     assert 0.2 < (places - face).std() < 1  # The landmarks are jittered.
-    again = look(landmarks, 4, generator(0, "look", 7))
+    again = sample_faces(landmarks, 4, generator(0, "look", 7))
     np.testing.assert_array_equal(again.landmarks, looks[7].landmarks)
 
 
@@ -99,7 +99,7 @@ def test_the_face_is_decoded_without_tiles_in_space_or_time(world) -> None:
     latent_frames = []
     latents = clip.latents[None, :, :1].repeat(1, 1, 6, 1, 1)  # longer than a temporal tile
     with vae.decoder.register_forward_pre_hook(lambda module, inputs: latent_frames.append(inputs[0].shape[2])):
-        likeness(latents, [Look(5, (-1,), clip.landmarks[:1], generator(0))], torch.from_numpy(embeddings[:1]))
+        likeness(latents, [FaceSample(5, (-1,), clip.landmarks[:1], generator(0))], torch.from_numpy(embeddings[:1]))
     assert latent_frames == [6]
     assert (vae.use_tiling, vae.use_framewise_decoding) == (True, True)
 
@@ -115,7 +115,7 @@ def test_latents_around_the_face_are_enough(world, monkeypatch) -> None:
         offsets = tuple(frame - 4 * latent - 1 for frame in frames)
         plain = likeness.recogniser(whole[:, list(frames)].transpose(0, 1), clip.landmarks[list(frames)])
         (cosine,) = likeness(
-            clip.latents[None], [Look(latent, offsets, clip.landmarks[list(frames)], None)], person[None]
+            clip.latents[None], [FaceSample(latent, offsets, clip.landmarks[list(frames)], None)], person[None]
         )
         assert float(cosine) == pytest.approx(float((plain @ person).mean()), abs=0.02)
 

@@ -6,7 +6,7 @@ import torch
 from safetensors.torch import load_file
 
 from magicid import recipe
-from magicid.laboratory.face_world import SEED, ask, between_clips, within_clips
+from magicid.laboratory.face_world import SEED, between_clips, build_prompts, within_clips
 from magicid.models.backbones import load_backbone
 from magicid.rewards.identity import IdentityReward
 from magicid.world.build import WEIGHTS
@@ -55,7 +55,7 @@ def test_training_keeps_the_encoder_and_needs_no_evaluation_network(tmp_path, mo
 
 @pytest.mark.studies
 def test_the_shipped_model_keeps_one_face_per_clip_and_follows_the_prompt():
-    asked = ask(32)
+    asked = build_prompts(32)
     backbone = load_backbone(recipe.load("demo"), device="cpu")
     clips = backbone.decode(backbone.sample(asked.prompts, list(range(SEED, SEED + 32))))
     recogniser = IdentityReward.from_pretrained(WEIGHTS / "identity_metric")

@@ -42,7 +42,7 @@ def obstacle(baseline: Side, side: Side, metric: str) -> str | None:
 
 def pairs(baseline: Side, side: Side) -> list[list[MetricRow]]:
     """Return [the baseline's row, the side's row] for each person, prompt and seed that both have."""
-    groups = results.grouped([*baseline.rows, *side.rows], ["identity_id", "prompt", "seed"])
+    groups = results.group_rows([*baseline.rows, *side.rows], ["identity_id", "prompt", "seed"])
     return [pair for pair in groups.values() if len(pair) == 2]
 
 

@@ -9,7 +9,7 @@ from typing import Any
 from magicid.errors import MagicIDError
 from magicid.evaluation._comparison import comparability
 from magicid.evaluation._comparison.conclusion import Conclusion, conclude
-from magicid.evaluation._comparison.differences import Difference, between
+from magicid.evaluation._comparison.differences import Difference, measure_differences
 from magicid.evaluation._comparison.margins import DEFAULT_MARGINS, Margins
 from magicid.evaluation._comparison.sides import Side
 from magicid.evaluation._published import STOP_NOTE
@@ -93,7 +93,7 @@ def compare(sides: Sequence[Side], margins: Margins = DEFAULT_MARGINS) -> Compar
     differences = {}
     by_side = {side.name: list(comparability.notes_on(side)) for side in sides}
     for side in others:
-        differences[side.name], explanations = between(baseline, side, len(others), margins)
+        differences[side.name], explanations = measure_differences(baseline, side, len(others), margins)
         by_side[side.name] += [*comparability.notes_between(baseline, side), *explanations]
     distinct = dict.fromkeys(note for own in by_side.values() for note in own)
     notes = [f"{', '.join(name for name in by_side if note in by_side[name])}: {note}." for note in distinct]

@@ -100,8 +100,13 @@ class Difference:
         )
 
 
-def between(baseline: Side, side: Side, variants: int, margins: Margins) -> tuple[dict[str, Difference], list[str]]:
-    """Return the differences by measure of one of `variants` sides, and the notes that explain them."""
+def measure_differences(
+    baseline: Side, side: Side, variants: int, margins: Margins
+) -> tuple[dict[str, Difference], list[str]]:
+    """Return how `side` differs from the baseline in each measure, and the notes that explain the differences.
+
+    `variants` is the total number of sides that are compared with this baseline.
+    """
     differences = dict.fromkeys(METRICS, Difference("not measured"))
     notes = []
     pairs = comparability.pairs(baseline, side)

@@ -226,7 +226,7 @@ def _of_rows(location: str, name: str, method: str) -> Side:
     rows = results.last_steps(rows) if any(row.step for row in rows) else rows
     if not all(row.identity_id for row in rows):
         raise StorageError(f"the clips of {public_name} name no people", "evaluate them with --identities")
-    if len(results.grouped(rows, ["identity_id", "prompt", "seed"])) < len(rows):
+    if len(results.group_rows(rows, ["identity_id", "prompt", "seed"])) < len(rows):
         problem = f"{public_name} has several clips with the same person, prompt and seed"
         raise StorageError(problem, "give each clip its seed, and evaluate each setting into its own folder")
     return Side(name, rows, setup=_setup.read(location))

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from magicid.evaluation.metrics.sample import Columns, Sample, batched
+from magicid.evaluation.metrics.sample import Columns, Sample, run_in_batches
 
 if TYPE_CHECKING:
     from magicid.world.classifier import ActionPlaceClassifier
@@ -29,7 +29,7 @@ class ActionMetrics:
         self.classifier = classifier
 
     def measure(self, samples: Sequence[Sample]) -> list[Columns]:
-        predicted = batched(lambda frames: zip(*self.classifier.predict(frames)), samples)
+        predicted = run_in_batches(lambda frames: zip(*self.classifier.predict(frames)), samples)
         return [action_columns(sample.prompt, *scores) for sample, scores in zip(samples, predicted)]
 
 

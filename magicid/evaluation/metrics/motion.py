@@ -56,7 +56,7 @@ class MotionMetrics:
 
     def _measure_clip(self, sample: Sample) -> Columns:
         try:
-            frames = checked_frames(thinned(sample.frames, sample.fps), least=2)
+            frames = checked_frames(subsample_frames(sample.frames, sample.fps), least=2)
             flow = self.flow(frames)
             tops = top_magnitudes(flow)
             side = min(frames.shape[1:3])
@@ -71,7 +71,7 @@ class MotionMetrics:
             return {"error": f"dynamic_magnitude: {error}"}
 
 
-def thinned(frames: NDArray[np.uint8], fps: float) -> NDArray[np.uint8]:
+def subsample_frames(frames: NDArray[np.uint8], fps: float) -> NDArray[np.uint8]:
     """Subsample a clip to about 8 frames per second by keeping every round(fps / 8)-th frame."""
     return frames[:: max(1, round(fps / MOTION_FPS))]
 

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from magicid.evaluation.metrics.motion import MOTION_FPS, thinned
-from magicid.evaluation.metrics.sample import Columns, Sample, batched
+from magicid.evaluation.metrics.motion import MOTION_FPS, subsample_frames
+from magicid.evaluation.metrics.sample import Columns, Sample, run_in_batches
 from magicid.rewards.matching import MAX_FACES, FrameFaces, match_person
 from magicid.schema import FRAME_DEFINITION, PERSON_DEFINITION
 from magicid.world.head_motion import head_motion
@@ -46,11 +46,11 @@ class PoseMetrics:
         self.estimator = estimator
 
     def measure(self, samples: Sequence[Sample]) -> list[Columns]:
-        clips = [replace(sample, frames=thinned(sample.frames, sample.fps)) for sample in samples]
+        clips = [replace(sample, frames=subsample_frames(sample.frames, sample.fps)) for sample in samples]
         if isinstance(self.estimator, LandmarkPose):
             poses = [self.estimator.clip_poses(clip.frames, clip.references) for clip in clips]
         else:
-            poses = batched(self.estimator.poses, clips)
+            poses = run_in_batches(self.estimator.poses, clips)
         rates = [sample.fps / max(1, round(sample.fps / MOTION_FPS)) for sample in samples]
         return list(map(head_motion_columns, poses, rates))
 

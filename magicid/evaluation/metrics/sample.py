@@ -69,7 +69,7 @@ def map_samples(function: Callable[[Sample], T], samples: Sequence[Sample], thre
         return list(pool.map(function, samples))
 
 
-def batched(network: Callable[[NDArray[np.uint8]], Iterable[T]], samples: Sequence[Sample]) -> list[T]:
+def run_in_batches(network: Callable[[NDArray[np.uint8]], Iterable[T]], samples: Sequence[Sample]) -> list[T]:
     """Run `network` on the samples' frames, and return one output per sample in the original order.
 
     Clips of the same shape are stacked into one batch (clips, frames, H, W, 3).

@@ -19,7 +19,7 @@ from typing import Any
 import cv2
 
 from magicid.errors import RewardError
-from magicid.evaluation.metrics.motion import thinned
+from magicid.evaluation.metrics.motion import subsample_frames
 from magicid.evaluation.metrics.sample import Columns, Sample
 from magicid.rewards.frames import checked_frames
 from magicid.utils import extras
@@ -66,7 +66,7 @@ class VBenchMetrics:
         return [self._measure_clip(sample) for sample in samples]
 
     def _measure_clip(self, sample: Sample) -> Columns:
-        frames = checked_frames(thinned(sample.frames, sample.fps), least=2)
+        frames = checked_frames(subsample_frames(sample.frames, sample.fps), least=2)
         with tempfile.TemporaryDirectory(prefix="magicid-vbench-") as folder:  # VBench reads files. PNG is lossless.
             for number, frame in enumerate(frames):
                 cv2.imwrite(f"{folder}/{number:05d}.png", cv2.cvtColor(frame, cv2.COLOR_RGB2BGR))

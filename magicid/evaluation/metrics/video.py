@@ -18,7 +18,7 @@ import torch
 from numpy.typing import NDArray
 
 from magicid.errors import RewardError
-from magicid.evaluation.metrics.sample import Columns, Sample, batched
+from magicid.evaluation.metrics.sample import Columns, Sample, run_in_batches
 
 if TYPE_CHECKING:
     from magicid.world.classifier import ActionPlaceClassifier
@@ -44,7 +44,7 @@ class VideoMetrics:
         self.embedder = embedder
 
     def measure(self, samples: Sequence[Sample]) -> list[Columns]:
-        return batched(self._columns, samples)
+        return run_in_batches(self._columns, samples)
 
     def _columns(self, frames: NDArray[np.uint8]) -> list[Columns]:
         if frames.shape[1] < LEAST_FRAMES:

@@ -238,7 +238,7 @@ def _person_view(
                 _side(pair.loser_latents_uri, pair.loser_kind, pair.loser_rewards, media, person),
                 _side(pair.winner_latents_uri, pair.winner_kind, pair.winner_rewards, media, person),
             )
-            for pair in pareto.shown(pairs, rows_shown)
+            for pair in pareto.choose_example_pairs(pairs, rows_shown)
         },
         lessons=pareto.lessons(person.clips, pairs),
         no_pairs=[row.problem for row in person.dropped if row.kind == "pair"] if not pairs else [],

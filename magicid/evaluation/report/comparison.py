@@ -73,7 +73,10 @@ def differences(rows: Sequence[MetricRow]) -> Differences:
     three methods. Their confidence intervals are computed by resampling people.
     """
     by_key: Differences = {}
-    for (name,), identity_rows in {(EVERYBODY,): whole(rows), **results.grouped(rows, ["identity_id"])}.items():
+    for (name,), identity_rows in {
+        (EVERYBODY,): fully_evaluated_rows(rows),
+        **results.group_rows(rows, ["identity_id"]),
+    }.items():
         by_key |= _differences_of(name, identity_rows)
     return by_key
 
@@ -104,7 +107,7 @@ def lines(rows: Sequence[MetricRow], found: Differences) -> list[Line]:
     `found` holds the paired differences between the methods, as returned by `differences(rows)`.
     """
     table = []
-    for (name, method), method_rows in (by_method(pooled(rows)) | by_method(rows)).items():
+    for (name, method), method_rows in (by_method(pool_identities(rows)) | by_method(rows)).items():
         means = {metric: mean for metric in REPORTED if (mean := results.estimate(method_rows, metric))}
         changes = {metric: found[name, method, metric] for metric in means if (name, method, metric) in found}
         table.append(Line(name, method, len(method_rows), means, changes))
@@ -124,11 +127,11 @@ def column_groups(metrics: Sequence[str]) -> list[list[str]]:
     return [main, *(further[start : start + len(JUDGED)] for start in range(0, len(further), len(JUDGED)))]
 
 
-def whole(rows: Sequence[MetricRow]) -> list[MetricRow]:
+def fully_evaluated_rows(rows: Sequence[MetricRow]) -> list[MetricRow]:
     """Return the rows of the identities that were evaluated with all three methods: base model, SFT and HPO.
 
-    Clips that an early stop skipped for one of them are omitted for all. The result is [] if there are
-    fewer than two such identities.
+    If an early stop skipped a clip for one identity, that clip is omitted for all identities, so that their means stay
+    comparable. The result is [] if fewer than two identities were fully evaluated.
     """
     methods: dict[str, set[str]] = {}
     for row in rows:
@@ -139,12 +142,12 @@ def whole(rows: Sequence[MetricRow]) -> list[MetricRow]:
     return [row for row in own if row.seed not in skipped]
 
 
-def pooled(rows: Sequence[MetricRow]) -> list[MetricRow]:
+def pool_identities(rows: Sequence[MetricRow]) -> list[MetricRow]:
     """Return the rows of all identities that have base model, SFT and HPO results, relabelled as one pooled identity.
 
     The pooled identity's id is `EVERYBODY`. The result is [] if fewer than two identities have all three results.
     """
-    return [dataclasses.replace(row, identity_id=EVERYBODY) for row in whole(rows)]
+    return [dataclasses.replace(row, identity_id=EVERYBODY) for row in fully_evaluated_rows(rows)]
 
 
 def verdict(found: Differences, rows: Sequence[MetricRow] = ()) -> tuple[str, list[str]]:
@@ -162,12 +165,16 @@ def verdict(found: Differences, rows: Sequence[MetricRow] = ()) -> tuple[str, li
     if not people:
         return "HPO cannot be compared with SFT, because no identity has evaluation results for both.", []
     if any(key[:2] == (EVERYBODY, "hpo") for key in found):
-        headlines = {EVERYBODY: _headline(found, EVERYBODY, whole(rows), pool=_pool_name(whole(rows), rows))}
+        headlines = {
+            EVERYBODY: _headline(
+                found, EVERYBODY, fully_evaluated_rows(rows), pool=_pool_name(fully_evaluated_rows(rows), rows)
+            )
+        }
     else:
         headlines = {name: _headline(found, name, [row for row in rows if row.identity_id == name]) for name in people}
     reported = {name for name in headlines if sign(found.get((name, "hpo", "prompt_score"))) < 0}
     if EVERYBODY in reported:
-        reported |= {row.identity_id for row in whole(rows)}
+        reported |= {row.identity_id for row in fully_evaluated_rows(rows)}
     falls = _prompt_score_falls([row for row in rows if row.identity_id not in reported])
     headline = " ".join([*headlines.values(), *falls])
     sentences = [
@@ -192,7 +199,7 @@ def fast_verdict(found: Differences, rows: Sequence[MetricRow]) -> list[str]:
     pooled_ids = ids if len(ids) > 1 else set()
     together = [row for row in rows if row.identity_id in pooled_ids]
     found = {key: change for key, change in found.items() if key[0] != EVERYBODY} | _differences_of(EVERYBODY, together)
-    others = results.grouped([row for row in rows if row.identity_id not in pooled_ids], ["identity_id"])
+    others = results.group_rows([row for row in rows if row.identity_id not in pooled_ids], ["identity_id"])
     sentences = []
     for (name,), own_rows in {(EVERYBODY,): together, **others}.items():
         if methods := [method for method in FAST_METHODS if any(key[:2] == (name, method) for key in found)]:
@@ -232,8 +239,8 @@ def _prompt_score_falls(rows: Sequence[MetricRow]) -> list[str]:
     is therefore compared with each earlier method, starting with the nearest. The largest falls come first.
     """
     falls = []
-    for (name,), own_rows in results.grouped(rows, ["identity_id"]).items():
-        by_stage = results.grouped(own_rows, ["method"])
+    for (name,), own_rows in results.group_rows(rows, ["identity_id"]).items():
+        by_stage = results.group_rows(own_rows, ["method"])
         stages = [method for method in METHODS if (method,) in by_stage]
         for baseline in reversed(stages[:-1]):
             change = results.compare(by_stage[stages[-1],], by_stage[baseline,], "prompt_score")

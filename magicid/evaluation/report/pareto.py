@@ -129,7 +129,7 @@ def outcome(rows: Sequence[MetricRow]) -> Outcome | None:
     return Outcome(x, y, moves, (first, last, arrow(first, last)), likelier, livelier)
 
 
-def shown(pairs: Sequence[Pair], count: int) -> list[Pair]:
+def choose_example_pairs(pairs: Sequence[Pair], count: int) -> list[Pair]:
     """Choose up to `count` varied preference pairs whose clips the report shows.
 
     The pairs are grouped by the kind of pair and the kind of losing clip. The groups take turns, and each contributes

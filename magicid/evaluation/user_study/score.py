@@ -17,7 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from magicid import storage
-from magicid.errors import StorageError, described
+from magicid.errors import StorageError, error_message
 from magicid.utils.markdown import table
 
 LEVEL = 0.95
@@ -72,7 +72,7 @@ def read(key: str, files: Sequence[str]) -> list[Answer]:
                 answer = Answer(str(content["participant"]), row["question"], answer_key["clips"][row["choice"]], shown)
                 answers[answer.participant, row["set"], answer.question] = answer
         except (ValueError, KeyError, TypeError) as error:
-            problem = f"{file} is not a valid answers file: {described(error)}"
+            problem = f"{file} is not a valid answers file: {error_message(error)}"
             raise StorageError(problem, "ask the participant for the unmodified file that the page saved") from error
     return list(answers.values())
 

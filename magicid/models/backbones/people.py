@@ -42,7 +42,7 @@ FindFaces = Callable[[NDArray[np.uint8]], NDArray[np.floating[Any]]]
 _STRANGER = LoraWeights({}, 0.0)
 
 
-def averaged(people: Sequence[LoraWeights | None]) -> tuple[LoraWeights, ...]:
+def scale_for_average(people: Sequence[LoraWeights | None]) -> tuple[LoraWeights, ...]:
     """Return one LoRA per person, scaled so that their sum is the mean of the adapters. None is a stranger."""
     return tuple((lora or _STRANGER).scaled(1 / len(people)) for lora in people)
 

@@ -21,7 +21,7 @@ from magicid.models.backbones.base import Steers
 from magicid.models.backbones.denoising import ClipState
 from magicid.models.backbones.lora_loading import LoraMixin
 from magicid.models.backbones.mixed_lora import LoraWeights, MixedLora
-from magicid.models.backbones.people import Origins, People, averaged
+from magicid.models.backbones.people import Origins, People, scale_for_average
 from magicid.models.backbones.sampling import SamplingMixin
 from magicid.models.face_detector import FaceDetector
 from magicid.models.locations import resolve
@@ -77,7 +77,7 @@ class PipelineBackbone(SamplingMixin, LoraMixin):
             LoraWeights.from_published(each, alpha, transformer) if isinstance(each, dict) else each for each in people
         ]
         for clip in clips:
-            clip.loras = averaged(loras)
+            clip.loras = scale_for_average(loras)
             clip.people = self.people(len(people))
         mixed = MixedLora(transformer, ".*", text_layers=self.model.text_layers)
         try:

@@ -15,7 +15,7 @@ from magicid.models.cache_directory import cache_directory
 from magicid.models.download import hash_record
 from magicid.models.download.filling import fill
 from magicid.models.download.sources import hub_id
-from magicid.models.inspection.files import PREPARED, UPLOADING, Files, broken
+from magicid.models.inspection.files import PREPARED, UPLOADING, Files, damaged_model_error
 
 _TOKENIZER_FILES = ("model_index.json", "tokenizer/", "tokenizer_2/")
 
@@ -62,7 +62,7 @@ def tokenizers_copy(location: str) -> Path:
         if repository := hub_id(location):
             from magicid.models.download import hub
 
-            snapshot = hub.look(repository)
+            snapshot = hub.list_model_files(repository)
             sizes = {name: size for name, size in snapshot.sizes.items() if name.startswith(_TOKENIZER_FILES)}
             hub.download(replace(snapshot, sizes=sizes), working)
         else:
@@ -80,7 +80,7 @@ def check_there(location: str) -> None:
     if repository := hub_id(location):
         from magicid.models.download import hub
 
-        hub.look(repository)
+        hub.list_model_files(repository)
     else:
         list_uploaded(location)
 
@@ -93,14 +93,14 @@ def list_uploaded(location: str) -> Files:
             f"there is nothing at {files.display_name()}", "upload the model with `magicid models fetch --to`"
         )
     if UPLOADING in files.sizes:
-        raise broken(f"the upload of {files.display_name()} did not finish")
+        raise damaged_model_error(f"the upload of {files.display_name()} did not finish")
     for name in files.sizes:
         if name.endswith(".safetensors.index.json") and not name.startswith(f"{PREPARED}/"):
             folder = name.rpartition("/")[0]
             weight_map = storage.read_json(storage.join(location, name))["weight_map"]
             shards = {os.path.join(folder, shard) for shard in weight_map.values()}
             if missing := sorted(shards - files.sizes.keys()):  # A cached copy would never be completed.
-                raise broken(f"{files.display_name(missing[0])} is missing")
+                raise damaged_model_error(f"{files.display_name(missing[0])} is missing")
     return files
 
 

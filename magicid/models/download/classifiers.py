@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from magicid.errors import BackboneError
-from magicid.models.inspection.files import UPLOADING, Files, broken
+from magicid.models.inspection.files import UPLOADING, Files, damaged_model_error
 from magicid.models.inspection.loaders import weights
 
 TEXT = "moderation.text"
@@ -28,20 +28,20 @@ def check_folder(key: str, location: str | Path) -> None:
     """
     files = Files.at(location)
     if UPLOADING in files.sizes:
-        raise broken(f"the upload of {files.display_name()} did not finish")
+        raise damaged_model_error(f"the upload of {files.display_name()} did not finish")
     weights(files, "model")
     if not any(_ARCHITECTURES[key] in name for name in files.json("config.json").get("architectures") or ()):
         problem = f"{files.display_name()} holds no {key.rpartition('.')[2]} classifier"
         raise BackboneError(problem, f"name a transformers model whose architecture ends in {_ARCHITECTURES[key]}")
     if not any(name in files.sizes for name in _PREPROCESSOR_FILES[key]):
-        raise broken(f"{files.display_name(_PREPROCESSOR_FILES[key][0])} is missing")
+        raise damaged_model_error(f"{files.display_name(_PREPROCESSOR_FILES[key][0])} is missing")
 
 
 def check_repository(repository: str) -> None:
     """Raise BackboneError unless a Hub repository has safetensors weights. A classifier is never unpickled."""
     from magicid.models.download import hub
 
-    names = hub.look(repository).sizes
+    names = hub.list_model_files(repository).sizes
     if any(name.endswith(hub.OLD_WEIGHTS) for name in names):
         raise BackboneError(f"{repository} has pickled weights instead of safetensors", "name another classifier")
     if not any(name.endswith(".safetensors") for name in names):

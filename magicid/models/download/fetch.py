@@ -21,7 +21,7 @@ _log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
-class Need:
+class DownloadSize:
     """The number of bytes that a model download still has to transfer and store.
 
     Attributes:
@@ -33,7 +33,7 @@ class Need:
     disk: int
 
 
-def need(source: Source, folder: Path) -> Need:
+def remaining_download(source: Source, folder: Path) -> DownloadSize:
     """Return the download size and the disk space still needed to complete a model in `folder`.
 
     Both are computed from the file sizes that the publisher reports.
@@ -46,9 +46,9 @@ def need(source: Source, folder: Path) -> Need:
         file = working / source.file
         downloaded = sum(part.stat().st_size for part in (file, packs.partial_of(file)) if part.exists())
         missing = max(0, packs.size(source.url) - downloaded)
-        return Need(missing, missing)
+        return DownloadSize(missing, missing)
     if source.repository:
-        snapshots = [hub.look(source.repository)]
+        snapshots = [hub.list_model_files(source.repository)]
         if source.key in classifiers.KEYS:
             classifiers.check_repository(source.repository)
         else:
@@ -63,8 +63,8 @@ def need(source: Source, folder: Path) -> Need:
             )
     else:
         snapshots = [hub.look_at_file(file) for file in source.hub_files]
-    missing = sum(hub.lacking(snapshot, working) for snapshot in snapshots)
-    return Need(missing, missing - sum(file.stat().st_size for file in hub.cut_files(working)))
+    missing = sum(hub.missing_bytes(snapshot, working) for snapshot in snapshots)
+    return DownloadSize(missing, missing - sum(file.stat().st_size for file in hub.cut_files(working)))
 
 
 def fetch(source: Source, folder: Path) -> None:
@@ -111,7 +111,7 @@ def from_hub(repository: str, working: Path, licence: str = "") -> None:
 
     Weight files that are already there with the correct hash are not downloaded again.
     """
-    snapshot = hub.look(repository)
+    snapshot = hub.list_model_files(repository)
     hub.download(snapshot, working)
     for name in snapshot.sizes:
         if name.endswith(hub.OLD_WEIGHTS):

@@ -47,7 +47,7 @@ class Snapshot:
     omitted: tuple[str, ...] = ()
 
 
-def look(location: str) -> Snapshot:
+def list_model_files(location: str) -> Snapshot:
     """List the files that are needed to load a model from the Hugging Face Hub, with their sizes.
 
     `location` is OWNER/NAME or OWNER/NAME@REVISION.
@@ -138,7 +138,7 @@ def converted_name(name: str) -> str:
     return str(PurePosixPath(name).with_name("model.safetensors")) if name.endswith(OLD_WEIGHTS) else name
 
 
-def lacking(snapshot: Snapshot, folder: Path) -> int:
+def missing_bytes(snapshot: Snapshot, folder: Path) -> int:
     """Return the total size in bytes of the snapshot's files that are missing from `folder` or are incomplete."""
     return sum(size for name, size in snapshot.sizes.items() if not _is_complete(folder / name, size))
 

@@ -51,7 +51,7 @@ def of_model(location: str, is_wanted: Callable[[str], bool]) -> dict[str, str]:
 def _of_hub_model(location: str, repository: str, is_wanted: Callable[[str], bool]) -> dict[str, str]:
     from magicid.models.download import hub
 
-    snapshot = hub.look(repository)
+    snapshot = hub.list_model_files(repository)
     names = [name for name in map(hub.converted_name, snapshot.sizes) if is_wanted(name)]
     if not snapshot.sizes.keys() >= set(names):  # The Hub has no hash of a file that is converted locally.
         return file_hashes(cache.local_copy(location), names)

@@ -32,7 +32,7 @@ def is_hidden(name: str) -> bool:
     return "/." in f"/{name}"
 
 
-def broken(problem: str) -> BackboneError:
+def damaged_model_error(problem: str) -> BackboneError:
     """Return the error for an incomplete or damaged model folder."""
     return BackboneError(problem, FETCH)
 
@@ -76,7 +76,7 @@ class Files:
         """Return the listing of a subfolder. Raises BackboneError if it does not exist."""
         inside = {file[len(name) + 1 :]: size for file, size in self.sizes.items() if file.startswith(f"{name}/")}
         if not inside:
-            raise broken(f"there is no folder {self.display_name(name)}")
+            raise damaged_model_error(f"there is no folder {self.display_name(name)}")
         return Files(f"{self.location}/{name}", inside)
 
     def display_name(self, name: str = "") -> str:
@@ -86,7 +86,7 @@ class Files:
     def open(self, name: str) -> BinaryIO:
         """Open a file for reading. Raises BackboneError if it is missing or is a git-lfs pointer."""
         if name not in self.sizes:
-            raise broken(f"{self.display_name(name)} is missing")
+            raise damaged_model_error(f"{self.display_name(name)} is missing")
         if self.remote:
             fs, path = storage.open_fs(f"{self.location}/{name}")
             stream = cast(BinaryIO, fs.open(path, "rb"))
@@ -107,9 +107,9 @@ class Files:
             try:
                 content = json.load(stream)
             except ValueError as error:
-                raise broken(f"{self.display_name(name)} is not JSON: {error}") from error
+                raise damaged_model_error(f"{self.display_name(name)} is not JSON: {error}") from error
         if not isinstance(content, dict):
-            raise broken(f"{self.display_name(name)} is not a JSON object")
+            raise damaged_model_error(f"{self.display_name(name)} is not a JSON object")
         return content
 
     def tensors(self, name: str) -> list[str]:
@@ -127,11 +127,11 @@ class Files:
                 entries = {key: value for key, value in header.items() if key != "__metadata__"}  # type: ignore[union-attr]
                 expected_size = 8 + length + max((entry["data_offsets"][1] for entry in entries.values()), default=0)
             except (ValueError, AttributeError, KeyError, TypeError) as error:
-                raise broken(
+                raise damaged_model_error(
                     f"{self.display_name(name)} is not a safetensors file, or its header is truncated"
                 ) from error
         if size != expected_size:
-            raise broken(
+            raise damaged_model_error(
                 f"{self.display_name(name)} is damaged: it has {size} bytes, but its header implies {expected_size}"
             )
         return entries
@@ -156,4 +156,6 @@ class Files:
                     data = next(entry for entry in names if entry.endswith("data.pkl"))
                     return any("/code/" in entry for entry in names), archive.read(data)
             except (zipfile.BadZipFile, StopIteration) as error:
-                raise broken(f"{self.display_name(name)} is not a PyTorch file, or it is truncated") from error
+                raise damaged_model_error(
+                    f"{self.display_name(name)} is not a PyTorch file, or it is truncated"
+                ) from error

@@ -10,7 +10,7 @@ from typing import Any
 from magicid import storage, video_models
 from magicid.errors import BackboneError
 from magicid.models.inspection.choice import CLIP_NETWORKS, clip_file, onnx_folder, raft_file
-from magicid.models.inspection.files import UPLOADING, USE_DIFFUSERS_LAYOUT, WEIGHT_SUFFIXES, Files, broken
+from magicid.models.inspection.files import UPLOADING, USE_DIFFUSERS_LAYOUT, WEIGHT_SUFFIXES, Files, damaged_model_error
 from magicid.recipe.clips import EXTRA_MODELS
 
 _TOKENIZERS = (
@@ -37,7 +37,7 @@ def check_model(key: str, location: str | Path, kind: str = "") -> None:
     try:
         files = Files.at(location)
         if UPLOADING in files.sizes:
-            raise broken(f"the upload of {files.display_name()} did not finish")
+            raise damaged_model_error(f"the upload of {files.display_name()} did not finish")
         if key == "backbone.path":
             _check_pipeline(files, kind)
             return
@@ -120,7 +120,9 @@ def distillation_files(files: Files, kind: str) -> list[str]:
     names = sorted(name for name in files.sizes if name.endswith(".safetensors"))
     if len(names) < len(model.experts):
         found = "only one" if names else "no"
-        raise broken(f"{files.display_name()} holds {found} safetensors file; {model.title} needs {len(model.experts)}")
+        raise damaged_model_error(
+            f"{files.display_name()} holds {found} safetensors file; {model.title} needs {len(model.experts)}"
+        )
     if len(names) > len(model.experts):
         raise BackboneError(
             f"{files.display_name()} holds {len(names)} safetensors files; {model.title} needs {len(model.experts)}",
@@ -155,13 +157,15 @@ def weights(files: Files, stem: str) -> None:
         shards = sorted(set(files.json(index).get("weight_map", {}).values()))
         missing = [name for name in shards if name not in files.sizes]
         if missing:
-            raise broken(
+            raise damaged_model_error(
                 f"{files.display_name(missing[0])} is missing (the model lacks {len(missing)} of {len(shards)} shards)"
             )
     for name in shards:
         files.tensors(name)
     if index not in files.sizes or not shards:
-        raise broken(f"{files.display_name('config.json')} has no weights beside it: neither {single_file} nor {index}")
+        raise damaged_model_error(
+            f"{files.display_name('config.json')} has no weights beside it: neither {single_file} nor {index}"
+        )
 
 
 def _layout_error(location: str) -> BackboneError:
@@ -172,7 +176,7 @@ def _layout_error(location: str) -> BackboneError:
 
 def _check_pipeline(files: Files, kind: str) -> None:
     if not files.sizes:
-        raise broken(f"{files.display_name()} is empty")
+        raise damaged_model_error(f"{files.display_name()} is empty")
     # An interrupted download can also lack the index, but its weights are in the diffusers subfolders.
     weight_files = [name for name in files.sizes if name.endswith(WEIGHT_SUFFIXES)]
     diffusers_parts = (*video_models.get(kind).experts, "vae", *video_models.get(kind).text_parts)
@@ -198,18 +202,18 @@ def _check_tokenizer(files: Files) -> None:
         config = files.json("tokenizer_config.json") if "tokenizer_config.json" in files.sizes else {}
         if config.get("tokenizer_class") == "ByT5Tokenizer":  # It reads bytes, so it has no vocabulary.
             return
-        raise broken(f"{files.display_name()} holds no tokenizer")
+        raise damaged_model_error(f"{files.display_name()} holds no tokenizer")
     for name in tokenizer_files:
         with files.open(name) as stream:
             start = stream.read(1)
         if not start or (name.endswith(".json") and start not in b"{ \n\r\t"):
-            raise broken(f"{files.display_name(name)} is damaged")
+            raise damaged_model_error(f"{files.display_name(name)} is damaged")
 
 
 def _check_processor(files: Files) -> None:
     _check_tokenizer(files)
     if not {"preprocessor_config.json", "processor_config.json"} & files.sizes.keys():
-        raise broken(f"{files.display_name('preprocessor_config.json')} is missing")
+        raise damaged_model_error(f"{files.display_name('preprocessor_config.json')} is missing")
 
 
 def _check_face_models(files: Files) -> None:
@@ -220,7 +224,7 @@ def _check_face_models(files: Files) -> None:
     if not part.remote or not onnx_files:
         for kind, description in (("detector", "SCRFD face detector"), ("recogniser", "ArcFace face recogniser")):
             if kind not in kinds:
-                raise broken(f"{part.display_name()} holds no {description} in ONNX format")
+                raise damaged_model_error(f"{part.display_name()} holds no {description} in ONNX format")
 
 
 def _classify_face_model(files: Files, name: str) -> str:
@@ -238,7 +242,7 @@ def _classify_face_model(files: Files, name: str) -> str:
         try:
             graph = onnx.load_model(stream, load_external_data=False).graph
         except DecodeError as error:
-            raise broken(f"{files.display_name(name)} is not an ONNX model, or it is truncated") from error
+            raise damaged_model_error(f"{files.display_name(name)} is not an ONNX model, or it is truncated") from error
     shape = [side.dim_value for side in graph.input[0].type.tensor_type.shape.dim] if graph.input else []
     side = shape[2] if len(shape) == 4 and shape[2] == shape[3] else 0
     if len(graph.output) >= 5:
@@ -249,7 +253,9 @@ def _classify_face_model(files: Files, name: str) -> str:
 def _check_raft_folder(files: Files) -> None:
     name = raft_file(files.sizes)
     if name is None:
-        raise broken(f"{files.display_name()} holds neither model.safetensors nor exactly one RAFT .pth file")
+        raise damaged_model_error(
+            f"{files.display_name()} holds neither model.safetensors nor exactly one RAFT .pth file"
+        )
     _check_raft_weights(files, name)
 
 
@@ -257,7 +263,7 @@ def _check_raft_weights(files: Files, name: str) -> None:
     safe = name.endswith(".safetensors")
     names = " ".join(files.tensors(name)).encode() if safe else files.pickled(name)[1]
     if b"update_block." not in names:
-        raise broken(f"{files.display_name(name)} holds weights that are not RAFT's")
+        raise damaged_model_error(f"{files.display_name(name)} holds weights that are not RAFT's")
 
 
 def _check_vision_language_model(files: Files) -> None:
@@ -265,11 +271,11 @@ def _check_vision_language_model(files: Files) -> None:
     _check_processor(files)
     templates = [name for name in ("chat_template.jinja", "chat_template.json") if name in files.sizes]
     if not templates and "chat_template" not in files.json("tokenizer_config.json"):
-        raise broken(f"{files.display_name('chat_template.json')} is missing")
+        raise damaged_model_error(f"{files.display_name('chat_template.json')} is missing")
     with files.open((templates or ["tokenizer_config.json"])[0]) as stream:
         template = stream.read()
     if b"image" not in template and b"video" not in template:
-        raise broken(f"{files.display_name()} has a chat template without image or video inputs")
+        raise damaged_model_error(f"{files.display_name()} has a chat template without image or video inputs")
 
 
 def _check_clip(files: Files) -> None:
@@ -302,7 +308,7 @@ def _check_language_model(files: Files) -> None:
 
 def _check_any_model(files: Files) -> None:
     if not files.sizes:
-        raise broken(f"{files.display_name()} has no files")
+        raise damaged_model_error(f"{files.display_name()} has no files")
     for name in files.sizes:
         if name.endswith(".safetensors"):
             files.tensors(name)

@@ -6,7 +6,7 @@ import socket
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from magicid.errors import MagicIDError, described
+from magicid.errors import MagicIDError, error_message
 
 
 class NodeError(MagicIDError):
@@ -37,4 +37,4 @@ def naming_node(node: str, code: str) -> Iterator[None]:
     except MagicIDError as error:
         raise NodeError(f"on node {node}: {error.problem}", error.action, code) from error
     except OSError as error:
-        raise NodeError(f"on node {node}: {described(error)}", "check that node's disks", code) from error
+        raise NodeError(f"on node {node}: {error_message(error)}", "check that node's disks", code) from error

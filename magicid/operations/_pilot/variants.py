@@ -11,7 +11,7 @@ from magicid.errors import RecipeError
 from magicid.people.manifests import ManifestRow
 from magicid.recipe import Recipe, Sft
 from magicid.recipe.whole import IDENTITY_SECTIONS, parse_value
-from magicid.rewards.registry import rewarded
+from magicid.rewards.registry import clip_kinds_by_reward
 from magicid.runs.directory import Run, identity_uri
 
 _NAME = re.compile(r"[a-z0-9][a-z0-9_-]{0,31}")
@@ -77,7 +77,7 @@ def usable_rows(recipe: Recipe, rows: Sequence[ManifestRow]) -> list[ManifestRow
     usable = []
     for row in rows:
         with suppress(RecipeError):
-            if rewarded(recipe.for_identity(row.overrides)).keys() <= rewarded(recipe).keys():
+            if clip_kinds_by_reward(recipe.for_identity(row.overrides)).keys() <= clip_kinds_by_reward(recipe).keys():
                 usable.append(row)
     return usable
 
@@ -121,7 +121,7 @@ def _check_keys(recipe: Recipe, variant: Variant) -> None:
 
 def _check_inputs(recipe: Recipe, own: Recipe, checked: Sft) -> None:
     """Check that a person's recipe needs only the run's rewards, and the masks and captions of their photo check."""
-    if missing := rewarded(own).keys() - rewarded(recipe).keys():
+    if missing := clip_kinds_by_reward(own).keys() - clip_kinds_by_reward(recipe).keys():
         raise RecipeError(f"it needs the reward {' and '.join(sorted(missing))}, which the run lacks", _SECOND_RUN)
     sft = own.sft
     if sft.masked and not (checked.masked and sft.body_weight == checked.body_weight):

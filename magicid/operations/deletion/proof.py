@@ -15,7 +15,7 @@ import pyarrow as pa
 
 from magicid import storage
 from magicid.errors import StorageError
-from magicid.operations.deletion.search import files, mentions, named, names_in_path, row_of
+from magicid.operations.deletion.search import files, mentions, names_in_path, refers_to_person, row_of
 from magicid.operations.deletion.traces import HEX
 from magicid.runs import deletions, layout
 from magicid.runs.directory import Run
@@ -93,7 +93,9 @@ def _examine(run: Run, name: str, identity_id: str, marks: set[str]) -> tuple[st
         text = storage.read_bytes(location).decode(errors="replace")
         return "texts", mentions(text, identity_id) or not marks.isdisjoint(HEX.findall(text))
     if name.endswith(".safetensors"):
-        return "safetensors headers", named(_header(location), identity_id, marks, in_keys=not layout.match(name))
+        return "safetensors headers", refers_to_person(
+            _header(location), identity_id, marks, in_keys=not layout.match(name)
+        )
     return "names alone", False
 
 

@@ -48,7 +48,7 @@ def mentions(text: str, identity_id: str) -> bool:
     return re.search(rf"(?<![\w-]){re.escape(identity_id)}(?![\w-])", text, re.IGNORECASE) is not None
 
 
-def named(value: Any, identity_id: str, marks: set[str], key: str = "", *, in_keys: bool = True) -> bool:
+def refers_to_person(value: Any, identity_id: str, marks: set[str], key: str = "", *, in_keys: bool = True) -> bool:
     """Return whether a JSON value or table cell refers to the person, searching nested values too.
 
     A reference is the person's id in an id field, a path or a message, or one of the hashes in `marks`.
@@ -61,11 +61,11 @@ def named(value: Any, identity_id: str, marks: set[str], key: str = "", *, in_ke
     if isinstance(value, dict):
         return any(
             (in_keys and ids.key(str(field)) == ids.key(identity_id))
-            or named(item, identity_id, marks, str(field), in_keys=in_keys)
+            or refers_to_person(item, identity_id, marks, str(field), in_keys=in_keys)
             for field, item in value.items()
         )
     if isinstance(value, list | tuple):
-        return any(named(item, identity_id, marks, key, in_keys=in_keys) for item in value)
+        return any(refers_to_person(item, identity_id, marks, key, in_keys=in_keys) for item in value)
     if not isinstance(value, str):
         return False
     return (
@@ -84,10 +84,10 @@ def row_of(file: str, row: dict[str, Any], identity_id: str, marks: set[str]) ->
     """
     match = layout.match(file) or layout.match(file, layout.EVALUATION_FILES)
     if match is None or not isinstance(row, dict) or not match.kind.describes(row):
-        return named(row, identity_id, marks)
+        return refers_to_person(row, identity_id, marks)
     if match.kind.row_names(row, identity_id, marks):
         return True
     if file == SENT_LIST or match.kind.deletion is layout.Deletion.CONSENT:  # Their other columns quote the manifest.
         return False
     declared = {column.name for column in match.kind.people}
-    return named({field: row[field] for field in row.keys() - declared}, identity_id, marks, in_keys=False)
+    return refers_to_person({field: row[field] for field in row.keys() - declared}, identity_id, marks, in_keys=False)

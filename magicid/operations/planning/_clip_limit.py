@@ -22,7 +22,7 @@ class ClipLimit:
         self._recipe = recipe
         slowest = min(cards.CARDS.values(), key=lambda card: card.tflops)
         gpus = local_gpus() if recipe.fleet.clip_limit_s and str(device).startswith("cuda") else []
-        models = [cards.called(gpu.name) or slowest for gpu in gpus]
+        models = [cards.match_device_name(gpu.name) or slowest for gpu in gpus]
         # A time limit does not count on a higher share than the usual one.
         self._speed = 1e12 * min((min(SHARE, card.share) * card.tflops for card in models), default=0.0)
 

@@ -60,7 +60,7 @@ def get(name: str) -> Card:
     Raises:
         MagicIDError: the name is unknown.
     """
-    if card := CARDS.get(re.sub(r"[\s_-]", "", name).lower()) or called(name):
+    if card := CARDS.get(re.sub(r"[\s_-]", "", name).lower()) or match_device_name(name):
         return card
     raise MagicIDError(
         f"the GPU {name!r} is unknown",
@@ -68,7 +68,7 @@ def get(name: str) -> Card:
     )
 
 
-def called(device: str) -> Card | None:
+def match_device_name(device: str) -> Card | None:
     """Return the known GPU model that matches a device name such as "NVIDIA H100 80GB HBM3".
 
     Returns None for an unknown model. It also returns None for PCIe, NVL, laptop and Max-Q variants, because the listed

@@ -10,7 +10,7 @@ from rich.filesize import decimal
 from magicid import video_models
 from magicid.models.download import hub
 from magicid.models.download.preparing import missing_copies
-from magicid.operations.planning.downloads import Wanted, check_room, existing_parent, free_bytes
+from magicid.operations.planning.downloads import RecipeModel, check_room, existing_parent, free_bytes
 from magicid.recipe import Recipe
 
 RESERVE = 10 * 10**9
@@ -31,7 +31,7 @@ class Budget:
     warnings: list[str] = field(default_factory=list)
 
 
-def budget(downloads: Mapping[Wanted, int], video: Wanted | None, copy: int) -> Budget:
+def budget(downloads: Mapping[RecipeModel, int], video: RecipeModel | None, copy: int) -> Budget:
     """Check each disk, and leave out the video model's copy of `copy` bytes if it would use the reserve.
 
     Args:
@@ -40,7 +40,7 @@ def budget(downloads: Mapping[Wanted, int], video: Wanted | None, copy: int) -> 
     Raises:
         BackboneError: The downloads alone do not fit.
     """
-    disks: dict[int, list[Wanted]] = {}
+    disks: dict[int, list[RecipeModel]] = {}
     for model in downloads:
         disks.setdefault(_device(model), []).append(model)
     warnings = []
@@ -64,7 +64,7 @@ def budget(downloads: Mapping[Wanted, int], video: Wanted | None, copy: int) -> 
     return Budget(total, 0, warnings)
 
 
-def copy_size(recipe: Recipe, video: Wanted) -> int:
+def copy_size(recipe: Recipe, video: RecipeModel) -> int:
     """Return the bytes of the 16-bit copies that the video model lacks. Before its download, this is an estimate.
 
     Raises:
@@ -72,7 +72,7 @@ def copy_size(recipe: Recipe, video: Wanted) -> int:
     """
     if complete := (video.destination if video.is_there() else video.own()):
         return sum(copy.size for copy in missing_copies(recipe, complete))
-    return estimated_copy_size(recipe, hub.look(video.source.repository).sizes) if video.source else 0
+    return estimated_copy_size(recipe, hub.list_model_files(video.source.repository).sizes) if video.source else 0
 
 
 def estimated_copy_size(recipe: Recipe, sizes: Mapping[str, int]) -> int:
@@ -95,5 +95,5 @@ def estimated_copy_size(recipe: Recipe, sizes: Mapping[str, int]) -> int:
     return total
 
 
-def _device(model: Wanted) -> int:
+def _device(model: RecipeModel) -> int:
     return existing_parent(model.folder).stat().st_dev

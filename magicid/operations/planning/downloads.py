@@ -12,14 +12,14 @@ from rich.filesize import decimal
 from magicid import storage
 from magicid.errors import BackboneError
 from magicid.models.download import cache, classifiers, hub, sources
-from magicid.models.download.fetch import Need, fetch, is_complete, need, upload
+from magicid.models.download.fetch import DownloadSize, fetch, is_complete, remaining_download, upload
 from magicid.models.download.sources import Source
 from magicid.operations.planning.needed_models import model_locations, optional_locations
 from magicid.recipe import Recipe
 
 
 @dataclass(frozen=True)
-class Wanted:
+class RecipeModel:
     """One model that a recipe needs.
 
     Attributes:
@@ -69,15 +69,15 @@ class Wanted:
             return Path(self.target).expanduser().absolute()
         return cache.folder_of(self.source.origin if self.source else self.target)
 
-    def need(self) -> Need:
+    def need(self) -> DownloadSize:
         """Return the download size and the disk space that this model still needs.
 
         Raises:
             BackboneError: The publisher cannot be queried, or the model has the wrong type.
         """
-        return need(self.source, self.folder) if self.source and not self.own() else Need(0, 0)
+        return remaining_download(self.source, self.folder) if self.source and not self.own() else DownloadSize(0, 0)
 
-    def with_licence(self) -> Wanted:
+    def with_licence(self) -> RecipeModel:
         """Return this model with the licence from its model card, if it is a classifier that will be downloaded.
 
         Raises:
@@ -115,7 +115,7 @@ class Wanted:
         return all(is_complete(key, folder, self.kind) for key in self.keys)
 
 
-def wanted(recipe: Recipe, to: str = "") -> list[Wanted]:
+def list_recipe_models(recipe: Recipe, to: str = "") -> list[RecipeModel]:
     """Return the models that a recipe needs or can use, except those that ship with the package.
 
     Args:
@@ -132,11 +132,13 @@ def wanted(recipe: Recipe, to: str = "") -> list[Wanted]:
         if repository and (source is None or source.repository != repository):
             name = repository.partition("@")[0].rpartition("/")[2]
             source = Source(name, recipe_keys[0], "see its page on the hub", repository, kind=recipe.backbone.kind)
-        models.append(Wanted(location, tuple(recipe_keys), _target(location, source, to), source, recipe.backbone.kind))
+        models.append(
+            RecipeModel(location, tuple(recipe_keys), _target(location, source, to), source, recipe.backbone.kind)
+        )
     return models
 
 
-def wanted_classifier(key: str, location: str, repository: str = "", to: str = "") -> Wanted:
+def wanted_classifier(key: str, location: str, repository: str = "", to: str = "") -> RecipeModel:
     """Return one classifier of a moderation policy.
 
     Args:
@@ -148,7 +150,7 @@ def wanted_classifier(key: str, location: str, repository: str = "", to: str = "
     repository = sources.hub_id(location) or repository
     name = location.partition("@")[0].rstrip("/").rpartition("/")[2]
     source = Source(name, key, "", repository) if repository else None
-    return Wanted(location, (key,), _target(location, source, to), source, "")
+    return RecipeModel(location, (key,), _target(location, source, to), source, "")
 
 
 def _target(location: str, source: Source | None, to: str) -> str:
@@ -157,7 +159,7 @@ def _target(location: str, source: Source | None, to: str) -> str:
     return str(cache.folder_of(location)) if sources.hub_id(location) else location
 
 
-def check_room(models: Sequence[Wanted], needed: int) -> None:
+def check_room(models: Sequence[RecipeModel], needed: int) -> None:
     """Raise BackboneError if fewer than `needed` bytes are free for the downloads.
 
     Only the disk that holds the first model's download folder is checked.
@@ -170,7 +172,7 @@ def check_room(models: Sequence[Wanted], needed: int) -> None:
         )
 
 
-def free_bytes(model: Wanted) -> int:
+def free_bytes(model: RecipeModel) -> int:
     """Return the free space of the disk that holds a model's download folder."""
     return shutil.disk_usage(existing_parent(model.folder)).free
 

@@ -5,12 +5,17 @@ A process holds weights and adapters, plus the activations of its most demanding
 the published model sizes. tests/simulated_gpu/test_memory_estimates.py checks that each estimate is between 0 and 25 %
 above the simulated peak.
 
+There is one estimate for each kind of process: `training_memory`, `sampling_memory` (a job's clip generator),
+`replica_memory` (the endpoint) and `reward_memory`. Streamed weights stay in host memory, and are copied to the GPU
+while their layer runs. A model with experts has several transformers, each for one range of noise levels.
+
 The simulation counts only live tensors. `CUDA_OVERHEAD_GIB` is added for all other GPU memory; that value has not been
 confirmed on a real GPU.
 """
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 
 from magicid.operations.planning.sizes import Sizes
@@ -95,12 +100,13 @@ def training_memory(recipe: Recipe, size: Sizes) -> MemoryNeed:
     if trainer.zero_stage == 3:
         gathered = _ZERO_3_LIVE_PARAMETERS * _BYTES[recipe.backbone.dtype]
         weights = min(weights, weights / recipe.resources.workers_per_slot + gathered)
+    # The profile's coefficients, such as `backward`, become bytes when they are multiplied by this unit.
     unit = _activation_unit(recipe, size, recipe.training_frames)
     backward = profile.backward + (profile.feed_forward_adapters if recipe.lora.layers == "all" else 0)
     if trainer.gradient_checkpointing:
         saved = 2 * size.blocks * unit  # each block's input, for one clip
     else:
-        unit *= 2 * -(-recipe.hpo.batch_size // recipe.resources.workers_per_slot)  # all winners and losers at once
+        unit *= 2 * math.ceil(recipe.hpo.batch_size / recipe.resources.workers_per_slot)  # all winners and losers
         saved = backward * size.blocks * unit
     working = backward * unit
     if recipe.backbone.storage_dtype or streamed:  # the backward pass keeps a copy of one block's weights

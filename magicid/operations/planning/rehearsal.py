@@ -112,7 +112,7 @@ def measured_card(recipe: Recipe, rows: list[Row]) -> cards.Card | None:
     local = {gpu.name: gpu for gpu in local_gpus()}
     for row in reversed(rows):
         if row.recipe[0] == recipe.name and (row.tflops or row.copied_gb):
-            if card := cards.called(row.device):
+            if card := cards.match_device_name(row.device):
                 return card
             if row.part == "transformer" and row.device in local and (gib := planned_gib(recipe, [local[row.device]])):
                 return cards.Card(row.device, row.tflops, gib)
@@ -123,7 +123,7 @@ def with_measurements(planned: plan.Plan, rows: list[Row]) -> plan.Plan:
     """Replace a plan's assumed speeds with those that were measured for the same settings on the same GPU model."""
 
     def applies(row: Row) -> bool:
-        card = cards.called(row.device)
+        card = cards.match_device_name(row.device)
         return row.part == "mp4" or (card.title if card else row.device) == planned.card.title
 
     recipe = planned.job.recipe if planned.job else planned.recipe

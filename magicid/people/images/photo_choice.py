@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from magicid import recipe as recipes
-from magicid.errors import IdentityError, MagicIDError, PhotoError, StorageError, described
+from magicid.errors import IdentityError, MagicIDError, PhotoError, StorageError, error_message
 from magicid.people.images.faces import FaceReader, detect_rotation, group_by_person, has_second_person
 from magicid.people.images.monochrome import is_monochrome
 from magicid.people.images.photo_formats import VIDEO
@@ -167,7 +167,7 @@ class _Collection:
                 raise
             self.problems[index] = str(error) if error.action == VIDEO.action else error.problem
         except Exception as error:  # If the recogniser fails on one photo, continue with the other photos.
-            self.problems[index] = f"{name} cannot be checked: {public_text(described(error))}"
+            self.problems[index] = f"{name} cannot be checked: {public_text(error_message(error))}"
         else:
             self.embeddings[index] = photo.face.embedding
             if is_monochrome(photo.pixels, photo.face.box):

@@ -8,7 +8,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from magicid import video_models
-from magicid.clips.framing import Framed, frame
+from magicid.clips.framing import FramedPhoto, frame
 from magicid.errors import PhotoError
 from magicid.people.images.faces import Face, FaceReader, find_main_face, shorter_side
 from magicid.people.images.photos import MAX_CHECKED_PIXELS, Copies, decode_photo
@@ -25,7 +25,7 @@ class UsablePhoto:
 
     pixels: NDArray[np.uint8]
     face: Face
-    framed: Framed
+    framed: FramedPhoto
 
 
 def check_photo(data: bytes, name: str, recipe: Recipe, faces: FaceReader, copies: Copies) -> UsablePhoto:

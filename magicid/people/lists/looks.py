@@ -27,7 +27,7 @@ _MAX_SHEET_ROWS = 1 << 20
 
 
 @dataclass
-class Look:
+class SheetFormatting:
     """The formatting of one sheet. Rows and columns are counted from 0.
 
     Attributes:
@@ -40,7 +40,7 @@ class Look:
     cells: dict[int, dict[int, str | Callable[[Any], Any]]] = field(default_factory=dict)
 
 
-def look(archive: zipfile.ZipFile, sheet: str) -> Look:
+def read_formatting(archive: zipfile.ZipFile, sheet: str) -> SheetFormatting:
     """Read the formatting of the sheet named `sheet` from an Excel or LibreOffice workbook, opened as a zip archive.
 
     Raises:
@@ -53,7 +53,7 @@ def look(archive: zipfile.ZipFile, sheet: str) -> Look:
 # ---- Excel -------------------------------------------------------------------------------------------------------
 
 
-def _excel(archive: zipfile.ZipFile, sheet: str) -> Look:
+def _excel(archive: zipfile.ZipFile, sheet: str) -> SheetFormatting:
     files = {"/" + name.replace("\\", "/").lower(): name for name in archive.namelist()}
 
     def part(name: str) -> ElementTree.Element:
@@ -77,7 +77,7 @@ def _excel(archive: zipfile.ZipFile, sheet: str) -> Look:
     styles = _styles(part(parts["styles"])) if "styles" in parts else {}
     strings = archive.read(files[parts["sharedStrings"].lower()]) if "sharedStrings" in parts else b""
     texts = [_text_with_strikes(text) for text in ElementTree.fromstring(strings)] if b"strike" in strings else []
-    formatting = Look()
+    formatting = SheetFormatting()
     number = 0
     with archive.open(files[sheet_path.lower()]) as xml:
         for _, element in ElementTree.iterparse(xml):
@@ -159,10 +159,10 @@ def _zero_padded(prefix: str, digits: int, value: Any) -> Any:
 # ---- LibreOffice -------------------------------------------------------------------------------------------------
 
 
-def _libreoffice(archive: zipfile.ZipFile, sheet: str) -> Look:
+def _libreoffice(archive: zipfile.ZipFile, sheet: str) -> SheetFormatting:
     """Read the formatting of a sheet from an ODS workbook, which stores all sheets in one XML file."""
     struck_styles: set[str | None] = set()  # names of styles with strikethrough
-    formatting = Look()
+    formatting = SheetFormatting()
     row = 0
     styles = list[str | None]()  # `styles` holds each column's default style
 
@@ -212,7 +212,7 @@ def _libreoffice(archive: zipfile.ZipFile, sheet: str) -> Look:
             elif kind == "table":
                 if element.get(f"{_TABLE}name") == sheet:
                     return formatting
-                formatting = Look()
+                formatting = SheetFormatting()
                 row = 0
                 styles = []
     return formatting

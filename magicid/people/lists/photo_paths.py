@@ -107,14 +107,14 @@ def as_on_disk(path: str) -> str:
     if not name or os.path.lexists(path):
         return path
     folder = as_on_disk(parent)
-    spellings = (alike(name), alike(unquote(name)))
+    spellings = (normalize_path(name), normalize_path(unquote(name)))
     with suppress(OSError):
-        matches = [entry for entry in sorted(os.listdir(folder or ".")) if alike(entry) in spellings]
+        matches = [entry for entry in sorted(os.listdir(folder or ".")) if normalize_path(entry) in spellings]
         return posixpath.join(folder, matches[0]) if matches else path
     return path
 
 
-def alike(path: str) -> str:
+def normalize_path(path: str) -> str:
     """Normalise a path so that its spellings on different systems compare equal.
 
     macOS decomposes accented letters and puts thin spaces into names. Windows uses backslashes and ignores case. Text
@@ -131,7 +131,7 @@ def short(value: Any) -> str:
     return text if len(text) <= 120 else f"{text[:100]}..."
 
 
-def listed(text: str) -> list[Any] | None:
+def parse_list_literal(text: str) -> list[Any] | None:
     """Parse a cell as a Python, JSON or NumPy (no commas) list literal. Return None if it is not such a list."""
     if text[:1] != "[" or text[-1:] != "]":
         return None
@@ -146,7 +146,7 @@ def listed(text: str) -> list[Any] | None:
 def _split(text: str) -> list[Any]:
     if not _NEEDS_PARSING.search(text):
         return [part.strip() for part in text.split(";") if part.strip()]
-    if (items := listed(text)) is not None:
+    if (items := parse_list_literal(text)) is not None:
         return items
     if attached := _attachment_urls(text):
         return attached

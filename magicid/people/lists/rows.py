@@ -18,7 +18,7 @@ from magicid.errors import ManifestError
 from magicid.people.lists.columns import COLUMNS, CONSENT_COLUMNS, OVERRIDE_PREFIX, UNSEEN
 from magicid.people.lists.consent import GRANTED, WITHDRAWN, declared_status, is_agreement, is_missing
 from magicid.people.lists.dates import MONTHS, readings
-from magicid.people.lists.photo_paths import listed, locate, short, split_photos
+from magicid.people.lists.photo_paths import locate, parse_list_literal, short, split_photos
 
 LONGEST_TEXT = 1000  # characters in an owner, a consent reference or a caption
 LONGEST_OVERRIDE = 10_000  # characters
@@ -233,7 +233,7 @@ def _captions(value: Any, photos: int) -> list[str]:
 
 def _split_captions(text: str, photos: int) -> list[Any]:
     """Split a cell into captions. It may be a Python or JSON list, one caption per line, or separated by ";"."""
-    if (items := listed(text.strip())) is not None:
+    if (items := parse_list_literal(text.strip())) is not None:
         return items
     lines = text.strip().splitlines()
     parts = text.split(";")

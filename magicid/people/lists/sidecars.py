@@ -17,7 +17,7 @@ from typing import Any
 from magicid import storage
 from magicid.people.images.photo_formats import has_ending
 from magicid.people.lists.columns import UNSEEN, Columns, MissingColumn, plain_name
-from magicid.people.lists.photo_paths import alike
+from magicid.people.lists.photo_paths import normalize_path
 from magicid.people.lists.tables import may_be_list, parse_table, read_table
 from magicid.people.lists.text import open_text
 
@@ -80,25 +80,27 @@ def captions(
     tabled = {**(above or {}), **metadata(filter(is_metadata, caption_files), photos, read)}
     if not caption_files and not tabled:
         return []
-    files_by_name = {**{alike(file): file for file in caption_files}, **{file: file for file in caption_files}}
+    files_by_name = {**{normalize_path(file): file for file in caption_files}, **{file: file for file in caption_files}}
 
     def sidecar_of(photo: str) -> str | None:
         names = _names_beside(photo)
-        return next((files_by_name[name] for name in [*names, *map(alike, names)] if name in files_by_name), None)
+        return next(
+            (files_by_name[name] for name in [*names, *map(normalize_path, names)] if name in files_by_name), None
+        )
 
     sidecars = [sidecar_of(photo) for photo in photos]
-    if not any(sidecars) and tabled.keys().isdisjoint(map(alike, photos)):
+    if not any(sidecars) and tabled.keys().isdisjoint(map(normalize_path, photos)):
         return []
 
     def caption_of(photo: str, sidecar: str | None) -> str:
-        return _read_caption_file(sidecar, read) if sidecar else tabled.get(alike(photo), "")
+        return _read_caption_file(sidecar, read) if sidecar else tabled.get(normalize_path(photo), "")
 
     with ThreadPoolExecutor(_THREADS) as pool:
         return [" ".join(text.split()) for text in pool.map(caption_of, photos, sidecars)]
 
 
 def metadata(files: Iterable[str], photos: Iterable[str], read: Read | None = None) -> dict[str, str]:
-    """Read tables such as `metadata.csv`, and map each photo's normalised location (see `alike`) to its caption.
+    """Read tables such as `metadata.csv`, and map each photo's location (after `normalize_path`) to its caption.
 
     Args:
         photos: The photos that exist. A warning reports captions that match none of them.
@@ -114,7 +116,7 @@ def metadata(files: Iterable[str], photos: Iterable[str], read: Read | None = No
             by_photo.update(_table_rows(file, read))
         except MissingColumn as error:  # The table is not about captions.
             _log.warning("%s; no caption is taken from it", error)
-    if unmatched := sorted(by_photo.keys() - set(map(alike, photos))) if by_photo else []:
+    if unmatched := sorted(by_photo.keys() - set(map(normalize_path, photos))) if by_photo else []:
         _log.warning(
             "%d captions match no photo, such as the one for %s", len(unmatched), storage.public_name(unmatched[0])
         )
@@ -129,7 +131,7 @@ def _names_beside(photo: str) -> list[str]:
 def _table_rows(file: str, read: Read | None) -> Iterator[tuple[str, str]]:
     """Yield the normalised location and the caption of each photo in a `metadata` table."""
     for photo, caption in _table_rows_as_written(file, read):
-        yield alike(photo), caption
+        yield normalize_path(photo), caption
 
 
 def _table_rows_as_written(file: str, read: Read | None) -> Iterator[tuple[str, str]]:

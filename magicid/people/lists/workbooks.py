@@ -20,7 +20,7 @@ from xml.etree import ElementTree
 from magicid.errors import ManifestError
 from magicid.people.lists.columns import Columns
 from magicid.people.lists.limits import HEADER_WITHIN, check_bytes
-from magicid.people.lists.looks import Look, look
+from magicid.people.lists.looks import SheetFormatting, read_formatting
 
 if TYPE_CHECKING:
     from python_calamine import CalamineSheet, CalamineWorkbook
@@ -69,9 +69,9 @@ def read_sheet(data: bytes, columns: Columns) -> Iterator[Row]:
     for sheet in matching or [sheet for sheet in sheets if sheet.height][:1]:
         if sheet.name in hidden:
             _log.warning("%s: the sheet %r, which has the people, is hidden", shown, sheet.name)
-        formatting = Look()
+        formatting = SheetFormatting()
         try:
-            formatting = look(archive, sheet.name) if archive else formatting
+            formatting = read_formatting(archive, sheet.name) if archive else formatting
         except (zipfile.BadZipFile, zlib.error, ElementTree.ParseError, LookupError, ValueError):
             archive = None
         if not archive:
@@ -100,7 +100,11 @@ def _load_sheet(book: CalamineWorkbook, name: str) -> tuple[CalamineSheet, Seque
 
 
 def _formatted_rows(
-    sheet: CalamineSheet, merged_ranges: Sequence[_CellRange], first_column: int, formatting: Look, columns: Columns
+    sheet: CalamineSheet,
+    merged_ranges: Sequence[_CellRange],
+    first_column: int,
+    formatting: SheetFormatting,
+    columns: Columns,
 ) -> Iterator[Sequence[Any]]:
     """Yield a sheet's rows with formatting applied and merged cells filled in.
 

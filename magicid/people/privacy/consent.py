@@ -168,7 +168,7 @@ def record_manifest(run: str, rows: Iterable[ManifestRow], limits: Identities) -
     Raises:
         StorageError: The run cannot be read or written.
     """
-    deleted = tombstones.erased(run)
+    deleted = tombstones.deleted_id_hashes(run)
     rows_by_hash = {person: row for row in rows if (person := id_hash(row.id)) not in deleted}
     snapshot = consent_log.read(run)
     first_grants = consent_log.first_grants(run)
@@ -204,7 +204,7 @@ def record_manifest(run: str, rows: Iterable[ManifestRow], limits: Identities) -
     ]
     consent_log.add_first_grants(run, new_grants)
     if new_grants:  # a deletion that ran meanwhile has not seen the new file
-        for person in tombstones.erased(run) & rows_by_hash.keys():
+        for person in tombstones.deleted_id_hashes(run) & rows_by_hash.keys():
             forget(run, rows_by_hash[person].id)
 
 
@@ -259,7 +259,7 @@ def _people_with_data(run: str) -> set[str]:
 
 def _remove_rows_of_deleted_people(run: str) -> list[str]:
     """Remove deleted people from the consent files that list several people, and return the changed files."""
-    deleted = functools.cache(lambda: tombstones.erased(run))
+    deleted = functools.cache(lambda: tombstones.deleted_id_hashes(run))
 
     def is_removable(identity_id: str) -> bool:
         if id_hash(identity_id) not in deleted():

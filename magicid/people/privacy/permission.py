@@ -167,7 +167,7 @@ def read(run: str, before: Refusals | None = None, *, only: Collection[str] | No
     # Events come first: a deletion writes its tombstone before it removes events, so one of the two is always seen.
     snapshot = consent_log.read(run, before.snapshot if before else None, only)
     if only is None:
-        deleted = frozenset(tombstones.erased(run))
+        deleted = frozenset(tombstones.deleted_id_hashes(run))
     else:
         deletion_flags = in_parallel(lambda identity_id: is_deleted(run, identity_id), only)
         deleted = frozenset(id_hash(identity_id) for identity_id, is_gone in zip(only, deletion_flags) if is_gone)
@@ -181,7 +181,7 @@ def read(run: str, before: Refusals | None = None, *, only: Collection[str] | No
 
 def read_deletions(run: str) -> Refusals:
     """Read which people were deleted from a run, without reading consent events. Raises StorageError."""
-    return Refusals(run, frozenset(tombstones.erased(run)))
+    return Refusals(run, frozenset(tombstones.deleted_id_hashes(run)))
 
 
 def check(run: str, identity_id: str, consent: str = "") -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from magicid.errors import BackboneError, PhotoError, described
+from magicid.errors import BackboneError, PhotoError, error_message
 from magicid.people.images.photo_choice import ChosenPhoto
 from magicid.people.lists.photo_files import reusing_archives
 from magicid.people.segmentation import masks
@@ -69,5 +69,5 @@ def _store_mask(photo: ChosenPhoto, photo_uri: str, recipe: Recipe, run: str, wa
     try:
         silhouette = segmenter.silhouette(framed.pixels, face_box)
     except Exception as error:  # If the model fails on one photo, continue with the other photos.
-        raise PhotoError(f"the segmenter failed: {public_text(described(error))}", masks.OWN_MASK_ACTION) from error
+        raise PhotoError(f"the segmenter failed: {public_text(error_message(error))}", masks.OWN_MASK_ACTION) from error
     return masks.store_mask(run, photo_uri, masks.person_mask(silhouette, face_box, landmarks, recipe.sft.body_weight))

@@ -9,7 +9,7 @@ import cv2
 import numpy as np
 from numpy.typing import NDArray
 
-from magicid.errors import BackboneError, described
+from magicid.errors import BackboneError, error_message
 from magicid.models.inspection.files import FETCH
 from magicid.models.inspection.loaders import check_model
 from magicid.models.locations import resolve
@@ -56,5 +56,5 @@ def load_segmenter(location: str) -> Segmenter:
     try:
         return Segmenter(folder)
     except Exception as error:  # transformers raises many types for a wrong folder.
-        problem = f"the segmenter {public_name(location)} cannot be loaded: {public_text(described(error))}"
+        problem = f"the segmenter {public_name(location)} cannot be loaded: {public_text(error_message(error))}"
         raise BackboneError(problem, FETCH) from error

@@ -58,7 +58,7 @@ def find_readiness_problems(run: Run, destination: Destination) -> dict[str, str
     def worst_problem(person: str) -> str:
         name = pins.resolve(person)
         # The rows of a delivered version stay in the results after its rejection, so that they can be marked.
-        look_up = adapters.resolve if name == person else adapters.find
+        look_up = adapters.resolve_usable_version if name == person else adapters.look_up_version
         try:
             problems = assessor.assess(person, look_up(run.location, name).version).problems
         except AdapterError as error:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from magicid._faults import retry_outages
 from magicid.clips.model_lock import ModelLock
-from magicid.errors import AdapterError, IdentityError, MagicIDError, described
+from magicid.errors import AdapterError, IdentityError, MagicIDError, error_message
 from magicid.runs._fault_rule import FaultRule
 from magicid.runs.attempts import Attempts
 from magicid.videos._delivery.destination import Destination
@@ -110,7 +110,7 @@ class Worker:
                 retry_outages(lambda: self._destination.discard(receipt))
             self._fault_rule.failed(error, task.key, task.people)  # This raises unless the row is at fault.
             advice = "" if isinstance(error, MagicIDError) else " — repeat the command to try again"
-            return Outcome("denied" if isinstance(error, IdentityError) else "failed", described(error) + advice)
+            return Outcome("denied" if isinstance(error, IdentityError) else "failed", error_message(error) + advice)
         finally:
             self._model_lock.release()  # This does nothing unless this thread still holds the lock.
         return Outcome.from_receipt(receipt)

@@ -135,7 +135,7 @@ class RequestChecker:
                 (ref for ref in adapters.list_versions(self._run, identity_id) if ref.version == version), None
             )
         else:
-            found = adapters.served(self._run, identity_id)
+            found = adapters.served_version(self._run, identity_id)
         return found or _resolve_unchecked(self._run, name)
 
     @cached_property

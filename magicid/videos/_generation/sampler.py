@@ -24,7 +24,7 @@ from magicid.errors import GenerationError, GpuMemoryError, MagicIDError
 from magicid.models.backbones.base import Steers
 from magicid.models.backbones.denoising import ClipState, denoise, guided_velocity
 from magicid.models.backbones.mixed_lora import LoraWeights
-from magicid.models.backbones.people import averaged
+from magicid.models.backbones.people import scale_for_average
 from magicid.models.backbones.pipeline import PipelineBackbone
 from magicid.models.out_of_memory import explain_out_of_memory
 from magicid.videos._generation.model import LocalModel
@@ -154,7 +154,7 @@ class BatchSampler:
         first_frame: np.ndarray | None,
     ) -> ClipState:
         if request.people:  # Average the people's adapters until their positions are known.
-            loras = (*averaged(request.with_strangers(loras[: request.people])), *loras[request.people :])
+            loras = (*scale_for_average(request.with_strangers(loras[: request.people])), *loras[request.people :])
         if request.is_fast:
             if self._distillation is None:
                 raise FastUnavailable("this replica has no distillation LoRA", "see the log of its start")

@@ -16,7 +16,7 @@ from serve.tables import jobs
 
 def cause_of(connection: sa.Connection, job: Job, cascades: Mapping[str, float]) -> str | None:
     """Return the key of the item whose cascade deletes a video, if any, given each cascade's Unix time by that key."""
-    keys = [] if job.status == FAILED else contained_keys(job, lineages.of(connection, job))
+    keys = [] if job.status == FAILED else contained_keys(job, lineages.video_lineage(connection, job))
     return next((key for key in keys if key in cascades and job.created_at <= cascades[key]), None)
 
 

@@ -139,5 +139,7 @@ def test_pooling_takes_only_identities_with_every_method() -> None:
         return MetricRow(name + method, name, method, "p", 1, 0.5, 1.0, 2.0, 0.5, 8, 13, 48, 48, None)
 
     complete = [row(name, method) for name in ("a", "b") for method in ("base", "sft", "hpo")]
-    assert {r.clip_id for r in comparison.pooled([*complete, row("c", "base")])} == {r.clip_id for r in complete}
-    assert comparison.pooled(complete[:3]) == []
+    assert {r.clip_id for r in comparison.pool_identities([*complete, row("c", "base")])} == {
+        r.clip_id for r in complete
+    }
+    assert comparison.pool_identities(complete[:3]) == []

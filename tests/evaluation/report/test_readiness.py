@@ -225,7 +225,7 @@ def test_a_ready_person_with_wrong_traits_is_explained_and_comes_first(run):
     ("missing", "cause"), [("", "low_likeness"), ("warnings", "low_likeness"), ("warning_codes", "")]
 )
 def test_a_stored_warning_has_its_code_unless_an_earlier_release_wrote_it(run, missing, cause):
-    location = adapters.served(run.location, "dana").location
+    location = adapters.served_version(run.location, "dana").location
     manifest = adapters.read_manifest(location)
     manifest.pop(missing, None)
     storage.write_json(f"{location}/manifest.json", manifest)
@@ -243,7 +243,7 @@ def test_the_rejected_table_decides_only_for_earlier_releases(run):
 def test_a_version_is_ready_only_while_it_is_served(run, promoted, text):
     revision = replace(revisions.read(run, "ada"), promoted=promoted)
     revisions.write(run, "ada", revision)
-    other = adapters.served(run.location, "bruno")
+    other = adapters.served_version(run.location, "bruno")
     shutil.copytree(other.location, run.path("adapters", "ada", other.version))
     adapters.set_alias(run.location, "ada", "prod", other.version, verify_weights=False)
     assert text in rows_of(run)["ada"].problems[0].problem

@@ -105,8 +105,8 @@ def test_the_pairs_shown_cover_every_kind_and_avoid_repeated_clips() -> None:
         _pair("c", "z", 3),
         _pair("d", "d0", 4, "V_still"),
     ]
-    assert [pair.pair_id for pair in pareto.shown(pairs, 9)] == ["ax", "dd0", "cz", "ay", "bx"]
-    assert [pair.pair_id for pair in pareto.shown(pairs, 2)] == ["ax", "dd0"]
+    assert [pair.pair_id for pair in pareto.choose_example_pairs(pairs, 9)] == ["ax", "dd0", "cz", "ay", "bx"]
+    assert [pair.pair_id for pair in pareto.choose_example_pairs(pairs, 2)] == ["ax", "dd0"]
 
 
 def test_a_pair_is_named_after_the_reward_in_which_it_differs_most() -> None:
@@ -214,7 +214,7 @@ def test_the_clips_in_the_page_are_the_runs(run: Run, page: str) -> None:
     compared = {
         clip_id
         for name in ("ada", "bruno")
-        for pair in pareto.shown(run.read(f"pairs/{name}.parquet", Pair), 6)
+        for pair in pareto.choose_example_pairs(run.read(f"pairs/{name}.parquet", Pair), 6)
         for clip_id, kind in ((pair.winner_id, pair.winner_kind), (pair.loser_id, pair.loser_kind))
         if kind in ("V_s", "V_t")  # Static clips are embedded as images.
     }

@@ -25,8 +25,8 @@ def test_the_lora_is_downloaded_after_its_licence_is_accepted(hub, monkeypatch, 
     for path in (*PUBLISHED[name], f"{PUBLISHED[name][0]}-another"):
         (file := hub.root / f"{path}.safetensors").parent.mkdir(parents=True, exist_ok=True)
         save_file({"weight": zeros(2)}, file)
-    (lora,) = [model for model in downloads.wanted(recipe.load(name)) if model.keys == ("fast.lora",)]
-    monkeypatch.setattr(downloads, "wanted", lambda *_: [lora])
+    (lora,) = [model for model in downloads.list_recipe_models(recipe.load(name)) if model.keys == ("fast.lora",)]
+    monkeypatch.setattr(downloads, "list_recipe_models", lambda *_: [lora])
     assert "optional" in CliRunner().invoke(app, ["models", "list", "--recipe", name]).stdout
 
     shown = CliRunner().invoke(app, ["models", "fetch", "--recipe", name])

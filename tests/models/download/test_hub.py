@@ -21,7 +21,7 @@ from typer.testing import CliRunner
 
 from magicid.cli import app
 from magicid.errors import BackboneError
-from magicid.models.download.fetch import fetch, need
+from magicid.models.download.fetch import fetch, remaining_download
 from magicid.models.download.filling import place
 from magicid.models.download.sources import Source
 from magicid.operations.planning import downloads, requirements
@@ -116,21 +116,21 @@ def test_downloaded_files_need_no_more_disk_space(server: HubServer, monkeypatch
     published = server.root / "studio" / "flow"
     total_size = sum(file.stat().st_size for file in published.iterdir())
     target = Path("cache").absolute() / "flow"
-    assert need(FLOW, target).download == need(FLOW, target).disk == total_size
+    assert remaining_download(FLOW, target).download == remaining_download(FLOW, target).disk == total_size
     working = place(target)
     working.mkdir(parents=True)
     partial = working / ".cache" / "huggingface" / "download" / "one.incomplete"
     partial.parent.mkdir(parents=True)
     partial.write_bytes(bytes(1000))
-    remaining = need(FLOW, target)
+    remaining = remaining_download(FLOW, target)
     assert (remaining.download, remaining.disk) == (total_size, total_size - 1000)
     shutil.copy(published / "model.safetensors", working)
-    remaining = need(FLOW, target)
+    remaining = remaining_download(FLOW, target)
     assert remaining.download == (published / "config.json").stat().st_size
 
     usage = shutil.disk_usage("/")._replace(free=500)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
-    models = downloads.wanted(load("face-world", {"rewards.motion": "hf://studio/flow"}))
+    models = downloads.list_recipe_models(load("face-world", {"rewards.motion": "hf://studio/flow"}))
     downloads.check_room(models, 400)
     with pytest.raises(BackboneError, match="500 bytes free, but the remaining model files require 501 bytes"):
         downloads.check_room(models, 501)
@@ -198,7 +198,7 @@ def test_a_rewards_weights_in_other_formats_are_fetched_or_named(hub: HubServer,
     fetch(source, Path("looks"))
     assert {file.name for file in Path("looks").iterdir()} >= set(names)
     save_file({"weight": zeros(9)}, published / "model.safetensors")
-    need(source, Path("mixed"))
+    remaining_download(source, Path("mixed"))
     assert "leaves out head.onnx, predictor.pth" in caplog.text
 
 

@@ -152,10 +152,10 @@ def test_deletion_removes_all_of_a_person_and_keeps_everyone_else(
 
 
 def test_a_tombstone_holds_only_the_hash_of_the_id_and_the_time(tmp_path: Path) -> None:
-    assert tombstones.erased(str(tmp_path)) == set()
+    assert tombstones.deleted_id_hashes(str(tmp_path)) == set()
     sweep.delete(str(tmp_path), "Ada")
     expected = hashlib.sha256(b"ada").hexdigest()
-    assert tombstones.erased(str(tmp_path)) == {expected}
+    assert tombstones.deleted_id_hashes(str(tmp_path)) == {expected}
     assert tombstones.id_hash("ADA") == expected
     (file,) = (tmp_path / "erased").iterdir()
     assert json.loads(file.read_text()).keys() == {"erased"}

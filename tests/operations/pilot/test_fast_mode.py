@@ -6,7 +6,7 @@ import pytest
 
 from magicid import adapters, storage
 from magicid.adapters import _measurements
-from magicid.clips.distillation import pinned
+from magicid.clips.distillation import pin_lora_hash
 from magicid.errors import BackboneError
 from magicid.operations._pilot import variants
 from magicid.runs.directory import Run
@@ -25,7 +25,7 @@ def run_pilot(tmp_path, monkeypatch):
     with_lora = with_fast(settings(evaluation__clips=2), tmp_path / "lora")
 
     def run(quality="standard", *, compares_modes=True, likeness=0.9):
-        recipe = pinned(with_lora.with_overrides({"evaluation.quality": quality}))
+        recipe = pin_lora_hash(with_lora.with_overrides({"evaluation.quality": quality}))
         tried = [variants.DEFAULT, variants.parse("short:hpo.steps=60")]
         design = comparing.Design(recipe, tried, compares_modes=compares_modes)
         work = start(

@@ -65,7 +65,7 @@ def try_variants(out, *texts, rows=(), **options):
 
 
 def served(out):
-    return adapters.served(str(out), "ada").version
+    return adapters.served_version(str(out), "ada").version
 
 
 def files(out):
@@ -144,14 +144,14 @@ def test_earlier_versions_with_the_same_photos_and_settings_are_reused(out):
 
 def test_only_its_version_and_its_name_select_a_variant(out):
     first, variant = (side["versions"]["ada"] for side in try_variants(out, SEED)[1].values())
-    assert adapters.resolve(str(out), "ada@latest").version == first
-    assert adapters.resolve(str(out), "ada@seed").version == variant
+    assert adapters.resolve_usable_version(str(out), "ada@latest").version == first
+    assert adapters.resolve_usable_version(str(out), "ada@seed").version == variant
     assert Catalog(str(out), "demo", "base").resolve("demo:ada@seed", ADMIN, draw=0.5).version == variant
     adapters.delete(str(out), "ada", first)
-    assert adapters.resolve(str(out), f"ada@{variant}").version == variant
+    assert adapters.resolve_usable_version(str(out), f"ada@{variant}").version == variant
     for name in ("ada", "ada@latest"):
         with pytest.raises(AdapterError, match="has no adapter"):
-            adapters.resolve(str(out), name)
+            adapters.resolve_usable_version(str(out), name)
 
 
 def test_a_continued_version_is_not_the_default(out):

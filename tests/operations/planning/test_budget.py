@@ -94,7 +94,7 @@ def test_a_gpu_is_found_by_the_name_that_nvidia_smi_prints(name, title, gib):
     "name", ["NVIDIA GeForce RTX 5090 Laptop GPU", "NVIDIA RTX PRO 6000 Blackwell Max-Q Workstation Edition"]
 )
 def test_a_slower_variant_is_unknown(name):
-    assert cards.called(name) is None
+    assert cards.match_device_name(name) is None
 
 
 def test_a_share_is_marked_unless_published_timings_set_it():

@@ -179,8 +179,8 @@ def test_a_gpu_without_bfloat16_is_rejected():
 
 
 def test_device_names_match_whole_words():
-    assert [cards.called(name).title for name in ("NVIDIA L40S", "NVIDIA L4")] == ["L40S", "L4"]
-    assert cards.called("NVIDIA L40") is None
+    assert [cards.match_device_name(name).title for name in ("NVIDIA L40S", "NVIDIA L4")] == ["L40S", "L4"]
+    assert cards.match_device_name("NVIDIA L40") is None
 
 
 def test_a_replica_fits_its_recipe_to_its_gpu(fake_gpus):  # noqa: F811

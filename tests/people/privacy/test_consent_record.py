@@ -118,7 +118,7 @@ def test_with_a_status_the_reference_is_only_evidence(run: str) -> None:
         manifest = adapters.AdapterManifest("b" * 64, "", 1, 1.0, consent=reference)
         refusals.check(adapters.publish(run, name, name.encode(), manifest).location)
         permission.check(run, name, reference)
-    assert refusals.refused(run) == {}
+    assert refusals.denied_identities(run) == {}
 
 
 def test_clocks_do_not_order_events(run: str, monkeypatch: pytest.MonkeyPatch) -> None:

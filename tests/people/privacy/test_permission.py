@@ -65,12 +65,12 @@ def test_adapters_of_denied_people_are_listed_and_rejected(tmp_path: Path) -> No
     ada, bo, cy, eve = (publish(run, name) for name in ("ada", "bo", "cy", "eve"))
     permission.note(run, rows(ada="withdrawn"), LIMITS)
     storage.write_json(f"{run}/erased/{id_hash('bo')}.json", {})  # as if a backup had restored the adapter
-    assert refusals.refused(run) == {"ada": "withdrawn", "bo": permission.DELETED}
+    assert refusals.denied_identities(run) == {"ada": "withdrawn", "bo": permission.DELETED}
     for ref in (ada, bo):
         with pytest.raises(IdentityError):
             refusals.check(ref.location)
         with pytest.raises(AdapterError, match=f"{ref.identity_id} (has not consented|was deleted)"):
-            adapters.check_may_enter(run, ref.identity_id.upper(), "studio", "form-9")
+            adapters.check_import_name(run, ref.identity_id.upper(), "studio", "form-9")
     for ref in (cy, eve):
         refusals.check(ref.location)
 

@@ -12,7 +12,7 @@ from magicid.errors import MagicIDError
 from magicid.runs.directory import Run
 from magicid.schema import Clip, ScoredClip
 from ray_jobs.clips.passes import CLIPS_PER_BLOCK, read_stored_results, result_key, split_into_blocks
-from ray_jobs.clips.rows import best
+from ray_jobs.clips.rows import deduplicate_rows
 from ray_jobs.clips.stages import with_work
 from ray_jobs.runtime import ray_data
 from ray_jobs.runtime.ray_data import pack_block, retry_until_done, unpack_block
@@ -46,8 +46,8 @@ def test_a_good_row_counts_and_one_that_failed_is_tried_again(tmp_path: Path) ->
     assert result_key(base) == (None, "base")
     held = clip("a", still_uri="its first frame")  # regenerated, because rows of older versions lack the still
     assert read_stored_results(run, [held]) == {}
-    assert best([clip("a"), held]) == {"a": held}
-    rows = best(run.read_parts("scored/ada", ScoredClip))
+    assert deduplicate_rows([clip("a"), held]) == {"a": held}
+    rows = deduplicate_rows(run.read_parts("scored/ada", ScoredClip))
     assert {name: row.error or row.motion_error for name, row in rows.items()} == {"a": None, "b": None, "c": "no card"}
 
 

@@ -18,7 +18,7 @@ from magicid.errors import TrainingError
 from magicid.runs.directory import Run
 from ray_jobs.runtime.cluster import WaitingTrainers
 from ray_jobs.training import trainers
-from ray_jobs.training.turns import STOPPED, Ended, Training, slots_with_room
+from ray_jobs.training.turns import STOPPED, Training, TrainingOutcome, slots_with_room
 from tests.ray_jobs.training.local_actor import LocalActor
 
 
@@ -142,7 +142,7 @@ def test_a_trainer_that_holds_whole_cpus_exits_after_each_stage(started_workers,
 @pytest.mark.parametrize("worker_cpus", [0.2, 1], ids=["resident", "for one stage"])
 def test_the_driver_stops_the_trainings_that_are_no_longer_wanted(tmp_path: Path, monkeypatch, worker_cpus) -> None:
     unwanted = set[str]()
-    ended = dict[str, Ended]()
+    ended = dict[str, TrainingOutcome]()
 
     def fit(_: object, run: Run, turns: Any, name: str, workers: int) -> None:
         while not turns.next.remote(name, again=False):

@@ -209,7 +209,7 @@ def test_the_first_page_reads_only_its_own_people_and_a_long_search_finds_the_re
     monkeypatch.setattr(published, "_MAX_SCANNED", 3)
     people = [publish(bench.run.location, f"person-{number}", "team-a") for number in range(6)]
     decide(bench.run.location, people[-1], "rejected")
-    with mock.patch.object(adapters, "listing", wraps=adapters.listing) as listing:
+    with mock.patch.object(adapters, "list_adapter_files", wraps=adapters.list_adapter_files) as listing:
         assert listed(bench.root, limit=1) == ["ada"]
     assert [call.args[1:] for call in listing.call_args_list] == [("ada",), ("bruno",)]
     assert listed(bench.root, decision="rejected") == ["person-5"]
@@ -222,7 +222,7 @@ def test_a_webhook_announces_the_test_clips_once_if_approval_is_required(bench, 
     identity = bench.enrol(bench.a, webhook_url=HOOK)
     version = bench.finish(identity, state="running", stage="evaluation")
     assert [event["type"] for event in bench.events()] == ["identity.ready"]
-    store_test_clips(bench.run.location, adapters.find(bench.run.location, identity))
+    store_test_clips(bench.run.location, adapters.look_up_version(bench.run.location, identity))
     bench.record(identity, state="done")
     bench.restart_dispatcher()
     bench.reconcile(after_s=60)

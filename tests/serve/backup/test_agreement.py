@@ -97,9 +97,9 @@ def test_newer_versions_and_rollbacks_stay_and_damaged_files_return(site: Site) 
     for file in (second.weights, f"{site.endpoint.bruno.location}/manifest.json", site.run.path("run.json")):
         storage.write_bytes(file, b"damaged")
     site.restore()
-    assert adapters.served(run, "ada") == site.endpoint.ada
+    assert adapters.served_version(run, "ada") == site.endpoint.ada
     assert adapters.verify(second.location)["version"] == second.version
-    assert adapters.served(run, "bruno") == site.endpoint.bruno
+    assert adapters.served_version(run, "bruno") == site.endpoint.bruno
     assert site.run.identity(identity) == checked
     site.work()
     assert (site.get()["status"], len(site.get()["versions"]), site.charged()) == ("ready", 2, 8.0)

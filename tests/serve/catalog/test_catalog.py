@@ -15,7 +15,7 @@ import torch
 
 from magicid import adapters, storage
 from magicid.adapters import AdapterManifest
-from magicid.cli.adapters import published
+from magicid.cli.adapters import list_adapter_folders
 from magicid.errors import StorageError
 from serve.catalog import Alias, Catalog, Model, UnknownModel
 from serve.records.tenants import Tenant
@@ -60,11 +60,11 @@ def test_versions_are_ordered_by_sequence_after_those_of_earlier_releases(tmp_pa
         return [
             Catalog(run, "face-world", BASE).models(STUDIO)[1].versions,
             [ref.version for ref in adapters.list_versions(run, "ada")],
-            [adapter.version for adapter in published(run)],
+            [adapter.version for adapter in list_adapter_folders(run)],
         ]
 
     assert orders() == [[old[1], old[0], ahead, behind]] * 3
-    assert adapters.find(run, "ada").version == behind
+    assert adapters.look_up_version(run, "ada").version == behind
     publish(run, "ada", 2, day=1)
     assert orders() == [[old[0], ahead, behind, old[1]]] * 3, "publishing a version again makes it the newest"
 
@@ -295,7 +295,7 @@ def test_files_are_read_once(run: str, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_lookups_do_not_block_during_a_full_listing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     run = str(tmp_path)
     clock = Clock()
-    real = adapters.listing
+    real = adapters.list_adapter_files
     for person in ("ada", "zoe"):
         publish(run, person, 1)
     catalog = Catalog(run, "face-world", BASE, clock=clock)
@@ -309,7 +309,7 @@ def test_lookups_do_not_block_during_a_full_listing(tmp_path: Path, monkeypatch:
             assert resume.wait(30)
         return listing
 
-    monkeypatch.setattr(adapters, "listing", slow)
+    monkeypatch.setattr(adapters, "list_adapter_files", slow)
     with ThreadPoolExecutor(1) as pool:
         try:
             misspelled = pool.submit(catalog.resolve, "face-world:adda", RIVAL, draw=0)

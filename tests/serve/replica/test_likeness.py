@@ -14,7 +14,7 @@ import pytest
 import sqlalchemy as sa
 
 from magicid import storage
-from magicid.laboratory.people import Person, acting, people
+from magicid.laboratory.people import Person, people, render_true_clips
 from magicid.models.backbones.people import PeopleNotFound
 from magicid.operations.deletion.sweep import erase_person
 from magicid.runs.directory import Run
@@ -61,7 +61,7 @@ def test_a_clip_is_compared_with_the_photos_of_the_run_until_the_person_is_delet
         store_identity(run, name, subject.photos)
     judge = Judge.from_recipe(RECIPE, run)
     assert judge is not None
-    ada, bruno = (acting(subject, prompt, [3])[0] for subject in subjects)
+    ada, bruno = (render_true_clips(subject, prompt, [3])[0] for subject in subjects)
 
     (ada_score, style) = judge.rate(job_of("ada", "ink"), ada)
     (other,) = judge.rate(job_of("bruno"), ada)

@@ -256,7 +256,7 @@ def test_a_withdrawal_stops_a_video_before_its_next_candidate_and_before_it_is_s
 
 
 def test_a_rejection_stops_a_running_video(replica):
-    replica.sampler.on_step = lambda: decide(replica.run, adapters.find(replica.run, "ada"), "rejected")
+    replica.sampler.on_step = lambda: decide(replica.run, adapters.look_up_version(replica.run, "ada"), "rejected")
     replica.queue()
     assert (replica.outcomes(), replica.clips.kept) == (["not_approved"], {})
 

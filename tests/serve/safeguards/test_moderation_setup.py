@@ -132,7 +132,7 @@ def test_the_local_server_checks_the_classifiers_before_it_starts(tmp_path):
 def test_fetch_shows_the_licence_and_downloads_only_safetensors(tmp_path, monkeypatch, weights):
     card = SimpleNamespace(card_data={"license": "cc-by-nc-4.0"})
     monkeypatch.setattr(hub, "HfApi", lambda: SimpleNamespace(model_info=lambda *_, **__: card))
-    monkeypatch.setattr(hub, "look", lambda name: hub.Snapshot(name, "commit", {weights: 1000}))
+    monkeypatch.setattr(hub, "list_model_files", lambda name: hub.Snapshot(name, "commit", {weights: 1000}))
     monkeypatch.setattr(hub, "download", lambda _, folder: write_classifier(folder))
     rule = RULE.format(tmp_path / "model", "tabby")
     (tmp_path / "policy.toml").write_text(f'{rule}source = "owner/cats"\n{rule}')

@@ -21,7 +21,7 @@ def consenting(campaign):
 
 
 def version_of(campaign, name):
-    return adapters.find(campaign.run, name)
+    return adapters.look_up_version(campaign.run, name)
 
 
 def test_a_batch_warns_about_flagged_and_unmeasured_people_before_it_starts(campaign, capsys):

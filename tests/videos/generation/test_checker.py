@@ -46,7 +46,7 @@ def test_each_name_is_looked_up_once(run):
     consent.withdraw(run.location, "dan")
     people.publish(run.location, "other", seed=1, owner="team-a", base="c" * 64)
     errors = dict.fromkeys(("zoe", "../cleo", "cleo@nothing", "other"), AdapterError) | {"dan": IdentityError}
-    version = adapters.find(run.location, "cleo").version
+    version = adapters.look_up_version(run.location, "cleo").version
     checker = RequestChecker(run.location, run.recipe())
     checker.preload(["cleo", *errors])
     shutil.rmtree(run.location)
