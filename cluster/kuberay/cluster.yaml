@@ -44,7 +44,7 @@ spec:
           seccompProfile: {type: RuntimeDefault}
         containers:
           - name: ray-head
-            image: registry.example.com/magicid:0.7.0
+            image: registry.example.com/magicid:0.8.0
             securityContext: *unprivileged
             ports:
               - {name: gcs-server, containerPort: 6379}
@@ -100,7 +100,7 @@ spec:
           containers:
             - &worker
               name: ray-worker
-              image: registry.example.com/magicid:0.7.0
+              image: registry.example.com/magicid:0.8.0
               securityContext: *unprivileged
               ports: &worker-ports
                 - {name: metrics, containerPort: 8080}
@@ -157,7 +157,7 @@ spec:
           securityContext: *non-root
           containers:
             - name: ray-worker
-              image: registry.example.com/magicid:0.7.0
+              image: registry.example.com/magicid:0.8.0
               securityContext: *unprivileged
               ports: *worker-ports
               envFrom: *storage

@@ -47,7 +47,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: ray-job-submitter
-          image: registry.example.com/magicid:0.7.0
+          image: registry.example.com/magicid:0.8.0
           securityContext: &unprivileged
             allowPrivilegeEscalation: false
             capabilities: {drop: [ALL]}
@@ -84,7 +84,7 @@ spec:
           securityContext: *non-root
           containers:
             - name: ray-head
-              image: registry.example.com/magicid:0.7.0
+              image: registry.example.com/magicid:0.8.0
               securityContext: *unprivileged
               ports:
                 - {name: gcs-server, containerPort: 6379}
@@ -136,7 +136,7 @@ spec:
             containers:
               - &worker
                 name: ray-worker
-                image: registry.example.com/magicid:0.7.0
+                image: registry.example.com/magicid:0.8.0
                 securityContext: *unprivileged
                 ports: &worker-ports
                   - {name: metrics, containerPort: 8080}
@@ -188,7 +188,7 @@ spec:
             securityContext: *non-root
             containers:
               - name: ray-worker
-                image: registry.example.com/magicid:0.7.0
+                image: registry.example.com/magicid:0.8.0
                 securityContext: *unprivileged
                 ports: *worker-ports
                 envFrom: *storage

@@ -103,7 +103,7 @@ spec:
             seccompProfile: {type: RuntimeDefault}
           containers:
             - name: ray-head
-              image: registry.example.com/magicid:0.7.0
+              image: registry.example.com/magicid:0.8.0
               securityContext: *unprivileged
               ports:
                 - {name: gcs-server, containerPort: 6379}
@@ -159,7 +159,7 @@ spec:
             securityContext: *non-root
             containers:
               - name: ray-worker
-                image: registry.example.com/magicid:0.7.0
+                image: registry.example.com/magicid:0.8.0
                 securityContext: *unprivileged
                 ports: &worker-ports
                   - {name: metrics, containerPort: 8080}
@@ -201,7 +201,7 @@ spec:
             containers:
               - &worker
                 name: ray-worker
-                image: registry.example.com/magicid:0.7.0
+                image: registry.example.com/magicid:0.8.0
                 securityContext: *unprivileged
                 ports: *worker-ports
                 envFrom: *storage
@@ -250,7 +250,7 @@ spec:
             securityContext: *non-root
             containers:
               - name: ray-worker
-                image: registry.example.com/magicid:0.7.0
+                image: registry.example.com/magicid:0.8.0
                 securityContext: *unprivileged
                 ports: *worker-ports
                 envFrom: *storage
