@@ -79,3 +79,10 @@ def test_fewer_than_two_values_give_no_interval() -> None:
     assert hierarchical([], []) is None
     assert hierarchical([2.0], ["a"]).low is None
     assert np.isnan(ratio(np.array([1.0, 0.0])))
+
+
+def test_the_bootstrap_of_many_people_has_the_width_of_their_standard_error():
+    values = np.random.default_rng(0).normal(size=500)
+    found = hierarchical(values, range(500))
+    # A 95% interval extends 1.96 standard errors to each side.
+    assert found.high - found.low == pytest.approx(2 * 1.96 * values.std() / 500**0.5, rel=0.08)

@@ -1,4 +1,8 @@
-"""Masked SFT learns the photo on the person, and keeps the base model's prediction elsewhere."""
+"""Masked SFT learns the photo on the person, and keeps the base model's prediction elsewhere.
+
+A mask is 1 on the person and 0 on the background. The tests train a tiny model on three random "photos" (`CLIPS`),
+whose latents have 4x4 positions.
+"""
 
 import pytest
 import torch
@@ -15,6 +19,7 @@ LEFT_HALF = torch.tensor([[1.0, 1.0, 0.0, 0.0]] * 4)
 
 
 def train(masks, settings=MASKED, **options):
+    """Run SFT with these masks by photo name, and return the adapter's weights."""
     engine, backbone, trainer = make_engine()
     return sft.train_sft(engine, backbone, CLIPS, TEXTS, settings, trainer, masks=masks, **options).lora_state
 
@@ -27,42 +32,59 @@ def test_the_target_is_the_photo_inside_the_mask_and_the_base_model_outside():
     noise = torch.randn_like(clean)
     inputs = (add_noise(clean, noise, sigma), sigma, text, 1.0)
     base = backbone.predict_velocity(*inputs)  # A new adapter changes nothing.
-    engine.reset(reference_of(engine), learning_rate=0, weight_decay=0)
+    engine.reset(reference_of(engine), learning_rate=0, weight_decay=0)  # This adapter changes the prediction.
     velocity = backbone.predict_velocity(*inputs)
     inside = (velocity - noise + clean)[..., :2].square().mean()
     outside = (velocity - base)[..., 2:].square().mean()
     loss = masked_errors(engine, backbone, clean, noise, sigma, text, 1.0, LEFT_HALF[None, None, None])
     assert outside > 0
+    # The background has the same area as the person, and half of the weight.
     assert (loss - inside).item() == pytest.approx(0.5 * outside.item(), rel=0.05)
 
 
 @pytest.mark.slow
-def test_a_mask_fits_any_compression_and_a_photo_without_one_is_learned_whole():
+def test_a_mask_is_resized_to_the_latents():
+    # The same mask is given in pixels, for VAEs that shrink each side by 8 and by 16.
     by_8, by_16 = (train({"photo0": LEFT_HALF.kron(torch.ones(side, side))}) for side in (8, 16))
     assert equal(by_8, by_16)
     assert not equal(by_8, train(None))
+
+
+@pytest.mark.slow
+def test_a_photo_without_a_mask_trains_as_if_the_person_filled_it():
     torch.testing.assert_close(train({"photo0": torch.ones(4, 4)}), train(None), atol=1e-4, rtol=0)
 
 
 def test_all_steps_show_single_frames_and_keep_their_noise_levels(monkeypatch):
-    draws = sft.sample_batch_noise
-    seen = []
+    sample_noise = sft.sample_batch_noise
+    frames_and_shifts = []
 
-    def watched(seed, keys, shape, shift, noise_range):
-        seen.append((shape[1], shift))
-        return draws(seed, keys, shape, shift, noise_range)
+    def record_call(seed, keys, shape, shift, noise_range):
+        frames_and_shifts.append((shape[1], shift))
+        return sample_noise(seed, keys, shape, shift, noise_range)
 
-    monkeypatch.setattr(sft, "sample_batch_noise", watched)
+    monkeypatch.setattr(sft, "sample_batch_noise", record_call)
     train({"photo0": LEFT_HALF}, MASKED.model_copy(update={"pictures": 0.75, "picture_shift": 1.0}))
-    assert seen == [(1, 3.0), (1, 1.0), (1, 1.0), (1, 1.0)]
+    # `pictures` gives three of the four steps `picture_shift`. The other keeps the trainer's timestep shift of 3.
+    assert frames_and_shifts == [(1, 3.0), (1, 1.0), (1, 1.0), (1, 1.0)]
+
+
+@pytest.fixture
+def checkpoints(tmp_path):
+    """Return the checkpoints of a training with the mask `LEFT_HALF`, which was killed after three of four steps."""
+    store = CheckpointStore(str(tmp_path), "sft")
+    with pytest.raises(Killed):
+        train({"photo0": LEFT_HALF}, checkpoints=store, on_step=kill_at(3))
+    return store
 
 
 @pytest.mark.slow
-def test_a_training_resumes_bit_for_bit_and_only_with_its_masks(tmp_path):
+def test_a_resumed_training_gives_a_bit_identical_adapter(checkpoints):
     masks = {"photo0": LEFT_HALF}
-    checkpoints = CheckpointStore(str(tmp_path), "sft")
-    with pytest.raises(Killed):
-        train(masks, checkpoints=checkpoints, on_step=kill_at(3))
+    assert equal(train(masks, checkpoints=checkpoints), train(masks))
+
+
+@pytest.mark.slow
+def test_a_training_cannot_resume_with_other_masks(checkpoints):
     with pytest.raises(TrainingError, match="settings"):
         train({"photo0": 1 - LEFT_HALF}, checkpoints=checkpoints)
-    assert equal(train(masks, checkpoints=checkpoints), train(masks))
