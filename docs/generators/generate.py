@@ -18,9 +18,10 @@ PAGES_WITH_TABLES = (
     "benchmarks/README.md",
     "docs/gpus.md",
     "docs/benchmarks.md",
-    "docs/method.md",
     "docs/first-gpu-run.md",
     "docs/results.md",
+    "docs/reference/estimates.md",
+    "docs/reference/scoring.md",
 )
 _GENERATED_TABLE = re.compile(r"(<!-- generated: ([\w-]+) -->\n).*?(<!-- end -->)", re.S)
 

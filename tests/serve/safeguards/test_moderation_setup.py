@@ -185,7 +185,7 @@ def test_each_hypothesis_is_paired_with_every_part_of_a_text(tmp_path, monkeypat
 def test_the_example_policy_has_the_documented_error_rates():
     root = Path(EXAMPLE).parents[1]
     output = subprocess.check_output([sys.executable, "benchmarks/bench_text_moderation.py"], cwd=root, text=True)
-    assert output[output.index("|") : output.rindex("|")] in (root / "docs/safeguards.md").read_text()
+    assert output[output.index("|") : output.rindex("|")] in (root / "docs/reference/moderation.md").read_text()
 
 
 def test_only_a_real_model_without_moderation_warns():
