@@ -53,6 +53,7 @@ class Backbone(ImportingSection):
         description=f"The family of the video model: one of {', '.join(video_models.known())}, or the import path of a "
         "model in another package, as `package.module:MODEL`."
     )
+    # A clip's id contains the hash of the weights instead of their path.
     path: Annotated[str, NotHashed(Hash.CLIP)] = Field(
         description="A diffusers pipeline folder, a Hugging Face repository or an object-store URL; `world:video` "
         "is the face world's model."
@@ -116,7 +117,7 @@ class Backbone(ImportingSection):
     def _has_a_place(cls, value: str | None) -> str | None:
         try:
             has_place = value is None or "\0" in value.format("\0")
-        except (LookupError, ValueError):
+        except (AttributeError, LookupError, TypeError, ValueError):
             has_place = False
         if not has_place:
             raise ValueError("must have {} where the prompt goes, and no other braces")

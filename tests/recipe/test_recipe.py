@@ -64,6 +64,8 @@ def test_each_model_is_used_as_its_authors_publish_it() -> None:
         ("hpo.learning_rate", -1, "hpo.learning_rate = -1 is not possible"),
         ("backbone.prompt_template", "a film of the beach", "must have {} where the prompt goes"),
         ("backbone.prompt_template", "{} at {place}", "must have {} where the prompt goes"),
+        ("backbone.prompt_template", "{0.text}", "must have {} where the prompt goes"),
+        ("backbone.prompt_template", "{0[text]}", "must have {} where the prompt goes"),
         ("trainer.zero_stage", 4, "trainer.zero_stage = 4 is not possible"),
         ("hpo.steps", "many", "hpo.steps = 'many' is not possible"),
         ("sampling.height", 40, "sampling.height = 40 is not possible: must be a multiple of 16; the nearest is 32"),
