@@ -1,4 +1,4 @@
-"""A run's records of the destinations that may hold a person's videos or rows.
+"""A run's records of the batch output folders (destinations) that may hold a person's videos or result rows.
 
     destinations/<sha256 of the id>/<sha256 of the location and batch>.json    {"location": ..., "batch": ...}
 
@@ -39,7 +39,7 @@ def read(run: str, identity_id: str) -> list[Record]:
 
 def left_by_deletion(run: str, person: str) -> list[str]:
     """Return the destinations that the deletion of `person`, the hash of an id, has left. Raises StorageError."""
-    locations = [record.location for record in _read(run, person)]
+    locations = sorted({record.location for record in _read(run, person)})
     return locations if locations and person in permission.read_deletions(run).deleted else []
 
 
