@@ -33,7 +33,10 @@ from ray_jobs.runtime.ray_data import map_in_pool, pack_block, unpack_block
 
 
 class MeasureForeign:
-    """A Ray Data actor that computes the evaluation metrics of clips that were generated outside magicid."""
+    """A Ray Data actor that computes the evaluation metrics of clips that were generated outside magicid.
+
+    `people` is the ObjectRef of the people's reference faces, and `method` labels the result rows.
+    """
 
     def __init__(self, recipe: Recipe, people: Any, method: str, check: NodeCheck) -> None:
         limit_threads(recipe.resources.threads)
@@ -49,30 +52,36 @@ class MeasureForeign:
         return pack_block([self._measure(clip) for clip in clips])
 
     def _measure(self, clip: folder.ForeignClip) -> MetricRow:
+        """Return a clip's metrics, or a row with its error.
+
+        A failure may come from the clip or from a broken GPU. The referee tracks each clip's attempts for the whole
+        job, so that a failed clip runs once more on another GPU.
+        """
         errors: list[Exception] = []
         try:
             referee().begin(clip.clip_id)
-        except GivenUp as error:
+        except GivenUp as error:  # The clip has already failed on two GPUs.
             return folder._failed_row(clip, self.method, error)
         with time_limit(self.limit_s):
             row = folder._measure_one(clip, self.people, self.metrics, self.method, errors.append)
-        referee().end(clip.clip_id)
+        referee().end(clip.clip_id)  # The clip has not crashed this process.
         if errors:
-            referee().judge(clip.clip_id, errors[0])
+            referee().judge(clip.clip_id, errors[0])  # This decides whether the clip or the GPU is to blame.
         else:
-            referee().finished(clip.clip_id)
+            referee().finished(clip.clip_id)  # A result shows that this GPU works.
         return row
 
 
 def evaluate(settings: Recipe, clips: str, identities: str, name: str, out: str) -> int:
-    """Measure a folder of clips on the connected cluster, and return the number of newly measured clips."""
+    """Measure a folder of clips on the connected cluster, and return the number of new rows, including errors."""
     metrics = Metrics.from_recipe(settings)
     waiting, people = resumable.prepare(settings, metrics, clips, identities, out)
     if not waiting:
         return 0
-    pool = settings.resources.identity
+    pool = settings.resources.identity  # The metrics have no pool settings of their own.
     gpus = MeasureClips.gpu_share(settings)
-    with checking_nodes(Requirements(settings, job_models.of_evaluation(settings))) as check:  # Only the driver writes.
+    # Each node must be able to load the metric networks. It needs no access to `out`, which only the driver writes.
+    with checking_nodes(Requirements(settings, job_models.of_evaluation(settings))) as check:
         arguments = {"recipe": settings, "people": ray.put(people), "method": name, "check": check}
         blocks = list(resumable.parts(waiting))
         for rows in map_in_pool(MeasureForeign, arguments, blocks, pool, gpus=gpus, check=check):

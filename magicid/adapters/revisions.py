@@ -1,5 +1,8 @@
 """Tracks the successive trainings (revisions) of one identity, each of which ends in a published version.
 
+A training consists of supervised fine-tuning (SFT) on the photos, and one or more rounds of Hybrid Preference
+Optimization (HPO), each of which trains on fresh pairs of clips.
+
 Revision 1 is an identity's first training. A later revision either *restarts* from changed photos or settings, or
 *continues* the served adapter with further HPO rounds. A restart keeps the SFT adapter if the changes do not affect it.
 `training/<id>/revision.json` stores what the current revision does, so that a resumed job neither repeats that decision
@@ -18,7 +21,9 @@ from magicid.errors import IdentityError, MagicIDError
 from magicid.recipe import Recipe
 from magicid.runs.directory import Run, revision_uri
 
-PROVISIONAL = (adapters.PREVIEW, adapters.PILOT)  # A version with such a `release` finishes no revision.
+# These values of an adapter manifest's `release` finish no revision. A preview is an SFT adapter that is published
+# before HPO ends, and a pilot's version only tries out other settings.
+PROVISIONAL = (adapters.PREVIEW, adapters.PILOT)
 
 
 @dataclass(frozen=True)
@@ -31,7 +36,8 @@ class Revision:
         continues: The SHA-256 of the published adapter from which its first round starts. If empty, that is the SFT
             adapter.
         steps: The optimizer steps that the continued adapter was trained for.
-        restarting: Whether the changed photos must still be checked, and the previous revision's files be removed.
+        restarting: Whether the previous revision's files must still be removed and, unless `keeps_sft`, the changed
+            photos be checked.
         published: The finished version that it has published; empty until then, and in runs of earlier releases.
         promoted: Whether that version became the served one.
         keeps_sft: Whether the restart keeps the SFT adapter and its clips, and therefore checks no photos.
@@ -78,7 +84,7 @@ def write(run: Run, identity_id: str, revision: Revision) -> None:
 
 
 def plan_next(run: Run, recipe: Recipe, identity_id: str, owner: str, number: int, *, changed: bool) -> Revision:
-    """Decide what revision `number` does. Nothing is written.
+    """Decide what revision `number` does. Nothing is written, and the caller decides `keeps_sft`.
 
     If the photos or settings have changed, it restarts. Otherwise it finishes the previous revision if that never
     published a version, and else continues the served adapter. An unfinished continuation of a version that is no
@@ -99,7 +105,7 @@ def plan_next(run: Run, recipe: Recipe, identity_id: str, owner: str, number: in
     if changed:
         return Revision(number, restarting=True)
     previous = read(run, identity_id)
-    served = _training_base(run.location, identity_id)
+    served = _training_base(run.location, identity_id)  # It may still be waiting for its approval.
     if served is None or not has_finished_version(run, identity_id):
         return Revision(number, restarting=previous.restarting)
     if previous.number > 1 and not previous.published and previous.continues in ("", served.sha256):
@@ -129,7 +135,10 @@ def held_back(identity_id: str, version: str) -> MagicIDError:
 
 
 def retention_of(run: Run, identity_id: str, version: str) -> dict[str, float]:
-    """Return a published version's `AdapterManifest.retention`, or {} if the version is gone. Raises StorageError."""
+    """Return the shares of the base model's motion and prompt reward that a published version keeps.
+
+    The result is {} if the version is gone. Raises StorageError.
+    """
     manifests = adapters.list_manifests(run.location, identity_id) if version else []
     return next((dict(manifest.get("retention", {})) for ref, manifest in manifests if ref.version == version), {})
 

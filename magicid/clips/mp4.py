@@ -197,16 +197,17 @@ def inflate_photo(image_HWC: NDArray[np.uint8], frames: int, height: int, width:
 def pan_photo(image_HWC: NDArray[np.uint8], frames: int, height: int, width: int, seed: int) -> Frames:
     """Turn a photo into a uint8 clip (F, height, width, 3) that smoothly pans, rotates and zooms.
 
-    The photo shifts by up to a tenth of its size in each direction, rotates by up to 8 degrees and zooms by up to 8%.
-    Each of these motions oscillates 0.5 to 1.5 times per clip. Areas beyond the border are mirrored.
+    The photo shifts by up to 10% of its width and 8.3% of its height, and rotates by up to 8 degrees. It is enlarged by
+    6%, and zooms by up to 8% around that size. Each of these motions oscillates 0.5 to 1.5 times per clip. Areas beyond
+    the border are mirrored.
 
     Args:
-        seed: the seed for the phases and periods.
+        seed: the seed for the phases and frequencies.
     """
     random = np.random.default_rng(seed)
     phases = random.uniform(0, 2 * np.pi, 4)
-    periods = random.uniform(0.5, 1.5, 4)
-    swings = np.sin(np.linspace(0, 2 * np.pi, frames)[:, None] * periods + phases)  # (F, 4)
+    frequencies = random.uniform(0.5, 1.5, 4)
+    swings = np.sin(np.linspace(0, 2 * np.pi, frames)[:, None] * frequencies + phases)  # (F, 4)
     photo = inflate_photo(image_HWC, 1, height, width)[0]
     warped = []
     for x, y, turn, size in swings:

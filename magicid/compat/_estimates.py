@@ -18,6 +18,7 @@ from magicid.evaluation.table import SHOWN, by_method
 from magicid.schema import MetricRow
 from magicid.utils.markdown import table as markdown_table
 
+# That version also exported these constants.
 METHODS = ("base", "sft", "hpo")
 METRICS = tuple(MEASURES)
 NAMES = {method: method_name(method) for method in METHODS}

@@ -1,4 +1,11 @@
-"""The recipe section for the evaluation."""
+"""The recipe section `[evaluation]`: how an adapter is measured, and when its verdict is "ready" for use.
+
+A run resumes only if the hash of its recipe is unchanged. The marks on a field say how it counts in that hash:
+`NotHashed()` never counts, and `AddedLater()` and `StoredIfUsed()` count only if the value is not the default.
+`NotHashed(Hash.STUDY)` exempts a field only from the separate hash of our own experiments.
+
+A location that starts with `world:` names a bundled model for the face world, which is the demo's cartoon data.
+"""
 
 from __future__ import annotations
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-SAME_PERSON = 0.545  # threshold of the face world's recogniser for the evaluation
+SAME_PERSON = 0.545  # The threshold of the recogniser that evaluates the demo's cartoon faces.
 
 
 @dataclass(frozen=True)
@@ -16,8 +16,8 @@ class Thresholds:
         verified: the minimum at which a clip shows the person, or None if it is unknown (`evaluation.verified`).
         photo: the minimum between a person's photos (`identities.outlier_similarity`), and between them and a
             verifier's selfie (the server's `selfie_similarity`).
-        stranger: the mean between strangers of one demographic group. It replaces the similarity of the stills at
-            step 0 if they fail or show no face.
+        stranger: the mean between strangers of one demographic group. Training measures its gain in similarity from
+            this value if the untrained model's sample images fail or show no face.
     """
 
     source: str = "Estimates for ArcFace models."

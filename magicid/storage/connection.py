@@ -60,7 +60,7 @@ def call_with_retries(verb: str, location: str | Path, action: str, operation: C
     first_error: list[Exception] = []
 
     def attempt() -> T:
-        if first_error:
+        if first_error:  # tenacity gets the first call's error here, and decides whether to retry it.
             raise first_error.pop()
         return operation()
 
@@ -68,7 +68,9 @@ def call_with_retries(verb: str, location: str | Path, action: str, operation: C
         try:
             return operation()  # most calls succeed, and tenacity is slower than a local file operation
         except Exception as error:
-            if not (_missed_role.is_cause_of(error) and _missed_role.look_up_again(open_fs(location)[0])):
+            # A node can miss its cloud role's credentials at first. If a new lookup finds them, the error is dropped.
+            has_new_credentials = _missed_role.is_cause_of(error) and _missed_role.look_up_again(open_fs(location)[0])
+            if not has_new_credentials:
                 first_error.append(error)
         return _retrying(verb, location)(attempt)
 
@@ -80,7 +82,7 @@ def _retrying(verb: str, location: str | Path) -> tenacity.Retrying:
 
     return tenacity.Retrying(
         retry=tenacity.retry_if_exception(storage_errors.transient)
-        & tenacity.retry_if_not_exception_type(SilentStoreError),
+        & tenacity.retry_if_not_exception_type(SilentStoreError),  # That request has already used up its time limit.
         stop=tenacity.stop_after_attempt(_MAX_ATTEMPTS) | tenacity.stop_after_delay(_MAX_RETRY_S),
         wait=tenacity.wait_exponential(multiplier=_PAUSE_S, max=8) + tenacity.wait_random(0, _PAUSE_S),
         before_sleep=log_attempt,

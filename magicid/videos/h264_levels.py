@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 # MaxBR in kbit/s by `level_idc`, from table A-1 of H.264. Every profile allows this rate, and buffers a second of it.
+# A level is omitted if it allows no higher rate than the level below it.
 _MAX_KBITS = {
     10: 64, 11: 192, 12: 384, 13: 768, 20: 2_000, 21: 4_000, 30: 10_000, 31: 14_000, 32: 20_000, 41: 50_000,
     50: 135_000, 51: 240_000, 61: 480_000, 62: 800_000,

@@ -98,7 +98,7 @@ def _write_manifest(file: Path, rows: list[dict[str, Any]]) -> None:
 
 
 if __name__ == "__main__":
-    if len(sys.argv) != 2:
+    if len(sys.argv) != 2 or sys.argv[1].startswith("-"):
         sys.exit("usage: python -m magicid.world.examples OUT")
     for written in write_examples(Path(sys.argv[1])):
         print(written["id"], len(written["photos"]), "photos")

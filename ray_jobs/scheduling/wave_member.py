@@ -1,4 +1,9 @@
-"""The state of one person while a wave takes them through the stages. It is rebuilt from the run after a restart."""
+"""The driver's state of one person in a wave, which is a group of people who are trained together.
+
+A person gets supervised fine-tuning (SFT), and then rounds of Hybrid Preference Optimization (HPO). Each round saves
+checkpoints and scores them on validation clips. The accepted checkpoint becomes the person's adapter. After a restart,
+the driver rebuilds this state from the run directory.
+"""
 
 from __future__ import annotations
 
@@ -37,10 +42,11 @@ class WaveMember:
         reference: the adapter from which the last accepted round started; None before the first.
         scores: the validation scores of `adapter`, if it has any.
         sft_fallback: why `adapter` is still the SFT adapter after HPO; empty if it is not.
-        loss_to_sft: the rewards that the first round lost on too few clips for a fallback; empty if it lost none.
+        loss_to_sft: text for a warning, which names the rewards in which the first round validated worse than SFT. It
+            is empty if there are none. With enough validation clips, such a round causes `sft_fallback` instead.
         is_worse: whether continuing made the served adapter worse.
-        comparison: the served version's and the new version's clips that decide the promotion.
-        variant: the name of the pilot's variant that is being trained; empty in an ordinary training.
+        comparison: the served version's and the new version's clips that decide which of them is served.
+        variant: the name of the settings that a pilot (a job that compares settings) is trying; empty in other jobs.
         held_out_clips: the number of clips per adapter that the evaluation has asked for so far.
     """
 

@@ -244,7 +244,7 @@ class Reconciler:
         with suppress(MagicIDError):  # An unavailable cluster counts as an attempt, and `submit` reports it.
             if not due or self._job.is_running():
                 return list(active)
-        if has_bad_node := last_failure.was_node(self._run):
+        if has_bad_node := last_failure.was_caused_by_node(self._run):
             _log.error("a node failed its check and stopped the training job: see `ray job logs` and `magicid check`")
         attempted = []
         for enrolment in due:

@@ -59,11 +59,12 @@ class JobLeases:
             can_rate: If false, jobs whose result depends on a face similarity score are left for other workers.
             can_steer: If false, jobs with steering are left for other workers.
             is_proven: If false, the worker's GPU may be the one on which a replica died without a report. A job's last
-                attempt is then left for other workers, as long as one of them is generating.
+                attempt is then left for other workers while one of them is generating, unless it is also the first.
             avoided: The ids of jobs that are left for other workers.
             only: If it is not None, no jobs other than these are claimed.
         """
         now = self._clock()
+        # `start_tag` is the job's position in the fair queue, in the same unit as its cost.
         ahead = jobs.c.start_tag - sa.case((jobs.c.location.in_(resident), COST), else_=0)
         order = (ahead, *FAIR_ORDER) if resident else FAIR_ORDER
         query = sa.select(jobs).where(jobs.c.status == QUEUED, replica_versions.IS_SUPPORTED).order_by(*order).limit(1)
@@ -142,7 +143,8 @@ class JobLeases:
     ) -> bool:
         """Mark a job as completed. Return False if the job was cancelled or the caller no longer holds it.
 
-        A job whose source was taken down fails instead, because its worker may still have found the file.
+        The job fails instead if the photo or video from which it starts was taken down meanwhile. Its worker may have
+        read that file before it was removed.
 
         Args:
             fence: The fencing token of the caller's claim.

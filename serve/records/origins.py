@@ -57,7 +57,8 @@ def find(database: Database, file_sha256: str, video_id: str | None) -> Origin |
     *earlier, video = chain.videos
     return Origin(
         video_id=entry.subject,
-        tenant=job.tenant if job else entry.tenant,  # A job is moved to another name if its tenant's name is reused.
+        # If a new tenant reuses a deleted tenant's name, the old jobs are relabelled, but their audit entries are not.
+        tenant=job.tenant if job else entry.tenant,
         user=video.user,
         created_at=entry.at,
         models=list(video.models),

@@ -1,4 +1,8 @@
-"""Records that a node stopped a run's latest job, so that the endpoint does not give up the enrolled people."""
+"""Records that a run's latest job stopped because a cluster node failed its start-up check.
+
+The endpoint submits training jobs for the people who enrol, and marks a person as failed after several unsuccessful
+jobs. A misconfigured node is not that person's fault, so the endpoint does not count a job that left this record.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,7 @@ _FILE = "driver/stopped-by-node"  # It is empty, because the error may name a pe
 @contextmanager
 def recording(run: Run) -> Iterator[None]:
     """Record whether the block, which is a job of this run, ends with a NodeError."""
-    if was_node(run):
+    if was_caused_by_node(run):
         storage.remove(run.path(_FILE))
     try:
         yield
@@ -26,6 +30,6 @@ def recording(run: Run) -> Iterator[None]:
         raise
 
 
-def was_node(run: Run) -> bool:
-    """Return whether a node stopped the run's latest recorded job. Raises StorageError."""
+def was_caused_by_node(run: Run) -> bool:
+    """Return whether a failed node check stopped the run's latest recorded job. Raises StorageError."""
     return run.has(_FILE)

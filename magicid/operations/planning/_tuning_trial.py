@@ -1,7 +1,7 @@
-"""Times one candidate of `_tuning` against the default settings, and compares their results, in this process.
+"""Times one attention backend or compilation setting (a candidate) against the default, and compares their results.
 
 A transformer repeats its blocks, so one block of each kind runs, at the model's real width. On a GPU, the clip has the
-recipe's real size. On a CPU, a large one is reduced, as for the other parts of a rehearsal.
+recipe's real size. On a CPU, a large one is reduced, as for the other parts of `magicid rehearse`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from magicid.recipe import Memory, Recipe
 from magicid.utils.devices import device_name
 
 _ROUNDS = 7
-_CPU_FLOPS = 3e10  # per pass, of which a candidate takes about 20
+_CPU_FLOPS = 3e10  # The size of one reduced forward pass. Timing a candidate takes about 20 passes.
 _LEAST_ROUND_S = 0.2  # Quicker passes are repeated, so that the timer's noise stays small.
 _TOLERANCES = {torch.float32: 1e-4, torch.float16: 5e-3, torch.bfloat16: 3e-2}  # relative to the result's norm
 # Random weights attend to all tokens evenly and add little to them, so a wrong kernel would hardly change the result.

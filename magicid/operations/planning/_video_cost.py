@@ -19,7 +19,7 @@ def gpu_hours(recipe: Recipe, requests: Iterable[VideoRequest]) -> tuple[float, 
 
     The estimate leaves out loading, steering and moderation.
     """
-    speed = SHARE * cards.get("h100").tflops * 1e12
+    speed = SHARE * cards.get("h100").tflops * 1e12  # FLOP/s, at the share of the peak that sampling reaches
     model_sizes = sizes(recipe)
 
     @cache

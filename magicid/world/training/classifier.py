@@ -1,7 +1,7 @@
 """Trains the action and place classifier that is used for evaluation.
 
-One training clip in eight repeats a single frame, and its target is a uniform distribution over the actions. As a
-result, a clip without motion never gets a probability above 0.5 for any action.
+One training clip in eight repeats a single frame, and its target is a uniform distribution over the actions. This
+teaches the classifier not to recognise any action in a clip without motion.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from magicid.world.training.loop import autocast, choose_device, train_loop, wri
 
 STEPS = 1000
 BATCH = 32
-HELD = 4
+HELD = 4  # The number of clips in each batch that repeat a single frame.
 
 
 def measure(folder: Path, clips: int = 512, seed: int = 930_000) -> dict[str, float]:
@@ -43,7 +43,7 @@ def measure(folder: Path, clips: int = 512, seed: int = 930_000) -> dict[str, fl
         action, place = model.predict(frames)
         metrics[f"action{suffix}"] = float((action.argmax(1) == pool.actions).mean())
         metrics[f"place{suffix}"] = float((place.argmax(1) == pool.places).mean())
-    frozen = np.repeat(pool.frames[:64, 6:7], pool.frames.shape[1], axis=1)
+    frozen = np.repeat(pool.frames[:64, 6:7], pool.frames.shape[1], axis=1)  # Frame 6 is the middle one.
     return metrics | {"still": float(model.predict(frozen)[0].max(1).mean())}
 
 
