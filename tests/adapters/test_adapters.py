@@ -1,4 +1,4 @@
-"""Tests for published adapters: diffusers loads them, versions are content hashes, and damaged files are rejected."""
+"""Tests for published adapters: their versions, aliases and deletion, loading by diffusers, and damaged files."""
 
 from __future__ import annotations
 
@@ -99,6 +99,9 @@ def test_publishing_twice_changes_nothing(tmp_path: Path, published: AdapterRef)
     again = publish(str(tmp_path), "anna", weights_file(trained(transformer())), MANIFEST)
     assert again == published
     assert {f: f.stat().st_mtime_ns for f in tmp_path.rglob("*") if f.is_file()} == files
+
+
+def test_other_weights_become_a_further_version(tmp_path: Path, published: AdapterRef) -> None:
     other = publish(str(tmp_path), "anna", trained_weights(seed=1), MANIFEST)
     assert {ref.version for ref in list_versions(str(tmp_path), "anna")} == {published.version, other.version}
     assert list_versions(str(tmp_path), "nobody") == []
@@ -110,12 +113,16 @@ def test_republishing_a_version_makes_it_the_newest_and_updates_its_manifest(tmp
     second = publish_tiny(run, 2)
     assert adapters.look_up_version(run, "anna").version == second
     weights = Path(run, "adapters", "anna", first, "pytorch_lora_weights.safetensors").read_bytes()
-    name = adapters.check_import_name(run, "ANNA", MANIFEST.owner)
-    again = publish(run, name, weights, replace(MANIFEST, owner="team-a", consent="form-17"))
-    assert adapters.look_up_version(run, "Anna") == again
+    again = publish(run, "anna", weights, replace(MANIFEST, owner="team-a", consent="form-17"))
+    assert adapters.look_up_version(run, "anna") == again
     assert (again.identity_id, again.version) == ("anna", first)
     manifest = adapters.read_manifest(again.location)
     assert (manifest["owner"], manifest["consent"]) == ("team-a", "form-17")
+
+
+def test_names_ignore_capitalisation(tmp_path: Path, published: AdapterRef) -> None:
+    assert adapters.check_import_name(str(tmp_path), "ANNA", MANIFEST.owner) == "anna"
+    assert adapters.look_up_version(str(tmp_path), "Anna") == published
 
 
 def test_a_storage_outage_is_not_reported_as_a_damaged_adapter(
@@ -140,6 +147,15 @@ def test_an_ambiguous_version_prefix_is_rejected(tmp_path: Path) -> None:
 
 
 def test_rollback_skips_deleted_versions(tmp_path: Path) -> None:
+    run = str(tmp_path)
+    versions = [publish_tiny(run, seed) for seed in (1, 2, 3)]
+    for version in versions:
+        adapters.set_alias(run, "anna", "prod", version)
+    adapters.delete(run, "anna", versions[1])
+    assert adapters.rollback(run, "anna", "prod").version == versions[0]
+
+
+def test_rollback_fails_if_every_other_version_was_deleted(tmp_path: Path) -> None:
     run = str(tmp_path)
     first_version = publish_tiny(run, 1)
     second_version = publish_tiny(run, 2)
@@ -207,7 +223,8 @@ def publish_tiny(run: str, seed: int, identity_id: str = "anna") -> str:
 def test_only_identities_with_a_complete_adapter_are_listed(tmp_path: Path) -> None:
     run = str(tmp_path)
     assert adapters.list_identities(run) == []
-    publish_tiny(run, 1, "bruno"), publish_tiny(run, 1, "anna")
+    publish_tiny(run, 1, "bruno")
+    publish_tiny(run, 1, "anna")
     incomplete = tmp_path / "adapters" / "eve" / "0123456789ab"
     incomplete.mkdir(parents=True)
     (incomplete / "manifest.json").write_text("{}")

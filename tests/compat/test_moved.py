@@ -1,4 +1,7 @@
-"""Modules that moved and names that changed can still be imported as before."""
+"""Modules that moved and names that changed can still be imported as before.
+
+`PLACES` lists the moved modules, `NAMES` the modules that became packages, and `ALIASES` the renamed objects.
+"""
 
 from __future__ import annotations
 
@@ -141,7 +144,7 @@ def test_a_moved_package_s_submodule_is_loaded_once(monkeypatch: pytest.MonkeyPa
 def test_a_program_runs_from_its_old_path(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     monkeypatch.delitem(sys.modules, "magicid.world.measure", raising=False)  # `python -m` starts without it
     monkeypatch.setattr(sys, "argv", ["measure", "--help"])
-    with pytest.raises(SystemExit, match="0"):
+    with pytest.raises(SystemExit, match=r"^0$"):
         runpy.run_module("magicid.world.measure", run_name="__main__")
     assert "usage: " in capsys.readouterr().out
 
@@ -154,7 +157,7 @@ def test_names_can_be_imported_from_an_old_path() -> None:
     assert Muon is muon.Muon
 
 
-def test_classes_of_single_video_models_are_found() -> None:
+def test_each_video_models_old_class_is_the_shared_one() -> None:
     from magicid.backbones.hunyuan import HunyuanBackbone
     from magicid.backbones.wan import WanBackbone
 
@@ -164,10 +167,14 @@ def test_classes_of_single_video_models_are_found() -> None:
 
 
 def test_cli_functions_are_importable_from_the_package() -> None:
-    from magicid import cli
     from magicid.cli import load_recipe, show_rejected
 
     assert (load_recipe.__module__, show_rejected.__module__) == ("magicid.cli.options", "magicid.utils.terminal")
+
+
+def test_a_module_that_became_a_package_keeps_its_names_and_rejects_others() -> None:
+    from magicid import cli
+
     for package, modules in NAMES.items():
         for names in modules.values():
             assert all(getattr(importlib.import_module(package), name) for name in names.split())

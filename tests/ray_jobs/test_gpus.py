@@ -65,17 +65,36 @@ def test_a_gpu_of_unknown_size_is_reported_and_can_be_given(start):
     assert start(memory__gpu_gib=40)[0].memory.offload_text_encoder
 
 
-def test_a_local_job_reads_its_machine_and_never_waits_for_another(start, fake_gpus, monkeypatch):  # noqa: F811
-    resources = {"CPU": 2}
+@pytest.fixture
+def local_machine(start, fake_gpus, monkeypatch):  # noqa: F811
+    """Return a function that sets the Ray resources and the host memory of a machine with one RTX 4090."""
+
+    def configure(resources, host_gib):
+        monkeypatch.setattr(gpus.ray, "cluster_resources", lambda: resources)
+        monkeypatch.setattr("magicid.utils.machine.memory_bytes", lambda: host_gib << 30)
+
     monkeypatch.setattr(gpus, "is_own_instance", lambda: True)
-    monkeypatch.setattr(gpus.ray, "cluster_resources", lambda: resources)
-    monkeypatch.setattr("magicid.utils.machine.memory_bytes", lambda: 8 << 30)
+    # nvidia-smi prints the name, the total MiB (23.5 GiB are usable), the compute capability and the used MiB.
     fake_gpus("NVIDIA GeForce RTX 4090, 24564, 8.9, 900")
-    for problem, added in (("machine's 0 GPUs", {"GPU": 1}), ("machine's 2 CPUs", {"CPU": 4}), ("host memory", {})):
-        with pytest.raises(MagicIDError, match=problem):
-            start()
-        resources |= added
-    monkeypatch.setattr("magicid.utils.machine.memory_bytes", lambda: 64 << 30)
+    return configure
+
+
+@pytest.mark.parametrize(
+    ("resources", "problem"),
+    [
+        ({"CPU": 2}, "machine's 0 GPUs"),
+        ({"CPU": 2, "GPU": 1}, "machine's 2 CPUs"),
+        ({"CPU": 4, "GPU": 1}, "host memory"),
+    ],
+)
+def test_a_local_job_fails_instead_of_waiting_for_a_larger_machine(start, local_machine, resources, problem):
+    local_machine(resources, host_gib=8)
+    with pytest.raises(MagicIDError, match=problem):
+        start()
+
+
+def test_only_a_local_job_subtracts_the_memory_of_other_programs(start, local_machine):
+    local_machine({"CPU": 4, "GPU": 1}, host_gib=64)
     held, summary = start()[1]
     assert held.startswith("Other programs hold 0.9 of the 23.5 GiB")
     assert "for a GPU with 22.6 GiB" in summary

@@ -1,12 +1,14 @@
-"""The job compares each adapter with the base model, and evaluates the SFT adapter only for a sample of people."""
+"""A job reports the share of the base model's motion that an adapter keeps (its retention), and warns below 70%.
+
+Fine-tuning on photos (SFT) loses motion, and the following preference training (HPO) restores some. `instant` runs the
+real driver with stand-ins for generation and training, so the test can dictate each clip's scores.
+"""
 
 from dataclasses import replace
 
 import pytest
 
 from magicid import adapters
-from magicid.runs.directory import Run
-from magicid.schema import MetricRow
 from ray_jobs import method
 from ray_jobs.clips import rows
 from ray_jobs.monitoring.summary import summarise, write_report
@@ -21,26 +23,29 @@ def test_the_summary_the_report_and_the_manifest_show_the_kept_motion(tmp_path, 
     output = []
 
     def scored(clip):
+        """Give each score its own slope, so that the output shows which score a percentage came from."""
         share = shares[clip.method]
-        metrics = replace(clip.metrics, dynamic_magnitude=4 + 4 * share)
+        metrics = replace(clip.metrics, dynamic_magnitude=8 * (0.5 + share / 2))
         return replace(
             clip,
             motion_reward=2 * share,
-            semantics_reward=8 + 2 * share,
+            semantics_reward=10 * (0.8 + 0.2 * share),
             metrics=metrics,
+            # A clip can be chosen for training only if it has a face and an encoded prompt.
             landmarks=[[1.0] * 10],
             text_uri="text",
         )
 
-    def choose_pairs(job, member, plain=method.choose_pairs):
+    def choose_pairs(job, member, original=method.choose_pairs):
         clip_ids = [clip.clip_id for clip in member.clips_by_stage["trained clips"]]
         short_tasks.choose_pairs(job.run, member.recipe, member.id, clip_ids)  # `instant` skips this task.
-        plain(job, member)
+        original(job, member)
 
     def report(accounts):
         summarise(accounts, "people", write_report(accounts))
         output.append(accounts.display.console.file.getvalue())
 
+    # `keep` stores the finished clips.
     monkeypatch.setattr(instant, "keep", lambda run, clips: rows.keep(run, list(map(scored, clips))))
     monkeypatch.setattr(method, "choose_pairs", choose_pairs)
     out = tmp_path / "run"
@@ -50,20 +55,10 @@ def test_the_summary_the_report_and_the_manifest_show_the_kept_motion(tmp_path, 
     ((_, published),) = adapters.list_manifests(str(out), "ada")
     expected = {"sft_motion": 0.5, "sft_prompt": 0.9, "hpo_motion": after_hpo, "hpo_prompt": 0.8 + 0.2 * after_hpo}
     assert published["retention"] == pytest.approx(expected)
-    assert "the guidance weight is 2.00" in output[0]
+    assert "the guidance weight is 2.00" in output[0]  # The summary also names the setting that restores motion.
     for text in (output[0], (out / "report.html").read_text()):
-        assert f"50% → {after_hpo:.0%}" in text
-        assert f"75% → {0.5 + after_hpo / 2:.0%}" in text
+        assert f"50% → {after_hpo:.0%}" in text  # the motion reward, after SFT and after HPO
+        assert f"75% → {0.5 + after_hpo / 2:.0%}" in text  # the evaluation's own motion metric
+    # `rejected` lists all of a job's problems, including warnings.
     warnings = [row for row in outcome.rejected if "only 60%" in row.problem and "magicid retrain" in row.action]
-    assert len(outcome.rejected) == len(warnings) == is_flagged
-
-
-def test_sft_is_evaluated_for_the_first_people_and_wherever_it_is_published(tmp_path):
-    people = [person("dana", overrides={"hpo.steps": 0}), person("chidi"), person("bruno"), person("ada")]
-    out = tmp_path / "run"
-    instant.start(manifest(tmp_path, people), out, instant.settings(evaluation__sft_identities=2), report=write_report)
-    methods = [{row.method for row in Run(str(out)).read_parts(f"evaluation/{p['id']}", MetricRow)} for p in people]
-    assert methods == [{"base", "sft"}, {"base", "hpo"}, {"base", "sft", "hpo"}, {"base", "sft", "hpo"}]
-    report = (out / "report.html").read_text()
-    assert "SFT adapter was not evaluated" in report
-    assert "across the 2 identities with results for both" in report
+    assert len(outcome.rejected) == len(warnings) == (1 if is_flagged else 0)

@@ -26,24 +26,28 @@ def frames(*runs):
     ]
 
 
+DURATION_S = 1.0
 PERSON = face(0.6)
 STRANGER = face(0.0, who=2, x=300, size=30)
 
 
 @pytest.mark.parametrize("likeness", [0.6, 0.1, -0.1])
 def test_the_only_face_is_the_person_however_poor_the_likeness(likeness):
-    match = match_person(frames((9, face(likeness))), REFERENCES, 1.0)
+    match = match_person(frames((9, face(likeness))), REFERENCES, DURATION_S)
     assert match.is_certain
     assert (len(match.faces), match.presence, match.likeness) == (9, 1, pytest.approx(likeness))
 
 
 def test_an_unstable_face_of_a_weak_adapter_is_still_the_person():
-    match = match_person(frames((4, face(0.1)), (5, face(0.05, who=2))), REFERENCES, 1.0)
+    match = match_person(frames((4, face(0.1)), (5, face(0.05, who=2))), REFERENCES, DURATION_S)
     assert (match.is_certain, len(match.faces)) == (True, 9)
 
 
 def test_a_weak_likeness_is_told_from_a_stranger_but_an_equally_poor_one_is_not():
-    weak, unclear = (match_person(frames((9, STRANGER, face(x))), REFERENCES, 1.0) for x in (0.2, 0.05))
+    # A match is certain only if its likeness exceeds the other face's, here 0, by 0.1.
+    weak, unclear = (
+        match_person(frames((9, STRANGER, face(likeness))), REFERENCES, DURATION_S) for likeness in (0.2, 0.05)
+    )
     assert (weak.is_certain, set(weak.faces.values())) == (True, {1})
     assert not unclear.is_certain
 
@@ -61,10 +65,11 @@ def test_a_few_better_frames_of_the_only_face_do_not_make_its_other_frames_an_ab
 
 def test_a_false_detection_does_not_displace_a_weak_likeness():
     weak = face(0.1)
-    match = match_person(frames((8, weak), (1, weak, face(0.25, who=3, x=300))), REFERENCES, 1.0)
+    match = match_person(frames((8, weak), (1, weak, face(0.25, who=3, x=300))), REFERENCES, DURATION_S)
     assert (match.is_certain, match.likeness) == (True, pytest.approx(0.1))
 
 
+# The person is missing from `away` of 40 frames. One second of that is excused, but at most a third of the clip.
 @pytest.mark.parametrize(
     ("duration_s", "away", "presence"),
     [(4, 10, 1), (4, 20, 0.75), (8, 10, 0.875), (1, 20, 1 - 0.5 + 1 / 3)],
@@ -86,11 +91,11 @@ def test_leaving_lowers_the_likeness_whoever_remains(remaining):
 
 
 def test_leaving_does_not_improve_a_negative_likeness():
-    assert match_person(frames((2, face(-0.2)), (8,)), REFERENCES, 1.0).likeness == pytest.approx(-0.2)
+    assert match_person(frames((2, face(-0.2)), (8,)), REFERENCES, DURATION_S).likeness == pytest.approx(-0.2)
 
 
 def test_a_face_that_briefly_becomes_another_is_not_excused():
-    match = match_person(frames((4, PERSON), (2, face(0.0, who=2)), (4, PERSON)), REFERENCES, 1.0)
+    match = match_person(frames((4, PERSON), (2, face(0.0, who=2)), (4, PERSON)), REFERENCES, DURATION_S)
     assert match.likeness == pytest.approx(0.48)
 
 

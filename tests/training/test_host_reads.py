@@ -14,6 +14,7 @@ from torch.overrides import TorchFunctionMode
 from magicid.compat.hpo import train_hpo
 from magicid.training.sft import train_sft
 
+GUIDANCE_SCALE = 6.0
 READS = {"item", "tolist", "numpy", "cpu", "__bool__", "__float__", "__int__"}
 
 
@@ -25,7 +26,9 @@ class HostReads(TorchFunctionMode):
         self.steps = [[]]
 
     def __torch_function__(self, function, types, args=(), kwargs=None):
-        is_read = function.__name__ in READS or (function.__name__ == "to" and args[1:] == ("cpu",))
+        # The model is on the CPU here, so only the literal "cpu" shows a copy to the host.
+        is_copy = function.__name__ == "to" and (args[1:] == ("cpu",) or (kwargs or {}).get("device") == "cpu")
+        is_read = function.__name__ in READS or is_copy
         if is_read and sys._getframe(1).f_globals["__name__"].startswith("magicid."):
             self.steps[-1].append(args[0].numel())
         return function(*args, **kwargs or {})
@@ -44,14 +47,17 @@ def test_a_step_reads_a_few_numbers_and_no_gradient(stage, limit):
         else:
             settings = hpo_settings(steps=2, batch_size=1)
             reference = reference_of(engine)
-            train_hpo(engine, backbone, MemoryPairs(), reference, settings, trainer, 6.0, on_step=reads.next_step)
+            train_hpo(
+                engine, backbone, MemoryPairs(), reference, settings, trainer, GUIDANCE_SCALE, on_step=reads.next_step
+            )
     sizes = reads.steps[1]
-    assert len(sizes) <= limit < len(sizes) + len(engine.shapes), "one read per LoRA tensor must exceed the limit"
-    assert max(sizes) < 16
+    assert len(sizes) <= limit
+    assert len(sizes) + len(engine.shapes) > limit, "one read per LoRA tensor must exceed the limit"
+    assert max(sizes) < 16, "only losses and other short vectors may be read"
 
 
-@pytest.mark.parametrize("value", [math.nan, -math.inf, 3e38])
-def test_one_value_decides_whether_the_gradients_are_finite(value):
+@pytest.mark.parametrize("value", [math.nan, -math.inf, torch.finfo(torch.float32).max])
+def test_the_check_on_the_device_finds_a_single_non_finite_gradient(value):
     engine, _, _ = make_engine()
     gradients = [torch.ones(shape) for shape in engine.shapes.values()]
     gradients[1][0, 1] = value

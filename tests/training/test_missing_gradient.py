@@ -38,12 +38,14 @@ def sft(engine, backbone, trainer, checkpoints=None):
 @pytest.mark.parametrize("kind", KINDS)
 def test_training_without_a_gradient_stops_before_any_update(tmp_path, kind, fault):
     engine, backbone, trainer = make_engine(kind, gradient_checkpointing=fault == "zero")
-    reference = sft(engine, backbone, trainer).lora_state  # A has no gradient in this step, because B is zero.
+    reference = sft(engine, backbone, trainer).lora_state  # LoRA's A has no gradient yet, because its B is zero.
     hook = backbone.transformer.proj_out.register_forward_hook(lambda module, args, output: FAULTS[fault](output))
     with pytest.raises(TrainingError, match="no gradient reached the adapter"):
         sft(engine, backbone, trainer, CheckpointStore(str(tmp_path), "sft"))
     with pytest.raises(TrainingError, match="no gradient reached the adapter"):
-        train_hpo(engine, backbone, MemoryPairs(), reference, hpo_settings(weight_decay=0.1), trainer, 6.0)
+        train_hpo(
+            engine, backbone, MemoryPairs(), reference, hpo_settings(weight_decay=0.1), trainer, guidance_scale=6.0
+        )
     assert lora.state_sha256(engine.lora_state()) == lora.state_sha256(reference)
     assert not list(tmp_path.iterdir())
     hook.remove()
@@ -53,7 +55,10 @@ def test_training_without_a_gradient_stops_before_any_update(tmp_path, kind, fau
 @pytest.mark.parametrize("checkpointing", [False, True])
 def test_a_saturated_preference_loss_is_no_error(checkpointing):
     engine, backbone, trainer = make_engine(gradient_checkpointing=checkpointing)
+    # With a huge beta, one step on the only pair saturates the sigmoid, whose slope is logged as `gradient_factor`.
     settings = hpo_settings(steps=3, batch_size=1, noise_draws=1, beta=1e8, anchor=0.0, learning_rate=1e-3)
-    result = train_hpo(engine, backbone, MemoryPairs(0, 1), lora.initial_state(engine.shapes, 0), settings, trainer, 6)
+    result = train_hpo(
+        engine, backbone, MemoryPairs(0, 1), lora.initial_state(engine.shapes, 0), settings, trainer, guidance_scale=6.0
+    )
     assert result.history[0]["gradient_norm"] > 0
     assert (result.history[-1]["gradient_factor"], result.history[-1]["gradient_norm"]) == (0, 0)
