@@ -12,12 +12,12 @@ import itertools
 import logging
 import re
 import zipfile
-import zlib
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 from xml.etree import ElementTree
 
 from magicid.errors import ManifestError
+from magicid.people.lists.archives import _DAMAGE
 from magicid.people.lists.columns import Columns
 from magicid.people.lists.limits import HEADER_WITHIN, check_bytes
 from magicid.people.lists.looks import SheetFormatting, read_formatting
@@ -55,7 +55,7 @@ def read_sheet(data: bytes, columns: Columns) -> Iterator[Row]:
         loaded = {name: _load_sheet(book, name) for name in book.sheet_names}
     except PasswordError as error:
         raise ManifestError(f"{shown} is protected by a password", "save it without one") from error
-    except (CalamineError, OSError, zipfile.BadZipFile) as error:
+    except (CalamineError, *_DAMAGE) as error:
         raise ManifestError(f"{shown} is not a valid workbook: {error}", "save it again, or as CSV") from error
     sheets = [sheet for sheet, _ in loaded.values()]
     matching = [
@@ -72,7 +72,7 @@ def read_sheet(data: bytes, columns: Columns) -> Iterator[Row]:
         formatting = SheetFormatting()
         try:
             formatting = read_formatting(archive, sheet.name) if archive else formatting
-        except (zipfile.BadZipFile, zlib.error, ElementTree.ParseError, LookupError, ValueError):
+        except (*_DAMAGE, ElementTree.ParseError, LookupError):
             archive = None
         if not archive:
             _log.warning("%s: cannot detect hidden or struck-out cells; if it has any, save it as .xlsx", shown)

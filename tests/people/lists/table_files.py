@@ -96,3 +96,14 @@ def renamed(workbook: bytes, old: str, new: str) -> bytes:
             text = before.read(name) if old == "/" else before.read(name).replace(old.encode(), new.encode())
             after.writestr(name.replace(old, new), text)
     return data.getvalue()
+
+
+def ods_with_damaged_compression() -> bytes:
+    """Return a zip archive whose directory is intact, but whose only file cannot be decompressed."""
+    name = "META-INF/manifest.xml"
+    buffer = io.BytesIO()
+    with zipfile.ZipFile(buffer, "w", zipfile.ZIP_DEFLATED) as archive:
+        archive.writestr(name, "<manifest/>")
+    data = bytearray(buffer.getvalue())
+    data[data.index(name.encode()) + len(name)] = 0xFF  # The stream follows the name. This block type is invalid.
+    return bytes(data)
