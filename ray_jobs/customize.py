@@ -49,7 +49,7 @@ from magicid.runs.attempts import Attempts
 from magicid.runs.directory import Run
 from magicid.runs.lease import Lease
 from magicid.runs.ledger import Ledger
-from magicid.runs.lock import hold_run_lock
+from magicid.runs.lock import hold_rewrite_lock
 from magicid.schema import Prompt
 from magicid.training import loggers
 from magicid.utils import _help, external
@@ -137,7 +137,7 @@ class Driver:
 
     def open_ledger(self) -> Ledger:
         """Start writing the run's ledger."""
-        with hold_run_lock(self.run):  # a deletion may be removing a row from the ledger's files
+        with hold_rewrite_lock(self.run):  # a deletion may be removing a row from the ledger's files
             return Ledger(self.run, self.lease.fence, may_write=self.lease.check)
 
 

@@ -60,7 +60,7 @@ class MeasureForeign:
         errors: list[Exception] = []
         try:
             referee().begin(clip.clip_id)
-        except GivenUp as error:  # The clip has already failed on two GPUs.
+        except GivenUp as error:  # The clip has already failed on two GPUs, or keeps crashing the only one.
             return folder._failed_row(clip, self.method, error)
         with time_limit(self.limit_s):
             row = folder._measure_one(clip, self.people, self.metrics, self.method, errors.append)

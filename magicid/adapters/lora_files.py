@@ -30,7 +30,7 @@ def add(run: str, name: str, files: Sequence[str], recipe: Recipe, *, owner: str
             or was deleted.
         BackboneError, StorageError: The base model or a file cannot be read.
     """
-    name = adapters.check_import_name(run, name, owner, consent)
+    name = adapters.check_import_allowed(run, name, owner, consent)
     lora = lora_formats.read(files, recipe)
     for sentence in lora.left_out:
         _log.warning("%s", sentence)

@@ -2,9 +2,10 @@
 
 An identity (a person) has several published versions of its adapter. A name is `ada`, `ada@VERSION` or `ada@ALIAS`.
 An alias, such as `prod`, points to a version. It can also have a canary, which is a second version that receives a
-share of its requests. A version is unusable if a reviewer rejected it, or if it lacks a required approval.
+share of its requests. A version is unusable if a reviewer rejected it, or if it lacks a required approval. For
+`ada` and `ada@prod`, the last approved version then takes its place.
 
-- `resolve_usable_version` returns the version with which to generate a video, and raises an error if it is unusable.
+- `resolve_usable_version` returns the version with which to generate a video, and raises an error if none is usable.
 - `served_version` does the same for an identity's id, but returns None instead of raising that error.
 - `look_up_version` ignores reviews, so that a command can inspect or delete any version.
 
@@ -239,7 +240,7 @@ def _default(
     return next((ref for ref, _ in manifests if ref.version == version), None)
 
 
-def check_import_name(run: str, name: str, owner: str, consent: str = "") -> str:
+def check_import_allowed(run: str, name: str, owner: str, consent: str = "") -> str:
     """Check that an imported adapter may be published under this name in a run.
 
     Args:

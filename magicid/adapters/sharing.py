@@ -101,7 +101,7 @@ def pull(source: str, run: str, *, name: str = "", owner: str = "") -> AdapterRe
     original_id = str(stored.get("identity_id") or name)  # a new name must not get around the person's withdrawal
     if denial := permission.read(run, only=[original_id]).why(original_id):
         raise AdapterError(denial.problem, denial.action)
-    name = adapters.check_import_name(run, name, owner, manifest.consent)
+    name = adapters.check_import_allowed(run, name, owner, manifest.consent)
     return adapters.publish(run, name, weights, manifest)
 
 

@@ -119,7 +119,7 @@ def check(
     settings = load_recipe(recipe_name, context)
     rows, rejected = _read_and_validate(location, settings)
     workers = min(workers or contact_sheet.default_workers(settings), len(rows) or 1)
-    checked = contact_sheet.check_photos(rows, settings, workers)
+    checked = contact_sheet.check_people(rows, settings, workers)
     people = list(track(checked, "photos", len(rows), console=Console(stderr=True), transient=True))
     prompt_warnings = run_prompts.file_warnings(settings)
     write_bytes(out, contact_sheet.page(people, rejected, settings.name, prompt_warnings).encode())

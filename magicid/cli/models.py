@@ -12,7 +12,7 @@ from magicid.utils.terminal import OVERRIDES, exits_on_error, show
 
 if TYPE_CHECKING:
     from magicid.models.download.fetch import DownloadSize
-    from magicid.operations.planning.downloads import RecipeModel
+    from magicid.operations.planning.downloads import ModelToFetch
     from magicid.recipe import Recipe
 
 
@@ -157,7 +157,7 @@ def fetch(
     typer.echo(f"next: magicid check --recipe {recipe_name}")
 
 
-def _state_space(settings: Recipe, needs: dict[RecipeModel, DownloadSize], to_copy: RecipeModel | None) -> bool:
+def _state_space(settings: Recipe, needs: dict[ModelToFetch, DownloadSize], to_copy: ModelToFetch | None) -> bool:
     """Print the download and the disk space, and return whether the 16-bit copy of the video model `to_copy` fits.
 
     Raises:
@@ -192,7 +192,7 @@ def _accept_licences(download_bytes: int) -> None:
     typer.confirm(f"Accept these licences, and download {decimal(download_bytes)}?", abort=True)
 
 
-def _prepare(settings: Recipe, model: RecipeModel, *, with_copy: bool) -> None:
+def _prepare(settings: Recipe, model: ModelToFetch, *, with_copy: bool) -> None:
     """Record the video model's hashes and write its 16-bit copies. Runs need neither, so a failure is a warning."""
     from rich.filesize import decimal
 
@@ -213,7 +213,7 @@ def _prepare(settings: Recipe, model: RecipeModel, *, with_copy: bool) -> None:
         typer.echo(f"warning {error}. Until then, runs load the larger original.", err=True)
 
 
-def _classifiers(policy_location: str, to: str) -> list[RecipeModel]:
+def _classifiers(policy_location: str, to: str) -> list[ModelToFetch]:
     """Return each classifier of a moderation policy once. Any one of the rules that share it may give its source."""
     from magicid.operations.planning import downloads
     from magicid.videos.moderation import labels, policy

@@ -9,7 +9,7 @@ from typing import Any, BinaryIO, TextIO
 
 from magicid.people.lists import limits, sidecars, workbooks
 from magicid.people.lists.columns import Columns, MissingColumn
-from magicid.people.lists.photo_paths import normalize_path
+from magicid.people.lists.photo_paths import path_comparison_key
 from magicid.people.lists.text import open_text as open_bytes
 
 _log = logging.getLogger(__name__)
@@ -46,7 +46,7 @@ def read_sheet(data: bytes, shown: str) -> Iterator[workbooks.Row]:
 def captions(photos: Sequence[str], files: Iterable[str], listed: Mapping[str, str] | None = None) -> list[str]:
     """Return one caption per photo. `listed` has further captions, by the photos' locations."""
     return sidecars.captions(
-        photos, files, {normalize_path(photo): caption for photo, caption in (listed or {}).items()}
+        photos, files, {path_comparison_key(photo): caption for photo, caption in (listed or {}).items()}
     )
 
 

@@ -198,7 +198,7 @@ NAMES = {
 
 ALIASES = {
     "magicid.adapters": {
-        "check_may_enter": "check_import_name",
+        "check_may_enter": "check_import_allowed",
         "find": "look_up_version",
         "listing": "list_adapter_files",
         "resolve": "resolve_usable_version",
@@ -206,7 +206,7 @@ ALIASES = {
         "whole_versions": "complete_versions",
     },
     "magicid.adapters.names": {
-        "check_may_enter": "check_import_name",
+        "check_may_enter": "check_import_allowed",
         "find": "look_up_version",
         "resolve": "resolve_usable_version",
         "served": "served_version",
@@ -391,16 +391,16 @@ ALIASES = {
         "row_of": "magicid.operations.deletion.search:row_of",
         "tombstone": "magicid.runs.tombstones:id_hash",
     },
-    "magicid.operations.deletion.tables": {"rewriting": "hold_run_lock"},
+    "magicid.operations.deletion.tables": {"rewriting": "hold_rewrite_lock"},
     "magicid.operations.deletion.traces": {"AT_ONCE": "magicid.utils._threads:AT_ONCE"},
     "magicid.operations.planning.cards": {"called": "match_device_name"},
     "magicid.operations.planning.costs": {"sizes": "magicid.operations.planning.sizes:sizes"},
-    "magicid.operations.planning.downloads": {"Wanted": "RecipeModel", "wanted": "list_recipe_models"},
+    "magicid.operations.planning.downloads": {"Wanted": "ModelToFetch", "wanted": "list_recipe_models"},
     "magicid.operations.planning.memory": {
         "parameter_count": "magicid.operations.planning.sizes:parameter_count",
         "parameters": "magicid.operations.planning.sizes:parameters",
     },
-    "magicid.people.contact_sheet": {"Looked": "PhotoCheck", "look": "check_photos"},
+    "magicid.people.contact_sheet": {"Looked": "CheckedPerson", "look": "check_people"},
     "magicid.people.images.faces": {
         "one_face": "find_main_face",
         "turned": "detect_rotation",
@@ -413,7 +413,7 @@ ALIASES = {
     "magicid.people.lists.consent": {"check_consent": "magicid.people.privacy.permission:check_consent"},
     "magicid.people.lists.limits": {"SPLIT": "_SPLIT", "check_lines": "magicid.compat._lists:check_lines"},
     "magicid.people.lists.looks": {"Look": "SheetFormatting", "look": "read_formatting"},
-    "magicid.people.lists.photo_paths": {"alike": "normalize_path", "listed": "parse_list_literal"},
+    "magicid.people.lists.photo_paths": {"alike": "path_comparison_key", "listed": "parse_list_literal"},
     "magicid.people.lists.rows": {"LONGEST_CAPTION": "LONGEST_TEXT", "RowError": "magicid.errors:ManifestError"},
     "magicid.people.lists.tables": {"ENDINGS": "_ENDINGS"},
     "magicid.people.lists.text": {"decode": "magicid.compat._lists:decode"},
@@ -425,7 +425,7 @@ ALIASES = {
     "magicid.rewards.likeness": {"Look": "FaceSample", "look": "sample_faces"},
     "magicid.rewards.matching": {"discounted": "scale_by_coverage"},
     "magicid.rewards.registry": {"rewarded": "clip_kinds_by_reward"},
-    "magicid.runs.lock": {"rewriting": "hold_run_lock"},
+    "magicid.runs.lock": {"rewriting": "hold_rewrite_lock"},
     "magicid.runs.tombstones": {
         "erased": "deleted_id_hashes",
         "memory": "read",

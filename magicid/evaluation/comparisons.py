@@ -1,4 +1,8 @@
-"""Sections of the results document that compare methods with SFT, with HPO and with the paper's tables."""
+"""Markdown sections of the results document that compare training methods with each other and with the MagicID paper.
+
+Each `MetricRow` measures one clip. Its `method` is, for example, `sft` (fine-tuning on the photos) or `hpo` (Hybrid
+Preference Optimization, the paper's method). Its `setting` labels changed recipe keys, and is empty for the defaults.
+"""
 
 from __future__ import annotations
 
@@ -82,8 +86,9 @@ def _curve_cells(by_motion: Sequence[headline.BaselineComparison]) -> list[str]:
 def minus_hpo(rows: Sequence[MetricRow]) -> str:
     """Return a Markdown section that shows the effect of each ablation, as its metrics minus those of HPO.
 
-    Each method's final adapters are compared with HPO on clips with the same person, prompt and seed. If every HPO has
-    a label, the first in `rows` is the baseline. The result is an empty string if there is nothing to compare.
+    Each method's final adapters are compared with HPO on clips with the same person, prompt and seed. The baseline is
+    HPO without a `setting`, or else the first HPO in `rows`. The result is an empty string if there is nothing to
+    compare.
     """
     last = results.last_by_method(rows)
     baseline = min((row.setting for row in rows if row.method == "hpo"), key=bool, default="")
@@ -128,6 +133,7 @@ def _second_minus_first(means: NDArray[np.float64]) -> NDArray[np.float64]:
 def beside_paper(rows: Sequence[MetricRow], reference: Sequence[MetricRow]) -> str:
     """Return a Markdown section that shows the measured values next to those in the paper's three tables.
 
+    `reference` has the rows of the clips from which the Fréchet video distance (FVD) is measured, and may be empty.
     The section is empty if none of the measured methods appears in those tables.
     """
     last = results.last_by_method(rows)

@@ -48,7 +48,7 @@ _UNCAPTIONED = (
 
 
 @dataclass(frozen=True)
-class PhotoCheck:
+class CheckedPerson:
     """The result of checking one person: JPEG thumbnails of the usable photos, or a `problem` and its `action`."""
 
     id: str
@@ -68,7 +68,7 @@ def default_workers(recipe: Recipe) -> int:
     return min(cores, _MAX_SEGMENTERS) if recipe.uses_segmenter else cores
 
 
-def main_warnings(people: Sequence[PhotoCheck]) -> list[str]:
+def main_warnings(people: Sequence[CheckedPerson]) -> list[str]:
     """Return the warnings that a user should see without opening the page. Equal warnings are merged."""
     kinds = (is_about_collection, is_about_masks, is_about_captions)
     ids: dict[str, list[str]] = {}
@@ -85,7 +85,7 @@ def main_warnings(people: Sequence[PhotoCheck]) -> list[str]:
     return [*lines, f"about captions: the page has {len(omitted)} more"] if omitted else lines
 
 
-def check_photos(rows: Sequence[ManifestRow], recipe: Recipe, workers: int) -> Iterator[PhotoCheck]:
+def check_people(rows: Sequence[ManifestRow], recipe: Recipe, workers: int) -> Iterator[CheckedPerson]:
     """Check the photos of each row in a pool of `workers` processes, and yield the results in row order.
 
     Raises:
@@ -103,7 +103,7 @@ def check_photos(rows: Sequence[ManifestRow], recipe: Recipe, workers: int) -> I
 
 
 def page(
-    people: Sequence[PhotoCheck], rejected: Sequence[Rejected], recipe: str, prompt_warnings: Sequence[str] = ()
+    people: Sequence[CheckedPerson], rejected: Sequence[Rejected], recipe: str, prompt_warnings: Sequence[str] = ()
 ) -> str:
     """Render the contact sheet as one self-contained HTML page.
 
@@ -133,13 +133,13 @@ def _share_cores(workers: int) -> None:
     os.environ.setdefault("OMP_NUM_THREADS", str(max(1, machine.cpus() // workers)))
 
 
-def _check_row(row: ManifestRow, recipe: Recipe) -> PhotoCheck:
+def _check_row(row: ManifestRow, recipe: Recipe) -> CheckedPerson:
     faces = load_face_reader(recipe)
     with tempfile.TemporaryDirectory() as run:
         try:
             person = check_identity(row, recipe, faces, None, run)
         except MagicIDError as error:
-            return PhotoCheck(row.id, row.owner, problem=public_text(error.problem), action=error.action)
+            return CheckedPerson(row.id, row.owner, problem=public_text(error.problem), action=error.action)
         photos = [_thumbnail(join(run, photo)) for photo in person.photos]
         masks = [
             _thumbnail(join(run, photo), join(run, mask)) if mask else b""
@@ -150,7 +150,7 @@ def _check_row(row: ManifestRow, recipe: Recipe) -> PhotoCheck:
     warnings = list(person.warnings)
     if sft.captions and not sft.auto_caption and not all(captions):
         warnings.append(_UNCAPTIONED)
-    return PhotoCheck(row.id, row.owner, photos, captions, warnings, originals=person.originals, masks=masks)
+    return CheckedPerson(row.id, row.owner, photos, captions, warnings, originals=person.originals, masks=masks)
 
 
 def load_face_reader(recipe: Recipe) -> IdentityReward:

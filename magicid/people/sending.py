@@ -33,7 +33,7 @@ from magicid.people.video_stills._row_stills import replace_files
 from magicid.people.video_stills._sent_stills import ESTIMATED_BYTES, StillSender
 from magicid.recipe import Identities, Recipe
 from magicid.runs.directory import SENT_LIST, SENT_PHOTOS, Run
-from magicid.runs.lock import hold_run_lock
+from magicid.runs.lock import hold_rewrite_lock
 from magicid.schema import Rejected
 
 MOST_GB = 2.0  # The maximum total size of a manifest's local photos.
@@ -114,7 +114,7 @@ def send(people: str, run: str, limits: Identities, recipe: Recipe | None = None
             # If a local photo has gone missing, keep the row that was uploaded before.
             if not {*local_photos[name]}.isdisjoint(sent.missing):
                 lines[name] = previous[name]
-        with hold_run_lock(Run(run)):  # A deletion rewrites the uploaded manifest too.
+        with hold_rewrite_lock(Run(run)):  # A deletion rewrites the uploaded manifest too.
             refusals = permission.read(run, refusals)  # a person may have been deleted during the upload
             sent.deleted = [row.id for row in rows if refusals.is_deleted(row.id)]
             lines = {name: line for name, line in lines.items() if not refusals.is_deleted(name)}

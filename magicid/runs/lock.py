@@ -27,7 +27,7 @@ _held: dict[str, Lease] = {}  # The locks that the owner of `_threads` holds, by
 
 
 @contextmanager
-def hold_run_lock(run: Run) -> Iterator[None]:
+def hold_rewrite_lock(run: Run) -> Iterator[None]:
     """Hold the run's lock during the block. A thread that already holds it may enter again.
 
     A process can stall until its lock has expired, and must then not write its old copy of a file. The storage layer
@@ -51,7 +51,7 @@ def hold_run_lock(run: Run) -> Iterator[None]:
 
 
 def check_held(run: Run) -> None:
-    """Raise StorageError if the lock expired during a stall. Call this only inside `hold_run_lock`."""
+    """Raise StorageError if the lock expired during a stall. Call this only inside `hold_rewrite_lock`."""
     try:
         _held[run.location].check()
     except LeaseError as error:

@@ -68,9 +68,9 @@ def call_with_retries(verb: str, location: str | Path, action: str, operation: C
         try:
             return operation()  # most calls succeed, and tenacity is slower than a local file operation
         except Exception as error:
-            # A node can miss its cloud role's credentials at first. If a new lookup finds them, the error is dropped.
-            has_new_credentials = _missed_role.is_cause_of(error) and _missed_role.look_up_again(open_fs(location)[0])
-            if not has_new_credentials:
+            # A node can miss its cloud role's credentials at first. After a new lookup, the call is repeated at once.
+            has_reconnected = _missed_role.is_cause_of(error) and _missed_role.look_up_again(open_fs(location)[0])
+            if not has_reconnected:
                 first_error.append(error)
         return _retrying(verb, location)(attempt)
 

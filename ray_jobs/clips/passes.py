@@ -74,7 +74,7 @@ def generate_and_score(
     if not wanted:
         return {}
     needed_stages = stages.with_work(recipe, wanted)
-    if stored_prompts.has_prompt_embeddings(recipe, run, wanted):
+    if stored_prompts.can_skip_text_encoder(recipe, run, wanted):
         needed_stages[0] = stored_prompts.GenerateFromStoredPrompts
     phases = [
         replace(phase, max_processes=max_processes, idle_gpus=idle_gpus)

@@ -1,7 +1,7 @@
 """Generates clips without loading the text encoder, which has 11 GB in Wan.
 
-A pass (one Ray Data execution) stores the embeddings of its prompts in the run directory. A later pass with the same
-prompts reads those embeddings, so its actors load only the transformer and the VAE.
+A pass (one Ray Data execution) stores the embeddings of its prompts in the run directory. The passes of an HPO round
+repeat those prompts. They read those embeddings, so their actors load only the transformer and the VAE.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from ray_jobs.clips.stages import GenerateClips
 
 
 class GenerateFromStoredPrompts(GenerateClips):
-    """Replaces `GenerateClips` if `has_prompt_embeddings` is true for a pass. It generates the same clips."""
+    """Replaces `GenerateClips` if `can_skip_text_encoder` is true for a pass. It generates the same clips."""
 
     parts = ("transformer", "vae")
 
 
-def has_prompt_embeddings(recipe: Recipe, run: Run, clips: Sequence[Clip]) -> bool:
+def can_skip_text_encoder(recipe: Recipe, run: Run, clips: Sequence[Clip]) -> bool:
     """Return whether these are clips of an HPO round, and the run holds the embeddings of all their prompts."""
     if not (all(clip.kind in (TRAINED_CLIP, CANDIDATE_CLIP) for clip in clips) and run.has("run.json")):
         return False

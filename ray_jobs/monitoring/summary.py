@@ -13,7 +13,7 @@ from magicid.evaluation.verdict import Assessor
 from magicid.operations.status_view import render_verdicts
 from magicid.runs import ledger
 from magicid.runs.directory import Run
-from magicid.runs.lock import hold_run_lock
+from magicid.runs.lock import hold_rewrite_lock
 from magicid.schema import MetricRow, Rejected
 from magicid.storage.locations import _as_argument
 
@@ -39,7 +39,7 @@ def write_report(accounts: Accounts, *, with_page: bool = True) -> str:
     from magicid.evaluation.report import build_report
 
     try:
-        with hold_run_lock(accounts.run):
+        with hold_rewrite_lock(accounts.run):
             accounts.run.write("rejected.parquet", _rejected(accounts), Rejected)
         if not with_page:
             return "none; `magicid report` builds one"

@@ -1,8 +1,11 @@
-"""The actor of a Ray Data pool, which checks its node, loads a stage and applies it to blocks.
+"""The actor of a Ray Data pool, which checks its node, loads a stage (such as a scorer) and applies it to blocks.
 
-A block is one table row with the columns `name`, `rows` (its pickled items) and `error`. A stage's error travels to the
-driver in that column, because Ray Data must ignore the failed calls of dead actors. A row without a name stands for a
-call without a result.
+A block is one table row with the columns `name`, `rows` (its pickled items) and `error`. Ray Data is configured to
+ignore failed calls, so that a dead actor does not end the execution. A stage's own error therefore travels to the
+driver in that column. A row without a name stands for a call without a result.
+
+The job's supervisor tracks which actor holds which block. If an actor dies or an item fails on its GPU, the supervisor
+assigns the block to another actor. `GpuProcess` is this actor's connection to the supervisor.
 """
 
 from __future__ import annotations
@@ -33,11 +36,12 @@ def checked_actor(stage: type, arguments: dict[str, Any], check: NodeCheck, work
     load = worker_activity.reporting(partial(stage, **arguments))
     create = check.before(partial(_SupervisedStage, load, load_limit_s, workload))
 
-    class Actor:  # A worker with another release can load a local class, if it uses nothing of this project.
+    # Ray pickles a local class by value. Even a worker with another release can therefore load it, and report that.
+    class Actor:
         def __init__(self) -> None:
             self._error = b""
             try:
-                self._process = create()
+                self._stage = create()
             except Exception as error:
                 self._keep(error)
 
@@ -47,7 +51,7 @@ def checked_actor(stage: type, arguments: dict[str, Any], check: NodeCheck, work
                 return block
             if not self._error:
                 try:
-                    return self._process(block)
+                    return self._stage(block)
                 except Exception as error:
                     self._keep(error)
             return pa.table({"name": block["name"], "rows": [b""], "error": [self._error]})
@@ -65,7 +69,7 @@ def checked_actor(stage: type, arguments: dict[str, Any], check: NodeCheck, work
 
 
 class _SupervisedStage:
-    """Processes the blocks that the supervisor assigns: usually the one that Ray Data sent, then any left over."""
+    """Processes the block that Ray Data sent, unless it was reassigned, and then any that other actors have left."""
 
     def __init__(self, load: Callable[[], Stage], load_limit_s: float, workload: str) -> None:
         self._load = load
@@ -91,6 +95,6 @@ class _SupervisedStage:
         for block in self._process.blocks(Block(row["name"], row["rows"])):
             with mentioning_node(), self._process.working_on(block.name) as referee:
                 rows = stage(pa.table({"rows": [block.items]}))["rows"][0].as_py()
-                if not referee.is_repeated:
+                if not referee.is_repeated:  # Otherwise the block runs again on another GPU.
                     results.append({"name": block.name, "rows": rows, "error": b""})
         return pa.Table.from_pylist(results or [{"name": "", "rows": b"", "error": b""}])

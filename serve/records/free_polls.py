@@ -1,7 +1,8 @@
 """Decides which reads of a video's status do not count against the tenant's rate limit.
 
 A client polls each unfinished video at the interval that the endpoint suggests. With many videos, those polls alone
-would exceed the limit. A poll is therefore free if it keeps that interval, and so is one poll of the finished video.
+would exceed the limit. Each unfinished video therefore has one free poll per `_GAP_S`, which is shorter than every
+suggested interval. One poll of the finished video is free too.
 
 Suggesting a longer interval to a busy tenant would not be enough. The `openai` client keeps the first interval that it
 gets for a video, and the tenant's other requests can use up the limit.

@@ -121,7 +121,7 @@ def test_republishing_a_version_makes_it_the_newest_and_updates_its_manifest(tmp
 
 
 def test_names_ignore_capitalisation(tmp_path: Path, published: AdapterRef) -> None:
-    assert adapters.check_import_name(str(tmp_path), "ANNA", MANIFEST.owner) == "anna"
+    assert adapters.check_import_allowed(str(tmp_path), "ANNA", MANIFEST.owner) == "anna"
     assert adapters.look_up_version(str(tmp_path), "Anna") == published
 
 
@@ -132,7 +132,7 @@ def test_a_storage_outage_is_not_reported_as_a_damaged_adapter(
         raise StorageError(f"cannot read {location}: 503", "wait")
 
     monkeypatch.setattr("magicid.adapters.versions.read_bytes", unavailable)
-    for operation in (list_versions, lambda run, name: adapters.check_import_name(run, name, "somebody else")):
+    for operation in (list_versions, lambda run, name: adapters.check_import_allowed(run, name, "somebody else")):
         with pytest.raises(StorageError, match="503"):
             operation(str(tmp_path), "anna")
 

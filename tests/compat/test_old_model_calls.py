@@ -64,7 +64,9 @@ def test_a_source_is_sized_and_checked(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("licence", [(), ("MIT",)])
 def test_a_download_accepts_the_folder_of_an_earlier_attempt(licence, tmp_path, monkeypatch):
-    monkeypatch.setattr(hub, "look", lambda repository: hub.Snapshot(repository, "commit", {"config.json": 2}))
+    monkeypatch.setattr(
+        hub, "list_model_files", lambda repository: hub.Snapshot(repository, "commit", {"config.json": 2})
+    )
     monkeypatch.setattr(hub, "download", lambda snapshot, folder: (folder / "config.json").write_text("{}"))
     with mock.patch.object(fetch, "_write_record") as write_record:
         fetch.from_hub("owner/model", tmp_path, tmp_path / "before", *licence)

@@ -1,4 +1,9 @@
-"""Tests the study plans and the selection of a plan's methods and seeds."""
+"""Tests the plans of our experiments (studies), and the selection of a plan's methods and seeds.
+
+A plan lists its variants, each of which is a preference training (HPO) with its own recipe overrides. It also lists the
+steps at which three baselines are evaluated: DreamBooth (`frames_steps`), MagicMe (`tokens_steps`) and training on
+ground-truth clips (`true_steps`). A baseline without steps is skipped.
+"""
 
 from __future__ import annotations
 
@@ -13,15 +18,12 @@ from magicid.laboratory.plans import PLANS
 from magicid.laboratory.study import Study, settings_sha256
 
 
-def test_only_keeps_the_selected_methods_and_seeds() -> None:
+def test_a_restricted_plan_keeps_only_the_selected_methods_and_seeds() -> None:
     restricted = restrict_plan(FULL, ["hpo", "dreambooth"], [1])
     assert [variant.method for variant in restricted.variants] == ["hpo"]
-    assert (restricted.frames_steps, restricted.tokens_steps, restricted.true_steps, restricted.train_seeds) == (
-        (120, 170),
-        (),
-        (),
-        (1,),
-    )
+    assert restricted.frames_steps == FULL.frames_steps != ()
+    assert restricted.tokens_steps == restricted.true_steps == ()
+    assert restricted.train_seeds == (1,)
     assert restricted.sft_steps == FULL.sft_steps
     assert restrict_plan(FULL, None, None) == FULL
 
@@ -38,6 +40,9 @@ def test_an_unknown_method_or_seed_is_named_in_the_error(
 ) -> None:
     with pytest.raises(ValueError, match=named):
         restrict_plan(FULL, methods, seeds)
+
+
+def test_a_baseline_that_the_plan_skips_cannot_be_selected() -> None:
     with pytest.raises(ValueError, match="dreambooth"):
         restrict_plan(DEV_CAPTIONS, ["dreambooth"], None)
 
@@ -49,11 +54,16 @@ def test_a_variants_setting_lists_its_overrides() -> None:
 
 
 @pytest.mark.parametrize("name", PLANS)
-def test_every_plan_has_valid_overrides_and_unique_variant_names(name: str) -> None:
+def test_every_plan_has_valid_overrides(name: str) -> None:
     plan = PLANS[name]
     settings = recipe.load("face-world").with_overrides(dict(plan.overrides))
     for variant in plan.variants:
         settings.with_overrides(dict(variant.overrides))
+
+
+@pytest.mark.parametrize("name", PLANS)
+def test_every_plan_has_unique_variant_names(name: str) -> None:
+    plan = PLANS[name]
     assert len({(variant.method, variant.setting) for variant in plan.variants}) == len(plan.variants)
 
 
@@ -99,6 +109,7 @@ def test_a_study_rejects_an_override_that_it_would_ignore(key, value, tmp_path):
 def test_a_variant_needs_hpo_steps_to_override_hpo():
     settings = recipe.load("demo")
     overrides = {"hpo.beta": 1.0, "hpo.steps": 7}
+    # A validated variant trains for the recipe's own steps, as a job does, so it needs none from the plan.
     check_overrides(Plan((Variant("hpo", overrides, validated=True),), hpo_steps=()), settings)
     with pytest.raises(RecipeError, match="ends after SFT"):
         check_overrides(Plan((Variant("hpo", overrides),), hpo_steps=()), settings)

@@ -188,7 +188,7 @@ class Lifecycle(RuleBasedStateMachine):
     def import_an_adapter(self, number: int) -> None:
         person = self.people[number]
         self.imports = self.imports + 1
-        check = partial(adapters.check_import_name, self.run.location, person.id, person.marker)
+        check = partial(adapters.check_import_allowed, self.run.location, person.id, person.marker)
         if person.is_denied:
             with pytest.raises(AdapterError):
                 check()

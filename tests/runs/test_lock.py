@@ -58,11 +58,11 @@ def test_the_lock_waits_for_a_living_holder_and_replaces_a_dead_one(tmp_path, mo
     holder = Lease.take(run, 0.5, folder=lock.FOLDER)
     monkeypatch.setattr(lock, "LEASE_S", 0.5)
     monkeypatch.setattr(lock, "WAIT_S", 0.1)
-    with pytest.raises(StorageError, match="locked for"), lock.hold_run_lock(run):
+    with pytest.raises(StorageError, match="locked for"), lock.hold_rewrite_lock(run):
         pass
     holder._stop.set()  # Its heartbeat ends without a release.
     monkeypatch.setattr(lock, "WAIT_S", 30)
-    with lock.hold_run_lock(run), lock.hold_run_lock(run):
+    with lock.hold_rewrite_lock(run), lock.hold_rewrite_lock(run):
         sweep.delete(run.location, "ada")
 
 
@@ -112,7 +112,7 @@ def test_the_check_before_a_write_to_a_bucket_renews_a_late_heartbeat(tmp_path, 
     held = lock._acquire(run)
     held._last_heartbeat -= lock.LEASE_S
     monkeypatch.setattr(lock, "_acquire", lambda _: held)
-    with lock.hold_run_lock(run):
+    with lock.hold_rewrite_lock(run):
         run.write("rejected.parquet", [], Rejected)
         assert storage.read_json(run.path(lock.FOLDER, "beat-00000001.json"))["number"] == 2
     storage.remove(run.location)

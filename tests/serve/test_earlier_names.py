@@ -13,5 +13,5 @@ def test_the_package_of_models_exports_the_names_of_the_former_module():
 
 def test_the_holder_of_a_lock_can_check_it(tmp_path):
     run = Run(str(tmp_path))
-    with lock.hold_run_lock(run):
+    with lock.hold_rewrite_lock(run):
         assert lock.check_held(run) is None

@@ -88,3 +88,6 @@ def test_a_resumed_training_gives_a_bit_identical_adapter(checkpoints):
 def test_a_training_cannot_resume_with_other_masks(checkpoints):
     with pytest.raises(TrainingError, match="settings"):
         train({"photo0": 1 - LEFT_HALF}, checkpoints=checkpoints)
+    steps = []
+    train({"photo0": LEFT_HALF}, checkpoints=checkpoints, on_step=steps.append)
+    assert steps[0] > 1, "the rejected attempt must leave the checkpoints usable"

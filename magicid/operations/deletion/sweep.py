@@ -25,7 +25,7 @@ from magicid.people.privacy import consent, same_photos
 from magicid.runs import deletions, layout, lease, tombstones
 from magicid.runs.directory import PERSONAL_CLIPS, SENT_LIST, Run, revision_uri
 from magicid.runs.layout import Deletion
-from magicid.runs.lock import hold_run_lock
+from magicid.runs.lock import hold_rewrite_lock
 from magicid.storage import errors as storage_errors
 from magicid.utils import ids
 from magicid.utils._threads import in_parallel
@@ -204,7 +204,9 @@ def erase_person(location: str, identity_id: str) -> list[str]:
     # Summaries go first: once the rest is gone, a further sweep cannot know that they still show the person.
     removed = _remove_summaries(run) if entries or own_files else []
     removed += _remove(run, own_files)
-    with hold_run_lock(run):  # The search needs the lock too: another process may be about to write back an old copy.
+    with hold_rewrite_lock(
+        run
+    ):  # The search needs the lock too: another process may be about to write back an old copy.
         return removed + _remove_from_shared_files(run, identity_id, hashes)
 
 

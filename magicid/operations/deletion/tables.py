@@ -17,7 +17,7 @@ from magicid import storage
 from magicid.errors import StorageError
 from magicid.runs import layout
 from magicid.runs.directory import Run
-from magicid.runs.lock import hold_run_lock
+from magicid.runs.lock import hold_rewrite_lock
 from magicid.storage.errors import _is_archived
 
 _VIDEO_SUFFIXES = (".mp4", ".mov", ".mkv", ".webm", ".avi")
@@ -65,7 +65,7 @@ class SharedTable:
         Raises:
             StorageError: The file is damaged, or cannot be read or written.
         """
-        with hold_run_lock(self.run):
+        with hold_rewrite_lock(self.run):
             content = self._read()
             kind = self.declared.kind
             if content is None:

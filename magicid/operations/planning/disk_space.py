@@ -10,7 +10,7 @@ from rich.filesize import decimal
 from magicid import video_models
 from magicid.models.download import hub
 from magicid.models.download.preparing import missing_copies
-from magicid.operations.planning.downloads import RecipeModel, check_room, existing_parent, free_bytes
+from magicid.operations.planning.downloads import ModelToFetch, check_room, existing_parent, free_bytes
 from magicid.recipe import Recipe
 
 RESERVE = 10 * 10**9
@@ -31,7 +31,7 @@ class Budget:
     warnings: list[str] = field(default_factory=list)
 
 
-def budget(downloads: Mapping[RecipeModel, int], video: RecipeModel | None, copy: int) -> Budget:
+def budget(downloads: Mapping[ModelToFetch, int], video: ModelToFetch | None, copy: int) -> Budget:
     """Check each disk, and leave out the video model's copy of `copy` bytes if it would use the reserve.
 
     Args:
@@ -40,7 +40,7 @@ def budget(downloads: Mapping[RecipeModel, int], video: RecipeModel | None, copy
     Raises:
         BackboneError: The downloads alone do not fit.
     """
-    disks: dict[int, list[RecipeModel]] = {}
+    disks: dict[int, list[ModelToFetch]] = {}
     for model in downloads:
         disks.setdefault(_device(model), []).append(model)
     warnings = []
@@ -64,7 +64,7 @@ def budget(downloads: Mapping[RecipeModel, int], video: RecipeModel | None, copy
     return Budget(total, 0, warnings)
 
 
-def copy_size(recipe: Recipe, video: RecipeModel) -> int:
+def copy_size(recipe: Recipe, video: ModelToFetch) -> int:
     """Return the bytes of the 16-bit copies that the video model lacks. Before its download, this is an estimate.
 
     Raises:
@@ -95,5 +95,5 @@ def estimated_copy_size(recipe: Recipe, sizes: Mapping[str, int]) -> int:
     return total
 
 
-def _device(model: RecipeModel) -> int:
+def _device(model: ModelToFetch) -> int:
     return existing_parent(model.folder).stat().st_dev

@@ -19,7 +19,7 @@ from magicid.recipe import Recipe
 
 
 @dataclass(frozen=True)
-class RecipeModel:
+class ModelToFetch:
     """One model that a recipe needs.
 
     Attributes:
@@ -77,7 +77,7 @@ class RecipeModel:
         """
         return remaining_download(self.source, self.folder) if self.source and not self.own() else DownloadSize(0, 0)
 
-    def with_licence(self) -> RecipeModel:
+    def with_licence(self) -> ModelToFetch:
         """Return this model with the licence from its model card, if it is a classifier that will be downloaded.
 
         Raises:
@@ -115,7 +115,7 @@ class RecipeModel:
         return all(is_complete(key, folder, self.kind) for key in self.keys)
 
 
-def list_recipe_models(recipe: Recipe, to: str = "") -> list[RecipeModel]:
+def list_recipe_models(recipe: Recipe, to: str = "") -> list[ModelToFetch]:
     """Return the models that a recipe needs or can use, except those that ship with the package.
 
     Args:
@@ -133,12 +133,12 @@ def list_recipe_models(recipe: Recipe, to: str = "") -> list[RecipeModel]:
             name = repository.partition("@")[0].rpartition("/")[2]
             source = Source(name, recipe_keys[0], "see its page on the hub", repository, kind=recipe.backbone.kind)
         models.append(
-            RecipeModel(location, tuple(recipe_keys), _target(location, source, to), source, recipe.backbone.kind)
+            ModelToFetch(location, tuple(recipe_keys), _target(location, source, to), source, recipe.backbone.kind)
         )
     return models
 
 
-def wanted_classifier(key: str, location: str, repository: str = "", to: str = "") -> RecipeModel:
+def wanted_classifier(key: str, location: str, repository: str = "", to: str = "") -> ModelToFetch:
     """Return one classifier of a moderation policy.
 
     Args:
@@ -150,7 +150,7 @@ def wanted_classifier(key: str, location: str, repository: str = "", to: str = "
     repository = sources.hub_id(location) or repository
     name = location.partition("@")[0].rstrip("/").rpartition("/")[2]
     source = Source(name, key, "", repository) if repository else None
-    return RecipeModel(location, (key,), _target(location, source, to), source, "")
+    return ModelToFetch(location, (key,), _target(location, source, to), source, "")
 
 
 def _target(location: str, source: Source | None, to: str) -> str:
@@ -159,7 +159,7 @@ def _target(location: str, source: Source | None, to: str) -> str:
     return str(cache.folder_of(location)) if sources.hub_id(location) else location
 
 
-def check_room(models: Sequence[RecipeModel], needed: int) -> None:
+def check_room(models: Sequence[ModelToFetch], needed: int) -> None:
     """Raise BackboneError if fewer than `needed` bytes are free for the downloads.
 
     Only the disk that holds the first model's download folder is checked.
@@ -172,7 +172,7 @@ def check_room(models: Sequence[RecipeModel], needed: int) -> None:
         )
 
 
-def free_bytes(model: RecipeModel) -> int:
+def free_bytes(model: ModelToFetch) -> int:
     """Return the free space of the disk that holds a model's download folder."""
     return shutil.disk_usage(existing_parent(model.folder)).free
 

@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from magicid import storage
 from magicid.errors import ManifestError, StorageError
 from magicid.people.lists import sidecars
-from magicid.people.lists.photo_paths import normalize_path
+from magicid.people.lists.photo_paths import path_comparison_key
 from magicid.storage import public_name
 
 _TABLES = ("metadata.csv", "metadata.jsonl", "metadata.json")
@@ -51,7 +51,7 @@ def _captioned(file: str, photos: Sequence[str]) -> list[str]:
             return []
         if sidecars.is_metadata(file):
             captions = dict(sidecars._table_rows(file, None))
-            return [photo for photo in photos if captions.get(normalize_path(photo))]
+            return [photo for photo in photos if captions.get(path_comparison_key(photo))]
         return list(photos) if sidecars._read_caption_file(file, None, warn=False).strip() else []
     except (ManifestError, StorageError):
         return []

@@ -107,14 +107,14 @@ def as_on_disk(path: str) -> str:
     if not name or os.path.lexists(path):
         return path
     folder = as_on_disk(parent)
-    spellings = (normalize_path(name), normalize_path(unquote(name)))
+    spellings = (path_comparison_key(name), path_comparison_key(unquote(name)))
     with suppress(OSError):
-        matches = [entry for entry in sorted(os.listdir(folder or ".")) if normalize_path(entry) in spellings]
+        matches = [entry for entry in sorted(os.listdir(folder or ".")) if path_comparison_key(entry) in spellings]
         return posixpath.join(folder, matches[0]) if matches else path
     return path
 
 
-def normalize_path(path: str) -> str:
+def path_comparison_key(path: str) -> str:
     """Normalise a path so that its spellings on different systems compare equal.
 
     macOS decomposes accented letters and puts thin spaces into names. Windows uses backslashes and ignores case. Text

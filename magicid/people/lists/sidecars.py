@@ -17,7 +17,7 @@ from typing import Any
 from magicid import storage
 from magicid.people.images.photo_formats import has_ending
 from magicid.people.lists.columns import UNSEEN, Columns, MissingColumn, plain_name
-from magicid.people.lists.photo_paths import normalize_path
+from magicid.people.lists.photo_paths import path_comparison_key
 from magicid.people.lists.tables import may_be_list, parse_table, read_table
 from magicid.people.lists.text import open_text
 
@@ -80,27 +80,30 @@ def captions(
     tabled = {**(above or {}), **metadata(filter(is_metadata, caption_files), photos, read)}
     if not caption_files and not tabled:
         return []
-    files_by_name = {**{normalize_path(file): file for file in caption_files}, **{file: file for file in caption_files}}
+    files_by_name = {
+        **{path_comparison_key(file): file for file in caption_files},
+        **{file: file for file in caption_files},
+    }
 
     def sidecar_of(photo: str) -> str | None:
         names = _names_beside(photo)
         return next(
-            (files_by_name[name] for name in [*names, *map(normalize_path, names)] if name in files_by_name), None
+            (files_by_name[name] for name in [*names, *map(path_comparison_key, names)] if name in files_by_name), None
         )
 
     sidecars = [sidecar_of(photo) for photo in photos]
-    if not any(sidecars) and tabled.keys().isdisjoint(map(normalize_path, photos)):
+    if not any(sidecars) and tabled.keys().isdisjoint(map(path_comparison_key, photos)):
         return []
 
     def caption_of(photo: str, sidecar: str | None) -> str:
-        return _read_caption_file(sidecar, read) if sidecar else tabled.get(normalize_path(photo), "")
+        return _read_caption_file(sidecar, read) if sidecar else tabled.get(path_comparison_key(photo), "")
 
     with ThreadPoolExecutor(_THREADS) as pool:
         return [" ".join(text.split()) for text in pool.map(caption_of, photos, sidecars)]
 
 
 def metadata(files: Iterable[str], photos: Iterable[str], read: Read | None = None) -> dict[str, str]:
-    """Read tables such as `metadata.csv`, and map each photo's location (after `normalize_path`) to its caption.
+    """Read tables such as `metadata.csv`, and map each photo's location (after `path_comparison_key`) to its caption.
 
     Args:
         photos: The photos that exist. A warning reports captions that match none of them.
@@ -116,7 +119,7 @@ def metadata(files: Iterable[str], photos: Iterable[str], read: Read | None = No
             by_photo.update(_table_rows(file, read))
         except MissingColumn as error:  # The table is not about captions.
             _log.warning("%s; no caption is taken from it", error)
-    if unmatched := sorted(by_photo.keys() - set(map(normalize_path, photos))) if by_photo else []:
+    if unmatched := sorted(by_photo.keys() - set(map(path_comparison_key, photos))) if by_photo else []:
         _log.warning(
             "%d captions match no photo, such as the one for %s", len(unmatched), storage.public_name(unmatched[0])
         )
@@ -131,7 +134,7 @@ def _names_beside(photo: str) -> list[str]:
 def _table_rows(file: str, read: Read | None) -> Iterator[tuple[str, str]]:
     """Yield the normalised location and the caption of each photo in a `metadata` table."""
     for photo, caption in _table_rows_as_written(file, read):
-        yield normalize_path(photo), caption
+        yield path_comparison_key(photo), caption
 
 
 def _table_rows_as_written(file: str, read: Read | None) -> Iterator[tuple[str, str]]:

@@ -28,7 +28,7 @@ from magicid import storage
 from magicid.errors import StorageError
 from magicid.people.lists.consent import GRANTED, UNCONFIRMED, WITHDRAWN, is_plain_withdrawal
 from magicid.runs.directory import Run
-from magicid.runs.lock import hold_run_lock
+from magicid.runs.lock import hold_rewrite_lock
 from magicid.runs.tombstones import id_hash
 from magicid.utils import ids
 from magicid.utils._threads import in_parallel
@@ -287,7 +287,7 @@ def remove_rows(run: str, is_removable: Callable[[str], bool]) -> list[str]:
         if any(is_removable(row["identity_id"]) for row in rows)
     ]
     for file in affected:
-        with hold_run_lock(Run(run)):
+        with hold_rewrite_lock(Run(run)):
             kept = [row for row in _rows(file) if not is_removable(row["identity_id"])]
             storage.write_bytes(file, "".join(json.dumps(row, sort_keys=True) + "\n" for row in kept).encode())
     return [_relative(run, file) for file in affected]

@@ -53,7 +53,7 @@ class Sightings:
 
     @property
     def is_crowded(self) -> bool:
-        """Whether several people appear together more often than any appears alone."""
+        """Whether more frames show several people than a single person."""
         return self.crowded > sum(map(len, self.people))
 
 

@@ -1,4 +1,8 @@
-"""Gives each valid row a key, a seed and a file name, which survive reordering and edits of the copied columns.
+"""Gives each row of a batch's request table a key, a seed and a file name.
+
+A repeated batch uses the key to find the row's finished video in the output folder (the destination), instead of
+generating it again. The key must therefore survive sorting the table, and edits of the row's further cells. Those are
+in the user's own columns, such as a customer number or a note, which the batch only copies to its results.
 
 A row with a file name is identified by its request and that name. Without one, only the further cells tell one
 customer's row from an equal request of another. The destination therefore remembers these cells for each key.
@@ -129,14 +133,17 @@ class RowKeys:
         names = {row.file for row in rows}
         for row in rows:
             label = row.file
-            moved = self._inventory.receipt_at(row.file)
+            moved = self._inventory.receipt_at(row.file)  # the delivery record of the video that is there now
             if moved and moved.file not in names and moved.key == row.key(moved.file):
                 label = moved.file  # The user has moved the video, and has corrected its name in the table.
                 names.add(label)
             yield row.to_task(row.key(label), row.seed(label))
 
     def _migrate_records(self, rows: Sequence[CheckedRow]) -> dict[People, list[_KnownRow]]:
-        """Recover the known rows of a destination of 0.6.0, whose keys follow from the cells in its results."""
+        """Recover the known rows of a destination that release 0.6.0 wrote, which has an empty batch id.
+
+        That release stored no such records, but its keys follow from the cells in its results table.
+        """
         known: dict[People, list[_KnownRow]] = defaultdict(list)
         table = self._destination.path(TABLE)
         if not rows or self._destination.batch_id() != "" or not storage.exists(table):

@@ -12,7 +12,7 @@ from magicid.people.privacy import permission
 from magicid.runs import layout, ledger
 from magicid.runs.directory import Run
 from magicid.runs.lease import Lease
-from magicid.runs.lock import hold_run_lock
+from magicid.runs.lock import hold_rewrite_lock
 from magicid.utils import ids
 from magicid.utils._threads import in_parallel
 from magicid.videos._delivery import records, removal
@@ -85,7 +85,7 @@ def write_results(
     Raises:
         StorageError: The run cannot be read, or the destination cannot be written.
     """
-    with hold_run_lock(destination.state):  # A deletion writes its tombstone before it takes this lock.
+    with hold_rewrite_lock(destination.state):  # A deletion writes its tombstone before it takes this lock.
         deleted = _deleted(run, {person for result in results for person in result.people})
         problem = "the row names a person who was deleted — remove the row"
         kept = [

@@ -14,7 +14,7 @@ from magicid import storage
 from magicid.errors import StorageError
 from magicid.runs import deletions, layout, lease
 from magicid.runs.directory import Run
-from magicid.runs.lock import hold_run_lock
+from magicid.runs.lock import hold_rewrite_lock
 from magicid.storage import errors as storage_errors
 from magicid.storage._old_versions import keeps_old_versions
 from magicid.storage._single_files import read_if_present
@@ -174,7 +174,7 @@ def _inventory_of(destination: Destination, identity_id: str, unreadable: dict[s
 def _remove_rows(destination: Destination, identity_id: str, unreadable: dict[str, str]) -> list[str]:
     """Remove a person from the tables and the gallery, and return a line for each changed file."""
     table = destination.path(TABLE)
-    with hold_run_lock(destination.state):
+    with hold_rewrite_lock(destination.state):
         for name in SUMMARIES:
             storage.remove_partials(destination.path(name))
         present = [file for file in map(destination.path, (GALLERY, TABLE)) if storage.exists(file)]

@@ -1,4 +1,9 @@
-"""The budget against the simulation of the job's scheduler, the GPU models, and the first lines of `magicid plan`."""
+"""Tests the budget with which `magicid plan` begins: whether a job fits, its duration and the GPU-hours to rent.
+
+The budget is a formula, so it is compared with a simulation of the job's scheduler. Its `uses` divide the GPU-hours by
+purpose. It assumes that each GPU reaches a share of its peak speed, unless a rehearsal (a short benchmark on the user's
+GPU) has measured it. Streamed weights stay in host memory, and are copied to the GPU in every transformer pass.
+"""
 
 import json
 
@@ -13,6 +18,9 @@ from magicid.cli import app
 from magicid.operations.planning import cards, plan, rehearsal
 from magicid.operations.planning._budget import budget
 from magicid.operations.planning.rehearsal import Row
+
+RTX_4090 = "NVIDIA GeForce RTX 4090"
+SFT_STEPS = 2000  # in wan-480p
 
 
 def planned(*options):
@@ -29,7 +37,7 @@ def test_the_budget_is_within_15_percent_of_the_simulation(name, gpu, people, gp
     settings = recipe.load(name)
     simulated = simulate_arrivals(settings, [0.0] * people, gpus, nodes=Nodes(gpu, min(gpus, 8)))
     estimate = plan.plan(settings, cards.get(gpu), share=None)
-    for stops_early in (False, True):  # The simulation has no early stops, but the headline must hold too.
+    for stops_early in (False, True):  # The simulation has no early stops, but the printed budget counts on them.
         total = budget(estimate, people, gpus, stops_early=stops_early)
         assert total.hours == pytest.approx(simulated.hours, rel=0.15)
         assert total.gpu_hours == pytest.approx(gpus * total.hours)
@@ -97,11 +105,14 @@ def test_a_slower_variant_is_unknown(name):
     assert cards.match_device_name(name) is None
 
 
-def test_a_share_is_marked_unless_published_timings_set_it():
+def test_the_assumed_speeds_reproduce_the_published_timings():
     setting_a_share = [timing for timing in TIMINGS if timing.sets_share]
     assert {timing.gpu for timing in setting_a_share} == {key for key, card in cards.CARDS.items() if card.is_timed}
     for timing in setting_a_share:
         assert timing.planned_s() == pytest.approx(timing.published_s, rel=0.2), timing
+
+
+def test_a_speed_without_a_published_timing_is_marked():
     assert "no published timing" in planned("--gpu", "rtx5090")
     assert "no published timing" not in planned("--gpu", "rtx4090")
 
@@ -110,25 +121,35 @@ def test_a_pass_copies_the_streamed_weights_once_and_a_masked_sft_step_three_tim
     shares = {"memory.stream_for_training": 0.5, "memory.stream_for_generation": 0.25}
     stages = {stage.name: stage for stage in plan.plan(recipe.load("wan-480p", shares)).stages}
     transformer_s = 28.6 / 10  # Wan 14B has 28.6 GB in 16 bits, and 10 GB/s are assumed.
-    assert stages["SFT"].copy_s == pytest.approx(2000 * 3 * 0.5 * transformer_s, rel=0.01)
-    assert stages["evaluation of the adapters"].copy_s == pytest.approx(12 * 100 * 0.25 * transformer_s, rel=0.01)
+    assert stages["SFT"].copy_s == pytest.approx(SFT_STEPS * 3 * 0.5 * transformer_s, rel=0.01)
+    passes = 12 * 100  # Each of the 12 evaluated clips takes 50 steps with two passes.
+    assert stages["evaluation of the adapters"].copy_s == pytest.approx(passes * 0.25 * transformer_s, rel=0.01)
 
 
-def test_the_plan_uses_the_measured_bandwidth_and_counts_rehearsed_copies_once(tmp_path):
+@pytest.fixture
+def rehearsal_file(tmp_path):
+    """Return a rehearsal that measured copies at 5 GB/s, which is half of the assumed bandwidth."""
     file = tmp_path / "rehearsal.jsonl"
-    device = "NVIDIA GeForce RTX 4090"
+    rehearsal.keep(Row("copy", ("wan-480p", "another recipe's hash"), RTX_4090, seconds=0.2, copied_gb=1.0), file)
+    return file
+
+
+def test_the_plan_uses_the_measured_bandwidth(rehearsal_file):
     assumed = planned("--gpu", "rtx4090", "--json")
-    rehearsal.keep(Row("copy", ("wan-480p", "another recipe's hash"), device, seconds=0.2, copied_gb=1.0), file)
-    measured = planned("--rehearsal", str(file), "--json")
+    measured = planned("--rehearsal", str(rehearsal_file), "--json")
     assert (measured["gpu"]["name"], measured["measured"]) == ("RTX 4090", ["copy"])
     assert measured["budget"]["uses"]["streaming"] == pytest.approx(2 * assumed["budget"]["uses"]["streaming"])
     assert measured["served_videos"][0]["copying"] == pytest.approx(2 * assumed["served_videos"][0]["copying"])
-    assert "At 5 GB/s" in planned("--rehearsal", str(file))
+    assert "At 5 GB/s" in planned("--rehearsal", str(rehearsal_file))
 
-    estimate = plan.plan(recipe.load("wan-480p"), cards.get(device))
+
+def test_the_copies_within_a_measured_step_are_not_counted_again(rehearsal_file):
+    estimate = plan.plan(recipe.load("wan-480p"), cards.get(RTX_4090))
     sft = estimate.stages[0]
     step_s = 15.0
-    step = {"tflops": sft.flops / 2000 / step_s / 1e12, "copied_gb": sft.copy_s / 2000 * 10}
-    rehearsal.keep(Row("sft", ("wan-480p", estimate.recipe.content_sha256), device, seconds=step_s, **step), file)
-    sft_hours = planned("--rehearsal", str(file), "--json")["stages"][0]["gpu_hours"]
-    assert sft_hours == pytest.approx(2000 * step_s / 3600, rel=0.01)
+    step = {"tflops": sft.flops / SFT_STEPS / step_s / 1e12, "copied_gb": sft.copy_s / SFT_STEPS * 10}
+    rehearsal.keep(
+        Row("sft", ("wan-480p", estimate.recipe.content_sha256), RTX_4090, seconds=step_s, **step), rehearsal_file
+    )
+    sft_hours = planned("--rehearsal", str(rehearsal_file), "--json")["stages"][0]["gpu_hours"]
+    assert sft_hours == pytest.approx(SFT_STEPS * step_s / 3600, rel=0.01)

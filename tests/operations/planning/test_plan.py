@@ -1,4 +1,9 @@
-"""Cost estimates: FLOP counts against traces of the real classes, their sums, and the command's output."""
+"""Tests `magicid plan`: FLOP counts against traces of the real classes, their sums, and the output.
+
+A person's stages are fine-tuning on photos (SFT), generating clips, preference training on pairs of them (HPO), and the
+evaluation. The base model's clips are generated once per class word, such as "woman", and shared by its people.
+"Pictures" are SFT steps on single frames, and "stills" are sample images that show SFT's progress.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +29,7 @@ from magicid.operations.planning.sizes import sizes
 from magicid.video_models.base import Flops
 
 cli = CliRunner()
+H100 = cards.CARDS["h100"]
 
 
 @pytest.mark.slow
@@ -67,11 +73,13 @@ def test_sizes_are_the_defaults_of_the_class(kind: str) -> None:
 
 def test_training_flops_include_recomputation_and_the_backward_pass() -> None:
     forward = Flops(linear=10.0, attention=4.0)
-    assert costs.training_flops(forward, checkpointing=False) == 14 + 10 + 10
-    assert costs.training_flops(forward, checkpointing=True) == 14 + 14 + 10 + 10
+    backward = 10 + 2.5 * 4  # Frozen linear layers cost as much as their forward pass, and attention 2.5 times as much.
+    assert costs.training_flops(forward, checkpointing=False) == forward.total + backward
+    assert costs.training_flops(forward, checkpointing=True) == 2 * forward.total + backward
 
 
 def test_reference_errors_are_counted_once_for_each_draw() -> None:
+    """HPO caches the frozen reference model's error for each pair and noise sample (draw)."""
     keys = {
         "hpo.steps": 1000,
         "selection.static_pairs": 10,
@@ -86,8 +94,7 @@ def test_reference_errors_are_counted_once_for_each_draw() -> None:
 
 
 def test_stages_follow_the_recipe() -> None:
-    h100 = cards.CARDS["h100"]
-    whole = plan.plan(recipe.load("hunyuan-480p", {"stills.times": 0}), h100)
+    whole = plan.plan(recipe.load("hunyuan-480p", {"stills.times": 0}), H100)
     assert [stage.amount for stage in whole.stages] == [
         "2000 steps",
         "10 clips",
@@ -98,6 +105,9 @@ def test_stages_follow_the_recipe() -> None:
         "12 clips",
         "12 clips",
     ]
+
+
+def test_motion_guidance_needs_base_clips_even_if_no_pair_does() -> None:
     without = {
         "stills.times": 0,
         "selection.static_pairs": 0,
@@ -106,14 +116,25 @@ def test_stages_follow_the_recipe() -> None:
     }
     for guidance, after_sft in ((0, "clips of the SFT model"), (2, "clips of the base model")):
         settings = recipe.load("hunyuan-480p", without | {"hpo.motion_guidance": guidance})
-        assert plan.plan(settings, h100).stages[1].name == after_sft
+        assert plan.plan(settings, H100).stages[1].name == after_sft
+
+
+def test_people_share_only_the_base_models_clips() -> None:
+    whole = plan.plan(recipe.load("hunyuan-480p", {"stills.times": 0}), H100)
     assert whole.total(3) == pytest.approx(3 * whole.hours("person", "evaluation") + whole.hours("class word"))
-    few = plan.plan(recipe.load("hunyuan-480p", {"hpo.steps": 0, "evaluation.clips": 0}), h100)
+
+
+def test_stages_without_steps_or_clips_are_left_out() -> None:
+    few = plan.plan(recipe.load("hunyuan-480p", {"hpo.steps": 0, "evaluation.clips": 0}), H100)
     assert [stage.name for stage in few.stages if stage.name != plan.STILLS] == ["SFT"]
+
+
+def test_the_duration_depends_on_how_many_people_train_at_once() -> None:
+    whole = plan.plan(recipe.load("hunyuan-480p", {"stills.times": 0}), H100)
     # one person's training is on one GPU, however many there are; many people keep all of them busy
     assert whole.hours_on(1000, 1) > whole.stages[0].hours(whole.speed)
     assert whole.hours_on(8, 1000) == pytest.approx(whole.total(1000) / 8)
-    four = plan.plan(recipe.load("hunyuan-480p", {"resources.slots": 4}), h100)
+    four = plan.plan(recipe.load("hunyuan-480p", {"resources.slots": 4}), H100)  # at most four trainings at once
     assert four.hours_on(64, 1000) == pytest.approx(
         1000 * (four.person_seconds()["sft"] + four.person_seconds()["hpo"]) / 3600 / 4
     )
@@ -144,12 +165,15 @@ def test_the_plan_and_the_endpoints_prices_agree_on_decoding(name: str) -> None:
 def test_idle_gpus_shorten_the_training_only_if_it_may_be_split() -> None:
     split, whole = (plan.plan(recipe.load("wan-480p", {"fleet.hpo_gpus": most})) for most in (8, 1))
     saved_s = 3600 * (whole.hours_to_first_adapter(8) - split.hours_to_first_adapter(8))
-    assert saved_s == pytest.approx(whole.person_seconds()["hpo"] * (1 - 1 / 6.4))
+    assert saved_s == pytest.approx(
+        whole.person_seconds()["hpo"] * (1 - 1 / (8 * 0.8))
+    )  # Eight GPUs are 80% efficient.
 
 
 def test_a_replicas_gpus_share_only_the_transformer_and_untiled_decoding() -> None:
     one, four = (plan.plan(recipe.load("wan-480p")).served_videos(gpus)["fast"] for gpus in (1, 4))
-    assert four.total == pytest.approx(one.text + (one.transformer + one.decoding) / 3.6 + one.mp4 + four.rating)
+    speedup = 4 * 0.9  # Four GPUs are 90% efficient. The rating, which verifies the face, runs on their CPU cores.
+    assert four.total == pytest.approx(one.text + (one.transformer + one.decoding) / speedup + one.mp4 + four.rating)
     assert one.rating / 4 < four.rating < one.rating, "the cores share only a part of the rating"
     assert plan.plan(recipe.load("face-world")).served_videos()["standard"].rating == 0
     tiled = plan.plan(recipe.load("wan-480p", {"backbone.tile_vae": True}))
@@ -157,6 +181,7 @@ def test_a_replicas_gpus_share_only_the_transformer_and_untiled_decoding() -> No
 
 
 def test_the_command_estimates_the_largest_replica_that_the_model_allows() -> None:
+    # The number of GPUs must divide Wan's 40 attention heads.
     assert "replica_gpus=5" in cli.invoke(app, ["plan", "--recipe", "wan-480p", "--gpus", "7"]).output
     found = json.loads(cli.invoke(app, ["plan", "--recipe", "hunyuan-480p", "--gpus", "8", "--json"]).output)
     assert {video["gpus"] for video in found["served_videos"]} == {1}
@@ -199,12 +224,12 @@ def test_the_first_adapter_waits_for_no_evaluation_and_the_preview_only_for_sft(
 def test_fast_mode_costs_its_share_of_the_passes() -> None:
     standard, both = (plan.plan(recipe.load("wan-480p", {"evaluation.quality": mode})) for mode in ("standard", "both"))
     seconds = standard.video_seconds()
-    assert seconds["fast"] == pytest.approx(seconds["standard"] * 4 / 100)
+    assert seconds["fast"] == pytest.approx(seconds["standard"] * 4 / 100)  # 4 transformer passes instead of 100
     usual, fast, _, _ = (stage for stage in both.stages if stage.per == "evaluation")
     assert (fast.flops, fast.vae_flops) == pytest.approx((usual.flops * 4 / 100, usual.vae_flops))
 
 
-def test_the_cache_gains_only_on_the_model_and_the_steps_of_its_source() -> None:
+def test_step_caching_counts_only_for_the_model_and_steps_of_its_published_speedup() -> None:
     for name, keys in (("wan-480p", {}), ("hunyuan-480p", {"fast.lora": "lora", "evaluation.quality": "fast"})):
         unsupported = plan.plan(recipe.load(name, keys))
         assert unsupported.with_cache() == unsupported
@@ -267,7 +292,7 @@ def test_the_command_prints_hours_and_whether_processes_fit() -> None:
     assert found["fits"]["a training worker"] == "no"
 
 
-def test_an_unknown_gpu_is_rejected_with_the_known_ones(capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_unknown_gpu_is_rejected_with_the_known_ones() -> None:
     result = cli.invoke(app, ["plan", "--gpu", "b7"])
     assert result.exit_code == 2
     assert "h100, h200, a100" in result.output
@@ -275,7 +300,8 @@ def test_an_unknown_gpu_is_rejected_with_the_known_ones(capsys: pytest.CaptureFi
 
 def test_a_plan_needs_no_torch() -> None:
     script = (
-        "import sys; from magicid import plan, recipe; [plan.plan(recipe.load(n)) for n in recipe.shipped()];"
+        "import sys; from magicid import recipe; from magicid.operations.planning import plan;"
+        "[plan.plan(recipe.load(n)) for n in recipe.shipped()];"
         "heavy = {'torch', 'ray', 'diffusers'} & set(sys.modules); assert not heavy, heavy"
     )
     subprocess.run([sys.executable, "-c", script], check=True)
@@ -290,6 +316,7 @@ def test_the_command_says_whether_five_second_videos_fit(host_gib: int, outcome:
 
 
 def test_the_hours_of_a_wan_adapter_alone_and_in_a_batch() -> None:
+    """These are recorded results, which reveal an unintended change to any stage's cost."""
     planned = plan.plan(recipe.load("wan-480p"))
     assert planned.hours_to_first_adapter() == pytest.approx(1.21, abs=0.01)
     assert planned.total(100) / 100 == pytest.approx(2.12, abs=0.01)

@@ -5,7 +5,7 @@ import pytest
 from magicid import recipe
 from magicid.clips.prompts import load_prompts, shipped
 from magicid.people.captioning.text_check import CheckedText, check_text
-from magicid.people.contact_sheet import PhotoCheck, main_warnings
+from magicid.people.contact_sheet import CheckedPerson, main_warnings
 from magicid.world import language
 
 
@@ -75,5 +75,5 @@ def test_the_shipped_prompts_and_the_face_worlds_captions_pass_unchanged():
 
 def test_many_caption_warnings_do_not_bury_the_others():
     warnings = [*(f"the caption of {number}.png is wrong" for number in range(50)), "two people appear often"]
-    lines = main_warnings([PhotoCheck("ada", "", warnings=warnings)])
+    lines = main_warnings([CheckedPerson("ada", "", warnings=warnings)])
     assert lines[20:] == ["ada: two people appear often", "about captions: the page has 30 more"]

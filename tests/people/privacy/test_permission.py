@@ -70,7 +70,7 @@ def test_adapters_of_denied_people_are_listed_and_rejected(tmp_path: Path) -> No
         with pytest.raises(IdentityError):
             refusals.check(ref.location)
         with pytest.raises(AdapterError, match=f"{ref.identity_id} (has not consented|was deleted)"):
-            adapters.check_import_name(run, ref.identity_id.upper(), "studio", "form-9")
+            adapters.check_import_allowed(run, ref.identity_id.upper(), "studio", "form-9")
     for ref in (cy, eve):
         refusals.check(ref.location)
 

@@ -1,4 +1,11 @@
-"""The phases of a pass follow from the recipe's GPU shares."""
+"""Tests how the stages that generate and score clips are packed onto GPUs.
+
+A recipe gives each stage a share of one GPU. Stages that fit a GPU together run in the same actor pool, and the others
+follow in a later phase. Stages on the CPU get a pool of their own beside it.
+
+In `hunyuan-480p`, the generator has the share 0.51, motion 0.1 and semantics 0.25. In `wan22-480p`, they have 1, 0.2
+and 0.4. The recipe `face-world` uses no GPU.
+"""
 
 from __future__ import annotations
 
@@ -72,6 +79,9 @@ def test_an_evaluation_network_in_torch_gets_the_motion_share(key):
 
 def test_seconds_on_the_cpu_are_not_counted_as_gpu_seconds():
     assert devices(with_shares())["ScoreIdentity"] == 0
+
+
+def test_a_recipe_without_gpus_counts_its_cpu_seconds_instead():
     assert devices(with_shares("face-world"))["ScoreIdentity"] == 1
 
 
@@ -99,6 +109,6 @@ def test_scorer_pools_grow_with_the_work_like_generator_pools():
         return [phase.pool_size(process, blocks) for phase in phases for process in phase.processes]
 
     settings = recipe.load("wan22-480p")
-    assert sizes(settings, 40) == [40, 10, 10]
+    assert sizes(settings, 40) == [40, 10, 10]  # one generator for each block of clips, and one scorer for four
     assert sizes(settings, 1) == [1, 1, 1]
     assert sizes(settings.with_overrides({"resources.generator.max_size": 6}), 40) == [6, 6, 6]

@@ -8,7 +8,7 @@ from magicid.clips.generation import Generator
 from magicid.clips.wanted import base_clips
 from magicid.runs.directory import Run
 from magicid.schema import TRAINED_CLIP, Prompt
-from ray_jobs.clips.stored_prompts import GenerateFromStoredPrompts, has_prompt_embeddings
+from ray_jobs.clips.stored_prompts import GenerateFromStoredPrompts, can_skip_text_encoder
 from tests.tiny_models import tiny_folder, tiny_recipe
 
 
@@ -20,10 +20,10 @@ def test_stored_embeddings_give_the_same_latents_in_16_bits(name, tmp_path):
     run.open(recipe, whole.backbone.base_sha256)
     base = base_clips(recipe, whole.backbone.base_sha256, [Prompt("p", "a person nods", "training")], "person")[0]
     later = replace(base, clip_id="later", kind=TRAINED_CLIP)
-    assert not has_prompt_embeddings(recipe, run, [later])
+    assert not can_skip_text_encoder(recipe, run, [later])
     (expected,) = whole.make([base])
-    assert has_prompt_embeddings(recipe, run, [later])
-    assert not has_prompt_embeddings(recipe, run, [later, replace(later, prompt="a person jumps")])
+    assert can_skip_text_encoder(recipe, run, [later])
+    assert not can_skip_text_encoder(recipe, run, [later, replace(later, prompt="a person jumps")])
 
     without_text = Generator(recipe, run, job="1", parts=GenerateFromStoredPrompts.parts)
     (made,) = without_text.make([later])

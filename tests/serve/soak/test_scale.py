@@ -81,9 +81,9 @@ def test_two_nodes_share_one_database(tmp_path: Path, make_postgres: Callable[[]
             measurements |= {"videos": len(requested), "most attempts": watch.attempts()}
             assert watch.regressions == []
             assert {video["status"] for video in watch.seen.values() if video} == {COMPLETED}
-            for video_id, number in list(requested.items())[::8]:  # Either node serves the videos of both.
+            for video_id, number in list(requested.items())[::7]:  # Each node serves the other's videos.
                 expected = people.expected(refs[names[number % 4]], prompt(number), number, 20)
-                assert difference(nodes[number % 2].frames(video_id), expected) < SAME
+                assert difference(nodes[1 - number % 2].frames(video_id), expected) < SAME
     finally:
         for node in nodes:
             node.stop()
