@@ -66,7 +66,7 @@ def test_a_gpu_of_unknown_size_is_reported_and_can_be_given(start):
 
 
 @pytest.fixture
-def local_machine(start, fake_gpus, monkeypatch):  # noqa: F811
+def local_machine(start, fake_gpus, monkeypatch):  # noqa: F811 (`fake_gpus` is an imported fixture)
     """Return a function that sets the Ray resources and the host memory of a machine with one RTX 4090."""
 
     def configure(resources, host_gib):
