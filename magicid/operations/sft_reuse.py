@@ -1,5 +1,8 @@
 """Prepares a retraining that reuses a person's SFT adapter and clips, and repeats only HPO.
 
+SFT is the first training stage, on the person's photos. HPO (Hybrid Preference Optimization) is the second, a variant
+of Diffusion-DPO that trains on pairs of a better and a worse clip.
+
 This is possible if the new recipe has the same SFT settings. A job skips every stage whose results are stored, so the
 previous HPO results must be removed first: pairs, checkpoints and validation choices have fixed file names. Clips can
 stay, because a clip's id contains the hash of the adapter that generated it.

@@ -5,6 +5,10 @@ driver is alive.
 
 Everything is read from storage, so no cluster is needed. Costs are in device-seconds: one GPU for one second, or one
 worker process for one second if the recipe gives it no GPU.
+
+A run trains one LoRA adapter per identity (person). Stills are sample images from its supervised fine-tuning (SFT). A
+verdict says whether a finished adapter is ready for use, and a clip is verified if a face recogniser accepts its face
+as the person's.
 """
 
 from __future__ import annotations

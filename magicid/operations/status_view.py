@@ -1,4 +1,8 @@
-"""Renders a run's status in a terminal, either once as compact tables or as a live view that keeps updating."""
+"""Renders a run's status in a terminal, either once as compact tables or as a live view that keeps updating.
+
+A run trains one LoRA adapter per identity (person). Stills are sample images from its supervised fine-tuning (SFT), and
+a verdict says whether a finished adapter is ready for use, judged by its evaluation clips.
+"""
 
 from __future__ import annotations
 

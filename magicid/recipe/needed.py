@@ -1,4 +1,9 @@
-"""Decides which kinds of clips a recipe needs."""
+"""Decides which kinds of clips a run must generate and score for preference optimization (HPO).
+
+HPO trains on pairs of a winning and a losing clip. A static pair prefers the clip that looks more like the person, a
+dynamic pair comes from the Pareto fronts of the clips' rewards, and a still pair prefers a clip to its own repeated
+first frame.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The base class of the recipe's sections."""
+"""The base class of the sections of a recipe, which is the TOML file with all settings of a run.
+
+Hashes of the settings decide whether stored work can be reused. A mark is an object in a field's `Annotated` metadata,
+such as `NotHashed()`, that says how the field counts in those hashes or that it has no effect.
+"""
 
 from __future__ import annotations
 

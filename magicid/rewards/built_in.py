@@ -1,4 +1,7 @@
-"""The declarations of the paper's three rewards. This module imports no model library."""
+"""Declares the MagicID paper's three rewards, which rank clips by face similarity, motion and prompt following.
+
+Each class says when its model is needed and how to load it. This module imports no model library.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ class BuiltInReward(Reward):
 
 
 class FaceSimilarity(BuiltInReward):
-    """R_id. It stores each frame's face embeddings, from which a dot product gives the reward for any person."""
+    """R_id: face similarity. It stores each frame's face embeddings, so a dot product rates the clip for any person."""
 
     name = "identity"
     label = "likeness"

@@ -1,5 +1,8 @@
 """Fills in the columns of the built-in rewards from a clip's pixels.
 
+Under `FRAME_DEFINITION`, the paper's definition of the rewards, only each frame's largest face counts. The other
+definitions also store smaller faces, to find the person among them. A clip's still copy repeats its first frame.
+
 `frames` are the uint8 RGB frames (F, H, W, 3) of the clip's stored MP4. This module imports no model library.
 """
 

@@ -1,4 +1,7 @@
-"""Still copies, which repeat a clip's first frame and lose against clips that move."""
+"""Builds still copies, which repeat a clip's first frame, and decides how much motion counts as moving.
+
+A still copy is the loser of a preference pair, so that training favours clips that move.
+"""
 
 from __future__ import annotations
 

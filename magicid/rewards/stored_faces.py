@@ -1,4 +1,8 @@
-"""Derives a person's identity reward and face landmarks from the faces stored with scored clips, without a model."""
+"""Derives a person's identity reward and face landmarks from the faces stored with scored clips, without a model.
+
+The identity reward is the cosine similarity to the faces in the person's photos. A clip's `definition` says which face
+counts: each frame's largest under "frame", and otherwise the one that matches the person.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Applies the rule for errors (`magicid._faults`) to the items of a pool's worker, and remembers the failed ones."""
+"""Decides whether a worker may continue after a work item, such as a clip or a video, has failed.
+
+An error that concerns only the item fails only that item. The worker stops if its GPU is broken, or if several
+unrelated items in a row fail in the same way. `magicid._faults` classifies the errors.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +50,7 @@ class KnownFailures:
 
 
 class FaultRule:
-    """Applies the rule to the items of one worker of a pool. `folder` is the location for `KnownFailures`."""
+    """Tracks one worker's failures, and raises when it must stop. `folder` is the location for `KnownFailures`."""
 
     def __init__(self, folder: str) -> None:
         self._known = KnownFailures(folder)

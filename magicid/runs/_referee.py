@@ -1,4 +1,6 @@
-"""A worker's view of the rule that an item which fails during GPU work runs once more on another GPU.
+"""Lets a worker ask whether a failed work item, such as a clip, should run again on another GPU.
+
+A second GPU shows whether the item or the first GPU was at fault. The object that decides is called the referee.
 
 The library knows only its own process. A Ray worker therefore installs a referee that asks the job's supervisor.
 """

@@ -1,4 +1,7 @@
-"""Holds the table that `magicid submit batch` uploaded, which is personal data, only while its job runs."""
+"""Stores the table of video requests from `magicid submit batch` in the run directory, where the job can read it.
+
+The table is personal data, so it is removed when the job ends.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,8 @@
 """Lets an operator's job take a run over from the job that the endpoint submitted for enrolled people.
 
+A run is the directory that a training job works in, and the driver is that job's main process. Enrolled people are
+those whose photos were uploaded to the HTTP endpoint. A wave is a group of people who train together.
+
 Only one driver can hold a run's lease, and a busy endpoint's job might never end. The operator's driver therefore keeps
 rewriting `driver/wanted.json` while it waits. The endpoint's job then finishes its running waves and exits, and the
 endpoint submits no new one. The operator's job trains the remaining enrolled people together with its manifest.

@@ -1,5 +1,8 @@
 """The state machine of a person in a run: the states, the events, and the transitions that are allowed.
 
+A revision is one training of a person's adapter: supervised fine-tuning (SFT), and then preference optimization (HPO).
+A wave is a group of people who train together.
+
 `Ledger.apply` passes every change of a person's record through `transition`. The manifest, the enrolment queue, the
 commands and the stages only produce events. docs/architecture.md lists the transitions, and a test compares
 its table with `TRANSITIONS`.

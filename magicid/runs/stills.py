@@ -1,4 +1,6 @@
-"""Stores the stills of a person's SFT with their face similarity, for the status, the report and the job's check.
+"""Stores the sample images (stills) that a person's adapter generates during supervised fine-tuning (SFT).
+
+Their face similarity shows early whether the adapter learns the face. The status, the report and the job read it.
 
 The files are in `training/<id>/sft/stills/`, so they are deleted with the person. Only the person's training worker
 writes them.

@@ -1,4 +1,7 @@
-"""Applies the limits of `_silence` to gcsfs, which has none of its own. Importing this module needs the extra `gcs`."""
+"""Makes gcsfs time out and repeat a request that transfers nothing, because gcsfs has no such limit of its own.
+
+`_silence` defines the limits. Importing this module needs the extra `gcs`.
+"""
 
 from __future__ import annotations
 

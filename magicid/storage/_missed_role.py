@@ -1,4 +1,4 @@
-"""Recovers from a missed lookup of the machine's role.
+"""Recovers from a failed lookup of the credentials of the machine's cloud role (an IAM role or a service account).
 
 s3fs and gcsfs ask for the role once, with a short time limit, and otherwise stay without credentials for good.
 """

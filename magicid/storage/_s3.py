@@ -1,4 +1,7 @@
-"""Applies the limits of `_silence` to s3fs. Importing this module needs the extra `s3`."""
+"""Makes s3fs time out and repeat a request that transfers nothing.
+
+`_silence` defines the limits. Importing this module needs the extra `s3`.
+"""
 
 from __future__ import annotations
 

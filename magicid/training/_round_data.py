@@ -1,4 +1,4 @@
-"""Builds the data of an HPO round from a run directory, for the job and the laboratory."""
+"""Gathers the inputs for one round of a person's preference optimization (HPO) from a run directory."""
 
 from __future__ import annotations
 
@@ -40,8 +40,12 @@ def round_data(
 
     Args:
         recipe: The recipe with the person's overrides.
-        pairs, faces, retention: The decisions of `magicid.method.rounds.training_data`.
-        load_heads: Returns the result of `magicid.people.images.heads.read_heads`.
+        pairs: The preference pairs, each with a winning and a losing clip.
+        faces: The adapter's own clips that show the person's face, for the losses on single clips.
+        retention: The share of the base model's rewards that the adapter has kept. It decides how strongly the training
+            restores motion. `magicid.method.rounds.training_data` supplies it, with `pairs` and `faces`.
+        load_likeness: Returns the differentiable scorer of face similarity.
+        load_heads: Returns each photo with its head mask and face landmarks (`magicid.people.images.heads`).
 
     Raises:
         StorageError: The embeddings for `hpo.prompt_contrast` cannot be read.

@@ -1,5 +1,7 @@
 """Generates, scores and stores the stills of one person's SFT, between the steps of a training worker.
 
+Stills are single sample images, which show during supervised fine-tuning (SFT) whether the adapter learns the face.
+
 Every worker takes the same forward passes, as ZeRO-3 requires. Rank 0 alone reads, decodes, scores and writes. A
 failure is logged and stored in place of the stills, and the training continues. Only a failed forward pass on a
 sharded model ends the worker, because the other workers are waiting for its shards. The training then resumes.

@@ -1,4 +1,7 @@
-"""Builds the list of HPO's losses for the job, the laboratory and the rehearsal.
+"""Builds the losses of preference optimization (HPO): a DPO loss on pairs of clips, and losses on single clips.
+
+In the recipe, `hpo.likeness` weights the face-identity loss. `hpo.hold` weights the loss that keeps the adapter close
+to its frozen starting point, and `hpo.motion_guidance` shifts that loss's target to restore the base model's motion.
 
 To add a loss on single clips, subclass `ClipLoss` in `losses/`, and list it in `losses/registry.py`.
 """

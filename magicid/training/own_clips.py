@@ -1,4 +1,7 @@
-"""Loads the clips that a person's adapter generated, on which HPO's clip losses train."""
+"""Loads the clips that a person's own adapter generated, as training data for the losses on single clips.
+
+Preference optimization (HPO) applies these losses, such as the face-identity loss, beside its loss on pairs.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,8 @@
 """Samples stills with the adapter that is being trained, on the transformer that the training worker holds.
 
+Stills are single images that show the training's progress. An expert is one of a model's transformers, each of which
+handles its own range of noise levels.
+
 A worker holds only one expert, so `denoise` takes only that expert's steps. It draws no global random numbers and
 changes no weights.
 """

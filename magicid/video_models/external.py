@@ -1,4 +1,7 @@
-"""Imports video models from other packages, under the trust rule of `magicid.utils.external`."""
+"""Imports a video model that a recipe names as `package.module:ATTRIBUTE`.
+
+An import runs code, so the operator must have allowed the path (see `magicid.utils.external`).
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""A classifier that predicts a clip's action and place. It is used only for evaluation, never as a reward."""
+"""A classifier that predicts a clip's action and place. It is used only for evaluation, never as a reward.
+
+The clips come from the face world, a synthetic dataset in which a cartoon person does one of eight actions in one of
+eight places.
+"""
 
 from __future__ import annotations
 

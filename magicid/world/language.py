@@ -1,5 +1,7 @@
 """The face world's fixed prompt vocabulary, with functions that build and parse its captions.
 
+The face world is a synthetic dataset of cartoon people, on which the whole method runs on a CPU.
+
 A caption names an action and a place, as in "a person nods in the kitchen".
 """
 

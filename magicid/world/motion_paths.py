@@ -1,4 +1,4 @@
-"""Generates the sequence of head poses for each action of the face world."""
+"""Generates the head poses that animate each action, such as nodding, in the synthetic cartoon clips (face world)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Code shared by the face world's custom networks: input scaling, a convolution block, saving and loading."""
+"""Code shared by the face world's custom networks: input scaling, a convolution block, saving and loading.
+
+These tiny networks work on synthetic clips of cartoon people, which are called the face world.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The parameters that define a face world person, and their conversion to colours and proportions."""
+"""The parameters that define a synthetic cartoon person, and their conversion to colours and proportions."""
 
 from __future__ import annotations
 

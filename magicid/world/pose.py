@@ -1,4 +1,4 @@
-"""A small network that estimates the head pose in a face world frame. It is used only for evaluation."""
+"""A small network that estimates the head pose in a frame of a cartoon clip. It is used only for evaluation."""
 
 from __future__ import annotations
 

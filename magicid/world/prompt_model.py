@@ -1,5 +1,7 @@
 """Builds the small, untrained Qwen2-VL model that learns to rate how well a face world clip matches its prompt.
 
+The face world is a synthetic dataset of cartoon clips, in which this model stands in for the full-size reward model.
+
 The module also builds the model's tokenizer, processor and chat template.
 """
 

@@ -1,4 +1,4 @@
-"""Renders clips and photos of face world people, with ground-truth optical flow and labels."""
+"""Renders clips and photos of synthetic cartoon people (the face world), with ground-truth optical flow and labels."""
 
 from __future__ import annotations
 

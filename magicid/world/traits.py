@@ -1,4 +1,7 @@
-"""Reads a person's visible traits from pictures. It is used only for evaluation, never in a loss or a reward."""
+"""Reads a person's visible traits from pictures. It is used only for evaluation, never in a loss or a reward.
+
+The pictures show synthetic cartoon people, and the traits describe their hair, skin, beard and glasses.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Finds the numbers of GPUs that can share one pass of a recipe's video model, without loading torch or any weights."""
+"""Finds the numbers of GPUs over which a video transformer's forward pass can be split.
+
+Each GPU computes a part of the same clip's tokens. This module loads neither torch nor any weights.
+"""
 
 from __future__ import annotations
 

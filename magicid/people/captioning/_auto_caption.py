@@ -1,4 +1,4 @@
-"""Decides whose photos get automatic captions, in a job and in the laboratory."""
+"""Decides whether a person's photos need generated captions before supervised fine-tuning (SFT)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Build a photo's caption from a vision-language model's answers about what should stay changeable.
+"""Build a photo's training caption from a vision-language model's answers about pose, clothes, background and light.
+
+Prompts can later change what the caption describes, whereas the adapter learns the rest as part of the person. The
+caption must therefore omit lasting traits such as hair colour.
 
 The model only completes sentences such as "The background shows", so it never chooses the words for the person.
 """

@@ -1,4 +1,7 @@
-"""The one check of users' captions and training prompts. Prompts of served videos do not pass through it."""
+"""Checks and corrects users' captions and training prompts. Prompts of served videos are not checked here.
+
+A class word is the noun that stands for the person, such as "woman". `TOKEN` is its placeholder, `{class_word}`.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,10 @@
-"""Decides which of the job's copies of a person's photos may still be shown or used. Functions raise StorageError.
+"""Filters the photos that were taken down out of a person's training photos. Functions raise StorageError.
 
-The endpoint writes the take-down records (`serve.records.deletion.record`). Their file names usually suffice.
+A take-down forbids any further use of one photo, including the copy that the training job stored. With a cascade, it
+also covers the videos that contain the photo. An enrolled person is one whose photos were uploaded over HTTP.
+
+The endpoint writes the take-down records (`serve.records.deletion.record`). A record's file name starts with the
+photo's key, so its content is seldom read.
 """
 
 from __future__ import annotations

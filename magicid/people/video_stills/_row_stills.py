@@ -1,4 +1,7 @@
-"""Replace the videos of a manifest row with their stills, as `magicid identities frames` chooses them."""
+"""Replace the videos of a manifest row with their stills, as `magicid identities frames` chooses them.
+
+A row lists one person's photos and videos. Stills are the frames of a video that serve as training photos.
+"""
 
 from __future__ import annotations
 

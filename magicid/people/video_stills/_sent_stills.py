@@ -1,4 +1,8 @@
-"""Upload the stills of a manifest's local videos. The videos and their sound stay on this machine."""
+"""Upload the stills of a manifest's local videos. The videos and their sound stay on this machine.
+
+Stills are the frames of a person's video that serve as training photos. They go to the run directory, where the cluster
+can read them.
+"""
 
 from __future__ import annotations
 

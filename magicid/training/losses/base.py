@@ -1,4 +1,4 @@
-"""The interface between HPO's training loop and its loss terms."""
+"""The interface between the training loop of preference optimization (HPO, a DPO variant) and its loss terms."""
 
 from __future__ import annotations
 

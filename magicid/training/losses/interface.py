@@ -1,5 +1,8 @@
 """The base class of losses on single clips, and the data that they receive.
 
+Preference optimization (HPO) applies these losses beside its DPO loss on pairs. The reference is a frozen copy of the
+LoRA from which the round started. Motion guidance shifts a loss's target to restore the base model's motion.
+
 The plan and the report read the losses' classes, so this module and theirs import torch only inside functions.
 """
 

@@ -1,4 +1,4 @@
-"""The preference loss on the pairs that extra rewards ranked.
+"""The DPO loss on reward pairs, whose winning clip was chosen by a user's own reward from `rewards.extra`.
 
 These pairs have their own batches, so they take no steps from the pairs that preserve the motion. There are only a few
 of them, so they train mostly at high noise. Winner and loser look alike there, and the adapter has to change what it

@@ -1,5 +1,7 @@
 """Checks every row of a batch, and decides which videos are kept, new or replaced.
 
+A batch generates one video per row of a user's table, and writes the videos to an output folder, the destination.
+
 A valid row gets a `Task`, whose key identifies its video across jobs. A row that needs no further work gets an
 `Outcome`. The `Inventory` lists the destination's earlier videos, each with the receipt that records its delivery.
 """
@@ -96,7 +98,7 @@ def fill_rows(
 ) -> tuple[list[Row], list[str]]:
     """Return the rows with their placeholders filled in, and the warnings. Raises like `check_rows`.
 
-    0.6.0 had no placeholders. A row that it delivered as typed stays so, because an upgrade must repeat no video.
+    Release 0.6.0 had no placeholders. A row that it delivered stays as typed, because an upgrade must repeat no video.
     """
     filled = [placeholders.fill(row) for row in rows]
     warnings = [

@@ -1,4 +1,8 @@
-"""Matches rows that request the same video with the rows of an earlier job, even if their other cells were edited."""
+"""Matches rows that request the same video with the rows of an earlier job, even if their other cells were edited.
+
+A batch job generates one video per row of a user's table. If several rows make the same request, only their other
+cells, such as a customer number, show which existing video belongs to which row.
+"""
 
 from __future__ import annotations
 

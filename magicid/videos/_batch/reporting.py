@@ -1,4 +1,8 @@
-"""Keeps a batch's results and gallery up to date with its outcomes, its files and its people's consent."""
+"""Rewrites the results table and the HTML gallery while a batch job generates one video per row of a user's table.
+
+Both are in the output folder (the destination). Each periodic refresh picks up the finished rows, the videos that a
+user has moved or edited, and changes of consent.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,9 @@ from magicid.videos._delivery.inventory import Inventory
 from magicid.videos._delivery.results import Result
 
 MIN_PAUSE_S = 30.0
-TIME_SHARE = 0.01  # This is half of the promised 2%, because a refresh takes longer as the videos accumulate.
+# The fraction of the job's time to spend on refreshing the results. This is half of the promised 2%, because a refresh
+# takes longer as the videos accumulate.
+TIME_SHARE = 0.01
 _ALLOWED_AGAIN = "the person has been allowed again since the row was denied — repeat the command"
 _log = logging.getLogger(__name__)
 

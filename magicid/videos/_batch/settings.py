@@ -1,4 +1,8 @@
-"""Keeps the options that affect all videos fixed for a destination, so that a forgotten option costs no video."""
+"""Checks that a resumed batch of videos has the same settings as the job that started it.
+
+The settings that affect all videos are stored in the output folder (the destination). A forgotten option therefore
+raises an error instead of changing the videos.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Keeps each person's version fixed for a destination, so that a retraining does not change a resumed batch."""
+"""Pins each person's adapter version for a batch of videos, so that a retraining does not change a resumed batch.
+
+The pins are stored in the batch's output folder, the destination.
+"""
 
 from __future__ import annotations
 

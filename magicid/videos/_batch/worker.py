@@ -1,5 +1,7 @@
 """Generates a batch's videos, and writes each only while its people consent.
 
+Each row of a user's table requests one video. The destination is the batch's output folder.
+
 A receipt in the destination records each delivered or rejected video, so that no task is generated twice.
 """
 

@@ -1,4 +1,9 @@
-"""Reads and writes the files of a batch's destination. Every method can raise StorageError."""
+"""Reads and writes the output folder (the destination) of a batch of videos. Every method can raise StorageError.
+
+The folder holds `videos/`, the results tables, a gallery, and magicid's own state in `.magicid/`. That state includes a
+receipt for each video: a JSON file with its name, its hash, its people and the key that identifies its request.
+Receipts let a resumed job skip finished videos, and let the deletion of a person find theirs.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +34,7 @@ _HASH_LENGTH = 20  # of each person's hash in a receipt's name
 
 @dataclass(frozen=True)
 class Destination:
-    """A folder or bucket prefix with the layout that this package describes. Workers can receive a copy."""
+    """A batch's output folder or bucket prefix. Workers can receive a copy."""
 
     location: str
 

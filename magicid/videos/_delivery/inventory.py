@@ -1,5 +1,8 @@
 """Compares a destination's receipts and requested names with its files, which users may have moved or changed.
 
+The destination is the output folder of a batch of videos. A receipt is the stored record of one video's name, size and
+hash, under a key that identifies its request.
+
 The dry run, the resume, the results and a deletion all rely on this comparison. It writes nothing.
 """
 

@@ -1,4 +1,8 @@
-"""Gives one job at a time a destination, and keeps deleted people out of what that job leaves there."""
+"""Gives a batch job exclusive use of its output folder (the destination), and writes the results there.
+
+A person can be deleted from the run while the job generates their videos. Their details are then left out of the
+results, and their videos are removed when the job ends.
+"""
 
 from __future__ import annotations
 

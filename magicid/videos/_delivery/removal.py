@@ -1,4 +1,8 @@
-"""Removes a deleted person's videos and rows from the destinations that a run has recorded."""
+"""Removes a deleted person's videos and rows from the destinations that a run has recorded.
+
+A destination is the output folder of a batch of videos, with a results table that has one row per request. It stores a
+receipt with each video's people, name and hash, by which renamed copies are found too.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Decides how many candidate clips a video gets, and which one is delivered."""
+"""Decides how many candidate clips a video gets, and which one is delivered.
+
+Candidates are attempts at the same request with different seeds. A candidate is verified if a face recogniser accepts
+its faces as those of the requested people.
+"""
 
 from __future__ import annotations
 

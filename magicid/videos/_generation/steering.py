@@ -1,4 +1,7 @@
-"""Chooses whose faces a video is steered toward."""
+"""Chooses whose faces a video is steered toward.
+
+Steering uses a face recogniser's gradient during denoising to make a face resemble the person's photos more closely.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Draws the noisy batches on which the demo's transformer is trained."""
+"""Draws the noisy batches on which the demo's transformer is trained.
+
+The demo uses a tiny text-to-video model, which learns rendered clips of cartoon people by flow matching.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Fine-tunes the face world's transformer for the demo: flow matching first, and then guidance distillation."""
+"""Fine-tunes the face world's transformer for the demo: flow matching first, and then guidance distillation.
+
+This tiny video transformer generates cartoon people, which are called the face world. The demo runs it on a CPU.
+"""
 
 from __future__ import annotations
 

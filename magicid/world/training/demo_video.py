@@ -1,5 +1,7 @@
 """Trains the video model of the recipe `demo` on a CPU, by fine-tuning the face world's video model.
 
+The face world is a synthetic dataset of cartoon people, and its video model is a miniature HunyuanVideo.
+
 The transformer learns simpler movements, the decoder learns to draw the transformer's latents, and guidance is then
 distilled. The text encoders and the VAE's encoder do not change.
 """

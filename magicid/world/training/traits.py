@@ -1,4 +1,4 @@
-"""Trains the network that reads a person's visible traits for evaluation."""
+"""Trains the evaluation network that reads a cartoon person's traits (hair, skin, beard, glasses) from a frame."""
 
 from __future__ import annotations
 

@@ -1,5 +1,7 @@
 """Trains the face world's text-to-video model and saves it as a HunyuanVideoPipeline folder.
 
+The face world is a synthetic dataset of cartoon people. Its tiny models let the whole method run on a CPU.
+
 The objective is flow matching, as in HunyuanVideo (arXiv 2412.03603). For a clean latent x_0, noise n and noise level
 s, the input is `x_s = (1 - s) * x_0 + s * n`, and the model predicts `n - x_0` at timestep `1000 * s`.
 
