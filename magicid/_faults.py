@@ -1,4 +1,7 @@
-"""Decides what an error says about its cause. Generators, scorers, trainers, batch actors and replicas all use this.
+"""Classifies a worker's error by its cause, and retries calls during an outage of the storage or of moderation.
+
+Generators, scorers, trainers, batch actors and replicas all use this. An item is one unit of their work: a clip, a
+video or a training.
 
 Most errors of GPU work leave it open whether the item or the GPU is at fault. A run on another GPU decides that.
 """
@@ -40,7 +43,7 @@ from magicid.utils._memory_errors import find_out_of_memory_cause
 T = TypeVar("T")
 
 FAILURES_IN_A_ROW = 3
-FAILURES_BEFORE_PAUSE = 2  # unexplained ones, after which a GPU takes no new items until it has a verdict
+FAILURES_BEFORE_PAUSE = 2  # unexplained ones, after which a GPU takes no new items until the cause is known
 MAX_SUSPECT_GPUS = 4  # the most GPUs on which an item is tried while none of them is known to work
 _FIRST_QUARANTINE_S = 600.0
 _LONGEST_QUARANTINE_S = 4 * 3600.0

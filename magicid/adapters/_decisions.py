@@ -1,8 +1,11 @@
-"""Stores the reviewers' decisions about versions, and whether a run requires approval.
+"""Stores reviewers' approvals and rejections of adapter versions, and whether a run requires approval.
 
 Each decision is a new file in `adapters/<identity>/` that never changes, so a restore can only add to them. Its name
-says all that the rule needs, so one listing of the folder shows which versions may be used. The run's `approval.json`
-holds the policy. `names` applies both. All functions that read or write can raise StorageError.
+holds the version and state, so one listing of the folder shows which versions may be used. The run's `approval.json`
+holds the policy. `names.py` applies both. All functions that read or write can raise StorageError.
+
+A reviewer is an admin or the owner, which is the tenant to which the person belongs. A preview is a version that was
+published before its training ended.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Moves the warnings about a version of an earlier release into its manifest, before a training replaces them."""
+"""Copies the warnings about an adapter version into its manifest, before a further training replaces them.
+
+Only versions from earlier releases of magicid need this. Their warnings are in the record of the person's latest
+training (`Revision`) or in the run's `rejected.parquet`.
+"""
 
 from __future__ import annotations
 

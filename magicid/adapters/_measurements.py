@@ -1,4 +1,7 @@
-"""Keeps a version's held-out measurements for as long as the version exists. Functions raise StorageError.
+"""Keeps an adapter version's evaluation results for as long as the version exists. Functions raise StorageError.
+
+A row holds the metrics of one held-out clip. Its `method` names the model: `base`, `sft` after fine-tuning, or `hpo`
+after preference training. The verdict uses these rows to judge whether the version is ready for use.
 
 `evaluation/<id>/` holds only the latest training's rows. Before a further training removes them, each version gets a
 copy of its rows and clips in its own folder. The copy includes the rows of the base model and of SFT, because the

@@ -1,4 +1,8 @@
-"""The part of `magicid identities delete` that concerns the destinations of batches, and buckets' old versions."""
+"""The part of `magicid identities delete` that handles delivered videos, and buckets that keep old object versions.
+
+A batch is a job of `magicid batch`, which delivers many videos to a folder or bucket, its destination. `Findings` lists
+what the deletion removed and left there. The proof is the JSON report that `--proof` writes.
+"""
 
 from __future__ import annotations
 

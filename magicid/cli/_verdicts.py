@@ -1,4 +1,4 @@
-"""`magicid verdicts`: export everyone's verdict and metrics."""
+"""`magicid verdicts`: exports whether each person's adapter is ready for use (its verdict), with its metrics."""
 
 from __future__ import annotations
 

@@ -3,6 +3,8 @@
 Outputs are content-addressed, so a finished clip is never generated twice. A failed clip is retried, on another
 GPU if there is one. After `repository.attempts` attempts within one job, the clip is returned with its `error` field
 set. Each attempt is recorded before it starts, so a clip that crashes the process is also abandoned eventually.
+
+The `referee()` decides whether a failed clip is repeated on another GPU.
 """
 
 from __future__ import annotations

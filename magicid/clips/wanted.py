@@ -4,6 +4,8 @@ Preference pairs use the base model's clips, the SFT adapter's clips and static 
 
 The functions here are pure: they map identities, prompts and adapters to clip requests. A clip's id is a hash of
 everything that determines its pixels, so the same request finds the finished clip after a crash or in another run.
+
+SFT is the fine-tuning on a person's photos. HPO is the preference training that follows it, in one or more rounds.
 """
 
 from __future__ import annotations

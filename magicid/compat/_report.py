@@ -1,4 +1,7 @@
-"""The report's functions and constructors of versions 0.1.0 to 0.4.0."""
+"""Keeps the HTML report's functions and constructors of versions 0.1.0 to 0.4.0 working.
+
+The import hook in `magicid.moved` calls an `init_*` function if a class is constructed with its old arguments.
+"""
 
 from __future__ import annotations
 

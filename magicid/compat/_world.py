@@ -1,4 +1,7 @@
-"""The face world's helper functions of version 0.1.0."""
+"""Keeps version 0.1.0's helpers of the face world, which consists of cartoon faces and tiny models for CPU runs.
+
+The import hook in `magicid.moved` attaches each function that takes `self` to its class, as a method.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The functions with which version 0.1.0 trained and exported the face world's networks."""
+"""The functions with which version 0.1.0 trained and exported the tiny networks for cartoon faces (the face world)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The released functions for the reference loss. New code uses `magicid.training.losses.reference`."""
+"""Keeps earlier releases' functions for the reference loss. New code uses `magicid.training.losses.reference`.
+
+This loss, whose weight is `hpo.hold`, keeps the trained adapter's predictions close to those of the frozen reference
+adapter. Motion guidance changes that target to restore the base model's motion.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The released entry point of HPO. New code uses `magicid.training.hpo.optimize`."""
+"""Keeps earlier releases' entry point of preference training (HPO). New code uses `magicid.training.hpo.optimize`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from magicid.training.losses.preference import Pairs
 from magicid.training.losses.reference import ReferenceLoss
 from magicid.training.objective import Objective
 
-FOLLOWED = ("likeness", "held")  # a released name for the log columns of the face-identity and reference losses
+FOLLOWED = ("likeness", "held")  # the earlier name for the log columns of the face-identity and reference losses
 
 
 def train_hpo(
@@ -39,7 +39,7 @@ def train_hpo(
     on_step: Callable[[int], None] = lambda step: None,
     validate: Callable[[int], None] = lambda step: None,
 ) -> TrainingResult:
-    """Call `optimize` with the released arguments, which choose the losses themselves.
+    """Call `optimize` with the arguments of earlier releases, which choose the losses themselves.
 
     Args:
         followed: the inputs of the face-identity loss, or None without it.

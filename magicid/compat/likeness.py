@@ -1,4 +1,7 @@
-"""The released functions for the face-identity loss. New code uses `magicid.training.losses.face_identity`."""
+"""Keeps earlier releases' face-identity loss functions. New code uses `magicid.training.losses.face_identity`.
+
+This loss backpropagates a face recogniser's similarity to the person through the VAE.
+"""
 
 from __future__ import annotations
 

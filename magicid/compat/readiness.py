@@ -1,4 +1,7 @@
-"""The released form of the report's rows. `magicid.evaluation.verdict` decides them."""
+"""Keeps the classes with which earlier releases reported whether each person's adapter is ready for use.
+
+They convert the results of `magicid.evaluation.verdict`, which new code uses directly.
+"""
 
 from __future__ import annotations
 
@@ -68,7 +71,7 @@ class Assessor:
     """Assesses the people of one run.
 
     Attributes:
-        records: The ledger, which a restored run may lack.
+        records: Each person's training state (the ledger), which a restored run may lack.
         rejected: The rows of `rejected.parquet`, by name.
         threshold: The face similarity from which a clip is verified, if it is known.
     """

@@ -1,4 +1,8 @@
-"""Gives everyone in a run their verdict, and exports these verdicts with their metrics."""
+"""Collects every person's verdict in a run, and exports the verdicts with their metrics as JSON or CSV.
+
+A verdict is the automatic judgement of whether an adapter version is ready for use. A decision is a reviewer's approval
+or rejection of that version.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Decides how many held-out clips a verdict needs."""
+"""Stops an adapter's evaluation early if its first held-out clips clearly pass every criterion.
+
+`Evaluation.stops` lists the numbers of clips at which it may stop, and `Evaluation.clips` is the full number. A single
+clip that fails face verification rules out every stop.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The problems that keep an adapter from being ready, in a run's verdict and in the laboratory's."""
+"""The problems that keep an adapter from being ready for use, and the state that each gives its verdict.
+
+A verdict is the automatic judgement of one adapter. Training jobs and the experiments in `magicid.laboratory` share
+these definitions.
+"""
 
 from __future__ import annotations
 

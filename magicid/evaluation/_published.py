@@ -1,4 +1,9 @@
-"""Reads results so that each person of a run counts once, with a published adapter, or is named as missing."""
+"""Reads per-clip metrics so that each person of a run counts once, with a published adapter, or is named as missing.
+
+A row's `method` is, for example, `base` for the base model, `sft` after fine-tuning, or `hpo` after preference
+training. An evaluation stops early if a person's first clips clearly pass, so people can have different numbers of
+clips.
+"""
 
 from __future__ import annotations
 

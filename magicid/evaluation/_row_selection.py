@@ -1,4 +1,8 @@
-"""Selects the rows that summaries count, so that neither an adapter's step nor an early stop leaves anyone out."""
+"""Selects per-clip metric rows so that summaries cover the same people and clips.
+
+People's adapters are trained for different numbers of steps. A person's evaluation may also stop early, after one of
+the numbers of clips in `_STOPS`.
+"""
 
 from __future__ import annotations
 

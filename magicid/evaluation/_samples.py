@@ -1,4 +1,7 @@
-"""Combines a clip with what a run has stored about its person, for the job's and the laboratory's evaluation."""
+"""Builds the input of the evaluation metrics (a `Sample`) from a clip and its person's stored photos and embeddings.
+
+Training jobs and the experiments in `magicid.laboratory` both use this.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Lists a version's held-out clips for a reviewer, each with what its measurements found."""
+"""Lists an adapter version's evaluation clips and their measured flaws, for the reviewer who approves or rejects it."""
 
 from __future__ import annotations
 

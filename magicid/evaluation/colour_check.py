@@ -3,6 +3,9 @@
 Light changes the colours, so only the median clip counts, and only a large difference. A difference that
 disappears when the clips are relit towards the light of the photos is only a hint, and so is any but a gross difference
 of the hair. The check often misses lightened skin, which looks like the same skin in brighter light.
+
+A flag (`PartColours.warning`) keeps the adapter from counting as ready for use, whereas a hint does not. SFT is the
+fine-tuning on the photos, and HPO is the preference training that follows it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Describes how HPO changed a person's extra rewards on the held-out clips, for the log and the report."""
+"""Describes how preference training (HPO) changed a person's extra rewards, for the log and the report.
+
+Extra rewards are the clip scores that a recipe adds in `rewards.extra`. They are compared on the held-out clips.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Decides whether a version is ready. The report, the job's summary, the status and the API all show this verdict.
+"""Decides whether a published version of a person's adapter is ready for use. The result is called its verdict.
+
+A version is ready if its held-out clips pass `_criteria`, its training ended without warnings, and the person's consent
+is in force. The report, the job's summary, the status and the API all show this verdict.
 
 The verdict only informs: it stops no job and no request.
 """
@@ -81,7 +84,7 @@ class Assessor:
     """Gives the verdicts of one run.
 
     Args:
-        records: The ledger, which a restored run may lack.
+        records: Each person's training state (the ledger), which a restored run may lack.
         permissions: Everyone's consent. With None, it is read for each person.
 
     Attributes:

@@ -1,4 +1,4 @@
-"""The laboratory's functions of version 0.1.0. They are here because `magicid.compat` is a lower layer."""
+"""Keeps version 0.1.0's helpers for experiments working. They are here because `magicid.compat` is a lower layer."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Generates a study's clips of the held-out prompts, and submits them for measuring."""
+"""Generates a study's clips of the held-out prompts, and submits them for measuring.
+
+A study is an experiment that compares training methods on cartoon people. Results are stored by method, setting (a
+label of the changed recipe keys) and training step.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Runs the preference training of a study's variants, and writes each person's verdict."""
+"""Runs the preference training (HPO) of a study, which is an experiment that compares training methods.
+
+A variant is one configuration of HPO. A validated variant chooses its checkpoints and rounds as a production job does,
+and the others train for fixed steps. Each person also gets a verdict, which lists the problems that keep their adapter
+from being ready for use.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The study plans behind no table of the manual. Most of them tuned settings, and `--plan` accepts all of them."""
+"""Further experiments for `python -m magicid.laboratory --plan`, on which no table in the documentation depends.
+
+Most of them tuned settings. A `Plan` compares variants of preference training (HPO) on cartoon people, and each
+`Variant` has a name and recipe overrides. `methods.py` describes both classes and the imported sets of overrides.
+"""
 
 from __future__ import annotations
 

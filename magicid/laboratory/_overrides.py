@@ -1,4 +1,9 @@
-"""Rejects the overrides of a variant that a study would not apply."""
+"""Rejects recipe overrides that would silently have no effect in a study, an experiment that compares methods.
+
+A study's `Plan` lists variants of preference training. They share the models and the evaluation, so each can change
+only some keys. A `validated` variant follows the recipe's training schedule, and the others have their own `steps` and
+`rounds`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Takes the laboratory's people through a job's photo check, masks and automatic captions."""
+"""Takes an experiment's cartoon people through a production job's photo check, masks and automatic captions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Trains a study's SFT adapters, and the baselines DreamBooth, MagicMe and SFT on ground-truth clips."""
+"""Trains a study's SFT adapters, and the baselines DreamBooth, MagicMe and SFT on ground-truth clips.
+
+A study is an experiment that compares training methods on cartoon people. Each of its variants of preference training
+continues an SFT adapter, whose settings are a `Start`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Applies a job's check after SFT (`sft.min_likeness`) to an adapter of the laboratory."""
+"""Checks in an experiment, as a production job does, that SFT has taught an adapter the person's face.
+
+The check generates single images (stills), and compares their face similarity with `sft.min_likeness`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Names the files that a study's plan produces, and finds out which results already exist."""
+"""Names the files that a study's plan produces, and finds out which results already exist.
+
+A study is an experiment whose `Plan` lists variants of preference training (HPO). Metrics are stored by method, setting
+(a label of the changed recipe keys) and training step. A variant's verdicts say whose adapters are ready for use.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Gives each person of a study the verdict that a job would give, and counts the people who are ready.
+"""Stores and counts whose adapters are ready for use in a study, an experiment that compares variants of training.
+
+A person's verdict lists the problems that a production job would report for their adapter.
 
 A verdict is stored with its variant's metrics, so that a person who failed, and therefore has no clips, still counts.
 """

@@ -1,5 +1,7 @@
 """The study plans, which define the methods, settings and training steps that a study compares.
 
+A study is an experiment on cartoon people, which `python -m magicid.laboratory` runs.
+
 This module has the plans that the manual uses, and `_other_plans.py` has the rest. `plans.py` names all of them.
 
 Plans whose names start with `dev` were used to tune settings. They use the `dev` group of people and the first half of

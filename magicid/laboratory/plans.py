@@ -1,4 +1,4 @@
-"""The study plans by the names that `--plan` accepts."""
+"""The experiments that `python -m magicid.laboratory` can run, by the names that its option `--plan` accepts."""
 
 from magicid.laboratory import methods
 from magicid.laboratory._other_plans import OTHER_PLANS

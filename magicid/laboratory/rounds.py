@@ -1,4 +1,8 @@
-"""Runs the HPO rounds of one person, one after the other. `magicid.method.rounds` makes every decision."""
+"""Runs one person's rounds of preference training (HPO) for an experiment, without Ray.
+
+A round generates clips with the current adapter, selects preference pairs from them, and trains on those.
+`magicid.method.rounds` makes every decision, as it does in a production run.
+"""
 
 from __future__ import annotations
 

@@ -158,7 +158,7 @@ class Trainer:
         at: Sequence[int],
         hold: Hold | None = None,
     ) -> dict[int, LoraState]:
-        """Train as `hpo_round` does, with the released arguments of `train_hpo`.
+        """Train as `hpo_round` does, with the arguments that `train_hpo` keeps from earlier releases.
 
         `followed` and `hold` are the inputs of the face-identity loss and of the motion guidance, or None without them.
 

@@ -1,4 +1,8 @@
-"""Decides from SFT's stills whether an adapter has learned the face (`sft.min_likeness`)."""
+"""Decides whether supervised fine-tuning (SFT) has taught an adapter the person's face (`sft.min_likeness`).
+
+The evidence is stills, which are single images that the adapter generates during SFT. A `StillSet` holds those of one
+step, and its `likeness` is their face similarity to the photos.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The warnings that an adapter gets from its validation clips. Each of them flags the adapter in its verdict."""
+"""Builds the warnings about an adapter's validation clips. Each keeps the adapter from counting as ready for use.
+
+Preference training (HPO) starts from the fine-tuned SFT adapter. A `Candidate` holds the rewards of one checkpoint, and
+a `Retention` holds the fractions of the base model's motion and prompt rewards that an adapter keeps.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +39,7 @@ def adapter_warnings(
         scores: The adapter's validation scores, if it has any.
         sft_fallback: `Choice.sft_fallback` of the first round.
         loss_to_sft: The result of `describe_loss_to_sft`.
-        start: The retention that was measured at the start of the adapter's round. They decide only the advice.
+        start: The retention that was measured at the start of the adapter's round. It decides only the advice.
         is_held: Whether the adapter is published without being served.
     """
     warnings: dict[str, MagicIDError | None] = {}

@@ -1,4 +1,8 @@
-"""The kinds of preference pair, and how the log and the report count them."""
+"""The kinds of preference pair, and how the log and the report count them.
+
+In a static pair, a clip that repeats a photo beats a clip of the base model. Dynamic pairs come from the Pareto fronts
+of the rewards. In a still-copy pair, a moving clip beats a copy that repeats its first frame.
+"""
 
 from __future__ import annotations
 

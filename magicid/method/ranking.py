@@ -1,5 +1,8 @@
 """Ranks the clips of each prompt by one extra reward, and explains why a reward ranks almost nothing.
 
+An extra reward is a clip score that a recipe adds in `rewards.extra`. The ranking yields (winner, loser) pairs for
+preference training, in addition to those from the Pareto fronts of the built-in rewards.
+
 With two clips per prompt, each further Pareto axis halves the pairs. An extra reward therefore gets its own pairs, in
 which it alone picks the winner. Base-model clips stay out, because they differ mostly in showing another person.
 """

@@ -1,5 +1,9 @@
 """Measures how much of the base model's motion and prompt reward an adapter keeps, and how strongly HPO corrects that.
 
+A share is the adapter's reward as a fraction of the base model's. HPO, the preference training, restores lost motion
+with motion guidance. That changes the target of the reference loss (`hpo.hold`), which otherwise keeps the adapter's
+predictions close to those of its frozen starting point.
+
 An adapter's clips are compared with the base model's clips of the same prompts (`shares.py`), which all people with
 one class word share. The functions are pure, and this module does not import torch.
 """

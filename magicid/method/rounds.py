@@ -1,5 +1,7 @@
 """The decisions of one HPO round: what it trains on, which checkpoint it keeps, and whether another round follows.
 
+HPO (Hybrid Preference Optimization) is a variant of Diffusion-DPO, which follows the fine-tuning on photos (SFT).
+
 A round generates clips with the person's current adapter, selects preference pairs from them, trains the adapter with a
 frozen copy of itself as the reference, and validates its checkpoints. The training job (`ray_jobs/method.py`) and the
 laboratory schedule this work differently, but both take every decision from these functions and list their clips with

@@ -1,4 +1,7 @@
-"""Estimates an adapter's rewards as shares of the base model's, from their clips of the same prompts."""
+"""Estimates the fraction (share) of the base model's rewards that an adapter keeps, from clips of the same prompts.
+
+The reward `motion` measures optical flow, and `semantics` rates how well a clip follows its prompt.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Formats a batch's findings and its outcome, for the terminal and for the Python API."""
+"""Formats the plan, the notes and the outcome of `magicid batch`, for the terminal and for the Python API.
+
+A batch generates the videos that a table's rows request into a destination folder. A receipt records each delivered or
+rejected video, and the `Inventory` matches receipts with the files there. A video may take several attempts
+(candidates) to pass the face checks.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Finds the differences between two sides that a reader must know of, or that rule out comparing a metric."""
+"""Finds differences between two sets of clips that need a note, or that rule out comparing a metric.
+
+Each set is a `Side`, such as one run's evaluation clips, with one row of metrics per clip. Every side is compared with
+the first, the baseline.
+"""
 
 from __future__ import annotations
 

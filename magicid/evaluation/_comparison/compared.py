@@ -1,4 +1,8 @@
-"""Compares sides with a baseline, on the people and clips that may count."""
+"""Compares sets of measured clips (sides) with the first set (the baseline), on matching people, prompts and seeds.
+
+`magicid compare` uses this for runs, adapter versions and other tools' clips. A pilot, which trains variants of a
+recipe on a few people, uses it for those variants.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Decides for each measure whether a side is better than the baseline, no worse, or worse."""
+"""Decides for each measure whether a side is better than the baseline, no worse, or worse.
+
+A side is a set of measured clips, such as one run's. A measure is a quality such as likeness (face similarity) or
+motion. Each paired difference is tested against zero, and against the margin, which is the largest acceptable loss.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The loss in each measure that a side may have and still count as no worse than the baseline."""
+"""The non-inferiority margins of a comparison: how much a run may lose against the baseline and count as no worse."""
 
 from __future__ import annotations
 

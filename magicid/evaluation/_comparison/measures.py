@@ -1,4 +1,4 @@
-"""The measures of a comparison, and their values in a clip."""
+"""Maps the qualities (measures) in which two sets of clips (sides) are compared to the metrics of a single clip."""
 
 from __future__ import annotations
 

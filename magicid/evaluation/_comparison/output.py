@@ -1,4 +1,7 @@
-"""Formats a comparison as text or JSON, and stores it with its page."""
+"""Formats the comparison of `magicid compare` or `magicid pilot` as text or JSON, and stores it with its HTML page.
+
+A side is one of the compared sets of clips, such as one run's. The first side is the baseline.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,8 @@
 """Renders a comparison as one HTML file, with the report's style and player.
 
+A side is one of the compared sets of clips, such as one run's, and the first side is the baseline. A margin is the
+largest loss against the baseline that still counts as no worse.
+
 The page embeds a bounded number of downscaled clips, so only its table of people grows with their number.
 """
 

@@ -1,4 +1,8 @@
-"""Reads the sides of a comparison: one version per person in a run, or the output of `magicid evaluate`."""
+"""Reads the sets of measured clips that are compared, which are called sides.
+
+A side consists of the evaluation clips of one adapter version per person in a run, or of the output of
+`magicid evaluate`.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +38,7 @@ class PersonCost:
 
 @dataclass(frozen=True)
 class Side:
-    """One of the things that are compared.
+    """One set of measured clips in a comparison.
 
     Attributes:
         rows: One row per person, prompt and seed. `video_uri` is a full location.

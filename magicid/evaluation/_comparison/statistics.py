@@ -1,5 +1,8 @@
 """Paired t intervals over people, with one error budget for a whole comparison (weighted Bonferroni).
 
+Each variant, such as a run with other settings, is compared with one baseline. A margin is the largest loss against
+that baseline which still counts as no worse.
+
 With five people, the bootstrap's intervals are too narrow, and a rank or permutation test cannot reach a two-sided
 p-value below 1/16. Variants do not pool their variances, because a large change also differs more between people.
 """
@@ -16,7 +19,7 @@ from magicid.evaluation.intervals import Interval
 ERROR_RATES = {"likeness": 0.05, "motion": 0.01, "jitter": 0.01, "prompt": 0.01, "colours": 0.01}
 """Each measure's chance of a false winner among all variants. The sum stays below 0.1 to allow for non-normal data."""
 MARGIN_ERROR_RATE = 0.05
-"""The chance that a side which loses exactly a margin passes. It must pass every measure, so they share no budget."""
+"""The chance that a variant losing exactly a margin passes. It must pass every measure, so they share no budget."""
 POWER = 0.8
 ENOUGH_PEOPLE = 5
 MOST_ADDED_PEOPLE = 100

@@ -1,4 +1,8 @@
-"""Checks a face-world person's hair, skin, beard and glasses, which can be wrong in a clip that passes verification."""
+"""Checks a cartoon person's hair, skin, beard and glasses, which face verification can miss.
+
+The metric applies only to the face world, the synthetic dataset for CPU runs. A look is the vector of parameters from
+which its renderer draws a person.
+"""
 
 from __future__ import annotations
 

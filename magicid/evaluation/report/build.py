@@ -113,7 +113,7 @@ class PersonView:
     plot: pareto.Plot | None
     outcome: pareto.Outcome | None
     preferences: dict[str, tuple[Pair, Side, Side]]  # Pair id -> (pair, loser, winner), for the pairs shown.
-    lessons: dict[str, int]
+    lessons: dict[str, int]  # Pair id -> the index of the reward in which its winner leads most, or that ranked it.
     no_pairs: list[str]  # The reasons why no pair was formed, if none was.
     charts: list[curves.Chart]
     speeds: dict[str, str]

@@ -1,5 +1,8 @@
 """Compares the base model, SFT and HPO, and fast with standard mode, for the report's table and headline.
 
+SFT is the fine-tuning on a person's photos, and HPO is the preference training that follows it. Fast mode samples in a
+few steps with a distillation LoRA.
+
 A difference is significant if its 95% confidence interval excludes 0. All methods use the same prompts and seeds, so
 clips are compared in pairs, which cancels the effect of the prompt and the seed.
 """

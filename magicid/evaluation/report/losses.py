@@ -1,4 +1,4 @@
-"""Names the losses that trained a person.
+"""Names the losses of a person's fine-tuning (SFT) and preference training (HPO), for the report.
 
 The recipe alone does not decide them: a loss is left out if the person has no masks, no clips with a face, no pairs of
 an extra reward, or no lost motion. The training logs show which losses were computed.

@@ -1,4 +1,4 @@
-"""The noise levels and the precision with which the models' authors sample."""
+"""Adjusts diffusers' sampling to the noise levels and the float32 precision of the video models' original code."""
 
 from __future__ import annotations
 

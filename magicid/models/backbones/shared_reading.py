@@ -1,4 +1,6 @@
-"""Lets each rank of a token group read a different part of the weights from disk, and send it to the others.
+"""Speeds up loading a model on several GPUs: each rank reads a part of the weights from disk, and broadcasts it.
+
+The ranks form a `TokenGroup`, in which each holds all weights and computes a part of the same clip's tokens.
 
 Safetensors files are memory-mapped, so a weight that is stored in the model's precision is read only when it is first
 used. The links between a node's GPUs are much faster than its disk.

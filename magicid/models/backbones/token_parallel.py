@@ -165,7 +165,7 @@ def _split_forward(transformer: Any) -> Callable[..., Any]:
 
 
 class _SplitAttention(WanAttnProcessor):
-    """Runs diffusers' self-attention on this rank's heads, so attention backends and `people.attending` still apply."""
+    """Runs diffusers' self-attention on this rank's heads, so its backends and `people.separate_attention` apply."""
 
     def __init__(self, transformer: nn.Module, replaced: WanAttnProcessor) -> None:
         self._transformer = transformer

@@ -1,4 +1,4 @@
-"""The error that blames a node instead of a person or a request."""
+"""The error for a misconfigured cluster node, which keeps a failure from being blamed on a person or a request."""
 
 from __future__ import annotations
 

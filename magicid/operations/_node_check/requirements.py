@@ -1,4 +1,4 @@
-"""Everything that a node must have, and the order in which it is checked."""
+"""Checks that a cluster node has the expected magicid release, shared storage and model files, in this order."""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Estimates the work that a pilot still has to do. An interrupted training counts in full."""
+"""Estimates the work that a pilot still has to do. An interrupted training counts in full.
+
+A pilot trains variants of a recipe on a few people to compare them. `DEFAULT` is the unchanged recipe. Variants with
+the same fine-tuning (SFT) settings share that stage, and people with the same class word, such as "woman", share the
+base model's clips.
+"""
 
 from __future__ import annotations
 

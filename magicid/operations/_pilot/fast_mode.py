@@ -1,4 +1,8 @@
-"""Compares the default's adapters in the standard and the fast mode. The run has already measured one of the two."""
+"""Compares standard sampling with fast mode, which takes a few steps with a distillation LoRA, for `magicid pilot`.
+
+Both use the adapters of the unchanged recipe, the pilot's default variant. The run's own evaluation has already
+measured one of the two modes. A `Side` holds one mode's per-clip metrics.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Estimates a variant's cost per person in a full run, where it shares no work with other variants."""
+"""Estimates a variant's cost per person in a full run, where it shares no work with other variants.
+
+`magicid pilot` tries variants of a recipe on a few people, before the full run trains everyone with one of them. The
+default is the unchanged recipe.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Writes a variant as a recipe file for a full run."""
+"""Writes a variant that `magicid pilot` tried on a few people as a recipe file, for a full run with everyone."""
 
 from __future__ import annotations
 

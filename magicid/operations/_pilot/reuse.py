@@ -1,5 +1,8 @@
 """Decides where a person's variant is trained, and which stored work it reuses. Functions raise StorageError.
 
+A variant is a set of recipe overrides that `magicid pilot` tries on a few people. A revision is one training of a
+person, and a version is an adapter that a training published.
+
 A variant's files are in `training/<id>/pilot/`, in folders that are named by a hash of the settings. They therefore
 never replace the files of the person's own training, and they are removed with the person or with their photos.
 """

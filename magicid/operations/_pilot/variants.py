@@ -1,4 +1,4 @@
-"""Reads and checks a pilot's variants, which are named sets of overrides."""
+"""Reads and checks variants: the named sets of recipe overrides that `magicid pilot` compares on a few people."""
 
 from __future__ import annotations
 

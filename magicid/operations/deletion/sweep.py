@@ -7,6 +7,9 @@ searches the remaining files and reports what it finds, without removing anythin
 A deletion is a stored request (`magicid.runs.deletions`), and its tombstone denies the person from the start. Sweeps
 then remove what they find. The request stays pending until a sweep finds nothing and no job can still write for the
 person. Any process can resume it: a repeated command, the endpoint, or a driver.
+
+A tombstone is a file that marks the person as deleted, and a sweep is one pass over the run's files. The driver is a
+job's main process. It holds the run's exclusive lock (the lease), whose number (the fence) rises with each new driver.
 """
 
 from __future__ import annotations

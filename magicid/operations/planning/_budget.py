@@ -3,6 +3,9 @@
 A run is a series of waves, and a wave is a series of phases whose processes load their models and then work. The
 duration is the GPUs' busy time, plus the time that they idle while a wave waits for its next phase. This approximates
 the job's scheduler. tests/operations/planning/test_budget.py compares it with the simulation of that scheduler.
+
+A wave is a group of people who are trained together. A slot is the group of workers that trains one person at a time,
+and a pass generates and scores one set of clips.
 """
 
 from __future__ import annotations

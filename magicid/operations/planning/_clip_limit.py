@@ -1,4 +1,7 @@
-"""Scales `fleet.clip_limit_s` with a clip's work and with the speed of the GPU."""
+"""Computes how long a process may take to generate one clip before it is ended.
+
+The recipe's `fleet.clip_limit_s` is raised for a larger clip and for a slow GPU.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ class ClipLimit:
         slowest = min(cards.CARDS.values(), key=lambda card: card.tflops)
         gpus = local_gpus() if recipe.fleet.clip_limit_s and str(device).startswith("cuda") else []
         models = [cards.match_device_name(gpu.name) or slowest for gpu in gpus]
-        # A time limit does not count on a higher share than the usual one.
+        # A time limit does not count on a higher fraction of the peak speed than an H100's (`SHARE`).
         self._speed = 1e12 * min((min(SHARE, card.share) * card.tflops for card in models), default=0.0)
 
     def seconds(self, request: VideoRequest | None = None) -> float:

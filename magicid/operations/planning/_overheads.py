@@ -1,4 +1,6 @@
-"""The assumed durations of a job's work besides the transformer. The budget and the simulation both use them.
+"""The assumed durations of a job's work besides the transformer.
+
+The cost estimate in `_budget.py` and the simulation in `benchmarks/simulated_run.py` both use them.
 
 Names that end in _S are seconds. Only `MASK_S` is measured, and no process profits from the page cache.
 """

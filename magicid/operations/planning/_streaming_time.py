@@ -1,4 +1,7 @@
-"""Estimates the time that copying streamed weights to the GPU adds. The GPU does not compute during a copy."""
+"""Estimates the time that copying streamed weights to the GPU adds. The GPU does not compute during a copy.
+
+Streamed weights stay in host memory to save GPU memory, and are copied each time that their layer runs.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Estimates the GPU time of many videos from their FLOPs, as `magicid plan` does for one."""
+"""Estimates the GPU time of many videos from their FLOPs, as `magicid plan` does for one.
+
+A request allows up to `candidates` clips, which are generated until one passes the face checks.
+"""
 
 from __future__ import annotations
 

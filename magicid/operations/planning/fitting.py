@@ -1,6 +1,9 @@
 """Chooses the memory-saving settings with which a recipe fits on a GPU.
 
 `magicid plan`, `magicid check`, the training job and the endpoint all use the function `fit` for this.
+
+Streamed weights stay in host memory, and are copied to the GPU while their layer runs. A lossy setting changes results,
+and a lossless one does not.
 """
 
 from __future__ import annotations
