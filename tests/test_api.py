@@ -1,4 +1,8 @@
-"""The Python API and its documented examples, without Ray. tests/head/test_run.py runs the example of `train`."""
+"""The Python API and its documented examples, without Ray. tests/head/test_run.py runs the example of `train`.
+
+`example(name)` returns the code block of docs/python-api.md that calls `api.<name>`, so that page decides the file
+names and arguments in those tests. `cluster` is a fake of Ray's job server.
+"""
 
 import asyncio
 import shlex

@@ -1,4 +1,9 @@
-"""The manual's face-world figures equal those of the stored result data, and it states their limits."""
+"""The manual's face-world figures equal those of the stored result data, and it states their limits.
+
+The face world consists of cartoon faces and tiny models, on which the whole method runs on a CPU. The Parquet files in
+docs/results/ hold the metrics of evaluated clips, and `method` names the model or training variant that generated each.
+The tests recompute the quoted figures from that data.
+"""
 
 import re
 from pathlib import Path

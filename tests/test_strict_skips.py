@@ -1,4 +1,8 @@
-"""CI and the long targets count an unexpected skip as a failure."""
+"""The plugin `tests/strict_skips.py` turns an unexpected skip into a failure, in CI and the Makefile's long targets.
+
+Each test runs a second pytest on generated files. `--retry-timing` repeats failed tests once if they are marked
+`process_timing`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""CI retries the tests that are marked `process_timing`, and no others."""
+"""CI retries the tests that are marked `process_timing`, and no others.
+
+That marker is for tests that wait for processes or threads, and can therefore fail on an overloaded machine. These
+tests run a second pytest on `SUITE`, with the option `--retry-timing` of the plugin `tests/timing.py`.
+"""
 
 from __future__ import annotations
 

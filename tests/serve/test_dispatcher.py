@@ -1,4 +1,9 @@
-"""The dispatcher keeps as many calls in flight as the queue needs, and its periodic tasks survive failures."""
+"""The dispatcher keeps as many calls in flight as the queue needs, and its periodic tasks survive failures.
+
+Replicas claim video jobs from the database themselves. The dispatcher triggers them with one `work()` call for each
+video that should be running, and Ray Serve autoscales on the number of those calls. The aim is to empty the queue
+within `drain_s` seconds, given that one video takes `job_s`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Tests of `magicid serve`: its API key across restarts, its arguments and its startup errors."""
+"""Tests of `magicid serve`: its API key across restarts, its arguments and its startup errors.
+
+At each start, `set_up_access` gives one tenant access to the run's people, and returns the new API key or a text that
+says which key to use. `publish(run, person, owner)` stores a tiny adapter of a person who belongs to that tenant.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""A restart of `magicid serve` does not restore a key, grant or tenant that an operator has taken away."""
+"""A restart of `magicid serve` does not restore a key, grant or tenant that an operator has taken away.
+
+Each call of `set_up_access` stands for one start. It grants one tenant the use of the given people, and returns the
+text that tells the user which API key to use.
+"""
 
 import pytest
 

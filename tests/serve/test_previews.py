@@ -1,4 +1,9 @@
-"""Thumbnails and sprite sheets are rendered once, and do not outlive their video."""
+"""Thumbnails and sprite sheets are rendered once, and do not outlive their video.
+
+`site` is the HTTP API with simulated replicas, and `site.a` is the client of the tenant that owns the person "ada".
+`site.video` returns the id of a new, finished video. `site.traces` lists the stored files whose path or content
+contains a text.
+"""
 
 from __future__ import annotations
 
@@ -46,6 +51,7 @@ def test_the_images_go_with_their_video(site, end):
     site.endpoint.finish(site.endpoint.claim())
     for variant in VARIANTS:
         download(site, video_id, variant)
+    # These are the video and its two images.
     assert len(site.traces(video_id)) == 3
     if end == "expiry":
         with site.endpoint.database.session() as connection:

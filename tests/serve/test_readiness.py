@@ -1,4 +1,9 @@
-"""Readiness failures appear at /readyz, at /metrics and in the log, with their original cause."""
+"""Readiness failures appear at /readyz, at /metrics and in the log, with their original cause.
+
+`endpoint` is the HTTP API without Ray. Its `engine` stands for Ray Serve's status of the replicas that generate videos,
+whose first field counts the running ones. The failure `CLIPS` concerns the storage of videos, `MACHINE` means that no
+replica can be scheduled, and `MODEL` that the replicas fail to start.
+"""
 
 from __future__ import annotations
 
@@ -159,6 +164,7 @@ def test_a_hanging_check_counts_as_failed_until_it_ends(endpoint, monkeypatch, f
     may_respond.clear()
     now += 300
     assert checks.failures() == {}
+    # This is one second beyond the check's time limit.
     now += 151 if failure == readiness.MODERATION else 21
     assert list(checks.failures()) == [failure]
     may_respond.set()

@@ -1,4 +1,9 @@
-"""Overload slows the endpoint without stopping it. Only benchmarks/bench_overload.py times it."""
+"""Overload slows the endpoint without stopping it. Only benchmarks/bench_overload.py times it.
+
+Slow work, such as moderation and thumbnails, waits in a `WorkQueue(name, slots, tenant_slots)`. Tenants take turns, and
+work that is not expected to finish within its deadline, mostly 25 s here, is rejected at once. Each entry of `arrivals`
+lists the tenants that send a request in one second, so "aab" means two requests from a and one from b.
+"""
 
 from __future__ import annotations
 
@@ -71,6 +76,7 @@ def test_every_burst_that_a_parallel_service_can_finish_is_accepted_after_single
 def test_a_queue_remembers_that_its_work_does_not_run_in_parallel(clock):
     arrivals = ["a" * 30, *[""] * 30, *QUIET, "b" * 40, *[""] * 30]
     _, refused = asyncio.run(simulate(WorkQueue("checks", 32, 8, clock=clock), clock, arrivals))
+    # At one request per second, only 25 of the 40 can finish in time.
     assert refused == [("b", 0)] * 15
 
 
@@ -145,6 +151,7 @@ def test_the_idle_dispatcher_does_not_read_the_stored_videos(tmp_path):
     counts = []
     video = finished(bench, bench.a)
     database = bench.endpoint.database
+    # SQLite calls this handler every ten instructions, so `ticks` measures the queries' work.
     sa.event.listen(
         database.engine, "checkout", lambda sqlite, *_: sqlite.set_progress_handler(lambda: ticks.append(1), 10)
     )

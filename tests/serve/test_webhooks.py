@@ -1,4 +1,8 @@
-"""Webhooks against a local receiver: they are signed, retried until acknowledged and never sent to private hosts."""
+"""Webhooks against a local receiver: they are signed, retried until acknowledged and never sent to private hosts.
+
+Finishing a job puts a message into the table `outbox`. `deliver()` sends the messages that are due, and returns how
+many were acknowledged.
+"""
 
 from __future__ import annotations
 

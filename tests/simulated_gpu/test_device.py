@@ -1,4 +1,8 @@
-"""The simulated GPU rejects what CUDA rejects, allows what CUDA allows, and counts its memory."""
+"""The simulated GPU rejects what CUDA rejects, allows what CUDA allows, and counts its memory.
+
+It is a custom torch device, `DEVICE`, that computes with the CPU's kernels, so that tests find device errors on a
+machine without a GPU.
+"""
 
 import pytest
 import torch

@@ -1,4 +1,8 @@
-"""Clip generation and the endpoint's sampler on the simulated GPU, in bfloat16."""
+"""Clip generation and the endpoint's sampler on the simulated GPU, in bfloat16.
+
+`DEVICE` computes on the CPU but enforces CUDA's rules for devices and types. `folders` holds tiny random video models
+by recipe name. Steering guides sampling toward a face by a face recogniser's gradient.
+"""
 
 from dataclasses import replace
 

@@ -1,4 +1,9 @@
-"""The memory estimates against counts at the published model sizes. `pytest -s` prints both."""
+"""The memory estimates against counts at the published model sizes. `pytest -s` prints both.
+
+`fitting` chooses the memory-saving settings for a GPU, and estimates what each kind of process then needs.
+`count_memory` runs that process's code on a simulated GPU, and returns the peak of its live tensors. Streamed weights
+stay in host memory, and are copied to the GPU for each use.
+"""
 
 import pytest
 

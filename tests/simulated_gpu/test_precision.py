@@ -1,4 +1,8 @@
-"""Training under CUDA's autocast, whose rules differ from the CPU's."""
+"""Training under CUDA's autocast, whose rules differ from the CPU's.
+
+`DEVICE` is a simulated GPU that follows CUDA's rules. HPO is the training stage after SFT, a variant of Diffusion-DPO.
+It logs the argument of its loss's sigmoid as `inside`.
+"""
 
 from __future__ import annotations
 

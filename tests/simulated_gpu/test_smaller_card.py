@@ -1,6 +1,9 @@
-"""A job on a card that holds 15% less than it reports. It reports exactly what the planned settings need.
+"""A job that runs out of GPU memory enables a memory-saving setting, retries and gets the same results.
 
 The job's own code generates, trains and retries. Only Ray's processes are replaced by calls in this process.
+
+The simulated GPU (`Card`) holds 15% less than the planned settings need. The first run, "large", has no limit and
+measures that need. The later runs, "small", are limited.
 """
 
 import gc
@@ -144,6 +147,7 @@ def test_training_continues_with_the_same_adapters_or_fails_with_advice(folders,
 
 
 def test_a_rehearsal_fails_if_a_part_fits_only_alone(monkeypatch):
+    # `magicid rehearse` benchmarks one part of a job at a time, but must leave room for the other models on its GPU.
     monkeypatch.setattr(rehearsal_parts, "device_name", lambda: DEVICE)
     monkeypatch.setattr(torch.cuda, "reset_peak_memory_stats", take_peak_bytes)
     monkeypatch.setattr(torch.cuda, "max_memory_allocated", take_peak_bytes)

@@ -1,4 +1,8 @@
-"""Streamed weights give bit-equal gradients, adapters and clips, also on a GPU that is smaller than the model."""
+"""Streamed weights give bit-equal gradients, adapters and clips, also on a GPU that is smaller than the model.
+
+Streamed weights stay in host memory, and are copied to the GPU for each use. The settings in `STREAMED` give their
+share of the transformer. The tests run tiny random models on a simulated GPU, whose memory can be limited.
+"""
 
 import gc
 from dataclasses import replace

@@ -1,4 +1,8 @@
-"""SFT and HPO through the training worker and DeepSpeed on the simulated GPU, in bfloat16."""
+"""SFT and HPO through the training worker and DeepSpeed on the simulated GPU, in bfloat16.
+
+SFT fine-tunes a LoRA on photos, and HPO, a variant of Diffusion-DPO, continues on pairs of a winning and a losing clip.
+The models are tiny and random. `DEVICE` computes on the CPU but enforces CUDA's rules for devices and types.
+"""
 
 import numpy as np
 import pytest

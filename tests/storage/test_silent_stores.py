@@ -1,6 +1,9 @@
 """A silent S3 or GCS store fails in time, a slow one does not, and a missed lookup of the role is repeated.
 
 The real clients talk to a stand-in on the loopback interface. The limits are scaled down, except in `make soak`.
+
+A silent store keeps its connections open but transfers nothing, which `store.link.cut()` simulates. The role is the
+cloud machine's own identity, from which the clients get their credentials.
 """
 
 from __future__ import annotations

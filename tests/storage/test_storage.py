@@ -1,4 +1,9 @@
-"""Storage: writes are atomic, errors name the damaged file, and fsspec URLs work like paths."""
+"""Storage: writes are atomic, errors name the damaged file, and fsspec URLs work like paths.
+
+Some tests cover `Run`, the folder of one training run. `run.open(recipe, base_hash)` creates it, or checks that its
+stored settings (the recipe) and base model are the same. `recipe_for` returns the settings with which a command resumes
+it.
+"""
 
 from __future__ import annotations
 

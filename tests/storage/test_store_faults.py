@@ -1,4 +1,10 @@
-"""An S3 server with faults: transient errors are retried, permanent ones raised, and no partial object remains."""
+"""An S3 server with faults: transient errors are retried, permanent ones raised, and no partial object remains.
+
+`proxy.first(n, fault, method, text)` applies a fault to the next n requests with that method and that text in their
+path, and resets the counts. A fault is a response, `RESET` (the connection breaks before the server gets the request)
+or `LOSE` (the server handles the request, but its response is dropped). `forgotten("s3")` discards the cached S3
+clients.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""One bfloat16 step of SFT and of HPO with the face-identity loss, and restarting a slot's process group."""
+"""One bfloat16 step of each training stage updates the LoRA, and a worker can recreate its process group.
+
+SFT fine-tunes on photos. HPO, a variant of Diffusion-DPO, then trains on pairs of clips. Passing `Followed` adds the
+face-identity loss, which raises a face recogniser's similarity between a generated clip and the person.
+"""
 
 from __future__ import annotations
 

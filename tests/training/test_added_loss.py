@@ -1,4 +1,9 @@
-"""The loss of docs/extending.md, added as that guide says."""
+"""The example loss of docs/extending.md is trained, reported and included in cost estimates, if added as described.
+
+The example, `BaseDistance`, penalises the distance from the frozen base model's prediction during preference training
+(HPO). `prepared(**settings)` returns the arguments of `optimize` for a tiny model. The log's `face_gradient_norm`
+covers all losses on single clips, as opposed to pairs.
+"""
 
 import re
 import subprocess
@@ -65,6 +70,7 @@ def test_the_plan_counts_its_frozen_model_unless_another_loss_runs_it(guidance, 
     costs = Costs(settings, sizes(settings))
     before = costs.hpo_step()
     add_loss(1.0)
+    # Motion guidance already runs the base model. This recipe's clip losses process nine frames.
     assert costs.hpo_step() - before == pytest.approx(further_passes * costs.forward(9).total)
 
 

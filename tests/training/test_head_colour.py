@@ -1,4 +1,8 @@
-"""The head-colour loss, on real photographs and a real face detector."""
+"""The head-colour loss keeps the colours of generated skin and hair within the range of a person's photos.
+
+The tests use a real face detector and real photographs: "a1" and "a2" show one person, "b1" and "b2" another, and "c" a
+third. A head is a tuple of the pixels, the head's mask and five landmarks (eyes, nose and mouth corners).
+"""
 
 from types import SimpleNamespace
 

@@ -1,4 +1,11 @@
-"""The motion guidance, steps without pairs, and the single definition of the preference loss."""
+"""The motion guidance, steps without pairs, and the single definition of the preference loss.
+
+These are parts of HPO, a variant of Diffusion-DPO. Its reference loss (weight `hold`, log column `held`) keeps the
+adapter's prediction close to a frozen reference adapter's. Motion guidance shifts that target toward the base model's
+motion, which training on photos weakens. `hold(weight)` supplies three random clips and the guidance's weight, and
+`followed()` supplies the inputs of the face loss (weight `likeness`). Preference pairs are used every `pair_every`
+steps, and `backbone.calls` counts the forward passes.
+"""
 
 from dataclasses import replace
 

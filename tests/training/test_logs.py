@@ -1,4 +1,9 @@
-"""A log row describes all steps of its interval, and HPO's rows tell its two losses apart."""
+"""A log row describes all steps of its interval, and HPO's rows tell its two losses apart.
+
+`SFT` sets six steps of fine-tuning on a tiny model. HPO, a variant of Diffusion-DPO, has a preference loss on pairs of
+clips, and a face loss with the weight `likeness`, whose inputs `followed()` supplies. A step is saturated if the
+preference loss's sigmoid leaves almost no gradient.
+"""
 
 import itertools
 from statistics import fmean

@@ -1,4 +1,11 @@
-"""The SFT and HPO loops: resuming, the frozen reference, cached reference errors and non-finite losses."""
+"""The SFT and HPO loops: resuming, the frozen reference, cached reference errors and non-finite losses.
+
+SFT fine-tunes a LoRA on photos. HPO, a variant of Diffusion-DPO, trains it further (the policy) on pairs of a winning
+and a losing clip, against a frozen copy (the reference). `make_engine` builds a tiny model that counts its forward
+passes in `calls`, with a log row every step and a checkpoint every two. `CLIPS` holds three random photos, and
+`MemoryPairs()` five random pairs: "id0" and "id1" of the kind P_id (a photo against a clip), and "dy0" to "dy2".
+`followed()` supplies the clips "own0" to "own2" for the face-identity loss. The argument 6.0 is the guidance scale.
+"""
 
 from __future__ import annotations
 
@@ -147,6 +154,7 @@ def test_face_identity_loss_raises_likeness_and_resumes_exactly(tmp_path: Path) 
     history = train(24, store).history
     cosines = [row["likeness"] for row in history]
     assert sum(cosines[-6:]) > sum(cosines[:6]) + 0.3
+    # `held` is the distance from the reference's prediction.
     assert history[0]["held"] == 0 < history[-1]["held"]
 
 

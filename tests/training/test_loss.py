@@ -1,4 +1,9 @@
-"""The HPO loss and its gradient, compared with an independent implementation."""
+"""The HPO loss and its gradient, compared with an independent implementation.
+
+HPO is a variant of Diffusion-DPO. With e_w and e_l as the mean squared velocity errors on a pair's winner and loser,
+`z = (e_w - e_w_ref) - (e_l - e_l_ref)`, `inside = -0.5 * beta * z`, and the loss is `-log sigmoid(inside)`. In names
+such as `pw`, the letters p, r and t mean policy, reference and target, and w and l mean winner and loser.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The list of HPO's losses, and their shared forward passes."""
+"""`build_objective` assembles the losses of HPO, a variant of Diffusion-DPO, so that they share their forward passes.
+
+Besides the preference loss on pairs, HPO has losses on single clips. `likeness` enables the face loss, and
+`motion_guidance` a target that needs a pass of the frozen base model. `followed()` and `hold()` supply their inputs for
+a tiny model. "The released function" is `train_hpo`, the older entry point that is kept for compatibility.
+"""
 
 from dataclasses import replace
 

@@ -1,4 +1,9 @@
-"""The order of pairs and the noise draws are pure functions of the seed and the step."""
+"""The order of pairs and the noise draws are pure functions of the seed and the step.
+
+A pair is a winning and a losing clip for preference training. A static pair (P_id) compares a photo with a generated
+clip, and a dynamic pair (P_dy) is chosen by reward scores. `PairOrder(kinds, batch_size, static_share, seed)` limits
+the share of static pairs. A `Visit` is one numbered use of a pair, and a draw is its noise and noise level.
+"""
 
 from __future__ import annotations
 
@@ -47,6 +52,7 @@ def test_static_share_is_never_exceeded_and_nearly_met(batch_size: int, share: f
         assert len(batch) == batch_size
         static += sum(visit.pair_id.startswith("id") for visit in batch)
         total = (step + 1) * batch_size
+        # 30 of the 40 pairs are static.
         limit = min(share, 0.75) * total
         assert limit - 1 < static <= limit + 1e-9
 

@@ -1,4 +1,7 @@
-"""Shortened photo clips, tested with tiny models of the production classes."""
+"""Cutting the latents of a photo clip, which repeats one photo in every frame, equals encoding a shorter clip.
+
+This holds because the VAEs are causal. The tests use tiny models of the production classes.
+"""
 
 from __future__ import annotations
 

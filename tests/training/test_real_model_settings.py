@@ -1,4 +1,10 @@
-"""The training settings that carry the face world's recipe over to real models."""
+"""Tests of the settings that adapt training from the tiny cartoon model (the face world) to real video models.
+
+In SFT, `pictures` is the share of steps on single frames, which have their own timestep shift. In HPO, a variant of
+Diffusion-DPO, `error_level` rescales the loss weights by the model's measured denoising error. `pairs_only_rate_factor`
+lowers the learning rate where the face-identity loss cannot apply, and `face_frames` shortens that loss's clips.
+`followed()` supplies its inputs.
+"""
 
 import numpy as np
 import pytest
@@ -94,6 +100,7 @@ def test_the_face_identity_loss_processes_only_the_frames_that_it_needs():
     faces = Followed(followed().likeness, {"own": clip}, followed().person)
     settings = hpo_settings(steps=1, likeness=1.0, face_frames=9)
     train_hpo(engine, backbone, MemoryPairs(), reference_of(engine), settings, trainer, 6.0, followed=faces)
+    # The pairs have two latent frames, and nine video frames become three.
     assert [frames for frames, _ in passes] == [2, 2, 3, 3]  # Reference and policy, on the pairs and then on the clip.
 
 

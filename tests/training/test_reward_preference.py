@@ -1,4 +1,8 @@
-"""The loss term on the pairs that extra rewards ranked."""
+"""Preference pairs that a user's own reward has ranked are trained in separate batches, by default every second step.
+
+Such a pair has the kind `P_reward:<name>`, and its loss is logged as `reward_loss`. `MemoryPairs` holds the ordinary
+pairs (`static` and `dynamic`), and `prepared` returns the arguments of `optimize` for a tiny model.
+"""
 
 from dataclasses import replace
 

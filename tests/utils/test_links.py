@@ -1,4 +1,7 @@
-"""A link in the shared /tmp is stable, and is used only if no other user can change it."""
+"""A link in the shared /tmp is stable, and is used only if no other user can change it.
+
+Such symbolic links give a folder a short and plain name, for libraries that cannot handle its real path.
+"""
 
 import glob
 import os

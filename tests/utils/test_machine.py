@@ -13,6 +13,7 @@ from magicid.utils.machine import torch_cuda_version
 from tests.fake_gpus import fake_gpus  # noqa: F401
 
 GIB = 1 << 30
+# `host(line)` makes a fake nvidia-smi print a GPU's name, MiB, compute capability, used MiB and driver version.
 RTX_4090 = "NVIDIA GeForce RTX 4090, 24564, 8.9, 900, "
 WSL = "6.6.87.2-microsoft-standard-WSL2"
 
@@ -34,6 +35,7 @@ def host(tmp_path, monkeypatch, fake_gpus):  # noqa: F811
         yield fake_gpus
 
 
+# Each case has the cgroup files ("own" stands for /proc/self/cgroup), the environment, and the expected CPUs and GiB.
 LIMITS = {
     "none": ({"own": "0::/", "cpu.max": "max 100000", "memory.max": "max"}, {}, (64, 512)),
     "container": ({"own": "0::/", "cpu.max": "250000 100000", "memory.max": 16 * GIB}, {}, (2, 16)),
@@ -70,6 +72,7 @@ def test_the_cuda_version_is_that_of_the_installed_torch():
 
 def test_a_process_does_not_take_its_own_memory_for_another_programs(host, monkeypatch):
     host(RTX_4090 + "580.95.05")
+    # Of 24 GiB, the driver reserves 0.5 GiB, and 900 MiB are in use.
     assert machine.local_gpus()[0].free_gib == 22.6
     monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)
     assert machine.local_gpus()[0].free_gib == 23.5

@@ -1,4 +1,8 @@
-"""A tiny HunyuanVideo 1.5 from another package goes through SFT, HPO and the endpoint, in one process."""
+"""A tiny HunyuanVideo 1.5 from another package goes through SFT, HPO and the endpoint, in one process.
+
+This model is not built in: `hunyuan15.py` beside this file defines it as a user's plugin would. SFT and HPO (a variant
+of Diffusion-DPO) are the two stages that train a person's LoRA.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Only the operator can make magicid import a video model."""
+"""Only the operator can make magicid import a video model.
+
+A recipe's `backbone.kind` can name a plugin as `module:NAME`, whose import runs arbitrary code. A recipe that the
+operator loads allows that import, as does MAGICID_VIDEO_MODELS. The recipe that is stored in a run's folder and a
+person's row in a manifest do not. `passes()` serves here as a call that needs the model.
+"""
 
 from __future__ import annotations
 

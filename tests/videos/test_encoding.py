@@ -1,4 +1,9 @@
-"""Delivered MP4s are small, stay within their H.264 level, and can be continued without visible loss."""
+"""Delivered MP4s are small, stay within their H.264 level, and can be continued without visible loss.
+
+`encode_for_delivery` encodes the videos that users receive, and `encode_mp4` is the nearly lossless encoder of a
+training job's clips. In a chain, each clip starts from the last frame of the one before, so appending five frames adds
+four.
+"""
 
 from __future__ import annotations
 

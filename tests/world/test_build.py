@@ -1,4 +1,8 @@
-"""Tests that the build trains its parts in order, skips finished parts, resumes, and writes correct checksums."""
+"""Tests that the build trains its parts in order, skips finished parts, resumes, and writes correct checksums.
+
+The build creates the small networks that ship with the face world, a set of cartoon faces on which the whole method
+runs on a CPU. A `Part` trains one network with the `train` and `STEPS` of a module. `TOY_PARTS` use those of this file.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Tests of the demo's video model and of the code that trains it."""
+"""Tests of the demo's video model and of the code that trains it.
+
+That tiny model draws cartoon faces, and is fine-tuned from the shipped model "video" on simpler head movements. A path
+is the sequence of head poses for one action. `within_clips` and `between_clips` measure the face similarity between the
+frames of one clip, and between different clips.
+"""
 
 import numpy as np
 import pytest

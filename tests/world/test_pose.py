@@ -1,4 +1,7 @@
-"""Tests that the shipped pose regressor measures head motion on unseen people and is not misled by noise."""
+"""Tests that the shipped pose regressor measures head motion on unseen people and is not misled by noise.
+
+`clip_pool` renders clips of cartoon faces, together with their true head poses.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Tests that the renderer's flow, poses and labels match the frames that it draws."""
+"""Tests that the renderer's flow, poses and labels match the frames that it draws.
+
+`render_clips(people, actions, places, seeds)` draws one clip of a cartoon face for each entry, by default 13 frames of
+48x48 pixels, with its exact optical flow. A person is a vector of `PARAMETERS` between 0 and 1. The five landmarks are
+the eyes, the nose and the mouth corners.
+"""
 
 from __future__ import annotations
 
@@ -82,6 +87,7 @@ def test_flow_matches_the_landmark_displacement() -> None:
 def test_a_still_person_moves_less_than_any_action(clips: RenderedClips) -> None:
     def strongest_flow(flow: np.ndarray) -> np.ndarray:
         size = np.sort(np.hypot(flow[..., 0], flow[..., 1]).reshape(*flow.shape[:2], -1), -1)
+        # These are the fastest 5% of a frame's pixels.
         return size[..., -115:].mean((1, 2))
 
     still = render_clips(sample_people(16, 4), [STILL] * 16, [0] * 16, np.arange(16))

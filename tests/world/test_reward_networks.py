@@ -1,4 +1,9 @@
-"""Tests that each shipped network, loaded as in production, meets its quality threshold on unseen people."""
+"""Tests that each shipped network, loaded as in production, meets its quality threshold on unseen people.
+
+These small networks score rendered cartoon faces. "identity" is the face recogniser for training, and "identity_metric"
+an independent one for evaluation. "motion" estimates optical flow, and "prompt" rates from 1 to 10 how well a clip
+matches a prompt.
+"""
 
 from __future__ import annotations
 
@@ -94,6 +99,7 @@ def test_alignment_matches_insightface() -> None:
 
 def test_flow_error_below_a_pixel_and_below_dis() -> None:
     metrics = train_motion.measure(WEIGHTS / "motion", clips=16, seed=UNSEEN_SEED)
+    # `epe` is the flow's end-point error in pixels. The baseline is OpenCV's DIS optical flow.
     assert metrics["epe"] < 0.5
     assert metrics["epe_moving"] < 1.0
     assert metrics["epe"] < metrics["dis_epe"]
@@ -132,6 +138,7 @@ def test_packed_ratings_equal_production() -> None:
 
 
 def test_target_ratings() -> None:
+    # The arguments are the clip's and the prompt's (action, place). -1 is no action, and `stops` freezes the clip.
     assert prompt_examples.rating((2, 3), (2, 3)) == 10
     assert prompt_examples.rating((2, 3), (2, 3), stops=True) == 7
     assert prompt_examples.rating((2, 3), (2, 4)) == prompt_examples.rating((2, 3), (1, 3)) == 4

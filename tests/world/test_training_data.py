@@ -1,4 +1,8 @@
-"""Tests the reward networks' training data: degraded images, detection targets, face crops, questions and ratings."""
+"""Tests the reward networks' training data: degraded images, detection targets, face crops, questions and ratings.
+
+The data is rendered from cartoon faces. It trains a face detector (`detector`), a face recogniser (`identity`), an
+optical-flow network, and a model that rates from 1 to 10 how well a clip shows a prompt's action and place (`prompt`).
+"""
 
 from __future__ import annotations
 

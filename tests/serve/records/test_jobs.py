@@ -1,4 +1,10 @@
-"""The job store on SQLite and PostgreSQL: jobs are created once, claimed by one worker and changed atomically."""
+"""The job store on SQLite and PostgreSQL: jobs are created once, claimed by one worker and changed atomically.
+
+A job is one requested video. A worker claims it under a lease, and each claim raises its `fence` (a fencing token), so
+that an earlier worker's writes are rejected. `store` has leases of 30 s, allows three attempts and keeps finished jobs
+for 600 s. Its fake `clock` starts at 1000. By default, `make_job` queues a video of team-a's person `ADA` for the
+tenant "t", and treats the same `dedupe_key` as a duplicate for 60 s. The tenant None sees the jobs of all tenants.
+"""
 
 from __future__ import annotations
 

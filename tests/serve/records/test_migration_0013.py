@@ -1,4 +1,8 @@
-"""Migration 0013 keeps the data of released versions, and their processes can still write to the database."""
+"""Migration 0013 keeps the data of released versions, and their processes can still write to the database.
+
+The migration adds, among other things, the progress of trainings and the `metadata` of videos. `ROWS` holds older rows:
+the tenant "t" and its trained person Ada, who has one photo.
+"""
 
 from __future__ import annotations
 
@@ -46,6 +50,7 @@ def test_a_replica_of_the_last_release_cannot_claim_a_video_with_metadata(releas
     job = make_job(open_store(released))
     update = sa.update(jobs).where(jobs.c.id == job.id)
     with released.session() as connection:
+        # A constraint now requires each claim to copy its `fence` to this column, which an old replica does not do.
         connection.execute(update.values(metadata_fence=0))
     with pytest.raises(sa.exc.IntegrityError), released.session() as connection:
         connection.execute(update.values(status="in_progress", fence=1))

@@ -1,4 +1,7 @@
-"""Every table of the endpoint's database declares how it identifies people."""
+"""Every table of the endpoint's database declares how it identifies people.
+
+Deleting a person uses that declaration, `TABLES`, to find their rows, so it would miss an undeclared table or column.
+"""
 
 from __future__ import annotations
 

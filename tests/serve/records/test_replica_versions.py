@@ -1,4 +1,9 @@
-"""Replicas of several versions share one database, and each claims only the jobs that it can do."""
+"""Replicas of several versions share one database, and each claims only the jobs that it can do.
+
+A job stores the replica version that its features need. Older replicas do not compare versions, so a constraint stops
+them: a claim must copy its fencing token (`fence`) to each guard column that the job has set. "The last release" is
+such a replica, which knows `RELEASED_GUARDS`, but not the guard of videos that start from a given frame.
+"""
 
 from __future__ import annotations
 
@@ -34,6 +39,7 @@ def test_the_last_release_claims_all_jobs_of_an_upgraded_database_except_those_w
     store = open_store(database)
     claim_as_last_release(database, create(store, people=2, steering=0.4, quality="fast"))
     animated = create(store, source=Source("photo", "1.jpg", "uploads/ada/1", "0"))
+    # `can_rate=False` stands for a replica whose face recogniser is unavailable.
     assert store.leases.claim("w", can_rate=False) is None
     for _ in range(2):  # A new replica's earlier claim must not let an old one through.
         with pytest.raises(sa.exc.IntegrityError):
@@ -63,6 +69,7 @@ def test_a_job_of_a_later_version_needs_no_migration_and_does_not_hold_up_the_qu
 
 
 def test_a_replica_that_would_ignore_strangers_claims_no_such_job(store, monkeypatch):
+    # Strangers are further people without an adapter. They need replica version 7.
     job = create(store, people=1, strangers=(0,))
     with monkeypatch.context() as older:
         older.setattr(replica_versions, "IS_SUPPORTED", jobs.c.replica_version <= 6)

@@ -1,6 +1,9 @@
 """A lost client, a silent server and a failover block nothing for long, with and without a real PgBouncer.
 
 The limits are a tenth of the real ones, except in `make soak`.
+
+Each link is a TCP relay. After `cut()`, its sockets stay open but it forwards nothing, as if a host had vanished. Its
+`budget` is the number of bytes that may still pass.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Tests of tenants: hashed API keys, grants, and a rate limit that all processes share."""
+"""Tests of tenants: hashed API keys, grants, and a rate limit that all processes share.
+
+A tenant is a customer of the API, and a grant lets it use a person's adapter that another tenant owns. `store.add`
+returns the new tenant's key. `count_request` returns 0.0 for an allowed request, and otherwise the seconds to wait.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Fast mode's clips, from the endpoint's engine and from a run's sampler, against an independent reference loop."""
+"""Fast mode, which samples in a few steps with a distillation LoRA, gives the clips of an independent reference loop.
+
+It has two implementations: the endpoint's `BatchSampler` (the engine), and `backbone.sample` (the sampler of a run).
+The models are tiny, and `with_fast` gives them a random distillation LoRA. Steering changes the latents between steps
+to guide a clip toward a face. Strangers are people in a video who have no adapter.
+"""
 
 from __future__ import annotations
 

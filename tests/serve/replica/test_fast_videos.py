@@ -1,4 +1,9 @@
-"""Fast videos in the endpoint: the request, a real replica, and their cost in budgets, shares and autoscaling."""
+"""Fast videos in the endpoint: the request, a real replica, and their cost in budgets, shares and autoscaling.
+
+A fast video is sampled with a distillation LoRA. With `wan-480p`, it takes 4 transformer passes, and a standard video
+takes 100: two for each of its 50 guided steps. `serving` runs the HTTP API, and `start_replica` returns a real worker
+in this process.
+"""
 
 from __future__ import annotations
 

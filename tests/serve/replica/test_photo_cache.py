@@ -1,4 +1,9 @@
-"""A replica embeds a person's photos once, and keeps the embeddings only while they are current and permitted."""
+"""A replica embeds a person's photos once, and keeps the embeddings only while they are current and permitted.
+
+Each person has one photo that is filled with one number: in `run`, 1 for ada, 2 for bruno and 3 for carla. The fake
+recogniser `Faces` returns that number as the embedding, and appends it to its list `photos`. `bench` has a real worker,
+and `bench.create_job(1)` queues a video of "person-0".
+"""
 
 from dataclasses import replace
 

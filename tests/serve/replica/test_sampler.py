@@ -1,4 +1,9 @@
-"""Videos that join and leave a shared batch equal those from separate runs and from the plain pipeline."""
+"""Videos that join and leave a shared batch equal those from separate runs and from the plain pipeline.
+
+`BatchSampler` denoises several videos at once, each as a row with its own LoRA adapters. `admit` adds a video under a
+key, and `step` advances all rows and returns those that ended. `finish` steps until the batch is empty, and returns the
+latents by key.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +33,7 @@ from tests.tiny_models import DEVICE, ROUNDING, tiny_folder, tiny_recipe
 
 pytestmark = pytest.mark.slow
 
+# 5 frames of height 32 and width 48 at 8 fps, with 3 steps, guidance scale 6 and seed 7.
 REQUEST = VideoRequest("a man jumps", 5, 32, 48, 8, 3, 6.0, 7)
 LARGE = replace(REQUEST, prompt="snow", frames=9, height=48, seed=8)
 # name -> (recipe, its changes): embedded guidance, embedded and true guidance, true guidance alone

@@ -1,4 +1,9 @@
-"""Which people a video is steered toward, and how the result is reported."""
+"""A replica chooses the people toward whose faces a video is steered, and reports whether the steering was applied.
+
+Steering guides sampling by a face recogniser's gradient, toward the embeddings of a person's photos (`PHOTOS`). "ink"
+and "imported" are adapters without photos. Several people who are not side by side form a blend, which is not steered.
+`bench` has a real worker, whose `create_job` takes 0 for the base model, 1 for "person-0" and 2 for "person-1".
+"""
 
 from dataclasses import replace
 

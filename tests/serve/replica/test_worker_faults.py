@@ -1,6 +1,12 @@
 """A worker under faults: outages, missing models, a full GPU, withdrawals, and the GPU time of unfinished videos.
 
 The sampler here computes nothing. `test_worker.py` runs the worker on a real one.
+
+Encoding a prompt, one step and decoding each take one second of `sampler.clock`, and call a hook (`on_admit`,
+`on_step`, `on_decode`). `replica.queue()` queues a two-step video of ada, which therefore costs 4 GPU seconds.
+`replica.outcomes(take=n)` starts the worker on n jobs and returns how they ended, where "lost" means requeued or
+deleted. The judge rates a clip's likeness to the person, and the worker generates up to `candidates` clips until one is
+verified.
 """
 
 import threading

@@ -1,4 +1,12 @@
-"""An operator's block stops a person's training, videos and links, and their tenant cannot evade it."""
+"""An operator's block stops a person's training, videos and links, and their tenant cannot evade it.
+
+`bench` is the HTTP API with a simulated training job. `bench.a`, `bench.b` and `bench.root` are the clients of team-a
+(which owns "ada"), team-b and an admin. `bench.create` adds the person "42" with the consent reference "form-17" and
+the photos "photo 0" to "photo 2", and returns their internal id. `enrol` also queues their training, `finish` completes
+it, and `reconcile` runs the endpoint's background work once.
+
+In `steps`, "delete" is the tenant's deletion over HTTP, and "erase" is the operator's deletion from the run's files.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""One tenant cannot block moderation. Requests pass through the API, the deployment's class and a paused classifier."""
+"""One tenant cannot block moderation. Requests pass through the API, the deployment's class and a paused classifier.
+
+The classifier checks a long prompt in several batches, and tenants take turns between batches. `bench.a` and `bench.b`
+are the HTTP clients of the tenants team-a and team-b.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""A request that a limit rejects, or that repeats an accepted one, costs no classification."""
+"""A request that a limit rejects, or that repeats an accepted one, is not sent to the content moderation's classifier.
+
+`Bench` is the HTTP API without a worker, so accepted videos stay queued. `bench.a` is the client of the tenant team-a,
+and `bench.create` adds the identity "42" with three photos.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Migration 0012 keeps the data of released versions, and keeps their replicas from skipping a safeguard."""
+"""Migration 0012 keeps the data of released versions, and keeps their replicas from skipping a safeguard.
+
+The migration adds moderation, blocks of people, verification and the `user` of a video. `ROWS` holds the tenant "t",
+its usage, and its person Ada with a photo whose hash is `"a" * 64`. The migration must derive the hashes of that name
+and photo, by which a block recognises her.
+"""
 
 from __future__ import annotations
 

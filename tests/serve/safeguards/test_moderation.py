@@ -1,4 +1,12 @@
-"""Moderation of prompts, uploads and clips, through the API and a real worker with the face world's video model."""
+"""Moderation of prompts, uploads and clips, through the API and a real worker with the face world's video model.
+
+That model is tiny and draws cartoon faces. The tests' harmless policy blocks gloomy text (`GLOOMY` is "an awful and
+boring person nods") and the upright picture `CAT`. Either two small pretrained classifiers apply it, or `service`, a
+local server that looks for the word "awful". The server records its `texts` and `images`, responds with `failure` if
+that is set, and hangs while `gate` is clear.
+
+`moderated.a` is the client of the tenant team-a, which owns "ada". `moderated.create` adds the identity "42".
+"""
 
 from __future__ import annotations
 
@@ -445,6 +453,7 @@ def test_probes_are_rare_until_a_request_fails(moderated, service, monkeypatch):
     while now <= 3600:
         assert not moderated.readiness.failures()
         now += 60
+    # One probe runs at the start, and one every 300 s.
     assert len(service.texts) == len(service.images) == 13
     service.failure = Response(status_code=500)
     assert moderated.post().status_code == 503

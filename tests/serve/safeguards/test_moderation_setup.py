@@ -1,4 +1,9 @@
-"""The moderation policy, the service's client, the download of classifiers, and the application's wiring."""
+"""The moderation policy, the service's client, the download of classifiers, and the application's wiring.
+
+`service` is a local server with OpenAI's moderation API, and `moderator(service)` is magicid's client for it. The
+server scores `GLOOMY` 0.9 for "gloom", the upright `CAT` 0.9 for "cats", and everything else 0.1. A check returns the
+blocked category, or None. `write_classifier` writes a dummy model with the labels "dog" and "tabby, tabby cat".
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The Moderation deployment on real Ray Serve, with real classifiers and the death of its process."""
+"""The Moderation deployment on real Ray Serve, with real classifiers and the death of its process.
+
+The harmless test policy blocks text with a negative sentiment as "gloom", and pictures of cats as "cats".
+"""
 
 from __future__ import annotations
 

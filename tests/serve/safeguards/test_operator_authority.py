@@ -1,4 +1,9 @@
-"""A tenant can neither undo the operator's withdrawal, nor learn about other tenants, nor control a terminal."""
+"""A tenant can neither undo the operator's withdrawal, nor learn about other tenants, nor control a terminal.
+
+The operator runs the service, and withdraws a person's consent with `consent.withdraw` or through the admin's client,
+`bench.root`. `bench.a` is the client of the tenant team-a, which owns "ada". `bench.create` and `bench.enrol` add the
+person "42", whose evidence of consent has the reference "form-17", and return their internal id.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Clips are moderated even after an upgrade has stopped the Moderation deployment. See also soak/test_upgrade.py."""
+"""Clips are moderated even after an upgrade has stopped the Moderation deployment. See also soak/test_upgrade.py.
+
+A replica that generates videos normally sends its frames to that Ray Serve deployment. The policy here uses `service`,
+a local moderation server that blocks the picture `CAT`. A check returns the blocked category, or None.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""Verification of enrolled people, with the face world's real face models."""
+"""If a tenant requires verification, a person is trained only after an identity provider has attested them.
+
+The provider uses a verifier key to send a selfie of an adult, which must match the person's photos. The tests use
+cartoon faces and the small face models that were trained on them (the face world). `bench.a`, `bench.b` and
+`bench.root` are the clients of team-a, team-b and an admin, and `bench.queue()` holds the people who were passed to the
+training job.
+"""
 
 from __future__ import annotations
 

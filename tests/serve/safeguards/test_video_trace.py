@@ -1,4 +1,8 @@
-"""A video's `user`, the way from a file back to its request, and the visible label."""
+"""`magicid admin trace` finds the request behind a video file, and a video can carry a visible label.
+
+The trace reads the video's id from the signed provenance record (C2PA) in the file. `user` is the tenant's name for its
+own end user. `bench.a` is the HTTP client of the tenant team-a, which owns the person "ada".
+"""
 
 from __future__ import annotations
 

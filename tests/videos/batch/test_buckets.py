@@ -1,4 +1,9 @@
-"""A batch in a bucket: its content types, its requests, and its deletion."""
+"""A batch job that writes its videos to a bucket: content types, the number of S3 requests, and deleting a person.
+
+`campaign` has adapters of ada and bruno. Its `generate` runs the job on CSV rows of `person,prompt,file,seed`, by
+default with a fake model, and writes to `campaign.out`. `delete` runs `magicid identities delete`, and returns that
+command's report (the proof) with its exit `code` and the removed `videos`.
+"""
 
 import re
 import uuid

@@ -1,4 +1,9 @@
-"""A deletion finds a batch's videos wherever they are, and its proof says only what is true."""
+"""Deleting a person finds their videos from batch jobs even after users moved them, and reports those that may remain.
+
+`campaign.generate` runs a batch with a fake model on CSV rows of `person,prompt,file`, and writes `videos/<file>.mp4`
+under `campaign.out`. `delete` runs `magicid identities delete`, and returns its report (the proof) with the exit `code`
+and the removed `videos`. With `--confirm-gone`, the operator states that a missing video no longer exists.
+"""
 
 import re
 import shutil

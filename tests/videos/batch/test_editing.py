@@ -1,4 +1,9 @@
-"""A repeated job keeps what was delivered, whatever a team has done to the table and the files."""
+"""A repeated job keeps what was delivered, whatever a team has done to the table and the files.
+
+Each `campaign.generate` runs the batch job on CSV rows of `person,prompt,file,seed,note`, into the same folder
+`campaign.out`. Its fake model calls `while_making`, and then returns the request's JSON as the video. `made` lists the
+prompts that the last job generated, `files()` lists the folder `videos/`, and `column` reads the table of results.
+"""
 
 import errno
 import os
@@ -88,6 +93,7 @@ def test_equal_requests_are_recognised_by_their_most_distinctive_columns(earlier
     def cells(lines):
         return [matching.hash_cells(dict(zip("abc", line.split(",")))) for line in lines]
 
+    # `pairs` maps the index of each current row to that of the earlier row whose video it keeps.
     assert matching.match_rows(cells(rows), cells(earlier)) == pairs
 
 

@@ -1,4 +1,9 @@
-"""A batch with a broken process, an unusable destination, a failing moderation service and long videos."""
+"""A batch with a broken process, an unusable destination, a failing moderation service and long videos.
+
+`campaign.generate` runs the batch job in this process, on CSV rows of `person,prompt,file`. Its fake model calls
+`while_making` before each video. `loaded` has one entry for each time the model was loaded, and `made` lists the
+prompts that the last job generated.
+"""
 
 import errno
 import threading
@@ -99,6 +104,7 @@ def test_a_rows_time_limit_grows_with_its_work(campaign):
     overrides = {"sampling.steps": 10, "fleet.clip_limit_s": 4}
     with mock.patch.object(video_pool.process_limits, "time_limit", side_effect=nullcontext) as limit:
         campaign.generate("ada,nods,5", "ada,nods,30", header="person,prompt,num_inference_steps", overrides=overrides)
+    # The limit of 4 s is for 10 steps. It triples for 30 steps, but does not shrink for 5.
     assert sorted(call.args[0] for call in limit.call_args_list) == pytest.approx([4, 12])
 
 

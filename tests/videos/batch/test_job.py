@@ -1,4 +1,10 @@
-"""The batch job checks its rows, resumes, survives faults and obeys consent."""
+"""The batch job checks its rows, resumes, survives faults and obeys consent.
+
+The job turns a table of requests into video files. `campaign` has adapters of ada and bruno, but none of zoe. Its
+`generate` runs the job in this process on CSV rows of `person,prompt,file,seed,note`, and a further call resumes in the
+same folder. The fake model calls `while_making`, and then returns the request's JSON as the video. `made` lists the
+last job's generated prompts, `loaded` lists the recipe of each model load, and `column` reads the table of results.
+"""
 
 import sys
 from pathlib import Path
@@ -242,4 +248,5 @@ def test_exit_codes(campaign, monkeypatch, names, option, code):
 def test_the_pool_may_outgrow_a_cluster_but_not_a_machine(monkeypatch, resources, is_local, pool, sizes):
     monkeypatch.setattr(video_pool.ray, "cluster_resources", lambda: resources)
     monkeypatch.setattr(video_pool.ray_data, "is_own_instance", lambda: is_local)
+    # `sizes` holds the initial and the largest number of actors.
     assert video_pool.pool_sizes(pool, blocks=100) == sizes

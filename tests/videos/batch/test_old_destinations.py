@@ -1,4 +1,9 @@
-"""The destinations of 0.6.0 resume without a new video, and a deletion clears them."""
+"""A batch's output folder from magicid 0.6.0 resumes without a new video, and deleting a person clears it.
+
+`campaign.generate` runs the current batch job on CSV rows of `person,prompt,file`, into `campaign.out`. `made` lists
+the prompts that it had to generate, and `column` reads the table of results. A receipt is the record by which a job
+recognises a delivered video.
+"""
 
 import json
 from pathlib import Path

@@ -1,4 +1,9 @@
-"""Placeholders take their column's value, which stays text."""
+"""In a batch's table, a placeholder such as `{first_name}` in a prompt or file name takes the value of that column.
+
+The value is never read as a further placeholder or as a path. `{class_word}` is built in: it is the noun for the
+person, here "person". `campaign.generate` runs the batch job on CSV rows, and `campaign.made` lists the prompts that
+its fake model received.
+"""
 
 import pytest
 

@@ -1,4 +1,10 @@
-"""A batch follows the reviewers' decisions, and its results show them."""
+"""A batch follows the reviewers' decisions, and its results show them.
+
+Each version of a person's adapter has an automatic verdict from the scores of its test clips, and a reviewer's
+decision: pending, approved or rejected. `campaign` starts with one version each of ada and bruno, without test clips.
+Its `generate` runs the batch job on CSV rows of `person,prompt,file,seed,note`, and `column` reads the table of
+results. `store_test_clips` stores passing scores by default.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Tables of requests are read as people save them."""
+"""A batch's table of video requests is read in the formats and spellings in which users save it.
+
+Each row requests one video. Its `options` are the recognised generation settings, its `columns` are the user's other
+cells, and its `problem` says why it is rejected.
+"""
 
 import gzip
 

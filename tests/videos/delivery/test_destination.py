@@ -1,4 +1,9 @@
-"""A batch's destination: file names, resuming, the results, and a person's deletion."""
+"""A batch's destination: file names, resuming, the results, and a person's deletion.
+
+The destination is the output folder of a batch job, with its videos, tables of results and HTML gallery. A
+`Receipt(key, file, people)` records a delivered video under the hash of its request. The training run's folder (`run`)
+records each person's destinations, so that `sweep.delete` can remove the person there too.
+"""
 
 import csv
 import json

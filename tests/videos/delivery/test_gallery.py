@@ -1,4 +1,8 @@
-"""The gallery in a browser."""
+"""The search of a batch's HTML gallery works in a real browser.
+
+Each entry shows the cells that were copied from the user's table, here the customer, and `search` returns those of the
+visible entries. Entries with problems come first.
+"""
 
 import pytest
 

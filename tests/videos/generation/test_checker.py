@@ -1,4 +1,9 @@
-"""Requests are checked, pinned and estimated without a model."""
+"""Video requests are validated, tied to adapter versions and given a cost estimate without loading a model.
+
+`run` has adapters of the woman cleo, the man dan, and "ink", which has no photos. Its clips are 48x48 for each person.
+In a list of people, None is a stranger: a person without an adapter. Each `{class_word}` becomes the next person's
+noun.
+"""
 
 import pickle
 import shutil
@@ -59,6 +64,7 @@ def test_each_name_is_looked_up_once(run):
 def test_the_estimate_follows_each_request_s_options():
     wan = recipe.load("wan-480p")
     request = VideoRequest("", frames=61, height=480, width=832, fps=16, steps=50, guidance_scale=5, seed=0)
+    # The two estimates are for one clip per request, and for all the clips that `candidates` allows.
     hours, _ = gpu_hours(wan, [request])
     assert gpu_hours(wan, [request, replace(request, candidates=4)]) == pytest.approx((2 * hours, 5 * hours))
     for cheaper in ({"frames": 29}, {"width": 416}, {"steps": 25}, {"guidance_scale": 1}, {"quality": "fast"}):

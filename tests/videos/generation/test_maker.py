@@ -1,4 +1,9 @@
-"""`VideoMaker` chooses among candidates and applies the safeguards. The clips and their scores are stand-ins."""
+"""`VideoMaker` chooses among candidates and applies the safeguards. The clips and their scores are stand-ins.
+
+Candidates are the clips that are tried for one video, with the seeds 0, 50, 100 and so on. `FakeJudge` verifies a
+candidate whose likeness (face similarity) is above 0.5, and None means that the person has no photos. `run` has an
+adapter of the woman cleo.
+"""
 
 from unittest import mock
 

@@ -1,4 +1,8 @@
-"""The same request and seed give the same video at the endpoint, in the batch job and from `api.generate`."""
+"""The same request and seed give the same video at the endpoint, in the batch job and from `api.generate`.
+
+`run` has random adapters and photos of cleo and dan, for a tiny video model. None in a list of people is a stranger,
+who has no adapter. `campaign` runs the batch job, and `start_replica` the endpoint's worker, both in this process.
+"""
 
 import json
 from pathlib import Path

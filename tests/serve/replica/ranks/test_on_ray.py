@@ -1,4 +1,9 @@
-"""A replica with two GPUs on real Ray Serve: over NCCL if the machine has them, and otherwise with logical GPUs."""
+"""A replica with two GPUs on real Ray Serve: over NCCL if the machine has them, and otherwise with logical GPUs.
+
+The replica splits a tiny video model over two processes (ranks). The server's processes load `hooks/sitecustomize.py`,
+which saves each video's frames as `<id>.npy` before they are encoded, and makes rank 1 run out of memory while the file
+`no-memory` exists.
+"""
 
 from __future__ import annotations
 

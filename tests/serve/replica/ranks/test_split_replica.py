@@ -1,4 +1,10 @@
-"""A replica on several ranks generates the videos of one process, and a failing rank loses no job."""
+"""A replica whose model is split over several ranks generates the same videos as one process, and loses no job.
+
+The test's process is rank 0, the `Leader`. `ranks` starts the followers as CPU processes and yields the channel to
+them. `report` returns how many LoRA adapters rank 1 has received and still holds, and whether its buffers contain any.
+`narrow(name)` is a built-in recipe with a tiny random model. The outcome "lost" means that a job went back to the
+queue.
+"""
 
 from __future__ import annotations
 
@@ -81,6 +87,7 @@ def test_two_ranks_generate_the_videos_of_one_process(narrow, name, videos, stre
 @pytest.mark.parametrize("name", ["wan-480p", "wan22-5b"])
 def test_three_uneven_strips_have_no_seams_and_leave_the_decoder_unchanged(narrow, name):
     backbone = load_backbone(narrow(name), parts=("vae",))
+    # Each rank decodes one horizontal strip of the frames. Rank 0 gets two of the five latent rows.
     heights = []
     backbone.pipeline.vae.decoder.register_forward_pre_hook(lambda _, inputs: heights.append(inputs[0].shape[3]))
     latents = torch.randn(1, 4, 3, 5, 4, generator=torch.Generator().manual_seed(0))
