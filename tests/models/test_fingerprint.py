@@ -1,4 +1,8 @@
-"""Stray files do not change a model's hash, and the hashes that counted them stay valid."""
+"""Stray files do not change a model's hash, and the hashes that counted them stay valid.
+
+Runs and adapters store the hash of their base model's transformer and VAE. Version 0.3.0 included every file in those
+two folders. The tests use a copy of `world:video`, the small video model that ships with the package.
+"""
 
 import shutil
 

@@ -1,4 +1,8 @@
-"""The 16-bit copy of a float32 model loads the same weights, and any doubt about it leads back to the original."""
+"""The 16-bit copy of a float32 model loads the same weights, and any doubt about it leads back to the original.
+
+`magicid models fetch` writes the copy to `prepared/` in the model's folder, so that workers read half as many bytes.
+The tests use tiny models. Wan 2.2 has two transformers (experts), and `hold(n)` switches a trainer to expert n.
+"""
 
 import errno
 import shutil
@@ -49,6 +53,7 @@ def in_16_bits(folder, name="wan-480p", dtype="bfloat16"):
 
 
 def prepare(recipe):
+    """Write the missing 16-bit copies, and return the names of their model parts."""
     copies = missing_copies(recipe, recipe.backbone.path)
     for copy in copies:
         copy.write()
@@ -251,12 +256,14 @@ def test_a_copy_that_meets_a_quota_frees_its_space(wan):
 
 @pytest.mark.parametrize(("text_gb", "copy_gb"), [(22, 14), (11, 3)])
 def test_the_copy_is_estimated_from_the_float32_parts_of_a_listing(text_gb, copy_gb):
+    """The copy halves each float32 part except the VAE. A text encoder of 11 GB already has 16 bits."""
     sizes = {"transformer/a": 6 * 10**9, "text_encoder/a": text_gb * 10**9, "vae/a": 10**9}
     assert disk_space.estimated_copy_size(load_recipe("wan-trial"), sizes) == copy_gb * 10**9
 
 
 @pytest.mark.parametrize(("free", "disk", "warnings"), [(70, 60, 0), (69, 46, 1), (55, 46, 2)])
 def test_the_copy_must_fit_beside_the_downloads_and_the_reserve(free, disk, warnings):
+    """The downloads take 46 GB and the copy 14 GB, and 10 GB should stay free."""
     video, other, *_ = downloads.list_recipe_models(load_recipe("wan-trial"))
     with mock.patch("shutil.disk_usage", return_value=mock.Mock(free=free * 10**9)):
         budget = disk_space.budget({video: 29 * 10**9, other: 17 * 10**9}, video, 14 * 10**9)

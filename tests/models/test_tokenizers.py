@@ -1,4 +1,9 @@
-"""Tests that tokenizer.json determines the tokenization, regardless of the class that a model folder names."""
+"""Tests that tokenizer.json determines the tokenization, regardless of the class that a model folder names.
+
+`as_written` rebuilds a loaded tokenizer from that file. The face world is the package's set of small models for cartoon
+faces, and `world:video` is its video model. The fixture `published` exports that model in HunyuanVideo's layout, where
+a byte-level tokenizer is labelled LlamaTokenizerFast. That class drops the spaces between words.
+"""
 
 from __future__ import annotations
 

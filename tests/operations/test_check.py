@@ -1,4 +1,4 @@
-"""Tests of `check`: without models, with complete tiny model folders, and with each prerequisite missing."""
+"""Tests `magicid check`, which reports whether a recipe's models, licences, hardware and storage are ready."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ from tests.rewards.folders import identity_folder, motion_folder, semantics_fold
 from tests.tiny_models import tiny_hunyuan_folder, tiny_recipe, tiny_wan_folder
 
 RESEARCH = "insightface: non-commercial research only"
+# The package's own optical-flow model replaces RAFT, whose weights always get a licence warning.
 FREE_FLOW = {"rewards.motion": "world:motion"}
 
 

@@ -1,4 +1,9 @@
-"""The rules by which a node proves its release, models and storage. Each working folder stands for a node's disk."""
+"""Tests the check that a cluster's node has the same magicid release, models and shared storage as the driver.
+
+The driver (the origin) writes a marker into the shared folder. A node must see that marker, and the origin must see a
+file that the node writes. The node then leaves a receipt, so that it need not repeat this. Here, "a" and "b" are node
+names, and each working folder stands for a node's disk.
+"""
 
 import shutil
 from dataclasses import replace

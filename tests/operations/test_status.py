@@ -1,4 +1,8 @@
-"""Tests of the status that is computed from a run's files, and of its rendering."""
+"""Tests of the status that is computed from a run's files, and of its rendering.
+
+The ledger records each person's state, stage and device time. The lease names the driver process and has its heartbeat.
+The numbers 7 and 8 are fencing tokens, which increase with each new driver.
+"""
 
 from __future__ import annotations
 

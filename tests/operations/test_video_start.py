@@ -1,4 +1,9 @@
-"""`magicid generate` animates an accepted photo and continues a video, but only of the adapter's person."""
+"""`magicid generate` animates an accepted photo and continues a video, but only of the adapter's person.
+
+A clip of the `demo` recipe has 13 frames of 48x48 pixels. A continuation shares one frame with its source, which gives
+25. `store_identity` numbers the photos from `photo-0.png`, and `take_down` records a photo's deletion. `chain` measures
+face similarity and jumps at the joins (seams) along four clips that continue each other.
+"""
 
 from __future__ import annotations
 
@@ -59,6 +64,7 @@ def run(tmp_path, monkeypatch):
 
 
 def write_video(run, name, frames, identity="ada"):
+    """Write an MP4 whose signed provenance names the adapter of `identity`, and return its name."""
     Path(name).write_bytes(
         signed(encode_mp4(frames, 6), run.recipe(), adapters.look_up_version(run.location, identity).version)
     )

@@ -1,4 +1,9 @@
-"""Tests for `check_identity`, using a fake face reader that decodes faces from a photo's first pixel row."""
+"""Tests `check_identity`, which validates a person's photos and stores the usable ones with their face embeddings.
+
+`photo((angle, size), ...)` builds an image in which the fake `PictureReader` finds one face per pair, with that size in
+pixels and the embedding (cos, sin). Close angles thus show one person. `check` saves the photos as `in/<index>.png` and
+checks them as ada's. `RECIPE` requires three photos with faces of at least 20 pixels.
+"""
 
 from __future__ import annotations
 

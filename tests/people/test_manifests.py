@@ -1,4 +1,8 @@
-"""Tests for manifests as spreadsheets and databases write them: each is read correctly or rejected with a reason."""
+"""Tests for manifests as spreadsheets and databases write them: each is read correctly or rejected with a reason.
+
+A manifest lists people and their photos. `read_manifest` returns the usable rows and the rejected ones, and also
+accepts a folder with one subfolder per person.
+"""
 
 from __future__ import annotations
 

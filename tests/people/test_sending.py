@@ -1,4 +1,9 @@
-"""Tests for uploading a manifest into a run: completely, only once, and without denied or deleted people."""
+"""Tests for uploading a manifest into a run: completely, only once, and without denied or deleted people.
+
+`write(folder, ada="yes")` writes a manifest with these ids and consent cells. Each person has three photos: a file that
+contains their id, `both.png`, which contains "both", and a URL. Each also has captions and an override of `sft.steps`.
+`send` stores the manifest as `sent.jsonl` and the local photos in `sent/<id>/`.
+"""
 
 from __future__ import annotations
 

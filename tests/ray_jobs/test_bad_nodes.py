@@ -1,4 +1,9 @@
-"""A job and `magicid check` name a misconfigured host, which is repaired step by step on one cluster."""
+"""A job and `magicid check` name a misconfigured host, which is repaired step by step on one cluster.
+
+The fixture `network` creates isolated hosts that share `tmp_path`, but have their own working folder (`host.data`,
+which they see as /srv/data). The worker has three faults in turn: another magicid release, a private copy of the run
+directory, and other model weights.
+"""
 
 import re
 import shutil

@@ -1,4 +1,8 @@
-"""The location of a run, the id of a submission, and the GPU shares of a CPU recipe."""
+"""Tests how a job resolves its output folder, finds its Ray submission id and shares GPUs among small models.
+
+Ray sets RAY_JOB_CONFIG_JSON_ENV_VAR in submitted jobs. The recipe `face-world` requests no GPU, but uses any that
+exist.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Tests of the parts of the main job that need no cluster."""
+"""Tests the training job's error reports and its choice of the best checkpoint, without a cluster.
+
+`Accounts` is the driver's bookkeeping, and its `rejected` lists the problems that it has reported.
+"""
 
 from __future__ import annotations
 
@@ -69,6 +72,7 @@ def test_an_unexpected_exception_exits_without_waiting_for_waves(
 
 def test_a_failed_shared_clip_is_reported_once(accounts: Accounts) -> None:
     accounts.ledger.update("ada", owner="team", state="running")
+    # `again` is the reason for a retry. Clip b is shared by all people, and the person of clip c is not in the run.
     failed = [
         ClipSummary(name, "V_s", whose, again="it fell") for name, whose in (("a", "ada"), ("b", None), ("c", "gone"))
     ]
@@ -94,6 +98,8 @@ def test_the_best_adapter_is_chosen_by_its_clips_and_the_choice_is_kept(tmp_path
     def clip(name: str, kind: str, face: list[float]) -> ScoredClip:
         return ScoredClip(name, kind, "ada", "hpo", "", "a person nods", 7, embeddings=[face, face], motion_reward=2.0)
 
+    # These clips come from the starting adapter (step 0) and from the checkpoints at steps 25 and 50. Their likeness is
+    # the cosine with ada's reference embedding, which is their first coordinate.
     rows = [clip("sft", "V_t", [0.6, 0.8]), clip("25", "candidate", [0.8, 0.6]), clip("50", "candidate", [0.0, 1.0])]
     run.append("scored/ada", rows, ScoredClip)
     chosen = choose_adapter(run, "ada", ["sft"], {25: ["25"], 50: ["50", "not made"]})

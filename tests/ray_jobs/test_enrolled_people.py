@@ -1,4 +1,10 @@
-"""The job trains the people in the enrolment queue, with or without a manifest."""
+"""The job trains the people in the enrolment queue, with or without a manifest.
+
+The HTTP endpoint queues the people who enrol through it, and submits a job without a manifest, which `start("", ...)`
+stands for. `start` runs the real driver with stubs for Ray and the models. `at` maps a stage, such as the trainings
+"sft" and "hpo", to a callback at its start. `serve_gpus` is the number of GPUs that Ray Serve holds, or None without
+it.
+"""
 
 from __future__ import annotations
 
@@ -114,6 +120,7 @@ def test_training_time_is_recorded_while_the_training_runs_and_only_once(run):
 
     enqueue(run, FIRST)
     start("", Path(run.location), at={"pairs": train_for_150_s})
+    # Only whole minutes are recorded until the training ends.
     assert seconds == [120, 150]
 
 

@@ -1,4 +1,8 @@
-"""A whole job on Ray, into which full_gpu/ injects out-of-memory errors. tests/simulated_gpu has the real errors."""
+"""A whole job on Ray, into which full_gpu/ injects out-of-memory errors. tests/simulated_gpu has the real errors.
+
+Decoding fails until the text encoder is offloaded, and the second training stage (HPO) fails until the activations are.
+A published adapter that differs from the first stage's (SFT) shows that HPO has run.
+"""
 
 import json
 import os

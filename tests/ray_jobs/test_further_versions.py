@@ -1,4 +1,12 @@
-"""Further HPO rounds, and further versions of an identity from new photos or continued training."""
+"""Tests further training rounds, and further adapter versions from new photos or continued training.
+
+A person gets 60 steps of fine-tuning (`sft`), and then rounds of 120 steps of preference optimisation (`hpo`, `hpo-2`
+and so on). A higher `training_revision` requests a further version, which is "held" instead of served if it is worse.
+
+`start` runs the real driver with stubs. `at` maps stages to callbacks, and `stop` interrupts the job with a LeaseError.
+`by_folder` sets the clips' face similarity by the training that made their adapter, or by `published` for a published
+version; all others get 0.3. `served` returns ada's served version.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""A production recipe on nodes with logical GPUs, where the job requests the same resources as on real ones."""
+"""A production recipe on nodes with logical GPUs, where the job requests the same resources as on real ones.
+
+`published_world` exports the package's small cartoon model in HunyuanVideo's layout, and `FACE_WORLD` adapts the recipe
+to that model. In its keys, `__` stands for a dot.
+"""
 
 from __future__ import annotations
 

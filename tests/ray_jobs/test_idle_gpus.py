@@ -1,4 +1,9 @@
-"""Token groups do not hold or request GPUs after a failure, and no GPU is lent twice."""
+"""Tests that `IdleGpus`, which lends free GPUs to running work, releases them after a failure and lends none twice.
+
+A token group is a set of GPUs that split one training, and it can be started (prepared) ahead of its stage. A pass
+generates and scores a list of clips. `_allowance` is the most GPUs that may be borrowed, and an outcome with 0 tries
+means that the training never started.
+"""
 
 import threading
 from unittest.mock import Mock

@@ -1,4 +1,8 @@
-"""A version keeps its held-out measurements, clips and verdict until it is deleted."""
+"""An adapter version keeps its evaluation's rows, clips and verdict until it is deleted.
+
+`evaluation/<id>/` holds only the latest training's rows, so each version gets a copy before they are removed. Here, a
+version has six rows: two clips each of the base model, the intermediate SFT adapter and the version itself.
+"""
 
 import shutil
 from dataclasses import replace
@@ -27,6 +31,7 @@ def keep_with_videos(run, clips):
 
 
 def train(run, similarity, **columns):
+    """Run the job with stubs that give every clip this face similarity, and return ada's new version."""
     out = Path(run.location)
     people = instant.manifest(out.parent, [instant.person("ada", **columns)])
     with patch.object(instant, "keep", keep_with_videos):
@@ -58,6 +63,7 @@ def verdict(run, version):
 
 
 def own_rows(run, version):
+    """Return the evaluation's rows of the version itself, without those of the base model and SFT."""
     return verified.of_version(verified.read_held_out(run, "ada", version), version)
 
 

@@ -1,4 +1,9 @@
-"""The job stops a person whose stills do not resemble them, and lets them continue once the check is off."""
+"""The job stops a person whose stills do not resemble them, and lets them continue once the check is off.
+
+Stills are sample images from fine-tuning (SFT), scored by their face similarity with the person's photos.
+`sft.min_likeness` is the minimum at the last step, and 0 turns the check off. `start` runs the real driver with stubs,
+so the tests store the stills themselves, in a callback at the start of SFT.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +26,7 @@ CHECKED = {"sft__steps": 60, "sft__min_likeness": 0.2, "sft__preview": True, "st
 
 
 def scored(step, *scores):
+    """Return the stills of one SFT step. A score of None means that the still shows no face."""
     return StillSet(step, [Still("a person", "still.jpg", score) for score in scores])
 
 
@@ -59,6 +65,8 @@ def test_a_person_continues_unless_the_last_stills_speak_against_it(tmp_path, la
 def test_sft_is_judged_by_its_gain_over_the_stills_at_step_0(tmp_path, monkeypatch) -> None:
     checked = settings(**CHECKED | {"sft__min_likeness": 0.1})
     monkeypatch.setitem(recognisers.BY_FOLDER, checked.rewards.identity, recognisers.BY_FOLDER["auraface"])
+    # These are the scores at steps 0, 30 and 60. The last must exceed the first by 0.1, or reach AuraFace's 0.4.
+    # Without a face at step 0, a stranger's 0.16 is the start. Stills that never show a face are not judged.
     stopped = {"stranger": (0.15, 0.16, 0.17), "broke-up": (None, 0.2, None), "no-baseline": (None, 0.15, 0.15)}
     passed = {"rising": (0.13, 0.2, 0.25), "lookalike": (0.38, 0.4, 0.42), "no-single-frames": (None, None, None)}
     courses = stopped | passed

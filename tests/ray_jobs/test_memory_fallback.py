@@ -1,4 +1,8 @@
-"""Which settings a job enables after it ran out of GPU memory. ../simulated_gpu/test_smaller_card.py runs models."""
+"""Which settings a job enables after it ran out of GPU memory. ../simulated_gpu/test_smaller_card.py runs models.
+
+`recover(recipe, stage)` enables the next setting that saves memory without changing results, and returns whether there
+was one. `apply` adds the enabled settings to a recipe. A new `MemoryFallback` on the same run stands for a resumed job.
+"""
 
 import pytest
 import torch

@@ -1,4 +1,8 @@
-"""How the job applies the node check, without Ray. `test_bad_nodes.py` runs it on separate hosts."""
+"""How the job applies the node check, without Ray. `test_bad_nodes.py` runs it on separate hosts.
+
+The check raises NodeError if a worker's node lacks the driver's magicid release, models or shared storage. `instant`
+runs the real driver with stubs, and `at` maps a stage to a callback at its start.
+"""
 
 import os
 import pickle

@@ -1,4 +1,12 @@
-"""When the manifest or consent changes during a run, each person is trained once, unchanged, and only with consent."""
+"""When the manifest or consent changes during a run, each person is trained once, unchanged, and only with consent.
+
+`start` runs or resumes the real driver with stubs for Ray and the models. `at` maps `<stage>` or `<id>/<stage>` to a
+callback that runs once at its start, and `stop` interrupts the job with a LeaseError. The stages include, in this
+order, check, photo clips, sft (fine-tuning), trained clips, pairs and hpo (preference optimisation).
+
+`manifest` overwrites the same file each time, and a `person` has the owner "a" and the photo x.png by default. A wave
+is a group of people who are trained together, and `fleet.window` limits the people in training.
+"""
 
 from __future__ import annotations
 

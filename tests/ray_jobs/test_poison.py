@@ -1,4 +1,8 @@
-"""In every stage, work that raises, hangs, crashes or exhausts memory fails alone after its attempts."""
+"""In every stage, work that raises, hangs, crashes or exhausts memory fails alone after its attempts.
+
+`poison/sitecustomize.py` injects into a real job the fault that a person's id names, as `<stage>-<way>`. In generation
+and scoring, it affects only one of the person's clips. `CAP` is the number of attempts.
+"""
 
 from __future__ import annotations
 
@@ -80,6 +84,7 @@ def test_a_poisoned_clip_is_given_up_with_its_reason(
     name = f"{stage}-{way}"
     clips = deduplicate_rows(run.read_parts(f"scored/{name}", ScoredClip)).values()
     (bad,) = [clip for clip in clips if failure(clip)]
+    # Each of the five photos becomes a clip, and the adapter generates four.
     assert len(clips) == 5 + 4
     assert REASONS[way].format(stage=stage) in str(bad.error if stage == "generation" else bad.motion_error)
     assert (bad.video_uri is None) == (stage == "generation")

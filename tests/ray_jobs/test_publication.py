@@ -1,4 +1,9 @@
-"""An adapter is published as early as possible, and its metrics follow."""
+"""An adapter is published as early as possible, and its metrics follow.
+
+Training is fine-tuning (SFT) followed by preference optimisation (HPO). A preview is the SFT adapter, published before
+HPO has finished. `start` runs the real driver with stubs. `at` maps stages to callbacks, and `stop` interrupts the job
+with a LeaseError.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +27,7 @@ def releases(out: Path, name: str = "ada") -> list[str]:
 def test_sft_waits_for_no_base_clips_and_publication_for_no_evaluation(tmp_path: Path) -> None:
     outcome = start(manifest(tmp_path, [person("ada")]), tmp_path / "run", settings(evaluation__every=1))
     order = [event for event, _ in groupby(outcome.events)]
+    # The clips come from the photos (V_id), the SFT adapter (V_t), the base model (V_s) and HPO's checkpoints.
     assert order == ["V_id", "sft", "V_t", "V_s", "hpo", "candidate", "publish", "evaluation"]
 
 

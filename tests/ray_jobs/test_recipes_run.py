@@ -1,6 +1,9 @@
 """Every production recipe goes from photo to published adapter, on tiny random-weight folders of the same classes.
 
 The stages are called as plain objects, one after the other; Ray carries the same objects in `tests/head/test_run.py`.
+
+`through` passes clips through one stage. Training is fine-tuning on a photo (SFT), followed by preference optimisation
+(HPO) on a pair of a winning and a losing clip. `wan22-480p` has two transformers (experts), which train in turn.
 """
 
 from __future__ import annotations
@@ -75,6 +78,7 @@ def test_a_production_recipe_runs_on_a_tiny_folder(name: str, tmp_path: Path) ->
         assert clip.error is None
         assert clip.motion_error is None
         assert clip.semantics_error is None
+    # These are the base model's two clips and the clip that repeats the photo.
     moving, _, still = made
     assert None not in (moving.motion_reward, moving.semantics_reward)
     assert still.motion_reward is not None
@@ -109,6 +113,7 @@ def test_a_production_recipe_runs_on_a_tiny_folder(name: str, tmp_path: Path) ->
         encoded = generate.generator.backbone.encode_video(np.repeat(frames[:1], len(frames), 0)[None])
         assert np.array_equal(again, encoded[0].float().numpy())
 
+    # The photo's clip wins against the base model's. The lists are their identity, motion and prompt rewards.
     pair = Pair(
         "pair",
         "ada",

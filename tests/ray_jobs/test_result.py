@@ -1,4 +1,9 @@
-"""The result of a job describes its own manifest, and the versions that are served."""
+"""A training job's result covers only the people in its manifest, and names their served adapter versions.
+
+The job also trains people whom the HTTP endpoint's customers (tenants) have queued, under reserved ids that start with
+`enrolled-`. A retrained version is "held" instead of served if its validation (`candidate`) clips are worse. `instant`
+runs the real driver with stubs, and `rejected_photos` fails every new photo check.
+"""
 
 from __future__ import annotations
 

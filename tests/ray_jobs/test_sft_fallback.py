@@ -1,4 +1,10 @@
-"""If HPO makes a person's adapter worse, the job publishes the SFT adapter and says so."""
+"""If HPO makes a person's adapter worse, the job publishes the SFT adapter and says so.
+
+Here, 60 steps of fine-tuning (SFT) precede 120 steps of preference optimisation (HPO). `instant` runs the real driver
+with stubs, and `stop` interrupts it with a LeaseError. `by_folder` sets the clips' face similarity by the origin of
+their adapter: SFT, an HPO round or a published version. A "preview" is published before HPO ends, and a "held" version
+is kept but not served.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The simulation counts the bytes of the published files, hashing, and each kind of clip's own steps."""
+"""Tests the durations that the benchmarks' simulation of a training job assumes for loading, hashing and clips.
+
+The "copy" is a 16-bit copy of the float32 weights. `simulate_arrivals(recipe, [0.0], 1).first` is the number of hours
+until one person's adapter is ready on one GPU.
+"""
 
 import pytest
 
@@ -40,6 +44,10 @@ def test_an_evaluation_clip_has_50_steps_instead_of_20():
 
 @pytest.mark.parametrize(("without", "seconds"), [({"sft.segmenter": ""}, 145.6), ({"sft.auto_caption": False}, 174)])
 def test_masks_and_captions_delay_the_adapter(monkeypatch, without, seconds):
+    """Each takes 40 s of overhead and 30 s to start a process, which then reads its model and handles ten photos.
+
+    Masks take 0.6 s for the model and 7.5 s per photo. Captions take 64 s and 4 s.
+    """
     monkeypatch.setattr("benchmarks.simulated_run.SPREAD", 0)
     shipped, quicker = (simulate_arrivals(WAN.with_overrides(keys), [0.0], 1).first for keys in ({}, without))
     assert 3600 * (shipped - quicker) == pytest.approx(seconds)

@@ -1,4 +1,9 @@
-"""How idle GPUs are lent: the rules, the driver with stand-ins for its token groups, and the simulated gain."""
+"""Tests how a job lends idle GPUs to the people in training: the rules, the driver with stubs, and the simulated gain.
+
+Each person who waits or trains has an equal share, and nothing is lent if that is under two GPUs. The training stages,
+SFT and HPO, use the GPUs as a token group, which splits a clip's tokens within one node. Clip generation uses them by
+making its blocks smaller than the usual four clips.
+"""
 
 from __future__ import annotations
 
@@ -113,6 +118,7 @@ def test_a_group_starts_before_its_stage_and_shrinks_for_people_who_arrive_meanw
 def test_spare_gpus_generate_the_base_models_clips_during_sft(
     groups, tmp_path, monkeypatch, gpus, has_group, fails, ahead
 ):
+    """Ten clips need three generators beside SFT, which takes four GPUs as a group and otherwise one."""
     if not has_group:  # as with masks
         monkeypatch.setattr(idle_gpus, "group_sizes", lambda *_: [])
     make = passes.generate_and_score

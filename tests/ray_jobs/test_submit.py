@@ -1,4 +1,8 @@
-"""Tests of submission against a fake cluster. tests/head/test_jobs.py uses a real Ray head."""
+"""Tests `magicid submit`, which starts a job through Ray's Jobs API and follows its log.
+
+`Cluster` is a fake job client whose jobs print `cluster.log` and end at once with `cluster.exit_code`.
+tests/head/test_jobs.py uses a real Ray head.
+"""
 
 from __future__ import annotations
 

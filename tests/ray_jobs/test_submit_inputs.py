@@ -1,4 +1,9 @@
-"""Submitting pilots, batches and local recipes to a fake cluster. tests/head/ submits to a real one."""
+"""Submitting pilots, batches and local recipes to a fake cluster. tests/head/ submits to a real one.
+
+A pilot compares variants of a recipe, and a batch generates a table of videos. `magicid submit` uploads their local
+input files into the run directory. The fake's jobs run nothing and end at once. `layout.undeclared` lists the files of
+a run that the deletion of a person would not know about.
+"""
 
 import shlex
 from pathlib import Path
@@ -53,6 +58,7 @@ def last_job(cluster):
 
 
 def option(cluster, name):
+    """Return an option's value in the command line of the last submitted job."""
     words = shlex.split(last_job(cluster).entrypoint)
     return words[words.index(name) + 1]
 

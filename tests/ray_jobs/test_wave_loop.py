@@ -1,4 +1,10 @@
-"""People start as soon as there is room, and an evaluation holds up nobody. The driver runs with instant stages."""
+"""Tests the driver's scheduling: people start as soon as there is room, and evaluations make way for new people.
+
+A wave is a group of people who are trained together, and `fleet.window` limits the people in training. `start` runs the
+real driver with stubs; with "" as its manifest, it trains only the people whom `enrol` has queued. `at` maps `<stage>`
+or `<id>/<stage>` to a callback that runs at the stage's start and can block it. "sft" and "hpo" are the training
+stages.
+"""
 
 from __future__ import annotations
 
@@ -50,10 +56,12 @@ def wait_until(condition) -> None:
 
 
 def wait_for_pause(run: Run) -> None:
+    """Wait until the driver has written its request to pause the evaluation."""
     wait_until(lambda: any("paused" in file for file in storage.list_files(run.path("attempts"))))
 
 
 def has_metrics(run: Run, name: str) -> list[bool]:
+    """Return whether each of the person's adapter versions was evaluated, oldest first."""
     return [bool(content["metrics"]) for _, content in adapters.list_manifests(run.location, name)]
 
 

@@ -1,4 +1,10 @@
-"""Wave scheduling: fair shares over a whole run, quotas, priorities, deadlines and wave sizes."""
+"""Wave scheduling: fair shares over a whole run, quotas, priorities, deadlines and wave sizes.
+
+A wave is a group of people (identities) who are trained together. Its size is the number that the GPUs can train at
+once, but at least 4, and 16 without GPUs. `fleet.window` limits the people in training, and a slot is the group of
+workers that trains one person. `room(recipe, gpus, waves)` returns how many people may start, given the sizes of the
+running waves. A tenant is a person's `owner`.
+"""
 
 from __future__ import annotations
 
@@ -223,6 +229,10 @@ def test_an_evaluation_leaves_enough_gpus_to_train_one_person() -> None:
     ("gpus", "load", "busy", "with_lending"), [(64, 0.55, 0.55, (0.93, 1.01)), (8, 0.27, 0.31, (0.85, 1.02))]
 )
 def test_people_who_enrol_at_random_wait_little_longer_than_one_person_alone(gpus, load, busy, with_lending) -> None:
+    """`load` is the planned share of the GPUs' time, and `busy` the simulated one.
+
+    `with_lending` has the factors by which lending idle GPUs changes the median wait and its 95th percentile.
+    """
     simulated = waits("wan-480p", gpus, load, spread=False)
     assert simulated.busy == pytest.approx(busy, abs=0.02)
     assert simulated.ratio <= 1.3

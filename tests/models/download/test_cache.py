@@ -1,4 +1,8 @@
-"""Tests that a node caches each remote model once, shares it between processes and never exposes a partial copy."""
+"""Tests that a node caches each remote model once, shares it between processes and never exposes a partial copy.
+
+`resolve` returns a model's local folder and downloads it if necessary, while `require` only checks that it exists.
+`motion_folder` writes a small RAFT model of two files.
+"""
 
 from __future__ import annotations
 

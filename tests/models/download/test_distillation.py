@@ -1,4 +1,8 @@
-"""`magicid models fetch` downloads fast mode's LoRA, and nothing else from its large repository."""
+"""`magicid models fetch` downloads fast mode's LoRA, and nothing else from its large repository.
+
+Fast mode samples in a few steps with this distillation LoRA. The fixture `hub` is a local, initially empty Hugging Face
+Hub that serves the files in `hub.root`.
+"""
 
 from __future__ import annotations
 

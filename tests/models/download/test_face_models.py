@@ -1,4 +1,9 @@
-"""Tests for downloading and converting the permissively licensed face models."""
+"""Tests for downloading and converting the permissively licensed face models.
+
+The fixture `hub` is a local Hugging Face Hub. `publish_faces` fills it with the YuNet detector, the SFace recogniser
+and, in place of AuraFace, a tiny recogniser with 12 outputs. The photos a1 and a2 show one person, b1 and b2 another,
+and c and d two more.
+"""
 
 from __future__ import annotations
 

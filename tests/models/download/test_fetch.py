@@ -1,4 +1,8 @@
-"""An end-to-end test that downloads a recipe's models from a local Hub and checks that the recipe is ready."""
+"""An end-to-end test that downloads a recipe's models from a local Hub and checks that the recipe is ready.
+
+`publish` fills the Hub with tiny versions of the models in their published layouts, and returns the name of RAFT's
+weight file. The tiny face recognisers have 12 outputs. `magicid` runs the command line in a subprocess.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Tests for `models fetch` and `check` with denied Hub requests, wrong model types and interrupted downloads."""
+"""Tests for `models fetch` and `check` with denied Hub requests, wrong model types and interrupted downloads.
+
+The fixture `hub` is a local Hugging Face Hub that serves the files in `hub.root`. `place(target)` is the temporary
+folder of an unfinished download.
+"""
 
 from __future__ import annotations
 
@@ -160,6 +164,7 @@ def test_a_killed_fetch_leaves_one_partial_file_and_keeps_complete_files(server:
     target = tmp_path / "models" / "flow"
     for name in ("later", "latest"):
         shutil.copy(published / "model.safetensors", published / f"{name}.safetensors")
+    # The next larger response stalls after this many bytes, and the server then resets the value to 0.
     server.truncate_at = 100_000
     server.stall_until = threading.Event()
     code = (

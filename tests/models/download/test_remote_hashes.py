@@ -1,4 +1,8 @@
-"""A remote model has the hash of its downloaded copy, and neither hashing it nor counting tokens copies its weights."""
+"""A remote model has the hash of its downloaded copy, and neither hashing it nor counting tokens copies its weights.
+
+The model is `world:video`, the small video model that ships with the package. `base_sha256` hashes a recipe's
+transformer and VAE. `upload` records each file's hash in the file `HASHES` beside the model.
+"""
 
 from __future__ import annotations
 

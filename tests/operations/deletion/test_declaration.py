@@ -1,4 +1,9 @@
-"""Deletion removes what the declaration assigns to a person, and nothing that merely contains their id."""
+"""Deleting a person from a run removes their files and table rows, and nothing that merely contains their id.
+
+`magicid.runs.layout` declares which path component or column names the person in each kind of file, and `sweep.delete`
+follows only that declaration. The proof (`scan`) is a read-only search of the remaining files for the id. An id such as
+`ada+bruno` marks a clip of two people.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""An enrolled person's files are found without listing the other people of the run."""
+"""Deletion finds the files of a person who enrolled over HTTP without listing the other people of the run.
+
+Such people have ids that start with `enrolled-`. "Earlier versions" are releases of magicid that stored their tables,
+and the `.partial` files of unfinished writes, among those of other people. `row(n)` builds the metrics of a clip with
+the id `hpo-ann-<n>`.
+"""
 
 import dataclasses
 import json

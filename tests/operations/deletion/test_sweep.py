@@ -1,4 +1,9 @@
-"""Tests of deletion: nothing names the person afterwards, other people are unchanged, and the id stays denied."""
+"""Tests of deletion: nothing names the person afterwards, other people are unchanged, and the id stays denied.
+
+`sweep.delete` removes a person from a run directory, and leaves a tombstone in `erased/` that denies the id. The proof
+(`scan`) searches all remaining files for the id and for `marks`, the hashes of the person's clips, pairs and adapters.
+A clip's id is a hash of its inputs, so deletion can also compute the ids of clips that no table records.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""A pilot compares the default's adapters in both modes. Ray and the training are instant stand-ins."""
+"""Tests a pilot's comparison of standard sampling with fast mode, which takes a few steps with a distillation LoRA.
+
+A pilot is a job that compares variants of a recipe on a few people. It compares the two modes only for the unchanged
+recipe, `default`. Ray and the models are replaced by stubs.
+"""
 
 import json
 
@@ -20,6 +24,10 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 def run_pilot(tmp_path, monkeypatch):
+    """Return a function that runs or resumes a pilot of two people, and returns its work and `comparison.json`.
+
+    `quality` is the mode of the run's own evaluation, and `likeness` is the face similarity of every new clip.
+    """
     monkeypatch.setattr(training, "write_report", lambda _: "")
     people = manifest(tmp_path, [person("ada"), person("bob")])
     with_lora = with_fast(settings(evaluation__clips=2), tmp_path / "lora")

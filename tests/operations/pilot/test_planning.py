@@ -1,4 +1,9 @@
-"""A pilot checks its variants, estimates their cost and writes their recipes, all without Ray."""
+"""A pilot checks its variants, estimates their cost and writes their recipes, all without Ray.
+
+A pilot is a job that compares variants of a recipe on a few people. A variant is written as `name:key=value,...`, and
+`default` is the unchanged recipe. Training is fine-tuning (SFT) followed by preference optimisation (HPO), so variants
+that differ only in HPO share their SFT.
+"""
 
 import sys
 

@@ -1,4 +1,8 @@
-"""A pilot recommends a variant only if it is shown to lose nothing that matters."""
+"""A pilot recommends a variant only if it is shown to lose nothing that matters.
+
+A pilot is a job that compares variants of a recipe on a few people. It recommends a better variant, or else the
+cheapest that is no worse, or else the unchanged recipe, `default`.
+"""
 
 from dataclasses import replace
 
@@ -16,6 +20,11 @@ from tests.evaluation.published_runs import clips_of
 
 
 def side(name, hours=1.0, likeness=(0.6,) * 5, motion=1.0, **columns):
+    """Build one variant's results, with two clips per person. `hours` is its cost per person.
+
+    `likeness` has each person's face similarity, and `motion` scales the clips' motion. `columns` replace other
+    metrics, such as the jitter (`warp_error`), which is otherwise 3.
+    """
     rows = [
         replace(row, dynamic_magnitude=motion * row.dynamic_magnitude, **columns)
         for person, value in enumerate(likeness)
@@ -26,6 +35,7 @@ def side(name, hours=1.0, likeness=(0.6,) * 5, motion=1.0, **columns):
 
 
 def compare(*others):
+    """Compare the variants with a default that has the default scores of `side` and costs two hours."""
     return compared.compare([side("default", 2.0), *others])
 
 

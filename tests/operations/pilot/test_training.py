@@ -1,4 +1,10 @@
-"""The pilot's driver, with instant stand-ins for Ray and the models."""
+"""Tests the training in a pilot, a job that compares variants of a recipe on a few people.
+
+Each variant publishes an adapter version that is not served by default. Its results are one "side" of the comparison.
+`start` runs the real driver with stubs for Ray and the models. By default, a person gets 60 steps of fine-tuning (SFT)
+and 120 of preference optimisation (HPO), and every clip has a face similarity (`likeness`) of 0.9. `at` maps stages to
+callbacks, and `stop` interrupts the job with a LeaseError.
+"""
 
 import json
 import shutil
@@ -45,6 +51,7 @@ def finished(tmp_path_factory):
 
 @pytest.fixture
 def out(finished, tmp_path):
+    """Return a run in which ada and bob each have one finished version, trained from x.png."""
     return shutil.copytree(finished, tmp_path, dirs_exist_ok=True) / "run"
 
 

@@ -1,4 +1,9 @@
-"""Which memory-saving settings a recipe gets on a GPU, and what a GPU that is too small or too old is told."""
+"""Tests which memory-saving settings a recipe gets on a GPU, and the errors for a GPU that is too small or too old.
+
+Lossless settings offload the text encoder or the activations, or stream a share of the weights from host memory. Lossy
+settings, VAE tiling and float8 weights, change the results and thus the recipe's content hash. With a `Replica`, the
+estimate is for a serving process instead of a training job.
+"""
 
 import re
 
@@ -19,6 +24,7 @@ TEXT, ACTIVATIONS = fitting.LOSSLESS
 TILES, FLOAT8 = fitting.LOSSY
 TRAINING, GENERATION = STREAMING = ("memory.stream_for_training", "memory.stream_for_generation")
 NO_STREAMING = dict.fromkeys(STREAMING, 0)
+# `fake_gpus` makes nvidia-smi print such lines: the name, the MiB and the compute capability.
 L4 = "NVIDIA L4, 23034, 8.9"
 
 

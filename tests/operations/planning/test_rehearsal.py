@@ -1,4 +1,8 @@
-"""Rehearsals with random weights: the face world at full size, and published models reduced for a CPU."""
+"""Tests `magicid rehearse`, which measures a machine's speed and memory with random weights before any download.
+
+Each part, such as a transformer pass or a step of the training stages SFT and HPO, gives one `Row`. The small models of
+the recipes `face-world` and `demo` run at full size, while published models are reduced for a CPU.
+"""
 
 from __future__ import annotations
 

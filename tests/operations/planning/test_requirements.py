@@ -1,4 +1,7 @@
-"""A machine that cannot finish a run is rejected, and a guess is only a warning."""
+"""Tests the check of a machine's driver, GPU memory, host memory and CPUs before a run.
+
+`require_machine` raises an error if the machine cannot finish the run, and returns warnings for uncertain shortages.
+"""
 
 import pytest
 from typer.testing import CliRunner
@@ -15,6 +18,8 @@ from tests.fake_gpus import fake_gpus  # noqa: F401
 
 @pytest.fixture
 def desktop(fake_gpus, monkeypatch):  # noqa: F811
+    """Return a function that simulates a machine with one RTX 4090, of which other programs use `used_mib`."""
+
     def install(used_mib=900, driver="580.95.05", cpus=4, gib=64):
         fake_gpus(f"NVIDIA GeForce RTX 4090, 24564, 8.9, {used_mib}, {driver}")
         monkeypatch.setattr("torch.cuda.is_available", lambda: driver >= "580")

@@ -1,4 +1,9 @@
-"""When weights are streamed, and what the host's memory has to hold then."""
+"""Tests when the memory plan streams weights, and how much host memory it then requires.
+
+Streamed weights stay in host memory and are copied to the GPU for every transformer pass. This is slow, but unlike
+float8 it keeps the results. The `memory.stream_for_*` settings are the streamed shares of the weights. With a
+`Replica`, the plan is for a serving process instead of a training job.
+"""
 
 import pytest
 from typer.testing import CliRunner

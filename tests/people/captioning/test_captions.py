@@ -1,4 +1,8 @@
-"""Tests for captioning photos with the face world's vision-language model, loaded as in production."""
+"""Tests for captioning photos with the package's small vision-language model for cartoon faces.
+
+The model is loaded as in production. In a caption, the placeholder `{class_word}` stands for the person's noun, such as
+"woman". `with_token` inserts it into the model's answer.
+"""
 
 from __future__ import annotations
 

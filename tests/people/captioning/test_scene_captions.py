@@ -1,4 +1,8 @@
-"""Captions that are built from a model's answers, which these tests script."""
+"""Tests photo captions that are built from a vision-language model's completions of fixed sentence openings.
+
+The tests script the completions. A caption should describe the scene, but not the person's name or appearance, and
+`{class_word}` stands for the person. `language` writes the captions of the package's cartoon data, the face world.
+"""
 
 import pytest
 

@@ -1,4 +1,8 @@
-"""The check of users' captions and prompts."""
+"""Tests `check_text`, which corrects unambiguous mistakes in a user's caption or prompt and reports the others.
+
+Its second argument is the noun for a caption's person, such as "woman", for which `{class_word}` is the placeholder.
+None means that the text is a prompt, which must fit every person.
+"""
 
 import pytest
 

@@ -1,4 +1,8 @@
-"""A caption file beside a photo that the manifest lists by name is reported, and changes no row."""
+"""A caption file beside a photo that the manifest lists by name is reported, and changes no row.
+
+The manifest lists three photos of ada, `people/ada/01.png` to `03.png`, without captions. `check` runs a job's photo
+check, and `sending.send` uploads the manifest and its photos into a run.
+"""
 
 import json
 from dataclasses import replace

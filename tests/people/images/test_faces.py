@@ -1,4 +1,7 @@
-"""Tests for face checks: several people in one folder, rotated photos, and faces that are too small at clip size."""
+"""Tests for face checks: several people in one folder, rotated photos, and faces that are too small at clip size.
+
+The fixture `faces` is a real face detector and recogniser. The photos a1 and a2 show one person, and d another.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The preparation and the check of a first frame."""
+"""Tests `first_frame`, which crops a photo to start a video and checks that it shows only the expected person.
+
+`with_label` adds the visible mark of AI-generated content. The photos a1 and a2 show one person, and b1 another.
+"""
 
 from __future__ import annotations
 
@@ -34,6 +37,7 @@ def test_a_stranger_and_a_bystander_that_enrolment_ignores_are_rejected(tmp_path
     with pytest.raises(PhotoError, match="does not pass face verification"):
         first_frame(photo("b1"), *check)
     frame[-200:, :200] = inflate_photo(photo("b1"), 1, 200, 200)[0]
+    # The check of training photos accepts a small face in the background.
     find_main_face(frame, "the photo", real.identities, faces)
     with pytest.raises(PhotoError, match="shows 2 faces"):
         first_frame(frame, *check)

@@ -1,4 +1,9 @@
-"""The person is chosen among all photos, at a bounded cost, and only real copies count as duplicates."""
+"""Tests the choice of up to 20 training photos of the most frequent person in a collection, without duplicates.
+
+`pictures` builds one photo per angle, in which the fake `PictureReader` finds a face with the embedding (cos, sin).
+`check` saves the photos as `in/<index>.png`, and returns an identity whose `references` are the chosen embeddings. Of a
+large collection, between 200 and 1000 random photos are checked.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""No check of photos or stills treats a well-lit face worse because its skin is dark. The tones are simulated."""
+"""No check of photos or stills treats a well-lit face worse because its skin is dark. The tones are simulated.
+
+`recolour` gives a real portrait a plain background and one of the ten `TONES`, which run from light to dark.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests for table files: each is read as it looks in a spreadsheet, or rejected with a reason."""
+"""Tests that a manifest, the table of people and photos, is read as it looks in a spreadsheet or is rejected."""
 
 from __future__ import annotations
 
@@ -60,6 +60,7 @@ def with_notes(sheet: Worksheet) -> None:
     sheet.parent.create_sheet("Notes", 0)
 
 
+# case: (file name, content). Each must give `PEOPLE` without a warning.
 SPELLINGS: dict[str, tuple[str, bytes | str]] = {
     "clean": ("people.csv", CLEAN),
     "utf-8 with a mark": ("people.csv", codecs.BOM_UTF8 + CLEAN.encode()),
@@ -146,6 +147,7 @@ OUT = {"ada": {"photos": [], "consent": struck("form-1")}, "bob": BOB}
 Expected = Mapping[str, Mapping[str, Any] | str] | str
 """Each id's expected fields or rejection message, or else the error that the whole manifest raises."""
 
+# case: (file name, content, expected result, part of the only log message or "")
 WORKBOOKS: dict[str, tuple[str, bytes, Expected, str]] = {
     "merged cells": ("p.xlsx", xlsx(MERGED, merged("A2:A4", "B2:B4")), MERGED_PEOPLE, ""),
     "merged cells elsewhere": ("p.xlsx", xlsx(MERGED, merged("C6:C8", "D6:D8"), "C5"), MERGED_PEOPLE, ""),
@@ -264,6 +266,7 @@ def csv_of(columns: str, *rows: str) -> tuple[str, str]:
 
 
 ONE = {"ada": {"photos": ["1.png"]}}
+# case: ((file name, content), expected result, part of the only log message or "")
 TEXTS: dict[str, tuple[tuple[str, bytes | str], Expected, str]] = {
     **{
         f"an empty cell as {nothing}": (

@@ -1,4 +1,9 @@
-"""A manifest's `photos` can name zip archives, as the usual programs create them."""
+"""A manifest's `photos` can name zip archives, as the usual programs create them.
+
+`write_manifest` stores an archive as `ada.zip`, beside a `people.csv` that lists it for ada and a plain photo for bo.
+`read_ada` does the same and returns ada's parsed row. `originals.is_same` returns whether a row still matches the
+person whose photos were checked; `unchanged=False` makes it compare the photos' contents.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""A withdrawal holds until an explicit, later grant, and all processes agree on it."""
+"""A withdrawal holds until an explicit, later grant, and all processes agree on it.
+
+A run stores each person's consent as numbered events. A manifest row can give the first grant or withdraw consent, but
+only `consent.grant` reverses a withdrawal, because the manifest may be stale. A reference, such as "form-17", names the
+evidence of consent, and a published adapter quotes it. A deleted person has a tombstone in `erased/`.
+"""
 
 from __future__ import annotations
 
@@ -33,6 +38,7 @@ def run(tmp_path: Path) -> str:
 
 
 def note(run: str, reference: str | None, status: str | None = None, name: str = "ada") -> None:
+    """Record the consent of a manifest row with these `consent` and `consent_status` cells."""
     permission.note(run, [ManifestRow(name, ["1.png"], consent=reference, consent_status=status)], LIMITS)
 
 

@@ -1,4 +1,8 @@
-"""Tests for permission checks, which combine manifests, the consent record and deletions."""
+"""Tests for permission checks, which combine manifests, the consent record and deletions.
+
+`permission.note` records the consent cells of manifest rows in a run. A `Watch` caches the denials, and the number
+passed to its `now` and `of` is the greatest acceptable age in seconds.
+"""
 
 from __future__ import annotations
 

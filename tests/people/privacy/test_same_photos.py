@@ -1,4 +1,8 @@
-"""Tests for reporting people who share photos, both before a run and when one of them is deleted."""
+"""Tests for reporting people who share photos, both before a run and when one of them is deleted.
+
+An identity's `originals` are the hashes of its photos, with "" for a file that was not read. `fill` writes a finished
+run, and the example person ada has five photos.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Masks on their way from a user's files into a run, with drawn faces and a fake segmenter."""
+"""Masks on their way from a user's files into a run, with drawn faces and a fake segmenter.
+
+A mask weights a photo's pixels from 0 to 255, so that fine-tuning (SFT) does not learn the background. `check` runs the
+photo check into the folder `run`. The recipe `MASKED` has no segmenter, and `SEGMENTED` names a missing one.
+"""
 
 from __future__ import annotations
 
@@ -30,6 +34,7 @@ EXIF_ORIENTATION, TURN_RIGHT = 274, 6
 
 @pytest.fixture
 def ada(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ManifestRow:
+    """Return a row of three 96x96 photos. Only the first has a user's mask, the white rectangle `OWN`."""
     monkeypatch.chdir(tmp_path)
     return write_photos(tmp_path)
 

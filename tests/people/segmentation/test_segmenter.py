@@ -1,4 +1,7 @@
-"""The real segmenter finds the person in real photographs, and leaves out the background and a bystander."""
+"""The real segmenter finds the person in real photographs, and leaves out the background and a bystander.
+
+A mask holds training weights: 255 for the head, 128 for the body and 0 elsewhere. The photos a1 and a2 show one person.
+"""
 
 from __future__ import annotations
 

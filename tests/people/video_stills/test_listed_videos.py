@@ -1,4 +1,8 @@
-"""Videos in a manifest: which ones are used, their stills, and what a started run and a submission make of them."""
+"""Tests videos that a manifest lists as photos, of which selected frames (stills) become training photos.
+
+`selfie(n)` renders six frames of cartoon person n. `is_as_begun` returns whether a manifest row is unchanged since the
+person's training started. An "earlier version" is an earlier release of magicid.
+"""
 
 from __future__ import annotations
 
@@ -54,10 +58,12 @@ def check(row, run, settings=RECIPE):
 
 
 def send(manifest, run, settings=RECIPE):
+    """Upload the manifest into the run as `magicid submit` does, and return the uploaded row."""
     return only_row(sending.send(manifest, run.location, RECIPE.identities, settings).location)
 
 
 def start(row, person, run):
+    """Record that a job has checked ada's photos, and return the run's ledger of states."""
     run.open(RECIPE, "base")
     run.write(identity_uri("ada"), [person], Identity)
     ledger = Ledger(run, 1, every_s=0)

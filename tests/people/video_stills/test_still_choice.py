@@ -1,4 +1,7 @@
-"""Which frames of one person become stills."""
+"""Tests which frames of a person's video become training photos (stills).
+
+`render_selfie` draws a cartoon person who turns their head to one side and then to the other, by at most `turn`.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +19,7 @@ RECIPE = recipe.load("face-world")
 
 
 def chosen(frames, count):
+    """Return the indices of the chosen frames, which are one second apart."""
     photos, _ = choose_frames(dict(enumerate(frames)), count, RECIPE, load_face_reader(RECIPE))
     return [photo.seconds for photo in photos]
 

@@ -1,4 +1,8 @@
-"""A GPU process stores and scores one clip while it denoises the next, with the face world's real models."""
+"""A GPU process stores and scores one clip while it denoises the next.
+
+A `StageGroup` is the Ray Data actor that generates and scores clips, and `Overlap` runs two of its clips in threads.
+The tests call both directly, with stubs or with the small CPU models of the recipe `face-world`.
+"""
 
 from __future__ import annotations
 

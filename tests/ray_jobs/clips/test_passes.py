@@ -1,4 +1,8 @@
-"""The parts of a pass that need no cluster: forming blocks, reusing stored rows, and restarting after errors."""
+"""The parts of a pass that need no cluster: forming blocks, reusing stored rows, and restarting after errors.
+
+A pass generates and scores a list of clips with Ray Data, in blocks of up to four. A clip's kind is `V_s` if it comes
+from the base model, `V_t` if it comes from a person's fine-tuned adapter, and `V_id` if it repeats a photo.
+"""
 
 from __future__ import annotations
 

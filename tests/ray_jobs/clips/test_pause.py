@@ -1,4 +1,9 @@
-"""A pass skips the clips of a paused evaluation and of stopped people. The pools run in this process."""
+"""Clip generation skips the clips of a paused evaluation and of people who were cancelled or deleted.
+
+A pass is one call of `generate_and_score`, which by default starts one generator per four clips. It has a second phase
+if the scorers do not fit on the generator's GPU. Here, its pools run in this process with `probes`, stages without
+models that add their names to each clip's `seconds`.
+"""
 
 from __future__ import annotations
 

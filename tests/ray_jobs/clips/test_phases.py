@@ -1,4 +1,8 @@
-"""Failures between and within phases, with the face world's real models. The pools run in this process."""
+"""A scorer's failure does not lose the clips that are already generated.
+
+Stages that do not fit on one GPU together run in consecutive phases. `SETTINGS` asks for two clips and gives the
+generator a whole GPU, so scoring is a second phase. The pools run in this process, with small CPU models.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A pass whose prompts are already encoded loads no text encoder, and generates the same clips."""
+"""A generator needs no text encoder if the run has stored its prompts' embeddings, and it generates the same clips."""
 
 from dataclasses import replace
 

@@ -1,4 +1,8 @@
-"""The rows and messages of the real driver, whose work is replaced by stubs."""
+"""Tests the progress lines (rows) and messages that a training job prints.
+
+`instant` runs the real driver with stubs for Ray and the models, and `Screen` captures the display on a simulated
+clock. "sft" and "hpo" are the two training stages. A variant is a changed recipe that is trained only for comparison.
+"""
 
 import re
 from dataclasses import replace
@@ -42,6 +46,7 @@ def test_rejected_people_are_counted_apart(tmp_path):
 def test_a_trainings_row_names_its_round_its_wait_and_its_failure():
     screen = Screen()
     rows = JobRows(screen.display, SimpleNamespace(records={}), lambda: screen.now)
+    # Each training is (person, round, steps).
     with rows.trainings("hpo", [("ada", 2, 10), ("bo", 2, 10)], gpus=1) as shown:
         shown.advance("ada", 1, {"loss": 0.5})
         shown.wait("waiting for a GPU")

@@ -1,4 +1,4 @@
-"""What a job prints at its end."""
+"""Tests the summary that a training job prints at its end. `summarise` returns the number of adapters."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The time left, compared with the true end of simulated stages."""
+"""Tests a progress bar's estimate of the time left against the true end of simulated work.
+
+`screen.now` is the simulated clock in seconds, and a `row` is one bar. `row.time_item(worker, 0)` reports that this
+worker has just finished an item, while `row.update(n)` reports only the total count.
+"""
 
 import heapq
 import random

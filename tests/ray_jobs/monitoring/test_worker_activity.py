@@ -1,4 +1,9 @@
-"""What a stage says that it waits for. Ray is replaced by direct calls."""
+"""Tests the reason that the progress display gives for a waiting stage. Ray is replaced by direct calls.
+
+`reporting(load)` wraps an actor's model loading, so calling the result simulates an actor's start. An empty reason
+means that the stage is working. `stage.items` has the age in seconds of each finished item when the driver learns of
+it.
+"""
 
 from types import SimpleNamespace
 from unittest.mock import Mock

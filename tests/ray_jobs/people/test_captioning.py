@@ -1,4 +1,9 @@
-"""Tests of the job's captions, with the real actors called as plain objects in place of Ray Data."""
+"""Tests of the job's captions, with the real actors called as plain objects in place of Ray Data.
+
+`check_photos` validates each person's photos, generates missing captions if `sft.auto_caption` is set, and yields (id,
+error or None). In the example manifest, ada has five captioned photos and bruno six. The captioner is the model that
+also scores prompts, `rewards.semantics`.
+"""
 
 from __future__ import annotations
 

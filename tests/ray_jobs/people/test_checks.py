@@ -1,4 +1,7 @@
-"""The photo checker, tested as a plain object without Ray."""
+"""Tests the actor that validates a person's photos and stores their face embeddings (`references`), without Ray.
+
+`PEOPLE` holds four example people, of whom ada has five photos and bruno six.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""A user's mask files count as a change of their person only if that person is trained with masks."""
+"""A user's mask files count as a change of their person only if that person is trained with masks.
+
+A mask marks the person in a photo for fine-tuning (SFT). `write_photos` gives ada three photos and a mask for the
+first. `is_as_begun` returns whether her manifest row and its files are unchanged since her training started. The recipe
+`SEGMENTED` names a missing segmentation model.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +26,7 @@ from tests.people.segmentation.masked_photos import MASKED, SEGMENTED, write_pho
 
 
 def start(folder: Path, row: ManifestRow, *, masked: bool = True) -> tuple[Run, Ledger]:
+    """Check ada's photos and record that in the run's ledger, as a job does before it trains her."""
     run = Run(str(folder / "run"))
     settings = MASKED.with_overrides({"sft.masked": masked})
     run.open(settings, "base")

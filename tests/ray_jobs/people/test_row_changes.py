@@ -1,4 +1,8 @@
-"""Which differences between a manifest row and its stored identity count as a change."""
+"""Tests which differences between a manifest row and the person that a run has stored count as a change.
+
+A resumed job must not train on changed inputs: `is_as_begun` then returns False, and `before_check` raises an error. An
+identity's `originals` are the hashes of its photos, with "" for a file that was not read.
+"""
 
 from __future__ import annotations
 
@@ -82,6 +86,7 @@ def test_a_person_resumes_although_an_earlier_version_overlooked_a_file(tmp_path
         before_check(settings, run, ledger, row)
 
     table = run.path(identity_uri("ada"))
+    # Without this column, the table looks as if an earlier version of magicid had written it.
     pq.write_table(pq.read_table(table).drop_columns("row_may_be_partial"), table)
     assert not before_check(settings, run, ledger, row).stamp_to_check
     assert "magicid retrain RUN ada" in caplog.text

@@ -1,4 +1,12 @@
-"""Passes on Ray's logical GPUs, on a cluster that starts without any and then grows to two."""
+"""Tests the actor pools that generate and score clips, on a real Ray cluster with logical GPUs.
+
+A pass is one call of `generate_and_score`. The shared cluster starts without workers, and `grow_to(n)` adds nodes of
+one GPU until it has n. `in_driver` runs a test's body in a Ray driver on that cluster.
+
+The stages are `probes` without models, which add their names to each clip's `seconds`. `probes.loads` lists their
+starts, where `resident` is the sum of the shares in use on that GPU. The file `<Stage>-waits` blocks a stage, and
+`<Stage>-fails` makes it run out of memory.
+"""
 
 from __future__ import annotations
 
@@ -194,6 +202,7 @@ def test_a_pass_on_two_gpus_finishes_on_one_when_the_other_is_lost(cluster, tmp_
 
 @in_driver
 def test_a_token_group_takes_only_one_nodes_free_gpus_and_hands_back_a_failure(cluster, tmp_path, monkeypatch):
+    """A token group splits one training over several GPUs. The stub trainer fails for the id "crash"."""
     cluster.grow_to(1)
     host = cluster.add_worker("--num-cpus=4 --num-gpus=4")
     monkeypatch.setattr(token_groups, "remote_fit", probes.trainer.remote)

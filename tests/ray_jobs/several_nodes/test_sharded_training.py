@@ -1,4 +1,8 @@
-"""Ray Train on logical GPUs, with a model sharded across two hosts."""
+"""Ray Train on logical GPUs, with a model sharded across two hosts.
+
+The cluster injects faults by a person's id: for "training-alone", rank 1 has one storage outage and creates the file
+`lost`. The person "none" fails for lack of examples. Stills are sample images that are generated during training.
+"""
 
 from __future__ import annotations
 

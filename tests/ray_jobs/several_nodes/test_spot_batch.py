@@ -1,4 +1,9 @@
-"""A batch with a sleeping generator loses a node, has a row that kills its process, and runs out of working GPUs."""
+"""The job that generates a table of videos loses a node, meets a row that kills its process, or has no working GPU.
+
+`run_batch(maker, n)` runs the real job for n rows, on a Ray cluster with one logical GPU per worker. `SleepingMaker`
+replaces the model. It records each model "load", each video's "start" and each finished "clip", and finishes no video
+while the file `hold` exists.
+"""
 
 from concurrent.futures import ThreadPoolExecutor
 

@@ -1,4 +1,8 @@
-"""A workbook's videos reach MinIO, while one worker is killed and one person withdraws their consent."""
+"""A workbook's videos reach MinIO, while one worker is killed and one person withdraws their consent.
+
+`held_videos` runs the real batch job on two workers. It holds back each video whose prompt says "forest" until the file
+`release` exists, and writes its host's name to `held-<person>`. Each model load adds a line to `loads`.
+"""
 
 import io
 import json

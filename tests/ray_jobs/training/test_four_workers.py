@@ -16,5 +16,6 @@ def test_four_workers_with_uneven_tokens_train_like_one(tmp_path):
     alone = Run(str(tmp_path / "alone"))
     split = Run(str(tmp_path / "split"))
     _, trainings = train_alone(recipe, alone, split)
+    # Each rank returns the token counts that it saw: its part of a clip's 27, and the 9 of an unsplit single frame.
     assert on_ranks(train_together, tmp_path, [(recipe, split, trainings)], ranks=4) == [{7, 9}] * 3 + [{6, 9}]
     assert_same_training("wan-480p", alone, split)

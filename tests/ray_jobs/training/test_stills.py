@@ -1,4 +1,9 @@
-"""A training worker's stills: they equal ordinary samples, and neither change nor endanger the training."""
+"""A training worker's stills: they equal ordinary samples, and neither change nor endanger the training.
+
+Stills are images that the current adapter generates during fine-tuning (SFT), to show whether it learns the face. Their
+score is the cosine with ada's reference embedding (1, 0), which is 0.60 for `PERSON`. `wan22-480p` trains its two
+transformers (experts) in turn.
+"""
 
 from __future__ import annotations
 
@@ -64,6 +69,7 @@ class Bench:
 
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory):
+    """Return a bench whose `without_stills` holds the adapter's bytes after a training that made no stills."""
     bench = Bench(tmp_path_factory.mktemp("stills"))
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Stills, "due_steps", lambda *_: [])
