@@ -1,4 +1,8 @@
-"""Which reward models a recipe needs and downloads."""
+"""Which reward models a recipe needs and downloads.
+
+A recipe holds a run's settings. Rewards score clips to choose the pairs for preference training (`hpo`) and its best
+checkpoint: `identity` is face similarity, `motion` is optical flow, and `semantics` is agreement with the prompt.
+"""
 
 from __future__ import annotations
 

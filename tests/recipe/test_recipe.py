@@ -1,4 +1,7 @@
-"""Recipes: every shipped one parses, unknown keys are rejected with the nearest known one, overrides are typed."""
+"""Recipes: every shipped one parses, unknown keys are rejected with the nearest known one, overrides are typed.
+
+A recipe is the TOML file that holds all settings of a training run.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The hashes that released versions stored stay valid, and each mark of `magicid.recipe.hashing` does what it says."""
+"""The hashes that released versions stored stay valid, and each mark of `magicid.recipe.hashing` does what it says.
+
+Stored results carry a hash of the settings (the recipe) that produced them, so a changed hash prevents their reuse. A
+mark is an annotation on a recipe's field, such as `NotHashed()`, that declares how the field counts in hashes.
+"""
 
 from types import SimpleNamespace
 
@@ -23,6 +27,7 @@ DEFAULTS = Recipe(
 
 
 def hashes(recipe):
+    """Return the settings' hash for a run, a generated clip, both training stages and a laboratory experiment."""
     return {
         "run": recipe.content_sha256,
         "clip": sha256_json(wanted._settings(recipe, TRAINED_CLIP, "sft", 0)),

@@ -1,4 +1,7 @@
-"""A recipe may be in a bucket, as a pilot's variants are, but it then allows no import."""
+"""A recipe (a run's TOML settings) can be loaded from a URL, but cannot by itself make the process import a module.
+
+A pilot job, which compares variants of a recipe, may keep those variants in a bucket.
+"""
 
 import pytest
 

@@ -1,4 +1,8 @@
-"""The GPU recipes learn with the demo's measured settings. Each difference is listed here with its reason."""
+"""The GPU recipes learn with the demo's measured settings. Each difference is listed here with its reason.
+
+A recipe is a TOML file of a run's settings. `demo` trains tiny CPU models on cartoon faces (the face world), and the
+GPU recipes train real video models. Supervised fine-tuning (SFT) is followed by HPO, a variant of Diffusion-DPO.
+"""
 
 import pytest
 

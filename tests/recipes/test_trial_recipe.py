@@ -1,4 +1,9 @@
-"""The recipe `wan-trial` checks a set-up, so it must reach every stage even with a poor adapter."""
+"""The recipe `wan-trial` checks a set-up, so it must reach every stage even with a poor adapter.
+
+Preference training needs at least one pair of a winning and a losing clip. `clip` builds a scored clip, with a motion
+reward of 1 by default. It comes from a photo (V_id), the base model (V_s) or the fine-tuned adapter (V_t), or repeats
+another clip's first frame (V_still).
+"""
 
 from dataclasses import replace
 

@@ -1,4 +1,8 @@
-"""With `rewards.definition = "acting"`, a smile counts as motion, and glitches and jumps do not."""
+"""With `rewards.definition = "acting"`, a smile counts as motion, and glitches and jumps do not.
+
+The motion reward measures optical flow. The definition "person", which serves for comparison, removes camera motion
+too, but also rewards flow that does not continue from frame to frame. `shot("c", ...)` animates a real portrait.
+"""
 
 from __future__ import annotations
 
@@ -85,6 +89,7 @@ def test_a_held_smile_keeps_its_reward() -> None:
 
 
 def test_a_real_smile_beats_its_still_copy_among_lively_clips() -> None:
+    """A clip that moves enough wins a training pair against its still copy, which repeats its first frame."""
     rewards = {"frozen": 0.005, "smile": 0.035, "nod": 0.9, "turn": 1.2, "sway": 6.1}  # At 704 pixels.
     clips = [
         replace(clip(name, "V_t", embeddings=[[1.0]]), prompt_id=name, still_uri="still", motion_reward=reward)

@@ -1,4 +1,9 @@
-"""Clips made of real photographs, with bystanders and exits, scored by real face models."""
+"""Clips made of real photographs, with bystanders and exits, scored by real face models.
+
+Rewards, training, evaluation and serving must use the right person's face. The definition "person" finds it by its
+similarity to their photos (likeness), and the paper's definition "frame" takes the largest face. The photos a1 and a2
+show the person, b1 and b2 a second one, and c a third. 0.363 is the SFace recogniser's threshold for the same person.
+"""
 
 import functools
 from dataclasses import replace
@@ -198,6 +203,7 @@ def test_the_head_pose_is_the_persons(studio):
 
 
 def test_steering_leaves_bystanders_alone(studio):
+    """Steering guides a face toward a person during sampling. `strangers` are the positions of unnamed people."""
     recogniser = Recogniser(studio.model.recogniser)
     find = FaceDetector.from_pretrained(studio.folder).boxes
 

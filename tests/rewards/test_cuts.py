@@ -1,4 +1,7 @@
-"""A cut is a change that stands out from the frame pairs around it."""
+"""`find_cuts` detects a video's hard cuts: changes that stand out from the frame pairs around them.
+
+Each value in `changes` is the mean absolute difference between two consecutive frames, in grey levels.
+"""
 
 from __future__ import annotations
 

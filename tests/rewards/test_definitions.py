@@ -1,4 +1,9 @@
-"""Scores of different values of `rewards.definition` are never mixed."""
+"""Scores of different values of `rewards.definition` are never mixed.
+
+The setting selects how a clip is scored. With "frame", face similarity is averaged over the frames that have a face.
+With "person", which `clip` and the recipe `face-world` use, frames count as 0 after the person has left. "acting"
+differs from "person" in how it scores motion.
+"""
 
 from dataclasses import replace
 from types import SimpleNamespace

@@ -1,4 +1,12 @@
-"""A reward from another package, from the recipe to the report. tests/head/test_extra_reward.py runs a job."""
+"""A reward from another package, from the recipe to the report. tests/head/test_extra_reward.py runs a job.
+
+A reward scores clips, and the scores choose winner-loser pairs and checkpoints for preference training (HPO).
+`Brightness` returns the mean pixel value for the prompt "p", fails for other prompts, and overwrites its input. Its
+score may fall by 0.1 before a checkpoint is rejected. `Aesthetics` also declares a model of 16 GiB and 3 CPUs.
+
+Clips come from a photo (V_id), the base model (V_s) or ann's adapter (V_t). P_id pairs are chosen by face similarity,
+and P_dy pairs by Pareto dominance over the rewards.
+"""
 
 import math
 import pickle

@@ -1,4 +1,9 @@
-"""The identity reward, tested with a detector and a recogniser whose outputs are known."""
+"""The identity reward, tested with a detector and a recogniser whose outputs are known.
+
+The reward is the mean cosine between the face embeddings of a clip and those of a person's photos. The detector in
+`identity_folder` takes red and green blocks for faces. Its recogniser returns 12 values: each channel's mean in each
+quarter of the face.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The differentiable face similarity: which latents it decodes, and that its gradient increases it."""
+"""The differentiable face similarity: which latents it decodes, and that its gradient increases it.
+
+`Likeness` decodes video latents around a face and returns the face's cosine to a person's embedding. `look` chooses the
+frames for a training step, and `look_through` those for guidance during sampling (steering). All earlier frames must be
+decoded too, so a large face that appears late can exceed the limit `FACE_PIXELS`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The rules by which a person is found in a clip, on faces with known embeddings."""
+"""The rules by which a person is found in a clip, on faces with known embeddings.
+
+In a match, `faces` maps a frame's number to the index of the person's face in it. `likeness` is the mean cosine to
+their photos, and `presence` is the share of the clip in which they are visible or only briefly absent.
+"""
 
 import math
 

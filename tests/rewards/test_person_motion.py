@@ -1,4 +1,9 @@
-"""With `rewards.definition = "person"`, acting earns more motion reward than camera moves, flicker and cuts."""
+"""With `rewards.definition = "person"`, acting earns more motion reward than camera moves, flicker and cuts.
+
+Acting means that the person moves. `shot` animates the named portrait photo, with movements in pixels per frame.
+`acted` returns such clips in which the person moves, and `frozen` those in which only the camera, the light or the
+scene changes. A still copy is a clip that repeats another clip's first frame.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Rewards that see faces, take options and compare with the photos, including the examples of docs/extending.md."""
+"""Rewards that see faces, take options and compare with the photos, including the examples of docs/extending.md.
+
+A `PersonReward` is a plug-in that scores a clip by comparing its features with those of a person's photos. Clips come
+from a photo (V_id), the person's adapter (V_t) or the base model (V_s), whose clips all people share.
+"""
 
 import re
 import tomllib
@@ -28,6 +32,8 @@ GUIDE = (Path(__file__).parents[2] / "docs/extending.md").read_text()
 
 
 class Shade(PersonReward):
+    """With a scale of 50, scores 200 minus the difference between the grey levels of the clip and the photos."""
+
     name = "shade"
     tolerance = 10
 

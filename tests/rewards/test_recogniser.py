@@ -1,4 +1,8 @@
-"""The PyTorch recogniser reproduces insightface's embeddings and provides their gradients."""
+"""The PyTorch recogniser reproduces insightface's embeddings and provides their gradients.
+
+`Recogniser` runs a face recognition model's ONNX graph with torch operators. The face world is the project's set of
+rendered cartoon people, and `world:identity` names its bundled face models.
+"""
 
 from __future__ import annotations
 

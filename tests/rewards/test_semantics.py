@@ -1,4 +1,8 @@
-"""The expected rating, tested with known probabilities and against brute force on a tiny Qwen2.5-VL."""
+"""The prompt reward, tested with known probabilities and against brute force on a tiny Qwen2.5-VL.
+
+A vision-language model rates from 1 to 10 how well a clip matches its prompt, and the reward is the expected rating.
+`log_probs` maps the tokens of an answer so far to the log-probabilities of the next token.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The identity reward of clips with several people, tested with faces whose similarities are known."""
+"""The identity reward of clips with several people, tested with faces whose similarities are known.
+
+A clip is a list of each frame's faces. `right` is each person's cosine to their matched face, `wrong` is that face's
+cosine to the other people, and `seen` is the share of frames with enough faces. The reward is the lowest `right`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The rewards with the bundled models, on rendered face-world people that the models were not trained on."""
+"""The rewards with the bundled models, on rendered face-world people that the models were not trained on.
+
+The face world renders cartoon people with known identities, actions, places and optical flow. Its tiny models have
+names such as `world:motion`, and score a clip's face similarity, motion and agreement with the prompt.
+"""
 
 from __future__ import annotations
 

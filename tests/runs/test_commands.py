@@ -1,4 +1,7 @@
-"""Tests of the cancel and retry commands that are stored as files for the driver."""
+"""Tests of the cancel and retry commands that are stored as files for the driver.
+
+The driver is the training job's main process. The ledger records the state of each person (identity) that it trains.
+"""
 
 from __future__ import annotations
 

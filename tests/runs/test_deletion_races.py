@@ -1,4 +1,9 @@
-"""A deletion stays pending while another process may undo it."""
+"""The deletion of a person's data stays pending while a training process may still write their files again.
+
+A job's main process, the driver, holds a lease on the run directory. If it is interrupted or killed, its workers count
+as alive for one lease period, here 60 s. `sweep.delete` removes the files from outside the job.
+`sweep.finish_as_driver` does so from inside, and returns whether the deletion is complete.
+"""
 
 import time
 

@@ -1,4 +1,8 @@
-"""The declaration of stored files covers the layouts of all released versions, and says whom each file belongs to."""
+"""The declaration of stored files covers the layouts of all released versions, and says whom each file belongs to.
+
+`magicid.runs.layout` has a path pattern for each kind of file in a run directory. `sweep.delete` relies on these
+patterns to erase a person, so an undeclared file could keep personal data.
+"""
 
 from __future__ import annotations
 

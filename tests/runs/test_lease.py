@@ -1,4 +1,8 @@
-"""Tests of the lease: a second driver is rejected, a dead driver is replaced, and a replaced driver stops."""
+"""Tests of the lease: a second driver is rejected, a dead driver is replaced, and a replaced driver stops.
+
+The lease allows one driver, a job's main process, per run directory. Its fence is a number that rises with each new
+holder. The second argument of `Lease.take` is the time in seconds after which a silent holder may be replaced.
+"""
 
 from __future__ import annotations
 

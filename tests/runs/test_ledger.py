@@ -1,4 +1,9 @@
-"""Tests of the ledger: what a reader sees while the driver writes, merges files or is replaced."""
+"""Tests of the ledger: what a reader sees while the driver writes, merges files or is replaced.
+
+The ledger stores each person's training state as snapshots and event files, which the job's main process (the driver)
+writes. In `Ledger(run, 1, every_s=0)`, 1 is a number that rises with each new driver, and 0 turns background writes
+off.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The state machine allows only its transitions, is the ledger's only writer, and matches the manual's diagram."""
+"""The state machine allows only its transitions, is the ledger's only writer, and matches the manual's diagram.
+
+The ledger holds one `Record` of each person's training. `transition` applies an event to it, and returns None if the
+state does not allow that event. A revision is the number of a person's training, which rises when they are retrained.
+"""
 
 from __future__ import annotations
 
@@ -20,6 +24,7 @@ LISTED = lifecycle.Listed("team-a", priority=0, deadline=None, revision=1, at=1.
 
 
 def after(*events: lifecycle.Event) -> Record | None:
+    """Return ada's record after these events, skipping those that are not allowed."""
     record = None
     for event in events:
         record = lifecycle.transition("ada", record, event) or record

@@ -1,4 +1,8 @@
-"""Only one process at a time rewrites the files that several people share."""
+"""Only one process at a time rewrites the files of a run directory that hold rows about several people.
+
+The lock is a lease with a heartbeat. A lease file with a higher number (`fence`) means that another process has taken
+it over. `instant.start` runs the training job with stubs in place of Ray and the models.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Two DeepSpeed workers that split the tokens train the same adapters as one plain PyTorch worker."""
+"""Two DeepSpeed workers that split the tokens train the same adapters as one plain PyTorch worker.
+
+Each worker computes a part of the same clip's tokens. The tiny models train one person for two steps of supervised
+fine-tuning (`SFT`) and then for three steps of preference optimisation (`HPO`).
+"""
 
 from __future__ import annotations
 
@@ -65,6 +69,7 @@ def test_the_adapter_for_validation_clips_is_that_of_one_worker(trained):
 
 
 def test_clips_are_split_and_single_frames_are_not(trained):
+    # A clip's 27 tokens are split into 14 and 13. Both ranks compute all 9 tokens of a single frame.
     assert trained[1] == [{14, 9}, {13, 9}]
 
 
@@ -72,4 +77,5 @@ def test_a_checkpoint_resumes_on_more_and_on_fewer_workers_with_reference_errors
     alone, split = trained[0]["wan-480p"]
     assert_same_update(alone, split, RESUMED.uri(), HPO.uri())
     checkpoint = CheckpointStore(split.path(RESUMED.uri("checkpoints")), "hpo").load()
+    # The checkpoint caches the frozen reference model's errors on the pair, separately for each number of workers.
     assert set(checkpoint.reference_errors) == {"pair/0/alone", "pair/0/alone/2 ranks"}

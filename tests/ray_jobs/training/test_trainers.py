@@ -1,4 +1,9 @@
-"""Trainer scheduling."""
+"""Tests of how the driver starts, reuses and stops Ray Train trainers, with threads in place of Ray.
+
+A trainer's workers take one person's training after another from the queue `turns`. A resident trainer stays alive
+between the training stages "sft" and "hpo". A slot is the group of workers that trains one person, and a pass is a Ray
+Data execution that generates clips and competes with the trainers for GPUs.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +28,7 @@ from tests.ray_jobs.training.local_actor import LocalActor
 
 
 def test_a_cpu_trainer_has_no_more_workers_than_the_cpus_allow() -> None:
+    # A worker of this recipe takes 0.2 CPUs, so ten fit into two CPUs.
     laptop = recipe.load("face-world", {"resources.slots": 0}).resources
     assert [trainers.at_once(laptop, people, cpus=2.0) for people in (3, 16)] == [3, 10]
     assert trainers.at_once(recipe.load("hunyuan-480p").resources, 16, cpus=2.0) == 16, "others wait for their machines"

@@ -1,4 +1,8 @@
-"""The training queue: which identity a worker gets next, and what happens when a worker dies."""
+"""The training queue: which identity a worker gets next, and what happens when a worker dies.
+
+The second argument of `Turns` is the number of attempts per training. Calling `begin` again for the same worker
+simulates its restart after a crash. `report_progress` returns whether the training must stop.
+"""
 
 from __future__ import annotations
 

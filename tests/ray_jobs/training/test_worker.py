@@ -1,4 +1,8 @@
-"""A training worker as a plain object on a tiny model: its time limits, and the adapters that it saves."""
+"""A training worker as a plain object on a tiny model: its time limits, and the adapters that it saves.
+
+A person's LoRA adapter is trained by supervised fine-tuning (SFT), and then by HPO, a variant of Diffusion-DPO that
+learns from pairs of a winning and a losing clip.
+"""
 
 from __future__ import annotations
 

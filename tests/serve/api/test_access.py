@@ -1,4 +1,7 @@
-"""Tests of API keys: authentication, isolation between tenants, and rate and queue limits."""
+"""Tests of API keys: authentication, isolation between tenants, and rate and queue limits.
+
+`client` has the key of the tenant team-a, which owns the person ada. team-b is another tenant, and root is an admin.
+"""
 
 from __future__ import annotations
 

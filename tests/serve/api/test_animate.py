@@ -1,4 +1,12 @@
-"""Animating a photo and continuing a video, through the API and a real worker with the demo's video model."""
+"""Animating a photo and continuing a video, through the API and a real worker with the demo's video model.
+
+`bench.a`, `bench.b` and `bench.root` are the clients of team-a (ada's owner), team-b (bruno's owner) and an admin.
+`ADA` and `BRUNO` hold three photos each, but only ada's are stored, as photo-0.png to photo-2.png. `animate` uses the
+first by default. `enrol` adds team-a's person "42", who has ada's face, and uploads the given photos.
+
+`finished` returns the id of a completed video, by default of ada, with 13 frames and a verified face. A continuation
+starts from its source's last frame, so a clip of n frames adds n - 1.
+"""
 
 from __future__ import annotations
 

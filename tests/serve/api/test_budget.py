@@ -1,4 +1,9 @@
-"""Monthly GPU budgets: which time counts, which requests are rejected until when, and what the API reports."""
+"""Monthly GPU budgets: which time counts, which requests are rejected until when, and what the API reports.
+
+A video's cost is estimated from past usage and reserved while the video is open (queued or running). Its `candidates`
+are the clips that may be generated until one shows the right face. `make_job` queues `REQUEST`, by default for the
+tenant "t". `client` has team-a's key.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +27,7 @@ NEW_YEARS_EVE = datetime(2029, 12, 31, 23, 59, 0, tzinfo=UTC).timestamp()
 
 
 def finish(store: JobStore, gpu_seconds: float) -> None:
+    """Complete the next queued video at this cost."""
     job = claim(store)
     assert store.leases.complete(job.id, job.fence, video_uri="v", video_sha256="0", gpu_seconds=gpu_seconds)
 

@@ -1,4 +1,8 @@
-"""Tests of downloads: whole videos, byte ranges, preview images and provenance manifests."""
+"""Tests of downloads: whole videos, byte ranges, preview images and provenance manifests.
+
+`finished_job` stores a video of moving colours, with 13 frames of 48x48 pixels. Its provenance manifest is the signed
+C2PA record that marks it as AI-generated.
+"""
 
 from __future__ import annotations
 

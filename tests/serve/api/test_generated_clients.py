@@ -1,6 +1,9 @@
 """Clients that are generated from /openapi.json enrol a person, train them, and generate and download a video.
 
 The slow tests install the generators that client_generators/ locks, and run the examples of docs/clients.md.
+
+`bench` is the API without Ray or models, and accepts text files as photos. The clients have the key of team-a, which
+already owns the trained person ada.
 """
 
 import os

@@ -1,4 +1,7 @@
-"""Tests of the headers and limits that apply to every request, and of the routes that need no API key."""
+"""Tests of the headers and limits that apply to every request, and of the routes that need no API key.
+
+`endpoint.engine` is the simulated status of the video model's replicas. It starts with one replica and no queued video.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Tests of DELETE /v1/identities/{id}: who may call it, and that it leaves no data behind."""
+"""Tests of DELETE /v1/identities/{id}: who may call it, and that it leaves no data behind.
+
+An identity is a person with LoRA adapters. Their data is in the training run's folder and in the endpoint's database
+and videos, and `sweep.delete` erases only the former. In a new `Endpoint`, the tenant team-a owns ada, team-b owns
+bruno, and root is an admin. A grant lets another tenant generate videos of a person. `fill` writes a fake training run.
+"""
 
 from __future__ import annotations
 

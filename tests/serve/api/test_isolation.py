@@ -1,4 +1,7 @@
-"""Tests that, on every route, another tenant's ids get the same response as ids that never existed."""
+"""Tests that, on every route, another tenant's ids get the same response as ids that never existed.
+
+The tenant team-a sends the probes. team-b owns the trained person bruno from the start.
+"""
 
 from __future__ import annotations
 
@@ -100,6 +103,7 @@ def test_no_route_reveals_another_tenants_identity(endpoint: Endpoint, clients: 
             assert missing[0] == 404, (method, path)
             assert foreign == [missing] * 3, (method, path)
             tried += 1
+    # This is the number of operations whose path has an identity id.
     assert tried == 16
     assert clients["team-a"].get("/v1/identities").json()["data"] == []
     assert clients["team-b"].get("/v1/identities/their-customer").json() == enrolled

@@ -1,4 +1,12 @@
-"""A joined video knows its parts, so it can be taken down, traced and retried after they are gone."""
+"""A video that continues others records its parts, so it can be deleted, traced and retried after they are gone.
+
+Such a joined video contains its source's frames, and each continuation adds 12 to the first 13. A take-down denies
+access to an item, and with `cascade` also to the videos that contain it.
+
+`site.a`, `site.b` and `site.root` are the clients of ada's owner, another tenant and an admin. `site.chain` animates a
+photo and continues it twice, as user-1 to user-3. `stored` lists the videos' ids, `traces` finds files that mention a
+text, and `trace` runs `magicid admin trace`. `PHOTO` is the upload "new" of the person "42", whom `enrol` adds.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +31,7 @@ from tests.videos.generation.signing import signed
 
 __all__ = ["site"]
 
+# With `is_upgraded`, the database is migrated from schema 0018, which has no column for a video's parts.
 either_version = pytest.mark.parametrize("is_upgraded", [False, True])
 
 

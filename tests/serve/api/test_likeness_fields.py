@@ -1,4 +1,8 @@
-"""The API reports whether a face recogniser verified the person in a video, and lets a request demand that."""
+"""The API reports whether a face recogniser verified the person in a video, and lets a request demand that.
+
+Likeness is the face's similarity to the person's photos. Up to `candidates` clips are generated to get a verified one.
+No model runs here: `finish` stores the given result. `client` has the key of team-a, which owns ada.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Tests of request validation against the video model's limits, and of the routes that report those limits."""
+"""Tests of request validation against the video model's limits, and of the routes that report those limits.
+
+`client` calls an API for the tiny `face-world` model. It generates 5, 9 or 13 frames of 48x48 pixels at 8 fps, and
+reads 19 tokens of a prompt.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""A video's `metadata` is the tenant's data: the video and its webhook return it, and nothing else keeps it."""
+"""A video's `metadata` is the tenant's data: the video and its webhook return it, and nothing else keeps it.
+
+`bench.a` and `bench.b` are two tenants' clients, and `bench.events()` returns the webhooks in the table `outbox`. A
+take is one of the `n` videos of a request.
+"""
 
 import json
 

@@ -1,4 +1,8 @@
-"""Tests of the model routes: which models an API key sees, and their class words."""
+"""Tests of the model routes: which models an API key sees, and their class words.
+
+A model is the base model `BASE`, alone or with a person's LoRA adapter. A class word is the noun that stands for the
+person in prompts. `client` has the key of team-a, which owns ada, and bruno belongs to team-b.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Tests that run every supported method of the unmodified `openai` client against the API."""
+"""Tests that run every supported method of the unmodified `openai` client against the API.
+
+The tenant team-a may use the base model `BASE` and ada's adapter, but not bruno's. The model's longest clip lasts
+1.625 s at 48x48 pixels. Videos stay queued unless `endpoint.replica()` simulates a worker.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""A tenant's own id for an enrolled person works wherever the generated id does."""
+"""A tenant's own id for an enrolled person works wherever the generated id does.
+
+A tenant chooses an id when it enrols a person, and the server generates a globally unique one (`bench.identity`).
+`bench.a`, `bench.b` and `bench.root` are the clients of team-a, team-b and an admin. team-a also owns ada, whose
+adapter was published under that name without an enrolment.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Several people in one video: the API request and the stored job. `test_sampler.py` generates such videos."""
+"""Several people in one video: the API request and the stored job. `test_sampler.py` generates such videos.
+
+`client` has the key of team-a, which owns the adapters ada, eve and oil (used as a style), but not bruno. None in
+`people` stands for a stranger, who has no adapter. A class word is the noun for a person in prompts.
+"""
 
 from __future__ import annotations
 

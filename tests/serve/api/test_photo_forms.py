@@ -1,4 +1,8 @@
-"""A photo can be the request's whole body or the file of a multipart form."""
+"""A photo can be the request's whole body or the file of a multipart form.
+
+`bench.a` is the client of the tenant that has enrolled the person "42". The photo check is a fake that needs no real
+image. A caption should contain the class word, the noun that stands for the person in prompts.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The API offers prompts that its video model understands, and names the words of a prompt that it does not know."""
+"""The API offers prompts that its video model understands, and names the words of a prompt that it does not know.
+
+`client` calls an API for the tiny `face-world` model, whose vocabulary covers only a few actions and places.
+"""
 
 import pytest
 

@@ -1,4 +1,8 @@
-"""The storage work of a video request does not grow with the number of people who were ever enrolled."""
+"""The storage work of a video request does not grow with the number of people who were ever enrolled.
+
+A person who is enrolled over HTTP has an id that the server generated and the tenant's own id, here "42". A person from
+a batch job's manifest has only the id in that file. `fill` adds the given number of other trained people.
+"""
 
 from __future__ import annotations
 

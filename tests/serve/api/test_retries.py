@@ -1,4 +1,8 @@
-"""The retry of a rejected request creates its own video, and the retry of a lost response does not."""
+"""The retry of a rejected request creates its own video, and the retry of a lost response does not.
+
+The `openai` client marks a retry only by the header `x-stainless-retry-count`, so the server remembers rejected
+attempts to distinguish the two cases. `send(n)` posts the same body as retry n, where 0 is a new call.
+"""
 
 import openai
 import pytest

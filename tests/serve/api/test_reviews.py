@@ -1,4 +1,10 @@
-"""The routes that list people to review, show their test clips and record decisions."""
+"""The routes that list people to review, show their test clips and record decisions.
+
+A reviewer approves or rejects a version of a person's adapter after watching its evaluation videos, the test clips.
+`bench.a` is the client of ada's owner team-a, `bench.b` that of bruno's owner team-b, and `bench.root` an admin's. Both
+people start with one pending version. `store_test_clips` stores three good clips, or one for each dict of changed
+metrics. `decide` records an admin's decision without HTTP.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""PUT /v1/identities/{id}/video. The decoder runs in the test's process, and test_video_decoder.py tests its own."""
+"""PUT /v1/identities/{id}/video chooses frames (stills) from a selfie video and stores them as the person's photos.
+
+The decoder runs in the test's process, and test_video_decoder.py tests its subprocess. The tenant `bench.a` owns the
+person "42", who starts without photos and whose state `bench.get()` returns. Deleting a photo records a take-down,
+which keeps that still from being added again. `Upload(size)` is a request body that counts the bytes that were read.
+"""
 
 from __future__ import annotations
 
@@ -39,6 +44,7 @@ cached_extract = functools.cache(extract)
 
 @functools.cache
 def video(person=0):
+    """Return a six-frame video of one of two cartoon people, who turns their head only a little."""
     return encode(selfie(person))
 
 
@@ -79,6 +85,7 @@ def upload(bench, data=None, **options):
 
 
 def codes(result):
+    """Return the error codes of the rejected stills."""
     return [photo["code"] for photo in result["photos"] if not photo["accepted"]]
 
 
@@ -173,6 +180,7 @@ def test_without_replaces_a_further_video_adds_both_sides_of_the_head_to_the_lit
     bench.endpoint.photos._max_photos = len(earlier) + 3
     added = upload(bench, turning_video())["photos"]
     assert bench.get()["photos"] == earlier + added
+    # These digits of a still's name are its second in the video. The head's yaw follows one sine period in 12 s.
     turns = [math.sin(2 * math.pi * int(photo["name"][15:18]) / 12) for photo in added]
     assert min(turns) < -0.4
     assert max(turns) > 0.4

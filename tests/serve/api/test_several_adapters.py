@@ -1,4 +1,8 @@
-"""Tests of videos with several adapters: the request formats, the stored job and the response."""
+"""Tests of videos with several adapters: the request formats, the stored job and the response.
+
+`client` has the key of team-a, which owns the LoRA adapters ada (a person) and oil (a style). team-b owns bruno, and
+root is an admin. `BASE` names the video model without adapters.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The owner of an enrolled person sees the stills of their SFT. test_isolation.py covers other tenants."""
+"""The owner of an enrolled person sees the sample images (stills) that are generated during their fine-tuning.
+
+`bench.a` enrols the person as "42", `bench.b` is another tenant, and `bench.root` is an admin. A still's likeness is
+its face similarity to the photos. test_isolation.py covers other tenants.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Several takes in one request: all are created or none, and a retry returns the same takes."""
+"""A request for `n` videos with different seeds (takes) creates all or none, and a retry returns the same takes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""The API gives the report's verdict, without the operator's details, and never rejects a video because of it."""
+"""The API gives the report's verdict, without the operator's details, and never rejects a video because of it.
+
+A verdict says whether a person's adapter is ready for use, judged by its evaluation clips. In `bench`, ada is ready,
+bruno's skin is too dark in his clips, only 8 of chidi's 12 clips pass face verification, and eve's training failed. The
+tenant `bench.b` owns bruno, `bench.a` owns the others, and `bench.root` is an admin. `hold_version` adds a newer
+version that is not served because it did worse.
+"""
 
 from __future__ import annotations
 

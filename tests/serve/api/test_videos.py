@@ -1,4 +1,9 @@
-"""Tests of the video routes: creation, deduplication, polling, listing, cancellation and deletion."""
+"""Tests of the video routes: creation, deduplication, polling, listing, cancellation and deletion.
+
+`client` has the key of team-a, which owns ada's adapter, and root is an admin. Defaults such as 13 frames and 12 steps
+come from the settings (recipe) of the base model `face-world`. No model runs: the tests play the worker with
+`endpoint.claim` and `endpoint.finish`. A job's `fence` is the token of its current claim.
+"""
 
 from __future__ import annotations
 

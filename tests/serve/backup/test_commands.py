@@ -1,4 +1,10 @@
-"""`magicid backup` and `magicid restore` with interruptions, running processes, damage and wrong arguments."""
+"""`magicid backup` and `magicid restore` with interruptions, running processes, damage and wrong arguments.
+
+`site` is an endpoint with the folders "run" (adapters and photos) and "data" (database and videos). Its tenants
+`site.a` and `site.b` own ada and bruno respectively, and `site.create` adds a person with three photos. `site.lose`
+closes the database and removes the given folders. `magicid` and `site.restore` assert the exit `code` and return the
+output.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Backups of both kinds of database, of earlier schemas, in a bucket, and in the formats of earlier versions."""
+"""Backups of both kinds of database, of earlier schemas, in a bucket, and in the formats of earlier versions.
+
+A `Site` is an endpoint on SQLite or PostgreSQL that starts with adapters of ada and bruno. `trained` adds a third
+person, whose state `get` returns. `lose` closes the database and removes the given folders: "run" holds the adapters,
+and "data" the videos and the SQLite file.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""A restore undoes neither a rejection nor the requirement of approval."""
+"""A restore undoes neither a reviewer's rejection of an adapter version nor the rule that versions need approval.
+
+`site` starts with one unreviewed version each of ada and bruno. `decide` writes a decision only to the folder "run". A
+request by the admin `site.root` also reaches the database in "data". `site.lose` removes these folders, and
+`site.traces` lists the files that mention a text.
+"""
 
 from __future__ import annotations
 

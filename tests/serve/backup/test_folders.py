@@ -1,4 +1,8 @@
-"""The names of backups and of their files are not trusted."""
+"""The names of backups and of their files are not trusted.
+
+A backup is a folder that is named after its time, with an index of its files. `folders.choose` picks the one to
+restore.
+"""
 
 import stat
 

@@ -1,4 +1,9 @@
-"""A restore harms no other program, changes nothing before it refuses, and is not blocked by an old backup."""
+"""A restore harms no other program, changes nothing before it refuses, and is not blocked by an old backup.
+
+`site` is an endpoint with three tenants and one adapter each of ada and bruno. `site.trained` adds the person "42".
+`site.lose` removes the folder "run" (adapters and consent records) or "data" (database and videos). `site.restore`
+asserts the command's exit `code` and returns its output.
+"""
 
 from __future__ import annotations
 
@@ -105,6 +110,7 @@ def test_a_further_training_of_a_restored_run_does_not_repeat_sft(site: Site) ->
     ok(site.a.post("/v1/identities/42/train"))
     site.reconcile(after_s=60)
     outcome = instant.start("", Path(site.run.location))
+    # The job runs only a second round of preference training, without the supervised stage (SFT).
     assert (outcome.trained, outcome.states(), outcome.rejected) == ([f"{identity}/hpo-2"], {identity: "done"}, [])
     assert adapters.list_manifests(site.run.location, identity)[-1][1]["metrics"]
 

@@ -1,4 +1,9 @@
-"""Tests of the catalog: name resolution, access control, and caching of storage listings."""
+"""Tests of the catalog: name resolution, access control, and caching of storage listings.
+
+The catalog resolves a model name, `base:person@version` or `base:person@alias`, to a stored LoRA adapter. `draw` is the
+random number that decides whether a request gets an alias's canary version. `STUDIO` is the tenant that owns the
+adapters by default, and `RIVAL` is another tenant.
+"""
 
 from __future__ import annotations
 

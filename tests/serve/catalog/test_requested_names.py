@@ -1,4 +1,8 @@
-"""A model name from a request is looked up among the stored ids, and never becomes part of a path itself."""
+"""A model name from a request is looked up among the stored ids, and never becomes part of a path itself.
+
+`bench.enrol` adds a person under a name that the tenant `bench.a` chooses, by default "42". It returns the generated id
+(`enrolled-...`) under which `bench.finish` then publishes their adapter.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""After a complete deletion, SQLite's files hold nothing of a person's face."""
+"""After a complete deletion, SQLite's files hold nothing of a person's face.
+
+The tenant `bench.a` owns the person "42", whose thumbnails contain the marker `FACE`. `sweep.delete` erases a person's
+files as the command line does. `bench.reconcile` advances the clock and runs the endpoint's background tasks.
+"""
 
 from __future__ import annotations
 

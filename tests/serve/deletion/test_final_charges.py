@@ -1,4 +1,9 @@
-"""A tenant is charged exactly once for all the GPU time of a person who is deleted during their training."""
+"""A tenant is charged exactly once for all the GPU time of a person who is deleted during their training.
+
+The job stores such a person's total time in a file (`charges`), and `bench.reconcile` bills the part that is new.
+`bench.enrol` queues the person "42". `instant.start` runs the job with stubs for its two training stages, SFT and HPO,
+which report 2 s each, and calls the hook in `at` during the named stage.
+"""
 
 from __future__ import annotations
 
@@ -80,6 +85,7 @@ def test_the_time_until_the_driver_notices_a_deletion_is_charged_before_the_stag
 
     with patch.object(Arrivals, "refresh", note_driver):
         instant.start("", Path(bench.run.location), at={"hpo": delete_during_hpo})
+    # A running stage is charged in whole minutes, so 60 of its 70 s count so far.
     assert charged_during_hpo == [2 + 60]
     bench.reconcile(after_s=FULL_PASS_S)
     assert training_seconds(bench) == 2 + 85 + 2

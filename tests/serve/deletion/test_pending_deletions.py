@@ -1,4 +1,10 @@
-"""A deletion stays pending until nothing is left and no job can write, and the client can see that."""
+"""A deletion stays pending until nothing is left and no job can write, and the client can see that.
+
+`bench.a`, `bench.b` and `bench.root` are the clients of two tenants and an admin. `create` and `enrol` add the person
+"42" with three photos, which are always the same, and return the id in their files' paths. `reconcile` runs the
+endpoint's background tasks. Holding the `Lease` simulates a job's main process (the driver), and `instant.start` runs a
+job with stubs for the models.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""An interrupted DELETE is finished without its client, and a repeated one can be kept from deleting someone else."""
+"""An interrupted DELETE is finished without its client, and a repeated one can be kept from deleting someone else.
+
+`bench.a` and `bench.b` are the clients of team-a, which owns ada, and team-b. `create` and `enrol` add a person as "42"
+and return a new internal id each time. `reconcile` runs the background tasks of the endpoint's dispatcher. Holding the
+`Lease` simulates a running training job, which keeps a deletion pending.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +33,8 @@ def bench(tmp_path):
 
 
 def interrupt(client, url, step):
+    """Send a DELETE that fails at one of the `STEPS`."""
+
     def fail(*_):
         raise StorageError("the process ends", "start another")
 
@@ -161,6 +168,7 @@ def test_a_slow_request_that_the_dispatcher_also_carries_out_is_audited_once(ben
 @pytest.mark.parametrize("spelling", ["ada", "ADA"])
 @pytest.mark.parametrize("has_batch", ["team-a", "team-b"])
 def test_videos_elsewhere_says_nothing_about_another_tenants_person_with_the_same_id(tmp_path, has_batch, spelling):
+    """`videos_elsewhere` reports that a batch job's destination may still hold videos of the person."""
     bench = Bench(tmp_path)
 
     def videos_elsewhere(client):

@@ -1,4 +1,12 @@
-"""A take-down needs only the database, and only someone with at least its sender's authority lifts it."""
+"""A take-down needs only the database, and only someone with at least its sender's authority lifts it.
+
+A take-down is the step of a DELETE that denies access at once, before files are removed. With `cascade`, it covers the
+videos that contain the item. `site.a` owns ada, `site.b` owns bruno, and `site.root` is an admin.
+
+`COPY` is the URL of the first of ada's three training photos, which `animate` uses by default. `enrol_with_copies`
+trains the person "42" of `site.a` on 0.jpg to 2.jpg, whose contents are "photo 0" to "photo 2". `site.stored` lists the
+videos' ids, `site.traces` the files that mention a text, and `actions` the audit log's actions.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +30,7 @@ __all__ = ["site"]
 
 
 def unfinished(site):
+    """Return the non-zero counts of unfinished take-downs in the metrics, by step."""
     found = re.findall(r'magicid_unfinished_take_downs{step="(\w+)"} ([1-9]\d*)', site.a.get("/metrics").text)
     return {step: int(count) for step, count in found}
 

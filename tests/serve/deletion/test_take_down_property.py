@@ -1,6 +1,9 @@
 """In a random history, no taken-down item returns without authority, and only what a backup lacks is lost.
 
 The model knows nothing of the implementation. Set TAKE_DOWN_SEEDS to try more histories.
+
+A take-down is a DELETE's denial of a person, photo or video. A cascade extends it to the videos that contain the item.
+The tenant `site.b` owns bruno, `site.a` owns the other people, and `site.root` is an admin. Only "42" has uploads.
 """
 
 from __future__ import annotations
@@ -23,6 +26,7 @@ from tests.serve.enrolment_bench import ok
 from tests.serve.failing_storage import outage, refuse_removal
 from tests.serve.joined_videos import Studio
 
+# How often each method of `History` is called in one history.
 STEPS = {
     "upload": 1, "upload_again": 5, "replace_photo": 2, "create": 8, "extend": 7, "expire": 2, "take_down_video": 3,
     "take_down_photo": 6, "take_down_person": 1, "break_storage": 1, "restart": 1, "back_up": 2, "restore": 3,
@@ -43,6 +47,8 @@ class Item:
 
 
 class History:
+    """Applies random steps to an endpoint, and models which items should be stored and which denied."""
+
     def __init__(self, folder, seed, patch):
         self.site = Studio(folder)
         self.random = random.Random(seed)
@@ -218,6 +224,7 @@ class History:
         assert listed == {item.name for item in self.served if item.kind == "video"}
 
     def check_steering(self):
+        """Check which training photos remain as the references that guide a video toward the person's face."""
         if self.is_enrolled and not self.is_broken:
             copies = {photo.content: uri for photo, uri in zip(self.trained, self.enrolled.photos)}
             kept = copies.keys() - {content for content, _, _ in self.in_force}

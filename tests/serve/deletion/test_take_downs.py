@@ -1,4 +1,13 @@
-"""A take-down is recorded first, denies its item on every path, and does not depend on the removal."""
+"""A take-down is recorded first, denies its item on every path, and does not depend on the removal.
+
+Deleting a person, photo or video has two steps: the take-down denies access, and the removal erases the data. A cascade
+includes the videos that contain the item. `site.reconcile` resumes unfinished work.
+
+`site.a` (team-a) owns ada, `site.b` (team-b) owns bruno, and `site.root` is an admin. `COPY` is the URL of the first of
+ada's three training photos, which `animate` uses by default. `PHOTO` is the upload "new" of the person "42", whom
+`enrol` adds. `finished` completes a video, by default of ada. `site.stored` lists the videos' ids, `site.traces` the
+files that mention a text, and `actions` the audit log's actions.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
 """The web page and the example client each take a new face-world person from upload to a finished video.
 
 The endpoint, the photo check and the training job are real. Both people are enrolled at once, so one job trains them.
+
+The face world consists of rendered cartoon people and tiny CPU models, whose videos have 13 frames of 48x48 pixels.
 """
 
 from __future__ import annotations

@@ -1,6 +1,10 @@
 """The server on real Ray Serve: every video shows the right person, and killed processes lose no video.
 
 This file runs last in its package, because it fills the empty run with adapters and finally stops the shared server.
+
+Each person is a random LoRA adapter. `served.post(name, number)` requests a video with 4 steps and the seed `number`,
+and `people.expected` generates the same video with plain diffusers. Two videos count as equal if their mean difference
+is below `SAME`, one grey level.
 """
 
 from __future__ import annotations

@@ -1,4 +1,12 @@
-"""The enrolment routes: identities, photos, consent, limits, versions, deletion and the separation of tenants."""
+"""The enrolment routes: identities, photos, consent, limits, versions, deletion and the separation of tenants.
+
+`bench.a`, `bench.b` and `bench.root` are the clients of team-a, team-b and an admin. By default, `create` adds the
+person "42" with the photos 0.jpg to 2.jpg ("photo 0" to "photo 2") and the consent reference "form-17". It returns the
+id that the server generated. `enrol` also requests a training, and `get` returns the state of team-a's person.
+
+No job runs: `reconcile` updates its queue, `record` reports its progress, and `finish` publishes an adapter. The fake
+photo check accepts any text except an error code or "overloaded".
+"""
 
 from __future__ import annotations
 

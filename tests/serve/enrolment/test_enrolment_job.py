@@ -1,4 +1,9 @@
-"""The routes, the reconciler and the real job's logic together. Only the models and Ray are replaced."""
+"""The routes, the reconciler and the real job's logic together. Only the models and Ray are replaced.
+
+`bench.create` enrols the person "42" over HTTP. `bench.reconcile` passes requests to the training job's queue and reads
+its results. `instant.start` runs the job and calls the hooks in `at` during their stages: "sft" is supervised
+fine-tuning, "hpo" is preference training, and "hpo-2" is its second round.
+"""
 
 from __future__ import annotations
 
@@ -63,4 +68,5 @@ def test_the_job_does_not_read_the_reference_of_an_operators_grant_as_a_refusal(
     ok(bench.a.post(f"{PERSON}/train"))
     bench.reconcile()
     permission.check_row(bench.queue()[identity], Identities(require_consent=True), bench.run.location)
+    # The grant is the third consent record, after the enrolment and the withdrawal.
     assert bench.queue()[identity].consent == "consent record 3"

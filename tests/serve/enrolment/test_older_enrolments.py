@@ -1,4 +1,8 @@
-"""The endpoint understands the failures and cancellations that an earlier version left in a run."""
+"""The endpoint understands the failures and cancellations that an earlier version left in a run.
+
+The ledger is the training job's record of each person's state. An earlier version's failure has a message but no error
+code there. Its cancellation removed the person's row from the job's queue, but sent the job no command.
+"""
 
 import json
 from types import SimpleNamespace

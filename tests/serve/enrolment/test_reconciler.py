@@ -1,4 +1,12 @@
-"""The reconciler submits the training job when it is needed, and reports the job's progress, cost and outcome."""
+"""The reconciler submits the training job when it is needed, and reports the job's progress, cost and outcome.
+
+`bench.reconcile` advances the clock and runs one pass of it. `bench.enrol` requests the training of a tenant's person,
+by default "42" with the photos 0.jpg to 2.jpg. `bench.get` returns the person as the tenant `bench.a` sees them.
+
+`bench.job` is a fake that counts submissions. The tests play the job: `record` writes a person's state to its ledger,
+and `finish` publishes their adapter. `enrol`, `record` and `finish` also reconcile. A revision is the number of a
+person's training.
+"""
 
 from __future__ import annotations
 
@@ -35,6 +43,7 @@ def bench(tmp_path):
 
 @contextmanager
 def driver(bench):
+    """Hold the run's lease, as the main process of a running job does."""
     lease = Lease.take(bench.run, 60)
     try:
         yield

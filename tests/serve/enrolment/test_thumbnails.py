@@ -1,4 +1,9 @@
-"""Thumbnails, avatars and the warnings of stored photos, with the face world's real face models."""
+"""Thumbnails, avatars and the warnings of stored photos, with the face world's real face models.
+
+The face world's people are cartoons. `bench.a` is the client of team-a, which owns the person "42" (`bench.get()`) and
+ada, who has an adapter but no uploads. `bench.b` owns bruno, and `bench.root` is an admin. `store_identity` writes the
+training job's own copies of a person's photos.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""A training reports its elapsed time, its steps and an estimate, even if it is the endpoint's first."""
+"""A training reports its elapsed time, its steps and an estimate, even if it is the endpoint's first.
+
+No job runs, and the clock is fake. `bench.record` reports progress as the job would, and `bench.get` returns the
+person's state from the API. `SECONDS` holds each stage's planned duration. `ROUND` holds the stages and step counts of
+one round of preference training (HPO), which follows supervised fine-tuning (SFT).
+"""
 
 from __future__ import annotations
 

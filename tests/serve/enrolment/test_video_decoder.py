@@ -1,4 +1,9 @@
-"""The decoder of uploaded videos: the files that it reads, its advice, and the limits of its process."""
+"""The decoder of uploaded videos: the files that it reads, its advice, and the limits of its process.
+
+`extract` chooses frames of a selfie video as training photos. It returns these `stills` as JPEGs by their time in
+milliseconds, and a `code` for a rejection or advice. `selfie(n)` gives six 96x96 frames of cartoon person n, and
+`encode` writes one frame per second by default.
+"""
 
 from __future__ import annotations
 

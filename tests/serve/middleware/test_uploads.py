@@ -1,4 +1,8 @@
-"""Tests of the larger body limit for photos, in the API alone and behind the proxy's middleware."""
+"""Tests of the larger body limit for photos, in the API alone and behind the proxy's middleware.
+
+`Upload(size)` is a request body that arrives in pieces of `CHUNK` bytes and counts in `read` how much the server has
+asked for. If it is given an event, it stalls until that is set. Both tenants have a person "42" without photos.
+"""
 
 from __future__ import annotations
 

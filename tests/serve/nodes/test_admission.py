@@ -1,4 +1,10 @@
-"""The rules of the endpoint's node check. Each node is a working folder, and the Ray head's store is a dict."""
+"""The rules of the endpoint's node check. Each node is a working folder, and the Ray head's store is a dict.
+
+A Ray Serve process may work only if its node has the right release and models, and shares the database ("data"), the
+videos ("clips") and the adapters ("run"). The first API process becomes the leader and writes markers into these
+stores, which later processes must find. `attempt` checks once and returns whether the node passed. `lead` renews the
+markers after 60 s, or after 5 s while a process waits. "Engine" is the video model's deployment.
+"""
 
 import shutil
 import threading
@@ -76,6 +82,7 @@ class Cluster:
         return api
 
     def failure_of(self, process):
+        """Return the failure that the process on the node "late" reports after the grace period of 10 s."""
         assert not process.attempt()
         self.now += 10
         assert not process.attempt()

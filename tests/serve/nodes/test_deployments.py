@@ -1,4 +1,7 @@
-"""Every deployment has the node check, and those that always run prefer CPU nodes."""
+"""Every deployment has the node check, and those that always run prefer CPU nodes.
+
+The node check holds a Ray Serve replica back until its node has the right magicid release, models and shared storage.
+"""
 
 import asyncio
 import sys

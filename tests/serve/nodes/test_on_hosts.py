@@ -1,4 +1,8 @@
-"""The endpoint on separate hosts: where its processes run, and a replica whose host is repaired step by step."""
+"""The endpoint on separate hosts: where its processes run, and a replica whose host is repaired step by step.
+
+`network` simulates the hosts on this machine. The GPU host starts without the shared folders. `FAILURE_WITHOUT` gives
+the code that /readyz reports for each missing folder, in the order of the checks.
+"""
 
 import shutil
 

@@ -1,4 +1,9 @@
-"""Tests of the web page's video view in a headless browser against a live API."""
+"""Tests of the web page's video view in a headless browser against a live API.
+
+The tenant team-a owns ada's adapter, team-b owns bruno's, and root is an admin. No model runs: the tests play the
+worker with `endpoint.claim` and `endpoint.finish`, which stores a video of 48x48 pixels and 1.625 s. `screenshot` only
+saves pictures on request, and compares nothing.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The page's animated and continued videos, in a headless browser against a live API."""
+"""The page's animated and continued videos, in a headless browser against a live API.
+
+team-a (`bench.a`) owns ada, whose photos `ADA` are stored as photo-0.png to photo-2.png. `enrol` adds the person "42"
+with the given uploads, and `finished` completes a video of ada. A video has 13 frames, and each continuation adds 12.
+It can be continued only if a face recogniser has verified the person in it.
+"""
 
 from __future__ import annotations
 
@@ -48,6 +53,7 @@ def button(page, name):
 
 
 def submit(bench, page, name, *, verified=True):
+    """Click the named button, complete the queued video in place of a worker, and return its job."""
     button(page, name).click()
     expect(page.locator("#state")).to_have_text("Queued")
     expect(button(page, name)).to_be_enabled(enabled=name != "Continue video")

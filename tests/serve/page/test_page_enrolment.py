@@ -1,4 +1,10 @@
-"""Tests of the web page's People view in a headless browser. The API is real, and the test plays the training job."""
+"""Tests of the web page's People view in a headless browser. The API is real, and the test plays the training job.
+
+team-a (`bench.a`) starts with the trained person ada, team-b with bruno, and root is an admin. `bench.create` adds a
+person, by default "42" with three photos, and `enrol` also queues their training. `record` reports the job's progress,
+and `finish` publishes an adapter, which is "Not measured" because it has no evaluation clips. `store_people` adds
+people with each result of the evaluation (verdict), as listed in `STATES`.
+"""
 
 from __future__ import annotations
 

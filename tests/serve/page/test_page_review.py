@@ -1,4 +1,8 @@
-"""The review page and the API reference in a headless browser."""
+"""The review page and the API reference in a headless browser.
+
+On the review page, the admin root approves (key a) or rejects (r) a person's adapter after watching its evaluation
+clips, or undoes that (u). ada and bruno each start with one pending version and three clips.
+"""
 
 from __future__ import annotations
 

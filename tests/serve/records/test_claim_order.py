@@ -1,4 +1,9 @@
-"""The claim order: tenants share the work by weight, and a cached adapter may move a video ahead by one place."""
+"""The claim order: tenants share the work by weight, and a cached adapter may move a video ahead by one place.
+
+Workers claim queued videos by start-time fair queueing, in which the lowest `start_tag` goes first. A video's work is
+its number of sampling steps, which is 10 by default in `make_job`. `resident` holds the locations of the adapters that
+the worker has cached.
+"""
 
 from __future__ import annotations
 

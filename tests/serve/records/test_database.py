@@ -1,4 +1,9 @@
-"""Tests of the database's migrations, transactions, error messages, audit log and clock."""
+"""Tests of the database's migrations, transactions, error messages, audit log and clock.
+
+`database` and `database_url` run a test on SQLite and on PostgreSQL. Numbers such as "0008" are Alembic revisions. A
+replica claims a video job by raising its `fence`. Check constraints require it to copy that number into the `*_fence`
+columns of the features that the job uses, so the claim of an older replica that would ignore them fails.
+"""
 
 from __future__ import annotations
 
