@@ -1,4 +1,9 @@
-"""Reviewers' decisions, their commands, and the version that a name selects under them."""
+"""Tests approving and rejecting versions of a person's adapter, and which version is then used for videos.
+
+`publish(run, person, owner, value)` stores a tiny adapter, and each `value` gives another version. `decide` records an
+admin's decision. The owner is the customer to whom the person belongs. A pending version is usable unless the run
+requires approval.
+"""
 
 from __future__ import annotations
 
@@ -34,6 +39,7 @@ def magicid(*arguments, code=0):
 def test_the_commands_record_who_decided_when_and_why(run):
     ada = publish(run, "ada", "team")
     publish(run, "bruno", "team")
+    # The run records a folder to which a batch job delivered videos of ada.
     records.add(run, "ada", "memory://campaign")
     magicid("adapters", "approve", run, "ADA", "bruno", "--reviewer", "first shift")
     output = magicid("adapters", "reject", run, f"ada@{ada.version[:6]}", "--reason", "=skin", "--reviewer", "lead")
@@ -122,6 +128,7 @@ def test_an_approved_pilot_variant_does_not_become_the_default(run):
 @pytest.mark.parametrize(
     ("simultaneous", "in_force"),
     [
+        # A decision is (state, whether the owner made it rather than an admin).
         ([("approved", True), ("rejected", False)], ("rejected", False)),
         ([("approved", False), ("rejected", True)], ("rejected", True)),
         ([("rejected", True), ("rejected", False)], ("rejected", False)),
@@ -163,6 +170,7 @@ def test_a_rejection_outlasts_its_version_but_not_its_person(run):
 
 def test_a_decision_during_a_deletion_leaves_no_file(run):
     ada = publish(run, "ada", "team")
+    # This marks ada as deleted, but leaves her files in place.
     tombstones.update(run, "ada")
     with pytest.raises(IdentityError, match="was deleted"):
         decide(run, ada, "approved")

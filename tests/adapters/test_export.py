@@ -1,4 +1,9 @@
-"""Tests for exports as PEFT folders, and for how the commands treat previews and held versions."""
+"""Tests exporting adapters as PEFT folders, and how `magicid adapters` treats versions that are not final.
+
+A version's `release` is "preview" if it was published before training finished, and "held" if a retraining came out
+worse than the served version. `publish` stores a version of the person zoe, with the owner "team-a" and the consent
+form "form-7". Its default rank is 1 and its alpha 2. `command` runs `magicid adapters` and requires success.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""No way to use an adapter uses a rejected version, or one that lacks a required approval, under any name."""
+"""Tests that every use of an adapter fails if its version was rejected or lacks a required approval.
+
+`USES` lists the ways to use an adapter, through HTTP, batch jobs and commands. Each is tried with every kind of name
+that can select the version. A preview is a version that was published before its training finished.
+"""
 
 from __future__ import annotations
 
@@ -78,6 +82,7 @@ USES = {  # Each returns the version that it used.
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
+    """Return the HTTP API with an admin's client. Its run has adapters of ada and bruno, and bruno's is approved."""
     folder = tmp_path_factory.mktemp("refused-versions")
     endpoint = Endpoint(folder)
     endpoint.tenants.change("root", max_open=1000)

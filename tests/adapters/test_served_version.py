@@ -1,4 +1,8 @@
-"""The endpoint, the commands and the Python API use the same version of a person."""
+"""Tests that the HTTP endpoint, the commands and the Python API choose the same version of a person's adapter.
+
+A name without `@` follows the alias `prod`. An alias can also have a canary version, which the endpoint chooses if a
+request's random `draw` is below the canary's share. `command` runs `magicid adapters`.
+"""
 
 from __future__ import annotations
 

@@ -30,6 +30,7 @@ WIDE = {"COLUMNS": "240", "TERMINAL_WIDTH": "240"}
 
 @pytest.fixture(scope="module")
 def run(tmp_path_factory: pytest.TempPathFactory) -> str:
+    """Return the directory of a fake finished run, with one published adapter of ada."""
     return fill(str(tmp_path_factory.mktemp("run")), ("ada",), takes=1).location
 
 

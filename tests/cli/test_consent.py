@@ -1,4 +1,4 @@
-"""`magicid identities withdraw`, `grant` and `history`."""
+"""Tests `magicid identities withdraw`, `grant` and `history`, which change and list a person's consent."""
 
 from __future__ import annotations
 
@@ -22,6 +22,7 @@ def identities(*arguments: object):
 
 @pytest.fixture
 def runs(tmp_path: Path) -> list[str]:
+    """Return two run directories, in each of which ada and bo have consented with the reference "form-1"."""
     locations = [str(tmp_path / name) for name in ("one", "two")]
     for run in locations:
         storage.write_json(f"{run}/run.json", {})
@@ -64,6 +65,7 @@ def test_bad_input_does_not_keep_other_withdrawals_from_being_recorded(tmp_path:
 
 
 def test_a_grant_needs_a_reference_and_a_person_who_was_not_deleted(runs: list[str]) -> None:
+    # This marks bo as deleted.
     tombstones.update(runs[0], "bo")
     for name, reference, problem in (("ada", " ", "has no reference"), ("bo", "form-2", "bo was deleted")):
         result = identities("grant", name, "--run", runs[0], "--reference", reference)

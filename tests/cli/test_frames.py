@@ -1,4 +1,8 @@
-"""Tests of `magicid identities frames`, and of the messages that point to it."""
+"""Tests `magicid identities frames`, which picks training photos from a video, and the messages that suggest it.
+
+`run` invokes `magicid identities`. A photo is named after its time, as in `me-0005000ms.jpg`. The test videos have one
+frame per second, so `file.name[3:7]` is the index of the chosen frame.
+"""
 
 from __future__ import annotations
 
@@ -32,6 +36,7 @@ def write_video(path, frames, *, rotation=0, **options):
 
 @pytest.fixture(scope="module")
 def people():
+    """Return ten photos of each of two cartoon people."""
     return [list(render_photos(person, 10, seed=1)) for person in sample_people(2, seed=6)]
 
 

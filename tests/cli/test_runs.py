@@ -1,4 +1,8 @@
-"""Tests of `magicid status`, `retry` and `cancel` through the command line."""
+"""Tests of `magicid status`, `retry` and `cancel` through the command line.
+
+The driver is the training job's main process. It records each person's state in the run's ledger and holds a lease
+while it runs, so `Lease.take` imitates a running job. `retry` and `cancel` only leave commands for the driver.
+"""
 
 from __future__ import annotations
 

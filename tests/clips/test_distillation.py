@@ -1,4 +1,9 @@
-"""Fast mode in recipes and runs: defaults, hashes, clip ids, the LoRA's folder, memory and `magicid generate`."""
+"""Tests fast mode, which samples in a few steps with a distillation LoRA, in recipes, runs and `magicid generate`.
+
+A pass is one call of the transformer. `repository.quality` sets the mode of the clips for preference training, and
+`evaluation.quality` that of the evaluation clips. `reference_latents` samples a fast clip with an independent loop,
+from (adapter, scale) pairs, a prompt and a seed.
+"""
 
 from __future__ import annotations
 
@@ -34,11 +39,13 @@ BOTH = {"evaluation.quality": "both", "evaluation.clips": 1}
 
 @pytest.fixture(scope="module")
 def wan(tmp_path_factory):
+    """Return the recipe of a tiny Wan model, with a random distillation LoRA of rank 8."""
     folder = tmp_path_factory.mktemp("wan")
     return with_fast(tiny_recipe("wan-480p", tiny_folder("wan-480p", folder / "model")), folder / "lora")
 
 
 def evaluated(settings, adapter=ADAPTER, method="hpo", kind=schema.EVALUATION_CLIP):
+    """Return the requests for ada's evaluation clips, without generating them."""
     return wanted.evaluation_clips(settings, "b" * 64, PROMPTS, "man", method, ADA, adapter, 7, kind)
 
 

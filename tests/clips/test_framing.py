@@ -1,4 +1,8 @@
-"""Photos are trained on in their own aspect ratio, and the face world's photo clips are unchanged."""
+"""Tests cropping and resizing photos for training, which keeps their aspect ratio and the whole head.
+
+A photo is trained on as a clip that repeats it. `left_out` is the share of the photo that the crop removes. The face
+world is the project's cartoon test setup.
+"""
 
 from __future__ import annotations
 

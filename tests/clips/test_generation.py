@@ -1,4 +1,8 @@
-"""The generator's clip lengths and files, and its behaviour when GPU memory runs out."""
+"""Tests the clips that a training run generates: their lengths, their files, and running out of GPU memory.
+
+The functions of `wanted` list clip requests, which `Generator.make` turns into files. The settings under `repository`
+apply to the clips for training. A still copy (`still_uri`) repeats a clip's first frame.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The visible label is removed from a frame that has one, and other frames stay as they are."""
+"""Tests removing the visible "AI" label from a frame, so that a video model can start from that frame."""
 
 from __future__ import annotations
 

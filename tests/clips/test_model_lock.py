@@ -1,4 +1,4 @@
-"""A clip is charged only for the time in which it holds the model."""
+"""Tests that the lock around the video model counts, for each thread, only the time in which that thread held it."""
 
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace

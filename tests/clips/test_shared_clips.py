@@ -1,4 +1,7 @@
-"""Runs share the base model's clips through a folder, and a failure of that folder loses no clip."""
+"""Tests the folder in which runs share the base model's clips, and that a failure of that folder loses no clip.
+
+A clip's `method` is "base" for the model without an adapter, and "sft" for a person's fine-tuned adapter.
+"""
 
 from __future__ import annotations
 

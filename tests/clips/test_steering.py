@@ -1,4 +1,8 @@
-"""Steering a clip toward its people's faces during sampling."""
+"""Tests steering, which moves latents along a face recogniser's gradient so that a clip resembles its people more.
+
+The people are cartoons, and the `world:` models are the small bundled ones for them. `Steering` takes a differentiable
+face similarity (`likeness`), a face detector, one target embedding per person, and a strength.
+"""
 
 from __future__ import annotations
 

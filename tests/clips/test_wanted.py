@@ -1,4 +1,9 @@
-"""The clip requests of a run, and their ids."""
+"""Tests the functions that list the clips which a training run has to generate, and the ids of those clips.
+
+An id is a hash of the clip's inputs, so a changed id means that a stored clip is not reused. Base clips come from the
+model without an adapter, trained clips from the person's adapter, and static clips repeat a photo. These form the
+"repository" from which preference pairs are selected.
+"""
 
 from __future__ import annotations
 
@@ -37,6 +42,7 @@ RELEASED_IDS = {  # The ids of a sampled clip, a photo clip and the text setting
 def test_only_wans_sampled_clips_and_embeddings_changed_ids_with_its_correction(name: str) -> None:
     sizes = {"sampling.frames": 17, "sampling.height": 64, "sampling.width": 64, "repository.sampling_steps": 4}
     recipe = recipes.load(name, sizes)
+    # The Wan models have a newer `VideoModel.revision` than in that commit, and the revision is part of these hashes.
     corrected = name.startswith("wan")
     clip = base_clips(recipe, BASE, [schema.Prompt("1", "a {class_word} waves", "training")], "woman")[0]
     photo = static_clips(recipe, BASE, PERSON)[0]

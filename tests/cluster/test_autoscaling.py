@@ -1,4 +1,9 @@
-"""Tests that Ray's own autoscaler starts the spot and on-demand nodes that the cluster files describe."""
+"""Tests that Ray's own autoscaler starts the spot and on-demand nodes that the cluster files describe.
+
+`gpu_nodes` requests GPUs from a simulated cloud and counts the nodes of each group that have joined after `minutes`.
+`kind` selects aws.yaml, or KubeRay's RayCluster, RayJob or RayService. The expected counts follow from the limits in
+those files. Nodes have one GPU, except in the group `gpu-eight`, which is off until `with_eight_gpus` enables it.
+"""
 
 from __future__ import annotations
 

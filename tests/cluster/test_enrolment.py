@@ -1,4 +1,8 @@
-"""Tests that setting `enrolment: true` is the only change that the cluster files need for enrolment."""
+"""Tests that setting `enrolment: true` is the only change that the cluster files need for enrolment.
+
+With enrolment, clients upload a person's photos to the HTTP endpoint, which submits the training as a Ray job. The
+endpoint runs in `CLUSTERS["serve"]`, and the training in the long-running `CLUSTERS["cluster"]`.
+"""
 
 from __future__ import annotations
 

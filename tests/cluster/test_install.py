@@ -1,4 +1,10 @@
-"""`make setup` chooses a Python, uses pip's sources, and explains what it cannot do."""
+"""`make setup` chooses a Python, uses pip's sources, and explains what it cannot do.
+
+`machine` has a miniature checkout, basic shell tools and a local package mirror, but no Python until a test adds one.
+`set_up` runs `make setup` and returns its output. `add_python` takes a statement that disguises the interpreter, such
+as `TOO_OLD`. With `can_install=False`, that Python prints "chose NAME." and fails, which shows the choice without an
+installation.
+"""
 
 from __future__ import annotations
 

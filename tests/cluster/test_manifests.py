@@ -1,4 +1,9 @@
-"""Tests that the Kubernetes manifests are consistent with the code and with each other."""
+"""Tests that the Kubernetes manifests are consistent with the code and with each other.
+
+`CLUSTERS` holds three Ray cluster specs: "cluster" is the long-running RayCluster, "job" the RayJob of one training
+run, and "serve" the RayService of the HTTP endpoint, whose CPU worker group is called "door". `ray_pods` names each pod
+template "<cluster> <group>", except for the RayJob's "submitter".
+"""
 
 from __future__ import annotations
 

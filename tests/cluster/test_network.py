@@ -1,6 +1,10 @@
 """Tests that the network policies allow each connection that the manifests configure, and deny others.
 
 The policies are evaluated by the model in operators.py. No address in this file is contacted.
+
+Ray pods are named "<cluster> <group>". The clusters are the long-running "cluster", the RayJob's "job" and the HTTP
+endpoint's "serve", whose CPU group is "door". "magicid-door" is the public gateway, and "magicid-gateway" is KubeRay's
+inner one. `Pod` takes a namespace, which is empty for a host outside Kubernetes.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Tests that the pods created by KubeRay and Istio pass pod security, and that the gateways require TLS."""
+"""Tests that the pods created by KubeRay and Istio pass pod security, and that the gateways require TLS.
+
+No cluster runs: operators.py derives the pods from the manifests. "magicid-door" is the public gateway, which forwards
+to the inner one that KubeRay creates.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The calls with which earlier releases measured clips and presented the results still work."""
+"""The calls with which earlier releases measured clips and presented the results still work.
+
+The tests use old import paths and signatures on purpose. `magicid.compat` maps them to the current code.
+"""
 
 from datetime import UTC, datetime
 
@@ -18,6 +21,7 @@ from magicid.schema import STATIC_CLIP, TRAINED_CLIP, MetricRow, ScoredClip
 
 
 def row(face_sim, setting=""):
+    """Return the metrics of one clip of ada, with this face similarity and a motion (`dynamic_magnitude`) of 2."""
     return MetricRow(
         str(face_sim), "ada", "hpo", "a person", 0, face_sim, None, 2.0, None, 8, 5, 64, 64, None, setting=setting
     )

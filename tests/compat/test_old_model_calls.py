@@ -1,4 +1,8 @@
-"""The calls with which earlier releases downloaded, checked and loaded models still work."""
+"""The calls with which earlier releases downloaded, checked and loaded models still work.
+
+The tests use old import paths and signatures on purpose. `WEIGHTS` holds the small bundled models, whose video model is
+a HunyuanVideo pipeline. A prepared copy is a 16-bit copy of a model's part, stored inside the model's folder.
+"""
 
 import io
 import json

@@ -1,4 +1,8 @@
-"""The calls of version 0.1.0 to the face world and the laboratory still work. Mocks replace the long trainings."""
+"""Tests that calls written for version 0.1.0 of `magicid.world` and `magicid.laboratory` still work.
+
+The first package renders cartoon people and trains the demo's tiny models, and the second runs experiments with them.
+The tests use old names and signatures on purpose. Mocks replace the long trainings.
+"""
 
 import json
 import shutil

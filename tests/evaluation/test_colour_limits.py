@@ -1,4 +1,9 @@
-"""The limits of the colour check, and a clip's colour error, on given CIELAB colours in unchanged light."""
+"""Tests how far skin and hair in generated clips may differ from a person's photos before the adapter is flagged.
+
+Colours are CIELAB, and clips and photos have the same light. A code that ends in `_colour` flags the adapter, whereas
+one in `_light` is only a hint. "hpo" is the final adapter, and "sft" that of the earlier training stage. Evaluation
+stops after four clips if they pass clearly, and `clips_needed` otherwise asks for more.
+"""
 
 from dataclasses import replace
 
@@ -28,6 +33,7 @@ def codes(rows, sft_rows=()):
 
 
 def with_luminance(lightness, factor):
+    """Return clips whose skin has `factor` times the luminance of photos with this CIELAB lightness."""
     return clips("skin", [lightness, 15, 17], [(lightness + 16) * factor ** (1 / 3) - 16, 15, 17])
 
 

@@ -1,4 +1,9 @@
-"""The colour check on real photos, with the real face detector. Other light, bald heads and scarves are painted in."""
+"""Tests the check that compares skin and hair colours in generated clips with those in a person's photos.
+
+Real photos stand for both, and the face detector is real. Other light, bald heads and scarves are painted in. a1 and a2
+show one person, b1 and b2 another, and c and d two more. c has darker skin than the first two people. A `warning` flags
+the adapter, whereas a `hint` reports a difference that light may explain.
+"""
 
 from __future__ import annotations
 
@@ -71,6 +76,7 @@ def only_face(head, changed):
 
 
 def rows_of(photos, clips, masks=()):
+    """Return the colour metrics of one-frame clips. Photos and clips are (image, landmarks) pairs."""
     known = head_colours.of_photos(*zip(*photos), masks)
     columns = [head_colours.columns(image[None], landmarks[None], known) for image, landmarks in clips]
     return [
@@ -86,6 +92,7 @@ def warnings(photos, clips):
 
 
 def scenes(head):
+    """Return twelve clips of a head, of which a minority is in dim or warm light."""
     return [head] * 7 + [lit(head, DIM)] * 3 + [lit(head, WARM)] * 2
 
 

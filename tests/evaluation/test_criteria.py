@@ -1,4 +1,9 @@
-"""The verdict's criteria for motion and prompt following, and the margin by which a few clips pass clearly."""
+"""Tests when evaluation clips flag an adapter, and when a few pass so clearly that evaluation can stop early.
+
+`measure` takes the adapter's clips and then the base model's. The adapter is flagged if it clearly keeps less than 70%
+of the base model's motion (`dynamic_magnitude`) or 80% of its prompt score. By default, a clip here has a face
+similarity of 0.6, a motion of 10 and the photos' skin colour.
+"""
 
 from dataclasses import replace
 

@@ -1,4 +1,9 @@
-"""Tests for the tables and figures of the results document."""
+"""Tests the tables and figures in which `magicid results` compares training methods with each other and the paper.
+
+The methods are the base model, fine-tuning on photos ("sft", or self-reconstruction), preference training ("hpo"), its
+ablation with only the pairs that a photo wins ("p_id"), and ground-truth cartoon clips ("renderer"). `row` builds one
+clip's metrics from its number, person, method and face similarity. The paper's numbers come from `paper.TABLES`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests for `magicid evaluate` on external clips, with real video files and the face world's networks."""
+"""Tests `magicid evaluate`, which measures other tools' videos, with cartoon people and the bundled networks."""
 
 from __future__ import annotations
 

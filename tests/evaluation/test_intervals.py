@@ -1,4 +1,7 @@
-"""Tests for the hierarchical bootstrap."""
+"""Tests the bootstrap for confidence intervals, which resamples people, then training seeds, then clips.
+
+`hierarchical` takes each clip's value, its person and optionally its training seed.
+"""
 
 from __future__ import annotations
 

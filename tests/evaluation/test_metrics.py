@@ -69,6 +69,7 @@ class KnownEmbedder:
 
 
 def angles(*degrees: int) -> np.ndarray:
+    """Return a clip with one frame per angle, which `KnownFaces` and `KnownEmbedder` turn into a unit vector."""
     frames = np.zeros((len(degrees), 128, 128, 3), np.uint8)
     frames[:, 0, 0, 0] = degrees
     return frames
@@ -140,6 +141,7 @@ def test_landmarks_give_a_pose() -> None:
 # ---- faces ----------------------------------------------------------------------------------------------------------
 
 
+# The definition "frame" skips frames without a face, whereas "person" counts them as 0 here.
 @pytest.mark.parametrize(("definition", "face_sim"), [("frame", 0.5), ("person", 0.25)])
 def test_face_metrics_match_known_values(definition, face_sim) -> None:
     (row,) = faces(definition=definition).measure([Sample(angles(0, 90, 255, 255), 8, "", REFERENCES)])

@@ -1,4 +1,8 @@
-"""Tests for reading, writing, grouping and comparing metric rows."""
+"""Tests for reading, writing, grouping and comparing metric rows.
+
+`row(clip, person="ann", method="hpo", face=0.5)` builds one evaluation clip's metrics. `face` is its face similarity,
+and the clip's number decides its prompt and seed.
+"""
 
 from __future__ import annotations
 

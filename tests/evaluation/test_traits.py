@@ -1,4 +1,9 @@
-"""The column for a face-world person's visible traits."""
+"""Tests the metric `traits`, which is 1 if a clip shows a cartoon person's hair, skin, beard and glasses correctly.
+
+A look is the vector of `PARAMETERS` from which a person is rendered. A network reads the traits from the clip, and they
+are compared with a look or with photos. `trait_colours` covers only the colours, and the `true_` columns compare with
+`true_look`.
+"""
 
 import re
 from dataclasses import replace

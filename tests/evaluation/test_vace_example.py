@@ -1,4 +1,8 @@
-"""examples/vace.py, with a narrow VACE model of random weights."""
+"""Tests examples/vace.py, which compares a run's adapters with Wan VACE, a model that needs photos but no training.
+
+The VACE model is narrow and has random weights. `fake_run.fill` writes a finished run with `takes` evaluation clips per
+method, whose seeds start at 1000.
+"""
 
 import inspect
 import json

@@ -1,4 +1,8 @@
-"""`magicid verdicts` exports everyone's verdict and metrics."""
+"""Tests `magicid verdicts`, which exports each person's metrics and whether their adapter is ready for use.
+
+`instant` runs the training job with stub models, and evaluates one clip whose face similarity is `likeness`. A clip is
+verified from 0.545, so ada's first version is flagged and her second is ready.
+"""
 
 import csv
 import json

@@ -1,4 +1,4 @@
-"""A broken GPU does not use up an item's attempts, and a repeated training is charged once."""
+"""Tests that a broken GPU uses up neither the attempts of a clip or video, nor a customer's billed training time."""
 
 from types import SimpleNamespace
 
@@ -14,6 +14,8 @@ from tests.serve.faulty_replica import Replica
 
 
 def test_an_attempt_on_a_suspect_gpu_raises_the_limit(tmp_path):
+    """The limit is one attempt, plus those that a GPU may have spoiled, whose number `Referee.begin` returns."""
+
     class OneSuspectGpu(Referee):
         def begin(self, key):
             return 1
@@ -27,6 +29,7 @@ def test_an_attempt_on_a_suspect_gpu_raises_the_limit(tmp_path):
 
 
 def test_a_tenant_pays_for_each_training_step_once(monkeypatch):
+    """`Turns` hands trainings to groups of workers (slots) and times them. Each of ten steps takes a second."""
     clock = SimpleNamespace(now=0.0, time=lambda: clock.now)
     monkeypatch.setattr(turns_module, "time", clock)
     turns = Turns([Training("ada", "sft", 10)], 4)
@@ -41,6 +44,7 @@ def test_a_tenant_pays_for_each_training_step_once(monkeypatch):
 
 
 def test_a_new_replica_leaves_a_videos_last_attempt_to_a_working_one(tmp_path):
+    """Two workers claim videos of the tenant "t". A GPU is proven once it has completed a video."""
     replica = Replica(tmp_path)
     replica.queue(seed=1)
     elsewhere = replica.jobs.leases.claim("healthy")

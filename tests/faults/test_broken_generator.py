@@ -1,4 +1,8 @@
-"""A whole face-world job on two logical GPUs, into which broken_gpu/ injects CUDA errors."""
+"""Tests that a whole training job with the tiny cartoon models gives the same result despite CUDA errors.
+
+Ray gets two logical GPUs. broken_gpu/sitecustomize.py raises an ECC error in every clip generator on GPU 0, and in the
+first trainer on any GPU. The job must quarantine only GPU 0, which means that it gives that GPU no work for a while.
+"""
 
 import os
 import re

@@ -1,4 +1,10 @@
-"""GPUs that fail without a CUDA error, on real Ray with logical GPUs. A benchmark compares the batch's times."""
+"""Tests that work moves off GPUs that fail without a CUDA error: they return NaN, run out of memory or hang.
+
+Ray is real, and the GPUs are logical. quiet_gpus/sitecustomize.py breaks a training's third step according to the
+person's id: "nan" and "dies" fail only on GPU 0, and "always-nan" fails everywhere. It also makes the endpoint's
+replica on GPU 0 return NaN, and that on GPU 1 hang. In the batch job, `SleepingMaker` replaces the video model. A
+benchmark compares the batch's times.
+"""
 
 import os
 import sqlite3

@@ -1,4 +1,9 @@
-"""Several replicas' workers on one database. Their samplers compute nothing, and the test decides who claims when."""
+"""Tests that the endpoint's replicas tell a faulty GPU from a bad request by repeating the video on another GPU.
+
+The replicas' workers share one database, in which `queue` creates a two-step video for the tenant "t". Their samplers
+compute nothing, and the test decides which worker claims a video when. The outcome "lost" here means that the video
+went back to the queue. `BAD_SEED` gives NaN on every GPU, and `REJECTED_SEED` an error that is clearly the request's.
+"""
 
 import random
 import threading

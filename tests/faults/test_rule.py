@@ -1,4 +1,10 @@
-"""Every kind of worker follows the same rule for every cause of an error."""
+"""Tests that clip generators, scorers, trainers, batch actors and replicas all handle each cause of an error alike.
+
+`worker(trial, people)` processes one item per entry of `people` with a stub model, and yields each item's error
+message, or "" after a success. `trial.errors` holds the model's errors by item index, `trial.outages` the errors of the
+next storage calls, and `trial.computed` the items that were started. Changing `trial.job` imitates a resubmitted job.
+Each scenario ("row") below runs with every worker.
+"""
 
 import errno
 import socket

@@ -1,4 +1,9 @@
-"""The supervisor's verdicts on deaths, teams of ranks, waits and shortages. It runs without Ray, on a given clock."""
+"""Tests `Trials`, which decides whether a failure in a job is the fault of the GPU or of the work item.
+
+A failed item is repeated on another GPU. A success there blames the first GPU, which is quarantined unless it has
+finished an item before. A second failure blames the item (`CONFIRMED`), and `UNCONFIRMED` means that no other GPU
+decides. A team or slot is the ranks that train one person together. No Ray cluster runs, and the clock is simulated.
+"""
 
 import asyncio
 from contextlib import nullcontext
@@ -21,6 +26,8 @@ from ray_jobs.runtime.trials import GPU_WAIT_S, LOADING, NODE_WAIT_S, Death, Pro
 
 
 class Job(Trials):
+    """The decisions for one node with `gpus` GPUs, and a workload "w" whose items each need `size` of them."""
+
     def __init__(self, gpus, size=1, is_fixed=False, can_grow=False):
         self.now = 0.0
         self.started = 0
@@ -45,6 +52,7 @@ class Job(Trials):
         self.check_waits()
 
     def idle(self):
+        """Return the GPUs that must get no process, because they are quarantined or under suspicion."""
         return sorted(int(gpu.device) for gpu in self.idle_gpus())
 
 

@@ -1,4 +1,9 @@
-"""The reward of examples/exposure.py in a whole job on Ray. Only the job's processes can import it by its path."""
+"""Tests a user-defined reward, that of examples/exposure.py, in a whole training job on Ray.
+
+`finished` is the directory of a run with this reward, in which only ada had preference training. Only the job's
+processes can import the reward by its path. It follows the three built-in rewards, so its index is 3, and it does not
+score the clips that repeat a photo ("V_id").
+"""
 
 import shutil
 

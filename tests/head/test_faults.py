@@ -1,4 +1,9 @@
-"""A run in a bucket that suffers several faults produces the same results as an undisturbed run on a disk."""
+"""A run in a bucket that suffers several faults produces the same results as an undisturbed run on a disk.
+
+`finished` is the undisturbed run, which trained ada and bruno in the folder `home` with the settings `RUN`.
+`TWO_FAULTS` kills the driver during clip generation, and then a trainer's node. `FOUR_FAULTS` kills the driver, a
+raylet, a trainer and the driver again.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The commands work when magicid is installed from a wheel."""
+"""The commands work when magicid is installed from a wheel.
+
+`installed` is the folder of the installed wheel, and `head` the environment for submitting to a Ray head that uses it.
+`finished` is a run with adapters of ada and bruno. examples/videos.csv requests six videos.
+"""
 
 from __future__ import annotations
 

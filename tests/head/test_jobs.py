@@ -1,4 +1,8 @@
-"""Submitting to a head with token authentication: a run has one active job, however often it is submitted."""
+"""Submitting to a head with token authentication: a run has one active job, however often it is submitted.
+
+`head` holds the environment variables, including the token, for submitting to a real Ray head. The people have no
+usable photos, so each job fails before training. Each start of a job's driver writes one numbered lease file.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The job's metrics, as Prometheus scrapes them from a Ray node."""
+"""The job's metrics, as Prometheus scrapes them from a Ray node.
+
+`head` holds the environment variables for a real Ray head, on which `SCRIPT` reports made-up figures. A `Record` is one
+person's id, owner, state and stage. `scrape.kept` renames a metric as the shipped Prometheus configuration does.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""A pilot that is submitted to a Ray head, in a copy of a finished run."""
+"""Tests a pilot, the job that compares variants of a recipe on a few people, on a real Ray head.
+
+It runs for ada alone, in a copy of the run `finished`. That run trained her with the same settings (`RUN`, or `SMALL`
+as options), so the default variant can reuse her adapter. `write_stand_in` writes a random LoRA for few-step sampling
+(fast mode).
+"""
 
 import json
 import shutil

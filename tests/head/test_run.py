@@ -1,4 +1,12 @@
-"""The files that a complete job produces, and how it handles bad inputs."""
+"""The files that a complete job produces, and how it handles bad inputs.
+
+`finished` (conftest.py) is the directory of one run on a real Ray head. ada has five usable photos and the broken
+99.png, and gets 6 steps of fine-tuning (SFT) and 8 of preference training (HPO). bruno has six photos, and gets only
+SFT. The manifest also has three bad rows: "empty", "../escape" and a second ada. Evaluation uses two clips per method,
+and also measures every fourth step of a stage.
+
+A scored clip comes from a photo (V_id), the base model (V_s), the SFT adapter (V_t) or an HPO checkpoint (candidate).
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""`serve deploy serve/config.yaml` from the installed wheel, with a published model folder and Ray's token."""
+"""Tests that `serve deploy serve/config.yaml` serves a video from the installed wheel, with Ray's token.
+
+`head` holds the environment variables for a real Ray head that was started in `home`. There, models/HunyuanVideo is a
+tiny bundled model in the file layout of the published one.
+"""
 
 from __future__ import annotations
 

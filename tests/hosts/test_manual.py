@@ -1,4 +1,8 @@
-"""The commands of docs/ray-cluster.md train, serve and delete a person on hosts that share no disk."""
+"""The commands of docs/ray-cluster.md train, serve and delete a person on hosts that share no disk.
+
+The hosts are Linux namespaces, with logical GPUs, a tiny Wan model and a MinIO bucket. `commands` returns the shell
+commands under one heading of that page. After the deletion, every host is searched for bytes of the person, ada.
+"""
 
 from __future__ import annotations
 

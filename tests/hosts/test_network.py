@@ -1,4 +1,8 @@
-"""The hosts are as separate as the tests on them assume."""
+"""Tests the isolation of the simulated hosts on which the multi-host tests run.
+
+The fixture `network` creates hosts as Linux namespaces that share only `tmp_path`. A host's `run` fails the test if its
+command fails. `EXPECTED` lists the reasons for skipping that CI tolerates.
+"""
 
 from __future__ import annotations
 

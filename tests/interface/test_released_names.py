@@ -1,4 +1,9 @@
-"""The Python names of every release still exist and accept the same arguments, whether or not they are documented."""
+"""The Python names of every release still exist and accept the same arguments, whether or not they are documented.
+
+released_names.txt has a line `module:name(parameters)` per name, in which `=` marks an optional parameter.
+`problem_with` returns why a line no longer works, or None. `RETIRED` maps the permitted exceptions to their
+replacements.
+"""
 
 import sys
 import tomllib

@@ -1,4 +1,8 @@
-"""The public interface equals its snapshot, and the comparison tells additions from incompatible changes."""
+"""The public interface equals its snapshot, and the comparison tells additions from incompatible changes.
+
+`entries` describes the interface as a set of text lines, and the snapshot is the committed set. An addition only adds
+lines, so a change is compatible if the old lines are a subset of the new ones.
+"""
 
 from typing import Literal
 

@@ -1,4 +1,8 @@
-"""Tests the measurement of how much face similarity survives a VAE round trip."""
+"""Tests the measurement of how much face similarity survives a VAE round trip.
+
+This is the ceiling for any adapter, because generated clips pass through the same decoder. The measured person is a
+cartoon with six photos. A `Row` holds similarities by clip and frame, and the index of each clip's person (`owners`).
+"""
 
 from __future__ import annotations
 

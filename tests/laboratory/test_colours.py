@@ -1,4 +1,8 @@
-"""The colour flag agrees with the traits network on rendered clips."""
+"""Tests the check that flags wrong skin or hair colours, against a network that reads cartoon people's traits.
+
+Each person's clips are compared with their own photos and with the other person's. A table row gives the flagged cases
+among those that the network finds wrong, then among those that it finds right, and then the agreement.
+"""
 
 import numpy as np
 

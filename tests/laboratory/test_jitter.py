@@ -1,4 +1,8 @@
-"""Tests that the paper's motion reward favours a shaking photo, and that averaging flow over a window reduces this."""
+"""Tests that the paper's motion reward favours a shaking photo, and that averaging flow over a window reduces this.
+
+The motion reward (R_dy) measures optical flow. The renderer's clips show cartoon people who really perform an action. A
+`Row` holds one kind of clip, its rewards by window size and clip, and the index of each clip's person.
+"""
 
 from __future__ import annotations
 

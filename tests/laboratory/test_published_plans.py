@@ -1,4 +1,8 @@
-"""`make lab-full` runs exactly the plans behind the manual's results, with the options that the manual gives."""
+"""`make lab-full` runs exactly the plans behind the manual's results, with the options that the manual gives.
+
+A plan is a named experiment of `magicid.laboratory`. The manual's results are the pages and Parquet files in
+docs/results.
+"""
 
 import re
 from pathlib import Path

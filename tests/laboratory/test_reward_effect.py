@@ -16,6 +16,7 @@ def test_the_example_reward_looks_only_at_the_clothes():
 
 
 def test_stored_results_are_summarised_in_standard_deviations_and_never_mixed(tmp_path, capsys):
+    """The folder already has three clips' results for every person and variant, so `main` trains nothing."""
     for person in range(4):
         for variant, sign in reward_effect.SIGNS.items():
             result = {
@@ -29,6 +30,7 @@ def test_stored_results_are_summarised_in_standard_deviations_and_never_mixed(tm
     arguments = [str(tmp_path), "examples.blue_clothes:BlueClothes"]
     reward_effect.main(arguments)
     text = (tmp_path / "effect.md").read_text()
+    # The columns are pairs, mean reward, change in standard deviations (5 / 10), and clips whose face is verified.
     assert "| With the reward | 7.0 | 165 | +0.50 [+0.50, +0.50] | 66.7% |" in text
     assert "| Sign reversed | 7.0 | 155 | -0.50 [-0.50, -0.50] |" in text
     with Image.open(tmp_path / "effect.png") as picture:

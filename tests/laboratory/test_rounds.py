@@ -1,4 +1,9 @@
-"""Tests which rounds a person gets and which adapter results, with scripted rewards instead of networks."""
+"""Tests how many rounds of preference training (HPO) a person gets in an experiment, and which adapter results.
+
+Rewards are scripted instead of coming from networks. Training starts from the fine-tuned adapter "sft". `validated`
+keeps each round's best checkpoint until the identity reward reaches the target. It discards a round that is worse, for
+example one that keeps less than 80% of the motion of "sft". `fixed` trains without validation.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
-"""A study and a run give the same adapter, metrics and verdict, so the laboratory's results describe the job.
+"""Tests that an experiment (`Study`) and the production job give the same adapter, metrics and readiness verdict.
 
 The run goes through `ray_jobs.method` with the real stages. Only Ray is replaced, by calls in this process.
+
+Published results come from such experiments in `magicid.laboratory`, and describe the job only if both agree.
 """
 
 from __future__ import annotations
@@ -156,6 +158,7 @@ def test_a_study_and_a_run_give_identical_weights_metrics_and_verdicts(tmp_path,
     settings = recipe.load("demo", SMALLEST)
     folder = tmp_path / "study"
     person, other = people("dev", 2, photos=2)
+    # The third photo is a duplicate, which the photo check must reject. The second needs an automatic caption.
     person = replace(person, photos=person.photos[[0, 1, 1]], captions=(person.captions[0], "", ""))
     run = finished_run(settings, person, tmp_path)
     study = finished_study(settings, [person, replace(other, photos=other.photos[[0, 0]])], folder)
@@ -178,4 +181,5 @@ def test_a_study_and_a_run_give_identical_weights_metrics_and_verdicts(tmp_path,
     assert {each.code for each in verdict.problems} >= {"few_verified", "training_warning"}
     assert [each.problem for each in problems[person.name]] == [each.problem for each in verdict.problems]
     assert "has 1 usable photos" in problems[other.name][0].problem
+    # The columns count the people who are ready, flagged, not measured and failed.
     assert "| hpo | 0 of 2 | 1 | 0 | 1 |" in summary(folder)

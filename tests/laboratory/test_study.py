@@ -1,4 +1,10 @@
-"""Tests that a study produces the expected rows, resumes from existing results and supports moving photo copies."""
+"""Tests `Study`, which trains and evaluates several methods on cartoon people, and resumes from stored results.
+
+A `Plan` lists variants of preference training (HPO) and the steps at which each method is evaluated. `frames_steps`,
+`tokens_steps` and `true_steps` belong to the baselines "dreambooth", "magicme" and "true_clips". "renderer" stands for
+ground-truth clips. An HPO row's step includes the two steps of fine-tuning (SFT) before it, so "hpo 3" is HPO's first
+step. The people are named dev-0, dev-1 and so on.
+"""
 
 from __future__ import annotations
 
@@ -157,6 +163,7 @@ def test_people_whom_a_job_would_stop_count_as_failed_and_are_not_trained_again(
     for method, reason in (("strict", "SFT has not learned the face"), ("unpaired", "no preference pair")):
         (failure,) = Verdicts.read(tmp_path / f"{method}-0003-seed0.verdicts.json").problems["dev-0"]
         assert failure.problem.startswith(reason)
+        # The columns count the people who are ready, flagged, not measured and failed.
         assert f"| {method} | 0 of 1 | 0 | 0 | 1 |" in summary(tmp_path)
 
 

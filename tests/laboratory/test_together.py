@@ -1,4 +1,9 @@
-"""Tests the experiment with two people and with strangers."""
+"""Tests the experiment that measures clips of two cartoon people, or of one person beside strangers.
+
+A request's `who` lists the people's indices from left to right. None is a stranger, who has no adapter and should not
+get the person's face. `Studio` generates and measures the clips. A face is verified if it is recognised as the
+person's.
+"""
 
 from __future__ import annotations
 

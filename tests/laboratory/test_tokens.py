@@ -1,4 +1,4 @@
-"""Tests the extended tokens of the MagicMe baseline."""
+"""Tests the MagicMe baseline, which learns a person as a few extra text embeddings (tokens) instead of a LoRA."""
 
 from __future__ import annotations
 

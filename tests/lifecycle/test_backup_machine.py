@@ -1,4 +1,9 @@
-"""The random sequences of `enrolment_machine`, with backups, and with restores after a loss."""
+"""Tests that the endpoint's database and its run directory agree after any backup is restored.
+
+The base class `Enrolments` enrols, trains and deletes people over HTTP in random order. This file adds backups, and
+restores after the loss of a folder. `bench.a` is a tenant's HTTP client, and `reconcile` lets the endpoint's background
+work advance. A person's `outcome` is the status that they must reach, and training needs three photos.
+"""
 
 from __future__ import annotations
 

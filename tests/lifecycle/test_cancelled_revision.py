@@ -1,4 +1,8 @@
-"""A further version that is cancelled while the first is in flight is never queued."""
+"""Tests that a retraining is never queued if it is cancelled while the job still works on the person.
+
+Revision 1 is the first training, and revision 2 the retraining. `Arrivals` reads such requests for the job. A person
+stays in flight until their wave, the group that is trained together, ends. The ledger records each person's state.
+"""
 
 from unittest.mock import Mock
 

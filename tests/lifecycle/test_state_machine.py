@@ -3,6 +3,10 @@
 No withdrawn or deleted person is trained or served, and other people's data does not change. The people's ids are the
 run's own column, folder and state names. The expected results come from a small model (`Person`), and a person's data
 is recognised by a marker in its content, so neither depends on the product's declaration of files.
+
+`Driver` is the training job with stub models, which advances by one stage per step. Its `started` lists the people in
+the running stage. Withdrawals and grants concern a person's consent, and a tombstone is the file that records a
+deletion.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""Tests for choosing the checkpoint to publish, for the rules of further rounds, and for the low-likeness warning."""
+"""Tests for choosing the checkpoint to publish, for the rules of further rounds, and for the low-likeness warning.
+
+`Candidate(step, likeness, motion)` holds a checkpoint's face similarity and motion rewards, and `semantics` its prompt
+reward. Step 0 is the adapter from which a round of preference training started, at first the fine-tuned one (SFT).
+`judge` takes that adapter's clips and each checkpoint's, and adjusts the starting means by the change on shared seeds.
+A checkpoint may lose 0.05 of likeness, 20% of the motion, and 10% of the prompt reward plus an allowance for noise.
+"""
 
 from __future__ import annotations
 

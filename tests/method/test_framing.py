@@ -1,4 +1,8 @@
-"""The kept share of the motion describes how much a person moves, and not how large they appear."""
+"""Tests that an adapter's motion, as a share of the base model's, does not depend on how large the person appears.
+
+The motion reward is a mean of optical flow over all pixels. A person of s times the size moves s times as far and
+covers up to s squared times the area. `framing_gain` estimates that factor from (base clip, adapter's clip) pairs.
+"""
 
 from dataclasses import replace
 
@@ -18,6 +22,7 @@ FACE = np.array([[-0.4, -0.3], [0.4, -0.3], [0, 0.1], [-0.3, 0.5], [0.3, 0.5]])
 
 
 def clip(radius, area=None):
+    """Return a clip's row with a face of this size, or without a face, and with this moving area."""
     landmarks = [None, (radius * FACE).ravel().tolist()] if radius else None
     return ScoredClip("", BASE_CLIP, None, "", "", "nods", 0, landmarks=landmarks, moving_area=area)
 

@@ -1,4 +1,9 @@
-"""Pair selection with `selection.still_copies = "own"`, and the clips that never win."""
+"""Tests the preference pairs in which a clip beats its own still copy, and the flaws that keep a clip from winning.
+
+A still copy ("V_still") repeats the first frame of an adapter's clip ("V_t"), so such a pair teaches motion. These
+pairs share the kind "P_dy" and its limit with Pareto pairs, whose winner is better in all three rewards. By default,
+`clip` has the rewards identity 0.5, motion 1 and semantics (prompt following) 5. `names` lists (winner, loser) ids.
+"""
 
 import math
 from dataclasses import replace

@@ -1,4 +1,10 @@
-"""The shares of the base model's rewards, and the correction and the checkpoint choice that follow from them."""
+"""Tests measuring how much of the base model's motion and prompt reward an adapter keeps, and correcting a loss.
+
+`Retention(motion, prompt)` holds these shares, where 1 means unchanged. Preference training (HPO) restores lost motion
+with motion guidance. With `GUIDED`, its weight rises linearly from 0 at a share of 0.9 to 2 at 0.5, and shrinks if
+noise can explain the loss. Trained clips come from the adapter before a round of HPO, and candidate clips from that
+round's checkpoints. A `Candidate` starts with a checkpoint's step, face similarity and motion.
+"""
 
 import math
 from dataclasses import replace
@@ -16,6 +22,7 @@ GUIDED = Hpo(motion_guidance=2)
 
 
 def clips(kind, factors, prompt_reward=8.0):
+    """Return one clip per prompt, whose motion is that of `MOTIONS` times its factor."""
     rewards = {"identity_reward": 0.5, "semantics_reward": prompt_reward}
     return [
         ScoredClip(
@@ -133,6 +140,7 @@ def test_the_recipe_sets_where_the_weight_reaches_its_maximum(share, weight):
 
 
 def test_the_shipped_guidance_grows_and_spares_less_down_to_a_frozen_adapter():
+    """With lost = 1 - share / 0.9, the weight is 6 * sqrt(lost), and fast clips are spared by 1 - lost."""
     hpo = recipe.load("wan-480p").hpo
     starts = [Retention(share) for share in (None, 1.2, 0.9, 0.675, 0.324, 0.0)]
     assert [retention.guidance_weight(start, hpo) for start in starts] == pytest.approx([0, 0, 0, 3, 4.8, 6])

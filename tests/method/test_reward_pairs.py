@@ -1,4 +1,9 @@
-"""The pairs that an extra reward ranks by itself, and the warnings when it ranks almost nothing."""
+"""Tests the preference pairs that a user-defined reward ("hands") ranks, and the warnings if it ranks too few.
+
+By default, `clip` has the built-in rewards identity 0.5, motion 1 and semantics 5, and "V_t" marks an adapter's clip.
+The built-in rewards give other pairs: a Pareto pair's winner is better in all three, and in a still-copy pair a clip
+beats its own repeated first frame. `names` lists (winner, loser) ids.
+"""
 
 from dataclasses import replace
 
@@ -23,6 +28,7 @@ def warnings(selection):
 
 
 def two_per_prompt(score=2.0, **better):
+    """Return clips "a" and "b" for three prompts. "a" scores 1 for hands; "b" has `score` and the given columns."""
     better = {"extra_rewards": {"hands": score}, **better}
     return [
         clip(name + prompt, "V_t", **{"prompt": prompt, "still_uri": "s", **columns})

@@ -1,4 +1,9 @@
-"""Tests when the first HPO round yields a checkpoint, and when the person keeps their SFT adapter."""
+"""Tests when the first round of preference training (HPO) yields a checkpoint, and when it is discarded.
+
+If it is discarded, the person keeps the fine-tuned (SFT) adapter, which is step 0, and `sft_fallback` gives the reason.
+A `Candidate` holds a step and the rewards of its validation clips: likeness (face similarity), motion and prompt
+following (`semantics`). A checkpoint that is held back is published but not served.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,13 @@
-"""Worked examples of pair selection. test_selection_rules.py compares it with a brute-force implementation."""
+"""Worked examples of selecting preference pairs. test_selection_rules.py compares with a brute-force version.
+
+`clip(name, kind, identity=0.5, motion=1.0, semantics=5.0, prompt="p")` builds a clip with its rewards for face
+similarity (R_id), motion and prompt following. It comes from a photo of ann (V_id), the base model (V_s), her adapter
+(V_t), or a repeated first frame (V_still). `names` lists (winner, loser) ids.
+
+In a static pair (P_id), a photo beats a base clip whose motion is higher by at most `motion_tolerance`, which `rules`
+sets to 1. A dynamic pair (P_dy) takes its winner from the upper Pareto front, which no clip dominates, and its loser
+from the lower one, which dominates no clip. Larger gaps in R_id come first.
+"""
 
 from __future__ import annotations
 
@@ -134,7 +143,7 @@ def test_identity_rewards_are_dot_products() -> None:
     assert clips[0].identity_reward is None
 
 
-# --- fewer rewards: the rows of Table 3
+# --- fewer rewards: the rows of Table 3 in the MagicID paper
 
 
 def test_identity_alone_orders_all_clips_totally() -> None:

@@ -1,4 +1,9 @@
-"""Tests for `magicid compare`: its sides, its notes, its table and its page."""
+"""Tests `magicid compare`, which compares the evaluation results of runs, adapter versions or other tools.
+
+Each compared set of results is a side, and the first is the baseline. Likeness is face similarity, in which a loss
+within the margin of 0.05 is "no worse". A person is ready if enough clips reach a likeness of 0.545, so bruno is ready
+only with a gain.
+"""
 
 from __future__ import annotations
 
@@ -30,6 +35,7 @@ LIKENESS = {"ada": 0.8, "bruno": 0.5, "chidi": 0.7}
 
 
 def trained(folder, gain):
+    """Return a run in which each person has six clips around `LIKENESS` plus `gain`, and used half a GPU-hour."""
     run = new_run(folder, **{"resources.worker_gpus": 1})
     for person, likeness in LIKENESS.items():
         version = publish(run, person, likeness + gain)
@@ -45,6 +51,7 @@ def run(tmp_path):
 
 
 def side(name, people=LIKENESS, **columns):
+    """Return six clips per person with a mean likeness of 0.5, motion 10.5 and warp error 3, changed by `columns`."""
     return Side(name, [replace(row, **columns) for person in people for row in clips_of(person, name, 0, 0.5)])
 
 

@@ -1,4 +1,8 @@
-"""A comparison rarely has a false winner, and a few people still reveal a large effect."""
+"""Tests that `magicid compare` rarely finds a difference in pure noise, but finds a large one with few people.
+
+`interval` takes each person's per-clip differences and a confidence level. `ABLATIONS` holds measured results of the
+full training, which is the baseline, and of four variants that each omit one of its parts.
+"""
 
 from __future__ import annotations
 

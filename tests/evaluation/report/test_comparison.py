@@ -1,4 +1,7 @@
-"""Tests for the report's comparison of methods, and for the headline that summarises it."""
+"""Tests for the report's comparison of methods, and for the headline that summarises it.
+
+The methods are the base model, the adapter after fine-tuning (SFT), and the adapter after preference training (HPO).
+"""
 
 from __future__ import annotations
 
@@ -13,6 +16,7 @@ from magicid.schema import MetricRow
 
 
 def _rows(name: str, method: str, values: list[float], **fields: float) -> list[MetricRow]:
+    """Return one clip per face similarity in `values`, by default with a motion of 2 and a prompt score of 0.5."""
     return [
         dataclasses.replace(
             MetricRow(f"{name}/{method}/{k}", name, method, "p", k, value, 1.0, 2.0, 0.5, 8, 13, 48, 48, None), **fields
@@ -22,6 +26,7 @@ def _rows(name: str, method: str, values: list[float], **fields: float) -> list[
 
 
 def _verdict(rows: list[MetricRow]) -> tuple[str, list[str]]:
+    """Return the report's headline and its further sentences."""
     return comparison.verdict(comparison.differences(rows), rows)
 
 

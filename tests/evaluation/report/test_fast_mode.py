@@ -1,4 +1,9 @@
-"""The report of a run that evaluates fast mode."""
+"""Tests the HTML report of a run that also evaluates fast mode, which samples in a few steps.
+
+`fill` writes a fake run of two people, with results for both training stages (SFT and HPO). `evaluate_fast_mode` adds
+fast copies of those results, with the same face similarity and 30% less motion. With "fast", it changes only the
+recipe.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The report names the losses that were computed, not those that the recipe allows."""
+"""The report names the losses that were computed, not those that the recipe allows.
+
+Training has a fine-tuning stage ("sft") and rounds of preference training ("hpo"). In their logs, the column `likeness`
+shows that the face-identity loss ran, and `held` the reference loss. Motion guidance acts through the reference loss
+(`hpo.hold`), and only if the adapter keeps less than 90% of the base model's motion (`Retention`).
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""The report's opening table says whose adapter is ready, and the summary and the status agree with it."""
+"""The report's opening table says whose adapter is ready, and the summary and the status agree with it.
+
+An evaluation clip is verified if its face similarity reaches 0.545. An adapter is ready if 75% of its clips are
+verified and it has no other problem. `HELD_OUT` gives the similarities of each person's final ("hpo") adapter: ada and
+bruno are ready, and chidi is flagged. dana is flagged for her low similarity during training. `instant` runs the real
+job with stubs in place of Ray and the models.
+"""
 
 from __future__ import annotations
 
@@ -59,6 +65,7 @@ def rows_of(run):
 
 
 def set_records(run, names, **fields):
+    """Change these people's training states in the run's ledger."""
     writer = ledger.Ledger(run, 9, every_s=0)
     for name in names:
         writer.update(name, owner="a", **fields)
@@ -66,6 +73,7 @@ def set_records(run, names, **fields):
 
 
 def change_metrics(run, change, name="ada"):
+    """Apply `change` to each of a person's evaluation rows, and drop those for which it returns None."""
     rows = run.read_parts(f"evaluation/{name}", MetricRow)
     storage.remove(run.path(f"evaluation/{name}"))
     run.append(f"evaluation/{name}", filter(None, map(change, rows)), MetricRow)

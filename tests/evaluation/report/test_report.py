@@ -1,4 +1,13 @@
-"""Tests that the report shows the run's numbers, escapes user text, is self-contained and names missing parts."""
+"""Tests that the report shows the run's numbers, escapes user text, is self-contained and names missing parts.
+
+`fill` writes a fake finished run, by default of ada and bruno. Each has `takes` (by default 7) evaluation clips of the
+base model, the fine-tuned adapter (SFT) and the preference-trained one (HPO). Only ada has validated checkpoints, of
+which step 60 was chosen, and bruno has a warning about low face similarity.
+
+A preference pair's rewards are face similarity, motion and prompt following. Its clips come from the base model (V_s),
+the SFT adapter (V_t), a photo, or a repeated first frame (V_still). A photo wins in a P_id pair, and P_dy pairs come
+from the upper and lower Pareto fronts of the rewards.
+"""
 
 from __future__ import annotations
 

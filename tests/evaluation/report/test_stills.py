@@ -1,4 +1,8 @@
-"""The report shows the stills of a person who is still in SFT or was stopped after it, and HPO's gradient curves."""
+"""Tests the report's sample images ("stills") from fine-tuning (SFT), and its charts of preference training (HPO).
+
+Stills show early whether the adapter learns the face, so they must appear before training has finished. A `StillSet`
+belongs to one training step, and a `Still` holds a prompt, an image's path and its face similarity.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""A rebuilt report shows no photo that was taken down."""
+"""Tests that a rebuilt report omits a photo whose deletion was requested (a take-down), and the clip made from it.
+
+`fill` writes a fake finished run, in which ada has four photos. A `STATIC_CLIP` repeats a photo, and its video lies
+beside its latents, here as `own.mp4`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Tests for building, answering and scoring a blinded study, including the page in a browser."""
+"""Tests for building, answering and scoring a blinded study, including the page in a browser.
+
+A set shows one person's clips of one prompt, with one clip per method, and participants answer four questions about it.
+Only the private key.json says which method made a clip. `fill` writes a fake run with clips of ada and bruno.
+"""
 
 from __future__ import annotations
 

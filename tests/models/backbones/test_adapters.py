@@ -1,4 +1,8 @@
-"""A LoRA trained through PEFT, published, and loaded here or by the plain pipeline gives the same clips."""
+"""A LoRA trained through PEFT, published, and loaded here or by the plain pipeline gives the same clips.
+
+`folders` holds a tiny random pipeline per recipe: HunyuanVideo has one dual-stream and one single-stream block, and Wan
+has two blocks. `published_lora` returns random LoRA tensors under the names that a published file uses.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Sampling and text cleaning match the models' reference implementations, and VAE overflows are handled."""
+"""Sampling and text cleaning match the models' reference implementations, and VAE overflows are handled.
+
+`folders` holds a tiny pipeline with random weights for each recipe. The training job samples with `backbone.sample`,
+and the HTTP endpoint with `BatchSampler`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""`PipelineBackbone` must give the same results as the plain diffusers pipelines that it wraps."""
+"""`PipelineBackbone` must give the same results as the plain diffusers pipelines that it wraps.
+
+`folders` holds a tiny pipeline with random weights for each recipe. `tiny_recipe` takes overrides as `section__key`,
+and samples 5 frames of 32x48 pixels (32x64 for wan22-5b), which become 2 latent frames with 4 channels.
+"""
 
 from __future__ import annotations
 

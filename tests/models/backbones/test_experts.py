@@ -1,4 +1,8 @@
-"""Models with two experts: training holds one expert in memory, and sampling holds both."""
+"""Models with two experts: training holds one expert in memory, and sampling holds both.
+
+Wan 2.2's expert 0 is the transformer for noise levels from 0.875, and expert 1 that for lower ones. `hold` loads an
+expert's weights into the one transformer in memory. The models here are tiny and have random weights.
+"""
 
 from __future__ import annotations
 

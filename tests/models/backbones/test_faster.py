@@ -1,4 +1,8 @@
-"""A recipe's speed and memory optimizations take effect and barely change the results."""
+"""A recipe's speed and memory optimizations take effect and barely change the results.
+
+`folders` holds a tiny pipeline with random weights for each recipe. `only_clips=True` loads a model for inference only,
+which allows the optimizations that training cannot use.
+"""
 
 from __future__ import annotations
 

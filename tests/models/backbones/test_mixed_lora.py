@@ -40,6 +40,7 @@ class Case:
         self.text = self.mixed.encode_prompts(WORDS)
 
     def together(self, loras: list[LoraWeights | None]) -> Tensor:
+        """Predict the velocity of the first rows in one batch, each with its own LoRA or with none."""
         self.rows.set_rows([[lora] if lora else [] for lora in loras])
         count = len(loras)
         text = {key: value[:count] for key, value in self.text.items()}
@@ -47,6 +48,7 @@ class Case:
             return self.mixed.predict_velocity(self.latents[:count], self.sigma[:count], text, self.guidance[:count])
 
     def alone(self, row: int, state: dict[str, Tensor] | None) -> Tensor:
+        """Predict one row's velocity with PEFT, as the expected value."""
         self.peft.load_adapter(state)
         text = {key: value[row : row + 1] for key, value in self.text.items()}
         latents = self.latents[row : row + 1]

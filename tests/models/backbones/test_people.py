@@ -1,4 +1,10 @@
-"""Clips with several people, tested with a tiny version of every video model."""
+"""Tests clips of several people, each with their own adapter, on a tiny version of every video model.
+
+Faces are detected at a few noise levels (`LOOKS`). A person's tokens then use only that person's adapter, and do not
+attend to other people's tokens. `whose` gives each token's person, or 0 for the background. The fake `detector` finds
+the same `faces`, at first two, in every frame and counts its calls in `looks`. `face(x, y)` is a 16 px box around a
+point.
+"""
 
 from __future__ import annotations
 
@@ -236,6 +242,7 @@ def test_loading_the_detector_opens_no_other_model() -> None:
 def test_a_clip_is_steered_during_sampling(folders: dict[str, Path], name: str) -> None:
     backbone = load_backbone(tiny_recipe(name, folders[name], sampling__steps=6), device=DEVICE)
     plain = backbone.sample(["a man jumps"] * 2, [1, 2])
+    # These stand-ins for guidance toward a face record their calls, and add 0 and 0.5 to the latents.
     steerings = [RecordingSteering(), RecordingSteering(0.5)]
     steered = backbone.sample(["a man jumps"] * 2, [1, 2], steering=steerings)
     torch.testing.assert_close(steered[0], plain[0])

@@ -1,4 +1,9 @@
-"""Which matrices are streamed, and that no placeholder reaches a file. ../../simulated_gpu compares the results."""
+"""Tests weight streaming, which keeps a share of the transformer's matrices in host memory until each use.
+
+The tests cover which matrices are streamed, and that a saved model holds them instead of their placeholders.
+tests/simulated_gpu compares the results. `folders` holds tiny random pipelines, and `only_clips` loads one for
+generation instead of training. `hold(1)` loads the weights of Wan 2.2's second transformer (expert) over the first's.
+"""
 
 import diffusers
 import pytest

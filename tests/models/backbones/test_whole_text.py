@@ -1,4 +1,8 @@
-"""HunyuanVideo without an attention mask must match the plain transformer, which always uses one."""
+"""HunyuanVideo without an attention mask must match the plain transformer, which always uses one.
+
+If all prompts of a batch are equally long, the backbone trims their padding and needs no mask. The two `PROMPTS` differ
+in length. The tiny model has two blocks, so each forward pass adds two entries to `masks`.
+"""
 
 from __future__ import annotations
 
