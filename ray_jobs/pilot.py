@@ -3,6 +3,9 @@
     python -m ray_jobs.pilot --recipe demo --identities examples/demo.jsonl --out runs/pilot
 
 `magicid.operations._pilot` plans it, and `variants/` runs the training job once for each variant.
+
+A recipe is the TOML file with a run's settings, and a variant is a named set of changes to its training settings. The
+pilot can also compare standard sampling with fast mode, which samples in a few steps with a distillation LoRA.
 """
 
 from __future__ import annotations

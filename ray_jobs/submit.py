@@ -6,6 +6,9 @@
 
 The nodes must have magicid installed, and a job's working directory is the folder in which Ray was started on the
 cluster. A manifest, recipe, prompt file or table with a relative path is uploaded from this machine into the run.
+
+A run trains one adapter per person, a pilot compares training settings on a few people, and a batch generates a table
+of videos with a run's adapters.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Generates a batch's missing videos in a Ray Data actor pool. Each actor loads the model once."""
+"""Generates a batch's missing videos in a Ray Data actor pool. Each actor loads the model once.
+
+A batch is a table of requested videos, not a tensor batch. Each `Task` is one row whose video is still to be generated
+and stored in the batch's output folder (the destination).
+"""
 
 from __future__ import annotations
 

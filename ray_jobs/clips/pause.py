@@ -17,7 +17,7 @@ from ray_jobs.clips.stages import StageGroup
 
 
 class PausedError(Exception):
-    """A pass ended early because of a `Pause`. The clips that it had generated are scored and stored."""
+    """A Ray Data execution ended early because of a `Pause`. Its generated clips are scored and stored."""
 
 
 class Pause:
@@ -69,7 +69,7 @@ class StoppedPeople:
 
 
 class StoppableStageGroup(StageGroup):
-    """A `StageGroup` that leaves out the clips of `StoppedPeople`."""
+    """A Ray Data actor that generates or scores clips, but generates none for the `StoppedPeople`."""
 
     def skips(self, clip: Clip) -> bool:
         return not StoppedPeople(self.run, self.job).without_theirs([clip])

@@ -15,6 +15,9 @@ If a clip is at fault, the reason is stored in its row and the job continues. On
 (`runtime/trials.py`). A clip that hangs or exhausts host memory kills its process, and is abandoned after its last
 attempt. Each stage imports its model's libraries in `setup`, because importing the libraries of all stages would cost
 every process several seconds.
+
+Stages report each clip's outcome to a *referee*, which forwards it to the actor that watches the job's GPUs (the
+supervisor). A plain `Referee()` forwards nothing.
 """
 
 from __future__ import annotations
@@ -299,7 +302,7 @@ class ScoreReward(Scorer):
         return [row for row in deduplicate_rows(rows).values() if row.kind == STATIC_CLIP]
 
     def _rates_still_copy(self, clip: Clip) -> bool:
-        """Return whether the clip's still copy must be scored too, which a person's overrides may change."""
+        """Return whether to also score the clip's repeated first frame, which a person's overrides may change."""
         name = str(clip.identity_id)
         overrides = self.run.identity(name).overrides if self.run.has(identity_uri(name)) else {}
         return rates_still_copies(self.recipe.for_identity(overrides).selection)

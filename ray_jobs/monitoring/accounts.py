@@ -1,4 +1,9 @@
-"""Records each identity's progress, cost and outcome, and the inputs that a run rejected."""
+"""Records each identity's progress, cost and outcome, and the inputs that a run rejected.
+
+The ledger is the set of files in the run directory that holds one record per person. Costs are in device-seconds:
+GPU-seconds, or worker-seconds in a run without GPUs. The HTTP endpoint bills that time for the people whom its clients
+have enrolled, so their costs are still counted after a deletion has removed their record (`forget`).
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Lays out progress bars for a terminal. The note gives way first, and then a long name wraps."""
+"""Lays out progress bars for a terminal. In a narrow one, a bar's note is shortened first, and then its name wraps."""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""Detects whether a manifest row has changed since work on its identity started."""
+"""Detects whether a manifest row has changed since work on its identity started.
+
+The manifest is the table of people to train, with one row of photos and settings each. A row is compared with the
+hashes in the person's progress record (in the `Ledger`), and with the `Identity` that their photo check stored.
+`Identity.originals` holds the SHA-256 of each of the row's files, or "" for a file that was not read. An "earlier
+version" is an earlier release of magicid, whose runs can still be resumed.
+"""
 
 from __future__ import annotations
 

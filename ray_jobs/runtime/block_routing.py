@@ -2,6 +2,10 @@
 
 Ray Data sends each block to any free actor, and would repeat it only in the same one. An actor therefore asks here
 before it starts a block, and afterwards takes over the blocks that other actors have failed or lost.
+
+A block is a short list of items, such as clips, and a workload is all the blocks of one pool. A failed block is
+repeated on another GPU, whose result (the verdict) shows whether an item or the first GPU was at fault. A GPU is
+*proven* once it has finished an item, and *suspect* while it has an unexplained failure and has finished nothing since.
 """
 
 from __future__ import annotations
@@ -62,7 +66,7 @@ class _Execution:
 
 
 class BlockRouting(Trials):
-    """Adds the blocks of pools to `Trials`."""
+    """Assigns blocks to actors, using the records of processes and failures that `Trials` keeps."""
 
     def __init__(
         self, survey: Callable[[], Capacity], is_fixed: bool, clock: Callable[[], float] = time.monotonic

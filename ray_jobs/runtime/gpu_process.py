@@ -1,4 +1,9 @@
-"""A worker's side of `supervisor.py`: it reports the outcome of its work, and exits if its GPU must not be used."""
+"""Lets a GPU worker report the outcome of its work, and exit if its GPU must not be used.
+
+The reports go to the job's supervisor actor (`supervisor.py`). It tells bad inputs from broken GPUs by having failed
+work repeated on another GPU. An *item* is one unit of work, such as a clip or a training, and a *block* is a list of
+items from Ray Data. A *workload* is all the work of one actor pool or training stage.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Lists the models that a job's workers compare with the driver's."""
+"""Hashes a job's model files on the driver, so that each worker can check that its node has the same weights.
+
+A model is named by the dotted key of the recipe (the run's settings) that holds its location, such as `backbone.path`.
+"""
 
 from __future__ import annotations
 

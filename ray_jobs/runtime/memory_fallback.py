@@ -1,4 +1,8 @@
-"""Enables further lossless memory settings when a job runs out of GPU memory, and remembers them in the run."""
+"""Enables further lossless memory settings when a job runs out of GPU memory, and remembers them in the run.
+
+A lossless setting saves memory without changing the results, as offloading does. Streaming is such a setting: a share
+of the transformer's weights stays in host memory, and is copied to the GPU when it is needed.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,8 @@
 """Makes each worker check its node against the driver's before it works.
 
+A node must have the same release of magicid and the same model files as the driver's node. It must also share the job's
+folders, which it shows by finding the marker files that the driver has written there.
+
 The check travels with every task, actor and trainer, so it also covers nodes that join later.
 `magicid.operations._node_check` has the rules.
 """

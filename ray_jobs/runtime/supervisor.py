@@ -1,5 +1,9 @@
 """An actor on the driver's node that watches a job's GPU processes, and keeps work off the GPUs that fail.
 
+A failed item, such as a clip or a training, is repeated on another GPU to find out whether the first GPU is broken. Ray
+cannot exclude a single GPU, so a GPU that must get no work is *reserved* by an idle actor. A *workload* is all the
+items of one actor pool or training stage.
+
 `trials.py` and `block_routing.py` hold its decisions, and `gpu_process.py` is the workers' side.
 """
 

@@ -1,5 +1,9 @@
 """Decides what follows from a failure in a job's GPU process: whether its item runs on another GPU, or is given up.
 
+An *item* is one unit of work, such as a clip or a training. A *block* groups the items of one Ray Data row or of one
+trainer. A GPU is *proven* once it has finished an item. If an unproven GPU fails an item that another GPU finishes, it
+is *quarantined*, and gets no work for a while. A setup failure, such as a lack of GPU memory, would recur for any item.
+
 A *workload* is a pool's blocks or a stage's trainings. An item is at fault once a proven GPU has failed it too. A
 failure on an unproven GPU decides nothing while another GPU is left, because two GPUs may both be broken.
 

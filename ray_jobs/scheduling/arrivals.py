@@ -2,6 +2,11 @@
 
 All of these may change during the run. New and corrected rows take effect when the next group of people (a
 wave) starts. All other changes take effect before the next stage.
+
+People come from the manifest, which is the operator's table, and from the enrolment queue, which the HTTP endpoint
+writes into the run directory. The ledger holds each person's state. A *revision* is one training of a person, so a
+higher number asks for a retraining. A deletion leaves a marker file (a tombstone), and a *sweep* removes the person's
+files.
 """
 
 from __future__ import annotations

@@ -1,5 +1,9 @@
 """Lends a cluster's idle GPUs to the waves, one stage at a time, within the limits of `spreading.py`.
 
+A wave is a group of people who are trained together. It can spread over further GPUs in two ways. A Ray Data execution
+that generates clips (a *pass*) gets more actors. A training runs on a *token group*: several GPUs of one node that each
+compute a part of the same clip's tokens.
+
 Only GPUs that exist and are free are lent, so spreading does not make an autoscaler add nodes.
 """
 

@@ -1,4 +1,4 @@
-"""Decides how many idle GPUs a wave may borrow for one stage.
+"""Decides how many idle GPUs a group of people who are trained together (a wave) may borrow to speed up one stage.
 
 All functions are pure, so the job (`idle_gpus.py`) and its simulation (`benchmarks/simulated_run.py`) share them.
 """
@@ -35,7 +35,7 @@ def max_generators(recipe: Recipe, clips: int) -> int:
 
 
 def kept_for_clips(recipe: Recipe, clips: Sequence[Clip]) -> int:
-    """Return how many GPUs must remain for a pass if the next stage's trainers load their model meanwhile.
+    """Return how many GPUs must remain for these clips if the next stage's trainers load their model meanwhile.
 
     Encoding a photo is much quicker than loading a model, so photos need no GPU each.
     """

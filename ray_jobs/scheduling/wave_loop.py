@@ -1,5 +1,8 @@
 """The driver's main loop, which starts a wave whenever `waves.py` finds room, and evaluates the published people.
 
+A wave is a group of people who are trained together. A person is *published* once their finished LoRA adapter is stored
+in the run. The evaluation then measures that adapter on prompts that training did not use.
+
     waiting ─▶ a wave, in its own thread ─▶ published ─▶ the evaluation, in its own thread ─▶ done
 
 A wave ends with its publications, so no new arrival waits for an evaluation. One evaluation runs at a time, for the
@@ -107,7 +110,7 @@ class WaveLoop:
         self._stopped.replace(row.id for rows in self._waves.values() for row in rows if not is_wanted(row.id))
 
     def _is_evaluations_turn(self, gpus: float) -> bool:
-        """Return whether the next wave must wait, so that a batch on a small cluster gets its metrics wave by wave.
+        """Return whether the next wave must wait, so that a small cluster evaluates the manifest wave by wave.
 
         It never waits if it would hold up an enrolled person, a row that was added later or a further version.
         """

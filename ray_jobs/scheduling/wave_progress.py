@@ -1,4 +1,7 @@
-"""Records a wave's progress through one stage in the run's ledger, and shows it on the progress bars."""
+"""Records a wave's progress through one stage in the run's ledger, and shows it on the progress bars.
+
+A wave is a group of people who are trained together. The ledger stores each person's stage, progress and GPU time.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,8 @@
 """Decides when the next wave starts and chooses its members. A wave is a group of people that is trained together.
 
+A *slot* is the group of workers that trains one person at a time. An *owner* is the customer (tenant) to whom a person
+belongs, and `Fleet` is the section of the run's settings that has the owners' weights and quotas.
+
 All functions are pure, so the job (`wave_loop.py`) and its simulation (`benchmarks/simulated_run.py`) share them.
 """
 

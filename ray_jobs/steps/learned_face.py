@@ -1,5 +1,8 @@
 """Stops a person after SFT if their stills show that the adapter has not learned the face (`sft.min_likeness`).
 
+Stills are single images that the adapter generates during supervised fine-tuning (SFT), the first training stage. HPO
+is the preference training that follows it.
+
 The clips, HPO and the evaluation cost several times as much as SFT, and they refine a likeness but do not create one.
 """
 

@@ -1,6 +1,9 @@
 """Evaluates published adapters on held-out prompts, and adds the metrics to their manifests.
 
 Only the report and the manifests need these clips, so they are generated after publication.
+
+Three models are compared: the base model, the adapter after supervised fine-tuning ("sft"), and the adapter after
+preference training ("hpo"). `person.reference` is set only if preference training produced the published adapter.
 """
 
 from __future__ import annotations

@@ -1,10 +1,13 @@
 """Publishes a person's adapter: optionally a preview after SFT, and then the finished version.
 
+Publishing stores the LoRA weights and a JSON description (the manifest) as a version in the run directory. Training has
+two stages: supervised fine-tuning (SFT), and then rounds of preference training (HPO).
+
 The finished version is the SFT adapter if HPO made that worse. A preview of the same weights then becomes that version.
 
 A further version of an identity is first compared with the version that is being served. It is promoted by moving the
 alias `prod`, so that `magicid adapters rollback` can undo the change. If it validates worse, it is kept but held back.
-A pilot's variant is neither compared nor promoted.
+An adapter from a trial of other settings (a pilot's variant) is neither compared nor promoted.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The settings that Ray Train sends to a worker before its node is checked, and that any release can thus load."""
+"""Builds the `TorchConfig` and the storage arguments of a Ray Train trainer.
+
+Each worker checks that its node has the same release of magicid, models and folders as the driver's. Ray Train sends
+these objects before that check, so a worker with any other release must be able to unpickle them.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,10 @@
 
 The text encoders are never loaded, because latents and text embeddings come from the run directory. The VAE and the
 face recognisers are loaded only when SFT's stills or HPO's face-identity loss first need them.
+
+A task is one stage of one person's LoRA: supervised fine-tuning on their photos (SFT), or a round of preference
+training (HPO, a variant of Diffusion-DPO). Stills are single images that are sampled during SFT to show whether it
+learns the face.
 """
 
 from __future__ import annotations

@@ -1,5 +1,10 @@
 """The loop of a Ray Train worker, which loads the video model once and takes its trainings from a queue.
 
+The worker talks to two actors. The queue `Turns` assigns one person's training at a time and counts its attempts. The
+job's supervisor, which `GpuProcess` and its referee call, decides whether a failed training is repeated on other GPUs.
+In a distributed trainer, all ranks train the same person: they split either the batch or, in a *token group*, each
+clip's tokens.
+
 torch and Ray Train are imported inside the functions, so that the driver starts without them.
 """
 

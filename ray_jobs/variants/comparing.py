@@ -1,4 +1,9 @@
-"""Takes a pilot from its variants to a stored comparison that begins with a recommendation."""
+"""Trains several variants of a run's settings on a few people (a pilot), and stores their comparison.
+
+The comparison begins with a recommendation. Each of its *sides* holds the measurements and the cost of one variant, and
+the first is the default, whose settings are unchanged. A second comparison can set standard sampling against fast mode,
+which samples in a few steps with a distillation LoRA.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The job of one variant. It starts people from their checked photos, and measures only the clips that are missing."""
+"""The training job for one variant, which is a set of changed settings that `magicid pilot` compares with others.
+
+Unlike the ordinary `Job`, it uses the stored result of each person's photo check. It skips the training if the person
+already has an adapter version with these settings, and evaluates only the clips that have no stored measurement.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,7 @@ Wanted = Callable[[Job, WaveMember], Sequence[Clip]]
 
 
 class VariantJob(Job):
-    """A `Job` on a `VariantRun`. The remaining arguments are those of `Job`.
+    """A `Job` whose run directory is a `VariantRun`. The remaining arguments are those of `Job`.
 
     Args:
         variant: the variant's name.

@@ -1,4 +1,8 @@
-"""Measures the default's versions in the mode, standard or fast, that the run's evaluation lacks. It trains nothing."""
+"""Lets `magicid pilot` compare standard sampling with fast mode, which needs few steps and a distillation LoRA.
+
+The pilot has already evaluated the adapter versions of its unchanged settings (the default, or baseline) in one mode.
+This module evaluates the same versions in the other mode, and stores the results separately. It trains nothing.
+"""
 
 from __future__ import annotations
 
@@ -79,7 +83,7 @@ def measure_missing_mode(driver: Driver, requested: Recipe, rows: Sequence[Manif
 
 
 def _checking_models_of(settings: Recipe, run: Run) -> Run:
-    """Return the run with a node check that includes the LoRA."""
+    """Return the run with a check that each worker's node also has the distillation LoRA."""
     if not (isinstance(run, CheckedRun) and run.node_check.requirements):
         return run
     requirements = replace(run.node_check.requirements, recipe=settings, models=job_models.of_run(settings))

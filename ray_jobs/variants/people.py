@@ -1,4 +1,9 @@
-"""Decides who takes part in a pilot's jobs, and records their progress in a variant."""
+"""Selects the people of a pilot's jobs, and keeps their progress apart from the run's own records.
+
+A pilot compares sets of changed settings (variants) by running the training job once for each. In an ordinary job,
+`Arrivals` admits people from the manifest and the HTTP enrolment queue, and `Ledger` stores their states and GPU time.
+The subclasses here restrict both. A workspace is the folder of one person's training with one variant.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""Trains a pilot's variants one after the other. It resumes, because each stage looks for its result first."""
+"""Trains a pilot's variants one after the other. It resumes, because each stage looks for its result first.
+
+A pilot compares sets of changed settings (variants) on a few people. People without an adapter first get an ordinary
+training. The job then runs once per variant, starting with the unchanged settings (the default), and keeps each
+person's training files in a separate folder (a workspace). HPO is the preference training, which can take several
+rounds.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +32,7 @@ from ray_jobs.variants.view import VariantRun
 
 @dataclass
 class Outcome:
-    """A variant's measured version and HPO rounds or its failure by person, and its device-seconds if known."""
+    """A variant's results. The dictionaries are keyed by identity id, and `seconds` is its device time, if known."""
 
     variant: Variant
     versions: dict[str, str] = field(default_factory=dict)

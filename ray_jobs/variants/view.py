@@ -1,4 +1,9 @@
-"""The view of a run that the driver and the workers of a variant use."""
+"""Redirects paths in a run directory, so that a trial of other settings (a variant) overwrites no other training.
+
+Each person has a `Workspace` for the variant, whose folder is `training/<id>/pilot/<hash of the settings>`. For
+example, `training/ada/hpo` becomes `<folder>/hpo`, and `evaluation/ada` becomes `<folder>/evaluation`. Supervised
+fine-tuning has a separate `sft_folder`, which variants with the same SFT settings share.
+"""
 
 from __future__ import annotations
 
