@@ -1,4 +1,9 @@
-"""Reads the owners and the photos of a person whom no enrolment describes. Functions raise StorageError."""
+"""Looks up a person's owners (tenants) and photos in the run directory. Functions raise StorageError.
+
+This is needed for people who were trained from the operator's table or imported, because only people who were enrolled
+over HTTP have their own database row. "The job's copies" are the photos that the training job stored in the run. A
+photo is *taken down* if a DELETE has forbidden its use.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The one rule for the API's slow work, such as moderation and thumbnails.
+"""Fair queues with deadlines for the API's slow work, such as moderation and thumbnails.
 
 Work waits in a queue without holding a thread, and tenants take turns. Work that is not expected to finish in time is
 rejected at once, so that no capacity goes to requests that would time out. Work that has started is finished.

@@ -1,4 +1,8 @@
-"""Traces a file to the requests that created its parts, for `magicid admin trace`."""
+"""Traces a file to the requests that created its parts, for `magicid admin trace`.
+
+The file is identified by the video id in its signed C2PA metadata (the claim), or else by its hash. Its *parts* are the
+earlier videos that it continues.
+"""
 
 from __future__ import annotations
 

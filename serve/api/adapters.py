@@ -1,4 +1,8 @@
-"""Determine which adapters a video uses from the request's `model`, `people` and `lora` fields."""
+"""Determine which adapters a video uses from the request's `model`, `people` and `lora` fields.
+
+An adapter is the LoRA of a person or a style. `people` places several people side by side, and may include *strangers*,
+whom the base model draws without an adapter.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Routes with which an admin key blocks a person and lifts the block."""
+"""Routes with which an admin key blocks a person and lifts the block.
+
+A block is the operator's ban on a person's trainings and videos. It is stored in the run directory that the endpoint
+serves.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Routes that delete a photo and lift its take-down, and the error responses of all deletions."""
+"""Routes that delete a photo and lift its take-down, and the error responses of all deletions.
+
+A take-down is the lasting record that forbids any use of a deleted photo, including the training job's copy of it.
+"""
 
 from __future__ import annotations
 

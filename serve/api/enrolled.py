@@ -1,4 +1,9 @@
-"""Helpers that the enrolment routes share: they look up the caller's enrolled identities and build their responses."""
+"""Helpers that the enrolment routes share: they look up the caller's enrolled identities and build their responses.
+
+An enrolment is the database row of a person whom a client created over HTTP, with the state of their latest training. A
+background task, the reconciler, copies the training job's progress into it. Consent and adapters are stored in the run
+directory. `Call` holds the authenticated tenant, and the server's stores as `context.parts`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Decides whether a request that repeats an `Idempotency-Key` asks for the same video as the first one."""
+"""Decides whether a request that repeats an `Idempotency-Key` asks for the same video as the first one.
+
+A `Job` is the stored row of one video, and the *takes* of a request are its `n` videos, which differ only in their
+seed. A *source* is the photo that a video animates or the video that it continues.
+"""
 
 from __future__ import annotations
 

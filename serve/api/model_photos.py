@@ -1,6 +1,7 @@
 """Routes that show the photos of a model's person to the owner or an admin.
 
-An enrolled person's photos are their current uploads. Those of a manifest's person are the training job's copies.
+A person who was enrolled over HTTP is shown by their current uploads. A person from the operator's table (the
+manifest) has no uploads, and is shown by the copies of their photos that the training job stored in the run directory.
 """
 
 from __future__ import annotations

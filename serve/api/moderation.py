@@ -1,5 +1,7 @@
 """Applies the moderation policy to prompts, captions, photos, stills and test clips. Without a policy, all are allowed.
 
+Stills are images that a person's adapter generated during its training, and test clips are its evaluation clips.
+
 Every check can raise `serve.slow_work.Overloaded`.
 """
 

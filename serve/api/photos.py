@@ -1,4 +1,8 @@
-"""Routes that add and replace the photos of an enrolled identity."""
+"""Routes that add and replace the photos of an enrolled identity.
+
+A photo's *fingerprint* is its stored face embedding and a tiny copy, by which later uploads are checked for duplicates
+and for other people. A *take-down* is the record that forbids the use of a deleted photo until it is lifted.
+"""
 
 from __future__ import annotations
 

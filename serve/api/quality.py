@@ -1,4 +1,7 @@
-"""Decide which qualities the endpoint offers."""
+"""Decides which values of a video request's `quality` the endpoint offers.
+
+`standard` is always available. `fast` samples in a few steps, and needs a distillation LoRA.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Keeps a tenant from evading the operator's block or withdrawal by creating the same person again."""
+"""Keeps a tenant from evading the operator's block or withdrawal by creating the same person again.
+
+The operator can ban (block) a person, or withdraw their consent. The database keeps hashes of a person's id, photo
+files and withdrawn consent references even after their deletion, and new requests are compared with these. A consent
+reference names the evidence of consent, such as a form number.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Rewords a verdict's problems for tenants. The operator's texts name recipe keys, commands and storage locations."""
+"""Rewords a verdict's problems for tenants. The operator's texts name recipe keys, commands and storage locations.
+
+A verdict says whether a person's trained adapter is good enough, judged by its test clips, and lists its problems.
+Tenants are the API's customers, who cannot change the server's settings or run its commands.
+"""
 
 from __future__ import annotations
 

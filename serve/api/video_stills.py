@@ -1,4 +1,8 @@
-"""Stores a video's stills as photos, either beside the identity's photos or in place of an earlier video's stills."""
+"""Stores a video's stills as photos, either beside the identity's photos or in place of an earlier video's stills.
+
+Stills are the frames that were chosen from a video which a person uploaded of themselves. Each is checked like an
+uploaded photo, and gets a `Verdict` that accepts or rejects it.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +30,7 @@ class VideoStills:
 
     Attributes:
         video: The video's id, with which the stills' names begin.
-        files: JPEG files by name. Any number of first ones covers the head's poses as well as it can.
+        files: JPEG files by name, ordered so that the first n cover the head's poses as well as possible.
         caption: The caption of every still, or "".
     """
 

@@ -1,4 +1,9 @@
-"""Makes a backup. The endpoint and a job may keep running."""
+"""Backs up the endpoint's database, videos and certificate, and the essential files of the run directory.
+
+The endpoint and a training job may keep running. The run's *ledger* holds each person's training state. Its *denials*
+are the records of what must not be used: consent events, the operator's bans (blocks), and the markers of deleted
+people (tombstones) and of deleted photos and videos (take-downs).
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,9 @@
 """Keeps reviewers' decisions, and the requirement of approval, in force across a restore.
 
-Like withdrawals, they come from all backups in the folder and from the audit log. Functions raise StorageError.
+A decision approves or rejects one adapter version, and is a file in the person's adapter folder. The policy is the file
+that says whether videos need an approved version. A *copy* is a backup's copy of the run directory.
+
+Decisions are restored from all backups in the folder and from the audit log. Functions raise StorageError.
 """
 
 from __future__ import annotations

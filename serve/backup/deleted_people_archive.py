@@ -1,5 +1,8 @@
 """Keeps the tombstones and consent events of all deleted people in one file of a backup, because they stay for good.
 
+A tombstone is the file in the run directory that marks a person as deleted, under a hash of their id. A *copy* is a
+backup's copy of that directory.
+
 A tombstone can change or be removed, so a new archive reuses an earlier row only if the run's file is unchanged.
 """
 

@@ -2,6 +2,10 @@
 
 They come from three places: the run, all backups in the folder, and the database that the restore replaces. That
 database may be the only record of what happened between the last backup and the loss of the run.
+
+These *denials* are files in the run directory. Withdrawals of consent and the operator's bans (blocks) are numbered
+events for each person. A tombstone marks a deleted person under a hash of their id, and a take-down marks a deleted
+photo or video.
 """
 
 from __future__ import annotations

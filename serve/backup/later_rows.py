@@ -1,4 +1,9 @@
-"""Carries over the rows that a restore must not lose from the database that it replaces, if that is still readable."""
+"""Carries over the rows that a restore must not lose from the database that it replaces, if that is still readable.
+
+`replaced` connects to a snapshot of the current database, and `restored` to the backup's rows, which are changed here.
+*Later* rows were written after the backup. Losing them could revive a rotated API key, or a photo or video whose
+deletion (take-down) they record.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +60,7 @@ def carry_over(replaced: sa.Connection, restored: sa.Connection, now: float) -> 
 def carry_over_deletions(
     replaced: sa.Connection, restored: sa.Connection, is_outdated: Callable[[str], bool]
 ) -> list[str]:
-    """Give the restored rows the unfinished and the deferred requests. Return the ids of the former's people.
+    """Copy the unfinished and the deferred DELETE requests. Return the identity ids of the unfinished ones.
 
     Args:
         is_outdated: Returns whether to drop the backup's own request for an identity id.

@@ -1,4 +1,10 @@
-"""Makes the enrolments of a restored database agree with the run, which may be older or newer than the database."""
+"""Makes the enrolments of a restored database agree with the run, which may be older or newer than the database.
+
+An enrolment is the database row of a person who was created over HTTP. The run directory holds their photos, adapters
+and numbered consent events, the queue of requested trainings, and the ledger, in which the training job records states
+and GPU time. A `revision` numbers a person's trainings. `Refusals` is a snapshot of the run's consent, bans and
+deletions.
+"""
 
 from __future__ import annotations
 

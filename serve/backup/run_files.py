@@ -1,4 +1,9 @@
-"""Restores the files of a run, without those of deleted people. The caller must hold the run's lease."""
+"""Restores the files of a run, without those of deleted people. The caller must hold the run's lease.
+
+The run is the directory with people's photos and adapters, and its lease keeps training jobs out. A tombstone file
+marks a deleted person, but an operator can allow the id again. In `restore`, `outdated` therefore holds the people
+whose files in the backup must not return, and `deleted` those of them whose files in the run must go too.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,7 @@
 """Keeps all take-down records of a run in one file of a backup, because every deleted video adds a record for good.
 
+A take-down record is a small file in the run directory that keeps a deleted photo or video from being restored.
+
 Records never change, so a new archive starts from an earlier one, and only the run's further records are read.
 """
 

@@ -69,6 +69,10 @@ class PublishedIdentity:
         """Return the version that a reference selects, as in `adapters.select_version`, or None if there is none.
 
         The reviewers' decisions apply. If no approved version can replace an unusable one, that is returned.
+
+        Args:
+            reference: A version, an alias, a pilot's variant or `latest`. None selects the default version.
+            draw: A number from 0 to 1. A value below an alias's canary share selects the canary, so 1 never does.
         """
         return self._select(self.decisions, reference, draw)
 

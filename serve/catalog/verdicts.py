@@ -1,4 +1,8 @@
-"""Reads verdicts for the API. Requests share what concerns the whole run, because a ledger can be large."""
+"""Reads verdicts for the API. A verdict says whether a person's adapter is good enough, judged by its test clips.
+
+It also depends on the run's ledger, which holds every person's training state. That can be large, so requests share one
+cached copy.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Recognises an enrolment that has the id or a photo file of a blocked person of the same tenant."""
+"""Recognises an enrolment that has the id or a photo file of a blocked person of the same tenant.
+
+A block is the operator's ban on a person, which a tenant must not evade by creating (enrolling) them again. The
+database keeps hashes of the id and the photo files that each person has had. The *holders* of a hash are those people,
+each as a hash of their identity id. The run directory says who is blocked now.
+"""
 
 from __future__ import annotations
 

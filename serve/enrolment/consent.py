@@ -1,4 +1,9 @@
-"""Copies an enrolled person's consent and block from the run, where operators change them, to the database."""
+"""Copies an enrolled person's consent and block from the run, where operators change them, to the database.
+
+A block is the operator's ban on a person. The run directory stores blocks and consent as numbered events, of which
+`Refusals` is a snapshot. The person's database row (`Enrolment`) keeps the numbers of the last events that were copied.
+An event's `reference` names the evidence, such as a consent form.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Translates a person's record in the run's ledger into the progress, cost and outcome that their client sees."""
+"""Translates a person's record in the run's ledger into the progress, cost and outcome that their client sees.
+
+The training job writes the `Record` into the run directory. The `Enrolment` is the person's row in the endpoint's
+database, and is *open* while a training is queued or running. Both number the person's trainings as `revision`, so a
+record with a lower number describes an earlier training.
+"""
 
 from __future__ import annotations
 

@@ -4,6 +4,10 @@ The dispatcher calls `Reconciler.reconcile` every few seconds. Each pass compare
 database) with what has happened (the run directory), and acts on the difference. A pass relies on nothing that an
 earlier pass did, so an enrolment survives the death of any process, and a job that ends too early is simply submitted
 again. The job does all the scheduling.
+
+An enrolment is the row of a person who was created over HTTP, and is *open* while a training is queued or running. The
+job reads requests from the queue, and writes each person's state as a `Record` into the run's ledger. All three number
+a person's trainings as revisions.
 """
 
 from __future__ import annotations

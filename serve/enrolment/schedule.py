@@ -2,6 +2,9 @@
 
 The plan counts FLOPs at an assumed speed. Its times only weigh the stages against each other once the training has run
 for a while, because the measured pace then replaces the assumed speed.
+
+A training is supervised fine-tuning (SFT), followed by one or more rounds of preference training (HPO). Each round
+repeats the stages from "trained clips" on.
 """
 
 from __future__ import annotations

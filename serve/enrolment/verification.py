@@ -1,5 +1,7 @@
 """Decides whether an enrolled person is verified: a verifier has attested them, and every photo matches its selfie.
 
+A verifier is the operator's identity provider. Its attestation states that the person in a selfie is an adult.
+
 The result is computed from the stored face embeddings whenever it is needed, so it always covers the current photos and
 needs no model.
 """

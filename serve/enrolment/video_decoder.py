@@ -1,4 +1,8 @@
-"""The program that `video_process` starts. It reads a `Task` from standard input, and prints an `Extraction`."""
+"""Chooses frames (stills) of a person's uploaded video to serve as their training photos.
+
+The video is untrusted, so `video_process` starts this program as a separate process, which limits its own resources. It
+reads a pickled `Task` from standard input, and prints an `Extraction` as JSON, with the stills or a rejection's code.
+"""
 
 from __future__ import annotations
 

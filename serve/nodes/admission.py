@@ -1,5 +1,8 @@
 """Holds a starting process back until its node has passed the checks.
 
+The checks ensure that all Ray Serve replicas have the same release of magicid and the same models, and share their
+stores. A *marker* is a fresh random value or file, which a node can find only if it uses the same store as the writer.
+
 The first API process becomes the leader. It keeps writing new markers into the database, the clip storage and the run,
 and every process that starts on another node must find them. If the leader is lost, its markers stay valid and another
 process that has passed takes over, so no check depends on one host. A process that has passed is not checked again.

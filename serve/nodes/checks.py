@@ -1,4 +1,9 @@
-"""Compares what one node has with the run and with the endpoint's other nodes. It reuses the job's node check."""
+"""Compares what one node has with the run and with the endpoint's other nodes. It reuses the job's node check.
+
+A starting Ray Serve replica checks its release of magicid, its model files and its certificate. It also checks that it
+shares the database, the clip storage and the run directory: one process writes a random *marker* into each, which the
+other nodes must find.
+"""
 
 from __future__ import annotations
 

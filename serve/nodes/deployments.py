@@ -1,4 +1,8 @@
-"""Puts the node check in front of the constructor of a Ray Serve deployment."""
+"""Puts the node check in front of the constructor of a Ray Serve deployment.
+
+The check ensures that a replica's node has the same release of magicid, models, database and storage as the endpoint's
+other nodes, as far as the deployment needs them.
+"""
 
 from __future__ import annotations
 

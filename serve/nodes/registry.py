@@ -1,6 +1,9 @@
 """The results of the node checks, stored on the Ray head.
 
-They cannot be in the database or in the storage, because a failed check often means that these are not shared.
+Each starting Ray Serve replica checks that its node has the right release and models, and shares the endpoint's stores.
+One process, the *leader*, writes random *markers* into those stores, which the other nodes must find.
+
+The results cannot be in the database or the storage, because a failed check often means that these are not shared.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""What each of the endpoint's deployments depends on, and must therefore prove. All of them prove their release."""
+"""Lists what a replica of each Ray Serve deployment must check on its node before it starts.
+
+Every replica also checks that it runs the release of magicid that deployed the endpoint.
+"""
 
 from __future__ import annotations
 

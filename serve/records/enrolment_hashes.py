@@ -1,4 +1,9 @@
-"""Stores the hashes by which a recreated identity is recognised. `magicid.people.privacy.blocks` defines them."""
+"""Stores the hashes by which a recreated identity is recognised. `magicid.people.privacy.blocks` defines them.
+
+They are hashes of a tenant's id for a person, of their photo files and of withdrawn consent references. They outlive
+the person, so that deleting and recreating them does not evade the operator's ban. The table also holds the hashes by
+which a repeated DELETE finds its earlier deletion.
+"""
 
 from __future__ import annotations
 

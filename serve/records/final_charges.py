@@ -1,4 +1,8 @@
-"""Remembers how much GPU time was charged for each deleted person, so that the rest is charged exactly once."""
+"""Remembers how much GPU time was charged for each deleted person, so that the rest is charged exactly once.
+
+The training job may report a person's final total after their database row (`Enrolment`) is gone. The tenant and the
+amount charged so far are therefore kept under a hash of the person's id.
+"""
 
 from __future__ import annotations
 

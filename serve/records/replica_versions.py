@@ -1,5 +1,7 @@
 """Keeps each job from the replicas that are too old for it, while several versions of magicid share the database.
 
+A job is one queued video, which a GPU replica claims. Each claim increments the job's fencing token (`fence`).
+
 A job stores the replica version that it needs, and a replica claims only jobs up to its own `REPLICA_VERSION`. For a
 new request field, raise that number and add a line to `needed_version`. No migration is necessary.
 

@@ -1,4 +1,8 @@
-"""Add claimed jobs to the batch, run the denoising steps, and hand finished latents to the thread that decodes them."""
+"""Add claimed jobs to the batch, run the denoising steps, and hand finished latents to the thread that decodes them.
+
+A job is one requested video, and a `Claim` is this replica's attempt at it. A job may generate several candidate clips
+in turn, of which the best is delivered. Steering guides a clip toward the person's face during denoising.
+"""
 
 from __future__ import annotations
 

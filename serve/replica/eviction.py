@@ -1,6 +1,9 @@
 """Removes the adapters and face embeddings of people who were deleted or withdrew consent from a replica's memory.
 
 Every job checks its adapters' permission by itself, so they cannot be used in the meantime.
+
+The embeddings are cached by the `Judge`, which scores a clip's face similarity. The sampler keeps its own copies of
+adapters, so these are cleared after an eviction too.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""A worker's access to the record of its own GPU. Videos continue without it while the database is unavailable."""
+"""Records in the database which videos a replica's GPU has completed or failed, so that a broken GPU is noticed.
+
+A failed video is repeated on another GPU. If it succeeds there, the first GPU may be quarantined. A GPU's `Standing`
+says which videos its replica may take. Videos continue without these records while the database is unavailable.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +59,7 @@ class OwnGpu:
             self._records.computed(self._name, job_id)
 
     def failed(self, job_ids: Collection[str]) -> Verdict:
-        """Record that GPU work failed for these videos, and return what follows."""
+        """Record that GPU work failed for these videos, and return whether to repeat them or to blame them."""
         with suppress(*OUTAGE):
             return self._records.failed(self._name, job_ids)
         return Verdict.UNCONFIRMED

@@ -1,4 +1,8 @@
-"""Reads the settings that a replica takes from the run whose adapters it serves."""
+"""Reads the settings that a replica takes from the run whose adapters it serves.
+
+A recipe is a TOML file of model, training and sampling settings. The endpoint is configured with one, and the run
+directory stores the one with which its adapters were trained.
+"""
 
 from __future__ import annotations
 

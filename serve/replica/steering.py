@@ -1,4 +1,8 @@
-"""Checks that a replica, whose recipe may differ from the run's, can steer with the run's face embeddings."""
+"""Checks that a replica, whose recipe may differ from the run's, can steer with the run's face embeddings.
+
+Steering guides a video toward a person's face during denoising, by a face recogniser's gradient. Its targets are the
+embeddings of the person's photos that the training run stored, which are meaningless to any other recogniser.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The rule for which videos a cascade deletes. A DELETE and a restore both apply it."""
+"""Finds the videos that are deleted together with a photo or a video (a cascade), both by a DELETE and by a restore.
+
+A video contains the photo that it animates and the chain of videos that it continues, which are its *lineage*. A
+cascade deletes the videos that contain the item, unless they have failed or were created later. An item's *key* is the
+hash that identifies it, and a `Job` is the row of one video.
+"""
 
 from __future__ import annotations
 

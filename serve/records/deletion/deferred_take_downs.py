@@ -1,4 +1,7 @@
-"""Stores the DELETEs of a manifest's people and photos that arrived while the run was unreadable.
+"""Stores the DELETE requests for people and photos that could not be authorised, because the run was unreadable.
+
+This concerns people who were trained from the operator's table (the manifest), and not enrolled over HTTP. A take-down
+is the stored record that stops all use of a deleted item.
 
 Only the run knows who owns such a person, so any key's request is stored. It affects only the adapters for whose owner
 its sender acts. The deletion service later turns it into an ordinary take-down, or drops it.

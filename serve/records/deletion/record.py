@@ -6,6 +6,9 @@
 
 A cascade adds `-cascade` to the name. The files never change. They name items and people by hashes.
 `magicid.people.privacy.taken_down` reads the names of the photos' records.
+
+A take-down forbids any use of a deleted item. Its file in the run directory keeps the item from returning when an older
+database is restored.
 """
 
 from __future__ import annotations

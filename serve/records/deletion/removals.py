@@ -1,6 +1,9 @@
-"""The queue of files whose rows are gone. No route serves an item without its row, so its files can follow later.
+"""The queue of files that are still to be removed, because their video or uploaded photo was deleted or has expired.
 
-A removal's causes are `EXPIRED` or the key of a take-down, and the id hashes of the people whom its files show.
+The item's database row is deleted first. No route serves an item without its row, so its files can follow later.
+
+A removal's *causes* let a deletion find its own files in the queue. They are `EXPIRED` or the hash of the deleted
+photo or video, and the id hashes of the people whom the files show.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The sender of a request to take an item down or to lift that, and the rules for their authority."""
+"""Identifies the caller who deletes (takes down) a person, photo or video, or who allows a deleted photo again.
+
+A tenant has authority only over its own items and deletions, whereas an admin has it over those of all tenants.
+"""
 
 from __future__ import annotations
 

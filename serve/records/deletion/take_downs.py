@@ -1,4 +1,9 @@
-"""Stores the take-downs of photos and videos in the database. `serve.deletion` describes the rule."""
+"""Stores take-downs in the database. A take-down is the record that forbids any use of a deleted photo or video.
+
+*Lifting* it allows a photo again, and a *cascade* also deletes the videos that contain the item. Each record is copied
+to the run directory, so that it survives a restore of the database. The column `in_run` says whether that copy is
+current. `serve.deletion` describes the whole procedure.
+"""
 
 from __future__ import annotations
 
