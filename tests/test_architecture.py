@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-import re
 import subprocess
 import sys
 from functools import cache
@@ -223,5 +222,6 @@ def test_a_recipe_is_read_without_model_code() -> None:
 def test_no_test_module_is_imported() -> None:
     """Shared builders and fixtures belong in a module whose name says what they are."""
     files = [file for folder in ("tests", "benchmarks") for file in (ROOT / folder).rglob("*.py")]
-    test_module = re.compile(r"^\s*(?:from|import) tests[\w.]*(?:\.| import )test_", re.M)
-    assert [str(file.relative_to(ROOT)) for file in files if test_module.search(file.read_text())] == []
+    test_modules = {file.stem for file in files if file.name.startswith("test_")}
+    importers = [file for file in files if any(test_modules.intersection(name.split(".")) for name in imported(file))]
+    assert importers == []

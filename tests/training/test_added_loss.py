@@ -12,7 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from test_objective import prepared
+from tiny_objective import prepared
 from tiny_training import equal
 
 from magicid import recipe

@@ -8,25 +8,14 @@ a tiny model. "The released function" is `train_hpo`, the older entry point that
 from dataclasses import replace
 
 import pytest
-from tiny_backbone import MemoryPairs, followed, hold, hpo_settings
-from tiny_training import Killed, equal, kill_at, make_engine, reference_of
+from tiny_backbone import MemoryPairs, followed, hold
+from tiny_objective import GUIDED, prepared
+from tiny_training import Killed, equal, kill_at
 
 from magicid.compat.hpo import train_hpo
 from magicid.training.checkpoint import CheckpointStore
 from magicid.training.hpo import optimize
-from magicid.training.losses.base import TrainingContext
 from magicid.training.losses.clip_loss import ClipLoss
-from magicid.training.objective import RoundData, build_objective
-
-GUIDED = {"likeness": 1, "motion_guidance": 2}
-
-
-def prepared(noise_range=(0.0, 1.0), **changes):
-    engine, backbone, trainer = make_engine(noise_range=noise_range)
-    context = TrainingContext(engine, backbone, hpo_settings(**changes), trainer, 6.0)
-    face = followed()
-    data = RoundData(MemoryPairs(), face.clips, 4, lambda: (face.likeness, face.person), hold().motion_weight)
-    return context, build_objective(context, data), reference_of(engine)
 
 
 @pytest.mark.slow

@@ -7,8 +7,8 @@ pairs (`static` and `dynamic`), and `prepared` returns the arguments of `optimiz
 from dataclasses import replace
 
 import pytest
-from test_objective import GUIDED, prepared
 from tiny_backbone import MemoryPairs
+from tiny_objective import GUIDED, prepared
 from tiny_training import Killed, equal, kill_at
 
 from magicid.training.checkpoint import CheckpointStore
