@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 from xml.etree import ElementTree
 
 from magicid.errors import ManifestError
-from magicid.people.lists.archives import _DAMAGE
+from magicid.people.lists.archives import _DAMAGE, _ENCRYPTED_FLAG
 from magicid.people.lists.columns import Columns
 from magicid.people.lists.limits import HEADER_WITHIN, check_bytes
 from magicid.people.lists.looks import SheetFormatting, read_formatting
@@ -47,6 +47,8 @@ def read_sheet(data: bytes, columns: Columns) -> Iterator[Row]:
         archive = zipfile.ZipFile(io.BytesIO(data)) if zipfile.is_zipfile(io.BytesIO(data)) else None
         parts = archive.infolist() if archive else []
         check_bytes(sum(part.file_size for part in parts), shown)
+        if any(part.flag_bits & _ENCRYPTED_FLAG for part in parts):
+            raise PasswordError
         if _ENCRYPTED.search(
             b"".join(archive.read(x) for x in parts if x.filename == _ODS_MANIFEST) if archive else data
         ):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import csv
 import io
 import json
+import re
 import zipfile
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -96,6 +97,14 @@ def renamed(workbook: bytes, old: str, new: str) -> bytes:
             text = before.read(name) if old == "/" else before.read(name).replace(old.encode(), new.encode())
             after.writestr(name.replace(old, new), text)
     return data.getvalue()
+
+
+def ods_with_zip_encryption() -> bytes:
+    """Return a workbook whose zip directory marks every file as encrypted."""
+    data = bytearray(ods())
+    for entry in re.finditer(b"PK\x01\x02", bytes(data)):
+        data[entry.start() + 8] |= 1  # This is the lowest bit of the entry's flags.
+    return bytes(data)
 
 
 def ods_with_damaged_compression() -> bytes:

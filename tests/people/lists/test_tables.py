@@ -33,6 +33,7 @@ from tests.people.lists.table_files import (
     ods_cells,
     ods_row,
     ods_with_damaged_compression,
+    ods_with_zip_encryption,
     parquet,
     partly_struck,
     renamed,
@@ -257,6 +258,7 @@ WORKBOOKS: dict[str, tuple[str, bytes, Expected, str]] = {
     ),
     "a password of LibreOffice": ("p.ods", ods(packed="<manifest:encryption-data/>"), "is protected by a password", ""),
     "half a workbook": ("p.xlsx", b"PK\x03\x04", "is not a valid workbook", ""),
+    "a password of the zip archive": ("p.ods", ods_with_zip_encryption(), "is protected by a password", ""),
     "a workbook with damaged compression": ("p.ods", ods_with_damaged_compression(), "is not a valid workbook", ""),
 }  # fmt: skip
 
