@@ -141,7 +141,8 @@ def _interpolate(x: NDArray[np.float64], y: NDArray[np.float64], at: NDArray[np.
         right = x[..., segment + 1] - at
         crosses = left * right <= 0
         width = np.where(left == right, 1.0, left - right)
-        fraction = np.where(left == right, 0.0, left / width)
+        # A vertical segment counts with its higher end.
+        fraction = np.where(left == right, y[..., segment + 1] > y[..., segment], left / width)
         value = y[..., segment] + fraction * (y[..., segment + 1] - y[..., segment])
         best_y = np.where(crosses, np.maximum(best_y, value), best_y)
     return np.where(np.isfinite(best_y), best_y, nearest_y)
