@@ -201,8 +201,11 @@ def test_the_command_publishes_for_the_recipe_that_it_is_given(tmp_path: Path) -
     result = Catalog(run, "face-world", base_sha256(shipped))
     tenant = Tenant("team-a", False, weight=1, max_open=1, requests_per_minute=1, grants=frozenset())
     assert result.resolve("face-world:ink", tenant, draw=0).location == ref.location
-    refused = CliRunner().invoke(app, ["adapters", "add", run, "ink", __file__, "--recipe", "face-world"])
+    refused = CliRunner().invoke(
+        app, ["adapters", "add", run, "ink", __file__, "--recipe", "face-world", "--owner", "*"]
+    )
     assert refused.exit_code == 2
+    assert "safetensors" in refused.output
     without_consent = CliRunner().invoke(
         app, ["adapters", "add", run, "ada", file, "--recipe", "face-world", "--consent", "ask her"]
     )

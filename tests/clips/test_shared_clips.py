@@ -5,6 +5,7 @@ A clip's `method` is "base" for the model without an adapter, and "sft" for a pe
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ import pytest
 from magicid import storage, video_models
 from magicid.clips import generation
 from magicid.clips.generation import Generator
+from magicid.clips.shared_clips import SharedClips
 from magicid.clips.wanted import AdapterFile, base_clips, trained_clips
 from magicid.runs.directory import Run, clip_uri
 from magicid.schema import Clip, Identity, Prompt
@@ -37,7 +39,7 @@ class Runs:
         monkeypatch.setattr(generation.Generator, "_make", recording_make)
 
     def make(self, name: str, shared: str) -> tuple[Run, list[Clip]]:
-        """Generate two base model clips and one adapter clip in the run with this name."""
+        """Generate two base model clips in this run, and attempt a clip whose adapter file is missing."""
         recipe = tiny_recipe("wan-480p", self.model, fleet__shared_clips=shared, repository__base_clips=2)
         run = Run(str(self.folder / name))
         generator = Generator(recipe, run, job="1")
@@ -62,7 +64,16 @@ def test_a_second_run_copies_only_base_clips(runs: Runs, tmp_path: Path) -> None
     assert set(runs.sampled) == {"sft"}
     assert [clip.video_sha256 for clip in copied[:2]] == [clip.video_sha256 for clip in first[:2]]
     assert all(storage.exists(second.path(str(clip.text_uri))) for clip in copied[:2])
-    assert len(storage.list_files(shared)) == 4  # Only the base clips' MP4s and latents are shared.
+    assert len(storage.list_files(shared)) == 4  # Each of the two base clips has an MP4 and latents.
+
+
+def test_a_persons_finished_clip_is_never_shared(runs: Runs, tmp_path: Path) -> None:
+    run, (base_clip, *_) = runs.make("first", shared="")
+    shared = SharedClips(str(tmp_path / "shared"), run)
+    shared.keep(replace(base_clip, method="sft", adapter_uri="ann.safetensors"))
+    assert storage.list_files(shared.location) == []
+    shared.keep(base_clip)
+    assert len(storage.list_files(shared.location)) == 2
 
 
 def test_clips_of_the_old_wan_schedule_are_kept_but_not_reused(runs: Runs, tmp_path: Path, monkeypatch) -> None:

@@ -286,13 +286,12 @@ def test_a_relative_manifest_is_uploaded_and_the_entrypoint_is_stable(
 ) -> None:
     write_people(tmp_path, "ada")
     monkeypatch.chdir(tmp_path)
-    commands = []
     for _ in range(2):
         result = CliRunner().invoke(app, ["--identities", "people.jsonl", "--out", str(tmp_path / "run")])
         assert f"uploaded people.jsonl to {tmp_path}/run/sent.jsonl: 1 people, " in result.output
-        commands += [job.entrypoint for job in cluster.jobs.values()]
-    assert commands[0] == commands[1]
-    assert f"--identities {tmp_path}/run/sent.jsonl" in commands[0]
+    first, second = (job.entrypoint for job in cluster.jobs.values())
+    assert first == second
+    assert f"--identities {tmp_path}/run/sent.jsonl" in first
     missing = CliRunner().invoke(app, ["--identities", "nobody.jsonl", "--out", str(tmp_path / "run")])
     assert missing.exit_code == 2
     assert "cannot read the manifest" in missing.output

@@ -48,6 +48,7 @@ def test_canvas_moves_points_with_the_picture() -> None:
     image = np.zeros((48, 48, 3), dtype=np.uint8)
     image[20:23, 30:33] = 255
     rng = np.random.default_rng(5)
+    compared = 0
     for _ in range(12):
         canvas, moved = detector.place_on_canvas(image, np.array([[31, 21]], np.float32), image * 0, rng)
         bright = canvas[..., 0].astype(float)
@@ -55,6 +56,8 @@ def test_canvas_moves_points_with_the_picture() -> None:
             rows, columns = np.indices(bright.shape)
             centre = np.array([(columns * bright).sum(), (rows * bright).sum()]) / bright.sum()
             np.testing.assert_allclose(centre, moved[0], atol=0.6)
+            compared += 1
+    assert compared >= 6, "at least half of the draws must keep the point away from the edges"
 
 
 def test_face_datasets_depend_on_the_seed_and_label_each_person() -> None:

@@ -74,7 +74,10 @@ def test_a_form_has_the_size_limit_of_a_photo(bench):
         ({"files": {"file": FILE}, "data": {"caption": "a" * 100_000}}, "caption: "),
         ({"content": b"--x", "headers": {"Content-Type": "multipart/form-data"}}, "boundary"),
         ({"content": b"no form", "headers": FORM}, "multipart"),
-        ({"content": b'--x\r\nContent-Disposition: form-data; name="f"; filename="f"\r\n\r\ncut', "headers": FORM}, ""),
+        (
+            {"content": b'--x\r\nContent-Disposition: form-data; name="f"; filename="f"\r\n\r\ncut', "headers": FORM},
+            "the form has 0 files",
+        ),
     ],
 )
 def test_a_bad_form_is_rejected_with_the_reason(bench, request_options, reason):
