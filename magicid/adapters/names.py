@@ -5,7 +5,8 @@ An alias, such as `prod`, points to a version. It can also have a canary, which 
 share of its requests. A version is unusable if a reviewer rejected it, or if it lacks a required approval. For
 `ada` and `ada@prod`, the last approved version then takes its place.
 
-- `resolve_usable_version` returns the version with which to generate a video, and raises an error if none is usable.
+- `resolve_usable_version` returns the version with which to generate a video, and raises an error if that version is
+  unusable and has no replacement.
 - `served_version` does the same for an identity's id, but returns None instead of raising that error.
 - `look_up_version` ignores reviews, so that a command can inspect or delete any version.
 

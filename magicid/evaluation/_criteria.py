@@ -1,7 +1,8 @@
 """Judges one adapter's held-out clips by likeness, motion, prompt following and colours.
 
-The result decides the verdict, which says whether the adapter is ready for use. A `Problem` prevents that, and a `Hint`
-does not. A clip is verified if its likeness (face similarity to the photos) reaches `Evaluation.same_person`.
+The result decides the verdict, which says whether the adapter is ready for use. A `Problem` keeps it from being ready,
+and a `Hint` does not. A clip is verified if its likeness (face similarity to the photos) reaches
+`Evaluation.same_person`.
 """
 
 from __future__ import annotations

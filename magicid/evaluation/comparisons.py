@@ -133,7 +133,7 @@ def _second_minus_first(means: NDArray[np.float64]) -> NDArray[np.float64]:
 def beside_paper(rows: Sequence[MetricRow], reference: Sequence[MetricRow]) -> str:
     """Return a Markdown section that shows the measured values next to those in the paper's three tables.
 
-    `reference` has the rows of the clips from which the Fréchet video distance (FVD) is measured, and may be empty.
+    `reference` holds the reference clips' rows for the Fréchet video distance (FVD). If it is empty, FVD is omitted.
     The section is empty if none of the measured methods appears in those tables.
     """
     last = results.last_by_method(rows)

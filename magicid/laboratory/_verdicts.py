@@ -1,4 +1,4 @@
-"""Stores and counts whose adapters are ready for use in a study, an experiment that compares variants of training.
+"""Stores verdicts and counts the ready adapters in a study, an experiment that compares variants of training.
 
 A person's verdict lists the problems that a production job would report for their adapter.
 

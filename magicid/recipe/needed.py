@@ -1,8 +1,8 @@
 """Decides which kinds of clips a run must generate and score for preference optimization (HPO).
 
-HPO trains on pairs of a winning and a losing clip. A static pair prefers the clip that looks more like the person, a
-dynamic pair comes from the Pareto fronts of the clips' rewards, and a still pair prefers a clip to its own repeated
-first frame.
+HPO trains on pairs of a winning and a losing clip. In a static pair, a clip that repeats a photo beats a clip of the
+base model. Dynamic pairs come from the Pareto fronts of the clips' rewards. In a still pair, a clip beats a copy that
+repeats its first frame.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Decides whether a worker may continue after a work item, such as a clip or a video, has failed.
 
 An error that concerns only the item fails only that item. The worker stops if its GPU is broken, or if several
-unrelated items in a row fail in the same way. `magicid._faults` classifies the errors.
+unrelated items in a row fail in the same way. Other errors, such as an outage or a lack of GPU memory, are re-raised.
+`magicid._faults` classifies the errors. Failed items are remembered, so that they do not stop a resumed job again.
 """
 
 from __future__ import annotations

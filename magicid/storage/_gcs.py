@@ -1,4 +1,4 @@
-"""Makes gcsfs time out and repeat a request that transfers nothing, because gcsfs has no such limit of its own.
+"""Adds a timeout and retries for stalled requests to gcsfs, which has no such timeout of its own.
 
 `_silence` defines the limits. Importing this module needs the extra `gcs`.
 """

@@ -1,4 +1,4 @@
-"""Makes s3fs time out and repeat a request that transfers nothing.
+"""Adds a timeout and retries for stalled requests to s3fs.
 
 `_silence` defines the limits. Importing this module needs the extra `s3`.
 """

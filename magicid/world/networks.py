@@ -1,6 +1,6 @@
 """Code shared by the face world's custom networks: input scaling, a convolution block, saving and loading.
 
-These tiny networks work on synthetic clips of cartoon people, which are called the face world.
+The face world is a synthetic dataset of cartoon people, with tiny models that run on a CPU.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The two small text encoders of the face world's HunyuanVideo pipeline, and their tokenizers.
 
-That pipeline is a miniature that runs on a CPU. It generates cartoon people, which are called the face world.
+The face world is a synthetic dataset of cartoon people. Its pipeline is a miniature that runs on a CPU.
 
 HunyuanVideo conditions on the per-token states of a Llama model (the third-to-last hidden state) and on the pooled
 output of a CLIP text model. In the face world, these two encoders have only a few hundred thousand parameters. Every

@@ -302,7 +302,7 @@ class ScoreReward(Scorer):
         return [row for row in deduplicate_rows(rows).values() if row.kind == STATIC_CLIP]
 
     def _rates_still_copy(self, clip: Clip) -> bool:
-        """Return whether to also score the clip's repeated first frame, which a person's overrides may change."""
+        """Return whether the person's settings also require a score for a copy that repeats the clip's first frame."""
         name = str(clip.identity_id)
         overrides = self.run.identity(name).overrides if self.run.has(identity_uri(name)) else {}
         return rates_still_copies(self.recipe.for_identity(overrides).selection)

@@ -36,9 +36,8 @@ def gpu_share(recipe: Recipe) -> float:
     The model is the prompt scorer's, so that scorer's share fits it. Without such a share, the generator's is used.
     """
     resources = recipe.resources
-    return (
-        resources.semantics.gpus if "semantics" in clip_kinds_by_reward(recipe) else 0.0
-    ) or resources.generator.gpus
+    scorer_gpus = resources.semantics.gpus if "semantics" in clip_kinds_by_reward(recipe) else 0.0
+    return scorer_gpus or resources.generator.gpus
 
 
 def pool_size(recipe: Recipe, photos: int) -> int:

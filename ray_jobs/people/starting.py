@@ -2,7 +2,9 @@
 
 Each training of a person is a revision. The ledger, which is the run's table of people's states, holds the number of
 the requested one. A further revision *continues* the served adapter if the person's manifest row and photos are
-unchanged, and otherwise *restarts* the training. The earlier results are removed only after new photos have passed.
+unchanged, and otherwise *restarts* the training. If the photos have changed, the earlier clips and checkpoints are
+removed only after the new photos pass the check. A restart whose check was interrupted stays a restart, because that
+check may already have replaced the stored photos.
 """
 
 from __future__ import annotations
@@ -54,7 +56,7 @@ def before_check(recipe: Recipe, run: Run, ledger: Ledger, row: ManifestRow) -> 
     was_checked = run.has(identity_uri(row.id))
     changed = was_checked and not is_as_begun(row, run, ledger)
     if number > previous.number:
-        _earlier_warnings.keep(run, row.id, previous)  # The published version's warnings must outlive its plan.
+        _earlier_warnings.keep(run, row.id, previous)  # Earlier releases kept no warnings in an adapter manifest.
         own_recipe = recipe.for_identity(row.overrides)
         plan = revisions.plan_next(run, own_recipe, row.id, row.owner, number, changed=changed) if was_checked else None
         revision = plan or Revision(number)

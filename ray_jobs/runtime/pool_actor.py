@@ -36,7 +36,8 @@ def checked_actor(stage: type, arguments: dict[str, Any], check: NodeCheck, work
     load = worker_activity.reporting(partial(stage, **arguments))
     create = check.before(partial(_SupervisedStage, load, load_limit_s, workload))
 
-    # Ray pickles a local class by value. Even a worker with another release can therefore load it, and report that.
+    # Ray pickles a local class by value, so a worker with another release can load it and report the mismatch.
+    # The class must therefore use nothing from this project.
     class Actor:
         def __init__(self) -> None:
             self._error = b""
@@ -69,7 +70,7 @@ def checked_actor(stage: type, arguments: dict[str, Any], check: NodeCheck, work
 
 
 class _SupervisedStage:
-    """Processes the block that Ray Data sent, unless it was reassigned, and then any that other actors have left."""
+    """Processes the blocks that the supervisor assigns: usually the one that Ray Data sent, then other actors' ones."""
 
     def __init__(self, load: Callable[[], Stage], load_limit_s: float, workload: str) -> None:
         self._load = load

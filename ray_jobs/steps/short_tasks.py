@@ -3,7 +3,7 @@
 Each step is cheap, but thousands of them would overload the driver. This module does not import torch, so a worker
 starts in about a second.
 
-They surround the rounds of preference training (HPO): they choose pairs of a winning and a losing clip, choose the best
+The steps run before and after preference training (HPO): they pair winning with losing clips, choose the best
 checkpoint (candidate), and publish it as a version. A *revision* is one training of a person. A version's `release` is
 final, a preview from before HPO, held because it validated worse than the served version, or a pilot's trial of other
 settings.

@@ -1,6 +1,7 @@
 """Routes that delete a photo and lift its take-down, and the error responses of all deletions.
 
-A take-down is the lasting record that forbids any use of a deleted photo, including the training job's copy of it.
+A take-down is the lasting record that forbids the use of a deleted photo, including the training job's copy of it.
+`magicid.people.privacy.taken_down` describes an exception for steering and face verification.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Routes that show the photos of a model's person to the owner or an admin.
 
-A person who was enrolled over HTTP is shown by their current uploads. A person from the operator's table (the
-manifest) has no uploads, and is shown by the copies of their photos that the training job stored in the run directory.
+For a person who was enrolled over HTTP, the routes return the current uploads. A person from the operator's table (the
+manifest) has no uploads, so the routes return the copies that the training job stored in the run directory.
 """
 
 from __future__ import annotations

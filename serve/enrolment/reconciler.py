@@ -6,8 +6,8 @@ earlier pass did, so an enrolment survives the death of any process, and a job t
 again. The job does all the scheduling.
 
 An enrolment is the row of a person who was created over HTTP, and is *open* while a training is queued or running. The
-job reads requests from the queue, and writes each person's state as a `Record` into the run's ledger. All three number
-a person's trainings as revisions.
+job reads requests from the queue, and writes each person's state as a `Record` into the run's ledger. The enrolment,
+the request and the `Record` each number a person's trainings as revisions.
 """
 
 from __future__ import annotations

@@ -48,8 +48,8 @@ class Extraction(BaseModel):
     """The decoder's result.
 
     Attributes:
-        stills: JPEG files by their time in the video, in milliseconds. Any number of first ones covers the
-            head's poses as well as it can.
+        stills: JPEG files by their time in the video, in milliseconds. They are ordered so that even the first few
+            cover the head's poses.
         code: A key of `video_rules.MESSAGES`, which is advice if there are stills and a rejection otherwise, or "".
         further_advice: The codes of the advice that is less important than `code`.
     """

@@ -1,8 +1,8 @@
 """Judges the replicas' GPUs by outcomes: a GPU is to blame for a failure if another GPU completes the same videos.
 
 A GPU is *proven* once it has completed a video, and *suspect* while it has an unexplained failure and has completed
-nothing since. Blame takes a proven GPU's status away, and quarantines any other for a while. A job is the row of one
-requested video.
+nothing since. A proven GPU that is blamed becomes unproven, and an unproven GPU that is blamed is quarantined for a
+while. A job is the row of one requested video.
 
 Training follows the same rule (`ray_jobs.runtime.gpu_health`). The records are in the database, because a restarted
 replica usually gets the same GPU. Each replica writes only its own GPU's row, and reads its verdicts from the jobs.

@@ -59,7 +59,10 @@ class OwnGpu:
             self._records.computed(self._name, job_id)
 
     def failed(self, job_ids: Collection[str]) -> Verdict:
-        """Record that GPU work failed for these videos, and return whether to repeat them or to blame them."""
+        """Record that GPU work failed for these videos, and return whether they must run again on another GPU.
+
+        The result is `REPEAT` if so, `CONFIRMED` if the video is at fault, and otherwise `UNCONFIRMED`.
+        """
         with suppress(*OUTAGE):
             return self._records.failed(self._name, job_ids)
         return Verdict.UNCONFIRMED

@@ -42,7 +42,7 @@ RELEASED_IDS = {  # The ids of a sampled clip, a photo clip and the text setting
 def test_only_wans_sampled_clips_and_embeddings_changed_ids_with_its_correction(name: str) -> None:
     sizes = {"sampling.frames": 17, "sampling.height": 64, "sampling.width": 64, "repository.sampling_steps": 4}
     recipe = recipes.load(name, sizes)
-    # The Wan models have a newer `VideoModel.revision` than in that commit, and the revision is part of these hashes.
+    # Wan's `VideoModel.revision` has risen since `RELEASED_IDS` was recorded. Only photo clips' ids do not include it.
     corrected = name.startswith("wan")
     clip = base_clips(recipe, BASE, [schema.Prompt("1", "a {class_word} waves", "training")], "woman")[0]
     photo = static_clips(recipe, BASE, PERSON)[0]

@@ -1,8 +1,8 @@
 """Tests how far skin and hair in generated clips may differ from a person's photos before the adapter is flagged.
 
-Colours are CIELAB, and clips and photos have the same light. A code that ends in `_colour` flags the adapter, whereas
-one in `_light` is only a hint. "hpo" is the final adapter, and "sft" that of the earlier training stage. Evaluation
-stops after four clips if they pass clearly, and `clips_needed` otherwise asks for more.
+Colours are CIELAB, and clips and photos have the same light. A code that ends in `_colour` flags the adapter, whereas a
+code that ends in `_light` is only a hint. "hpo" is the final adapter, and "sft" that of the earlier training stage.
+Evaluation stops after four clips if they pass clearly, and `clips_needed` otherwise asks for more.
 """
 
 from dataclasses import replace

@@ -14,7 +14,7 @@ from tests.serve.faulty_replica import Replica
 
 
 def test_an_attempt_on_a_suspect_gpu_raises_the_limit(tmp_path):
-    """The limit is one attempt, plus those that a GPU may have spoiled, whose number `Referee.begin` returns."""
+    """`Referee.begin` returns how many attempts a faulty GPU may have spoiled. These are added to the limit of 1."""
 
     class OneSuspectGpu(Referee):
         def begin(self, key):

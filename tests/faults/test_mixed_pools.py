@@ -1,9 +1,9 @@
 """Tests that a job tells faulty GPUs from bad work items, with its real decisions and a simulated actor pool.
 
-`SimulatedPool` takes each GPU's kind, each item's kind, the most actors, and the items per block. It resumes a stopped
-job until every item has an outcome, and `jobs` counts those starts. `runs` counts each item's attempts, `computed` its
-successes, and `loads` each GPU's model loads. `quarantined` holds the GPUs that were ever taken out of use, and `known`
-the items whose failures stopped a job.
+`SimulatedPool` takes each GPU's kind, each item's kind, the maximum number of actors, and the items per block. It
+resumes a stopped job until every item has an outcome, and `jobs` counts those starts. `runs` counts each item's
+attempts, `computed` its successes, and `loads` each GPU's model loads. `quarantined` holds the GPUs that were ever
+taken out of use, and `known` the items whose failures stopped a job.
 """
 
 import random

@@ -1,8 +1,9 @@
 """Tests `Trials`, which decides whether a failure in a job is the fault of the GPU or of the work item.
 
-A failed item is repeated on another GPU. A success there blames the first GPU, which is quarantined unless it has
-finished an item before. A second failure blames the item (`CONFIRMED`), and `UNCONFIRMED` means that no other GPU
-decides. A team or slot is the ranks that train one person together. No Ray cluster runs, and the clock is simulated.
+A failed item is repeated on another GPU. A success there blames the first GPU, which is quarantined at once if it has
+never finished an item. A further failure blames the item (`CONFIRMED`) only if that GPU has finished an item, or if no
+further GPU can be tried. `UNCONFIRMED` means that the failure is not checked on another GPU. A team or slot is a group
+of ranks that train one person together. No Ray cluster runs, and the clock is simulated.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Tests `in_one_room`, which gives a cartoon person of our experiments photos that all show the same room."""
+"""Tests `in_one_room`, which replaces a cartoon person's photos with photos that all show the same room."""
 
 from magicid.laboratory.people import in_one_room, people
 

@@ -140,7 +140,10 @@ def test_the_recipe_sets_where_the_weight_reaches_its_maximum(share, weight):
 
 
 def test_the_shipped_guidance_grows_and_spares_less_down_to_a_frozen_adapter():
-    """With lost = 1 - share / 0.9, the weight is 6 * sqrt(lost), and fast clips are spared by 1 - lost."""
+    """With lost = max(0, 1 - share / 0.9), the weight is 6 * sqrt(lost), and the sparing exponent is 1 - lost.
+
+    A higher exponent gives less guidance to clips that move more than the median clip.
+    """
     hpo = recipe.load("wan-480p").hpo
     starts = [Retention(share) for share in (None, 1.2, 0.9, 0.675, 0.324, 0.0)]
     assert [retention.guidance_weight(start, hpo) for start in starts] == pytest.approx([0, 0, 0, 3, 4.8, 6])

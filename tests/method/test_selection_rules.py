@@ -37,7 +37,7 @@ def by_gap(pairs):
 
 
 def may_win(clip):
-    """A winner must have no scene cut, and show the person in at least 80% of its frames."""
+    """Return whether the clip has no cut, and its person is visible or only briefly absent in at least 80% of it."""
     return not clip.has_cut and (clip.presence is None or clip.presence >= 0.8)
 
 
@@ -47,7 +47,7 @@ def with_rewards(count, clips, *kinds):
 
 
 def static_pairs(clips, rule):
-    """A photo wins against a base model's clip that resembles the person less and does not move much more."""
+    """Pair each photo with the base model's clips that resemble the person less and do not move much more."""
     candidates = product(with_rewards(2, clips, PHOTO), with_rewards(3 if rule.dynamic_pairs else 2, clips, BASE))
     return by_gap(
         (photo, base)
@@ -58,7 +58,7 @@ def static_pairs(clips, rule):
 
 
 def beats(winner, loser, rule):
-    """A clip dominates another if all of its rewards are higher. The rule may compare only within a prompt."""
+    """Return whether `winner` may win and is higher in every reward. Fronts by prompt also need equal prompts."""
     is_compared = rule.fronts == "all" or winner.prompt == loser.prompt
     return is_compared and may_win(winner) and all(a > b for a, b in zip(rewards(winner), rewards(loser)))
 
@@ -72,11 +72,12 @@ def fronts(clips, rule):
 
 
 def own_copy_pairs(clips, rule, side):
-    """A clip that moves wins against its own still copy, unless the copies "compete" in the fronts instead."""
+    """Pair each moving clip with its own still copy, unless the copies "compete" in the fronts instead."""
     motions = [each.motion_reward or 0 for each in clips if each.kind == TRAINED]
     if (rule.fronts, rule.still_copies) != ("prompt", "own") or not motions:
         return []
-    # Less motion is noise: 0.02 pixels per frame, more if the shorter side exceeds 160, or a tenth of the median.
+    # The noise floor is the larger of a tenth of the median motion and 0.02 pixels per frame, which is scaled up if
+    # the shorter side exceeds 160 pixels.
     least = rule.min_motion_factor * max(0.02, 0.02 * (side / 160), 0.1 * median(motions))
     moving = [each for each in with_rewards(2, clips, TRAINED) if may_win(each) and each.motion_reward >= least]
     moving.sort(key=lambda each: (-each.motion_reward, each.clip_id))

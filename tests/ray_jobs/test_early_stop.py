@@ -1,8 +1,8 @@
 """An adapter's evaluation stops after four or eight of its twelve clips if the verdict is clearly "ready".
 
 The first `evaluation.stop_early_after` people always get all clips, and 0 disables the early stop. `instant` runs the
-real driver with stubs for Ray and the models. `bench.replay` applies the rule to given scores, and counts the adapters
-by their number of clips, and the verdicts that differ from those of a full evaluation.
+real driver with stubs for Ray and the models. `bench.replay` applies the rule to given scores, and counts how many
+adapters stop at each number of clips and how many verdicts differ from a full evaluation's.
 """
 
 import json

@@ -2,8 +2,8 @@
 
 The HTTP endpoint queues the people who enrol through it, and submits a job without a manifest, which `start("", ...)`
 stands for. `start` runs the real driver with stubs for Ray and the models. `at` maps a stage, such as the trainings
-"sft" and "hpo", to a callback at its start. `serve_gpus` is the number of GPUs that Ray Serve holds, or None without
-it.
+"sft" and "hpo", to a callback at its start. `serve_gpus` is the number of GPUs that Ray Serve holds, or None if Ray
+Serve is not running.
 """
 
 from __future__ import annotations

@@ -95,8 +95,8 @@ def test_borrowing_idle_gpus_adds_no_node_but_waiting_people_do(network, tmp_pat
         "RAY_TRAIN_WORKER_GROUP_START_TIMEOUT_S": "4",
     }
     output = output_of("borrowing", node, network, tmp_path, start_with="--num-cpus=14 --num-gpus=2")
-    # For each step of borrowing.py, these are the nodes that were added and the idle GPUs that it used for clips. Its
-    # steps have one person on four idle GPUs, then on two, and finally three people on those two.
+    # For each step of borrowing.py, these count the added nodes and the borrowed GPUs. Three steps generate clips:
+    # for one person with four idle GPUs, for one person with two, and for three people with those two.
     added, borrowed = json.loads(output.splitlines()[-1])
     assert {step: count for step, count in added.items() if count} == {"waiting people": 1}
     assert borrowed == {"idle nodes": 4, "partly used nodes": 2, "waiting people": 0}

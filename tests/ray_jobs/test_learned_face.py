@@ -66,7 +66,8 @@ def test_sft_is_judged_by_its_gain_over_the_stills_at_step_0(tmp_path, monkeypat
     checked = settings(**CHECKED | {"sft__min_likeness": 0.1})
     monkeypatch.setitem(recognisers.BY_FOLDER, checked.rewards.identity, recognisers.BY_FOLDER["auraface"])
     # These are the scores at steps 0, 30 and 60. The last must exceed the first by 0.1, or reach AuraFace's 0.4.
-    # Without a face at step 0, a stranger's 0.16 is the start. Stills that never show a face are not judged.
+    # If step 0 shows no face, a stranger's typical score of 0.16 takes its place.
+    # Stills that never show a face are not judged.
     stopped = {"stranger": (0.15, 0.16, 0.17), "broke-up": (None, 0.2, None), "no-baseline": (None, 0.15, 0.15)}
     passed = {"rising": (0.13, 0.2, 0.25), "lookalike": (0.38, 0.4, 0.42), "no-single-frames": (None, None, None)}
     courses = stopped | passed

@@ -1,8 +1,8 @@
 """A further version with other `hpo` or `selection` overrides reuses the person's SFT adapter and clips.
 
 Fine-tuning (SFT) comes first, so it does not depend on the selection of clip pairs or on the preference optimisation
-(HPO) that uses them. A still copy repeats a clip's first frame, and only `selection.fronts = "prompt"` needs such
-copies.
+(HPO) that uses them. A still copy repeats a clip's first frame, and is needed here with `selection.fronts = "prompt"`,
+but not with "all".
 
 `start` runs the real driver with stubs, and `rejected_photos` fails any new photo check. `by_folder` sets the clips'
 face similarity by the origin of their adapter, with 0.3 for origins that it does not name.

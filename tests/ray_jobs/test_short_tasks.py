@@ -1,8 +1,8 @@
 """Tests the task that chooses and stores a person's pairs of winning and losing clips for preference training.
 
-`choose_pairs` returns the number of pairs of each kind. In a `P_still` pair, the loser is a still copy, which repeats a
-clip's first frame. A clip is on the upper Pareto front if no other beats it in every reward, and on the lower front if
-it beats no other in every reward.
+`choose_pairs` returns the number of pairs of each kind. It counts a pair as `P_still`, whatever its stored kind, if the
+loser is a still copy, which repeats a clip's first frame. A clip is on the upper Pareto front if no other beats it in
+every reward, and on the lower front if it beats no other in every reward.
 """
 
 from __future__ import annotations

@@ -44,9 +44,9 @@ def test_an_evaluation_clip_has_50_steps_instead_of_20():
 
 @pytest.mark.parametrize(("without", "seconds"), [({"sft.segmenter": ""}, 145.6), ({"sft.auto_caption": False}, 174)])
 def test_masks_and_captions_delay_the_adapter(monkeypatch, without, seconds):
-    """Each takes 40 s of overhead and 30 s to start a process, which then reads its model and handles ten photos.
+    """Masking and captioning each take 40 s of overhead and 30 s to start a process, which handles ten photos.
 
-    Masks take 0.6 s for the model and 7.5 s per photo. Captions take 64 s and 4 s.
+    Masking then takes 0.6 s to read its model and 7.5 s per photo. Captioning takes 64 s and 4 s respectively.
     """
     monkeypatch.setattr("benchmarks.simulated_run.SPREAD", 0)
     shipped, quicker = (simulate_arrivals(WAN.with_overrides(keys), [0.0], 1).first for keys in ({}, without))

@@ -1,9 +1,10 @@
 """Wave scheduling: fair shares over a whole run, quotas, priorities, deadlines and wave sizes.
 
-A wave is a group of people (identities) who are trained together. Its size is the number that the GPUs can train at
-once, but at least 4, and 16 without GPUs. `fleet.window` limits the people in training, and a slot is the group of
-workers that trains one person. `room(recipe, gpus, waves)` returns how many people may start, given the sizes of the
-running waves. A tenant is a person's `owner`.
+A wave is a group of people (identities) who are trained together. By default, its size limit is the number of people
+that the GPUs can train at once or 4, whichever is larger, and 16 without GPUs. If set, `fleet.window` limits the people
+in training and decides that size instead. A slot is the group of workers that trains one person.
+`room(recipe, gpus, waves)` returns how many people may start, given the sizes of the running waves. A tenant is a
+person's `owner`.
 """
 
 from __future__ import annotations

@@ -44,7 +44,7 @@ def winners(first, second) -> list[str]:
 
 # The backgrounds are plain (a2), mostly hidden by hair (b2), a bright sky (c) and a gradient (d).
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["c", *(pytest.param(name, marks=pytest.mark.slow) for name in ("a2", "b2", "d"))])
+@pytest.mark.parametrize("name", ["a2", "b2", "c", "d"])
 def test_acting_wins_against_a_frozen_person_in_a_changing_picture(name) -> None:
     acting = [scored(*item) for item in acted(name).items()]
     stills = [scored(*item) for item in frozen(name).items()]

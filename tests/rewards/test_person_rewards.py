@@ -32,7 +32,10 @@ GUIDE = (Path(__file__).parents[2] / "docs/extending.md").read_text()
 
 
 class Shade(PersonReward):
-    """With a scale of 50, scores 200 minus the difference between the grey levels of the clip and the photos."""
+    """With a scale of 50, scores 200 minus the clip's mean distance from the photos in grey level.
+
+    Each grey level is first rounded to a multiple of 50.
+    """
 
     name = "shade"
     tolerance = 10

@@ -4,8 +4,8 @@ Training on photos weakens an adapter's motion. Motion guidance restores it by m
 frozen reference adapter's prediction toward the base model's, without changing its mean over the frames.
 
 The first rule, `prompt_contrast`, takes a share of that change from the reference itself: its prediction minus that for
-a `neutral` prompt without an action. The second, `fast_clip_factors`, scales the guidance of a fast clip by the median
-clip's variance over time divided by its own. That variance ignores the first frame.
+a `neutral` prompt without an action. The second, `fast_clip_factors`, scales the guidance of a fast-moving clip by
+(median variance / the clip's variance), using the latents' variance over time. That variance ignores the first frame.
 """
 
 from dataclasses import replace

@@ -138,7 +138,8 @@ def test_packed_ratings_equal_production() -> None:
 
 
 def test_target_ratings() -> None:
-    # The arguments are the clip's and the prompt's (action, place). -1 is no action, and `stops` freezes the clip.
+    # The arguments are the clip's and the prompt's (action, place), where -1 is no action.
+    # `stops` means that the clip freezes halfway.
     assert prompt_examples.rating((2, 3), (2, 3)) == 10
     assert prompt_examples.rating((2, 3), (2, 3), stops=True) == 7
     assert prompt_examples.rating((2, 3), (2, 4)) == prompt_examples.rating((2, 3), (1, 3)) == 4

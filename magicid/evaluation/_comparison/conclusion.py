@@ -1,7 +1,7 @@
 """Decides whether one side of a comparison, such as a run with other settings, can replace the baseline.
 
 The result combines the differences in all measures, such as likeness (face similarity) and motion, with the numbers of
-people who failed and whose adapters are ready for use. A margin is the largest acceptable loss in a measure.
+failed trainings and of adapters that are ready for use. A margin is the largest acceptable loss in a measure.
 """
 
 from __future__ import annotations

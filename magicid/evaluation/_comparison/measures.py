@@ -1,4 +1,7 @@
-"""Maps the qualities (measures) in which two sets of clips (sides) are compared to the metrics of a single clip."""
+"""Defines the measures of a comparison, such as likeness and motion, and reads their values from a clip's metrics.
+
+A side is one of the compared sets of clips.
+"""
 
 from __future__ import annotations
 

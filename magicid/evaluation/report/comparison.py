@@ -76,10 +76,8 @@ def differences(rows: Sequence[MetricRow]) -> Differences:
     three methods. Their confidence intervals are computed by resampling people.
     """
     by_key: Differences = {}
-    for (name,), identity_rows in {
-        (EVERYBODY,): fully_evaluated_rows(rows),
-        **results.group_rows(rows, ["identity_id"]),
-    }.items():
+    groups = {(EVERYBODY,): fully_evaluated_rows(rows), **results.group_rows(rows, ["identity_id"])}
+    for (name,), identity_rows in groups.items():
         by_key |= _differences_of(name, identity_rows)
     return by_key
 
@@ -168,11 +166,8 @@ def verdict(found: Differences, rows: Sequence[MetricRow] = ()) -> tuple[str, li
     if not people:
         return "HPO cannot be compared with SFT, because no identity has evaluation results for both.", []
     if any(key[:2] == (EVERYBODY, "hpo") for key in found):
-        headlines = {
-            EVERYBODY: _headline(
-                found, EVERYBODY, fully_evaluated_rows(rows), pool=_pool_name(fully_evaluated_rows(rows), rows)
-            )
-        }
+        complete = fully_evaluated_rows(rows)
+        headlines = {EVERYBODY: _headline(found, EVERYBODY, complete, pool=_pool_name(complete, rows))}
     else:
         headlines = {name: _headline(found, name, [row for row in rows if row.identity_id == name]) for name in people}
     reported = {name for name in headlines if sign(found.get((name, "hpo", "prompt_score"))) < 0}

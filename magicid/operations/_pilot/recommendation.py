@@ -1,8 +1,8 @@
 """Chooses the variant for the full run, and says beforehand what a pilot of this size can decide.
 
 A pilot tries variants of a recipe on a few people, before the full run trains everyone. Each variant's results are a
-`Side`, and the baseline is the unchanged recipe, `default`. A variant is no worse if its losses are shown to stay
-within the margins.
+`Side`, and the baseline is the unchanged recipe, `default`. A variant is no worse if each measure is shown to drop by
+less than its margin, which is the largest acceptable drop.
 """
 
 from __future__ import annotations

@@ -207,9 +207,8 @@ def erase_person(location: str, identity_id: str) -> list[str]:
     # Summaries go first: once the rest is gone, a further sweep cannot know that they still show the person.
     removed = _remove_summaries(run) if entries or own_files else []
     removed += _remove(run, own_files)
-    with hold_rewrite_lock(
-        run
-    ):  # The search needs the lock too: another process may be about to write back an old copy.
+    # The search needs the lock too: another process may be about to write back an old copy.
+    with hold_rewrite_lock(run):
         return removed + _remove_from_shared_files(run, identity_id, hashes)
 
 

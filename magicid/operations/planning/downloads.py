@@ -20,7 +20,7 @@ from magicid.recipe import Recipe
 
 @dataclass(frozen=True)
 class ModelToFetch:
-    """One model that a recipe needs.
+    """One model that a recipe or a moderation policy needs.
 
     Attributes:
         location: The model's location as written in the recipe.

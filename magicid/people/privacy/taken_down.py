@@ -1,7 +1,8 @@
-"""Filters the photos that were taken down out of a person's training photos. Functions raise StorageError.
+"""Decides which of a person's training photos may still be shown or used. Functions raise StorageError.
 
-A take-down forbids any further use of one photo, including the copy that the training job stored. With a cascade, it
-also covers the videos that contain the photo. An enrolled person is one whose photos were uploaded over HTTP.
+A take-down forbids further use of one photo, including the copy that the training job stored. With a cascade, it
+also covers the videos that contain the photo. There is one exception, for people who were enrolled over HTTP. If none
+of their photos remain, steering and face verification still use those that the owner deleted without a cascade.
 
 The endpoint writes the take-down records (`serve.records.deletion.record`). A record's file name starts with the
 photo's key, so its content is seldom read.

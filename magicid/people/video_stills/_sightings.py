@@ -53,7 +53,7 @@ class Sightings:
 
     @property
     def is_crowded(self) -> bool:
-        """Whether more frames show several people than a single person."""
+        """Whether frames with several people outnumber the usable frames with one person."""
         return self.crowded > sum(map(len, self.people))
 
 

@@ -1,7 +1,7 @@
 """The forward passes that the losses on single clips share.
 
 These losses, such as the face-identity loss, train beside the DPO loss on pairs of clips. The reference adapter is a
-frozen copy of the LoRA from which the training started.
+frozen copy of the LoRA from which the current round of preference optimization started.
 """
 
 from __future__ import annotations

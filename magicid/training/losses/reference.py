@@ -1,7 +1,7 @@
 """The reference loss, which ties the adapter to its reference on its own clips, and restores the base model's motion.
 
-The reference is a frozen copy of the LoRA from which preference optimization starts. That LoRA went through supervised
-fine-tuning (SFT) on motionless photos.
+The reference is a frozen copy of the LoRA from which the current round of preference optimization started. That LoRA
+went through supervised fine-tuning (SFT) on motionless photos.
 
 The loss is the mean squared difference between the trained adapter's velocity and a target. Without motion guidance,
 the target is the frozen reference's velocity, which has already lost motion during SFT. With it, the target is

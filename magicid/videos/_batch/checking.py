@@ -98,7 +98,8 @@ def fill_rows(
 ) -> tuple[list[Row], list[str]]:
     """Return the rows with their placeholders filled in, and the warnings. Raises like `check_rows`.
 
-    Release 0.6.0 had no placeholders. A row that it delivered stays as typed, because an upgrade must repeat no video.
+    Release 0.6.0 had no placeholders. A row that it delivered with the literal text is not filled in, because an
+    upgrade must not generate a video again.
     """
     filled = [placeholders.fill(row) for row in rows]
     warnings = [

@@ -1,7 +1,7 @@
 """Adds the verdict and the reviewer's decision of each adapter version to a batch's results.
 
 The results have one row per requested video. The verdict is the automatic evaluation of whether a version is ready for
-use. The decision is made by a person, and is pending, approved or rejected.
+use. The decision is made by a reviewer, and is pending, approved or rejected.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 The folder holds `videos/`, the results tables, a gallery, and magicid's own state in `.magicid/`. That state includes a
 receipt for each video: a JSON file with its name, its hash, its people and the key that identifies its request.
-Receipts let a resumed job skip finished videos, and let the deletion of a person find theirs.
+Receipts let a resumed job skip finished videos, and let a deletion find the videos that show the deleted person.
 """
 
 from __future__ import annotations

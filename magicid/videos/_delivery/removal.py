@@ -1,7 +1,7 @@
 """Removes a deleted person's videos and rows from the destinations that a run has recorded.
 
 A destination is the output folder of a batch of videos, with a results table that has one row per request. It stores a
-receipt with each video's people, name and hash, by which renamed copies are found too.
+receipt with each video's people, name and hash. The hash also identifies renamed copies.
 """
 
 from __future__ import annotations

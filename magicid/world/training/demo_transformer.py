@@ -1,6 +1,6 @@
 """Fine-tunes the face world's transformer for the demo: flow matching first, and then guidance distillation.
 
-This tiny video transformer generates cartoon people, which are called the face world. The demo runs it on a CPU.
+The face world is a synthetic dataset of cartoon people. The demo runs its tiny video transformer on a CPU.
 """
 
 from __future__ import annotations

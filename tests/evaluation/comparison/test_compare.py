@@ -1,7 +1,7 @@
 """Tests `magicid compare`, which compares the evaluation results of runs, adapter versions or other tools.
 
-Each compared set of results is a side, and the first is the baseline. Likeness is face similarity, in which a loss
-within the margin of 0.05 is "no worse". A person is ready if enough clips reach a likeness of 0.545, so bruno is ready
+Each compared set of results is a side, and the first is the baseline. Likeness is face similarity, and a drop within
+the margin of 0.05 counts as "no worse". A person is ready if enough clips reach a likeness of 0.545, so bruno is ready
 only with a gain.
 """
 

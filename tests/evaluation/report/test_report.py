@@ -5,8 +5,8 @@ base model, the fine-tuned adapter (SFT) and the preference-trained one (HPO). O
 which step 60 was chosen, and bruno has a warning about low face similarity.
 
 A preference pair's rewards are face similarity, motion and prompt following. Its clips come from the base model (V_s),
-the SFT adapter (V_t), a photo, or a repeated first frame (V_still). A photo wins in a P_id pair, and P_dy pairs come
-from the upper and lower Pareto fronts of the rewards.
+the SFT adapter (V_t), a photo, or a repeated first frame (V_still). A photo wins in a P_id pair, and a P_dy pair either
+comes from the upper and lower Pareto fronts of the rewards, or compares a clip with its own V_still copy.
 """
 
 from __future__ import annotations

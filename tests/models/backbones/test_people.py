@@ -2,7 +2,7 @@
 
 Faces are detected at a few noise levels (`LOOKS`). A person's tokens then use only that person's adapter, and do not
 attend to other people's tokens. `whose` gives each token's person, or 0 for the background. The fake `detector` finds
-the same `faces`, at first two, in every frame and counts its calls in `looks`. `face(x, y)` is a 16 px box around a
+the same `faces` (two by default) in every frame and counts its calls in `looks`. `face(x, y)` is a 16 px box around a
 point.
 """
 

@@ -1,7 +1,7 @@
 """Token counts must match what the text encoders read, and a truncated prompt is logged without being quoted.
 
 The tiny models in `folders` read 16 tokens, including special tokens and the template's. Each word of their small
-vocabulary is one token. `PromptLength` holds a prompt's tokens and the limit that remains for it.
+vocabulary is one token. `PromptLength` holds a prompt's token count and the maximum that fits.
 """
 
 from __future__ import annotations

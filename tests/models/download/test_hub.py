@@ -164,7 +164,7 @@ def test_a_killed_fetch_leaves_one_partial_file_and_keeps_complete_files(server:
     target = tmp_path / "models" / "flow"
     for name in ("later", "latest"):
         shutil.copy(published / "model.safetensors", published / f"{name}.safetensors")
-    # The next larger response stalls after this many bytes, and the server then resets the value to 0.
+    # The next response that exceeds this many bytes stalls there, and the server resets the value to 0.
     server.truncate_at = 100_000
     server.stall_until = threading.Event()
     code = (

@@ -37,7 +37,7 @@ def test_the_budget_is_within_15_percent_of_the_simulation(name, gpu, people, gp
     settings = recipe.load(name)
     simulated = simulate_arrivals(settings, [0.0] * people, gpus, nodes=Nodes(gpu, min(gpus, 8)))
     estimate = plan.plan(settings, cards.get(gpu), share=None)
-    for stops_early in (False, True):  # The simulation has no early stops, but the printed budget counts on them.
+    for stops_early in (False, True):  # Only the printed budget assumes that some evaluations stop early.
         total = budget(estimate, people, gpus, stops_early=stops_early)
         assert total.hours == pytest.approx(simulated.hours, rel=0.15)
         assert total.gpu_hours == pytest.approx(gpus * total.hours)

@@ -165,14 +165,13 @@ def test_the_plan_and_the_endpoints_prices_agree_on_decoding(name: str) -> None:
 def test_idle_gpus_shorten_the_training_only_if_it_may_be_split() -> None:
     split, whole = (plan.plan(recipe.load("wan-480p", {"fleet.hpo_gpus": most})) for most in (8, 1))
     saved_s = 3600 * (whole.hours_to_first_adapter(8) - split.hours_to_first_adapter(8))
-    assert saved_s == pytest.approx(
-        whole.person_seconds()["hpo"] * (1 - 1 / (8 * 0.8))
-    )  # Eight GPUs are 80% efficient.
+    speedup = 8 * 0.8  # Eight GPUs are 80% efficient.
+    assert saved_s == pytest.approx(whole.person_seconds()["hpo"] * (1 - 1 / speedup))
 
 
 def test_a_replicas_gpus_share_only_the_transformer_and_untiled_decoding() -> None:
     one, four = (plan.plan(recipe.load("wan-480p")).served_videos(gpus)["fast"] for gpus in (1, 4))
-    speedup = 4 * 0.9  # Four GPUs are 90% efficient. The rating, which verifies the face, runs on their CPU cores.
+    speedup = 4 * 0.9  # Four GPUs are 90% efficient. Face verification (`rating`) uses one CPU core per GPU.
     assert four.total == pytest.approx(one.text + (one.transformer + one.decoding) / speedup + one.mp4 + four.rating)
     assert one.rating / 4 < four.rating < one.rating, "the cores share only a part of the rating"
     assert plan.plan(recipe.load("face-world")).served_videos()["standard"].rating == 0

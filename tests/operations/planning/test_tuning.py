@@ -45,7 +45,7 @@ def test_nothing_is_recommended_within_the_noise_or_with_other_results(found):
 def test_compilation_must_repay_its_time_in_every_process():
     found = [timed(DEFAULT, 1), timed(COMPILED, 0.8, compile_s=60), timed(CUDNN, 0.9)]
     one_process = tuning.best(found, passes=1000, processes=1)
-    # It saves a fifth of 1000 passes of 3 s, and each process compiles twice.
+    # Compilation saves a fifth of 1000 passes of 3 s, and each process compiles twice.
     assert (one_process.trial.candidate, one_process.saved_s) == (COMPILED, pytest.approx(600 - 2 * 60))
     assert tuning.best(found, passes=1000, processes=4).trial.candidate == CUDNN
 

@@ -54,7 +54,7 @@ def test_a_drawn_face_before_a_cream_wall_is_in_colour_unlike_its_sepia_copy(ski
     ],
 )
 def test_a_grey_photo_is_skipped_if_enough_others_remain(tmp_path, overrides, used, outcome):
-    """The example person ada has five colour photos, of which the test turns the first grey."""
+    """The example person ada has five colour photos, and the test converts the first to greyscale."""
     files = sorted(shutil.copytree(EXAMPLES / "ada", tmp_path / "ada").iterdir())
     Image.open(files[0]).convert("L").save(files[0])
     settings = recipe.load("demo", overrides)

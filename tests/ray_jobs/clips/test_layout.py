@@ -1,7 +1,7 @@
 """Tests how the stages that generate and score clips are packed onto GPUs.
 
 A recipe gives each stage a share of one GPU. Stages that fit a GPU together run in the same actor pool, and the others
-follow in a later phase. Stages on the CPU get a pool of their own beside it.
+follow in a later phase. If a scorer has a GPU share, the stages on the CPU get their own pool in the last phase.
 
 In `hunyuan-480p`, the generator has the share 0.51, motion 0.1 and semantics 0.25. In `wan22-480p`, they have 1, 0.2
 and 0.4. The recipe `face-world` uses no GPU.

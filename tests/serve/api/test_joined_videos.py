@@ -4,8 +4,9 @@ Such a joined video contains its source's frames, and each continuation adds 12 
 access to an item, and with `cascade` also to the videos that contain it.
 
 `site.a`, `site.b` and `site.root` are the clients of ada's owner, another tenant and an admin. `site.chain` animates a
-photo and continues it twice, as user-1 to user-3. `stored` lists the videos' ids, `traces` finds files that mention a
-text, and `trace` runs `magicid admin trace`. `PHOTO` is the upload "new" of the person "42", whom `enrol` adds.
+photo and continues it twice, as user-1 to user-3. `stored` lists the videos' ids, `traces` searches the run's and the
+videos' files for a text, and `trace` runs `magicid admin trace`. `PHOTO` is the upload "new" of the person "42", whom
+`enrol` adds.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Tests of the API's features for tenants with many videos: polls outside the rate limit, filters and priorities.
 
 They also cover the warning header. `bench.a`, `bench.b` and `bench.root` are the clients of two tenants and an admin.
-`bench.create` enrols a person, by default as "42", and returns the id that the server generated. `make_job` queues a
+`bench.create` adds a person, by default as "42", and returns the id that the server generated. `make_job` queues a
 video directly in the database, by default of ada for the tenant "t".
 """
 

@@ -44,7 +44,7 @@ cached_extract = functools.cache(extract)
 
 @functools.cache
 def video(person=0):
-    """Return a six-frame video of one of two cartoon people, who turns their head only a little."""
+    """Return a six-frame video of cartoon person 0 or 1, whose head turns only a little."""
     return encode(selfie(person))
 
 
@@ -180,7 +180,7 @@ def test_without_replaces_a_further_video_adds_both_sides_of_the_head_to_the_lit
     bench.endpoint.photos._max_photos = len(earlier) + 3
     added = upload(bench, turning_video())["photos"]
     assert bench.get()["photos"] == earlier + added
-    # These digits of a still's name are its second in the video. The head's yaw follows one sine period in 12 s.
+    # These digits of a still's name are its time in seconds. The head's yaw follows one sine period in 12 s.
     turns = [math.sin(2 * math.pi * int(photo["name"][15:18]) / 12) for photo in added]
     assert min(turns) < -0.4
     assert max(turns) > 0.4

@@ -1,7 +1,8 @@
 """After a restore, the endpoint's database agrees with the run directory, which holds the photos and adapters.
 
-`site.lose` removes folders: "run", or "data" with the database and the videos' files. `site.traces` lists the files
-that mention a text. The tenants `site.a` and `site.b` start with the trained people ada and bruno respectively.
+`site.lose` removes folders: "run", or "data" with the database and the videos' files. `site.traces` searches the run's
+and the videos' files, but not the database, for a text. The tenants `site.a` and `site.b` start with the trained people
+ada and bruno respectively.
 
 `create` adds a person with three photos, by default as "42", whose state `get` returns. `enrol` also queues their
 training, and `trained` also runs it. `work` runs a stub of the training job and returns the ids that it published. A

@@ -2,7 +2,7 @@
 
 `site` starts with one unreviewed version each of ada and bruno. `decide` writes a decision only to the folder "run". A
 request by the admin `site.root` also reaches the database in "data". `site.lose` removes these folders, and
-`site.traces` lists the files that mention a text.
+`site.traces` searches the run's and the videos' files, but not the database, for a text.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Withdrawals of consent, an operator's blocks and deletions of people stay in force across a restore.
 
 `site.lose` removes the folder "run" (adapters, photos and consent records) or "data" (database and videos).
-`site.traces` lists the files that mention a text. ada, whom the tenant `site.a` owns, and bruno are trained from the
-start, and `site.root` is an admin.
+`site.traces` searches the run's and the videos' files, but not the database, for a text. ada, whom the tenant `site.a`
+owns, and bruno are trained from the start, and `site.root` is an admin.
 
 `sweep.delete` erases a person from the run alone and leaves a tombstone, a file that records the deletion. Removing the
 tombstone allows the id again. `Faults` serves only to shift the clock.

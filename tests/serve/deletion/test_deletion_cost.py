@@ -1,6 +1,6 @@
 """The cost of deleting an enrolled person does not grow with the people who enrolled earlier.
 
-`fill` adds that many trained people to an endpoint. `count_work` trains and deletes one more, and counts the storage
+`fill(bench, n)` adds n trained people to an endpoint. `count_work` trains and deletes one more, and counts the storage
 operations and listed entries. Touching each of the 50 additional people would exceed the margin of 25.
 """
 

@@ -4,8 +4,8 @@
 person "42" with the photos 0.jpg to 2.jpg ("photo 0" to "photo 2") and the consent reference "form-17". It returns the
 id that the server generated. `enrol` also requests a training, and `get` returns the state of team-a's person.
 
-No job runs: `reconcile` updates its queue, `record` reports its progress, and `finish` publishes an adapter. The fake
-photo check accepts any text except an error code or "overloaded".
+No training job runs: `reconcile` updates the training queue, `record` reports progress as the job would, and `finish`
+publishes an adapter. The fake photo check accepts any text except an error code or "overloaded".
 """
 
 from __future__ import annotations

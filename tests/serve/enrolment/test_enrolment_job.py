@@ -1,8 +1,8 @@
 """The routes, the reconciler and the real job's logic together. Only the models and Ray are replaced.
 
-`bench.create` enrols the person "42" over HTTP. `bench.reconcile` passes requests to the training job's queue and reads
-its results. `instant.start` runs the job and calls the hooks in `at` during their stages: "sft" is supervised
-fine-tuning, "hpo" is preference training, and "hpo-2" is its second round.
+`bench.create` adds the person "42" over HTTP, without requesting a training. `bench.reconcile` passes requests to the
+training job's queue and reads its results. `instant.start` runs the job and calls the hooks in `at` during their
+stages: "sft" is supervised fine-tuning, "hpo" is preference training, and "hpo-2" is its second round.
 """
 
 from __future__ import annotations

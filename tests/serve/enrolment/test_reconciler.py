@@ -1,7 +1,8 @@
 """The reconciler submits the training job when it is needed, and reports the job's progress, cost and outcome.
 
-`bench.reconcile` advances the clock and runs one pass of it. `bench.enrol` requests the training of a tenant's person,
-by default "42" with the photos 0.jpg to 2.jpg. `bench.get` returns the person as the tenant `bench.a` sees them.
+`bench.reconcile` advances the clock by `after_s` and runs the reconciler once. `bench.enrol` requests the training of a
+tenant's person, by default "42" with the photos 0.jpg to 2.jpg. `bench.get` returns the person as the tenant `bench.a`
+sees them.
 
 `bench.job` is a fake that counts submissions. The tests play the job: `record` writes a person's state to its ledger,
 and `finish` publishes their adapter. `enrol`, `record` and `finish` also reconcile. A revision is the number of a

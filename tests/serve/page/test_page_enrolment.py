@@ -2,8 +2,8 @@
 
 team-a (`bench.a`) starts with the trained person ada, team-b with bruno, and root is an admin. `bench.create` adds a
 person, by default "42" with three photos, and `enrol` also queues their training. `record` reports the job's progress,
-and `finish` publishes an adapter, which is "Not measured" because it has no evaluation clips. `store_people` adds
-people with each result of the evaluation (verdict), as listed in `STATES`.
+and `finish` publishes an adapter, which is "Not measured" because it has no evaluation clips. `store_people` adds the
+people in `STATES`, who cover every result of the evaluation (verdict).
 """
 
 from __future__ import annotations

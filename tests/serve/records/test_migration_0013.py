@@ -50,7 +50,7 @@ def test_a_replica_of_the_last_release_cannot_claim_a_video_with_metadata(releas
     job = make_job(open_store(released))
     update = sa.update(jobs).where(jobs.c.id == job.id)
     with released.session() as connection:
-        # A constraint now requires each claim to copy its `fence` to this column, which an old replica does not do.
+        # Once this column is set, each claim must copy its `fence` to it, which an old replica does not do.
         connection.execute(update.values(metadata_fence=0))
     with pytest.raises(sa.exc.IntegrityError), released.session() as connection:
         connection.execute(update.values(status="in_progress", fence=1))

@@ -2,8 +2,8 @@
 
 `bench` has a running worker with a tiny model, batches of up to four videos and three attempts per job. `create_job(n)`
 queues a four-step video of the base model (0), "person-0" (1) or "person-1" (2). `take()` claims the next job and
-returns a future of its outcome: "completed", an error code, or "lost" if the job was requeued or went to another
-worker. Each claim raises the job's fencing token, `fence`.
+returns a future of its outcome: "completed", an error code, or "lost" if the job was deleted, was requeued or went to
+another worker. Each claim raises the job's fencing token, `fence`.
 
 While `sampler.unpaused` is clear, each step waits for one of the `step_permits`. While `clips.gate` is clear, finished
 clips wait before they are stored in `clips.kept`.

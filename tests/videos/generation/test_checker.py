@@ -1,7 +1,7 @@
 """Video requests are validated, tied to adapter versions and given a cost estimate without loading a model.
 
-`run` has adapters of the woman cleo, the man dan, and "ink", which has no photos. Its clips are 48x48 for each person.
-In a list of people, None is a stranger: a person without an adapter. Each `{class_word}` becomes the next person's
+`run` has adapters of the woman cleo, the man dan, and "ink", which has no photos. A clip has 48x48 pixels per person in
+it. In a list of people, None is a stranger: a person without an adapter. Each `{class_word}` becomes the next person's
 noun.
 """
 
