@@ -47,7 +47,9 @@ def carry_over(replaced: sa.Connection, restored: sa.Connection, now: float) -> 
         _add_missing(table, replaced, restored)
     for row in replaced.execute(SELECT.filter_by(lifted=True)):
         restored.execute(update_row(TakeDown(*row)).values(lifted=True))
-    restored.execute(sa.delete(removals).where(~removals.c.in_run))  # The restore itself decides which clips stay.
+    # `removals` queues files for deletion. Only its entries for the run's files, such as uploaded photos, are kept.
+    # The others concern videos, and the restore itself decides which of those stay.
+    restored.execute(sa.delete(removals).where(~removals.c.in_run))
     _add_enrolments(replaced, restored)
     later_log = _add_audit_entries(replaced, restored)
     removed = {entry.subject for entry in later_log if entry.action == "tenant.remove"}

@@ -52,4 +52,5 @@ def test_captioned_photos_and_files_without_a_caption_get_no_warning(row):
 def test_a_started_person_does_not_look_changed(row):
     person = check(row)
     Path("people/ada/01.txt").write_text(CAPTION)
+    # With `unchanged=False`, the photos' contents are compared too, instead of being assumed equal.
     assert originals.is_same(read_manifest("people.jsonl")[0][0], person, unchanged=False)
