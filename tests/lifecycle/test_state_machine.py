@@ -211,7 +211,8 @@ class Lifecycle(RuleBasedStateMachine):
             running = [self.person(row.id) for row in self.driver.started] if self.driver else []
             # The driver reads the sent manifest, whose withdrawals count again even after a grant.
             sent = [json.loads(line) for line in (self.folder / "run" / "sent.jsonl").read_text().splitlines()]
-            if not sent and not self.driver:  # Everyone was deleted, and a job does not start without people.
+            # A job does not start without people. It first completes interrupted deletions, which remove their rows.
+            if not self.driver and all(deletions.is_pending(self.run, row["id"]) for row in sent):
                 return
             withdrawing = [row["id"] for row in sent if any(cells.items() <= row.items() for cells in WITHDRAWING)]
             with self.unchanged_except(*running, ignoring=("ledger", "rejected", "consent")):
@@ -321,6 +322,8 @@ class Lifecycle(RuleBasedStateMachine):
         Exempt are the files with these prefixes, the data of these people, and what is left of deleted people.
         """
         people = [*exempt, *(person for person in self.people if person.is_deleted)]
+        # A deletion leaves an anonymous consent event, which a later deletion of the same id replaces.
+        ignoring += tuple(f"consent/events/{tombstones.id_hash(person.id)}/" for person in people)
         before = self.contents()
         yield
         lost = {

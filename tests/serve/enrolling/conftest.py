@@ -12,7 +12,8 @@ extends = "face-world"
 sampling.steps = 2
 repository = { trained_clips = 4, base_clips = 4 }
 selection = { static_pairs = 20, dynamic_pairs = 40 }  # The static pairs ensure that so few clips give some pairs.
-sft = { steps = 6, min_likeness = 0 }
+sft.steps = 6  # A test can append further keys to this section, which an inline table would forbid.
+sft.min_likeness = 0
 stills = { times = 1, count = 1 }
 hpo = { steps = 4, noise_draws = 2, validate_every = 0, rounds = 1 }
 trainer.checkpoint_every = 3
