@@ -28,11 +28,14 @@ def start(folder) -> Trial:
     return trial
 
 
-def cut_and_replace(trial: Trial, process: str, expected_hosts: int) -> float:
-    """Cut a host that runs the process, add a host as an autoscaler does, and return the seconds until a new result."""
+def cut_and_replace(trial: Trial, process: str, expected_hosts: int, *, with_controller: bool | None = None) -> float:
+    """Cut a host that runs the process, add a host as an autoscaler does, and return the seconds until a new result.
+
+    Unless it is None, `with_controller` says whether the cut host also runs Ray Train's controller.
+    """
     hosts = [host for host in trial.cluster.workers if host.runs(process)]
     assert len(hosts) == expected_hosts
-    host = trial.random.choice(hosts)
+    (host,) = [host for host in hosts if with_controller in (None, bool(host.runs("TrainController")))]
     cut_at = time.monotonic()
 
     def cut(_) -> str:
@@ -44,19 +47,24 @@ def cut_and_replace(trial: Trial, process: str, expected_hosts: int) -> float:
     results_at_cut = trial.place.made()
     trial.cluster.grow_to(2)
     trial.wait_until(lambda: sum(bool(host.runs(process)) for host in trial.cluster.workers) == expected_hosts)
-    trial.wait_for(results_at_cut + 1)
+    trial.wait_until(lambda: trial.place.made() > results_at_cut or scenarios.has_new_hpo_checkpoint(trial))
     return round(time.monotonic() - cut_at)
 
 
-def test_a_cut_generator_and_a_cut_rank_do_not_change_the_adapter(tmp_path) -> None:
-    with report.trial("cuts of a clip generator and of one of two ranks") as measurements:
+def test_a_cut_generator_rank_and_controller_do_not_change_the_adapter(tmp_path) -> None:
+    with report.trial("cuts of a clip generator, one of two ranks and Ray Train's controller") as measurements:
         with closing(start(tmp_path / "disturbed")) as trial:
             trial.wait_until(lambda: scenarios.has_finished_sft(trial))
             photo_clips = results.clip_names(trial.place)
             trial.wait_until(lambda: results.clip_names(trial.place) > photo_clips)
             measurements["s until generation continued"] = cut_and_replace(trial, "StoppableStageGroup", 1)
             trial.wait_until(lambda: scenarios.has_new_hpo_checkpoint(trial))
-            measurements["s until training continued"] = cut_and_replace(trial, "RayTrainWorker", 2)
+            measurements["s until training continued"] = cut_and_replace(
+                trial, "RayTrainWorker", 2, with_controller=False
+            )
+            measurements["s until a new controller continued"] = cut_and_replace(
+                trial, "RayTrainWorker", 2, with_controller=True
+            )
             trial.to_the_end()
         with closing(start(tmp_path / "undisturbed")) as undisturbed:
             undisturbed.to_the_end()

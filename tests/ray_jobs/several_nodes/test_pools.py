@@ -112,6 +112,36 @@ def test_a_trainer_that_asked_first_gets_a_free_gpu_before_generators(cluster, t
 
 
 @in_driver
+def test_a_waiting_trainer_gets_the_gpus_of_a_dead_controller(cluster, tmp_path, monkeypatch):
+    from ray.train.v2._internal.execution.controller import TrainController
+
+    def reserve_in_actor(class_name, bundles):
+        creator = type(class_name, (), {"reserve": lambda self: placement_group(bundles)})
+        actor = ray.remote(num_cpus=0)(creator).remote()
+        group = ray.get(actor.reserve.remote())
+        ray.get(group.ready())
+        return actor, group
+
+    cluster.grow_to(1)
+    monkeypatch.setattr(trainers, "remote_fit", probes.trainer.remote)
+    monkeypatch.setattr(trainers, "CHECK_INTERVAL_S", 1)
+    all_gpus = [{"GPU": 1}] * int(ray.cluster_resources()["GPU"])
+    dead_controller, abandoned = reserve_in_actor(TrainController.__name__, all_gpus)
+    live_controller, in_use = reserve_in_actor(TrainController.__name__, [{"CPU": 0.01}])
+    users_actor, users_group = reserve_in_actor("UsersActor", [{"CPU": 0.01}])
+    ray.kill(users_actor)
+    ray.kill(dead_controller)
+
+    trainers.train(recipe.load("hunyuan-480p"), Run(str(tmp_path)), [Training("bo", "sft", 1)], print, print)
+
+    states = [placement_group_table(group)["state"] for group in (abandoned, in_use, users_group)]
+    assert states == ["REMOVED", "CREATED", "CREATED"]
+    ray.kill(live_controller)
+    remove_placement_group(in_use)
+    remove_placement_group(users_group)
+
+
+@in_driver
 def test_a_generator_starts_the_next_block_while_it_scores_the_first(cluster, tmp_path, monkeypatch):
     cluster.grow_to(1)
     monkeypatch.setattr(stages, "STAGES", (probes.Generate, probes.Motion))

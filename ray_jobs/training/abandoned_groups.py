@@ -1,0 +1,37 @@
+"""Releases the GPUs that Ray Train still reserves for a trainer whose controller has died, for example with its node.
+
+Ray keeps a placement group until its job ends, and even moves it to a replacement node. The restarted trainer would
+then wait for those GPUs forever. Ray Train's own clean-up needs the dashboard, and misses a group whose workers were
+still starting.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import ray
+from ray._private.state import state as cluster_state
+from ray.core.generated import gcs_pb2
+from ray.util.placement_group import PlacementGroup, remove_placement_group
+
+CHECK_INTERVAL_S = 10.0
+_CONTROLLER_CLASS = "TrainController"
+
+
+def remove_abandoned_groups() -> None:
+    """Remove the placement groups that were created by this job's dead Ray Train controllers."""
+    job_id = ray.get_runtime_context().get_job_id()
+    for group in _existing_groups():
+        creator_id = ray.ActorID(group.creator_actor_id)
+        if group.creator_job_id.hex() != job_id or creator_id.is_nil() or not group.creator_actor_dead:
+            continue
+        # A program that calls `magicid.api` may have placement groups of its own in this job.
+        if cluster_state.actor_table(creator_id.hex()).get("ActorClassName") == _CONTROLLER_CLASS:
+            remove_placement_group(PlacementGroup(ray.PlacementGroupID(group.placement_group_id)))
+
+
+def _existing_groups() -> list[Any]:
+    """Read Ray's internal records, because its public `placement_group_table` omits each group's creator."""
+    record_type = gcs_pb2.PlacementGroupTableData  # type: ignore[attr-defined]  # protobuf creates it at import.
+    records = cluster_state._connect_and_get_accessor().get_placement_group_table()
+    return [group for group in map(record_type.FromString, records) if group.state != record_type.REMOVED]
