@@ -126,15 +126,15 @@ def _within(value: float, among: Sequence[float]) -> bool:
 def _interpolate(x: NDArray[np.float64], y: NDArray[np.float64], at: NDArray[np.float64]) -> NDArray[np.float64]:
     """Interpolate the polyline through the points (x, y) at x = `at`.
 
-    If the polyline passes `at` several times, the largest y is returned. If it never does, the y of the nearest vertex
-    is returned.
+    If the polyline passes `at` several times, the largest y is returned. If it never does, the largest y of the
+    nearest vertices is returned.
 
     Args:
         x, y: The coordinates of the vertices in order, shape (..., vertices).
         at: Query positions, shape (...).
     """
-    nearest = np.abs(x - at[..., None]).argmin(-1)[..., None]
-    nearest_y = np.take_along_axis(y, nearest, -1)[..., 0]
+    distance = np.abs(x - at[..., None])
+    nearest_y = np.where(distance > distance.min(-1, keepdims=True), -np.inf, y).max(-1)
     best_y = np.full(at.shape, -np.inf)
     for segment in range(x.shape[-1] - 1):
         left = x[..., segment] - at

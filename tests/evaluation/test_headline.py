@@ -45,9 +45,10 @@ def test_motion_is_compared_at_equal_identity_and_identity_at_equal_motion() -> 
     assert (flow.motion.clips, flow.motion.people) == (18, 3)
 
 
-def test_the_best_of_several_checkpoints_with_equal_motion_is_the_baseline() -> None:
+@pytest.mark.parametrize("motion", [4, 3.9], ids=["on the curve", "beyond its end"])
+def test_the_best_of_several_checkpoints_with_equal_motion_is_the_baseline(motion: float) -> None:
     curve = [*CURVE, *clips("sft", 150, face=0.5, motion=4)]  # Step 100 has the same motion, and a similarity of 0.4.
-    flow, _ = headline.compare_with_baselines([*curve, *clips("hpo", 100, face=0.6, motion=4)])
+    flow, _ = headline.compare_with_baselines([*curve, *clips("hpo", 100, face=0.6, motion=motion)])
     assert flow.identity.mean == pytest.approx(0.6 - 0.5)
 
 
