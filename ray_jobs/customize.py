@@ -67,6 +67,7 @@ from ray_jobs.runtime.node_check import RELEASE_ONLY, CheckedRun, NodeCheck, che
 from ray_jobs.runtime.tasks import run_task
 from ray_jobs.scheduling.arrivals import READERS, Arrivals
 from ray_jobs.scheduling.wave_loop import WaveLoop
+from ray_jobs.training.orphaned_placement_groups import removing_orphaned_placement_groups
 
 # Exit codes
 _NONE_PUBLISHED = 1
@@ -213,7 +214,7 @@ def run_waves(
         base = run.stored_base_sha256() or base_sha256(settings)
         job = make_job(settings, run, base, all_prompts, driver.lease, accounts, arrivals, start_id, driver.explicit)
         arrivals.begin()
-        with job.trainers:
+        with removing_orphaned_placement_groups(), job.trainers:
             WaveLoop(job).run()
     finally:
         accounts.traces.close()

@@ -1,8 +1,8 @@
 """Decides whether a published version of a person's adapter is ready for use. The result is called its verdict.
 
 A version is ready if its held-out clips pass `_criteria`, its training ended without warnings, and the person's consent
-is in force. Unless a specific version is requested, it must also be the served one, and no further training may be
-unfinished or have failed. The report, the job's summary, the status and the API all show this verdict.
+is in force. Unless a specific version is requested, it must also be the served one, and any later training must have
+finished successfully. The report, the job's summary, the status and the API all show this verdict.
 
 The verdict only informs: it stops no job and no request.
 """

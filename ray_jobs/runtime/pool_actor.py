@@ -70,7 +70,7 @@ def checked_actor(stage: type, arguments: dict[str, Any], check: NodeCheck, work
 
 
 class _SupervisedStage:
-    """Processes the blocks that the supervisor assigns: usually the one that Ray Data sent, then other actors' ones."""
+    """Processes the blocks that the supervisor assigns: usually Ray Data's, and then any that other actors left."""
 
     def __init__(self, load: Callable[[], Stage], load_limit_s: float, workload: str) -> None:
         self._load = load

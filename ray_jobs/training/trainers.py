@@ -39,7 +39,6 @@ from ray_jobs.runtime.placement import existing_nodes
 from ray_jobs.runtime.releases import original_error
 from ray_jobs.runtime.supervisor import find_supervisor, log_faults, start_supervisor, supervised_workload
 from ray_jobs.runtime.tasks import start_task
-from ray_jobs.training.abandoned_groups import CHECK_INTERVAL_S, remove_abandoned_groups
 from ray_jobs.training.backend import arrow_storage, torch_config
 from ray_jobs.training.slots import at_once, can_stay, has_trainer_per_slot, per_worker
 from ray_jobs.training.turns import Training, TrainingOutcome, Turn, Turns, View, slots_with_room
@@ -392,19 +391,11 @@ def start_queue(recipe: Recipe, trainings: Sequence[Training], *, is_open: bool)
 def make_poller(
     turns: Turns, trainings: Sequence[Training], on_progress: OnProgress, on_end: OnEnd, is_wanted: IsWanted
 ) -> Callable[[], View]:
-    """Return a function that stops unwanted trainings, reports running and newly ended ones, and returns the state.
-
-    The function also releases the resources of lost trainers.
-    """
+    """Return a function that stops unwanted trainings, reports running and newly ended ones, and returns the state."""
     unfinished = {training.identity_id for training in trainings}
     supervisor = find_supervisor()
-    next_check = time.monotonic() + CHECK_INTERVAL_S
 
     def poll() -> View:
-        nonlocal next_check
-        if time.monotonic() >= next_check:
-            remove_abandoned_groups()
-            next_check = time.monotonic() + CHECK_INTERVAL_S
         unwanted = [name for name in unfinished if not is_wanted(name)]
         if unwanted:
             ray.get(turns.stop.remote(unwanted))

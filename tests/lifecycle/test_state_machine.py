@@ -162,7 +162,8 @@ class Lifecycle(RuleBasedStateMachine):
     @rule(number=ANYONE, spelling=SPELLING, kill=kill_within(16))
     def delete(self, number: int, spelling: Callable[[str], str], kill: int | None) -> None:
         person = self.people[number]
-        with self.unchanged_except(person):
+        # A deletion leaves an anonymous consent event, which a later deletion of the same id replaces.
+        with self.unchanged_except(person, ignoring=(f"consent/events/{tombstones.id_hash(person.id)}/",)):
             finished = self.attempt(partial(sweep.delete, self.run.location, spelling(person.id)), kill)
         if not finished and deletions.is_pending(self.run, person.id):  # Any process that resumes it does this first.
             deletions.request(self.run, person.id)
@@ -322,8 +323,6 @@ class Lifecycle(RuleBasedStateMachine):
         Exempt are the files with these prefixes, the data of these people, and what is left of deleted people.
         """
         people = [*exempt, *(person for person in self.people if person.is_deleted)]
-        # A deletion leaves an anonymous consent event, which a later deletion of the same id replaces.
-        ignoring += tuple(f"consent/events/{tombstones.id_hash(person.id)}/" for person in people)
         before = self.contents()
         yield
         lost = {

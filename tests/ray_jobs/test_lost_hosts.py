@@ -29,9 +29,10 @@ def start(folder) -> Trial:
 
 
 def cut_and_replace(trial: Trial, process: str, expected_hosts: int, *, with_controller: bool | None = None) -> float:
-    """Cut a host that runs the process, add a host as an autoscaler does, and return the seconds until a new result.
+    """Cut a host that runs the process, add a host as an autoscaler does, and return the seconds until new progress.
 
-    Unless it is None, `with_controller` says whether the cut host also runs Ray Train's controller.
+    Progress is a result file or an HPO checkpoint. Unless it is None, `with_controller` says whether the cut host also
+    runs Ray Train's controller.
     """
     hosts = [host for host in trial.cluster.workers if host.runs(process)]
     assert len(hosts) == expected_hosts
@@ -51,7 +52,7 @@ def cut_and_replace(trial: Trial, process: str, expected_hosts: int, *, with_con
     return round(time.monotonic() - cut_at)
 
 
-def test_a_cut_generator_rank_and_controller_do_not_change_the_adapter(tmp_path) -> None:
+def test_cutting_a_generator_a_rank_and_the_controller_does_not_change_the_adapter(tmp_path) -> None:
     with report.trial("cuts of a clip generator, one of two ranks and Ray Train's controller") as measurements:
         with closing(start(tmp_path / "disturbed")) as trial:
             trial.wait_until(lambda: scenarios.has_finished_sft(trial))

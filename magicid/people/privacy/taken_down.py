@@ -1,8 +1,8 @@
 """Decides which of a person's training photos may still be shown or used. Functions raise StorageError.
 
 A take-down forbids further use of one photo, including the copy that the training job stored. With a cascade, it
-also covers the videos that contain the photo. There is one exception, for people who were enrolled over HTTP. If none
-of their photos remain, steering and face verification still use those that the owner deleted without a cascade.
+also covers the videos that contain the photo. A take-down without a cascade has one exception: if a person who was
+enrolled over HTTP has no photos left, steering and face verification still use those that the owner deleted.
 
 The endpoint writes the take-down records (`serve.records.deletion.record`). A record's file name starts with the
 photo's key, so its content is seldom read.

@@ -1,7 +1,7 @@
 """The options of a video request, with the bounds that hold for every video model.
 
 Up to `candidates` clips are generated until a face recogniser verifies the person in one. With `require_verified`, the
-video fails if it verifies none. `steering` is the strength with which denoising is guided toward the person's face.
+video fails if no clip is verified. `steering` is the strength with which denoising is guided toward the person's face.
 """
 
 from __future__ import annotations

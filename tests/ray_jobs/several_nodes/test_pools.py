@@ -29,6 +29,7 @@ from ray_jobs.clips import passes, stages
 from ray_jobs.runtime import ray_data
 from ray_jobs.scheduling import idle_gpus
 from ray_jobs.training import token_groups, trainers
+from ray_jobs.training.orphaned_placement_groups import removing_orphaned_placement_groups
 from ray_jobs.training.turns import Training
 from tests.hosts.driver import in_driver
 from tests.ray_jobs.clips import probes
@@ -124,17 +125,17 @@ def test_a_waiting_trainer_gets_the_gpus_of_a_dead_controller(cluster, tmp_path,
 
     cluster.grow_to(1)
     monkeypatch.setattr(trainers, "remote_fit", probes.trainer.remote)
-    monkeypatch.setattr(trainers, "CHECK_INTERVAL_S", 1)
     all_gpus = [{"GPU": 1}] * int(ray.cluster_resources()["GPU"])
-    dead_controller, abandoned = reserve_in_actor(TrainController.__name__, all_gpus)
+    dead_controller, orphaned = reserve_in_actor(TrainController.__name__, all_gpus)
     live_controller, in_use = reserve_in_actor(TrainController.__name__, [{"CPU": 0.01}])
     users_actor, users_group = reserve_in_actor("UsersActor", [{"CPU": 0.01}])
     ray.kill(users_actor)
     ray.kill(dead_controller)
 
-    trainers.train(recipe.load("hunyuan-480p"), Run(str(tmp_path)), [Training("bo", "sft", 1)], print, print)
+    with removing_orphaned_placement_groups(interval_s=1):
+        trainers.train(recipe.load("hunyuan-480p"), Run(str(tmp_path)), [Training("bo", "sft", 1)], print, print)
 
-    states = [placement_group_table(group)["state"] for group in (abandoned, in_use, users_group)]
+    states = [placement_group_table(group)["state"] for group in (orphaned, in_use, users_group)]
     assert states == ["REMOVED", "CREATED", "CREATED"]
     ray.kill(live_controller)
     remove_placement_group(in_use)

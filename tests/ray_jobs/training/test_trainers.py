@@ -53,7 +53,6 @@ def local_ray(monkeypatch: pytest.MonkeyPatch) -> None:
         exceptions=ray.exceptions,
     )
     monkeypatch.setattr(trainers, "ray", here)
-    monkeypatch.setattr(trainers, "remove_abandoned_groups", lambda: None)
 
 
 @pytest.mark.process_timing

@@ -7,6 +7,10 @@ still starting.
 
 from __future__ import annotations
 
+import logging
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import ray
@@ -14,11 +18,34 @@ from ray._private.state import state as cluster_state
 from ray.core.generated import gcs_pb2
 from ray.util.placement_group import PlacementGroup, remove_placement_group
 
-CHECK_INTERVAL_S = 10.0
+_log = logging.getLogger(__name__)
 _CONTROLLER_CLASS = "TrainController"
 
 
-def remove_abandoned_groups() -> None:
+@contextmanager
+def removing_orphaned_placement_groups(interval_s: float = 10.0) -> Iterator[None]:
+    """Remove such groups from a background thread until the context ends. A failed check never stops the job."""
+    stopped = threading.Event()
+
+    def check_periodically() -> None:
+        level = logging.WARNING
+        while not stopped.wait(interval_s) and ray.is_initialized():
+            try:
+                _remove_orphaned_groups()
+            except Exception as error:
+                _log.log(level, "cannot check whether a lost trainer still reserves GPUs: %s", error)
+                level = logging.DEBUG  # One warning is enough.
+
+    thread = threading.Thread(target=check_periodically, name="orphaned-placement-groups", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        stopped.set()
+        thread.join(interval_s)
+
+
+def _remove_orphaned_groups() -> None:
     """Remove the placement groups that were created by this job's dead Ray Train controllers."""
     job_id = ray.get_runtime_context().get_job_id()
     for group in _existing_groups():
@@ -28,6 +55,7 @@ def remove_abandoned_groups() -> None:
         # A program that calls `magicid.api` may have placement groups of its own in this job.
         if cluster_state.actor_table(creator_id.hex()).get("ActorClassName") == _CONTROLLER_CLASS:
             remove_placement_group(PlacementGroup(ray.PlacementGroupID(group.placement_group_id)))
+            _log.warning("a Ray Train controller was lost, so its reserved resources were released")
 
 
 def _existing_groups() -> list[Any]:
