@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 import subprocess
 import sys
 from functools import cache
@@ -225,3 +226,6 @@ def test_no_test_module_is_imported() -> None:
     test_modules = {file.stem for file in files if file.name.startswith("test_")}
     importers = [file for file in files if any(test_modules.intersection(name.split(".")) for name in imported(file))]
     assert importers == []
+    # A script for a subprocess is a string, so its imports are not in the syntax tree.
+    import_line = re.compile(r"^\s*(?:from|import) tests[\w.]*(?:\.| import )test_", re.M)
+    assert [file for file in files if import_line.search(file.read_text())] == []

@@ -24,7 +24,10 @@ _CONTROLLER_CLASS = "TrainController"
 
 @contextmanager
 def removing_orphaned_placement_groups(interval_s: float = 10.0) -> Iterator[None]:
-    """Remove such groups from a background thread until the context ends. A failed check never stops the job."""
+    """Remove dead controllers' placement groups every `interval_s` seconds, until the context ends.
+
+    The check runs in a background thread. If it fails, it logs a warning, and the job continues.
+    """
     stopped = threading.Event()
 
     def check_periodically() -> None:
