@@ -30,7 +30,7 @@ class Memory(Section):
     sft_checkpointing: Annotated[bool | None, StoredIfUsed()] = Field(
         None,
         description="Whether `trainer.gradient_checkpointing` also applies to SFT's single-frame steps, as it always "
-        "does with `offload_activations` or streaming. If not given, it is turned off when GPU memory allows.",
+        "does with `offload_activations` or if SFT streams. If not given, it is turned off when GPU memory allows.",
     )
     stream_for_training: Annotated[float | None, StoredIfUsed()] = Field(
         None,

@@ -188,6 +188,12 @@ def test_check_uses_the_gpus_of_this_machine(fake_gpus) -> None:  # noqa: F811
     assert "with 14.5 GiB" in only(findings, "memory of the job").problem
 
 
+def test_check_rejects_an_old_gpu_that_a_job_would_use_without_requesting_it(fake_gpus) -> None:  # noqa: F811
+    fake_gpus("Tesla T4, 15360, 7.5")
+    assert "GPU" not in {finding.subject for finding in check(recipe.load("demo"))}
+    assert only(check(recipe.load("demo", {"backbone.dtype": "bfloat16"})), "GPU").level == "error"
+
+
 @pytest.mark.parametrize("memory", ["[Insufficient Permissions]", "[N/A]"])
 def test_a_gpu_without_a_memory_figure_is_named(fake_gpus, memory: str) -> None:  # noqa: F811 (an imported fixture)
     fake_gpus(f"NVIDIA H100, {memory}, 9.0")

@@ -20,6 +20,7 @@ from magicid import schema
 from magicid.operations.planning import _overheads as overheads
 from magicid.operations.planning._estimate import Plan
 from magicid.operations.planning._stages import CLASS_WORD, CLIPS, EVALUATION, PHOTOS, Stage
+from magicid.operations.planning.memory import reward_memory
 from magicid.operations.planning.needed_models import _captions_photos
 from magicid.operations.planning.sizes import sizes
 from magicid.recipe import Recipe
@@ -196,7 +197,7 @@ class _Run:
         needed = [
             (stage, repeats * self._generated_share(stage))
             for stage in stages
-            if (repeats := stage.repeats(people.stop) - (stage.repeats(people.start) if people.start else 0))
+            if (repeats := stage.repeats(people.stop) - stage.repeats(people.start))
         ]
         if needed:
             yield from self._clips(needed)
@@ -281,4 +282,4 @@ class _Run:
         recipe = self._recipe
         for reward in registry.needed(recipe):
             if stage.clip_kind in reward.kinds and (share := reward.pool(recipe).gpus):
-                yield share, overheads.SEMANTICS_GIB if reward.name == "semantics" else 0.0
+                yield share, reward_memory(reward, recipe, self._sizes).weights

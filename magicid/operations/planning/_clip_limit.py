@@ -24,7 +24,7 @@ class ClipLimit:
     def __init__(self, recipe: Recipe, device: str) -> None:
         self._recipe = recipe
         slowest = min(cards.CARDS.values(), key=lambda card: card.tflops)
-        gpus = local_gpus() if recipe.fleet.clip_limit_s and str(device).startswith("cuda") else []
+        gpus = local_gpus() if str(device).startswith("cuda") else []
         models = [cards.match_device_name(gpu.name) or slowest for gpu in gpus]
         # A time limit does not count on a higher fraction of the peak speed than an H100's (`SHARE`).
         self._speed = 1e12 * min((min(SHARE, card.share) * card.tflops for card in models), default=0.0)

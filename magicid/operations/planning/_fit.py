@@ -122,8 +122,8 @@ class Fit:
             f"{self.gpu_gib:g} GiB. The estimated peak is {self.peak_gib:.1f} GiB of GPU memory and "
             f"{math.ceil(self.host_gib)} GiB of host memory per GPU."
             f"{' SFT runs without gradient checkpointing.' if self.recipe.sft_skips_checkpointing else ''}"
-            f"{self.slowdown and f' {self.slowdown}'}"
-        )
+            f" {self.slowdown}"
+        ).rstrip()
 
     def warnings(self) -> list[str]:
         """Return a warning for each reason why the GPU may run out of memory.

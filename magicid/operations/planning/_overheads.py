@@ -19,7 +19,7 @@ STORED_S = 2.0  # to store a clip
 STAGE_S = 40.0  # overhead of a training stage or of a phase of a pass
 GPU_SCORE_S = 4.0  # to score a clip's motion or its prompt, or to caption a photo
 CPU_SCORE_S = 12.0  # to score a clip's faces, or to compute its metrics
-SEMANTICS_GIB = 16.0  # the prompt scorer's weights; those of the other scorers are negligible
+SEMANTICS_GIB = 16.0  # the weights of the captioner, and of the simulation's prompt scorer
 MASK_S = 7.5  # the CPU time of SAM 2.1 tiny for one photo
 FLOAT32_PARTS = {"wan": ("transformer", "text"), "wan2.2": ("transformer",), "wan2.2-5b": ("transformer",)}
 """The parts that are published in float32 but run in 16 bits, by `backbone.kind`."""

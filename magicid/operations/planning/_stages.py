@@ -70,7 +70,8 @@ class Stage:
 
     def repeats(self, people: int) -> int:
         """Return how often the stage runs for `people` people who share a class word."""
-        return 1 if self.per == CLASS_WORD else min(people, self.max_people or people)
+        most = 1 if self.per == CLASS_WORD else self.max_people
+        return min(people, most or people)
 
     def transformer_seconds(self, speed: float) -> float:
         """Return the transformer's GPU-seconds, if it samples clips at `speed` FLOPs per second."""

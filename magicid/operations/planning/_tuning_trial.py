@@ -18,7 +18,7 @@ from magicid.operations.planning import plan
 from magicid.operations.planning import rehearsal_parts as parts
 from magicid.operations.planning._tuning import Candidate, Trial
 from magicid.operations.planning.costs import Costs
-from magicid.operations.planning.memory import GIB
+from magicid.operations.planning.memory import GIB, _sft_frames
 from magicid.operations.planning.random_weights import RandomBackbone
 from magicid.operations.planning.sizes import sizes
 from magicid.recipe import Memory, Recipe
@@ -77,7 +77,7 @@ def compare(recipe: Recipe, candidate: Candidate) -> Trial:
 def _training_passes(costs: Costs) -> dict[str, _Pass]:
     """Return a pass over each stage's longest clips. Attention matters far less in SFT's single frames."""
     longest = costs.recipe.training_frames
-    frames = {plan.SFT: min(costs.recipe.sft.trained_frames or longest, longest), plan.HPO: longest}
+    frames = {plan.SFT: min(_sft_frames(costs.recipe), longest), plan.HPO: longest}
     return {
         stage: partial(_Model.gradient, latent_frames=(count - 1) // costs.sizes.temporal + 1)
         for stage, count in frames.items()

@@ -178,7 +178,7 @@ def most_frames(recipe: Recipe, sizes: Sizes, gpu_gib: float, replica: Replica, 
 
 def rejection(found: Fit, sizes: Sizes) -> GpuMemoryError:
     """Build the error for a recipe that does not fit the GPU. It names the largest process and suggests remedies."""
-    if found.headroom_gib >= 0 and found._lacks_host_memory:
+    if found.headroom_gib >= 0:
         return _host_rejection(found)
     name = found._largest_process
     return GpuMemoryError(
@@ -319,11 +319,10 @@ def _with_faster_sft(found: Fit, sizes: Sizes, kept: set[str]) -> Fit:
     recipe = found.recipe
     is_set = not kept.isdisjoint({SFT_CHECKPOINTING, _CHECKPOINTING})
     would_gain = recipe.trainer.gradient_checkpointing and (recipe.sft.trained_frames == 1 or recipe.sft.pictures)
-    offloads = recipe.memory.offload_activations or recipe.memory.stream_for_training
-    saves_memory = offloads or recipe.backbone.storage_dtype or recipe.trainer.zero_stage == 3
-    if is_set or saves_memory or not would_gain:
+    saves_memory = recipe.backbone.storage_dtype or recipe.trainer.zero_stage == 3
+    faster = recipe._with_memory(sft_checkpointing=False)
+    if is_set or saves_memory or not (would_gain and faster.sft_skips_checkpointing):
         return found
-    faster = recipe.with_overrides({SFT_CHECKPOINTING: False})
     need = memory.training_memory(faster, sizes)
     if need.total + HEADROOM_GIB > min(1, recipe.resources.worker_gpus) * found.gpu_gib:
         return found

@@ -138,7 +138,7 @@ def _stage_memory(recipe: Recipe, size: Sizes, stage: str) -> MemoryNeed:
     """
     recipe = recipe._for_stage(stage)
     if stage == "sft":
-        frames = recipe.sft.trained_frames or recipe.training_frames
+        frames = _sft_frames(recipe)
         face = 0.0
         skips_checkpointing = recipe.sft_skips_checkpointing
     else:
@@ -182,6 +182,10 @@ def _stage_memory(recipe: Recipe, size: Sizes, stage: str) -> MemoryNeed:
     adapters = _adapter_parameters(recipe, size) * _TRAINED_ADAPTER_BYTES
     host = loaded + _float8_source_bytes(recipe, size)
     return _need(weights, adapters, activations, host, offloaded, streamed, on_gpu=recipe.resources.worker_gpus > 0)
+
+
+def _sft_frames(recipe: Recipe) -> int:
+    return recipe.sft.trained_frames or recipe.training_frames
 
 
 def sampling_memory(recipe: Recipe, size: Sizes) -> MemoryNeed:

@@ -111,7 +111,7 @@ def measured_card(recipe: Recipe, rows: list[Row]) -> cards.Card | None:
     """
     local = {gpu.name: gpu for gpu in local_gpus()}
     for row in reversed(rows):
-        if row.recipe[0] == recipe.name and (row.tflops or row.copied_gb):
+        if row.recipe[0] == recipe.name and _is_measured(row):
             if card := cards.match_device_name(row.device):
                 return card
             if row.part == "transformer" and row.device in local and (gib := planned_gib(recipe, [local[row.device]])):
@@ -182,10 +182,14 @@ def served_videos(recipe: Recipe, rows: list[Row]) -> dict[Quality, VideoTime]:
 
 def _latest(recipe: Recipe, rows: list[Row]) -> dict[str, Row]:
     """Return the last measurement of each part for this recipe, without the time that streamed weights took."""
-    measured = (row for row in rows if (row.seconds if row.part in ("mp4", "copy") else row.tflops))
+    measured = (row for row in rows if _is_measured(row))
     # The speed of copies belongs to the machine, and holds for every recipe.
     latest = {row.part: row for row in measured if row.recipe[1] == recipe.content_sha256 or row.part == "copy"}
     return {part: _without_copies(row, _copy_gb_s(latest)) for part, row in latest.items()}
+
+
+def _is_measured(row: Row) -> bool:
+    return bool(row.seconds if row.part in ("mp4", "copy") else row.tflops)
 
 
 def _copy_gb_s(latest: dict[str, Row]) -> float:

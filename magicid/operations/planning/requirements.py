@@ -108,7 +108,7 @@ def _driver(recipe: Recipe, gpus: Sequence[Gpu]) -> Iterator[Finding]:
     if gpus and machine.gpu_numbers_may_differ():
         problem = f"CUDA numbers the GPUs differently from nvidia-smi, so it may not use the {gpus[0].name}"
         yield Finding("warning", "GPU", problem, "set CUDA_DEVICE_ORDER=PCI_BUS_ID")
-    for gpu in {gpu.name: gpu for gpu in gpus}.values() if requests_gpus(recipe) else ():
+    for gpu in {gpu.name: gpu for gpu in gpus}.values():
         try:
             check_generation(recipe, gpu)
         except MagicIDError as too_old:

@@ -75,6 +75,8 @@ def test_lossless_settings_keep_three_gib_free_and_lossy_ones_never_serve_that(n
         ("wan-trial", 22, {}, True),
         ("wan-480p", 58, {}, False),
         ("wan-480p", 79, {ACTIVATIONS: True}, False),
+        ("wan-480p", 79, {"memory.stream_for_training": 0.2}, False),
+        ("wan-480p", 79, {"memory.stream_for_training": 0.2, "memory.stream_for_sft": 0}, True),
         ("wan-480p", 79, {"memory.sft_checkpointing": True}, False),
         ("wan-480p", 79, {"trainer.gradient_checkpointing": True}, False),
         ("wan-480p", 110, {"resources.worker_gpus": 0.5}, False),
