@@ -104,7 +104,7 @@ def _check_and_estimate(run: Run, people: str, design: Design) -> None:
     costs = cost.estimate(run, settings, rows, design.variants)
     if design.compares_modes:
         costs.append(cost.of_missing_mode(run, settings, rows))
-    typer.echo("\nEstimated cost of the adapters, with one HPO round each:")
+    typer.echo("\nEstimated cost of the adapters, with one HPO round each, without loading, scoring and idle GPUs:")
     terminal.show(*cost.table(costs))
     outlook = recommendation.outlook(len(rows), len(design.variants) - 1, design.margins)
     typer.echo("\n".join(["", *output.wrapped(outlook, indent="")]))

@@ -134,7 +134,7 @@ def describe_cost(trainings: Sequence[Retraining]) -> str:
     hpo_steps = sum(training.recipe.hpo.steps for training in trainings)
     works = [training.work for training in trainings]
     people = "; ".join(f"{works.count(work):,} {work.value}" for work in Work if work in works)
-    gpu_time = f", {plan.format_hours(hours)} H100-hours" if hours else ""
+    gpu_time = f", {plan.format_hours(hours)} H100-hours without loading, scoring and idle GPUs" if hours else ""
     return f"estimated cost: {sft_steps:,} SFT steps, {hpo_steps:,} HPO steps{gpu_time} (people: {people})"
 
 

@@ -90,7 +90,7 @@ class Side:
         """The ready people and the cost as text, such as "4 of 5 ready, 9.80 GPU-hours"."""
         ready = "no verdicts" if self.ready is None else f"{len(self.ready)} of {len(self.people)} ready"
         if self.cost:
-            return f"{ready}, an estimated {self.cost} per person"
+            return f"{ready}, an estimated {self.cost} of computation per person"
         unit = self.hours_unit
         return f"{ready}, {unit} unknown" if self.hours is None else f"{ready}, {self.hours:,.2f} {unit}"
 

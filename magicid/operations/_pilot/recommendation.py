@@ -98,4 +98,5 @@ def _describe_cost(baseline: Side, chosen: Side) -> str:
         return "The costs are unknown, because the model's size cannot be read."
     saving = round(_saving(baseline, chosen), 2)
     relative = f", {abs(saving):.0%} {'less' if saving > 0 else 'more'} than with {baseline.name}" if saving else ""
-    return f"Training and evaluating one person costs an estimated {chosen.cost}{relative}."
+    excluded = " That leaves out loading, scoring and idle GPUs." if chosen.cost.unit == "H100-hours" else ""
+    return f"Training and evaluating one person costs an estimated {chosen.cost}{relative}.{excluded}"
