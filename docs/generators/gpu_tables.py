@@ -122,12 +122,13 @@ def streamed() -> str:
                 [
                     f"`{name}`",
                     planned.card.title,
+                    f"{job.recipe.memory.stream_for_sft:.0%} / {job.recipe.memory.stream_for_training:.0%}",
                     f"{math.ceil(job.host_gib)} / {math.ceil(endpoint.host_gib)}",
                     f"{plan.format_hours(person.hours)} ({person.uses['streaming']:.1f})",
                     f"{video.total / 60:.0f} ({video.copying / 60:.1f})",
                 ]
             )
-    heads = ["Recipe", "GPU", "Host GiB: job / replica"]
+    heads = ["Recipe", "GPU", "Weights streamed: SFT / HPO", "Host GiB: job / replica"]
     return table(
         [*heads, "Hours for one person (of which copying)", "Minutes for a video (of which copying)"], rows, left=2
     )
