@@ -20,12 +20,20 @@ def joins_assignments(node):
     return False
 
 
+def statements(node):
+    """Yield all nested statements. `ast.walk` would also visit the expressions, which are far more numerous."""
+    for block in ("body", "orelse", "finalbody", "handlers", "cases"):
+        for child in getattr(node, block, ()):
+            yield child
+            yield from statements(child)
+
+
 def find_crowded_lines(source):
     """Return the numbers of the lines that join assignments, or that exempt anything but a table from formatting."""
     module = ast.parse(source)
     table_ends = {node.end_lineno for node in module.body if isinstance(node, ast.Assign | ast.AnnAssign)}
     unformatted = {number for number, line in enumerate(source.split("\n"), start=1) if "# fmt:" in line}
-    joined = {node.lineno for node in ast.walk(module) if joins_assignments(node)}
+    joined = {node.lineno for node in statements(module) if joins_assignments(node)}
     return sorted(joined | (unformatted - table_ends))
 
 
@@ -40,6 +48,7 @@ def test_the_source_has_no_crowded_lines():
     ("source", "is_crowded"),
     [
         ("count, lock = 0, Lock()", True),
+        ("try: pass\nexcept OSError: count, lock = 0, Lock()", True),
         ("train(model, data)  # fmt: skip", True),
         ("left, right = right, left", False),
         ("height, width = image.shape", False),

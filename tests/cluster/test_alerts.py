@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 import subprocess
 
 import pytest
-import yaml
 
 from tests.cluster.manifests import documents
 
@@ -29,8 +29,8 @@ def assert_fires(folder, alert, series, expected):
         "input_series": [{"series": name, "values": f"{values}x{MINUTES}"} for name, values in series.items()],
         "promql_expr_test": [{"expr": query, "eval_time": f"{MINUTES}m", "exp_samples": samples}],
     }
-    (folder / "rules.yaml").write_text(yaml.safe_dump(rules))
-    (folder / "test.yaml").write_text(yaml.safe_dump({"rule_files": ["rules.yaml"], "tests": [test]}))
+    (folder / "rules.yaml").write_text(json.dumps(rules))  # JSON is YAML, and much quicker to write.
+    (folder / "test.yaml").write_text(json.dumps({"rule_files": ["rules.yaml"], "tests": [test]}))
     result = subprocess.run(["promtool", "test", "rules", "test.yaml"], cwd=folder, capture_output=True, text=True)
     assert result.returncode == 0, result.stdout + result.stderr
 

@@ -31,6 +31,7 @@ from ray_jobs.job import Job
 from ray_jobs.monitoring.accounts import Accounts
 from ray_jobs.monitoring.progress import Display
 from ray_jobs.people import checks
+from ray_jobs.runtime import placement
 from ray_jobs.scheduling import idle_gpus
 from ray_jobs.steps import short_tasks
 from ray_jobs.training import trainers
@@ -208,6 +209,7 @@ def start(
                 (customize, "base_sha256", lambda _: "base"),
                 (idle_gpus, "count_placeable", lambda _, groups: groups),
                 (idle_gpus, "CLAIM_S", 0),
+                (placement, "RELEASE_S", 0),
                 (customize.ray, "cluster_resources", lambda: {"CPU": 2.0, "GPU": float(gpus)}),
                 (customize.ray, "available_resources", lambda: {"GPU": float(gpus - (serve_gpus or 0))}),
                 (customize.ray.util, "list_named_actors", lambda **_: [{"namespace": namespace}]),

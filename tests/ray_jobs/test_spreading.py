@@ -69,7 +69,6 @@ def groups(monkeypatch):
     monkeypatch.setattr(idle_gpus, "group_sizes", lambda _, stage, most: group_sizes(wan, stage, most))
     monkeypatch.setattr(idle_gpus, "fit_on_nodes", lambda _, count, gpus: gpus <= 4)
     monkeypatch.setattr(idle_gpus, "can_place_now", lambda *_: True)
-    monkeypatch.setattr("ray_jobs.runtime.placement.RELEASE_S", 0)
     return created
 
 

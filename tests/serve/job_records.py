@@ -14,6 +14,7 @@ import sqlalchemy as sa
 from serve.database import Database
 from serve.records.jobs import JobStore
 from serve.schema import Job, Target, VideoRequest
+from tests.serve.compiled_statements import share_compiled_statements
 
 REQUEST = VideoRequest(
     prompt="a dog", frames=17, height=64, width=96, fps=8, steps=10, guidance_scale=6.0, seed=2**40, lora_scale=0.5
@@ -32,6 +33,7 @@ class Clock:
 def migrated_database(url: str) -> Database:
     """Open a database with all tables. A new SQLite file is a copy of a template, and does not wait for the disk."""
     database = Database(url)
+    share_compiled_statements(database)
     if database.file is None or database.file.exists():
         database.migrate()
     else:

@@ -20,6 +20,7 @@ from sqlalchemy import make_url
 
 from serve.database import Database
 from tests.programs import NO_POSTGRES, find_postgres, find_system_program
+from tests.serve.compiled_statements import share_compiled_statements
 from tests.serve.job_records import migrated_database
 
 NEEDS_PASSWORD = "guarded"  # The only role whose password the server checks.
@@ -144,5 +145,6 @@ def database(database_url: str) -> Iterator[Database]:
     """Yield a migrated database, once for SQLite and once for PostgreSQL."""
     is_copy_of_template = database_url.startswith("postgresql")
     database = Database(database_url) if is_copy_of_template else migrated_database(database_url)
+    share_compiled_statements(database)
     yield database
     database.close()
