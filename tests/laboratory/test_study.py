@@ -54,6 +54,13 @@ def completed_trainings(messages: list[str]) -> list[str]:
     return [line.split(": loss")[0] for line in messages if ": loss" in line]
 
 
+def approximately(value):
+    """Allow rounding in a column. `pytest.approx` itself rejects nested lists, such as each frame's face boxes."""
+    if isinstance(value, list):
+        return [approximately(part) for part in value]
+    return pytest.approx(value, rel=1e-3, abs=1e-3) if isinstance(value, float) else value
+
+
 @pytest.mark.studies
 def test_a_study_resumes_from_existing_results(tmp_path: Path) -> None:
     settings = recipe.load("face-world", SMALLEST)
@@ -106,8 +113,7 @@ def test_a_study_resumes_from_existing_results(tmp_path: Path) -> None:
             if row.method != "paper":
                 assert resumed_columns == columns
             for name, value in columns.items():
-                rounded = isinstance(value, (float, list))
-                assert resumed_columns[name] == (pytest.approx(value, rel=1e-3, abs=1e-3) if rounded else value), name
+                assert resumed_columns[name] == approximately(value), name
 
 
 @pytest.mark.studies
