@@ -90,6 +90,13 @@ def restored_environment():
     os.environ.update(before.items() - os.environ.items())
 
 
+@pytest.fixture(scope="module", autouse=True)
+def with_earlier_objects_frozen():
+    """Exclude the imports and caches of earlier files from garbage collections, which would otherwise keep growing."""
+    gc.collect()
+    gc.freeze()
+
+
 def pytest_collection() -> None:
     """Pause the garbage collector, which would scan the objects of torch and the other libraries many times."""
     gc.disable()
