@@ -188,7 +188,7 @@ def test_check_uses_the_gpus_of_this_machine(fake_gpus) -> None:  # noqa: F811
     assert "with 14.5 GiB" in only(findings, "memory of the job").problem
 
 
-def test_check_rejects_an_old_gpu_that_a_job_would_use_without_requesting_it(fake_gpus) -> None:  # noqa: F811
+def test_check_rejects_an_old_gpu_that_a_cpu_recipe_would_use(fake_gpus) -> None:  # noqa: F811 (an imported fixture)
     fake_gpus("Tesla T4, 15360, 7.5")
     assert "GPU" not in {finding.subject for finding in check(recipe.load("demo"))}
     assert only(check(recipe.load("demo", {"backbone.dtype": "bfloat16"})), "GPU").level == "error"
