@@ -11,7 +11,7 @@ import mimetypes
 import os
 import posixpath
 import uuid
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -100,7 +100,7 @@ def write_bytes(location: str | Path, data: bytes, *, staging: str = "") -> str:
 
     def write() -> None:
         if isinstance(fs, LocalFileSystem):
-            _write_local(path, data, staging and fs._strip_protocol(staging))
+            _write_local(path, [data], staging and fs._strip_protocol(staging))
         else:
             _make_folder(fs, path)
             check_write()
@@ -274,15 +274,15 @@ def _metadata(fs: fsspec.AbstractFileSystem, path: str, keyword: str) -> dict[st
 
 
 @contextmanager
-def _temporary(path: str, data: bytes, staging: str = "") -> Iterator[str]:
-    """Write the data to a temporary file in `staging` or else beside `path`, yield its name, and remove it again."""
+def _temporary(path: str, blocks: Iterable[bytes], staging: str = "") -> Iterator[str]:
+    """Write the blocks to a temporary file in `staging` or else beside `path`, yield its name, and then remove it."""
     folder = staging or os.path.dirname(path)
     for each in {folder, os.path.dirname(path)}:
         os.makedirs(each, exist_ok=True)
     temporary = os.path.join(folder, f".{os.path.basename(path)}.{uuid.uuid4().hex[:8]}.partial")
     try:
         with open(temporary, "wb") as file:
-            file.write(data)
+            file.writelines(blocks)
             file.flush()
             os.fsync(file.fileno())
         yield temporary
@@ -291,19 +291,19 @@ def _temporary(path: str, data: bytes, staging: str = "") -> Iterator[str]:
             os.unlink(temporary)
 
 
-def _write_local(path: str, data: bytes, staging: str = "") -> None:
+def _write_local(path: str, blocks: Iterable[bytes], staging: str = "") -> None:
     try:
-        with _temporary(path, data, staging) as temporary:
+        with _temporary(path, blocks, staging) as temporary:
             check_write()
             os.replace(temporary, path)
     except OSError as error:
         if error.errno != errno.EXDEV or not staging:
             raise
-        _write_local(path, data)
+        _write_local(path, blocks)
 
 
 def _create_local(path: str, data: bytes) -> bool:
-    with _temporary(path, data) as temporary:
+    with _temporary(path, [data]) as temporary:
         try:
             os.link(temporary, path)
         except FileExistsError:
