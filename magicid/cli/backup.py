@@ -35,6 +35,12 @@ def backup(
     only_permissions: bool = typer.Option(
         False, "--only-permissions", help="Copy only the withdrawals, blocks and deletions, which takes little time."
     ),
+    share_weights: bool = typer.Option(
+        False,
+        "--share-weights",
+        help="Store each adapter's weights once, in the subfolder `shared-weights`, which a restore then needs beside "
+        "the backup. Backups on a disk share weights without this option, through hard links.",
+    ),
 ) -> None:
     """Back up an endpoint's database, videos, adapters and photos.
 
@@ -47,7 +53,7 @@ def backup(
     if only_permissions:
         typer.echo(f"the permissions were backed up to {public_name(create.back_up_permissions(loaded, folder))}")
         return
-    made = create.back_up(loaded, folder, _report)
+    made = create.back_up(loaded, folder, _report, share_weights)
     sizes = [entry["size"] for entry in made.index["files"].values()]
     typer.echo(f"{len(sizes)} files ({sum(sizes) / 1e6:.1f} MB) were backed up to {public_name(made.location)}")
 
@@ -61,6 +67,9 @@ def restore(
     ),
     same_run: bool = typer.Option(
         False, "--same-run", help="Confirm that `adapters` is the run that was backed up, although it has moved."
+    ),
+    allow_missing: bool = typer.Option(
+        False, "--allow-missing", help="Continue without the adapters whose weights are damaged or lost in all backups."
     ),
     yes: bool = typer.Option(False, "--yes", help="Do not ask for confirmation."),
 ) -> None:
@@ -80,7 +89,7 @@ def restore(
         target = f"{Database(loaded.database_url).name} and the videos in {public_name(loaded.clips_location)}"
         removal = f"remove deleted people and later photos from the run {public_name(loaded.adapters)}"
         typer.confirm(f"Replace {target} with {public_name(chosen.location)}, and {removal}?", abort=True)
-    restore_backup(loaded, chosen, dump, _report, same_run)
+    restore_backup(loaded, chosen, dump, _report, same_run, allow_missing)
     typer.echo(f"{public_name(chosen.location)} was restored to {public_name(loaded.adapters)}")
 
 

@@ -20,7 +20,9 @@ from magicid.storage.guard import check_write
 from magicid.storage.locations import public_name
 
 _BLOCK_BYTES = 16 << 20  # This is also the size of an upload's parts, of which S3 accepts 10,000.
-_MULTIPART_STORES = frozenset({"s3", "s3a", "gs", "gcs"})  # They show an object only once its upload is complete.
+BUCKET_PROTOCOLS = frozenset(
+    {"s3", "s3a", "gs", "gcs"}
+)  # These stores show an object only once its upload is complete.
 
 
 class Digest(NamedTuple):
@@ -41,11 +43,14 @@ class _MissingSourceError(StorageError):
 def copy_file(source: str, target: str, expected_sha256: str | None = None) -> Digest | None:
     """Copy a file between any two locations. A reader of the target sees either its old or its new content.
 
+    Args:
+        expected_sha256: The hexadecimal SHA-256 that the source must have, or its first digits.
+
     Returns:
         The digest of the copied bytes, or None if the source does not exist. The target is then unchanged.
 
     Raises:
-        HashMismatchError: The source's SHA-256 is not `expected_sha256`.
+        HashMismatchError: The source's SHA-256 is not the expected one.
         StorageError: The source cannot be read, or the target cannot be written.
     """
     with suppress(_MissingSourceError):
@@ -95,7 +100,7 @@ class _Reader:
                 sha256.update(block)
                 yield block
         self.digest = Digest(size, sha256.hexdigest())
-        if self._expected_sha256 not in (None, self.digest.sha256):
+        if not self.digest.sha256.startswith(self._expected_sha256 or ""):
             problem = f"{public_name(self._location)} is damaged: its SHA-256 differs from the recorded one"
             raise HashMismatchError(problem, "replace it with an intact copy")
 
@@ -142,7 +147,7 @@ def _write_blocks(location: str, blocks: Iterable[bytes]) -> None:
     fs, path = open_fs(location)
     if isinstance(fs, LocalFileSystem):
         files._write_local(path, blocks)
-    elif _MULTIPART_STORES.isdisjoint(protocols_of(fs)):
+    elif BUCKET_PROTOCOLS.isdisjoint(protocols_of(fs)):
         with tempfile.NamedTemporaryFile() as temporary:
             temporary.writelines(blocks)
             temporary.flush()

@@ -7,6 +7,7 @@ same_run        refuses to restore into a run that is not the backup's
 other_runs      takes the denials of the backup's original run, and of the runs of a migration
 folders         the layout of a backup, including those that the shell commands of earlier versions made
 files           copies files, and decides whether a restore keeps the file that it finds
+weights         reuses the adapters' weights of earlier backups, and replaces damaged ones
 database_copy   copies the database to and from a SQLite file; `pg_dump` reads the dumps of earlier versions
 denials         restores the records of withdrawals, blocks and take-downs; `serve.deletion` applies the latter
 archives        the format of `take_down_archive` and `deleted_people_archive`, which pack these records

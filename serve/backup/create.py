@@ -7,6 +7,8 @@ people (tombstones) and of deleted photos and videos (take-downs).
 
 from __future__ import annotations
 
+import json
+import posixpath
 import tempfile
 import time
 from collections.abc import Callable, Iterable
@@ -21,14 +23,23 @@ import sqlalchemy as sa
 from magicid import __version__, schema, storage
 from magicid.errors import StorageError
 from magicid.operations._node_check.folders import MARKERS
-from magicid.runs import layout, ledger
+from magicid.runs import _links, layout, ledger
 from magicid.runs._transfer import Action
 from magicid.runs.directory import Run
 from magicid.storage import join, public_name
-from magicid.storage._single_files import read_if_present
+from magicid.storage._streams import copy_file
 from magicid.storage.connection import call_with_retries
 from magicid.version import commit
-from serve.backup import database_copy, decisions, deleted_people_archive, denials, files, folders, take_down_archive
+from serve.backup import (
+    database_copy,
+    decisions,
+    deleted_people_archive,
+    denials,
+    files,
+    folders,
+    take_down_archive,
+    weights,
+)
 from serve.backup.folders import Backup
 from serve.database import Database
 from serve.records.enrolment_rows import READY
@@ -43,18 +54,23 @@ LEDGER = "ledger/snapshot-00000000-00000000.parquet"  # Lease numbers start at 1
 _Index = dict[str, dict[str, Any]]  # The size and the SHA-256 of each file, by its path in the backup.
 
 
-def back_up(settings: ServeSettings, folder: str, report: Callable[[str], None] = lambda _: None) -> Backup:
+def back_up(
+    settings: ServeSettings, folder: str, report: Callable[[str], None] = lambda _: None, share_weights: bool = False
+) -> Backup:
     """Write a new backup into a folder of backups, and return it. An interrupted backup is never restored.
 
     Args:
-        report: Receives a warning if some clips or adapters that the database refers to are missing.
+        report: Receives a warning if some clips or adapters that the database refers to are missing, and for
+            each damaged file of weights.
+        share_weights: Whether to keep the adapters' weights in one folder for all backups, instead of in this backup.
 
     Raises:
-        StorageError: The run, the database or all clips are missing, the folder belongs to another run, or a copy
-            failed.
+        StorageError: The run, the database or all clips are missing, the run is on standby, the folder belongs to
+            another run, or a copy failed.
     """
     previous = folders.newest_complete(folder)
     run = _check_folder(settings, folder, previous)
+    _links.reject_standby(run.location)
     with tempfile.TemporaryDirectory() as temporary:
         # The order matters. Files are written before the rows and the ledger records that refer to them.
         file = Path(temporary, folders.DATABASE)
@@ -63,16 +79,19 @@ def back_up(settings: ServeSettings, folder: str, report: Callable[[str], None] 
         header = {"run": public_name(run.location), "started": datetime.now(UTC).isoformat()}
         header |= {"magicid": __version__, "magicid_commit": commit()}
         location = _start(folder, header)
-        storage.upload(file, join(location, folders.DATABASE))
-        index = {folders.DATABASE: {"size": file.stat().st_size, "sha256": storage.sha256_file(file)}}
+        index = _copy_files(temporary, [folders.DATABASE], location, "")
+    if share_weights:
+        folders.make_private(join(folder, folders.SHARED_WEIGHTS))
     index |= _copy_ledger(run, location)
-    index |= _copy(settings.clips_location, [""], location, folders.CLIPS)
-    index |= _copy(join(settings.data, folders.CERTIFICATE), [""], location, folders.CERTIFICATE)
-    index |= _copy(run.location, RUN_PARTS, location, folders.RUN)
+    certificate = join(settings.data, folders.CERTIFICATE)
+    for source, part in ((settings.clips_location, folders.CLIPS), (certificate, folders.CERTIFICATE)):
+        index |= _copy_files(source, _list(source, [""]), location, part)
+    index |= _copy_run(run, location, weights.Saver(run, Backup(location), previous, share_weights, report))
     index |= _copy_denials(run, location, previous.run_location if previous else None)
     _check_clips(videos, index, settings.clips_location, report)
     _check_adapters(ready, index, run, report)
     storage.write_json(join(location, folders.INDEX), header | {"files": index})
+    weights.remove_unused(folder, report)
     return Backup(location)
 
 
@@ -146,9 +165,18 @@ def _start(folder: str, header: dict[str, str]) -> str:
         location = join(folder, datetime.now(UTC).strftime(folders.NAME_FORMAT))
         if not storage.exists(location):
             folders.make_private(location)
-            storage.write_json(join(location, folders.INDEX), header)
-            return location
+            if _create_index(location, json.dumps(header).encode()):
+                return location
         time.sleep(0.2)
+
+
+def _create_index(location: str, data: bytes) -> bool:
+    """Write a new backup's index, and return False if a backup that started in the same second was faster."""
+    try:
+        return storage.create_bytes(join(location, folders.INDEX), data)
+    except StorageError:  # Not every storage can create a file exclusively. Any other error occurs again.
+        storage.write_bytes(join(location, folders.INDEX), data)
+        return True
 
 
 def write_ledger(copy: str, records: Iterable[ledger.Record]) -> None:
@@ -183,19 +211,27 @@ def _copy_denials(run: Run, location: str, earlier_copy: str | None, *, keep_rem
     return index | write(take_down_archive.NAME, take_down_archive.pack(run.location, earlier_copy))
 
 
-def _copy(source: str, parts: Iterable[str], location: str, folder: str) -> _Index:
-    """Copy files and folders of `source` to a folder of the backup."""
+def _copy_run(run: Run, location: str, saver: weights.Saver) -> _Index:
+    names = _list(run.location, RUN_PARTS)
+    all_weights = weights.of_manifests(names)
+    index = _copy_files(run.location, sorted(set(names).difference(all_weights)), location, folders.RUN)
+    # A version that was deleted since the listing has left no manifest in the backup.
+    all_weights = weights.of_manifests(name.removeprefix(f"{folders.RUN}/") for name in index)
+    entries = files.for_each(saver.save, all_weights)
+    return index | {f"{folders.RUN}/{name}": entry for name, entry in zip(all_weights, entries) if entry}
+
+
+def _list(source: str, parts: Iterable[str]) -> list[str]:
+    """Return the relative paths of the files in these parts of a folder. A part is a file or a subfolder."""
     names = [f"{part}/{name}".strip("/") for part in parts for name in storage.list_relative(join(source, part))]
-    return _copy_files(source, [name for name in names if not name.startswith(MARKERS)], location, folder)
+    return [name for name in names if not name.startswith(MARKERS)]
 
 
 def _copy_files(source: str, names: Iterable[str], location: str, folder: str) -> _Index:
     def copy(name: str) -> _Index:
-        data = read_if_present(join(source, name))
-        if data is None:  # It has expired or was deleted since the listing.
-            return {}
-        sha256 = storage.write_bytes(join(location, folder, name), data)
-        return {f"{folder}/{name}": {"size": len(data), "sha256": sha256}}
+        path = posixpath.join(folder, name)
+        digest = copy_file(join(source, name), join(location, path))
+        return {path: digest._asdict()} if digest else {}  # A file may have expired or been deleted since the listing.
 
     copied = files.for_each(copy, [name for name in names if not name.endswith(".partial")])
     return {name: entry for index in copied for name, entry in index.items()}

@@ -11,6 +11,7 @@ import json
 import tomllib
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import TypeVar
 
 import pyarrow as pa
@@ -19,9 +20,10 @@ import pyarrow.parquet as pq
 from magicid import storage
 from magicid.errors import StorageError
 from magicid.storage._single_files import read_if_present
+from magicid.storage._streams import HashMismatchError, copy_file, hash_file
 from serve.backup.folders import Backup
 
-_AT_ONCE = 8  # Each thread holds a whole file, and an adapter can have hundreds of megabytes.
+_AT_ONCE = 8  # Each copy needs up to 100 MB, and a command must stay below 1 GB.
 # The kinds of file that change under the same name. Any other file is damaged if it differs from its backup.
 _PARSERS: dict[str, Callable[[bytes], object]] = {
     "json": json.loads,
@@ -78,12 +80,22 @@ def put_back(backup: Backup, folder: str, names: Iterable[str], target: str) -> 
     """
 
     def restore(name: str) -> None:
-        current = read_if_present(storage.join(target, name))
-        if is_valid(name, current):
-            return
-        data = storage.read_bytes(storage.join(backup.location, folder, name))
-        backup.check_hash(f"{folder}/{name}", storage.sha256_bytes(data))
-        if data != current:
-            storage.write_bytes(storage.join(target, name), data)
+        path = f"{folder}/{name}"
+        location = storage.join(target, name)
+        if name.rpartition(".")[2] in _PARSERS:
+            is_intact = is_valid(name, read_if_present(location))
+        else:
+            current = hash_file(location)
+            is_intact = current is not None and current.sha256 == backup.sha256_of(path)
+        if not is_intact:
+            fetch(backup, path, location)
 
     for_each(restore, names)
+
+
+def fetch(backup: Backup, name: str, target: str) -> None:
+    """Copy a file out of a backup. If it is missing or damaged there, leave `target` alone and raise StorageError."""
+    with suppress(HashMismatchError):
+        if copy_file(backup.locate(name), target, backup.sha256_of(name)):
+            return
+    raise backup.damage(name)

@@ -4,6 +4,7 @@
     <time>/database.sqlite   the rows of the database
     <time>/clips/, <time>/certificate/, <time>/run/
     permission/run/          the latest withdrawals, blocks and deletions, which all backups share
+    shared-weights/<identity>.<version>/   the weights of the backups that were made with `--share-weights`
 
 The shell commands of earlier versions wrote no `backup.json`. On one machine they called the database `records.sqlite`.
 In a bucket they gave `run/` the run's own name, and kept the database in a separate dump.
@@ -21,6 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from magicid import storage
+from magicid.adapters.versions import WEIGHTS_NAME
 from magicid.errors import StorageError
 from magicid.storage import errors as storage_errors
 from magicid.storage import join, public_name
@@ -31,6 +33,7 @@ CLIPS = "clips"
 CERTIFICATE = "certificate"
 RUN = "run"
 SHARED = "permission"
+SHARED_WEIGHTS = "shared-weights"
 NAME_FORMAT = "%Y-%m-%d-%H%M%S"
 _EARLIER_DATABASE = "records.sqlite"
 _DATED = re.compile(r"\d{4}-\d\d-\d\d(-\d{6})?")
@@ -49,6 +52,11 @@ class Backup:
     def name(self) -> str:
         """The name of the folder."""
         return posixpath.basename(self.location)
+
+    @property
+    def folder(self) -> str:
+        """The location of the folder of backups that contains this one."""
+        return posixpath.dirname(self.location)
 
     @cached_property
     def _entries(self) -> tuple[list[str], list[str]]:
@@ -100,12 +108,26 @@ class Backup:
     def sizes(self) -> dict[str, int]:
         """The size in bytes of every file, by its path in the backup. Files that `backup.json` lacks are left out."""
         sizes = storage.file_sizes(self.location)
+        if shared := list(filter(self._is_shared, sizes)):
+            stored = storage.file_sizes(join(self.folder, SHARED_WEIGHTS))
+            sizes |= {name: stored.get(f"{shared_name(name.partition('/')[2])}/{WEIGHTS_NAME}", 0) for name in shared}
         if "files" in self.index:
             sizes = {name: size for name, size in sizes.items() if name in self.index["files"]}
         for name in sizes:
             if name.startswith("/") or ".." in name.split("/"):  # A bucket allows names that would leave the target.
                 raise self.damage(repr(name))
         return {name: size for name, size in sizes.items() if not name.endswith(".partial")}
+
+    def _is_shared(self, name: str) -> bool:
+        return "shared" in self.index.get("files", {}).get(name, {})
+
+    def locate(self, name: str) -> str:
+        """Return the location of the content of the file with this path in the backup."""
+        return self.shared_location(name.partition("/")[2]) if self._is_shared(name) else join(self.location, name)
+
+    def shared_location(self, name: str) -> str:
+        """Return where the folder's backups share the weights that have this path in the run."""
+        return join(self.folder, SHARED_WEIGHTS, shared_name(name), WEIGHTS_NAME)
 
     def files_in(self, folder: str) -> list[str]:
         """Return the paths of the files below one of the backup's folders, relative to that folder."""
@@ -124,20 +146,29 @@ class Backup:
         names = {RUN, restored.run, posixpath.basename(restored.index.get("run", RUN))}
         return {join(self.location, name): self.hashes_in(name) for name in self.run_folders if name in names}
 
-    def check_files(self) -> None:
+    def check_files(self, allow_missing_weights: bool = False) -> None:
         """Raise StorageError if a file of `backup.json` is missing or has another size."""
         for name, stored in self.index.get("files", {}).items():
-            if self.sizes.get(name) != stored["size"]:
+            if self.sizes.get(name) != stored["size"] and not (allow_missing_weights and name.endswith(WEIGHTS_NAME)):
                 raise self.damage(name)
 
-    def check_hash(self, name: str, sha256: str) -> None:
-        """Raise StorageError if a file had another SHA-256 when it was backed up."""
-        if self.index.get("files", {}).get(name, {}).get("sha256", sha256) != sha256:
-            raise self.damage(name)
+    def sha256_of(self, name: str) -> str:
+        """Return the SHA-256 that a file had when it was backed up, or "" if it was not recorded."""
+        return str(self.index.get("files", {}).get(name, {}).get("sha256", ""))
 
     def damage(self, name: str) -> StorageError:
         """Return the error for a missing or damaged file."""
-        return StorageError(f"{name} is missing or damaged in {public_name(self.location)}", "restore another backup")
+        action = "restore another backup"
+        if self._is_shared(name):
+            action = f"put an intact copy of the backups' folder {SHARED_WEIGHTS} beside it"
+        if name.endswith(WEIGHTS_NAME):
+            action += ", or add --allow-missing to continue without the adapters that have no intact copy"
+        return StorageError(f"{name} is missing or damaged in {public_name(self.location)}", action)
+
+
+def shared_name(name: str) -> str:
+    """Return the name of a version's folder in `SHARED_WEIGHTS`, given the path in the run of one of its files."""
+    return ".".join(name.split("/")[1:3])
 
 
 def absolute(location: str) -> str:
@@ -156,7 +187,8 @@ def make_private(location: str) -> None:
 
 def subfolders(folder: str) -> list[Backup]:
     """Return the subfolders that may be backups, newest first, without opening them. Raises StorageError."""
-    backups = [Backup(join(folder, name)) for name in reversed(storage.list_folder(folder)[1]) if name != SHARED]
+    names = reversed(storage.list_folder(folder)[1])
+    backups = [Backup(join(folder, name)) for name in names if name not in (SHARED, SHARED_WEIGHTS)]
     backups.sort(key=lambda backup: not _DATED.fullmatch(backup.name))  # A renamed backup counts as the oldest.
     return backups
 

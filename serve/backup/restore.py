@@ -15,14 +15,14 @@ from pathlib import Path
 
 import sqlalchemy as sa
 
-from magicid import storage
 from magicid.errors import StorageError
 from magicid.people.privacy import permission
 from magicid.people.privacy.blocks import id_hash
 from magicid.runs import deletions
 from magicid.runs.directory import Run
 from magicid.runs.lease import Lease
-from magicid.storage import join, public_name
+from magicid.storage import public_name
+from magicid.storage._streams import copy_file
 from serve.backup import (
     database_copy,
     denials,
@@ -61,6 +61,7 @@ def restore(
     dump: str | None = None,
     report: Callable[[str], None] = lambda _: None,
     is_same_run: bool = False,
+    allow_missing: bool = False,
 ) -> None:
     """Restore a backup to the database, the clips and the run that the settings name. The endpoint must be stopped.
 
@@ -69,6 +70,7 @@ def restore(
         report: Receives each line that the operator must read. Warnings come before the database is replaced, because a
             repeated restore could no longer give them.
         is_same_run: Whether the operator has confirmed that the run is the backup's, although it may not look so.
+        allow_missing: Whether to continue without the adapters whose weights have no intact copy.
 
     Raises:
         LeaseError: A job is running.
@@ -76,7 +78,7 @@ def restore(
             another run, or a copy or a removal failed.
     """
     run = Run(folders.absolute(settings.adapters))
-    backup.check_files()
+    backup.check_files(allow_missing)
     same_run.check(backup, run, is_same_run)
     with ExitStack() as stack:
         stack.enter_context(database_copy.database_errors("remove the cause, and repeat the command"))
@@ -96,7 +98,7 @@ def restore(
             log = _denial_log(connection)
             denials.restore_take_downs(run.location, copies, report)
             taken_down = reapply_after_restore(connection, run.location, report)
-            deleted = run_files.restore(backup, run, copies, log, taken_down, report)
+            deleted = run_files.restore(backup, run, copies, log, taken_down, allow_missing, report)
             clips = settings.clips_location
             unused = videos.restore(connection, backup, clips, log, lambda name: id_hash(name) in deleted, report)
             _correct_people(connection, run, deleted, restored.clock(), report)
@@ -122,10 +124,10 @@ def _fetch_database(backup: Backup, dump: str | None, temporary: Path) -> Path:
     if backup.database and dump:
         raise StorageError(f"{public_name(backup.location)} has its own database", "leave out --dump")
     if backup.database:
-        storage.download(join(backup.location, backup.database), file)
-        backup.check_hash(backup.database, storage.sha256_file(file))
+        files.fetch(backup, backup.database, str(file))
     elif dump:
-        storage.download(dump, temporary / "dump")
+        if not copy_file(dump, str(temporary / "dump")):
+            raise StorageError(f"cannot read {public_name(dump)}: it does not exist", "correct --dump")
         pg_dump.convert(temporary / "dump", file)
     else:
         raise StorageError(f"{public_name(backup.location)} has no database", "give that day's pg_dump file as --dump")

@@ -15,7 +15,7 @@ from magicid.runs import deletions, layout
 from magicid.runs.directory import Run, identity_uri
 from magicid.storage import join
 from magicid.storage._single_files import read_if_present
-from serve.backup import decisions, denials, files, people
+from serve.backup import decisions, denials, files, people, weights
 from serve.backup.create import LEDGER, RUN_PARTS
 from serve.backup.folders import Backup, Hashes
 from serve.deletion.restore import finish_after_restore
@@ -30,6 +30,7 @@ def restore(
     copies: Mapping[str, Hashes],
     log: Collection[AuditEntry],
     taken_down: Collection[str],
+    allow_missing: bool,
     report: Callable[[str], None],
 ) -> set[str]:
     """Restore the run, and complete its deletions. Return the id hashes of the backup's people who were deleted.
@@ -37,6 +38,7 @@ def restore(
     Args:
         copies: The result of `denials.run_copies`.
         taken_down: The paths of uploads that must not return.
+        allow_missing: Whether to continue without the adapters whose weights have no intact copy.
         report: Receives warnings about the people who are removed from the run, and the adapters that return to it.
 
     Raises:
@@ -57,7 +59,12 @@ def restore(
 
     decisions.restore(run.location, copies, log, deleted)
     _report_returning_adapters(backup, run, outdated, report)
-    _restore_files(backup, run, outdated, taken_down)
+    names = _wanted_files(backup, run, outdated, taken_down)
+    all_weights = weights.of_manifests(names)
+    markers = set(filter(files.marks_complete_folder, names))
+    weights.put_back(backup, all_weights, run, copies, allow_missing, report)
+    for group in (names.difference(all_weights, markers), markers):
+        files.put_back(backup, backup.run, sorted(group), run.location)
     _restore_ledger(backup, run)
 
     for identity_id in people.read_state(run).names:  # The ledger and the consent files may name them again.
@@ -85,15 +92,14 @@ def _report_returning_adapters(
         report(f"warning {adapter} returns and may be served: if you had deleted it, repeat `magicid adapters delete`")
 
 
-def _restore_files(backup: Backup, run: Run, outdated: Collection[str], taken_down: Collection[str]) -> None:
+def _wanted_files(backup: Backup, run: Run, outdated: Collection[str], taken_down: Collection[str]) -> set[str]:
+    """Return the paths in the run of the backup's files that may return."""
     names = [name for name in backup.files_in(backup.run) if name.partition("/")[0] in RUN_PARTS]
     owners = {name: layout.person_of_entry(name.split("/")[1]) for name in names if "/" in name}
     retrained = _retrained(backup, run, {person for name, person in owners.items() if name == identity_uri(person)})
     skipped = {name for name, person in owners.items() if id_hash(person) in outdated or name in taken_down}
     skipped |= {name for name, person in owners.items() if person in retrained and name.startswith("identities/")}
-    markers = set(filter(files.marks_complete_folder, names))
-    for group in ({*names} - markers, markers):
-        files.put_back(backup, backup.run, sorted(group - skipped), run.location)
+    return set(names) - skipped
 
 
 def _retrained(backup: Backup, run: Run, identity_ids: Collection[str]) -> set[str]:

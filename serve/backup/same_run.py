@@ -44,7 +44,8 @@ def _has_other_people(backup: Backup, run: Run) -> bool:
     stored = _personal_files(run.location)
     backed_up = _personal_files(backup.run_location)
     if backup.index:  # A new location, and one to which a restore was interrupted, has only files of the backup.
-        return not stored <= backed_up
+        recorded = backup.index["files"].items()  # The listing has only a note in place of shared weights.
+        return not stored <= backed_up | {(name.partition("/")[2], entry["size"]) for name, entry in recorded}
     return bool(stored and backed_up) and stored.isdisjoint(backed_up)  # An earlier version's backup names no run.
 
 

@@ -143,11 +143,12 @@ def test_a_damaged_database_is_replaced(site: Site) -> None:
 @pytest.mark.parametrize("damage", ["missing", "database", "weights"])
 def test_a_damaged_backup_does_not_replace_the_database(site: Site, damage: str) -> None:
     backup = site.back_up()
-    file = backup / "database.sqlite" if damage == "database" else next(backup.rglob("*.safetensors"))
+    file = backup / "database.sqlite" if damage == "database" else next(backup.rglob("bruno/*/*.safetensors"))
     file.write_bytes(file.read_bytes()[::-1])
     if damage == "missing":
         file.unlink()
     video = site.video("ada")
+    site.lose("run/adapters/bruno")
     assert f"{file.name} is missing or damaged" in site.restore(code=2)
     assert site.a.get(f"/v1/videos/{video}/content").status_code == 200
     adapters.verify(site.endpoint.ada.location)
