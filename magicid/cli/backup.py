@@ -76,7 +76,8 @@ def restore(
     """Restore an endpoint from a backup. Stop the endpoint and the run's job first.
 
     The database and the videos return to the time of the backup. The run gets back its missing and damaged files, and
-    keeps newer adapters. Withdrawals, blocks and deletions stay in force. If the command is interrupted, repeat it.
+    keeps newer adapters and photos. Withdrawals, blocks and deletions stay in force. If the command is interrupted,
+    repeat it.
     """
     from magicid.storage import public_name
     from serve.backup import folders
@@ -87,7 +88,7 @@ def restore(
     chosen = folders.choose(folder)
     if not yes:
         target = f"{Database(loaded.database_url).name} and the videos in {public_name(loaded.clips_location)}"
-        removal = f"remove deleted people and later photos from the run {public_name(loaded.adapters)}"
+        removal = f"remove deleted people and photos from the run {public_name(loaded.adapters)}"
         typer.confirm(f"Replace {target} with {public_name(chosen.location)}, and {removal}?", abort=True)
     restore_backup(loaded, chosen, dump, _report, same_run, allow_missing)
     typer.echo(f"{public_name(chosen.location)} was restored to {public_name(loaded.adapters)}")

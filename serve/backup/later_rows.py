@@ -2,7 +2,7 @@
 
 `replaced` connects to a snapshot of the current database, and `restored` to the backup's rows, which are changed here.
 *Later* rows were written after the backup. Losing them could revive a rotated API key, or a photo or video whose
-deletion (take-down) they record.
+deletion (take-down) they record, and would lose the photos that were uploaded since.
 """
 
 from __future__ import annotations
@@ -12,9 +12,11 @@ from typing import Any
 
 import sqlalchemy as sa
 
+from serve.backup import people
 from serve.records.audit import AuditEntry
 from serve.records.deletion.record import TakeDown
 from serve.records.deletion.take_downs import SELECT, update_row
+from serve.records.enrolment_rows import OPEN
 from serve.records.tenants import rename_former_tenant
 from serve.tables import (
     attestations,
@@ -72,6 +74,40 @@ def carry_over_deletions(
         restored.execute(sa.delete(table).where(table.c.identity_id.in_(outdated)))
         _add_missing(table, replaced, restored)
     return list(restored.scalars(sa.select(deletion_requests.c.identity_id)))
+
+
+def carry_over_uploads(replaced: sa.Connection, restored: sa.Connection, stored: Collection[str]) -> set[str]:
+    """Add the photos and selfies that only the replaced database has, because no request has deleted them.
+
+    Of two uploads that cannot both be listed, the later one has replaced the earlier one.
+
+    Args:
+        stored: The paths of the uploads that exist in the run.
+
+    Returns:
+        The paths of the replaced uploads.
+    """
+    settled = {*restored.scalars(sa.select(removals.c.id)), *people.uploads(restored)}
+    superseded = set()
+    with_new_photos = set()
+    for table in (enrolment_photos, attestations):
+        for row in replaced.execute(sa.select(table).order_by(table.c.created_at)).mappings():
+            if row["uri"] in settled or row["uri"] not in stored:
+                continue
+            is_rival = table.c.identity_id == row["identity_id"]
+            if table is enrolment_photos:
+                is_rival &= (table.c.name == row["name"]) | (table.c.sha256 == row["sha256"])
+            if restored.scalar(sa.select(sa.exists().where(is_rival, table.c.created_at > row["created_at"]))):
+                superseded.add(row["uri"])
+                continue
+            superseded.update(restored.scalars(sa.delete(table).where(is_rival).returning(table.c.uri)))
+            _insert(table, [row], restored)
+            if table is enrolment_photos:
+                with_new_photos.add(row["identity_id"])
+    # A training that was open at the backup has ended with the earlier photos, so it must not count for the new ones.
+    was_open = enrolments.c.identity_id.in_(with_new_photos) & enrolments.c.status.in_(OPEN)
+    restored.execute(sa.update(enrolments).where(was_open).values(revision=enrolments.c.revision + 1))
+    return superseded
 
 
 def continues(replaced: sa.Connection, restored: sa.Connection) -> bool:

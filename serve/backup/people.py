@@ -66,6 +66,11 @@ def finished_versions(run: Run, identity_id: str) -> dict[str, dict[str, Any]]:
     return {ref.version: manifest for ref, manifest in versions if adapters.release_of(manifest) != adapters.PREVIEW}
 
 
+def stored_uploads(run: Run) -> frozenset[str]:
+    """Return the paths of the uploaded photos and selfies that a run has. Raises StorageError."""
+    return frozenset(f"{UPLOADS}/{name}" for name in storage.list_relative(run.path(UPLOADS)))
+
+
 def read_state(run: Run) -> RunState:
     """Read what a run knows about its people. Raises StorageError."""
     records = ledger.read(run)
@@ -79,7 +84,7 @@ def read_state(run: Run) -> RunState:
         records=records,
         queue=queue,
         finished=dict(zip(enrolled, files.for_each(partial(finished_versions, run), enrolled))),
-        uploads=frozenset(f"{UPLOADS}/{name}" for name in storage.list_relative(run.path(UPLOADS))),
+        uploads=stored_uploads(run),
         histories=histories,
         names=frozenset({*records, *queue, *histories, *folders} - {""}),
     )

@@ -93,17 +93,16 @@ def restore(
         other_runs.restore_links(backup, run, report)
 
         backed_up = _enrolled_ids(restored)
-        uploads = _carry_over(database, restored, temporary / "replaced.sqlite", run, backup, copies, report)
+        superseded = _carry_over(database, restored, temporary / "replaced.sqlite", run, backup, copies, report)
         with restored.session() as connection:
             log = _denial_log(connection)
             denials.restore_take_downs(run.location, copies, report)
             taken_down = reapply_after_restore(connection, run.location, report)
-            deleted = run_files.restore(backup, run, copies, log, taken_down, allow_missing, report)
+            deleted = run_files.restore(backup, run, copies, log, taken_down | superseded, allow_missing, report)
             clips = settings.clips_location
             unused = videos.restore(connection, backup, clips, log, lambda name: id_hash(name) in deleted, report)
             _correct_people(connection, run, deleted, restored.clock(), report)
-            # Photos that the replaced database does not know may belong to another endpoint, as in a drill.
-            unused += map(run.path, uploads - people.uploads(connection))
+            unused += map(run.path, sorted(taken_down | superseded))
         for name in sorted(_enrolled_ids(restored) - backed_up):
             report(f"{name} enrolled after the backup, and is added to the database")
         _copy_permissions(restored, run, settings)
@@ -163,7 +162,11 @@ def _carry_over(
     copies: Mapping[str, Hashes],
     report: Callable[[str], None],
 ) -> set[str]:
-    """Restore the run's consent files, and save what only the replaced database knows. Return its uploads' paths."""
+    """Restore the run's consent files, and save what only the replaced database knows.
+
+    Returns:
+        The paths in the run of the uploads that later ones have replaced.
+    """
     is_readable = database_copy.is_readable(database)
     if is_readable:
         database_copy.snapshot(database, file)
@@ -189,7 +192,7 @@ def _carry_over(
             ]
             latest = {enrolment.identity_id: enrolment for enrolment in known}
             denials.repeat_lost_denials(run.location, latest.values(), _denial_log(target))
-            return people.uploads(source)
+            return later_rows.carry_over_uploads(source, target, people.stored_uploads(run))
 
 
 def _undone_warning(entry: AuditEntry) -> str:

@@ -113,8 +113,36 @@ def test_newer_versions_and_rollbacks_stay_and_damaged_files_return(site: Site) 
     site.work()
     assert (site.get()["status"], len(site.get()["versions"]), site.charged()) == ("ready", 2, 8.0)
     photos = site.endpoint.photos.of(identity)
-    assert [storage.read_bytes(site.run.path(photo.uri)) for photo in photos] == [b"photo 0", b"photo 1", b"photo 2"]
-    assert site.traces("a sharper photo") == layout.undeclared(storage.list_relative(run)) == []
+    assert [storage.read_bytes(site.run.path(photo.uri)) for photo in photos] == [
+        b"photo 1",
+        b"photo 2",
+        b"a sharper photo",
+    ]
+    assert site.traces("photo 0") == layout.undeclared(storage.list_relative(run)) == []
+
+
+@pytest.mark.parametrize("lost", [(), ("data",), ("run",)])
+def test_a_later_photo_stays_unless_it_was_lost_with_the_run(site: Site, lost) -> None:
+    identity = site.trained()
+    site.back_up()
+    for name, content in (("0.jpg", b"a sharper photo"), ("3.jpg", b"a further photo")):
+        ok(site.a.put(f"/v1/identities/42/photos/{name}", content=content))
+    site.lose(*lost)
+    for _ in range(2):
+        site.restore()
+    listed = {storage.read_bytes(site.run.path(photo.uri)) for photo in site.endpoint.photos.of(identity)}
+    assert listed == {b"photo 1", b"photo 2", *([b"photo 0"] if lost else [b"a sharper photo", b"a further photo"])}
+    assert bool(site.traces("a further photo")) == ("run" not in lost)
+
+
+def test_later_photos_do_not_count_as_trained_by_a_training_that_was_open_at_the_backup(site: Site) -> None:
+    identity = site.enrol(site.a)
+    site.back_up()
+    site.work()
+    ok(site.a.put("/v1/identities/42/photos/0.jpg", content=b"a sharper photo"))
+    site.restore()
+    assert site.work() == [identity]
+    assert (site.get()["status"], len(site.get()["versions"]), site.get()["photos_changed"]) == ("ready", 2, False)
 
 
 def test_a_training_that_the_restored_database_does_not_know_is_cancelled(site: Site) -> None:

@@ -217,7 +217,12 @@ class History:
         self.site.lose(*lost)
         backup, stored = self.random.choice(self.backups)
         self.site.restore(backup)
+        kept = set() if lost else {item for item in self.served if item.kind == "photo" and item.content}
         self.stored = set(stored)
+        for photo in sorted(kept - stored):  # Of two uploads with one name or content, the later one stays.
+            rivals = {item for item in self.stored if item.name == photo.name or item.content == photo.content}
+            if all(item < photo for item in rivals):
+                self.stored = self.stored - rivals | {photo}
 
     def check_list(self):
         listed = {video["id"] for video in ok(self.site.root.get("/v1/videos?limit=100"))["data"]}
