@@ -56,7 +56,8 @@ def copy_file(source: str, target: str, expected_sha256: str | None = None) -> D
     with suppress(_MissingSourceError):
         reader = _Reader(source, expected_sha256)
         if reader.is_small:
-            files.write_bytes(target, b"".join(reader))
+            data = b"".join(reader)
+            files.write_bytes(target, data, sha256=reader.digest.sha256)
         else:
             call_with_retries("write", target, files._WRITE_ACTION, lambda: _write_blocks(target, reader))
         return reader.digest

@@ -89,12 +89,13 @@ def sha256_stream(location: str | Path) -> str:
     return call_with_retries("read", location, _READ_ACTION, digest)
 
 
-def write_bytes(location: str | Path, data: bytes, *, staging: str = "") -> str:
+def write_bytes(location: str | Path, data: bytes, *, staging: str = "", sha256: str = "") -> str:
     """Write a file atomically and return its SHA-256. Raises StorageError, for example on a full disk.
 
     Args:
         staging: The folder for the temporary file of a local write, which a killed process leaves behind. By default,
             or if it is on another disk, the file's own folder is used.
+        sha256: The data's SHA-256, if the caller has computed it, so that the data is not hashed again.
     """
     fs, path = open_fs(location)
 
@@ -108,7 +109,7 @@ def write_bytes(location: str | Path, data: bytes, *, staging: str = "") -> str:
                 fs.pipe_file(path, data, **_content_type(fs, path))
 
     call_with_retries("write", location, _WRITE_ACTION, write)
-    return sha256_bytes(data)
+    return sha256 or sha256_bytes(data)
 
 
 def create_bytes(location: str | Path, data: bytes) -> bool:
