@@ -25,6 +25,7 @@ from magicid.operations.planning.scaling import group_sizes
 from magicid.people.manifests import ManifestRow
 from magicid.recipe import Recipe
 from magicid.recipe.needed import needs_base_clips
+from magicid.recipe.training import CHECKPOINT_INTERVAL_S
 from magicid.runs import ledger
 from magicid.runs.ledger import Record
 from magicid.schema import BASE_CLIP, CANDIDATE_CLIP, EVALUATION_CLIP, STATIC_CLIP, TRAINED_CLIP, Clip
@@ -335,8 +336,9 @@ class Simulation:
     async def _steps(self, stage: str, remaining: list[int], gpus: int = 1) -> None:
         """Count `remaining[0]` down to 0, from checkpoint to checkpoint."""
         step_s = self.times.step(stage, gpus)
+        interval = self.recipe.trainer.checkpoint_every or max(1, int(CHECKPOINT_INTERVAL_S / step_s))
         while remaining[0]:
-            part = min(self.recipe.trainer.checkpoint_every, remaining[0])
+            part = min(interval, remaining[0])
             await self._work(part * step_s, gpus=gpus)
             remaining[0] -= part
 

@@ -46,5 +46,12 @@ class StoredIfUsed:
 
 
 @dataclass(frozen=True)
+class EarlierDefault:
+    """The key changes no result, and had the default `value` when hashes counted it. Its new default hashes alike."""
+
+    value: Any
+
+
+@dataclass(frozen=True)
 class NoEffect:
     """The key is still accepted, but a run ignores it and warns if it differs from its default."""

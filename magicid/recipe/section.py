@@ -6,13 +6,14 @@ such as `NotHashed()`, that says how the field counts in those hashes or that it
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Iterator
 from typing import Any, TypeVar
 
 import pydantic
 from pydantic import BaseModel, ConfigDict
 
-from magicid.recipe.hashing import AddedLater, Hash, NoEffect, NotHashed, StoredIfUsed
+from magicid.recipe.hashing import AddedLater, EarlierDefault, Hash, NoEffect, NotHashed, StoredIfUsed
 from magicid.utils import external
 
 _Mark = TypeVar("_Mark")
@@ -73,11 +74,15 @@ class Section(BaseModel):
 
     def _dump_without(self, dotted_keys: list[str]) -> dict[str, Any]:
         values = self.model_dump(mode="json")
-        for *parents, key in (dotted.split(".") for dotted in dotted_keys):
-            section = values
-            for parent in parents:
-                section = section.get(parent, {})
-            section.pop(key, None)
+
+        def section_of(dotted: str) -> dict[str, Any]:
+            return functools.reduce(lambda section, parent: section.get(parent, {}), dotted.split(".")[:-1], values)
+
+        for dotted, section, key, mark in self._marked(EarlierDefault):
+            if section._has_default(key):
+                section_of(dotted)[key] = mark.value
+        for dotted in dotted_keys:
+            section_of(dotted).pop(dotted.rpartition(".")[2], None)
         return values
 
     @pydantic.model_serializer(mode="wrap")

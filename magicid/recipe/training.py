@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 import pydantic
 from pydantic import Field
 
-from magicid.recipe.hashing import AddedLater, Hash, NoEffect, NotHashed
+from magicid.recipe.hashing import AddedLater, EarlierDefault, Hash, NoEffect, NotHashed, StoredIfUsed
 from magicid.recipe.section import Section
 
 # The number of leading frames that the face-identity loss decodes. Later frames cost more, because decoding a frame
@@ -15,6 +15,8 @@ from magicid.recipe.section import Section
 FACE_LOSS_FRAMES = 9
 INTACT_MOTION = 0.9  # From this share on, the motion counts as intact: another face alone changes a clip's motion.
 FACE_MAX_NOISE = 0.9  # Above this noise level, the predicted clip is usually too blurred to recognise a face.
+# The default time between checkpoints. With the time to write one, a lost node costs less than ten minutes of training.
+CHECKPOINT_INTERVAL_S = 300.0
 
 
 class Lora(Section):
@@ -317,8 +319,16 @@ class Trainer(Section):
         description="Recompute activations in the backward pass. This saves memory and takes about a third more "
         "computation.",
     )
-    checkpoint_every: Annotated[int, NotHashed(Hash.CHECKPOINT)] = Field(
-        100, ge=1, description="Steps between the checkpoints from which a training resumes."
+    checkpoint_every: Annotated[int, StoredIfUsed(), EarlierDefault(100), NotHashed(Hash.CHECKPOINT)] = Field(
+        0,
+        ge=0,
+        description="Steps between the checkpoints from which a training resumes. 0 writes one every five minutes.",
+    )
+    keep_files: Annotated[bool, StoredIfUsed(), NotHashed()] = Field(
+        False,
+        description="Keep all training files: each stage's last two checkpoints, HPO's adapters and the latents of "
+        "held-out clips. Otherwise, a job removes the checkpoints after their stage and HPO's adapters after the "
+        "evaluation, and does not store those latents.",
     )
     log_every: Annotated[int, NotHashed(Hash.CHECKPOINT)] = Field(10, ge=1, description="Steps between log rows.")
     shift: float = Field(

@@ -19,12 +19,12 @@ import torch
 from torch import Tensor
 
 from magicid.errors import ReferenceMovedError, StorageError, TrainingError
-from magicid.storage import join, list_files, public_name, read_bytes, remove, sha256_bytes, write_bytes
+from magicid.storage import join, list_files, public_name, read_bytes, remove, sha256_stream, write_bytes
 from magicid.training.engine import AdamState
 from magicid.training.lora import LoraState, state_sha256
 
 _KEEP = 2
-_META = "magicid"  # A single metadata key, because safetensors writes several keys in random order.
+_META = "magicid"  # the only key of the file's metadata
 # The `Checkpoint` fields that are stored unchanged in the metadata.
 _METADATA_FIELDS = ("step", "reference_sha256", "settings_sha256", "seed", "history", "unlogged")
 _log = logging.getLogger(__name__)
@@ -58,24 +58,32 @@ class Checkpoint:
 
 @dataclass(frozen=True)
 class CheckpointStore:
-    """Reads and writes the checkpoints of one identity and stage in `folder`, which may be any fsspec URL."""
+    """Reads and writes the checkpoints of one identity and stage in `folder`, which may be any fsspec URL.
+
+    Attributes:
+        saves_last_step: whether a training ends with a checkpoint. A caller that stores the result at once needs none.
+    """
 
     folder: str
     stage: str
+    saves_last_step: bool = True
 
     def save(self, checkpoint: Checkpoint) -> str:
-        """Write a checkpoint atomically, verify it, delete all but the last two checkpoints, and return its location.
+        """Write a checkpoint atomically, delete all but the last two checkpoints, and return its location.
+
+        The new file is read back only before an older one is deleted, because `load` also verifies its content.
 
         Raises:
             StorageError: the storage is unwritable or full, or the file reads back with different content.
         """
         location = join(self.folder, f"{self.stage}-{checkpoint.step:08d}.safetensors")
         digest = write_bytes(location, _to_bytes(checkpoint))
-        if sha256_bytes(read_bytes(location)) != digest:
+        outdated = self._files()[:-_KEEP]
+        if outdated and sha256_stream(location) != digest:
             raise StorageError(
                 f"{public_name(location)} differs from the data that was written", "check the storage, then run again"
             )
-        for old in self._files()[:-_KEEP]:
+        for old in outdated:
             remove(old)
         return location
 
@@ -146,7 +154,25 @@ def _to_bytes(checkpoint: Checkpoint) -> bytes:
     tensors["reference_errors"] = torch.tensor([checkpoint.reference_errors[key] for key in keys]).view(-1, 2)
     meta = {name: getattr(checkpoint, name) for name in _METADATA_FIELDS}
     meta |= {"adam_step": adam.step, "reference_error_keys": keys, "content_sha256": state_sha256(tensors)}
-    return safetensors.torch.save(tensors, metadata={_META: json.dumps(meta, sort_keys=True)})
+    return _serialize(tensors, {_META: json.dumps(meta, sort_keys=True)})
+
+
+def _serialize(tensors: dict[str, Tensor], metadata: dict[str, str]) -> bytes:
+    """Return a safetensors file of the tensors in float32.
+
+    The library's own `save` holds the GIL for seconds on a large checkpoint, which would stop the training thread.
+    """
+    header: dict[str, Any] = {"__metadata__": metadata}
+    contents = []
+    offset = 0
+    for name, tensor in tensors.items():
+        content = tensor.detach().cpu().float().numpy().tobytes()
+        header[name] = {"dtype": "F32", "shape": list(tensor.shape), "data_offsets": [offset, offset + len(content)]}
+        contents.append(content)
+        offset += len(content)
+    encoded = json.dumps(header).encode()
+    encoded += b" " * (-len(encoded) % 8)  # This aligns the tensors.
+    return b"".join([len(encoded).to_bytes(8, "little"), encoded, *contents])
 
 
 def _from_bytes(data: bytes) -> Checkpoint:

@@ -158,7 +158,9 @@ class DeepSpeedEngine(Engine):
         moments = []
         for key in _MOMENTS:
             full = {name: safe_get_full_optimizer_state(p, key) for name, p in self._policy.items()}
-            moments.append({n: t.detach().cpu().float().view(self.shapes[n]).clone() for n, t in full.items()})
+            moments.append(
+                {n: t.detach().to("cpu", torch.float32, copy=True).view(self.shapes[n]) for n, t in full.items()}
+            )
         return AdamState(int(self._flat_states()[0]["step"]), *moments)
 
     def _write_adam(self, adam: AdamState) -> None:

@@ -242,15 +242,14 @@ class Engine:
 
     def lora_state(self) -> LoraState:
         """Return a full copy of the trained LoRA's weights, in float32 on the CPU, for any number of workers."""
-        return {name: parameter.detach().cpu().float().clone() for name, parameter in self._policy.items()}
+        return {name: _host_copy(parameter) for name, parameter in self._policy.items()}
 
     def adam_state(self) -> AdamState:
         """Return a full copy of AdamW's state, regardless of the number of workers."""
         states = {name: self._optimizer.state[parameter] for name, parameter in self._policy.items()}
         step = int(next(iter(states.values()))["step"])
         moments = [
-            {name: state[key].detach().cpu().clone() for name, state in states.items()}
-            for key in ("exp_avg", "exp_avg_sq")
+            {name: _host_copy(state[key]) for name, state in states.items()} for key in ("exp_avg", "exp_avg_sq")
         ]
         return AdamState(step, *moments)
 
@@ -330,3 +329,8 @@ class Engine:
 def _max_abs(tensors: Sequence[Tensor]) -> float:
     """Return the largest magnitude in the tensors, or NaN if they hold one. The host waits for the GPU only once."""
     return float(torch.nn.utils.get_total_norm(tensors, math.inf))
+
+
+def _host_copy(tensor: Tensor) -> Tensor:
+    """Return a float32 copy on the CPU. A tensor on a GPU is copied only once, because the training waits for it."""
+    return tensor.detach().to("cpu", torch.float32, copy=True)

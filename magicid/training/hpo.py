@@ -93,15 +93,16 @@ def optimize(
         reference_error = preference.mean_reference_error(context, progress)
         context = replace(context, error_scale=settings.error_level / reference_error)
 
-    for step in range(first_step, settings.steps):
-        row = _take_step(context, progress, terms, step, base_rate_factor * rate_factor(settings, step))
-        # Validate before checkpointing, so that a checkpoint implies a finished validation. Every training draw has its
-        # own generator, so random numbers used in validation do not affect the training.
-        if settings.validate_every and (step + 1) % settings.validate_every == 0:
-            with torch.no_grad():
-                progress.run_on_all_ranks(partial(validate, step + 1))
-        progress.log_and_checkpoint(step + 1, settings.steps, row, on_log)
-        on_step(step + 1)
+    with progress.saving_in_background():
+        for step in range(first_step, settings.steps):
+            row = _take_step(context, progress, terms, step, base_rate_factor * rate_factor(settings, step))
+            # Validate before checkpointing, so that a checkpoint implies a finished validation. Every training draw has
+            # its own generator, so random numbers used in validation do not affect the training.
+            if settings.validate_every and (step + 1) % settings.validate_every == 0:
+                with torch.no_grad():
+                    progress.run_on_all_ranks(partial(validate, step + 1))
+            progress.log_and_checkpoint(step + 1, settings.steps, row, on_log)
+            on_step(step + 1)
     return progress.result(settings.steps)
 
 

@@ -5,7 +5,9 @@ from __future__ import annotations
 import math
 import pickle
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
+from functools import partial
 from statistics import fmean, harmonic_mean
 from typing import TypeVar
 
@@ -16,6 +18,7 @@ from magicid import recipe
 from magicid.errors import NonFiniteLossError, TrainingError, error_message
 from magicid.models.backbones.base import TextEmbeddings, VideoBackbone, add_noise, velocity_target
 from magicid.recipe.hashing import Hash
+from magicid.training._checkpoint_writer import CheckpointWriter
 from magicid.training.checkpoint import Checkpoint, CheckpointStore, ReferenceErrors
 from magicid.training.engine import Engine
 from magicid.training.lora import LoraState
@@ -54,6 +57,13 @@ class Progress:
     reference_errors: ReferenceErrors = field(default_factory=dict)
     history: list[LogRow] = field(default_factory=list)
     unlogged: list[LogRow] = field(default_factory=list)  # One row for each step since the last log row.
+
+    def __post_init__(self) -> None:
+        self._writer = CheckpointWriter()
+
+    def saving_in_background(self) -> AbstractContextManager[None]:
+        """Return a context in which the steps continue while a checkpoint is written. It waits for the last write."""
+        return self._writer.in_background()
 
     def start_or_resume(
         self, start: LoraState | None, *, learning_rate: float, weight_decay: float, max_grad_norm: float
@@ -162,10 +172,16 @@ class Progress:
             self.history.append(means)
             self.unlogged = []
             self.run_on_all_ranks(lambda: on_log(means) if self.engine.rank == 0 else None)
-        if self.checkpoints is not None and (done % self.trainer.checkpoint_every == 0 or is_last):
-            self._save_checkpoint(self.checkpoints, done)
+        if self.checkpoints and (self.checkpoints.saves_last_step if is_last else self._is_checkpoint_due(done)):
+            self._save_checkpoint(self.checkpoints, done, is_last=is_last)
 
-    def _save_checkpoint(self, checkpoints: CheckpointStore, step: int) -> None:
+    def _is_checkpoint_due(self, done: int) -> bool:
+        if self.trainer.checkpoint_every:
+            return done % self.trainer.checkpoint_every == 0
+        return bool(self.engine.broadcast_object(self._writer.is_due()))  # Only rank 0's clock counts.
+
+    def _save_checkpoint(self, checkpoints: CheckpointStore, step: int, *, is_last: bool) -> None:
+        self.run_on_all_ranks(self._writer.wait)
         # Each worker has cached only the errors of its own pairs.
         for worker_errors in self.engine.all_gather_object(self.reference_errors):
             self.reference_errors = {**worker_errors, **self.reference_errors}
@@ -176,11 +192,12 @@ class Progress:
             reference_sha256=self.reference_sha256,
             settings_sha256=self.settings_sha256,
             seed=self.seed,
-            reference_errors=self.reference_errors,
-            history=self.history,
-            unlogged=self.unlogged,
+            reference_errors=dict(self.reference_errors),  # The next steps change these three during the write.
+            history=list(self.history),
+            unlogged=list(self.unlogged),
         )
-        self.run_on_all_ranks(lambda: checkpoints.save(checkpoint) if self.engine.rank == 0 else None)
+        save = partial(checkpoints.save, checkpoint)
+        self.run_on_all_ranks(lambda: self._writer.write(save, at_once=is_last) if self.engine.rank == 0 else None)
 
     def result(self, steps: int) -> TrainingResult:
         """Return the trained LoRA with its step count and log history."""

@@ -87,38 +87,39 @@ def train_sft(
     if start == 0:
         on_start()
     device = engine.device
-    for step in range(start, settings.steps):
-        started = time.perf_counter()
-        batch = batch_of_step(list(clips), settings, step)
-        step_latents = shown_in_step(clips, settings, step)
-        shift = (settings.picture_shift or trainer.shift) if is_picture_step(settings, step) else trainer.shift
-        sums = torch.zeros(1, dtype=torch.float64)
-        single_frames = _has_single_frames(settings, step)
-        # A single frame has too few tokens to gain from splitting them, so the workers divide the batch instead.
-        with (
-            unsplit(engine.transformer) if single_frames else nullcontext(),
-            engine.without_checkpointing() if single_frames and skip_checkpointing else nullcontext(),
-        ):
-            for micro_batch in progress.local_micro_batches(batch, lambda visit: clips[visit.pair_id].shape):
-                clean = torch.stack([step_latents[visit.pair_id].float() for visit, _ in micro_batch]).to(device)
-                keys = [(visit.pair_id, visit.number) for visit, _ in micro_batch]
-                drawn = sample_batch_noise(settings.seed, keys, clean.shape[1:], shift, trainer.noise_range)
-                noise = drawn.noise.to(device)
-                sigma = drawn.sigma.to(device)
-                captions = to_device(stack_text([texts[visit.pair_id] for visit, _ in micro_batch]), device)
-                inputs = (engine, backbone, clean, noise, sigma, captions, settings.guidance_scale)
-                if masks:  # also for a whole photo, because ZeRO-3 needs the same passes on all workers
-                    loss = masked_errors(*inputs, torch.stack([masks[name] for name, _ in keys]).to(device))
-                else:
-                    loss = velocity_errors(*inputs)
-                weights = torch.tensor([weight for _, weight in micro_batch], device=device)
-                engine.backward((loss * weights).sum(), engine.world_size / settings.batch_size)
-                sums[0] += float((loss.detach() * weights).sum())
-            (mean,) = progress.all_reduce_metrics(sums / settings.batch_size, step).tolist()
-        norm = engine.step()
-        row = {"loss": mean, "gradient_norm": norm, SPEED_COLUMN: 1 / (time.perf_counter() - started)}
-        progress.log_and_checkpoint(step + 1, settings.steps, row, on_log)
-        on_step(step + 1)
+    with progress.saving_in_background():
+        for step in range(start, settings.steps):
+            started = time.perf_counter()
+            batch = batch_of_step(list(clips), settings, step)
+            step_latents = shown_in_step(clips, settings, step)
+            shift = (settings.picture_shift or trainer.shift) if is_picture_step(settings, step) else trainer.shift
+            sums = torch.zeros(1, dtype=torch.float64)
+            single_frames = _has_single_frames(settings, step)
+            # A single frame has too few tokens to gain from splitting them, so the workers divide the batch instead.
+            with (
+                unsplit(engine.transformer) if single_frames else nullcontext(),
+                engine.without_checkpointing() if single_frames and skip_checkpointing else nullcontext(),
+            ):
+                for micro_batch in progress.local_micro_batches(batch, lambda visit: clips[visit.pair_id].shape):
+                    clean = torch.stack([step_latents[visit.pair_id].float() for visit, _ in micro_batch]).to(device)
+                    keys = [(visit.pair_id, visit.number) for visit, _ in micro_batch]
+                    drawn = sample_batch_noise(settings.seed, keys, clean.shape[1:], shift, trainer.noise_range)
+                    noise = drawn.noise.to(device)
+                    sigma = drawn.sigma.to(device)
+                    captions = to_device(stack_text([texts[visit.pair_id] for visit, _ in micro_batch]), device)
+                    inputs = (engine, backbone, clean, noise, sigma, captions, settings.guidance_scale)
+                    if masks:  # also for a whole photo, because ZeRO-3 needs the same passes on all workers
+                        loss = masked_errors(*inputs, torch.stack([masks[name] for name, _ in keys]).to(device))
+                    else:
+                        loss = velocity_errors(*inputs)
+                    weights = torch.tensor([weight for _, weight in micro_batch], device=device)
+                    engine.backward((loss * weights).sum(), engine.world_size / settings.batch_size)
+                    sums[0] += float((loss.detach() * weights).sum())
+                (mean,) = progress.all_reduce_metrics(sums / settings.batch_size, step).tolist()
+            norm = engine.step()
+            row = {"loss": mean, "gradient_norm": norm, SPEED_COLUMN: 1 / (time.perf_counter() - started)}
+            progress.log_and_checkpoint(step + 1, settings.steps, row, on_log)
+            on_step(step + 1)
     return progress.result(settings.steps)
 
 

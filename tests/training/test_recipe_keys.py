@@ -59,6 +59,7 @@ TESTED_ELSEWHERE = {
     "hpo.target_likeness": FURTHER_ROUNDS,
     "trainer.zero_stage": "training/test_stages.py::test_two_workers_equal_plain_torch",
     "trainer.checkpoint_every": "training/test_loops.py::test_hpo_resumes_bit_for_bit",
+    "trainer.keep_files": "ray_jobs/test_clean_up.py::test_the_recipe_can_keep_all_files",
     "trainer.log_every": "training/test_logs.py::test_a_row_averages_its_interval",
     "sampling.frames": SAMPLER,
     "sampling.height": SAMPLER,

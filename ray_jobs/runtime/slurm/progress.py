@@ -43,7 +43,7 @@ class Progress:
             raise MagicIDError(f"{problem} that it could see", "give the command an --out, and submit it again")
         raise MagicIDError(
             f"{problem}: {storage.public_name(self._out)} has no new checkpoint, clip or score",
-            "fix any failure above, raise --time or lower trainer.checkpoint_every, and submit the job again",
+            "fix any failure above, raise --time, and submit the job again",
         )
 
     def _list_work(self) -> set[str] | None:
