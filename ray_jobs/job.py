@@ -18,6 +18,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 from magicid.adapters import WEIGHTS_NAME
 from magicid.errors import LeaseError, MagicIDError, TrainingError, cause
 from magicid.models.out_of_memory import training_stage
+from magicid.operations import _training_files
 from magicid.operations._node_check import NodeError
 from magicid.people.manifests import ManifestRow
 from magicid.recipe import Recipe
@@ -213,10 +214,24 @@ class Job:
                 if not self.run.has(training.uri()):
                     problem = f"{stage} failed: {outcomes[person.id].error}"
                     raise TrainingError(problem, "its last good checkpoint is kept; run again")
-                person.trained[stage] = self.run_task(short_tasks.adapter_file, training.uri())
+                adapter = person.trained[stage] = self.run_task(short_tasks.adapter_file, training.uri())
+                self.clean_up(
+                    person, partial(_training_files.remove_checkpoints, self.run, adapter.uri, adapter.sha256)
+                )
             return person
 
         return self._map_isolating_failures(people, attach_adapter)
+
+    def clean_up(self, person: WaveMember, remove: Callable[[], None]) -> None:
+        """Call `remove`, unless the recipe keeps all training files. A failure only leaves the files in place."""
+        if self.recipe.trainer.keep_files:
+            return
+        self.lease.check()
+        try:
+            remove()
+        except Exception as error:
+            problem = error if isinstance(error, MagicIDError) else cause(error)
+            self.log(f"some training files of {person.id} stay until `magicid prune`: {problem}", "yellow")
 
     def _run_trainings(
         self, stage: str, trainings: Sequence[Training], use_spare_gpus: Callable[[int], None] | None

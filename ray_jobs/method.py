@@ -35,7 +35,9 @@ from ray_jobs.steps.learned_face import stop_if_not_learned
 def customize(job: Job, rows: Sequence[ManifestRow], on_published: Callable[[WaveMember], None]) -> None:
     """Run all stages for one group of people, from checking photos to publishing. People who fail drop out."""
     people = job.check_photos(rows)
-    people = job.generate_and_score("photo clips", people, photo_clips, next_training="sft")
+    people = job.generate_and_score(
+        "photo clips", people, photo_clips, prepare=publishing.resume_if_published, next_training="sft"
+    )
     people = job.train("sft", people, partial(photo_examples, job), clips_ahead=base_clips)
     people = job.for_each_person("sft", people, stop_if_not_learned)
     people = job.for_each_person("trained clips", people, publishing.publish_preview)
@@ -92,7 +94,7 @@ def evaluate(job: Job, people: list[WaveMember], max_processes: int | None) -> N
 
 def photo_clips(job: Job, person: WaveMember) -> list[Clip]:
     """List the clips that SFT trains on: each of the person's photos as a static clip."""
-    return wanted.static_clips(person.recipe, job.base_sha256, person.identity)
+    return [] if person.has_version else wanted.static_clips(person.recipe, job.base_sha256, person.identity)
 
 
 def photo_examples(job: Job, person: WaveMember) -> list[dict[str, Any]]:

@@ -10,6 +10,7 @@ import typer
 from magicid.cli import (
     _decisions,
     _migrate,
+    _prune,
     _verdicts,
     adapters,
     backup,
@@ -67,6 +68,7 @@ generate.register(app)
 plan.register(app)
 runs.register(app)
 app.command()(_verdicts.verdicts)
+app.command()(_prune.prune)
 _decisions.register(adapters.app)
 app.add_typer(adapters.app, name="adapters")
 evaluation.register(app)

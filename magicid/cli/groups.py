@@ -10,7 +10,19 @@ from magicid.utils import _help
 
 PANELS = {
     "Prepare": ("examples", "recipes", "models", "identities", "check", "plan", "rehearse"),
-    "Train": ("run", "pilot", "submit", "status", "retry", "retrain", "cancel", "report", "verdicts", "review"),
+    "Train": (
+        "run",
+        "pilot",
+        "submit",
+        "status",
+        "retry",
+        "retrain",
+        "cancel",
+        "report",
+        "verdicts",
+        "review",
+        "prune",
+    ),
     "Use adapters": ("generate", "batch", "serve", "admin", "backup", "restore", "migrate", "adapters", "provenance"),
     "Evaluate": ("compare", "evaluate", "results", "study"),
 }

@@ -38,7 +38,7 @@ from magicid.recipe import Recipe
 from magicid.runs._referee import Ruling, referee
 from magicid.runs.attempts import Attempts
 from magicid.runs.directory import CAPTION_SUFFIX, Run, clip_file, clip_uri, text_uri
-from magicid.schema import STATIC_CLIP, Clip
+from magicid.schema import CURVE_CLIP, EVALUATION_CLIP, STATIC_CLIP, Clip
 
 _log = logging.getLogger(__name__)
 
@@ -53,6 +53,7 @@ class Generator:
             run must already hold the embeddings of the clips' prompts.
         decode: replaces `decode_mp4` in the check of a stored clip, so that the caller can reuse the frames.
         on_error: called with a clip and the error that ended its last attempt. It may raise an error to stop `make`.
+        keeps_all_latents: whether to store the latents of an adapter's held-out clips, which no training reads.
 
     Attributes:
         model_lock: held while a thread uses the model, so that a second thread can store its clip meanwhile.
@@ -68,12 +69,14 @@ class Generator:
         parts: tuple[str, ...] = PARTS,
         decode: Callable[[bytes], tuple[Frames, int]] = decode_mp4,
         on_error: Callable[[Clip, Exception], None] = lambda clip, error: None,
+        keeps_all_latents: bool = True,
     ) -> None:
         self.recipe = recipe
         self.run = run
         self.model_lock = ModelLock()
         self._decode = decode
         self._on_error = on_error
+        self._keeps_all_latents = keeps_all_latents
         self.attempts = Attempts(run, job, recipe.repository.attempts)
         self.shared = SharedClips(recipe.fleet.shared_clips, run)
         self.backbone = load_backbone(recipe, parts=parts, device=device, only_clips=True)
@@ -123,12 +126,15 @@ class Generator:
             video_uri = next((uri for uri in places if self.run.has(uri)), None)
             if video_uri is None:
                 return None
-            latents_uri = places[video_uri]
+            latents_uri = places[video_uri] if self._stores_latents(clip) else None
             text = self._stored_text_uri(clip)
             self.model_lock.release()
             video = storage.read_bytes(self.run.path(video_uri))
             frames, _ = self._decode(video)
-            storage.read_arrays(self.run.path(latents_uri))
+            latents_sha256 = None
+            if latents_uri:
+                storage.read_arrays(self.run.path(latents_uri))
+                latents_sha256 = storage.sha256_bytes(storage.read_bytes(self.run.path(latents_uri)))
             if clip.still_uri and not storage.exists(self.run.path(clip.still_uri)):  # An earlier version made it.
                 self._write_latents(clip.still_uri, self._still_latents(frames))
             return dataclasses.replace(
@@ -136,7 +142,7 @@ class Generator:
                 video_uri=video_uri,
                 video_sha256=storage.sha256_bytes(video),
                 latents_uri=latents_uri,
-                latents_sha256=storage.sha256_bytes(storage.read_bytes(self.run.path(latents_uri))),
+                latents_sha256=latents_sha256,
                 text_uri=text,
             )
         except Exception as error:
@@ -189,17 +195,21 @@ class Generator:
         if still is not None:
             self._write_latents(str(clip.still_uri), still)
         video_uri, latents_uri = files(clip)
-        latents_sha256 = self._write_latents(latents_uri, latents)
+        latents_sha256 = self._write_latents(latents_uri, latents) if self._stores_latents(clip) else None
         video = encode_mp4(frames, self.recipe.sampling.fps)
         video_sha256 = retry_outages(lambda: storage.write_bytes(self.run.path(video_uri), video))
         return dataclasses.replace(
             clip,
             video_uri=video_uri,
             video_sha256=video_sha256,
-            latents_uri=latents_uri,
+            latents_uri=latents_uri if latents_sha256 else None,
             latents_sha256=latents_sha256,
             text_uri=text,
         )
+
+    def _stores_latents(self, clip: Clip) -> bool:
+        is_held_out = clip.kind in (EVALUATION_CLIP, CURVE_CLIP) and clip.adapter_sha256 is not None
+        return self._keeps_all_latents or not is_held_out
 
     def _still_latents(self, frames: NDArray[np.uint8]) -> torch.Tensor:
         """Return, on the CPU, the latents of a static clip that repeats the first of these frames."""

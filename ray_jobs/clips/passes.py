@@ -9,20 +9,35 @@ clips. Each clip is stored as soon as it is generated, so an interrupted job nev
 
 from __future__ import annotations
 
+import functools
 import math
+import posixpath
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from typing import Any
 
 import ray
 
+from magicid import storage
 from magicid.recipe import Recipe
 from magicid.runs._fault_rule import KnownFailures
 from magicid.runs.attempts import clip_key
 from magicid.runs.directory import Run, rows_folder
-from magicid.schema import CURVE_CLIP, EVALUATION_CLIP, Clip, ClipSummary, MetricRow, ScoredClip, from_row, to_row
+from magicid.schema import (
+    BASE_CLIP,
+    CURVE_CLIP,
+    EVALUATION_CLIP,
+    STATIC_CLIP,
+    TRAINED_CLIP,
+    Clip,
+    ClipSummary,
+    MetricRow,
+    ScoredClip,
+    from_row,
+    to_row,
+)
 from ray_jobs.clips import layout, stages, stored_prompts
 from ray_jobs.clips.layout import CLIPS_PER_BLOCK, block_size
 from ray_jobs.clips.overlap import CLIPS_AT_ONCE, overlaps
@@ -239,7 +254,7 @@ def result_key(clip: Clip | ClipSummary) -> Key:
 def read_stored_results(run: Run, wanted: Sequence[Clip]) -> dict[Key, ClipSummary]:
     """Return the summaries of those clips in `wanted` that are already generated, scored and stored.
 
-    Clips that failed are omitted, so that they are retried.
+    Clips that failed are omitted, so that they are retried. So are training clips whose tensors have been removed.
     """
 
     def read_folder(folder: str, clips: Sequence[Clip]) -> dict[Key, ClipSummary]:
@@ -249,6 +264,7 @@ def read_stored_results(run: Run, wanted: Sequence[Clip]) -> dict[Key, ClipSumma
         stored = [clip for clip in clips if clip.clip_id in succeeded]
         # A clip that needs a still copy is complete only if it was stored with one.
         complete = [clip for clip in stored if not clip.still_uri or succeeded[clip.clip_id]["still_uri"]]
+        complete = _with_training_tensors(run, complete, succeeded)
         return {
             result_key(clip): from_row(ClipSummary, {**to_row(clip), **succeeded[clip.clip_id]}) for clip in complete
         }
@@ -259,6 +275,21 @@ def read_stored_results(run: Run, wanted: Sequence[Clip]) -> dict[Key, ClipSumma
         for folder_results in readers.map(read_folder, folders, folders.values()):
             results.update(folder_results)
     return results
+
+
+def _with_training_tensors(run: Run, clips: Sequence[Clip], rows: Mapping[str, Mapping[str, Any]]) -> list[Clip]:
+    """Return the clips, except those that a training would read and whose row names a missing tensor file."""
+
+    @functools.cache
+    def names_in(folder: str) -> set[str]:
+        return set(storage.list_names(run.path(folder)))
+
+    def has_tensors(clip: Clip) -> bool:
+        columns = ("latents_uri", "text_uri", "still_uri") if clip.still_uri else ("latents_uri", "text_uri")
+        paths = (posixpath.split(uri) for column in columns if (uri := rows[clip.clip_id][column]))
+        return all(name in names_in(folder) for folder, name in paths)
+
+    return [clip for clip in clips if clip.kind not in (STATIC_CLIP, TRAINED_CLIP, BASE_CLIP) or has_tensors(clip)]
 
 
 def split_into_blocks(clips: Sequence[Clip], size: int = CLIPS_PER_BLOCK) -> list[list[Clip]]:

@@ -7,10 +7,12 @@ the driver rebuilds this state from the run directory.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-from typing import NamedTuple
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any, NamedTuple
 
 from magicid.adapters.revisions import Revision
+from magicid.adapters.versions import VERSION_LENGTH
 from magicid.clips.wanted import AdapterFile
 from magicid.people.manifests import ManifestRow
 from magicid.recipe import Recipe
@@ -35,8 +37,10 @@ class WaveMember:
         revision: the plan of this training, which may be a further version of the identity.
         clips_by_stage: the successfully generated clips of each stage's latest pass.
         trained: the adapter that the latest training of each stage ("sft", "hpo") ended with.
-        skips_hpo: whether the HPO stages have no work for this person. The recipe may have no HPO steps, a pilot may
-            reuse a published version, or a further round may have found no preference pairs.
+        skips_hpo: whether the HPO stages have no work for this person. The recipe may have no HPO steps, the version
+            may already be published, or a further round may have found no preference pairs.
+        has_version: whether the version was published before this job started the person, so that only its evaluation
+            remains.
         candidates: the checkpoints of the current round that are validated, by step.
         steps: the optimizer steps that `adapter` was trained for.
         reference: the adapter from which the last accepted round started; None before the first.
@@ -68,6 +72,7 @@ class WaveMember:
 
     def __post_init__(self) -> None:
         self.skips_hpo = not self.recipe.hpo.steps
+        self.has_version = False
         self.hpo_round = self.revision.first_round
         self.last_accepted_round = 0
         self.steps = self.revision.steps or self.recipe.sft.steps
@@ -102,6 +107,20 @@ class WaveMember:
     def round_label(self) -> str:
         """The text that names a further round in messages, such as " in round 2"; empty in round 1."""
         return f" in round {self.hpo_round}" if self.hpo_round > 1 else ""
+
+    def resume_from_version(self, manifest: Mapping[str, Any]) -> None:
+        """Restore the state in which the version with this adapter manifest was published."""
+        sha256 = manifest["sha256"]
+        self.revision = replace(self.revision, continues=sha256, published=sha256[:VERSION_LENGTH])
+        self._adapter = self.revision.continued_adapter(self.id)
+        # Earlier releases did not store the steps.
+        self.steps = manifest.get("steps") or self.recipe.sft.steps + self.recipe.hpo.steps
+        self.sft_fallback = manifest.get("sft_fallback", "")
+        self.has_version = self.skips_hpo = True
+        if manifest.get("reference_sha256") in ("", None, sha256):
+            self.trained["sft"] = self.adapter
+        else:
+            self.reference = self.adapter  # Any reference marks the adapter as HPO's.
 
     def accept(self, checkpoint: AdapterFile, step: int, scores: Candidate | None = None) -> None:
         """Make the checkpoint that the current round saved at `step` the person's adapter."""

@@ -83,12 +83,14 @@ def measured_clips(job: Job, person: WaveMember) -> list[Clip]:
 
 
 def add_metrics(job: Job, person: WaveMember) -> None:
-    """Add the evaluation's results to the published adapter's manifest, and mark the person as done."""
+    """Add the evaluation's results to the published adapter's manifest, clean up, and mark the person as done."""
     if clip_ids := [clip.clip_id for clip in person.clips_by_stage["evaluation"] if clip.kind == EVALUATION_CLIP]:
         job.run_task(short_tasks.add_metrics, person.id, person.adapter, "hpo" if person.reference else "sft", clip_ids)
         if job.recipe.rewards.extra:
             for change in job.run_task(short_tasks.reward_changes, person.id, clip_ids):
                 job.log(f"held-out clips of {person.id}: {change}")
+    keep_snapshots = bool(job.recipe.evaluation.every)
+    job.clean_up(person, lambda: job.run_task(short_tasks.remove_unneeded_files, person.id, keep_snapshots))
     job.accounts.done(person.id)
 
 

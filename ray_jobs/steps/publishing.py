@@ -22,10 +22,28 @@ from magicid.clips import wanted
 from magicid.errors import MagicIDError
 from magicid.method import retention
 from magicid.method._warnings import adapter_warnings
+from magicid.operations._training_files import can_resume_from_version
 from magicid.schema import Clip, Retention
 from ray_jobs.job import Job
 from ray_jobs.scheduling.wave_member import WaveMember
 from ray_jobs.steps import short_tasks
+
+
+def resume_if_published(job: Job, person: WaveMember) -> None:
+    """Skip the training of a revision that has published its version, because HPO's adapters may have been removed.
+
+    Only the evaluation then remains. If an operator has deleted that version and kept another, the person is done.
+    """
+    if not can_resume_from_version(person.revision):
+        return
+    manifests = adapters.list_manifests(job.run.location, person.id)
+    finished = {ref.version: each for ref, each in manifests if adapters.release_of(each) not in revisions.PROVISIONAL}
+    if person.revision.published in finished:
+        person.resume_from_version(finished[person.revision.published])
+    elif finished:
+        person.has_version = True
+        _report_version(job, person, person.revision)
+        job.accounts.done(person.id)
 
 
 def publish_preview(job: Job, person: WaveMember) -> None:
@@ -70,7 +88,9 @@ def comparison_clips(job: Job, person: WaveMember) -> list[Clip]:
 
 def publish(job: Job, person: WaveMember) -> None:
     """Publish the person's finished adapter, and flag it if it lacks HPO, is held back, or has a low reward."""
-    if person.variant and person.revision.published:  # The pilot reuses that version.
+    if person.has_version:
+        if not person.variant:  # A pilot has already reported the version that it reuses.
+            _report_version(job, person, person.revision)
         return
     release = adapters.HELD if _is_worse(job, person) else adapters.FINAL
     manifest = _manifest(job, person, adapters.PILOT if person.variant else release)
@@ -86,10 +106,15 @@ def publish(job: Job, person: WaveMember) -> None:
         is_held=manifest.release == adapters.HELD,
     )
     revision = job.run_task(short_tasks.publish, person.id, person.adapter, manifest, rounds, warnings)
+    _report_version(job, person, replace(revision, warnings=list(warnings.values())))
+
+
+def _report_version(job: Job, person: WaveMember, revision: revisions.Revision) -> None:
+    """Record and log the version that a revision has published, with its warnings."""
     job.accounts.published(
         person.id, revision.published, revision.number, promoted=revision.promoted, sft_fallback=person.sft_fallback
     )
-    for warning in warnings.values():
+    for warning in revision.warnings or ():
         job.accounts.reject("adapter", person.id, MagicIDError(*warning))
     if not (revision.promoted or person.variant):
         job.accounts.reject("adapter", person.id, revisions.held_back(person.id, revision.published))

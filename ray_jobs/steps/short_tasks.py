@@ -28,6 +28,7 @@ from magicid.method.pair_kinds import count_pairs
 from magicid.method.rounds import Choice, choose, judge, training_data
 from magicid.method.scale import reward_rows
 from magicid.method.selection import with_identity_reward
+from magicid.operations import _training_files
 from magicid.recipe import Recipe
 from magicid.rewards import registry
 from magicid.rewards.person import with_person_rewards
@@ -261,6 +262,11 @@ def _metric_rows(run: Run, identity_id: str, clip_ids: list[str]) -> list[Metric
 def adapter_file(run: Run, uri: str) -> AdapterFile:
     """Return an adapter's URI together with its SHA-256. Raises StorageError."""
     return AdapterFile(run.stored_name(uri), storage.sha256_bytes(storage.read_bytes(run.path(uri))))
+
+
+def remove_unneeded_files(run: Run, identity_id: str, keep_snapshots: bool) -> None:
+    """Remove the files that a person's published version has replaced, apart from those of earlier releases."""
+    _training_files.find(run, identity_id, keep_snapshots=keep_snapshots, only_with_receipt=True).remove()
 
 
 def kept_adapters(run: Run, identity_id: str, stage: str, every: int) -> dict[int, AdapterFile]:

@@ -24,6 +24,7 @@ from magicid.models.backbones.shared_reading import move_together
 from magicid.models.backbones.token_parallel import split_tokens
 from magicid.models.locations import resolve
 from magicid.models.out_of_memory import explain_out_of_memory, training_stage
+from magicid.operations._training_files import store_adapter
 from magicid.people.images.heads import read_heads
 from magicid.recipe import Fleet, Recipe
 from magicid.rewards.identity import IdentityReward
@@ -162,7 +163,10 @@ class TrainingWorker:
         if monitor.expert_position[1] > 1:
             trainer = recipe.trainer.model_copy(update={"noise_range": self.backbone.noise_range})
             recipe = recipe.model_copy(update={"trainer": trainer})
-        checkpoints = CheckpointStore(self._path(task, _name("checkpoints", expert)), task.stage)
+        # The adapter is written right after the last expert, so only the earlier experts need a final checkpoint.
+        is_last_expert = expert == monitor.expert_position[1] - 1
+        saves_last_step = bool(recipe.trainer.checkpoint_every) or recipe.trainer.keep_files or not is_last_expert
+        checkpoints = CheckpointStore(self._path(task, _name("checkpoints", expert)), task.stage, saves_last_step)
         with explain_out_of_memory(training_stage(task.stage, recipe), recipe):
             return train(task, recipe, checkpoints, monitor)
 
@@ -255,7 +259,8 @@ class TrainingWorker:
         for expert, result in enumerate(results):
             log = self._path(task, _name("log.parquet", expert))
             storage.write_table(log, list(result.history), log_schema(result.history))
-        storage.write_bytes(self._path(task, WEIGHTS_FILE), self._exported([result.lora_state for result in results]))
+        weights = self._exported([result.lora_state for result in results])
+        store_adapter(self.run, task.uri(WEIGHTS_FILE), weights, keep_files=self.recipe.trainer.keep_files)
 
     def _exported(self, states: list[LoraState]) -> bytes:
         """Serialise the LoRAs of all experts into one adapter file in the format that the sampler loads."""

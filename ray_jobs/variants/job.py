@@ -68,16 +68,8 @@ class VariantJob(Job):
 
     def _reusing(self, person: WaveMember, manifest: Mapping[str, Any]) -> WaveMember:
         """Return the person as they were when this version was published, so that only the evaluation remains."""
-        sha256 = manifest["sha256"]
-        recipe = person.recipe
-        version = sha256[:VERSION_LENGTH]
-        steps = manifest.get("steps") or recipe.sft.steps + recipe.hpo.steps  # earlier releases did not store them
-        person = replace(person, revision=replace(person.revision, continues=sha256, steps=steps, published=version))
-        person.skips_hpo = True
-        if manifest.get("reference_sha256") in ("", None, sha256):
-            person.trained["sft"] = person.adapter
-        else:
-            person.reference = person.adapter  # Any reference marks the adapter as HPO's.
+        person.resume_from_version(manifest)
+        version = person.revision.published
         self.accounts.ledger.apply(person.id, lifecycle.Published(version, person.revision.number, promoted=False))
         self.log(f"reused {person.id}: {version}")
         return person

@@ -13,17 +13,19 @@ from typing import Any
 from unittest.mock import patch
 
 import numpy as np
+import safetensors.numpy
 from rich.console import Console
 
 from magicid import recipe, storage
 from magicid.errors import LeaseError, MagicIDError
+from magicid.operations._training_files import store_adapter
 from magicid.people.originals import settings_sha256
 from magicid.recipe import Recipe
 from magicid.runs import layout, ledger
-from magicid.runs.directory import Run, identity_uri, pairs_uri
+from magicid.runs.directory import Run, clip_file, identity_uri, pairs_uri
 from magicid.runs.lease import Lease
 from magicid.runs.ledger import Record
-from magicid.schema import Clip, Identity, Pair, Rejected
+from magicid.schema import CURVE_CLIP, EVALUATION_CLIP, Clip, Identity, Pair, Rejected
 from ray_jobs import customize
 from ray_jobs.clips import passes
 from ray_jobs.clips.rows import MeasuredClip, keep, metric_row
@@ -150,7 +152,15 @@ def start(
         for block in passes.split_into_blocks(wanted):
             outcome.made += [clip.clip_id for clip in block]
             outcome.events += [clip.kind for clip in block]
-            yield keep(run, [measured(replace(clip, video_uri="v", latents_uri="l")) for clip in block])
+            yield keep(run, [measured(with_files(run, clip)) for clip in block])
+
+    def with_files(run: Run, clip: Clip) -> Clip:
+        """Store only the files for which a later pass looks."""
+        clip = replace(clip, video_uri=clip_file(clip, ".mp4"), latents_uri=clip_file(clip, ".safetensors"))
+        if clip.kind not in (EVALUATION_CLIP, CURVE_CLIP):
+            for uri in filter(None, (clip.latents_uri, clip.still_uri)):
+                storage.write_arrays(run.path(uri), {})
+        return clip
 
     def measured(clip: Clip) -> MeasuredClip:
         face = [likeness(clip), (1 - likeness(clip) ** 2) ** 0.5]
@@ -172,7 +182,9 @@ def start(
             # A pilot's variants differ only in their folders.
             folder = run.stored_name(training.uri("")).removeprefix("training/").rstrip("/")
             content = np.frombuffer(folder.encode() + inputs, np.uint8)
-            storage.write_arrays(run.path(training.uri()), {"transformer.x.lora_A.weight": content})
+            weights = safetensors.numpy.save({"transformer.x.lora_A.weight": content})
+            storage.write_bytes(run.path(training.uri(f"checkpoints/{training.stage}-00000001.safetensors")), weights)
+            store_adapter(run, training.uri(), weights, keep_files=run_recipe.trainer.keep_files)
             outcome.trained.append(name)
             outcome.trainings.append(training)
             outcome.events.append(training.folder)
@@ -204,6 +216,7 @@ def start(
                 (trainers, "can_stay", lambda *_: False),
                 (trainers, "train", train),
                 (customize, "FleetMetrics", NoMetrics),
+                (customize, "disk_room", lambda *_: None),
                 (customize, "summarise", end),
                 (customize, "write_report", lambda accounts, **_: report(accounts)),
                 (customize, "base_sha256", lambda _: "base"),

@@ -75,8 +75,8 @@ def test_a_round_that_makes_the_adapter_worse_is_discarded_also_after_a_restart(
     arguments = {"run_recipe": settings(hpo__rounds=3), "likeness": by_folder(hpo=0.5, hpo_2=0.35)}
     with pytest.raises(LeaseError):
         start(people, out, at={"publish": stop}, **arguments)
-    assert start(people, out, **arguments).trained == []
     first_round = storage.read_bytes(str(out / "training/ada/hpo" / adapters.WEIGHTS_NAME))
+    assert start(people, out, **arguments).trained == []
     assert [ref.sha256 for ref in adapters.list_versions(str(out), "ada")] == [storage.sha256_bytes(first_round)]
     assert not (out / "training/ada/hpo-3").exists()
 
