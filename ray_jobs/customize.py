@@ -38,6 +38,7 @@ from magicid.models.locations import is_remote, require, resolve
 from magicid.operations import run_prompts
 from magicid.operations._node_check import Requirements, SharedFolder, last_failure
 from magicid.operations.planning import plan
+from magicid.operations.planning._disk_room import disk_room
 from magicid.operations.planning.needed_models import model_locations
 from magicid.people import enrolment_queue
 from magicid.recipe import Recipe
@@ -64,7 +65,7 @@ from ray_jobs.runtime.gpus import fit_to_cluster
 from ray_jobs.runtime.node_check import RELEASE_ONLY, CheckedRun, NodeCheck, check_for, checking_nodes
 from ray_jobs.runtime.stop_signals import interrupt_on_stop_signals
 from ray_jobs.runtime.tasks import run_task
-from ray_jobs.scheduling import allocation_size, job_turns
+from ray_jobs.scheduling import allocation_size, job_turns, waves
 from ray_jobs.scheduling.arrivals import READERS, Arrivals
 from ray_jobs.scheduling.wave_loop import WaveLoop
 from ray_jobs.training.orphaned_placement_groups import removing_orphaned_placement_groups
@@ -214,6 +215,7 @@ def run_waves(
         base = run.stored_base_sha256() or base_sha256(settings)
         job = make_job(settings, run, base, all_prompts, driver.lease, accounts, arrivals, start_id, driver.explicit)
         arrivals.begin()
+        _report_disk_room(arrivals)
         with removing_orphaned_placement_groups(), job.trainers:
             WaveLoop(job).run()
     finally:
@@ -223,6 +225,19 @@ def run_waves(
         Attempts(run, start_id, 0).forget()
         storage.remove(run.path("ray_train"))
     return arrivals
+
+
+def _report_disk_room(arrivals: Arrivals) -> None:
+    """Say how many people fit the run's disk, as a warning if fewer fit than are waiting."""
+    accounts = arrivals.accounts
+    records = accounts.ledger.records
+    waiting = sum(name in records and records[name].state == ledger.WAITING for name in arrivals.rows)
+    if not waiting:
+        return
+    gpus = ray.cluster_resources().get("GPU", 0.0)
+    at_once = waves.waves_at_once(gpus) * waves.wave_size(accounts.recipe, gpus)
+    if room := disk_room(accounts.recipe, accounts.run.location, at_once, waiting):
+        accounts.display.say(room.line(), "" if room.level == "ok" else "yellow")
 
 
 def _drive(driver: Driver) -> TrainResult:

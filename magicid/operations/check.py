@@ -23,6 +23,8 @@ from magicid.models.inspection.loaders import check_model, check_raft_file
 from magicid.models.locations import is_only_remote, is_remote, require, resolve
 from magicid.operations import run_prompts
 from magicid.operations.planning import memory, requirements
+from magicid.operations.planning._budget import SMALLEST_WAVE
+from magicid.operations.planning._disk_room import disk_room
 from magicid.operations.planning.findings import Finding, Level
 from magicid.operations.planning.needed_models import OPTIONAL_FEATURES, model_locations, optional_locations
 from magicid.operations.planning.sizes import published_sizes
@@ -35,7 +37,6 @@ from magicid.utils import extras, machine
 
 __all__ = ["Finding", "Level", "check", "licences", "machine_gib", "smallest_gpu_gib"]
 
-_LOW_DISK_GIB = 1
 _CLOSE_UP = 0.5  # A close-up's face is assumed to fill this fraction of the frame's shorter side.
 
 
@@ -74,7 +75,7 @@ def check(
     findings += requirements.findings(recipe, explicit, cluster_cpus=cpus, cluster_gpu_gib=gpu_gib)
     findings += _prompts(recipe, out)
     if out is not None:
-        findings += _storage(out)
+        findings += _storage(recipe, out)
     return findings
 
 
@@ -265,8 +266,8 @@ def _prompts(recipe: Recipe, out: str | None) -> Iterator[Finding]:
         yield Finding("error", "prompts", "evaluation.clips needs held-out prompts", "raise prompts.heldout")
 
 
-def _storage(out: str) -> Iterator[Finding]:
-    """Check that the run directory allows writing and deleting, and warn if it is on an almost full local disk.
+def _storage(recipe: Recipe, out: str) -> Iterator[Finding]:
+    """Check that the run directory allows writing and deleting, and say how many people fit a local disk.
 
     The storage must also support exclusive file creation, which the driver uses to lock the run.
     """
@@ -277,9 +278,5 @@ def _storage(out: str) -> Iterator[Finding]:
         yield Finding("error", "storage", error.problem, error.action)
         return
     yield Finding("ok", "storage", f"{public_name(out)} is writable", "")
-    if Path(out).is_dir():
-        free = shutil.disk_usage(out).free / memory.GIB
-        if free < _LOW_DISK_GIB:
-            yield Finding(
-                "warning", "storage", f"{out} has {free:.1f} GiB free", "free some space, or give another --out"
-            )
+    if room := disk_room(recipe, out, at_once=recipe.fleet.window or SMALLEST_WAVE):
+        yield room

@@ -26,7 +26,7 @@ from magicid.operations.planning.sizes import sizes
 from magicid.recipe import Recipe
 from magicid.rewards import registry
 
-_SMALLEST_WAVE = 4  # people
+SMALLEST_WAVE = 4  # people
 _CLIPS_PER_BLOCK = 4  # A process takes one block at a time, unless the clips are spread over idle GPUs.
 _BLOCKS_PER_SCORER = 4
 _PHOTOS_PER_CAPTIONER = 25
@@ -149,7 +149,7 @@ class _Run:
         self._slots = max(1, gpus // workers)
         self._gpus_beside_a_wave = max(0, min(gpus // 2, gpus - workers))
         self._waves_at_once = min(2, gpus)
-        self._wave_size = math.ceil(self._recipe.fleet.window / self._waves_at_once) or max(_SMALLEST_WAVE, self._slots)
+        self._wave_size = math.ceil(self._recipe.fleet.window / self._waves_at_once) or max(SMALLEST_WAVE, self._slots)
         self._started = self._published = self._evaluated = 0  # people
         self._running_waves = 0
         self._is_evaluating = False

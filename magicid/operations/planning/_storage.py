@@ -10,11 +10,11 @@ import math
 from magicid import schema
 from magicid.clips.wanted import frames_of
 from magicid.method.rounds import checkpoint_steps
+from magicid.operations.planning._estimate import Plan
 from magicid.operations.planning._overheads import FLOAT32_PARTS, weights_gib
-from magicid.operations.planning._stages import has_still_copy
+from magicid.operations.planning._stages import CLIPS, EVALUATION, PHOTOS, has_still_copy
 from magicid.operations.planning.memory import GIB
 from magicid.operations.planning.needed_models import model_locations, optional_locations
-from magicid.operations.planning.plan import CLIPS, PHOTOS, Plan
 from magicid.operations.planning.sizes import Sizes, sizes
 from magicid.recipe import Recipe
 
@@ -25,7 +25,7 @@ _REVIEW_BYTES_PER_PIXEL = 0.03  # the same for the compact copy of a test clip
 _PNG_BYTES_PER_PIXEL = 1.5
 _ROW_BYTES = 10e3  # a clip's scores and metrics
 _KEPT_CHECKPOINTS = 2
-_ADAPTERS_PER_CHECKPOINT = 3  # the LoRA and AdamW's two moments
+CHECKPOINT_ADAPTERS = 3  # the LoRA and AdamW's two moments
 
 
 def model_bytes(recipe: Recipe) -> tuple[float, float]:
@@ -52,30 +52,68 @@ def run_bytes(planned: Plan, people: int, photos: float = PHOTOS) -> float:
     person = photos * (png + text + _clip_bytes(recipe, size, schema.STATIC_CLIP)) + _training_bytes(recipe, size)
     person += recipe.evaluation.clips * _REVIEW_BYTES_PER_PIXEL * recipe.sampling.frames * pixels
     clips = sum(
-        stage.repeats(people) * stage.gpus * _clip_bytes(recipe, size, stage.clip_kind)  # `gpus` counts its clips.
+        # A stage's `gpus` is the number of its clips.
+        stage.repeats(people) * stage.gpus * _clip_bytes(recipe, size, stage.clip_kind, stage.per != EVALUATION)
         for stage in planned.stages
         if stage.busy == CLIPS
     )
     return people * person + clips + (recipe.prompts.training + recipe.evaluation.clips) * text
 
 
-def _clip_bytes(recipe: Recipe, size: Sizes, kind: str) -> float:
+def _clip_bytes(recipe: Recipe, size: Sizes, kind: str, needs_latents: bool = True) -> float:
     frames = frames_of(recipe, kind)
     pixels = recipe.sampling.height * recipe.sampling.width
     channels = size.model.latent_channels({"in_channels": 16, **size.transformer})  # 16 is diffusers' default.
     latents = _FLOAT32 * channels * ((frames - 1) // size.temporal + 1) * pixels / size.spatial**2
-    return (1 + has_still_copy(recipe, kind)) * latents + _MP4_BYTES_PER_PIXEL * frames * pixels + _ROW_BYTES
+    copies = (needs_latents or recipe.trainer.keep_files) + has_still_copy(recipe, kind)
+    return copies * latents + _MP4_BYTES_PER_PIXEL * frames * pixels + _ROW_BYTES
+
+
+def adapter_bytes(recipe: Recipe, size: Sizes) -> float:
+    """Return the bytes of one adapter file, with all experts."""
+    return len(size.model.experts) * _FLOAT32 * _lora_parameters(recipe, size)
 
 
 def _training_bytes(recipe: Recipe, size: Sizes) -> float:
+    """Return the bytes of the weights and the optimizer state that a finished person keeps."""
+    if recipe.trainer.keep_files:
+        return _all_training_bytes(recipe, size)
+    snapshots = _snapshots(recipe, size, recipe.sft.steps, 0)
+    if recipe.evaluation.every:
+        snapshots += _snapshots(recipe, size, recipe.hpo.steps, recipe.hpo.validate_every)
+    return (1 + _versions(recipe) + snapshots) * adapter_bytes(recipe, size)
+
+
+def _all_training_bytes(recipe: Recipe, size: Sizes) -> float:
     """Return the bytes of one person's checkpoints, and of their intermediate, final and published adapters."""
-    experts = len(size.model.experts)
-    adapters = 1
+    adapters = _versions(recipe)
     for steps, validate_every in ((recipe.sft.steps, 0), (recipe.hpo.steps, recipe.hpo.validate_every)):
-        checkpoints = min(_KEPT_CHECKPOINTS, math.ceil(steps / recipe.trainer.checkpoint_every))
-        snapshots = {*checkpoint_steps(steps, validate_every), *checkpoint_steps(steps, recipe.evaluation.every)}
-        adapters += bool(steps) + _ADAPTERS_PER_CHECKPOINT * checkpoints + len(snapshots) * (experts == 1)
-    return adapters * experts * _FLOAT32 * _lora_parameters(recipe, size)
+        checkpoints = min(_KEPT_CHECKPOINTS, math.ceil(steps / (recipe.trainer.checkpoint_every or 1)))
+        adapters += bool(steps) + CHECKPOINT_ADAPTERS * checkpoints + _snapshots(recipe, size, steps, validate_every)
+    return adapters * adapter_bytes(recipe, size)
+
+
+def _versions(recipe: Recipe) -> int:
+    return 2 if recipe.sft.preview and recipe.hpo.steps else 1
+
+
+def _snapshots(recipe: Recipe, size: Sizes, steps: int, validate_every: int) -> int:
+    """Count a stage's intermediate adapters. A model with several experts has none."""
+    saved = {*checkpoint_steps(steps, validate_every), *checkpoint_steps(steps, recipe.evaluation.every)}
+    return len(saved) if len(size.model.experts) == 1 else 0
+
+
+def working_bytes(recipe: Recipe) -> float:
+    """Return the most bytes that a person needs during their training, besides those that they keep."""
+    size = sizes(recipe)
+    adapter = adapter_bytes(recipe, size)
+    being_written = CHECKPOINT_ADAPTERS * adapter / len(size.model.experts)  # The oldest one is removed afterwards.
+    if recipe.trainer.keep_files:
+        return being_written
+    # The last HPO round has no published version yet, so its own adapter takes that space.
+    hpo = recipe.hpo
+    hpo_adapters = hpo.rounds * (bool(hpo.steps) + _snapshots(recipe, size, hpo.steps, hpo.validate_every))
+    return being_written + (_KEPT_CHECKPOINTS * CHECKPOINT_ADAPTERS + max(0, hpo_adapters - 1)) * adapter
 
 
 def _lora_parameters(recipe: Recipe, size: Sizes) -> float:

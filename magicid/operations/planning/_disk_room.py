@@ -1,0 +1,55 @@
+"""Estimates how many more people fit the local disk of a run, for `magicid check` and for a starting job."""
+
+from __future__ import annotations
+
+import bisect
+import shutil
+from pathlib import Path
+
+from rich.filesize import decimal
+
+from magicid.errors import MagicIDError
+from magicid.operations.planning import plan
+from magicid.operations.planning._storage import run_bytes, working_bytes
+from magicid.operations.planning.findings import Finding
+from magicid.recipe import Recipe
+
+_LOW_BYTES = 2**30  # Ray's logs and the run's tables also need space.
+
+
+def disk_room(recipe: Recipe, out: str, at_once: int, people: int = 1) -> Finding | None:
+    """Say how many people fit into the free space, or return None if `out` is not a folder on this machine.
+
+    Args:
+        at_once: the most people who are in training at the same time, and therefore have checkpoints.
+        people: the number of people who should fit. The finding is a warning if fewer do.
+    """
+    folder = Path(out.removeprefix("file://"))
+    if not folder.is_dir():
+        return None
+    free = shutil.disk_usage(folder).free
+    problem = f"{out} has {decimal(free)} free"
+    has_room = free >= _LOW_BYTES
+    try:
+        planned = plan.without_imports(recipe)
+    except MagicIDError:  # The check of the weights reports why the model's sizes cannot be read.
+        pass
+    else:
+        working = working_bytes(recipe)
+
+        def peak_bytes(count: int) -> float:
+            return run_bytes(planned, count) + min(count, at_once) * working
+
+        each = run_bytes(planned, 2) - run_bytes(planned, 1)
+        fitting = bisect.bisect_right(range(1, free // 1000), free, key=peak_bytes)
+        has_room = has_room and fitting >= people
+        problem += (
+            f", enough for about {fitting:,} {'person' if fitting == 1 else 'people'}"
+            f"{f' of {people:,}' if fitting < people and people > 1 else ''}: each keeps an estimated "
+            f"{decimal(int(each))}, and needs {decimal(int(working))} more while training"
+        )
+    if has_room:
+        return Finding("ok", "disk space", problem, "")
+    return Finding(
+        "warning", "disk space", problem, "free some space, such as with `magicid prune`, or give another --out"
+    )
