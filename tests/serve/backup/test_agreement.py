@@ -34,7 +34,8 @@ def test_a_training_that_was_queued_at_the_backup_ends_with_an_adapter(site: Sit
     site.restore()
     assert site.get()["status"] == "queued"
     assert site.work() == ([identity] if lost else [])
-    assert (site.get()["status"], len(site.get()["versions"]), site.charged()) == ("ready", 1, 4.0)
+    repeated_hpo_s = 2.0 if lost == ("run/adapters",) else 0.0  # The lost version was the only copy of its weights.
+    assert (site.get()["status"], len(site.get()["versions"]), site.charged()) == ("ready", 1, 4.0 + repeated_hpo_s)
     ok(site.request_video(identity))
 
 
