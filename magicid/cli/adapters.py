@@ -222,9 +222,11 @@ def export_adapter(
     _warn_unless_final(ref)
     target = result.base or "the base model that it was trained on"
     if len(result.locations) > 1:
-        target += ", each on the expert that it is named after; the published experts switch at the noise level 0.875"
+        target += ", each on the expert that it is named after"
     if file_format != "comfyui":
         typer.echo(f"load it with scale 1.0 on {target}")
+        if file_format == "peft" and len(result.locations) > 1:
+            typer.echo("in SGLang, give each folder its own `target`, or both are silently applied to both experts")
     elif result.base is None:
         typer.echo("warning the size of the adapter's base model matches no model that ComfyUI supports", err=True)
     else:
@@ -234,6 +236,7 @@ def export_adapter(
 
 def _print_usage(run: str, ref: AdapterRef) -> None:
     """Print an adapter's class word and the run's sampling settings, which other programs' defaults may not match."""
+    from magicid.cli._sampling_advice import describe_sampling
     from magicid.errors import MagicIDError
     from magicid.runs.directory import Run
     from magicid.videos._generation.class_words import ClassWords
@@ -241,13 +244,8 @@ def _print_usage(run: str, ref: AdapterRef) -> None:
     with suppress(MagicIDError):  # A run of imported adapters has no recipe.
         word = ClassWords(run).of(ref.identity_id, ref.version)
         typer.echo(f'in prompts, call the person "{escape_controls(word)}"')
-        sampling = Run(run).recipe().sampling
-        typer.echo(
-            f"the run samples {sampling.frames} frames of {sampling.width}x{sampling.height} at {sampling.fps} fps, "
-            f"with {sampling.steps} steps, guidance {sampling.guidance_scale:g} and shift {sampling.shift:g}"
-        )
-        if sampling.negative_prompt:
-            typer.echo(f"its negative prompt is: {escape_controls(sampling.negative_prompt)}")
+        for line in describe_sampling(Run(run).recipe()):
+            typer.echo(line)
 
 
 @app.command("push")

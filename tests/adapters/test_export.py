@@ -20,8 +20,10 @@ from peft import PeftModel
 from typer.testing import CliRunner
 
 from magicid import recipe as recipes
+from magicid import video_models
 from magicid.adapters.export import export
 from magicid.cli import app
+from magicid.cli._sampling_advice import describe_sampling
 from magicid.errors import AdapterError, IdentityError, StorageError
 from magicid.models import lora_formats
 from magicid.models.backbones import load_backbone
@@ -152,7 +154,40 @@ def test_an_export_says_how_to_sample(tmp_path):
     )
     (tmp_path / "recipe.toml").write_text(recipes.load("wan22-480p").to_toml())
     output = command("export", tmp_path, "zoe", "--format", "peft", "--out", tmp_path / "out").stdout
-    assert all(part in output for part in ("A14B", "0.875", '"woman"', "shift 12")), output
+    assert all(part in output for part in ("A14B", "0.875", '"woman"', "shift 12", "Euler", "`target`")), output
+    assert "high-noise: 26 steps (start_at_step 0, end_at_step 26) with classifier-free guidance (cfg) 4\n" in output
+    assert "low-noise: 14 steps (start_at_step 26, end_at_step 40) with classifier-free guidance (cfg) 3\n" in output
+
+
+@pytest.mark.parametrize(
+    ("name", "changes"),
+    [
+        *((name, {}) for name in recipes.shipped()),
+        ("hunyuan-480p", {"sampling.true_cfg_scale": 2.0}),
+        ("wan22-480p", {"sampling.shift": 7.0}),  # One step starts exactly at the experts' boundary.
+    ],
+)
+def test_the_printed_settings_are_those_of_the_sampler(tmp_path, name, changes):
+    recipe = recipes.load(name, changes)
+    model = video_models.get(recipe.backbone.kind)
+    text = "\n".join(describe_sampling(recipe))
+    steps, shift = re.search(r"with (\d+) steps and shift ([\d.]+)", text).groups()
+    counts = re.findall(r"noise: (\d+) steps", text) or [steps]
+    scales = re.findall(r"\(cfg\) ([\d.]+)", text)
+    embedded = re.findall(r"embedded guidance ([\d.]+)", text)
+
+    backbone = load_backbone(tiny_recipe(name, tiny_folder(name, tmp_path / "model")), parts=("transformer",))
+    backbone.recipe = recipe.with_overrides({"sampling.height": 64, "sampling.width": 64})
+    config = backbone.pipeline.transformer.config
+    prompt = model.random_text(config, 5, torch.device("cpu"))
+    clip = backbone.start_clip(prompt | {f"negative_{key}": value for key, value in prompt.items()}, seed=0)
+
+    assert clip.experts == [expert for expert, count in enumerate(counts) for _ in range(int(count))]
+    assert clip.true_guidance == [float(scales[expert]) for expert in clip.experts]
+    even = torch.linspace(1, 0, int(steps) + 1)
+    assert torch.allclose(clip.scheduler.sigmas, float(shift) * even / (1 + (float(shift) - 1) * even), atol=1e-6)
+    assert list(map(float, embedded)) == ([clip.guidance_scale] if config.get("guidance_embeds") else [])
+    assert ("negative prompt" in text) == (max(clip.true_guidance) > 1)
 
 
 @pytest.mark.parametrize("name", ["zoe", "enrolled-0123456789abcdef"])
