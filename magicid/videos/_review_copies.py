@@ -1,8 +1,8 @@
 """Keeps compact copies of a version's test clips, so that no review encodes or moderates a clip again.
 
 A run's own clips are nearly lossless, and too large to download by the dozen. The job stores a copy when it measures a
-clip. A server adds any copy that is missing, such as one with a visible label. Copies are unsigned, because each server
-has its own certificate. All methods can raise StorageError.
+clip. A server adds any copy that is truncated or missing, such as one with a visible label. Copies are unsigned,
+because each server has its own certificate. All methods can raise StorageError.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from magicid.storage._single_files import read_if_present
 from magicid.videos.encoding import _with_index_first
 
 MAX_CLIP_BYTES = 700_000  # Twelve clips and the photos then stay below 10 MB.
+_BOX_HEADER_BYTES = 8
 
 
 @dataclass(frozen=True)
@@ -34,8 +35,9 @@ class ReviewCopies:
     clip_id: str
 
     def read_video(self, *, labelled: bool) -> bytes | None:
-        """Return the stored MP4 with or without the visible label, or None if there is none."""
-        return read_if_present(self._video_file(labelled))
+        """Return the stored MP4 with or without the visible label, or None if it is missing or truncated."""
+        video = read_if_present(self._video_file(labelled))
+        return video if video and _is_complete(video) else None
 
     def store_video(self, video: bytes, *, labelled: bool) -> None:
         """Store a result of `encode_copy`."""
@@ -70,6 +72,19 @@ class ReviewCopies:
             storage.remove(self._person_folder)
         elif not storage.exists(storage.join(folder_of(self.run, self.identity_id), self.version, MANIFEST_NAME)):
             storage.remove(storage.join(self._person_folder, self.version))
+
+
+def _is_complete(video: bytes) -> bool:
+    """Return whether an MP4 has its index and its frames, and ends with its last box. This decodes nothing."""
+    kinds = set()
+    position = 0
+    while position < len(video):
+        size = int.from_bytes(video[position : position + 4], "big")  # A box starts with its size and its kind.
+        if size < _BOX_HEADER_BYTES:
+            return False
+        kinds.add(video[position + 4 : position + _BOX_HEADER_BYTES])
+        position += size
+    return position == len(video) and {b"moov", b"mdat"} <= kinds
 
 
 def encode_copy(stored: bytes, *, labelled: bool) -> bytes:

@@ -67,6 +67,21 @@ def test_a_deletion_reaches_the_copies(tmp_path, encode, delete, is_during_encod
     assert [name for name in storage.list_relative(bench.run.location) if name.endswith(".mp4")] == []
 
 
+def test_a_truncated_copy_is_rebuilt(tmp_path, encode):
+    bench = Bench(tmp_path)
+    url = store_clip(bench)
+    frames, _ = decode_mp4(bench.a.get(url).content)
+    (file,) = storage.list_files(bench.run.path("review"))
+    whole = storage.read_bytes(file)
+    index_end = whole.index(b"mdat") - 4
+    lengths = [0, 20, index_end, index_end + 2, (index_end + len(whole)) // 2, len(whole) - 1]
+    for length in lengths:
+        storage.write_bytes(file, whole[:length])
+        assert np.array_equal(decode_mp4(bench.a.get(url).content)[0], frames)
+        assert storage.read_bytes(file) == whole
+    assert encode.call_count == 1 + len(lengths)
+
+
 def test_a_clip_is_shown_although_its_copy_cannot_be_stored(tmp_path):
     bench = Bench(tmp_path)
     with mock.patch.object(ReviewCopies, "store_video", side_effect=StorageError("the disk is full", "free it")):
