@@ -43,6 +43,7 @@ REJECTED: State = "rejected"
 POLICY_NAME = "approval.json"
 
 STATES = (APPROVED, PENDING, REJECTED)  # The strictest is last.
+_REASON_SEPARATOR = " | "
 _FILE_NAME = re.compile(rf"decision-({VERSION.pattern})-(\d+)-({'|'.join(STATES)})-(owner|admin)\.json")
 
 
@@ -100,7 +101,7 @@ class Decision:
         sequence: Its place among the version's decisions: one above the highest that its reviewer could read. That of a
             rejection is at least the Unix time in milliseconds. It therefore outranks all decisions that were made
             without seeing it, whether at the same moment or in a lost run that is restored.
-        by_owner: Whether the person's owner made it. Otherwise an admin or the operator did.
+        by_owner: Whether the person's owner made it. Otherwise a reviewer's key, an admin or the operator did.
     """
 
     version: str
@@ -174,6 +175,19 @@ class Decisions:
             return PENDING
         return decision.state
 
+    def in_force(self, version: str) -> list[Decision]:
+        """Return the decisions whose reasons still apply, oldest first.
+
+        A further rejection leaves the earlier ones in force. Any other decision replaces them.
+        """
+        applying: list[Decision] = []
+        for decision in self.history.get(version, ()):
+            if decision.state == REJECTED:
+                applying = [*(each for each in applying if each.state == REJECTED), decision]
+            elif not (decision.by_owner and any(each.binds_owner for each in applying)):
+                applying = [decision]
+        return applying
+
     def allows(self, version: str, release: str) -> bool:
         """Return whether a version with this `release` may be used."""
         state = self.state_of(version)
@@ -207,6 +221,12 @@ def read_details(run: str, identity_id: str, decision: Decision) -> DecisionDeta
         return _DETAILS.validate_json(read_if_present(location_of(run, identity_id, decision)) or b"")
     except ValidationError:
         return DecisionDetails()
+
+
+def join_reasons(reasons: Iterable[str | None]) -> str:
+    """Return the reasons of several decisions as one text, without empty and repeated ones."""
+    parts = (part for reason in reasons if reason for part in reason.split(_REASON_SEPARATOR))
+    return _REASON_SEPARATOR.join(dict.fromkeys(parts))
 
 
 def location_of(run: str, identity_id: str, decision: Decision) -> str:

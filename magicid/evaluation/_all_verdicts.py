@@ -105,13 +105,13 @@ def _entry(verdict: Verdict, manifest: Mapping[str, Any], standing: Standing) ->
 
 
 def _decision_cells(run: Run, verdict: Verdict, decisions: _decisions.Decisions) -> dict[str, str | None]:
-    decision = decisions.latest.get(verdict.version)
-    details = (
-        _decisions.read_details(run.location, verdict.identity_id, decision)
-        if decision
-        else _decisions.DecisionDetails()
-    )
+    in_force = {
+        decision: _decisions.read_details(run.location, verdict.identity_id, decision)
+        for decision in decisions.in_force(verdict.version)
+    }
+    details = in_force[decisions.latest[verdict.version]] if in_force else _decisions.DecisionDetails()
     cells = {"decision": decisions.state_of(verdict.version) if verdict.version else "", **asdict(details)}
+    cells["reason"] = _decisions.join_reasons(each.reason for each in in_force.values())
     return {column: cell or None for column, cell in cells.items()}
 
 

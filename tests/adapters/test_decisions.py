@@ -29,6 +29,30 @@ def run(tmp_path):
     return str(tmp_path / "run")
 
 
+def test_the_verdicts_show_every_reason_that_still_applies(run):
+    publish(run, "ada", "team")
+
+    def reason_after(command, reason=""):
+        magicid("adapters", command, run, "ada", "--reason", reason)
+        (row,) = csv.DictReader(io.StringIO(magicid("verdicts", run)))
+        return row["reason"]
+
+    assert reason_after("reject", "lighter skin") == "lighter skin"
+    assert reason_after("reject") == "lighter skin"
+    assert reason_after("reject", "another face") == "lighter skin | another face"
+    assert reason_after("reject", "lighter skin") == "lighter skin | another face"
+    assert reason_after("approve", "the light explains it") == "the light explains it"
+    assert reason_after("reject", "wrong hair") == "wrong hair"
+
+
+def test_an_owners_simultaneous_approval_ends_no_reason_of_an_admin():
+    version = "a" * 12
+    history = [Decision(version, 1, "rejected", False), Decision(version, 2, "approved", True)]
+    history.append(Decision(version, 3, "rejected", True))
+    decisions = Decisions.from_listing([decision.file_name for decision in history], Policy())
+    assert decisions.in_force(version) == [history[0], history[2]]
+
+
 def test_the_commands_record_who_decided_when_and_why(run):
     ada = publish(run, "ada", "team")
     publish(run, "bruno", "team")
