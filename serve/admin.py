@@ -118,11 +118,12 @@ def tenants(settings: Settings = None) -> None:
             f"{tenant.gpu_seconds_per_month:g}",
             " ".join(sorted(tenant.grants)),
             "verifier" if tenant.verifier else "required" if tenant.requires_verification else "",
+            "yes" if tenant.reviewer else "",
         ]
         for tenant in _open_stores(settings).tenants.list()
     ]
     headers = ["tenant", "admin", "weight", "max open", "requests/minute", "GPU-seconds/month", "granted identities"]
-    show([*headers, "verification"], rows)
+    show([*headers, "verification", "reviewer"], rows)
 
 
 @app.command()
@@ -139,6 +140,9 @@ def add(
     verifier: bool = typer.Option(
         False, help="Create a key for your identity provider. It attests any tenant's people and can do nothing else."
     ),
+    reviewer: bool = typer.Option(
+        False, help="Create a key for reviewers. It approves or rejects any tenant's people and can do nothing else."
+    ),
 ) -> None:
     """Add a tenant and print its API key, which cannot be shown again.
 
@@ -153,6 +157,7 @@ def add(
         requests_per_minute=requests_per_minute,
         gpu_seconds_per_month=gpu_seconds_per_month,
         verifier=verifier,
+        reviewer=reviewer,
         requires_verification=require_verification,
     )
     if any(entry.action == "tenant.remove" for entry in stores.log.read(subject=name)):

@@ -23,7 +23,7 @@ from magicid.runs.directory import Run
 from magicid.utils import _help, machine
 from magicid.utils.terminal import exits_on_error
 from serve import page
-from serve.api import errors, held_out_clips, review_sessions, reviews, verdicts
+from serve.api import caller, errors, held_out_clips, review_sessions, reviews, verdicts
 from serve.api.call import Context
 from serve.api.guard import Guard
 from serve.middleware import body_bounds
@@ -87,8 +87,8 @@ def create_review_app(
     application = FastAPI(openapi_url=None)
     application.state.context = Context(settings, parts)
     application.add_api_route("/", lambda: RedirectResponse("review"))
-    for router in (reviews.router, review_sessions.router, held_out_clips.router, verdicts.router, page.router):
-        application.include_router(router)
+    for module in (caller, reviews, review_sessions, held_out_clips, verdicts, page):
+        application.include_router(module.router)
     errors.install(application)
     application.add_middleware(body_bounds.BodyBounds, settings.max_body_bytes, body_bounds.BODY_S)
     application.add_middleware(Guard)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import logging
 import os
+import re
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Literal
@@ -212,6 +213,11 @@ class ServeSettings(BaseModel):
         description="Comma-separated origins that may call the API from a browser (CORS), such as "
         "`https://app.example.com`. If empty, only the server's own page may.",
     )
+    user_header: str = Field(
+        "",
+        description="Header in which a sign-on proxy names its user, such as `X-Forwarded-Email`. Decisions and audit "
+        "entries record that user beside the API key. The header grants nothing. If empty, no header is read.",
+    )
     public_url: str = Field(
         "",
         pattern=r"^(https?://[^\s/?#]+[^\s?#]*)?$",
@@ -256,6 +262,15 @@ class ServeSettings(BaseModel):
     @classmethod
     def _check_origins(cls, value: str) -> str:
         return ",".join(check_origin(part.strip()) for part in value.split(",") if part.strip())
+
+    @field_validator("user_header")
+    @classmethod
+    def _check_user_header(cls, value: str) -> str:
+        if not re.fullmatch(r"[A-Za-z0-9_-]*", value):
+            raise ValueError(f"{value!r} is not a header's name: write it like X-Forwarded-Email")
+        if re.search(r"authorization|cookie|token", value, re.IGNORECASE):
+            raise ValueError(f"{value} holds a secret, which the audit log would keep: name the header with the user")
+        return value
 
     @field_validator("enrolment_overrides", mode="before")
     @classmethod

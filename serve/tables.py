@@ -298,6 +298,7 @@ deletion_requests = sa.Table(
     sa.Column("request_id", sa.String, nullable=False),
     sa.Column("requested_at", sa.Double, nullable=False),
     sa.Column("removed", sa.JSON(none_as_null=True)),  # What the attempts have removed so far, for the audit entry.
+    sa.Column("signed_on_user", sa.String),
 )
 
 # The take-downs of photos and videos (`serve.records.deletion.record`), and whether the run has their record yet.
@@ -330,6 +331,7 @@ deferred_take_downs = sa.Table(
     sa.Column("admin", sa.Boolean, nullable=False),
     sa.Column("request_id", sa.String, nullable=False),
     sa.Column("receipt", sa.String),
+    sa.Column("signed_on_user", sa.String),
 )
 
 # The files that are still to be removed (see `serve.records.deletion.removals`).

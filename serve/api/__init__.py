@@ -14,6 +14,7 @@ from magicid.version import commit, describe
 from serve import page
 from serve.api import (
     blocks,
+    caller,
     content,
     enrolment,
     errors,
@@ -82,6 +83,7 @@ def create_api(settings: ServeSettings, parts: Parts) -> FastAPI:
     app.include_router(review_sessions.router)
     app.include_router(held_out_clips.router)
     app.include_router(usage.router)
+    app.include_router(caller.router)
     app.include_router(page.router)
     app.add_api_route("/healthz", _health, methods=["GET"], tags=["operation"])
     app.add_api_route("/readyz", _ready, methods=["GET"], tags=["operation"])

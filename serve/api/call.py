@@ -18,6 +18,7 @@ from magicid.people.privacy.consent import actor_of_key
 from magicid.recipe import Recipe
 from magicid.videos.prompt_hints import unknown_words
 from serve import served_run
+from serve.api import sign_on
 from serve.api.errors import ApiError
 from serve.api.limits import Limits
 from serve.api.links import Links
@@ -101,12 +102,14 @@ class Call:
 
     Attributes:
         address: The endpoint's base URL as seen by the client.
+        signed_on_user: The user whom a sign-on proxy named. It is only recorded, and grants nothing.
     """
 
     context: Context
     tenant: Tenant
     request_id: str
     address: str
+    signed_on_user: str | None = None
 
     @property
     def jobs(self) -> JobStore:
@@ -121,11 +124,13 @@ class Call:
     @property
     def sender(self) -> Sender:
         """This request as the sender of a take-down."""
-        return Sender(self.tenant.name, self.tenant.admin, self.request_id)
+        return Sender(self.tenant.name, self.tenant.admin, self.request_id, self.signed_on_user)
 
     @property
     def actor(self) -> str:
-        """The name under which the run's consent record lists this API key's changes."""
+        """The name under which the run's consent record and decisions list this API key's changes."""
+        if self.tenant.reviewer:
+            return f"reviewer:{self.tenant.name}"
         return actor_of_key(self.tenant.name, admin=self.tenant.admin)
 
     def authorize_tenant(self, name: str) -> str:
@@ -170,7 +175,7 @@ class Call:
 
     def audit_log(self, action: str, subject: str, connection: sa.Connection | None = None, /, **detail: Any) -> None:
         """Write an audit log entry for this request, inside the transaction of `connection` if one is given."""
-        caller = {"tenant": self.tenant.name, "request_id": self.request_id}
+        caller = {"tenant": self.tenant.name, "request_id": self.request_id, "signed_on_user": self.signed_on_user}
         self.context.parts.audit.write(action, subject=subject, detail=detail, connection=connection, **caller)
 
 
@@ -184,20 +189,40 @@ def authorize(request: Request, bearer: Bearer) -> Call:
     return call
 
 
+def authorize_for_review(request: Request, bearer: Bearer) -> Call:
+    """Do what `authorize` does, but also accept a reviewer's key. No other dependency accepts such a key."""
+    call = open_call(request, authenticate(request.app.state.context, bearer), is_review=True)
+    enforce_rate_limit(request, call.tenant)
+    call.reject_verifier()
+    return call
+
+
 def authorize_any_key(request: Request, bearer: Bearer) -> Call:
-    """Authenticate the request's API key and enforce its rate limit. Raises ApiError (401 or 429)."""
+    """Do what `identify` does, and enforce the key's rate limit. Raises ApiError (401, 403 or 429)."""
     call = identify(request, bearer)
     enforce_rate_limit(request, call.tenant)
     return call
 
 
 def identify(request: Request, bearer: Bearer) -> Call:
-    """Authenticate the request's API key, and leave the rate limit to the caller. Raises ApiError (401)."""
+    """Authenticate the request's API key, and leave the rate limit to the caller. Raises ApiError (401 or 403)."""
+    return open_call(request, authenticate(request.app.state.context, bearer))
+
+
+def open_call(request: Request, tenant: Tenant, *, is_review: bool = False) -> Call:
+    """Build the `Call` of an authenticated request.
+
+    Raises:
+        ApiError: 403 if another site sent it with the user's cookie, or if a reviewer's key is used outside a review.
+    """
     context: Context = request.app.state.context
-    tenant = authenticate(context, bearer)
     request.state.tenant = tenant.name
+    sign_on.reject_other_sites(request.headers, context.settings)
+    if tenant.reviewer and not is_review:
+        raise ApiError(403, "reviewer_only", "a reviewer key may only review people: open /review, or use another key")
     address = context.settings.public_url or str(request.base_url)
-    return Call(context, tenant, request.state.request_id, address.rstrip("/"))
+    user = sign_on.read_user(request.headers, context.settings)
+    return Call(context, tenant, request.state.request_id, address.rstrip("/"), user)
 
 
 def authenticate(context: Context, bearer: HTTPAuthorizationCredentials | None) -> Tenant:
@@ -230,3 +255,4 @@ def enforce_rate_limit(request: Request, tenant: Tenant, *, is_free: bool = Fals
 
 
 Authorized = Annotated[Call, Depends(authorize)]
+AuthorizedForReview = Annotated[Call, Depends(authorize_for_review)]

@@ -44,6 +44,8 @@ ERROR_CODES: dict[str, tuple[int, str]] = {
     "invalid_link": (403, "The signed link is wrong or has expired, or its video or API key no longer exists."),
     "not_a_verifier": (403, "Only a verifier key may attest a person."),
     "verifier_only": (403, "The key is a verifier's, which may only attest people."),
+    "reviewer_only": (403, "The key is a reviewer's, which may only review people."),
+    "cross_site_request": (403, "A page of another site sent the request with the user's cookie or sign-on."),
     "not_an_admin": (403, "Only an admin key may name another tenant, change a block or lift an admin's take-down."),
     "not_consented": (
         403,
@@ -53,7 +55,10 @@ ERROR_CODES: dict[str, tuple[int, str]] = {
         403,
         "A reviewer has rejected the adapter version, or the run requires an approval that it lacks.",
     ),
-    "decision_refused": (403, "The version is a preview, an admin has rejected it, or owners may not approve."),
+    "decision_refused": (
+        403,
+        "The version is a preview, a reviewer or an admin has rejected it, or owners may not approve.",
+    ),
     "not_the_owner": (
         403,
         "Only the identity's owner or an admin may delete or review it, or see or animate its photos.",
@@ -91,7 +96,7 @@ ERROR_CODES: dict[str, tuple[int, str]] = {
         429,
         "The tenant exceeded its requests per minute, or has too many uploads, checks or new previews at once.",
     ),
-    "headers_too_large": (431, "The request has more than 100 headers, or more than 16 KiB of headers."),
+    "headers_too_large": (431, "The request has more than 100 headers, or more than 64 KiB of headers."),
     "internal_error": (500, "The endpoint failed unexpectedly. Search its log for the response's `x-request-id`."),
     "unavailable": (
         503,

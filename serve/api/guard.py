@@ -14,7 +14,7 @@ from serve.api.errors import ApiError, from_exception, report
 _log = logging.getLogger("magicid.serve")
 
 MAX_HEADERS = 100
-MAX_HEADER_BYTES = 16 << 10
+MAX_HEADER_BYTES = 64 << 10  # A sign-on proxy forwards about 33 KB for a member of 200 groups.
 
 _SECURITY_HEADERS = {
     "X-Content-Type-Options": "nosniff",

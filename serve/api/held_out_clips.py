@@ -1,4 +1,4 @@
-"""Routes that show a version's test clips, and the photos that they should resemble, to the owner or an admin."""
+"""Routes that show a version's test clips, and the photos that they should resemble, to the keys that review it."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from magicid.runs.directory import Run
 from magicid.schema import MetricRow
 from magicid.videos._review_copies import ReviewCopies
 from serve.api import enrolled, own_ids
-from serve.api.call import Authorized, Call
+from serve.api.call import AuthorizedForReview, Call
 from serve.api.enrolled import StoredName
 from serve.api.errors import ApiError
 from serve.api.file_schemas import file_content
@@ -81,8 +81,8 @@ class HeldOutClipList(BaseModel):
 
 
 @router.get("/v1/models/{model}/test-clips")
-def list_test_clips(call: Authorized, model: ModelName) -> HeldOutClipList:
-    """List a version's test clips, whatever its decision is. This requires the owner's key or an admin's.
+def list_test_clips(call: AuthorizedForReview, model: ModelName) -> HeldOutClipList:
+    """List a version's test clips, whatever its decision is. Only the owner, reviewers and admins may do that.
 
     A name without `@` means the version that videos use or, if there is none, the one that awaits approval.
     """
@@ -114,7 +114,7 @@ def list_test_clips(call: Authorized, model: ModelName) -> HeldOutClipList:
 
 @router.get("/v1/models/{model}/test-clips/{clip_id}", **_MP4_RESPONSE)
 async def download_test_clip(
-    call: Authorized, model: ModelName, clip_id: Annotated[str, Path(description="The test clip's `id`.")]
+    call: AuthorizedForReview, model: ModelName, clip_id: Annotated[str, Path(description="The test clip's `id`.")]
 ) -> Response:
     """Return a test clip as an MP4. It is moderated, labelled and signed as a video is, and costs no GPU time."""
     target, _ = await run_in_threadpool(_authorize, call, model)
@@ -125,7 +125,7 @@ async def download_test_clip(
 
 
 @router.get("/v1/models/{model}/training-photos/{name}", **JPEG_RESPONSE)
-async def download_training_photo(call: Authorized, model: ModelName, name: StoredName) -> Response:
+async def download_training_photo(call: AuthorizedForReview, model: ModelName, name: StoredName) -> Response:
     """Return one of a test clip list's `photo_urls` as a JPEG of at most 512 pixels."""
 
     def shrink() -> bytes:

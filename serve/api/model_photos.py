@@ -95,7 +95,7 @@ def _find_thumbnail(call: Call, model: str, name: str) -> Response | str:
 
 def may_see_photos(call: Call, owner: str | None) -> bool:
     """Return whether the key may see the photos of this owner's people. A grant does not allow that."""
-    return call.tenant.admin or owner == call.tenant.name
+    return call.tenant.reviews_everyone or owner == call.tenant.name
 
 
 def authorize_photos(call: Call, target: Target) -> Enrolment | None:
@@ -103,7 +103,7 @@ def authorize_photos(call: Call, target: Target) -> Enrolment | None:
 
     Raises:
         UnknownPhoto: The target is the base model.
-        ApiError: 403 if the key is neither the owner's nor an admin's.
+        ApiError: 403 if the key is not the owner's, a reviewer's or an admin's.
         Refused, IdentityBlocked: The person may not be shown.
     """
     if target.identity_id is None:
@@ -112,7 +112,9 @@ def authorize_photos(call: Call, target: Target) -> Enrolment | None:
         message = "only the identity's owner or an admin may review it, or see or animate its photos"
         raise ApiError(403, "not_the_owner", message, param="model")
     call.context.check_permission([target])
-    enrolment = call.context.parts.enrolments.find(target.identity_id, call.tenant.name, admin=call.tenant.admin)
+    enrolment = call.context.parts.enrolments.find(
+        target.identity_id, call.tenant.name, admin=call.tenant.reviews_everyone
+    )
     # `find` also matches own ids, and one of them may equal the id of a manifest's person.
     return enrolment if enrolment and enrolment.identity_id == target.identity_id else None
 

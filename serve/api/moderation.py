@@ -128,5 +128,13 @@ async def _run(call: Call, check: Callable[[Content], Result], content: Content)
 async def _record(
     call: Call, moderation: Moderation, stage: Stage, category: str, subject: str, user: str | None = None
 ) -> None:
-    caller = {"tenant": call.tenant.name, "request_id": call.request_id}
-    await run_in_threadpool(lambda: moderation.rejections.record(stage, category, subject=subject, user=user, **caller))
+    await run_in_threadpool(
+        moderation.rejections.record,
+        stage,
+        category,
+        tenant=call.tenant.name,
+        request_id=call.request_id,
+        subject=subject,
+        user=user,
+        signed_on_user=call.signed_on_user,
+    )

@@ -15,7 +15,7 @@ from pydantic import BaseModel, ConfigDict, Field
 from magicid.adapters._decisions import PENDING
 from magicid.adapters._reservations import Reservations
 from magicid.errors import StorageError
-from serve.api.call import Authorized, Call
+from serve.api.call import AuthorizedForReview, Call
 from serve.api.errors import ApiError
 from serve.api.models.fields import constant
 from serve.api.reviews import Review, describe_person, filter_people
@@ -62,7 +62,7 @@ class _Choice:
 
 
 @router.put("/v1/reviews/sessions/{session_id}")
-def reserve_people(call: Authorized, session_id: SessionId, body: ReservePeople) -> ReviewSession:
+def reserve_people(call: AuthorizedForReview, session_id: SessionId, body: ReservePeople) -> ReviewSession:
     """Reserve a pending person whom no other reviewer has open, and release this session's earlier ones.
 
     A reservation lasts five minutes, and forbids no decision. To renew it, repeat the request with that person as
@@ -83,7 +83,7 @@ def reserve_people(call: Authorized, session_id: SessionId, body: ReservePeople)
 
 
 @router.delete("/v1/reviews/sessions/{session_id}", status_code=204, response_class=Response)
-def release_people(call: Authorized, session_id: SessionId) -> None:
+def release_people(call: AuthorizedForReview, session_id: SessionId) -> None:
     """Release a session's people for other reviewers."""
     Reservations(call.context.settings.adapters, call.actor, session_id).hold()
 

@@ -1,4 +1,4 @@
-"""Routes with which an owner or an admin lists the people to review, and approves or rejects their versions."""
+"""Routes that list the people to review, and approve or reject their versions."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from magicid.errors import IdentityError
 from magicid.people.privacy import permission
 from magicid.utils import ids
 from serve.api import own_ids
-from serve.api.call import Authorized, Call
+from serve.api.call import AuthorizedForReview, Call
 from serve.api.enrolment_models import Reference
 from serve.api.errors import ApiError
 from serve.api.model_photos import authorize_photos, may_see_photos
@@ -57,7 +57,9 @@ class ReviewedVersion(BaseModel):
     decision: State = Field(description="The decision. A version is `pending` until someone decides.")
     reviewer: str | None = Field(description="Who made the last decision, or null if nobody has.")
     decided_at: int | None = Field(description="When that was, in Unix seconds.")
-    reason: str | None = Field(description="The reviewer's reason, if they gave one.")
+    reason: str | None = Field(
+        description="The reasons that still apply, separated by ` | `. A further rejection adds to the earlier ones."
+    )
     allowed_decisions: list[State] = Field(description="The decisions that this key may record.")
     history: list[RecordedDecision] = Field(description="All decisions about it, in the order in which they apply.")
 
@@ -106,7 +108,7 @@ class SetDecision(BaseModel):
     model_config = ConfigDict(extra="forbid")
 
     decision: State = Field(description="The new decision. `pending` takes an earlier one back.")
-    reason: Reference = Field("", description="The reason, which the owner and admins can read.")
+    reason: Reference = Field("", description="The reason, which the owner, reviewers and admins can read.")
     replaces: State | None = Field(
         None, description="The decision that the reviewer saw. If another one is in force, the response is 409."
     )
@@ -116,12 +118,14 @@ class SetDecision(BaseModel):
         description="The length of the `history` that the reviewer saw. If it has changed, the response is 409, "
         "unless the request rejects a version that is not rejected yet.",
     )
-    reviewer: PlainText = Field("", max_length=100, description="The reviewer's name, recorded beside the key's.")
+    reviewer: PlainText = Field(
+        "", max_length=100, description="The reviewer's name, recorded beside the key's. A signed-on user replaces it."
+    )
 
 
 @router.get("/v1/reviews")
 def list_reviews(
-    call: Authorized,
+    call: AuthorizedForReview,
     decision: Annotated[State | None, Query(description="List only people with this decision.")] = None,
     search: Annotated[str, Query(max_length=200, description="List only people whose id contains this text.")] = "",
     owner: Annotated[str | None, Query(description="List only this tenant's people.")] = None,
@@ -129,7 +133,7 @@ def list_reviews(
     limit: Annotated[int, Query(ge=1, le=100, description="The maximum number of people to return.")] = 20,
     after: Annotated[str | None, Query(description="The `last_id` of the previous page.")] = None,
 ) -> ReviewList:
-    """List the people whom this key may review: an owner's own, or everyone for an admin.
+    """List the people whom this key may review: an owner's own, or everyone for a reviewer or an admin.
 
     People without consent, blocked people and those with only a preview are left out.
     """
@@ -141,7 +145,7 @@ def list_reviews(
 
 
 @router.get("/v1/reviews/summary")
-def summarize_reviews(call: Authorized) -> ReviewSummary:
+def summarize_reviews(call: AuthorizedForReview) -> ReviewSummary:
     """Count the people whom this key may review. This reads every person's folder, so poll it rarely."""
     catalog = call.context.parts.catalog
     refusals = catalog.refusals()
@@ -159,12 +163,12 @@ def summarize_reviews(call: Authorized) -> ReviewSummary:
 
 
 @router.put("/v1/models/{model}/decision")
-def set_decision(call: Authorized, model: ExactModelName, body: SetDecision) -> Review:
-    """Approve or reject a version, or change an earlier decision. This requires the owner's key or an admin's.
+def set_decision(call: AuthorizedForReview, model: ExactModelName, body: SetDecision) -> Review:
+    """Approve or reject a version, or change an earlier decision, with the key of the owner, a reviewer or an admin.
 
-    A rejected version makes no more videos, including queued ones. Its finished videos stay. An owner cannot change an
-    admin's rejection, and can approve only if the operator allows that. A rejection wins against any simultaneous
-    decision.
+    A rejected version makes no more videos, including queued ones. Its finished videos stay. An owner cannot change a
+    reviewer's or an admin's rejection, and can approve only if the operator allows that. A rejection wins against any
+    simultaneous decision.
     """
     target = own_ids.resolve(call, model, draw=1.0)
     if not (target.identity_id and target.location and model.endswith(f"@{target.version}")):
@@ -191,7 +195,7 @@ def set_decision(call: Authorized, model: ExactModelName, body: SetDecision) -> 
 def _record(call: Call, adapter: adapters.AdapterRef, body: SetDecision) -> None:
     """Store a decision, and add it to the audit log. Raises the errors of `_decisions.decide`."""
     run = call.context.settings.adapters
-    name = " ".join(body.reviewer.split())
+    name = call.signed_on_user or " ".join(body.reviewer.split())
     reviewer = f"{name} ({call.actor})" if name else call.actor
     seen = body.seen
     if body.replaces:
@@ -201,7 +205,7 @@ def _record(call: Call, adapter: adapters.AdapterRef, body: SetDecision) -> None
             raise DecisionChanged.to(current)
         if seen is None:
             seen = len(decisions.history.get(adapter.version, ()))
-    by_owner = not call.tenant.admin
+    by_owner = not call.tenant.reviews_everyone
     decision = _decisions.decide(run, adapter, body.decision, reviewer, body.reason, by_owner=by_owner, seen=seen)
     # A restore repeats the decision from this entry. The reason stays out, because the log cannot be deleted.
     call.audit_log(DECISION, adapter.identity_id, file=decision.file_name, reviewer=reviewer)
@@ -244,7 +248,7 @@ def describe_person(call: Call, person: PublishedIdentity, to_review: Version) -
     identity_id = person.identity_id
     enrolments = call.context.parts.enrolments
     enrolment = (
-        enrolments.find(identity_id, call.tenant.name, admin=call.tenant.admin)
+        enrolments.find(identity_id, call.tenant.name, admin=call.tenant.reviews_everyone)
         if ids.is_enrolled(identity_id)
         else None
     )
@@ -264,7 +268,7 @@ def _describe_version(call: Call, person: PublishedIdentity, version: Version) -
     decisions = person.decisions
     history = {each: _describe_decision(call, person, each) for each in decisions.history.get(version.version, ())}
     latest = history[decisions.latest[version.version]] if history else None
-    by_owner = not call.tenant.admin
+    by_owner = not call.tenant.reviews_everyone
     return ReviewedVersion(
         model=f"{call.context.base}:{person.identity_id}@{version.version}",
         version=version.version,
@@ -275,7 +279,7 @@ def _describe_version(call: Call, person: PublishedIdentity, version: Version) -
         decision=decisions.state_of(version.version),
         reviewer=latest.reviewer if latest else None,
         decided_at=latest.decided_at if latest else None,
-        reason=latest.reason if latest else None,
+        reason=_decisions.join_reasons(history[each].reason for each in decisions.in_force(version.version)) or None,
         history=list(history.values()),
         allowed_decisions=[
             state

@@ -1,4 +1,4 @@
-"""The route that returns the thumbnail of an uploaded photo to the person's owner or an admin."""
+"""The route that returns the thumbnail of an uploaded photo to the person's owner, a reviewer or an admin."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 from fastapi import APIRouter, Response
 
 from serve.api import enrolled
-from serve.api.call import Authorized
+from serve.api.call import AuthorizedForReview
 from serve.api.enrolled import IdentityId, StoredName
 from serve.api.file_schemas import file_content
 from serve.enrolment.thumbnails import MEDIA_TYPE
@@ -23,9 +23,10 @@ router = APIRouter()
 
 
 @router.get("/v1/identities/{identity_id}/photos/{name}/thumbnail", **JPEG_RESPONSE)
-def retrieve_thumbnail(call: Authorized, identity_id: IdentityId, name: StoredName) -> Response:
+def retrieve_thumbnail(call: AuthorizedForReview, identity_id: IdentityId, name: StoredName) -> Response:
     """Return a small square JPEG of the head in an uploaded photo, without any of the photo's metadata."""
-    enrolment = enrolled.with_current_consent(call, enrolled.find(call, identity_id))
+    found = call.context.parts.enrolments.get(identity_id, call.tenant.name, admin=call.tenant.reviews_everyone)
+    enrolment = enrolled.with_current_consent(call, found)
     check_consent(enrolment)
     thumbnail = call.context.parts.photos.thumbnail(enrolment.identity_id, name)
     if thumbnail is None:

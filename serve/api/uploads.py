@@ -9,7 +9,7 @@ from fastapi.security import HTTPAuthorizationCredentials, HTTPBearer
 from starlette.concurrency import run_in_threadpool
 from starlette.types import Scope
 
-from serve.api.call import Call, Context, authenticate, enforce_rate_limit
+from serve.api.call import Context, authenticate, enforce_rate_limit, open_call
 from serve.api.errors import ApiError, from_exception
 from serve.api.photos import NAME_PATTERN, prepare_upload
 from serve.api.selfie_video import prepare_video
@@ -47,7 +47,7 @@ def _allow(request: Request, bearer: HTTPAuthorizationCredentials | None) -> All
         raise ApiError(413, "body_too_large", f"the body is larger than {limit} bytes: {allowance.size_advice}")
     if context.parts.tenants.remaining(tenant) < 1:
         enforce_rate_limit(request, tenant)
-    call = Call(context, tenant, request.state.request_id, "")
+    call = open_call(request, tenant)
     try:
         if video:
             call.reject_verifier()

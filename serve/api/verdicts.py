@@ -13,7 +13,7 @@ from magicid import adapters
 from magicid.adapters._decisions import State
 from magicid.evaluation.verdict import PROBLEM_STATES
 from serve.api import own_ids
-from serve.api.call import Authorized, Call
+from serve.api.call import AuthorizedForReview, Call
 from serve.api.errors import ApiError
 from serve.api.model_photos import ModelName
 from serve.api.models.fields import constant
@@ -58,7 +58,7 @@ class ModelVerdict(BaseModel):
 
 
 @router.get("/v1/models/{model}/verdict")
-async def retrieve_verdict(call: Authorized, model: ModelName) -> ModelVerdict:
+async def retrieve_verdict(call: AuthorizedForReview, model: ModelName) -> ModelVerdict:
     """Return whether a person's adapter is ready. The verdict itself prevents no video.
 
     A name without `@` gives the verdict on the person's last training, which is flagged while another version is

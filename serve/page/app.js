@@ -1,13 +1,14 @@
 // The page's entry point: signing in and out, and switching between the two views.
-// The API key is stored in this tab's sessionStorage.
+// The API key is stored in this tab's sessionStorage, unless a sign-on proxy adds it to each request.
 
 import { hasSeveralPeople, selectAdapters, selectedModel } from "./adapter-picker.js";
-import { KEY_STORAGE, RETRY_MS, errorMessage, pause, session } from "./api.js";
+import { KEY_STORAGE, RETRY_MS, SIGN_ON_EXPIRED, errorMessage, pause, session } from "./api.js";
 import { catalog, loadCatalog } from "./catalog.js";
 import { $, show } from "./dom.js";
 import { emit, on } from "./events.js";
 import { startFromPhoto, startFromText } from "./first-frame.js";
 import { startIdentities } from "./identity-list.js";
+import { loadCaller } from "./sign-on.js";
 import { showLimits } from "./video-form.js";
 import { refreshVideos } from "./video-list.js";
 
@@ -35,12 +36,17 @@ function goTo(fragment) {
 
 async function signIn() {
   const { number } = session;
+  if ((await loadCaller()).role === "reviewer") {
+    sessionStorage.setItem(KEY_STORAGE, session.key);
+    return location.replace("review"); // This page has nothing that a reviewer's key may use.
+  }
   await loadCatalog();
   const offersEnrolment = number === session.number && (await startIdentities());
   if (number !== session.number) return;
   sessionStorage.setItem(KEY_STORAGE, session.key);
   isSignedIn = $("door").hidden = true;
-  $("leave").hidden = $("review-link").hidden = false;
+  $("review-link").hidden = false;
+  $("leave").hidden = !session.key; // Only the proxy can end its own session.
   $("views").hidden = !offersEnrolment;
   showLimits();
   // A new user has nobody to generate videos of, so enrolment comes first.
@@ -49,7 +55,7 @@ async function signIn() {
   showView();
 }
 
-// Sign in, and retry while the endpoint is starting.
+// Sign in, and retry while the endpoint is starting or the user renews their sign-on.
 async function signInWhenReady() {
   for (;;) {
     try {
@@ -58,8 +64,10 @@ async function signInWhenReady() {
       return;
     } catch (error) {
       $("load").textContent = "";
-      if (error.status && error.status < 500) throw error;
-      $("load").textContent = "The endpoint is starting. This page will continue automatically.";
+      if (error.status !== SIGN_ON_EXPIRED) {
+        if (error.status && error.status < 500) throw error;
+        $("load").textContent = "The endpoint is starting. This page will continue automatically.";
+      }
       await pause(error.retryMs || RETRY_MS);
     }
   }
@@ -67,10 +75,10 @@ async function signInWhenReady() {
 
 function signOut(message) {
   sessionStorage.removeItem(KEY_STORAGE);
-  Object.assign(session, { key: null, number: session.number + 1 });
+  Object.assign(session, { key: null, caller: null, number: session.number + 1 });
   isSignedIn = false;
   emit("signed-out");
-  $("leave").hidden = $("review-link").hidden = $("views").hidden = true;
+  $("leave").hidden = $("review-link").hidden = $("views").hidden = $("signed-on-user").hidden = true;
   showView();
   $("load").textContent = "";
   $("door").hidden = false;
@@ -109,6 +117,6 @@ on("animate", ({ model, name }) => {
   $("prompt").focus();
 });
 
-session.key = sessionStorage.getItem(KEY_STORAGE);
-if (session.key) signInWhenReady().catch((error) => session.key && signOut(errorMessage(error)));
-else signOut();
+// Without a stored key, the page tries none, because a sign-on proxy may add it.
+session.key = sessionStorage.getItem(KEY_STORAGE) ?? "";
+signInWhenReady().catch((error) => session.key !== null && signOut(error.status !== 401 && errorMessage(error)));

@@ -1,6 +1,7 @@
 // Events between the page's modules, so that no two modules import each other.
 //
-//   key-rejected       The API responded with 401.
+//   key-rejected       The API did not accept the key that the user entered.
+//   sign-on-checked    A response has shown whether a proxy's sign-on is still valid: {isExpired}.
 //   signed-out         Every module must forget the tenant's data.
 //   models-changed     The models, or their people's names or faces, have changed.
 //   verdict-loaded     A person's verdict has arrived.

@@ -21,7 +21,7 @@ export class Poller {
 
   // Poll now. The result of a poll that is still in flight is discarded, because it may predate the user's change.
   async refresh() {
-    if (!session.key) return;
+    if (session.key === null) return;
     const round = this.#stop();
     try {
       const data = await this.#load();

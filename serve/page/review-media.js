@@ -1,6 +1,6 @@
 // Downloads the test clips and photos of the version under review, and of the one that comes next.
 
-import { call, pause } from "./api.js";
+import { RETRY_MS, SIGN_ON_EXPIRED, call, pause } from "./api.js";
 
 const AT_ONCE = 4; // A browser opens six connections, and a decision must not wait for one.
 const ATTEMPTS = 6;
@@ -12,6 +12,13 @@ async function fetchPatiently(path, signal) {
     try {
       return await call(path.replace(/^\/v1\//, ""), { signal });
     } catch (error) {
+      if (error.status === SIGN_ON_EXPIRED) {
+        // The download continues after the next sign-in, so that the reviewer need not decide without it.
+        do await pause(RETRY_MS, signal);
+        while (document.hidden && !signal.aborted);
+        attempt = 0;
+        continue;
+      }
       const isTransient = !error.status || error.status === 429 || error.status > 500;
       if (signal.aborted || attempt === ATTEMPTS || !isTransient) throw error;
       await pause(error.retryMs || 500 * attempt, signal);

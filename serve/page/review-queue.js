@@ -11,6 +11,7 @@ const PAGE_SIZE = 10;
 const SUMMARY_MS = 60000; // The summary reads every person's folder. In between, the page counts by itself.
 const RENEWAL_MS = 60000;
 const GLANCE_MS = 500; // An earlier decision is the second half of a double tap, and was meant for the previous person.
+const DRAFT_STORAGE = "magicid.draft";
 const FILTERS = { search: "search", decision: "decision-filter", measured: "clips-filter", owner: "owner-filter" };
 
 // Decided people stay in `people`, so that the reviewer can go back. `versions` holds those chosen by hand.
@@ -188,10 +189,34 @@ async function save(person, version, change) {
     return replacePerson(person, await callJson(path, { method: "PUT", json: { ...change, reviewer: reviewerName() } }));
   } catch (error) {
     if (error.code !== "decision_changed") throw error;
-    const { data } = await callJson(`reviews?limit=100&search=${encodeURIComponent(person.identity)}`);
-    await returnTo(replacePerson(person, data.find(({ identity }) => identity === person.identity) ?? person), version);
+    await returnTo(replacePerson(person, (await loadPerson(person.identity)) ?? person), version);
     throw error;
   }
+}
+
+async function loadPerson(wanted) {
+  const { data } = await callJson(`reviews?limit=100&search=${encodeURIComponent(wanted)}`);
+  return data.find(({ identity }) => identity === wanted);
+}
+
+// Keep a typed reason across a reload, such as one that renews a sign-on.
+function storeDraft() {
+  const person = currentPerson();
+  const reason = $("reason").value;
+  if (!person) return;
+  if (!reason) return sessionStorage.removeItem(DRAFT_STORAGE);
+  sessionStorage.setItem(DRAFT_STORAGE, JSON.stringify({ identity: person.identity, version: versionOf(person).version, reason }));
+}
+
+// Return to the version about which the reviewer was typing a reason, if there is one. Throws as `call` does.
+export async function restoreDraft() {
+  const draft = JSON.parse(sessionStorage.getItem(DRAFT_STORAGE));
+  if (!draft) return;
+  const person = queue.people.find(({ identity }) => identity === draft.identity) ?? (await loadPerson(draft.identity));
+  sessionStorage.removeItem(DRAFT_STORAGE);
+  if (!person?.versions.some(({ version }) => version === draft.version)) return;
+  await returnTo(person, draft);
+  $("reason").value = draft.reason;
 }
 
 async function returnTo(person, { version }) {
@@ -244,7 +269,8 @@ export const undo = () =>
     const { person, version, seen } = undoable.at(-1);
     // An owner who cannot approve cannot bring back an admin's approval either.
     const earlier = version.allowed_decisions.includes(version.decision) ? version.decision : "pending";
-    const saved = await save(person, version, { decision: earlier, reason: version.reason ?? "", seen }).catch((error) => {
+    const reason = (version.reason ?? "").slice(0, $("reason").maxLength); // It may join several rejections' reasons.
+    const saved = await save(person, version, { decision: earlier, reason, seen }).catch((error) => {
       if ([403, 404, 409].includes(error.status)) undoable.pop(); // No retry would succeed.
       throw error;
     });
@@ -274,5 +300,6 @@ export async function showingErrors(action) {
 }
 
 on("evidence-changed", renderButtons);
+addEventListener("pagehide", storeDraft);
 setInterval(renewReservation, RENEWAL_MS);
 document.addEventListener("visibilitychange", renewReservation);

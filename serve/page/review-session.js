@@ -1,6 +1,6 @@
 // The reviewer's name, and the session under which the server reserves people for this tab.
 
-import { call, callWithRetries } from "./api.js";
+import { call, callWithRetries, session } from "./api.js";
 import { $ } from "./dom.js";
 
 const NAME_STORAGE = "magicid.reviewer";
@@ -37,7 +37,7 @@ export const reviewerName = () => $("reviewer").value.trim();
 
 // Ask for the reviewer's name if a decision needs it. Resolve to whether the decision may be sent.
 export async function ensureName() {
-  if (reviewerName() || (isLocal && !isKeyShared)) return true;
+  if (session.caller.signed_on_user || reviewerName() || (isLocal && !isKeyShared)) return true;
   $("name-dialog").showModal();
   await new Promise((resolve) => $("name-dialog").addEventListener("close", resolve, { once: true }));
   return Boolean(reviewerName());

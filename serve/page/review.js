@@ -1,16 +1,18 @@
 // The review page's entry point: signing in, the filters and the keyboard.
 
-import { KEY_STORAGE, errorMessage, session } from "./api.js";
+import { KEY_STORAGE, RETRY_MS, SIGN_ON_EXPIRED, errorMessage, pause, session } from "./api.js";
 import { $, show } from "./dom.js";
 import { on } from "./events.js";
 import { togglePlaying } from "./review-person.js";
-import { chooseVersion, decide, move, showingErrors, startQueue, undo } from "./review-queue.js";
+import { chooseVersion, decide, move, restoreDraft, showingErrors, startQueue, undo } from "./review-queue.js";
+import { loadCaller } from "./sign-on.js";
 
 const TYPING_MS = 250;
 const BUTTON_KEYS = { a: "approve", r: "reject", u: "undo", w: "whole", arrowleft: "previous", arrowright: "next" };
 
 function showSignedIn(isSignedIn) {
-  for (const id of ["review", "filters", "decide", "left", "reviewer-label"]) $(id).hidden = !isSignedIn;
+  for (const id of ["review", "filters", "decide", "left"]) $(id).hidden = !isSignedIn;
+  $("reviewer-label").hidden = !isSignedIn || Boolean(session.caller.signed_on_user);
   $("door").hidden = isSignedIn;
   if (!isSignedIn) $("key").focus();
 }
@@ -18,8 +20,11 @@ function showSignedIn(isSignedIn) {
 async function signIn(key) {
   session.key = key;
   try {
+    if ((await loadCaller()).role !== "reviewer") $("home").href = "./";
     await startQueue();
+    await showingErrors(restoreDraft);
   } catch (error) {
+    if (error.status === SIGN_ON_EXPIRED) return pause(RETRY_MS).then(() => signIn(key));
     if (error.status !== 401) show($("door-problem"), errorMessage(error));
     return showSignedIn(false);
   }
@@ -89,6 +94,5 @@ if (fragment.has("search")) {
   $("search").value = fragment.get("search");
   $("decision-filter").value = "";
 }
-const key = fragment.get("key") ?? sessionStorage.getItem(KEY_STORAGE);
-if (key) signIn(key);
-else showSignedIn(false);
+// Without a key, the page tries none, because a sign-on proxy may add it.
+signIn(fragment.get("key") ?? sessionStorage.getItem(KEY_STORAGE) ?? "");

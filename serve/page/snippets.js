@@ -1,6 +1,6 @@
 // The Python and curl code that sends the same request as the video form. The code never contains the API key.
 
-import { API_URL } from "./api.js";
+import { API_URL, session } from "./api.js";
 import { $ } from "./dom.js";
 
 const COPIED_MS = 1500;
@@ -12,7 +12,9 @@ const pythonLiteral = (value) =>
   JSON.stringify(value, null, 4).replace(/(true|null)(?=,?$)/gm, (word) => (word === "true" ? "True" : "None"));
 
 export function showSnippets(path, body) {
-  const address = API_URL.href.replace(/\/$/, "");
+  // Programs cannot pass a sign-on proxy, so they need the endpoint's second address.
+  const publicUrl = (!session.key || session.caller?.signed_on_user) && session.caller?.public_url;
+  const address = publicUrl ? `${publicUrl.replace(/\/$/, "")}/v1` : API_URL.href.replace(/\/$/, "");
   $("python").textContent = [
     "import os, time, httpx",
     "",

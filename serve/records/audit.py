@@ -14,6 +14,8 @@ from serve.tables import audit
 
 DECISION = "adapter.decide"
 """The action of a reviewer's decision. Its detail `file` is the name of the decision's file in the run."""
+SIGNED_ON_USER = "signed_on_user"
+"""The detail that names the user who sent the request through a sign-on proxy."""
 
 
 @dataclass(frozen=True)
@@ -49,6 +51,7 @@ class AuditLog:
         subject: str,
         tenant: str | None = None,
         request_id: str | None = None,
+        signed_on_user: str | None = None,
         detail: dict[str, Any] | None = None,
         connection: sa.Connection | None = None,
     ) -> None:
@@ -60,11 +63,13 @@ class AuditLog:
         Args:
             action: The kind of action, such as `video.create`.
             tenant: The tenant that acted; None for the operator or the server itself.
+            signed_on_user: The user whom a sign-on proxy named, if any. It is stored among the details.
             detail: Further JSON-serializable values.
         """
+        detail = (detail or {}) | ({SIGNED_ON_USER: signed_on_user} if signed_on_user else {})
         values = {"at": self._clock(), "action": action, "tenant": tenant, "request_id": request_id}
         with self._database.session() if connection is None else nullcontext(connection) as session:
-            session.execute(sa.insert(audit).values(values | {"subject": subject, "detail": detail or {}}))
+            session.execute(sa.insert(audit).values(values | {"subject": subject, "detail": detail}))
 
     def read(
         self, *, tenant: str | None = None, subject: str | None = None, after: int = 0, limit: int = 1000

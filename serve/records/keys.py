@@ -1,6 +1,9 @@
 """Hash and compare API keys, and record the retired keys: those that were rotated or whose tenant was removed.
 
 Only a salted hash of a key is stored. Keys are long and random, so one round of SHA-256 is enough.
+
+A reviewer's key is stored under a marked prefix, which is the only record of that role. Releases up to 0.9.0 do not
+know the role. They never find such a key, so a rollback cannot turn it into an ordinary tenant's key.
 """
 
 from __future__ import annotations
@@ -15,11 +18,22 @@ import sqlalchemy as sa
 from serve.tables import former_keys, retired_keys, tenants
 
 _PREFIX_LENGTH = 12  # characters that are stored in the clear to find a key's row; too few to reveal the key
+_REVIEWER_MARK = "reviewer-only:"  # longer than a prefix, so that no unmarked prefix can start with it
 
 
-def prefix(key: str) -> str:
+def prefix(key: str, *, reviewer: bool = False) -> str:
     """Return the first characters of an API key, which are stored unhashed so that the key's row can be found."""
-    return key[:_PREFIX_LENGTH]
+    return (_REVIEWER_MARK if reviewer else "") + key[:_PREFIX_LENGTH]
+
+
+def prefixes(key: str) -> list[str]:
+    """Return the prefixes under which an API key may be stored."""
+    return [prefix(key), prefix(key, reviewer=True)]
+
+
+def is_reviewer(row: sa.RowMapping) -> bool:
+    """Return whether a row stores a reviewer's key."""
+    return bool(row["key_prefix"].startswith(_REVIEWER_MARK))
 
 
 def digest(key: str, salt: bytes = b"") -> bytes:
@@ -27,10 +41,10 @@ def digest(key: str, salt: bytes = b"") -> bytes:
     return hashlib.sha256(salt + key.encode()).digest()
 
 
-def to_columns(key: str) -> dict[str, Any]:
+def to_columns(key: str, *, reviewer: bool = False) -> dict[str, Any]:
     """Return the database column values for an API key: its prefix, a new random salt and its salted hash."""
     salt = secrets.token_bytes(16)
-    return {"key_prefix": prefix(key), "key_salt": salt, "key_hash": digest(key, salt)}
+    return {"key_prefix": prefix(key, reviewer=reviewer), "key_salt": salt, "key_hash": digest(key, salt)}
 
 
 def matches(key: str, row: sa.RowMapping) -> bool:
@@ -52,5 +66,5 @@ def retire(connection: sa.Connection, tenant: str) -> None:
 
 def is_retired(connection: sa.Connection, key: str) -> bool:
     """Return whether an operator has rotated this key or removed its tenant."""
-    query = sa.select(retired_keys).where(retired_keys.c.key_prefix == prefix(key))
+    query = sa.select(retired_keys).where(retired_keys.c.key_prefix.in_(prefixes(key)))
     return any(matches(key, row) for row in connection.execute(query).mappings().all())

@@ -53,6 +53,7 @@ class Tenant:
         key_hash: The salted hash of its key, which does not reveal the key. Download links are bound to it.
         verifier: Whether its key attests people of any tenant. Such a key can do nothing else.
         requires_verification: Whether its enrolled people are trained only after a verifier has attested them.
+        reviewer: Whether its key reviews people of any tenant. Such a key can do nothing else.
     """
 
     name: str
@@ -65,6 +66,12 @@ class Tenant:
     key_hash: bytes = field(default=b"", repr=False, compare=False)
     verifier: bool = False
     requires_verification: bool = False
+    reviewer: bool = False
+
+    @property
+    def reviews_everyone(self) -> bool:
+        """Whether it may see every tenant's test clips and photos, and decide with the operator's authority."""
+        return self.admin or self.reviewer
 
 
 @dataclass(frozen=True)
@@ -84,9 +91,9 @@ class Revocations:
 
 
 def may_use(tenant: Tenant, identity_id: str, owner: str | None) -> bool:
-    """Return whether a tenant may generate videos of an identity."""
+    """Return whether a tenant may use an identity. The routes limit a reviewer's use to reviews."""
     granted = ids.known_as(identity_id, tenant.grants) in tenant.grants
-    return tenant.admin or owner in (tenant.name, ALL_TENANTS) or granted
+    return tenant.reviews_everyone or owner in (tenant.name, ALL_TENANTS) or granted
 
 
 class TenantStore:
@@ -115,6 +122,7 @@ class TenantStore:
         grants: Iterable[str] = (),
         verifier: bool = False,
         requires_verification: bool = False,
+        reviewer: bool = False,
     ) -> str:
         """Add a tenant and return its key, which cannot be read again.
 
@@ -129,8 +137,7 @@ class TenantStore:
         """
         if not name or name == ALL_TENANTS or not name.isprintable():
             raise TenantError(f"{name!r} cannot be a tenant's name", "use a few printable characters")
-        if admin and verifier:
-            raise _admin_verifier_error(name)
+        _check_one_role(name, admin=admin, verifier=verifier, reviewer=reviewer)
         limits = _validate_limits(
             name,
             weight=weight,
@@ -138,7 +145,7 @@ class TenantStore:
             requests_per_minute=requests_per_minute,
             gpu_seconds_per_month=gpu_seconds_per_month,
         )
-        key, key_columns = _prepare_key(name, key)
+        key, key_columns = _prepare_key(name, key, reviewer=reviewer)
         now = self._clock()
         values = {"name": name, "admin": admin, "tokens": float(requests_per_minute), "tokens_at": now}
         values |= {"verifier": verifier, "requires_verification": requires_verification}
@@ -166,12 +173,11 @@ class TenantStore:
         Raises:
             TenantError: The tenant does not exist, or the key is invalid.
         """
-        key, key_columns = _prepare_key(name, key)
         now = self._clock()
         is_tenant = former_keys.c.tenant == name
         ends_at = now + keep_s
         with self._database.session() as connection:
-            _lock_tenant(connection, name)
+            key, key_columns = _prepare_key(name, key, reviewer=keys.is_reviewer(_lock_tenant(connection, name)))
             keys.retire(connection, name)
             columns = ["tenant", *key_columns, "ends_at"]
             current = sa.select(tenants.c.name, *(tenants.c[column] for column in key_columns), sa.literal(ends_at))
@@ -192,9 +198,8 @@ class TenantStore:
         Raises:
             TenantError: The tenant does not exist, or the key is invalid.
         """
-        _, key_columns = _prepare_key(name, key)
         with self._database.session() as connection:
-            _lock_tenant(connection, name)
+            _, key_columns = _prepare_key(name, key, reviewer=keys.is_reviewer(_lock_tenant(connection, name)))
             connection.execute(sa.insert(former_keys).values(tenant=name, ends_at=math.inf, **key_columns))
             self._log.write("tenant.admit", subject=name, connection=connection)
         self._clear_key_cache()
@@ -231,9 +236,8 @@ class TenantStore:
         if not values:
             raise TenantError(f"no change was given for tenant {name!r}", "give a value, such as weight")
         with self._database.session() as connection:
-            _lock_tenant(connection, name)
-            if admin and connection.execute(sa.select(tenants.c.verifier).where(tenants.c.name == name)).scalar():
-                raise _admin_verifier_error(name)
+            row = _lock_tenant(connection, name)
+            _check_one_role(name, admin=bool(admin), verifier=row["verifier"], reviewer=keys.is_reviewer(row))
             connection.execute(sa.update(tenants).where(tenants.c.name == name).values(values))
             self._log.write("tenant.set", subject=name, detail=values, connection=connection)
         self._clear_key_cache()
@@ -249,7 +253,7 @@ class TenantStore:
         if cached is not None and now < until:
             return cached
         with self._database.reading() as connection:
-            query = sa.select(_BY_KEY).where(_BY_KEY.c.key_prefix == keys.prefix(key))
+            query = sa.select(_BY_KEY).where(_BY_KEY.c.key_prefix.in_(keys.prefixes(key)))
             for row in connection.execute(query, {"now": self._clock()}).mappings().all():
                 if keys.matches(key, row):
                     matched = _to_tenant(row, _read_grants(connection, row["name"]))
@@ -389,8 +393,12 @@ class TenantStore:
         return min(limit, int(prepaid + tokens + max(0.0, self._clock() - at) * limit / 60))
 
 
-def _admin_verifier_error(name: str) -> TenantError:
-    return TenantError(f"{name!r} cannot be both an admin and a verifier", "add a separate tenant for each role")
+def _check_one_role(name: str, *, admin: bool, verifier: bool, reviewer: bool) -> None:
+    roles = [
+        role for role, is_set in (("an admin", admin), ("a verifier", verifier), ("a reviewer", reviewer)) if is_set
+    ]
+    if len(roles) > 1:
+        raise TenantError(f"{name!r} cannot be both {roles[0]} and {roles[1]}", "add a separate tenant for each role")
 
 
 def _validate_limits(name: str, **limits: float | None) -> dict[str, float | None]:
@@ -405,7 +413,7 @@ def _validate_limits(name: str, **limits: float | None) -> dict[str, float | Non
     return {limit: None if value == math.inf else value for limit, value in given.items()}
 
 
-def _prepare_key(name: str, key: str | None) -> tuple[str, dict[str, Any]]:
+def _prepare_key(name: str, key: str | None, *, reviewer: bool) -> tuple[str, dict[str, Any]]:
     """Validate the key, or generate one if it is None. Return it with the column values that store it."""
     if key is not None and not (len(key) >= _MIN_KEY_LENGTH and _is_printable_ascii(key)):
         raise TenantError(
@@ -413,7 +421,7 @@ def _prepare_key(name: str, key: str | None) -> tuple[str, dict[str, Any]]:
             "omit it to have a key generated",
         )
     key = key or f"mid_{secrets.token_urlsafe(32)}"
-    return key, keys.to_columns(key)
+    return key, keys.to_columns(key, reviewer=reviewer)
 
 
 def rename_former_tenant(connection: sa.Connection, name: str, now: float) -> None:
@@ -429,10 +437,12 @@ def _is_printable_ascii(key: str) -> bool:
     return key.isascii() and key.isprintable()
 
 
-def _lock_tenant(connection: sa.Connection, name: str) -> None:
-    # The row lock keeps the tenant from being removed until the transaction ends.
-    if connection.execute(sa.select(tenants.c.name).where(tenants.c.name == name).with_for_update()).first() is None:
+def _lock_tenant(connection: sa.Connection, name: str) -> sa.RowMapping:
+    """Return a tenant's row, and keep the tenant from being removed until the transaction ends."""
+    row = connection.execute(sa.select(tenants).where(tenants.c.name == name).with_for_update()).mappings().first()
+    if row is None:
         raise TenantError(f"no tenant {name!r}", "`magicid admin tenants` lists the names")
+    return row
 
 
 def _grant(connection: sa.Connection, name: str, identity_id: str) -> None:
@@ -446,5 +456,5 @@ def _read_grants(connection: sa.Connection, name: str) -> frozenset[str]:
 def _to_tenant(row: sa.RowMapping, granted: frozenset[str]) -> Tenant:
     limits = (row["weight"], row["max_open"], row["requests_per_minute"])
     per_month = math.inf if row["gpu_seconds_per_month"] is None else row["gpu_seconds_per_month"]
-    verification = (row["verifier"], row["requires_verification"])
-    return Tenant(row["name"], row["admin"], *limits, granted, per_month, row["key_hash"], *verification)
+    roles = (row["verifier"], row["requires_verification"], keys.is_reviewer(row))
+    return Tenant(row["name"], row["admin"], *limits, granted, per_month, row["key_hash"], *roles)

@@ -61,7 +61,11 @@ class DeferredStore:
             rows = connection.execute(query).all()
         return [
             Deferred(
-                Sender(row.tenant, row.admin, row.request_id), row.identity_id, row.photo, row.cascade, row.receipt
+                Sender(row.tenant, row.admin, row.request_id, row.signed_on_user),
+                row.identity_id,
+                row.photo,
+                row.cascade,
+                row.receipt,
             )
             for row in rows
         ]

@@ -27,6 +27,7 @@ class DeletionRequest:
         tenant: The tenant that sent the request.
         request_id: The id of the HTTP request, for the audit log.
         requested_at: The time of the request in Unix seconds.
+        signed_on_user: The user whom a sign-on proxy named, for the audit log.
     """
 
     identity_id: str
@@ -35,11 +36,12 @@ class DeletionRequest:
     tenant: str
     request_id: str
     requested_at: float
+    signed_on_user: str | None = None
 
     @property
     def sender(self) -> Sender:
         """The request's sender. Only an admin can have deleted another tenant's person."""
-        return Sender(self.tenant, self.tenant not in self.owners, self.request_id)
+        return Sender(self.tenant, self.tenant not in self.owners, self.request_id, self.signed_on_user)
 
     def receipts(self) -> set[str]:
         """Return the receipts of the sender and of the owners, for the identity id and for the owners' id."""

@@ -20,11 +20,12 @@ class AdminsTakeDown(Exception):
 
 @dataclass(frozen=True)
 class Sender:
-    """The tenant that sent a request, whether its key was an admin's, and the request's id."""
+    """The tenant that sent a request, whether its key was an admin's, the request's id and its signed-on user."""
 
     tenant: str
     admin: bool
     request_id: str
+    signed_on_user: str | None = None
 
     def acts_for(self, *tenants: str | None) -> bool:
         """Return whether the sender has authority over the items and the take-downs of one of these tenants."""
@@ -32,5 +33,5 @@ class Sender:
 
     def audit(self, database: Database, action: str, subject: str, connection: sa.Connection, **detail: Any) -> None:
         """Write an audit entry for this request, in the caller's transaction."""
-        request = {"tenant": self.tenant, "request_id": self.request_id}
+        request = {"tenant": self.tenant, "request_id": self.request_id, "signed_on_user": self.signed_on_user}
         AuditLog(database).write(action, subject=subject, detail=detail, connection=connection, **request)

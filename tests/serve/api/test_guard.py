@@ -11,6 +11,7 @@ from magicid import version
 from serve.readiness import EngineStatus
 from tests.serve.calls import error_of, post
 from tests.serve.endpoint import Endpoint, Server
+from tests.serve.sign_on import status_with_large_headers
 
 
 def test_readyz_reports_whether_videos_are_generated(endpoint: Endpoint, client: httpx.Client) -> None:
@@ -30,7 +31,12 @@ def test_readyz_reports_whether_videos_are_generated(endpoint: Endpoint, client:
 def test_oversized_headers_are_rejected(endpoint: Endpoint, server: Server, client: httpx.Client) -> None:
     many = {f"X-Header-{n}": "1" for n in range(101)}
     assert error_of(client.get("/v1/videos", headers=many), 431)["code"] == "headers_too_large"
-    assert error_of(client.get("/v1/videos", headers={"X-Long": "x" * 17000}), 431)["code"] == "headers_too_large"
+    assert error_of(client.get("/v1/videos", headers={"X-Long": "x" * (64 << 10)}), 431)["code"] == "headers_too_large"
+
+
+def test_headers_of_64_kib_pass(endpoint: Endpoint, server: Server) -> None:
+    for path in ("/review", "/v1/reviews"):
+        assert status_with_large_headers(server.address, path, endpoint.keys["root"]) == 200
 
 
 def test_every_response_has_security_headers_and_a_server_generated_id(client: httpx.Client) -> None:

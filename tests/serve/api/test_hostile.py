@@ -31,6 +31,7 @@ OPERATIONS = [
     ("DELETE", "/v1/videos/{video_id}"),
     ("GET", "/v1/limits"),
     ("POST", "/v1/prompts/length"),
+    ("GET", "/v1/caller"),
     ("GET", "/v1/usage"),
     ("GET", "/v1/usage.csv"),
     ("GET", "/v1/models"),

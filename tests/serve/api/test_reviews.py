@@ -65,6 +65,12 @@ def test_each_test_clip_has_its_prompt_and_its_own_findings(bench):
     assert "secret" not in response.text
 
 
+def test_a_further_rejection_keeps_the_first_reason(bench):
+    ok(put(bench.a, bench.endpoint.ada, "rejected", reason="lighter skin"))
+    (version,) = ok(put(bench.root, bench.endpoint.ada, "rejected"))["versions"]
+    assert (version["reviewer"], version["reason"]) == ("admin:root", "lighter skin")
+
+
 def test_a_version_lists_only_its_own_clips(bench):
     store_test_clips(bench.run.location, bench.endpoint.ada)
     (first, *_) = ok(bench.a.get(f"{ADA}/test-clips"))["data"]

@@ -25,6 +25,7 @@ from tests.ray_jobs.job import session_processes
 from tests.serve import people
 from tests.serve.enrolling.conftest import LEASE_S
 from tests.serve.served import SAME, Served, difference, prompt
+from tests.serve.sign_on import status_with_large_headers
 
 pytestmark = [pytest.mark.process_timing, pytest.mark.slow, pytest.mark.xdist_group("ray-2")]
 
@@ -109,6 +110,8 @@ def test_the_proxy_rejects_huge_and_slow_bodies_and_ignores_ray_control_headers(
     assert listed.status_code == 200
     (request_id,) = listed.headers.get_list("x-request-id")
     assert request_id.startswith("req_")
+    key = served.client.headers["Authorization"].removeprefix("Bearer ")
+    assert status_with_large_headers(str(served.client.base_url), "/v1/models", key) == 200
     assert slow.recv(65536).startswith(b"HTTP/1.1 408")  # The body timeout has passed.
     slow.close()
 

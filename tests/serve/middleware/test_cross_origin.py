@@ -43,7 +43,7 @@ def test_allowed_origin_may_call_the_api_and_read_errors(tmp_path: Path) -> None
         for failed in (
             client.post("/v1/videos", json={}, headers={"Origin": ALLOWED}),
             client.get("/v1/models", headers={"Origin": ALLOWED, "Authorization": "Bearer no"}),
-            client.get("/v1/models", headers={"Origin": ALLOWED, "X-Long": "x" * 17000}),
+            client.get("/v1/models", headers={"Origin": ALLOWED, "X-Long": "x" * 66000}),
         ):
             assert (failed.status_code >= 400, allowed_origin(failed)) == (True, ALLOWED)
         rejected = client.options("/v1/videos", headers={"Origin": OTHER, **preflight_headers})
