@@ -9,8 +9,8 @@ from magicid.adapters._decisions import REJECTED, Decisions, NotApproved, Policy
 from magicid.adapters.versions import VERSION_LENGTH, list_adapter_files
 
 
-def check(run: str, name: str, weights: bytes, *, source_files: Collection[str] = (), original_id: str = "") -> None:
-    """Check weights that are about to be published for the identity `name`.
+def check(run: str, name: str, sha256: str, *, source_files: Collection[str] = (), original_id: str = "") -> None:
+    """Check the hash of weights that are about to be published for the identity `name`.
 
     An admin's rejection counts under every name. An owner's counts only for `name` and `original_id`, so that one
     tenant cannot block a style for the others. The rejected version itself may return, because it stays rejected.
@@ -22,7 +22,7 @@ def check(run: str, name: str, weights: bytes, *, source_files: Collection[str] 
         NotApproved: The weights, or one of the files, are a rejected version of this run.
         StorageError: The run or a file cannot be read.
     """
-    new_version = storage.sha256_bytes(weights)[:VERSION_LENGTH]
+    new_version = sha256[:VERSION_LENGTH]
     versions = {new_version, *(storage.sha256_stream(file)[:VERSION_LENGTH] for file in source_files)}
     for person, files in list_adapter_files(run).items():
         for version, decision in Decisions.from_listing(files, Policy()).latest.items():

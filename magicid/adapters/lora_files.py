@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 
-from magicid import adapters
+from magicid import adapters, storage
 from magicid.adapters import AdapterManifest, AdapterRef, _rejected_imports
 from magicid.models import lora_formats
 from magicid.models.backbones import base_sha256
@@ -36,5 +36,6 @@ def add(run: str, name: str, files: Sequence[str], recipe: Recipe, *, owner: str
         _log.warning("%s", sentence)
     manifest = AdapterManifest(base_sha256(recipe), "", lora.rank, lora.rank, owner=owner, consent=consent)
     weights = adapters.to_bytes(lora.tensors, lora.rank, lora.rank)
-    _rejected_imports.check(run, name, weights, source_files=files)
-    return adapters.publish(run, name, weights, manifest)
+    sha256 = storage.sha256_bytes(weights)
+    _rejected_imports.check(run, name, sha256, source_files=files)
+    return adapters.publish(run, name, weights, manifest, sha256=sha256)

@@ -45,12 +45,12 @@ def push(run: str, adapter: str, to: str, *, public: bool = False) -> AdapterRef
         BackboneError, StorageError: The upload failed.
     """
     ref = adapters.resolve_usable_version(run, adapter)
-    manifest = adapters.verify(ref.location)
+    manifest, weights, _ = adapters.read_verified(ref.location)
     permission.check(run, ref.identity_id, str(manifest.get("consent") or ""))
     if not manifest.get("class_word") and Run(run).has(identity_uri(ref.identity_id)):
         manifest["class_word"] = Run(run).identity(ref.identity_id).class_word
     files = {
-        WEIGHTS_NAME: storage.read_bytes(ref.weights),
+        WEIGHTS_NAME: weights,
         CARD_NAME: card(run, ref, manifest, to).encode(),
         # written last, to mark the copy as complete
         MANIFEST_NAME: json.dumps(manifest, indent=2, sort_keys=True).encode(),
@@ -63,7 +63,7 @@ def push(run: str, adapter: str, to: str, *, public: bool = False) -> AdapterRef
         hub.upload(to.removeprefix(HUB), files, public=public)
     else:
         for name, data in files.items():
-            storage.write_bytes(storage.join(to, name), data)
+            storage.write_bytes(storage.join(to, name), data, sha256=manifest["sha256"] if name == WEIGHTS_NAME else "")
     return ref
 
 
@@ -91,7 +91,8 @@ def pull(source: str, run: str, *, name: str = "", owner: str = "", require_same
     display_name = storage.public_name(source)
     stored = adapters.parse_manifest(read(MANIFEST_NAME), source)
     weights = read(WEIGHTS_NAME)
-    if storage.sha256_bytes(weights) != stored["sha256"]:
+    sha256 = storage.sha256_bytes(weights)
+    if sha256 != stored["sha256"]:
         raise AdapterError(f"{display_name} is truncated, or mixes the files of two adapters", "push it again")
     adapters.parse_weights(weights, display_name)
     name = name or str(stored.get("identity_id", ""))
@@ -107,7 +108,7 @@ def pull(source: str, run: str, *, name: str = "", owner: str = "", require_same
     if denial := permission.read(run, only=[original_id]).why(original_id):
         raise AdapterError(denial.problem, denial.action)
     name = adapters.check_import_allowed(run, name, owner, manifest.consent)
-    _rejected_imports.check(run, name, weights, original_id=original_id)
+    _rejected_imports.check(run, name, sha256, original_id=original_id)
     base = Run(run).stored_base_sha256()
     if base and not is_same_model(manifest.base_sha256, base):
         mismatch = AdapterError(
@@ -118,7 +119,7 @@ def pull(source: str, run: str, *, name: str = "", owner: str = "", require_same
         if require_same_base:
             raise mismatch
         _log.warning("%s", mismatch)
-    return adapters.publish(run, name, weights, manifest)
+    return adapters.publish(run, name, weights, manifest, sha256=sha256)
 
 
 def card(run: str, ref: AdapterRef, manifest: Mapping[str, Any], to: str) -> str:

@@ -12,7 +12,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from magicid import __version__, storage
 from magicid.errors import AdapterError, StorageError
@@ -94,12 +94,15 @@ class AdapterRef:
         return join(self.location, WEIGHTS_NAME)
 
 
-def publish(
-    run: str,
-    identity_id: str,
-    weights: bytes,
-    manifest: AdapterManifest,
-) -> AdapterRef:
+class VerifiedAdapter(NamedTuple):
+    """A published adapter's manifest, the bytes of its weights file, and its tensors by their diffusers names."""
+
+    manifest: dict[str, Any]
+    data: bytes
+    tensors: dict[str, Tensor]
+
+
+def publish(run: str, identity_id: str, weights: bytes, manifest: AdapterManifest, *, sha256: str = "") -> AdapterRef:
     """Publish an adapter in `run` as the identity's newest version.
 
     If the same adapter is already the newest version, nothing changes. The manifest is written last and marks the
@@ -107,11 +110,12 @@ def publish(
 
     Args:
         weights: The contents of the safetensors file, as returned by `to_bytes`.
+        sha256: The hash of `weights`, if the caller has computed it from these bytes.
 
     Raises:
         StorageError: The run cannot be read or written.
     """
-    digest = sha256_bytes(weights)
+    digest = sha256 or sha256_bytes(weights)
     version = digest[:VERSION_LENGTH]
     ref = AdapterRef(identity_id, version, join(run, "adapters", identity_id, version), digest)
     content = asdict(manifest) | {"identity_id": identity_id, "version": version, "sha256": digest}
@@ -120,7 +124,7 @@ def publish(
         if list_versions(run, identity_id)[-1] == ref and (asdict(_DEFAULTS) | existing).items() >= content.items():
             return ref
     except AdapterError:  # The version is new or damaged.
-        write_bytes(ref.weights, weights)
+        write_bytes(ref.weights, weights, sha256=digest)
     sequence = 1 + max((version_order(other, "")[0] for _, other in list_manifests(run, identity_id)), default=0)
     created = datetime.now(UTC).isoformat(timespec="milliseconds")
     stamp = {"sequence": sequence, "created": created, "magicid_version": __version__, "magicid_commit": commit()}
@@ -198,7 +202,12 @@ def to_bytes(published: dict[str, Tensor], rank: int, alpha: float) -> bytes:
 
 
 def verify(location: str, base_sha256: str | None = None) -> dict[str, Any]:
-    """Check an adapter's files against its manifest, and return the manifest.
+    """Check an adapter as `read_verified` does, and return only its manifest."""
+    return read_verified(location, base_sha256).manifest
+
+
+def read_verified(location: str, base_sha256: str | None = None) -> VerifiedAdapter:
+    """Read the adapter in a folder, and check it against its manifest. The weights are read and hashed once.
 
     Args:
         base_sha256: The hash of the base model that the adapter will be used with. None skips this check.
@@ -206,20 +215,22 @@ def verify(location: str, base_sha256: str | None = None) -> dict[str, Any]:
     Raises:
         AdapterError: A file is missing, truncated, corrupt or not safetensors, or the adapter is for another base
             model.
+        StorageError: The storage is unavailable.
     """
     weights = join(location, WEIGHTS_NAME)
     manifest = read_manifest(location)
-    if sha256_bytes(_read_adapter_file(location, WEIGHTS_NAME)) != manifest["sha256"]:
+    data = _read_adapter_file(location, WEIGHTS_NAME)
+    if sha256_bytes(data) != manifest["sha256"]:
         raise AdapterError(
             f"{weights} is truncated or corrupt: its SHA-256 differs from the manifest's", "publish it again"
         )
-    load(weights)
+    tensors = parse_weights(data, weights)
     if base_sha256 is not None and not is_same_model(manifest["base_sha256"], base_sha256):
         raise AdapterError(
             f"adapter {location} was made for base model {manifest['base_sha256'][:12]}, not {base_sha256[:12]}",
             "use it with its own base model, or train it again on this one",
         )
-    return manifest
+    return VerifiedAdapter(manifest, data, tensors)
 
 
 def load(weights: str) -> dict[str, Tensor]:

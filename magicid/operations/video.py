@@ -66,8 +66,8 @@ def generate_video(
         distillation.check(recipe)
     else:
         recipe = recipe.without_fast_mode()  # so that no GPU memory is planned for it
-    for adapter in named:
-        adapters.verify(adapter.location, base_sha256(recipe))
+    # A damaged adapter is reported before the model loads, which takes minutes.
+    verified = {adapter.version: adapters.read_verified(adapter.location, base_sha256(recipe)) for adapter in named}
     video = _pinned_video(run, recipe, places, prompt, seed, quality, start)
     if device.startswith("cuda"):
         recipe = _fit_to_gpu(recipe, int(device.partition(":")[2] or 0), overrides, _Videos.of([video.request]))
@@ -75,7 +75,8 @@ def generate_video(
     from magicid.videos._generation.maker import VideoMaker  # Importing the model's libraries takes seconds.
 
     maker = VideoMaker(run, recipe, device, Safeguards(), step_cache=recipe.backbone.cache)
-    made = maker.make(video, start.frame, start.video) if start else maker.make(video)
+    with maker.prefetching(video, verified):
+        made = maker.make(video, start.frame, start.video) if start else maker.make(video)
     video.check_permission(run)  # The person may have withdrawn during the generation.
     storage.write_bytes(out, made.mp4)
     _warn_about(made.result)

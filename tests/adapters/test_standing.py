@@ -126,11 +126,11 @@ def test_a_verdict_does_not_call_a_rejected_version_served(run):
 
 def test_rejected_weights_do_not_return_as_a_converted_file(run):
     rejected = train(run, 1)
-    _rejected_imports.check(run, "ada", b"converted", source_files=[rejected.weights])
+    _rejected_imports.check(run, "ada", "c" * 64, source_files=[rejected.weights])
     decide(run, rejected, "rejected")
     for name in ("ada", "other"):
         with pytest.raises(AdapterError, match=f"weights of ada@{rejected.version}"):
-            _rejected_imports.check(run, name, b"converted", source_files=[rejected.weights])
+            _rejected_imports.check(run, name, "c" * 64, source_files=[rejected.weights])
 
 
 def test_rejected_weights_cannot_be_pulled_under_another_name(run, tmp_path_factory):

@@ -87,8 +87,10 @@ class Differences:
             self._hooks.append(module.register_forward_hook(partial(_add_effect, effect, slot)))
 
 
-def from_published(state: Mapping[str, Tensor], transformer: nn.Module) -> dict[str, Tensor]:
+def from_published(state: Mapping[str, Tensor], transformer: nn.Module, *, on_host: bool = False) -> dict[str, Tensor]:
     """Return the differences among an adapter file's tensors by parameter name, in float32 on the parameter's device.
+
+    With `on_host`, they stay on the CPU.
 
     Raises:
         AdapterError: A difference does not fit this transformer.
@@ -100,7 +102,7 @@ def from_published(state: Mapping[str, Tensor], transformer: nn.Module) -> dict[
         name = adapter_slot.module_name(key, transformer)
         if name not in parameters or parameters[name].shape != state[key].shape or not can_apply(transformer, name):
             raise AdapterError(f"{key} fits no parameter of this transformer", "use an adapter for this base model")
-        differences[name] = state[key].to(parameters[name].device, torch.float32)
+        differences[name] = state[key].to("cpu" if on_host else parameters[name].device, torch.float32)
     return differences
 
 

@@ -49,13 +49,16 @@ class LoraWeights:
     differences: Mapping[str, Tensor] = field(default_factory=dict)
 
     @classmethod
-    def from_published(cls, state: dict[str, Tensor], alpha: float, transformer: nn.Module) -> LoraWeights:
+    def from_published(
+        cls, state: dict[str, Tensor], alpha: float, transformer: nn.Module, *, on_host: bool = False
+    ) -> LoraWeights:
         """Create the weights from the tensors of an adapter file.
 
         Args:
             state: the file's tensors. Each adapted module has `transformer.<module>.lora_A.weight` (rank, in),
                 `lora_B.weight` (out, rank) and optionally `lora_B.bias` (out,). The difference of a whole parameter
                 is named `transformer.<parameter>.lora_diff`.
+            on_host: whether to leave the converted tensors on the CPU. `moved_to` must then be called before their use.
 
         Raises:
             AdapterError: the tensors do not fit this transformer, or a tensor or `alpha` is not finite.
@@ -64,23 +67,36 @@ class LoraWeights:
             raise AdapterError(f"alpha is {alpha!r}, which is not a finite number", "publish the adapter again")
         matrices = {key: tensor for key, tensor in state.items() if not key.endswith((_BIAS, differences.SUFFIX))}
         rank = adapter_slot.check(transformer, matrices)
-        broken = next((name for name, tensor in state.items() if not torch.isfinite(tensor).all()), None)
+        broken = next((name for name, tensor in state.items() if not _is_finite(tensor)), None)
         if broken is not None:
             raise AdapterError(f"{broken} contains values that are not finite", "train the adapter again")
         tensors = {}
         biases = {}
         for key in sorted(key for key in state if key.endswith(".lora_A.weight")):
             name = adapter_slot.module_name(key, transformer)
-            weight = _compute_template(transformer.get_submodule(name), transformer)
-            a, b = (state[half].to(weight) for half in (key, key.replace(".lora_A.", ".lora_B.")))
+            dtype = _compute_dtype(transformer.get_submodule(name), transformer)
+            a, b = (state[half].to(dtype) for half in (key, key.replace(".lora_A.", ".lora_B.")))
             tensors[name] = (a, b)
             bias = state.get(key.replace(".lora_A.weight", _BIAS))
             if bias is not None:
-                biases[name] = bias.to(weight)
+                biases[name] = bias.to(dtype)
         fitting = [len(tensors[name][1]) == len(bias) and bias.ndim == 1 for name, bias in biases.items()]
         if not all(fitting) or len(fitting) != sum(key.endswith(_BIAS) for key in state):
             raise AdapterError("a bias has no matching LoRA, or its size differs from its layer's", _ACTION)
-        return cls(tensors, alpha / rank, biases=biases, differences=differences.from_published(state, transformer))
+        changes = differences.from_published(state, transformer, on_host=True)
+        lora = cls(tensors, alpha / rank, biases=biases, differences=changes)
+        return lora if on_host else lora.moved_to(transformer)
+
+    def moved_to(self, transformer: nn.Module) -> LoraWeights:
+        """Return a LoRA with a `source` of its own, whose tensors are on the devices of the transformer's layers."""
+        devices = {name: transformer.get_submodule(name).weight.device for name in self.tensors}
+        changes = {name: change.to(transformer.get_parameter(name).device) for name, change in self.differences.items()}
+        return LoraWeights(
+            {name: (a.to(devices[name]), b.to(devices[name])) for name, (a, b) in self.tensors.items()},
+            self.scale,
+            biases={name: bias.to(devices[name]) for name, bias in self.biases.items()},
+            differences=changes,
+        )
 
     @property
     def nbytes(self) -> int:
@@ -112,10 +128,15 @@ class _Site:
     shares: dict[int, Tensor] = field(default_factory=dict)
 
 
-def _compute_template(layer: Any, transformer: Any) -> Tensor:
-    """Return an empty tensor with a layer's device and compute dtype, which is never the float8 storage dtype."""
-    weight: Tensor = layer.weight
-    return weight.new_empty(0, dtype=weight.dtype if weight.element_size() > 1 else transformer.dtype)
+def _compute_dtype(layer: Any, transformer: Any) -> torch.dtype:
+    """Return the dtype in which a layer computes, which is never the float8 storage dtype."""
+    dtype: torch.dtype = layer.weight.dtype if layer.weight.element_size() > 1 else transformer.dtype
+    return dtype
+
+
+def _is_finite(tensor: Tensor) -> bool:
+    """Return whether all values are finite. A finite sum proves that several times faster than `isfinite`."""
+    return bool(tensor.sum(dtype=torch.float32).isfinite() or tensor.isfinite().all())
 
 
 class MixedLora:
@@ -145,7 +166,7 @@ class MixedLora:
         pattern = re.compile(target_modules)
         for name, module in transformer.named_modules():
             if pattern.fullmatch(name) and isinstance(module, nn.Linear):
-                weight = _compute_template(module, transformer)
+                weight = module.weight.new_empty(0, dtype=_compute_dtype(module, transformer))
                 a = weight.new_zeros((0, 0, module.in_features))
                 b = weight.new_zeros((0, 0, module.out_features))
                 site = self._sites[name] = _Site(a, b, b.flatten(0, 1), sees_video=not re.search(text_layers, name))

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import cached_property
 
@@ -12,6 +13,7 @@ import numpy as np
 import torch
 
 from magicid._faults import Fault, fault_of, reading_input, retry_outages
+from magicid.adapters import VerifiedAdapter
 from magicid.clips import distillation
 from magicid.clips.model_lock import ModelLock
 from magicid.clips.steering import Steerer
@@ -20,7 +22,7 @@ from magicid.models.backbones import load_backbone
 from magicid.models.backbones.mixed_lora import LoraWeights
 from magicid.models.out_of_memory import explain_out_of_memory
 from magicid.recipe import Recipe
-from magicid.videos._generation.adapter_loading import load_adapter
+from magicid.videos._generation.adapter_loading import AdapterLoader
 from magicid.videos._generation.candidates import Candidates
 from magicid.videos._generation.likeness import Judge, must_wait_for_rating
 from magicid.videos._generation.moderating import require_allowed_clip, require_allowed_prompt
@@ -71,9 +73,31 @@ class VideoMaker:
             fast_lora = distillation.load(recipe, self._backbone.transformer) if recipe.fast.lora else None
         self._sampler = BatchSampler(self._backbone, max_batch=1, distillation=fast_lora)
         self._policy = PolicyChecks(safeguards.moderation, recipe.identities) if safeguards.moderation else None
+        self._loader = AdapterLoader(self._backbone.base_sha256, self._backbone.transformer)
         self._loras: dict[PinnedAdapter, LoraWeights] = {}
         self.model_lock = ModelLock()
         self._rating = threading.Lock()
+
+    @contextmanager
+    def prefetching(self, video: PinnedVideo, verified: Mapping[str, VerifiedAdapter] | None = None) -> Iterator[None]:
+        """Hold a video's adapters in host memory during the block. Another thread may be using the model meanwhile.
+
+        Args:
+            verified: The files that the caller has already read, by the adapter's version.
+
+        Raises:
+            IdentityError, AdapterError, StorageError: The video's permission is denied or unknown, as in `make`.
+        """
+        missing = {adapter.location(self._run): adapter for adapter in video.adapters if adapter not in self._loras}
+        if missing:
+            self._check_permission(video)
+        try:
+            for location, adapter in missing.items():
+                self._loader.prefetch(location, (verified or {}).get(adapter.version))
+            yield
+        finally:
+            for location in missing:
+                self._loader.discard(location)
 
     def make(self, video: PinnedVideo, first_frame: np.ndarray | None = None, earlier: bytes = b"") -> MadeVideo:
         """Sample and rate the candidates, and moderate and sign the best one. Consent is checked after each wait.
@@ -147,12 +171,10 @@ class VideoMaker:
     @reading_input()
     def _load_adapters(self, adapters: Sequence[PinnedAdapter]) -> tuple[LoraWeights, ...]:
         self._loras = {adapter: lora for adapter, lora in self._loras.items() if adapter in adapters}
-        base_sha256 = self._backbone.base_sha256
-        transformer = self._backbone.transformer
         for adapter in adapters:
             if adapter not in self._loras:
                 with explain_out_of_memory("generation", self._recipe):
-                    self._loras[adapter] = load_adapter(adapter.location(self._run), base_sha256, transformer)
+                    self._loras[adapter] = self._loader.load(adapter.location(self._run))
         return tuple(self._loras[adapter] for adapter in adapters)
 
     def _rate(self, video: PinnedVideo, frames: np.ndarray) -> tuple[Likeness | None, ...]:

@@ -42,7 +42,7 @@ def make(run, policy, monkeypatch):
     sampler = mock.Mock(decode_all=lambda clips: [grey(request.seed) for _, request in clips])
     monkeypatch.setattr("magicid.videos._generation.maker.load_backbone", lambda *_, **__: people.backbone())
     monkeypatch.setattr("magicid.videos._generation.maker.BatchSampler", lambda *_, **__: sampler)
-    monkeypatch.setattr("magicid.videos._generation.maker.load_adapter", mock.Mock())
+    monkeypatch.setattr("magicid.videos._generation.maker.AdapterLoader", mock.Mock())
     maker = VideoMaker(run.location, run.recipe(), "cpu", Safeguards(moderation="policy.toml", visible_label=True))
     checker = RequestChecker(run.location, run.recipe())
 
