@@ -23,6 +23,11 @@ class ModelLock:
         """The total time for which the calling thread held the lock, up to its last release."""
         return self._usage.seconds
 
+    @property
+    def is_busy(self) -> bool:
+        """Whether another thread holds the lock."""
+        return self._lock.locked() and self._usage.acquired_at is None
+
     def acquire(self) -> None:
         """Wait for the lock, unless this thread already holds it."""
         if self._usage.acquired_at is None:

@@ -22,6 +22,15 @@ from serve.schema import COMPLETED, FAILED, IN_PROGRESS, QUEUED, SOURCE_UNAVAILA
 from serve.tables import jobs
 
 
+def _first_queued(resident: Collection[str], prefetched: Collection[str] = (), workers: int = 0) -> sa.Select[Any]:
+    """Return the query for the first job in the fair queue, with the preferences that `JobLeases.claim` describes."""
+    # `start_tag` is the job's position in the fair queue, in the same unit as its cost.
+    location = jobs.c.location
+    advance = sa.case((location.in_(prefetched), COST * workers), (location.in_(resident), COST), else_=0)
+    order = (jobs.c.start_tag - advance, *FAIR_ORDER) if resident or prefetched else FAIR_ORDER
+    return sa.select(jobs).where(jobs.c.status == QUEUED, replica_versions.IS_SUPPORTED).order_by(*order).limit(1)
+
+
 class JobLeases:
     """Assigns jobs to workers and records their progress and results.
 
@@ -45,6 +54,7 @@ class JobLeases:
         worker: str,
         *,
         resident: Collection[str] = (),
+        prefetched: Collection[str] = (),
         can_rate: bool = True,
         can_steer: bool = True,
         is_proven: bool = True,
@@ -56,6 +66,8 @@ class JobLeases:
         Args:
             resident: The locations of the adapters in the worker's cache. A job whose first adapter is cached is
                 preferred. It moves ahead in the fair queue by only its own cost, so no job starves.
+            prefetched: The locations of the adapters that the worker has read for its `upcoming` job. Such a job moves
+                ahead by its cost for each busy worker, because the other workers have prepared the jobs before it.
             can_rate: If false, jobs whose result depends on a face similarity score are left for other workers.
             can_steer: If false, jobs with steering are left for other workers.
             is_proven: If false, the worker's GPU may be the one on which a replica died without a report. A job's last
@@ -64,10 +76,7 @@ class JobLeases:
             only: If it is not None, no jobs other than these are claimed.
         """
         now = self._clock()
-        # `start_tag` is the job's position in the fair queue, in the same unit as its cost.
-        ahead = jobs.c.start_tag - sa.case((jobs.c.location.in_(resident), COST), else_=0)
-        order = (ahead, *FAIR_ORDER) if resident else FAIR_ORDER
-        query = sa.select(jobs).where(jobs.c.status == QUEUED, replica_versions.IS_SUPPORTED).order_by(*order).limit(1)
+        query = _first_queued(resident, prefetched, len(self.workers() | {worker}) if prefetched else 0)
         if not can_rate:
             query = query.where(~NEEDS_RATING)
         if not can_steer:
@@ -87,6 +96,18 @@ class JobLeases:
             advance_share(connection, rows[0])
             values = {"status": IN_PROGRESS, "worker": worker, "started_at": now, "lease_until": now + self._lease_s}
             return to_job(update(connection, rows[0], **values, **replica_versions.claim_values(rows[0])))
+
+    def upcoming(self, worker: str, *, resident: Collection[str] = ()) -> Job | None:
+        """Predict the job that this worker claims next, without reserving it. Return None if the queue is too short.
+
+        The workers are expected to become free in the order of their latest claims, so each predicts another job.
+        """
+        busy = sa.select(jobs.c.worker).where(jobs.c.status == IN_PROGRESS).group_by(jobs.c.worker)
+        with self._database.reading() as connection:
+            workers = list(connection.scalars(busy.order_by(sa.func.max(jobs.c.started_at), jobs.c.worker)))
+            place = workers.index(worker) if worker in workers else 0
+            rows = fetch_rows(connection, _first_queued(resident).offset(place))
+            return to_job(rows[0]) if rows else None
 
     def heartbeat(self, worker: str, progress: dict[str, tuple[int, int]]) -> set[str]:
         """Renew the worker's leases and record its progress.

@@ -6,6 +6,7 @@ Concurrent requests for the same adapter load it only once. Adapters that are in
 from __future__ import annotations
 
 import threading
+import time
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import Future
@@ -40,6 +41,7 @@ class _Entry:
     loaded: Future[LoraWeights] = field(default_factory=Future)
     users: int = 0
     nbytes: int = 0  # 0 while loading
+    released_at: float = 0.0  # in monotonic seconds
 
 
 class AdapterCache:
@@ -140,6 +142,7 @@ class AdapterCache:
             if entry is None or not entry.users:
                 raise ValueError(f"adapter {location} is not in use")
             entry.users -= 1
+            entry.released_at = time.monotonic()
 
     def evict(self, location: str) -> None:
         """Remove an adapter from the cache, unless it is in use."""
@@ -147,6 +150,14 @@ class AdapterCache:
             if location in self._entries and not self._entries[location].users:
                 del self._entries[location]
                 self._evictions += 1
+
+    def evict_idle(self, idle_s: float, keep: int) -> None:
+        """Remove the adapters that were not used for `idle_s` seconds, except for the `keep` most recently used."""
+        with self._lock:
+            older = list(self._entries.items())[: max(0, len(self._entries) - keep)]
+        for location, entry in older:
+            if time.monotonic() - entry.released_at >= idle_s:
+                self.evict(location)
 
     def resident(self) -> set[str]:
         """Return the locations of the adapters in memory."""

@@ -83,6 +83,7 @@ class Claim:
         first_frame: The frame (height, width, 3) with which each candidate begins, if the request has a source.
         percent: The progress that was last reported.
         waiting_since: The monotonic time at which the finished clip started to wait for moderation, if it has.
+        is_prepared: Whether the job's adapters have loaded.
         needs_slot: Whether a candidate clip is waiting for the GPU, or is being denoised or decoded.
         is_ending: Whether a thread is writing the job's final state to the database, and will then close the claim.
     """
@@ -96,6 +97,7 @@ class Claim:
     ending: ClaimOutcome = field(default_factory=ClaimOutcome)
     started: float = field(default_factory=time.monotonic)
     percent: int = 0
+    is_prepared: bool = False
     is_ending: bool = False
     needs_slot: bool = True
     waiting_since: float | None = None
@@ -177,6 +179,7 @@ class Claims:
         with self._lock:
             if self.is_held(claim):
                 claim.loras = loras
+                claim.is_prepared = True
                 return
         if loras:
             self._adapters.release(claim.job)

@@ -120,7 +120,7 @@ class EngineReplica:
 
         from magicid.models.backbones import load_backbone
         from magicid.operations.planning._clip_limit import ClipLimit
-        from magicid.videos._generation.adapter_loading import load_adapter
+        from magicid.videos._generation.adapter_loading import AdapterLoader
         from magicid.videos._generation.likeness import Judge
         from magicid.videos._generation.sampler import BatchSampler
         from serve.catalog import absolute
@@ -149,7 +149,7 @@ class EngineReplica:
             channel = self._ranks.connect(device) if self._ranks else None
             model = Leader(backbone, channel) if channel else None
             sampler = BatchSampler(backbone, max_batch=self.settings.max_batch, distillation=distillation, model=model)
-        load = functools.partial(load_adapter, base_sha256=backbone.base_sha256, transformer=backbone.transformer)
+        loader = AdapterLoader(backbone.base_sha256, backbone.transformer)
         run = absolute(self.settings.adapters)
         # The rating uses the replica's cores, of which each rank needs at least one.
         cores = max(int(self.settings.replica_cpus), self.settings.ranks, torch.get_num_threads())
@@ -163,7 +163,7 @@ class EngineReplica:
         self.worker = Worker(
             worker_name(),
             sampler,
-            AdapterCache(load, cache_bytes),
+            AdapterCache(loader.load, cache_bytes),
             open_jobs(self.settings),
             ClipWriter(
                 self.settings.clips_location,
@@ -177,6 +177,7 @@ class EngineReplica:
             gpu_name=this_gpu() if self.settings.replica_gpus else "",
             call_limit_s=ClipLimit(recipe, device).seconds,
             run=run,
+            loader=loader,
             judge=judge,
             steerer=steerer,
             moderation=ClipModeration(moderated, self.settings.moderation_frames) if moderated else None,

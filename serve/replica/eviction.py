@@ -13,6 +13,7 @@ from contextlib import suppress
 
 from magicid.adapters import refusals
 from magicid.errors import AdapterError, IdentityError, StorageError
+from magicid.videos._generation.adapter_loading import AdapterLoader
 from magicid.videos._generation.likeness import Judge
 from magicid.videos._generation.sampler import BatchSampler
 from serve.replica.adapter_cache import AdapterCache
@@ -20,19 +21,30 @@ from serve.replica.optional_model import ModelUnavailable, OptionalModel
 from serve.replica.ranks.channel import RankFailure
 
 PERIOD_S = 60.0
+# Checking one adapter in every period costs about $1 a month on S3, so only a few stay cached without being used.
+IDLE_S = 1800.0
+MAX_IDLE_ADAPTERS = 8
 
 
 def keep_evicting(
-    cache: AdapterCache, sampler: BatchSampler, judge: OptionalModel[Judge], turn: threading.Lock, stop: threading.Event
+    cache: AdapterCache,
+    sampler: BatchSampler,
+    judge: OptionalModel[Judge],
+    turn: threading.Lock,
+    stop: threading.Event,
+    loader: AdapterLoader | None = None,
 ) -> None:
     """Check the caches every `PERIOD_S` seconds until `stop` is set. Holding `turn` pauses the sampler."""
     cleared = 0
     while not stop.wait(PERIOD_S):
-        for location in cache.resident():
+        cache.evict_idle(IDLE_S, keep=MAX_IDLE_ADAPTERS)
+        for location in cache.resident() | (loader.prefetched() if loader else set()):
             try:
                 refusals.check(location)
             except (AdapterError, IdentityError):
                 cache.evict(location)
+                if loader:
+                    loader.discard(location)
             except StorageError:  # The next round checks it again.
                 continue
         with suppress(ModelUnavailable):

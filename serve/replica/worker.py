@@ -25,6 +25,7 @@ from magicid._faults import Fault, fault_of, this_gpu
 from magicid.errors import MagicIDError, RewardError
 from magicid.models.out_of_memory import is_out_of_memory
 from magicid.runs._referee import Ruling
+from magicid.videos._generation.adapter_loading import AdapterLoader
 from magicid.videos._generation.sampler import BatchSampler
 from magicid.videos._generation.steering import SteeringTargets
 from serve.records.jobs import JobStore
@@ -37,6 +38,7 @@ from serve.replica.gpu_time import GpuTime
 from serve.replica.job_adapters import JobAdapters
 from serve.replica.optional_model import ModelUnavailable, OptionalModel
 from serve.replica.own_gpu import OUTAGE, OwnGpu
+from serve.replica.prefetching import Prefetcher
 from serve.replica.ranks.channel import RankFailure
 from serve.replica.sources import read_source
 from serve.replica.steering import steered_toward
@@ -69,6 +71,7 @@ class Worker:
         call_limit_s: Returns the seconds that one GPU call may take for a request. None gives the default. 0 means
             no limit.
         run: The absolute location of the run whose adapters are served.
+        loader: The loader that fills `cache`. If it is given, the next queued job's adapters are prefetched.
         judge: Scores the face similarity of clips; None if this replica has no recogniser for scoring.
         steerer: Guides clips toward their people's faces during denoising; None if this replica cannot steer.
         moderation: Checks each clip before it is stored; None if the endpoint has no moderation policy.
@@ -91,6 +94,7 @@ class Worker:
         gpu_name: str = "",
         call_limit_s: Callable[[VideoRequest | None], float] = lambda _: CALL_LIMIT_S,
         run: str = "",
+        loader: AdapterLoader | None = None,
         judge: OptionalModel[Judge] | Judge | None = None,
         steerer: OptionalModel[Steerer] | Steerer | None = None,
         moderation: ClipModeration | None = None,
@@ -101,6 +105,7 @@ class Worker:
         self.failure: Exception | None = None
         self._jobs = jobs
         self._run = run
+        self._loader = loader
         self._lease_s = lease_s
         self._clips = clips
         self._max_waiting_clips = moderation.max_waiting if moderation else None
@@ -153,12 +158,24 @@ class Worker:
         self._lease_thread = threading.Thread(target=self._run_lease_renewal, daemon=True)
 
     def start(self) -> None:
-        """Start the threads that denoise, renew leases and evict the data of deleted people."""
+        """Start the threads that denoise, renew leases, prefetch adapters and evict the data of deleted people."""
         self._gpu.heartbeat()
         self._loop_thread.start()
         self._lease_thread.start()
-        eviction_args = (self.cache, self.sampler, self._judge, self._finisher.gpu_turn, self._stopping)
+        eviction_args = (self.cache, self.sampler, self._judge, self._finisher.gpu_turn, self._stopping, self._loader)
         threading.Thread(target=keep_evicting, args=eviction_args, daemon=True).start()
+        if self._loader:
+            prefetcher = Prefetcher(
+                self.name,
+                self._jobs,
+                self._claims,
+                self._adapters,
+                self.cache,
+                self._loader,
+                self._claim_lock,
+                self._is_full,
+            )
+            threading.Thread(target=prefetcher.run, args=(self._stopping,), daemon=True).start()
 
     def claim_next_job(self) -> ClaimOutcome | None:
         """Claim the next job, load its adapters and queue it for the batch. Blocks until the adapters have loaded.
@@ -245,6 +262,7 @@ class Worker:
             job = self._jobs.leases.claim(
                 self.name,
                 resident=self.cache.resident(),
+                prefetched=self._loader.prefetched() if self._loader else (),
                 can_rate=can_rate,
                 can_steer=can_steer,
                 is_proven=standing.is_proven,

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -94,6 +94,7 @@ class Worker:
         self._maker = maker
         self._time_limit = time_limit
         self._model_lock = getattr(maker, "model_lock", ModelLock())  # Another maker needs only `make`.
+        self._prefetching = getattr(maker, "prefetching", nullcontext)
         self._fault_rule = FaultRule(destination.state.location)
 
     def deliver(self, task: Task, on_turn: Callable[[], None] = lambda: None) -> Outcome:
@@ -123,13 +124,15 @@ class Worker:
         return Outcome.from_receipt(receipt)
 
     def _generate_and_store(self, task: Task, receipt: Receipt, on_turn: Callable[[], None]) -> Receipt:
-        self._model_lock.acquire()
-        self._fault_rule.check()
-        on_turn()
-        with self._attempts.trying(task.key), self._time_limit(task.video.request):
-            receipt, mp4 = self._generate_mp4(task, receipt)
-            self._model_lock.release()  # The other thread may use the model during the write.
-            receipt = self._store_if_permitted(task, receipt, mp4)
+        # Without another video to wait for, the adapters are read inside the attempt and its time limit.
+        with self._prefetching(task.video) if self._model_lock.is_busy else nullcontext():
+            self._model_lock.acquire()
+            self._fault_rule.check()
+            on_turn()
+            with self._attempts.trying(task.key), self._time_limit(task.video.request):
+                receipt, mp4 = self._generate_mp4(task, receipt)
+                self._model_lock.release()  # The other thread may use the model during the write.
+                receipt = self._store_if_permitted(task, receipt, mp4)
         if not receipt.rejection:
             self._fault_rule.succeeded(task.key)
         return receipt

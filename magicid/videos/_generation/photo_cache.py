@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections import OrderedDict
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import asdict
 
@@ -17,6 +19,7 @@ from magicid.schema import Identity
 from magicid.storage import sha256_json
 
 MAX_PEOPLE = 128  # Entries are small, but `evict_stale` reads the storage for each one.
+IDLE_S = 300.0  # An entry that was not used for this long is dropped without a check.
 
 
 class PhotoCache:
@@ -29,7 +32,8 @@ class PhotoCache:
     def __init__(self, run: str, faces: IdentityReward) -> None:
         self._run = run
         self._faces = faces
-        self._entries: OrderedDict[str, tuple[str, FloatArray | None]] = OrderedDict()  # id: (record hash, embeddings)
+        # Each id has its record's hash, its embeddings and the monotonic time of its last use.
+        self._entries: OrderedDict[str, tuple[str, FloatArray | None, float]] = OrderedDict()
         self._lock = threading.Lock()
 
     def embeddings(self, identity_id: str) -> FloatArray | None:
@@ -40,31 +44,38 @@ class PhotoCache:
         """
         person = load_identity(self._run, identity_id)
         with self._lock:
-            cached_hash, embeddings = self._entries.pop(identity_id, ("", None))
+            cached_hash, embeddings, _ = self._entries.pop(identity_id, ("", None, 0.0))
             if person is None:
                 return None
             if (record_hash := _hash(person)) != cached_hash:
                 embeddings = references_of([read_image(Run(self._run).path(uri)) for uri in person.photos], self._faces)
-            self._entries[identity_id] = record_hash, embeddings
+            self._entries[identity_id] = record_hash, embeddings, time.monotonic()
             if len(self._entries) > MAX_PEOPLE:
                 self._entries.popitem(last=False)
             return embeddings
 
     def evict_stale(self) -> None:
-        """Drop the people who were deleted, withdrew consent or changed their photos, or who cannot be checked."""
+        """Drop the people who are idle, were deleted, withdrew consent, changed their photos or cannot be checked."""
         with self._lock:
             stale = dict(self._entries)
-        if not stale:
-            return
+        now = time.monotonic()
+        recent = {name: cached_hash for name, (cached_hash, _, used_at) in stale.items() if now - used_at < IDLE_S}
         with suppress(StorageError):
-            permissions = permission.read(self._run, only=list(stale))
-            for name, (cached_hash, _) in list(stale.items()):
-                person = load_identity(self._run, name)
-                if person and _hash(person) == cached_hash and permissions.may_be_served(name, person.consent or ""):
-                    del stale[name]
+            for name in self._still_valid(recent):
+                del stale[name]
         with self._lock:
             for name in stale:
                 self._entries.pop(name, None)
+
+    def _still_valid(self, hashes: dict[str, str]) -> Iterator[str]:
+        """Yield the people who may be served, and whose record has the given hash."""
+        if not hashes:
+            return
+        permissions = permission.read(self._run, only=list(hashes))
+        for name, cached_hash in hashes.items():
+            person = load_identity(self._run, name)
+            if person and _hash(person) == cached_hash and permissions.may_be_served(name, person.consent or ""):
+                yield name
 
 
 def _hash(person: Identity) -> str:
