@@ -88,11 +88,13 @@ class Cost:
     extra: dict[str, float] = field(default_factory=dict)
 
     def __str__(self) -> str:
-        return (
+        measured = (
             f"{self.seconds:6.2f} s, {self.cpu_seconds:6.2f} CPU-s; read {self.read / 1e6:5.0f}, "
             f"wrote {self.written / 1e6:5.0f}, hashed {self.hashed / 1e6:5.0f} MB; {self.requests:4} requests; "
-            f"peak +{self.memory / 1e9:.2f} GB" + "".join(f"; {name} {value:.2f}" for name, value in self.extra.items())
+            f"peak +{self.memory / 1e9:.2f} GB"
         )
+        extra = [f"{name} {value:.2f}" for name, value in self.extra.items()]
+        return "; ".join([measured, *extra] if self.seconds else extra)
 
 
 @contextmanager
@@ -202,11 +204,11 @@ def random_lora(recipe: Recipe) -> dict[str, Tensor]:
     return tensors
 
 
-def argument_parser(description: str | None) -> argparse.ArgumentParser:
-    """Return a parser with the options that `compare` needs."""
+def argument_parser(description: str | None, storages: tuple[str, ...] = STORAGES) -> argparse.ArgumentParser:
+    """Return a parser with the options that `compare` needs. Any storage but "minio" gets a local folder."""
     parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--against", type=Path, metavar="FOLDER", help="another checkout to measure in the same run")
-    parser.add_argument("--storage", nargs="+", choices=STORAGES, default=STORAGES)
+    parser.add_argument("--storage", nargs="+", choices=storages, default=storages)
     return parser
 
 

@@ -32,7 +32,9 @@ def register(app: typer.Typer) -> None:
 @exits_on_error
 def status(
     run: str = RUN,
-    watch: bool = typer.Option(False, "--watch", help="Refresh every two seconds until the run ends."),
+    watch: bool = typer.Option(
+        False, "--watch", help="Refresh until the run ends: every two seconds, or every ten in a bucket."
+    ),
     as_json: bool = typer.Option(
         False, "--json", help="Print JSON. `magicid.operations.status.to_json` documents the keys."
     ),
@@ -76,7 +78,7 @@ def status(
     console = Console(highlight=False)
     draw = partial(status_view.render_failures, page=page) if failed else status_view.render
     if watch:
-        status_view.watch(read, draw, console)
+        status_view.watch(read, draw, console, status_view.refresh_seconds(run))
         return
     current = read()
     if failed and not current.failed:

@@ -16,7 +16,6 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Mapping
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from functools import cached_property
@@ -25,8 +24,9 @@ from typing import Any
 from magicid import storage
 from magicid.adapters import refusals
 from magicid.errors import FaceNotLearned, MagicIDError, StorageError
-from magicid.evaluation.verdict import GO_ON, Assessor, Verdict
+from magicid.evaluation.verdict import GO_ON, Verdict
 from magicid.evaluation.verified import VerifiedShare
+from magicid.operations._status_cache import StatusCache
 from magicid.operations.planning.plan import Plan, of_run
 from magicid.runs import lease, ledger, stills
 from magicid.runs.directory import Run
@@ -64,7 +64,6 @@ ENDED = "ended"
 LOST = "lost"
 MAX_WITH_STILLS = 16  # the most identities whose stills are read, because each takes a request to the storage
 MAX_WITH_VERIFIED = 50  # the same for the verdict; the report has it for everyone
-_VERDICT_PERIOD_S = 60.0  # a watched status reads all verdicts again this often, because an alias may have moved
 _RATE_FROM_S = 60.0  # no remaining time is estimated earlier, because start-up would distort the rate
 
 
@@ -147,6 +146,7 @@ class Status:
     stills: Mapping[str, list[StillSet]] = field(default_factory=dict)
     verified: Mapping[str, VerifiedShare | None] = field(default_factory=dict)
     verdicts: Mapping[str, Verdict] = field(default_factory=dict)
+    _cache: StatusCache | None = field(default=None, repr=False, compare=False)
 
     @cached_property  # a run may have thousands of tenants to sum over
     def states(self) -> Counter[str]:
@@ -188,15 +188,18 @@ def read(
         now: the current time in Unix seconds. None reads the clock.
         not_consented: maps each identity whose adapters may not be used to the reason, as
             `refusals.denied_identities` does. With None, the status reports nothing about consent.
-        earlier: the run's previous status, whose verdicts are reused for up to a minute.
+        earlier: the run's previous status, whose files are not read again. A verdict may then lag a minute behind.
 
     Raises:
         NoRun: no run has started at this location.
         StorageError: the run cannot be read.
     """
     now = time.time() if now is None else now
+    cache = earlier._cache if earlier and earlier.location == run.location else None
+    cache = cache or StatusCache(run, now)
+    cache.expire(now)
     latest_lease = lease.newest(run)
-    records = sorted(ledger.read(run).values(), key=lambda record: (record.owner, record.arrived, record.identity_id))
+    records = sorted(cache.records().values(), key=lambda record: (record.owner, record.arrived, record.identity_id))
     if latest_lease is None and not records and not run.has("run.json"):
         name = storage.public_name(run.location)
         raise NoRun(
@@ -207,7 +210,7 @@ def read(
     owners: dict[str, list[Record]] = {}
     for record in records:
         owners.setdefault(record.owner, []).append(record)
-    verdicts = _verdicts(run, records, now, earlier)
+    verdicts = cache.verdicts(_finished_last(records))
     return Status(
         location=run.location,
         at=now,
@@ -222,21 +225,13 @@ def read(
         stills=_stills(run, records),
         verified={name: verdict.verified for name, verdict in verdicts.items()},
         verdicts=verdicts,
+        _cache=cache,
     )
 
 
-def _verdicts(run: Run, records: list[Record], now: float, earlier: Status | None) -> dict[str, Verdict]:
-    """Return the verdicts on the identities that finished last."""
+def _finished_last(records: list[Record]) -> dict[str, Record]:
     done = sorted((r for r in records if r.state == ledger.DONE), key=lambda record: -(record.ended or 0.0))
-    last = {record.identity_id: record for record in done[:MAX_WITH_VERIFIED]}
-    known = {}
-    if earlier and earlier.at // _VERDICT_PERIOD_S == now // _VERDICT_PERIOD_S:
-        unchanged = {record.identity_id for record in earlier.records if record == last.get(record.identity_id)}
-        known = {name: verdict for name, verdict in earlier.verdicts.items() if name in unchanged}
-    if missing := [name for name in last if name not in known]:
-        with ThreadPoolExecutor() as pool:
-            known.update(zip(missing, pool.map(Assessor(run, last).assess, missing)))
-    return known
+    return {record.identity_id: record for record in done[:MAX_WITH_VERIFIED]}
 
 
 def _stills(run: Run, records: list[Record]) -> dict[str, list[StillSet]]:

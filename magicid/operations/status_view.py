@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 
+from fsspec.implementations.local import LocalFileSystem
 from rich.console import Console, Group, RenderableType
 from rich.live import Live
 from rich.table import Table
@@ -23,11 +24,12 @@ from magicid.operations.planning.plan import Plan
 from magicid.operations.status import DRIVING, ENDED, INTERRUPTED, STATES, STOPPED, NoRun, Status, Tenant, duration
 from magicid.runs import ledger, stills
 from magicid.runs.ledger import Record
-from magicid.storage import public_name
+from magicid.storage import open_fs, public_name
 from magicid.storage.locations import _as_argument
 from magicid.utils.terminal import _build_table, by_reason, escape_controls
 
 EVERY_S = 2.0
+_BUCKET_EVERY_S = 10.0  # Each request to a bucket is billed.
 SHOWN_UNDER_WAY = 16
 SHOWN_FAILED = 8
 SHOWN_TENANTS = 20
@@ -225,7 +227,12 @@ def render_failed(status: Status, most: int | None = None) -> RenderableType:
     return Group(table, Text(f"and {len(status.failed) - len(shown)} more: {command}", style="dim"))
 
 
-def _wait_for_run(read: Callable[[], Status], console: Console) -> Status:
+def refresh_seconds(run: str) -> float:
+    """Return the pause between two readings of the watched run at this path or URL."""
+    return EVERY_S if isinstance(open_fs(run)[0], LocalFileSystem) else _BUCKET_EVERY_S
+
+
+def _wait_for_run(read: Callable[[], Status], console: Console, every_s: float) -> Status:
     """Wait until the run exists and return its status. A submitted job starts only when the cluster has capacity."""
     announced = False
     while True:
@@ -235,21 +242,23 @@ def _wait_for_run(read: Callable[[], Status], console: Console) -> Status:
             if not announced:
                 console.print(Text(f"{error.problem}; waiting for it to start (Ctrl-C to exit)"), soft_wrap=True)
             announced = True
-        time.sleep(EVERY_S)
+        time.sleep(every_s)
 
 
-def watch(read: Callable[[], Status], draw: Callable[[Status], RenderableType], console: Console) -> Status:
-    """Redraw the status until the driver exits, and return the last status.
+def watch(
+    read: Callable[[], Status], draw: Callable[[Status], RenderableType], console: Console, every_s: float = EVERY_S
+) -> Status:
+    """Redraw the status every `every_s` seconds until the driver exits, and return the last status.
 
     Watching continues while the run has not started or its driver is lost.
 
     Raises:
         StorageError: the run cannot be read.
     """
-    status = _wait_for_run(read, console)
+    status = _wait_for_run(read, console, every_s)
     with Live(draw(status), console=console, auto_refresh=False) as live:
         while status.driver.state not in (ENDED, STOPPED):
-            time.sleep(EVERY_S)
+            time.sleep(every_s)
             status = read()
             live.update(draw(status), refresh=True)
     return status

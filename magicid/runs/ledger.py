@@ -20,7 +20,7 @@ import re
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Any
 
@@ -231,8 +231,11 @@ class Ledger:
         return self.run.path("ledger", f"{kind}-{self.fence:08d}-{self._number:08d}.{suffix}")
 
 
-def read(run: Run) -> dict[str, Record]:
+def read(run: Run, cache: dict[str, list[Record]] | None = None) -> dict[str, Record]:
     """Read the status record of every identity in a run, keyed by identity id. Return {} if there are none.
+
+    Args:
+        cache: A dict that starts empty and is passed to repeated calls, so that each file is read only once.
 
     Raises:
         StorageError: the ledger cannot be read.
@@ -241,28 +244,31 @@ def read(run: Run) -> dict[str, Record]:
         try:
             files = _files(run)
             if files == _files(run):  # listings are not atomic and may miss both a merged file and its sources
-                return _read(files)
+                return _read(files, cache)
         except StorageError:  # a listed file was merged and removed, so list again
             if attempt == _READ_ATTEMPTS - 1:
                 raise
         time.sleep(0.2)
-    return _read(_files(run))
+    return _read(_files(run), cache)
 
 
-def _read(files: list[str]) -> dict[str, Record]:
+def _read(files: list[str], cache: dict[str, list[Record]] | None) -> dict[str, Record]:
+    cache = {} if cache is None else cache
     snapshots = [location for location in files if "/snapshot-" in location]
-    records: dict[str, Record] = {}
-    first = (-1, -1)
-    if snapshots:
-        first = _order(snapshots[-1])
-        for row in storage.iter_table(snapshots[-1]):
-            records[row["identity_id"]] = _to_record(row)
-    for location in files:
-        if "/events-" in location and _order(location) > first:
-            for line in storage.read_bytes(location).splitlines():
-                row = json.loads(line)
-                records[row["identity_id"]] = _to_record(row)
-    return records
+    first = _order(snapshots[-1]) if snapshots else (-1, -1)
+    current = snapshots[-1:] + [location for location in files if "/events-" in location and _order(location) > first]
+    for location in cache.keys() - set(current):
+        del cache[location]
+    for location in current:
+        if location not in cache:
+            cache[location] = [_to_record(row) for row in _rows(location)]
+    return {record.identity_id: record for location in current for record in cache[location]}
+
+
+def _rows(location: str) -> Iterator[dict[str, Any]]:
+    if location.endswith(".parquet"):
+        return storage.iter_table(location)
+    return map(json.loads, storage.read_bytes(location).splitlines())
 
 
 def _to_record(row: dict[str, Any]) -> Record:

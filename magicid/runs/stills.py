@@ -81,11 +81,13 @@ def read(run: Run, identity_id: str) -> list[StillSet]:
         StorageError: the scores cannot be read.
     """
     uri = _scores_uri(identity_id)
-    if not run.has(uri):
-        return []
     try:
-        rows = storage.read_json(run.path(uri))
+        rows = storage.read_json(run.path(uri))  # Looking for a missing file first would take a listing in a bucket.
         return [StillSet(**{**row, "stills": [Still(**still) for still in row["stills"]]}) for row in rows]
+    except StorageError as error:
+        if storage.is_missing(error):
+            return []
+        raise
     except (KeyError, TypeError) as error:
         raise StorageError(f"{uri} does not hold the scores of stills", "remove the file") from error
 

@@ -30,7 +30,7 @@ from serve.api.enrolment_models import (
 from serve.api.errors import ApiError
 from serve.api.standing import describe_standing
 from serve.catalog.models import unix_seconds
-from serve.catalog.published import READERS, PublishedIdentity
+from serve.catalog.published import MAX_LIST_AGE_S, READERS, PublishedIdentity
 from serve.enrolment import consent, verification
 from serve.enrolment.fingerprints import Fingerprint
 from serve.enrolment.odd_photos import ODD_PHOTO, warning_codes
@@ -81,11 +81,15 @@ def describe(call: Call, enrolment: Enrolment, person: PublishedIdentity | None 
 
 
 def describe_all(call: Call, enrolments: Sequence[Enrolment]) -> list[Identity]:
-    """Build the responses for several identities, whose folders are listed concurrently."""
+    """Build the responses for several identities. In a large run, their versions can be up to a minute old."""
     photos = call.context.parts.photos.of_all([enrolment.identity_id for enrolment in enrolments])
     evidence = call.context.parts.enrolments.attestations.evidence(enrolments)
+    # An identity that has just become ready must show its new version, which an older listing would lack.
+    settled_at = call.context.parts.enrolments.clock() - MAX_LIST_AGE_S
+    settled = [each.identity_id for each in enrolments if each.revision and (each.ended_at or 0) < settled_at]
+    listed = dict(zip(settled, call.context.parts.catalog.published.several(settled, call.tenant)))
     with ThreadPoolExecutor(READERS) as pool:
-        people = list(pool.map(lambda enrolment: published(call, enrolment), enrolments))
+        people = list(pool.map(lambda each: listed.get(each.identity_id) or published(call, each), enrolments))
     return [
         _describe(call, each, photos[each.identity_id], person, evidence[each.identity_id])
         for each, person in zip(enrolments, people)

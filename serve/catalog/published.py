@@ -2,8 +2,8 @@
 
 Adapters and aliases change while the endpoint runs. Because they may be on an object store, each folder listing is
 cached for `refresh_s` seconds and covers as little as possible. Looking up a known identity lists only that identity's
-folder. Only `PublishedAdapters.people` lists everything. A file is read only when it is needed and the listing shows
-that it is new or changed.
+folder. Only `PublishedAdapters.people` and `several` list everything. A file is read only when it is needed and the
+listing shows that it is new or changed.
 
 A name from a request is only compared with the ids that the database stores and with the names of the folders.
 Any other name never becomes part of a path.
@@ -12,9 +12,10 @@ Any other name never becomes part of a path.
 from __future__ import annotations
 
 import logging
+import math
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -35,6 +36,8 @@ _ALL = "*"  # the cache key of the full listing, which is no valid identity id
 _NAMES = "/"  # the cache key of the folders' names
 _MAX_STALE_S = 30  # how stale the full listing may be while another thread refreshes it
 _MAX_SCANNED = 200  # how many identities `scan` lists one by one, before one listing of all is cheaper
+_FILES_PER_REQUEST = 1000  # in a listing of S3 or GCS
+MAX_LIST_AGE_S = 60  # how stale the result of `several` may be in the largest runs
 READERS = 16  # concurrent reads of small files, each of which takes tens of milliseconds on an object store
 
 _log = logging.getLogger(__name__)
@@ -153,6 +156,28 @@ class PublishedAdapters:
         policy = self.policy()
         people = [self._person(identity_id, files, tenant, policy) for identity_id, files in listed]
         return [person for person in people if person.versions]
+
+    def several(self, stored_ids: Sequence[str], tenant: Tenant) -> list[PublishedIdentity]:
+        """Return the result of `person` for each id from the database, for display only. Raises StorageError.
+
+        The full listing is used if it takes fewer requests. It is then cached for `refresh_s` seconds for each of its
+        requests, up to `MAX_LIST_AGE_S`, so that the cost of polling does not grow with the run.
+        """
+        with self._lock:
+            requests = max(1, math.ceil(sum(map(len, self._listed.values())) / _FILES_PER_REQUEST))
+        if len(stored_ids) <= requests:
+            with ThreadPoolExecutor(READERS) as pool:
+                return list(pool.map(lambda identity_id: self.person(identity_id, tenant), stored_ids))
+        max_age_s = min(requests * self.refresh_s, MAX_LIST_AGE_S)
+        if self._age(_ALL) >= max_age_s:
+            with self._refresh_lock(_ALL):
+                if self._age(_ALL) >= max_age_s:
+                    self._list_all()
+        with self._lock:
+            listed = {identity_id: self._listed.get(identity_id, {}) for identity_id in stored_ids}
+        self._read_changed(listed)
+        policy = self.policy()
+        return [self._person(identity_id, listed[identity_id], tenant, policy) for identity_id in stored_ids]
 
     def scan(self, tenant: Tenant, after: str, is_wanted: Callable[[str], bool]) -> Iterator[PublishedIdentity]:
         """Yield those of `people` whose id sorts after `after` and is wanted. Raises StorageError.

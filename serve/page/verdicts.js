@@ -4,14 +4,17 @@ import { RETRY_MS, asSentence, callJson } from "./api.js";
 import { element, replaceIfChanged } from "./dom.js";
 import { emit, on } from "./events.js";
 
-const MAX_AGE_MS = 60000; // Each verdict reads the run's storage, so a settled one is rarely requested again.
-const entries = new Map(); // A model's id -> {key, verdict, expiresAt}.
-const models = new WeakMap(); // An element that waits to become visible -> its person's model.
+// Each verdict takes about 30 requests to the run's storage, so an unchanged one is requested less and less often.
+const MIN_AGE_MS = 60000; // The selected person's verdict gets no older than this.
+const MAX_AGE_MS = 1800000;
+const AGE_SHARE = 0.1; // A verdict is reused for this share of the time for which it had not changed.
+const entries = new Map(); // A model's id -> {key, verdict, loadedAt, changedAt, retryAt}.
+const models = new WeakMap(); // An element that waits to become visible -> its person's model and the maximum age.
 
 const keyOf = (model) => JSON.stringify([model.versions, model.releases, model.decisions, model.default_version]);
 
 function entryOf(model) {
-  if (entries.get(model.id)?.key !== keyOf(model)) entries.set(model.id, { key: keyOf(model), expiresAt: 0 });
+  if (entries.get(model.id)?.key !== keyOf(model)) entries.set(model.id, { key: keyOf(model), retryAt: 0 });
   return entries.get(model.id);
 }
 
@@ -26,13 +29,14 @@ export function verdictStatus(model) {
 const observer = new IntersectionObserver((changes) => {
   for (const { target } of changes.filter((change) => change.isIntersecting)) {
     observer.unobserve(target);
-    if (models.get(target)) load(models.get(target));
+    const { model, maxAgeMs } = models.get(target);
+    if (model) load(model, maxAgeMs);
   }
 });
 
 // Fetch a model's verdict once `target` is visible, unless it is recent or there is no model.
-export function refreshVerdict(target, model) {
-  models.set(target, model);
+export function refreshVerdict(target, model, maxAgeMs = MAX_AGE_MS) {
+  models.set(target, { model, maxAgeMs });
   observer.observe(target);
 }
 
@@ -52,22 +56,29 @@ async function fetchVerdict({ id, default_version: served }) {
   return { ...(await get(`${id}@${served}`)), notes };
 }
 
-async function load(model) {
+function isRecent({ verdict, loadedAt, changedAt }, maxAgeMs) {
+  if (!verdict) return false;
+  const ageMs = Math.max(verdict.state === "unfinished" ? RETRY_MS : MIN_AGE_MS, AGE_SHARE * (loadedAt - changedAt));
+  return Date.now() - loadedAt < Math.min(ageMs, maxAgeMs);
+}
+
+async function load(model, maxAgeMs) {
   const entry = entryOf(model);
-  if (Date.now() < entry.expiresAt) return;
-  entry.expiresAt = Infinity;
+  if (Date.now() < entry.retryAt || isRecent(entry, maxAgeMs)) return;
+  entry.retryAt = Infinity;
   try {
-    entry.verdict = await fetchVerdict(model);
-    entry.expiresAt = Date.now() + (entry.verdict.state === "unfinished" ? RETRY_MS : MAX_AGE_MS);
+    const verdict = await fetchVerdict(model);
+    if (JSON.stringify(verdict) !== JSON.stringify(entry.verdict)) entry.changedAt = Date.now();
+    Object.assign(entry, { verdict, loadedAt: Date.now(), retryAt: 0 });
     emit("verdict-loaded");
   } catch (error) {
-    entry.expiresAt = Date.now() + Math.max(error.retryMs || 0, RETRY_MS); // A later poll tries again.
+    entry.retryAt = Date.now() + Math.max(error.retryMs || 0, RETRY_MS); // A later poll tries again.
   }
 }
 
 // Show the evidence and the problems of a model's verdict in `target`, or hide it if there is no verdict.
 export function showVerdict(target, model) {
-  refreshVerdict(target.parentElement, model);
+  refreshVerdict(target.parentElement, model, MIN_AGE_MS);
   const verdict = verdictOf(model) || null;
   target.hidden = !verdict;
   replaceIfChanged(target, verdict, () => (verdict ? paragraphs(verdict) : []));

@@ -99,11 +99,11 @@ def test_a_reader_retries_when_its_files_were_merged(run: Run, monkeypatch: pyte
             writer.update("ada", owner="studio", done=done + 1)
             writer.flush()
 
-    def read_late(files: list[str]) -> dict[str, ledger.Record]:
+    def read_late(files: list[str], cache: None) -> dict[str, ledger.Record]:
         if len(interruptions) < 2:
             interruptions.append(len(files))
             change(3)  # the files that were listed are gone
-        return original_read(files)
+        return original_read(files, cache)
 
     change(2)
     monkeypatch.setattr(ledger, "_read", read_late)
