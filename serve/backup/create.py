@@ -12,7 +12,7 @@ import posixpath
 import tempfile
 import time
 from collections.abc import Callable, Iterable
-from contextlib import closing
+from contextlib import closing, suppress
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -21,6 +21,7 @@ from typing import Any
 import sqlalchemy as sa
 
 from magicid import __version__, schema, storage
+from magicid.adapters.versions import MANIFEST_NAME
 from magicid.errors import StorageError
 from magicid.operations._node_check.folders import MARKERS
 from magicid.runs import _links, layout, ledger
@@ -45,7 +46,7 @@ from serve.database import Database
 from serve.records.enrolment_rows import READY
 from serve.schema import COMPLETED
 from serve.settings import ServeSettings
-from serve.tables import enrolments, jobs
+from serve.tables import enrolment_photos, enrolments, jobs
 
 RUN_PARTS = sorted({kind.top for kind in layout.RUN_FILES if kind.transfer and kind.transfer.backup is Action.COPY})
 """The files and folders of a run that a backup has, besides the ledger, the take-downs and `denials.FOLDERS`."""
@@ -61,7 +62,7 @@ def back_up(
 
     Args:
         report: Receives a warning if some clips or adapters that the database refers to are missing, and for
-            each damaged file of weights.
+            each damaged file.
         share_weights: Whether to keep the adapters' weights in one folder for all backups, instead of in this backup.
 
     Raises:
@@ -76,6 +77,7 @@ def back_up(
         file = Path(temporary, folders.DATABASE)
         _snapshot(settings, file)
         videos, ready = _expected(file)
+        photos = _photo_hashes(file)
         header = {"run": public_name(run.location), "started": datetime.now(UTC).isoformat()}
         header |= {"magicid": __version__, "magicid_commit": commit()}
         location = _start(folder, header)
@@ -87,6 +89,8 @@ def back_up(
     for source, part in ((settings.clips_location, folders.CLIPS), (certificate, folders.CERTIFICATE)):
         index |= _copy_files(source, _list(source, [""]), location, part)
     index |= _copy_run(run, location, weights.Saver(run, Backup(location), previous, share_weights, report))
+    if previous:
+        index |= _replace_damaged(index, photos, previous, location, report)
     index |= _copy_denials(run, location, previous.run_location if previous else None)
     _check_clips(videos, index, settings.clips_location, report)
     _check_adapters(ready, index, run, report)
@@ -138,6 +142,34 @@ def _expected(file: Path) -> tuple[list[str], list[str]]:
     with database_copy.open_file(file) as snapshot, snapshot.reading() as connection:
         has_enrolments = sa.inspect(connection).has_table(enrolments.name)  # Earlier schemas lack the table.
         return list(connection.scalars(videos)), list(connection.scalars(ready)) if has_enrolments else []
+
+
+def _photo_hashes(file: Path) -> dict[str, str]:
+    """Return the SHA-256 that a snapshot records for each uploaded photo, by its path in the backup."""
+    with database_copy.open_file(file) as snapshot, snapshot.reading() as connection:
+        if not sa.inspect(connection).has_table(enrolment_photos.name):
+            return {}
+        rows = connection.execute(sa.select(enrolment_photos.c.uri, enrolment_photos.c.sha256))
+        return {f"{folders.RUN}/{uri}": sha256 for uri, sha256 in rows}
+
+
+def _replace_damaged(
+    index: _Index, photos: dict[str, str], previous: Backup, location: str, report: Callable[[str], None]
+) -> _Index:
+    """Take the previous backup's copy of each upload or manifest that the run has damaged. Return the new entries."""
+    replaced = {}
+    for name, entry in index.items():
+        earlier = previous.sha256_of(name)
+        if earlier in ("", entry["sha256"]):
+            continue
+        target = join(location, name)
+        is_manifest = name.endswith(f"/{MANIFEST_NAME}")
+        if photos.get(name) == earlier or (is_manifest and not files.is_valid(name, storage.read_bytes(target))):
+            report(f"warning {name} is damaged: put an earlier backup's copy back into the run")
+            with suppress(StorageError):  # That copy may be damaged too, or in cold storage.
+                if digest := copy_file(previous.locate(name), target, earlier):
+                    replaced[name] = digest._asdict()
+    return replaced
 
 
 def _check_clips(videos: list[str], index: _Index, location: str, report: Callable[[str], None]) -> None:

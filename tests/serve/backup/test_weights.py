@@ -162,6 +162,19 @@ def test_damage_in_the_run_does_not_displace_the_intact_copy(site: Site, kind: s
     check_restores(site)
 
 
+def test_a_damaged_manifest_or_upload_does_not_displace_its_intact_copy(site: Site) -> None:
+    photo = site.endpoint.photos.of(site.create(site.a))[0]
+    earlier = site.back_up()
+    for file in (f"{site.endpoint.ada.location}/manifest.json", site.run.path(photo.uri)):
+        damage(file)
+    adapters.add_metrics(site.endpoint.bruno, {"identity": 0.5})
+    assert back_up(site).count("is damaged") == 2
+    shutil.rmtree(earlier)
+    check_restores(site)
+    assert storage.sha256_stream(site.run.path(photo.uri)) == photo.sha256
+    assert adapters.read_manifest(site.endpoint.bruno.location)["metrics"] == {"identity": 0.5}
+
+
 def test_weights_that_were_never_intact_are_reported_and_replace_no_intact_ones(site: Site, options) -> None:
     ada = site.endpoint.ada
     intact = Path(ada.weights).read_bytes()
