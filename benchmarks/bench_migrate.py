@@ -27,10 +27,10 @@ from magicid.runs.directory import Run, identity_uri, photo_uri
 from magicid.runs.ledger import DONE, Record
 from magicid.schema import Identity
 from serve.backup.create import write_ledger
-from serve.backup.migration import steps
-from serve.backup.migration.pair import open_pair
 from serve.database import Database
 from serve.records.enrolment_rows import READY, Enrolment
+from serve.run_migration import steps
+from serve.run_migration.pair import open_pair
 from serve.settings import ServeSettings, load
 from serve.tables import enrolment_photos, enrolments
 

@@ -28,7 +28,7 @@ def check(database: Database, run: str) -> None:
     """Raise MagicIDError for a run that lacks the database's people, or that is not the active one of a migration."""
     links = _links.read(run)
     if links.role != "active":
-        error = _links.inactive_error(links)
+        error = _links.inactive_error(links, run)
         raise MagicIDError(error.problem, error.action)  # A starting process would wait for a StorageError to end.
     if not has_enrolled_people(database, run):
         raise MagicIDError(

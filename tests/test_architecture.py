@@ -25,7 +25,7 @@ ORDER = {
     """,
     "serve": """
         tables foreign_tables postgres database schema logs slow_work clips records middleware settings served_run
-        video_trace admin catalog enrolment run_people deletion backup moderation previews page
+        video_trace admin catalog enrolment run_people deletion backup run_migration moderation previews page
         name_lookup webhooks readiness metrics api parts nodes replica dispatcher app local_access local review
         migrations
     """,
@@ -150,6 +150,7 @@ def test_only_the_permission_module_decides_whether_a_person_may_be_used() -> No
         "magicid/people/privacy/consent_log.py",
     )
     permission += ("magicid/people/privacy/blocks.py", "magicid/people/privacy/_linked_denials.py")
+    permission += ("magicid/people/privacy/_event_conflicts.py",)
     deletion = ("magicid/runs/", "magicid/operations/deletion/", "magicid/people/privacy/same_photos.py")
     deletion += ("serve/backup/denials.py", "serve/backup/deleted_people_archive.py")  # They copy the tombstones.
     allowed = {"magicid.runs.tombstones": (*permission, *deletion), "magicid.people.privacy.consent_log": permission}

@@ -13,7 +13,9 @@ share of its requests. A version is unusable if a reviewer rejected it, or if it
 
 from __future__ import annotations
 
+import logging
 import re
+from contextlib import suppress
 from dataclasses import replace
 
 from magicid import storage
@@ -69,6 +71,7 @@ __all__ = [
 ]
 
 _ALIAS = re.compile(r"[A-Za-z0-9_-]{1,63}")
+_log = logging.getLogger(__name__)
 
 
 def resolve_usable_version(run: str, adapter: str) -> AdapterRef:
@@ -255,7 +258,7 @@ def delete(run: str, identity_id: str, version: str | None = None) -> list[str]:
     """Remove one version, even a damaged one, or all adapters and aliases of an identity. Return the removed versions.
 
     Their held-out measurements and clips are removed too. The decisions stay, so that a rejected version that returns
-    from a backup is still rejected.
+    from a backup is still rejected. The versions also leave the copies of the run that `magicid migrate` has linked.
 
     Raises:
         AdapterError: The adapter does not exist, or `version` is given and an alias still points to it, or it is in
@@ -263,6 +266,12 @@ def delete(run: str, identity_id: str, version: str | None = None) -> list[str]:
         StorageError: A file cannot be removed.
     """
     identity_id = canonical_id(run, identity_id)
+    removed = _delete_files(run, identity_id, version)
+    _delete_from_copies(run, identity_id, version)
+    return removed
+
+
+def _delete_files(run: str, identity_id: str, version: str | None, *, is_copy: bool = False) -> list[str]:
     folder = folder_of(run, identity_id)
     listed = list_adapter_files(run, identity_id).get(identity_id, {})
     files = [name for name in listed if not _decisions.parse_name(name)]
@@ -273,8 +282,9 @@ def delete(run: str, identity_id: str, version: str | None = None) -> list[str]:
     if version is not None:
         if version not in versions:
             raise AdapterError(f"{identity_id} has no adapter {version!r}", f"it has: {', '.join(versions)}")
-        _check_not_standing_in(run, identity_id, version)
-        _remove_from_history(run, identity_id, version)
+        if not is_copy:  # A copy's aliases may be outdated, and the next migration replaces them.
+            _check_not_standing_in(run, identity_id, version)
+            _remove_from_history(run, identity_id, version)
     for target in removed:  # Remove the manifests first, so that no reader sees a partly deleted version.
         storage.remove(join(folder, target, MANIFEST_NAME))
     _measurements.remove(Run(run), identity_id, removed)
@@ -283,6 +293,22 @@ def delete(run: str, identity_id: str, version: str | None = None) -> list[str]:
     for location in [folder] if removed == versions and not has_decisions else [join(folder, name) for name in entries]:
         storage.remove(location)
     return removed
+
+
+def _delete_from_copies(run: str, identity_id: str, version: str | None) -> None:
+    """Repeat a deletion in the linked copies of the active run, because a migration removes no adapter unasked."""
+
+    def delete_from(other: str) -> None:
+        if _links.are_copies(run, other):
+            with suppress(AdapterError):  # The copy does not have the version yet.
+                _delete_files(other, identity_id, version, is_copy=True)
+
+    # The deletion of a person follows the links by itself.
+    if _links.read(run).role == "active" and not permission.is_deleted(run, identity_id):
+        try:
+            _links.for_others(run, delete_from)
+        except _links.LinkError as error:
+            _log.warning("a linked run may still hold the deleted adapter: %s", error)
 
 
 def _check_not_standing_in(run: str, identity_id: str, version: str) -> None:

@@ -36,13 +36,13 @@ def withdraw(
     The exit code is 1 if a withdrawal could not be recorded, or if an id appears in none of the runs. The withdrawal of
     such an unknown id is still recorded.
     """
-    from magicid.people.privacy import consent
+    from magicid.people.privacy import _linked_denials, consent
 
     def withdraw_one(run: str, name: str) -> str:
-        event = consent.withdraw(run, name, reference)
+        event = consent.withdraw(run, name, reference, share=False)
         return f"{name} was already deleted" if event is None else f"consent of {name} is withdrawn"
 
-    _deny_each(runs, identities, withdraw_one)
+    _deny_each(runs, identities, withdraw_one, _linked_denials.share)
 
 
 @exits_on_error
@@ -64,12 +64,13 @@ def block(
     from magicid.runs.directory import Run
 
     def block_one(run: str, name: str) -> str:
-        line = f"{name} is blocked" if blocks.block(run, name, reference) else f"{name} was already blocked"
+        is_new = blocks.block(run, name, reference, share=False)
+        line = f"{name} is blocked" if is_new else f"{name} was already blocked"
         if others := same_photos.kept_with(Run(run), name):
             line += f"; these identities were trained on the same photos and need their own block: {' '.join(others)}"
         return line
 
-    _deny_each(runs, identities, block_one)
+    _deny_each(runs, identities, block_one, lambda run, name: blocks.block(run, name, reference))
 
 
 @exits_on_error
@@ -149,21 +150,36 @@ def _find_runs(locations: list[str]) -> list[str]:
     return list(dict.fromkeys(run for location in locations for run in sweep.find_runs(location)))
 
 
-def _deny_each(locations: list[str], identities: list[str], deny: Callable[[str, str], str]) -> None:
-    """Call `deny` as `_for_each` does, and exit with code 1 if a call failed or if no run knows one of the ids."""
+def _deny_each(
+    locations: list[str], identities: list[str], deny: Callable[[str, str], str], share: Callable[[str, str], object]
+) -> None:
+    """Call `deny` as `_for_each` does, and exit with code 1 if a call failed or if no run knows one of the ids.
+
+    Args:
+        share: Brings a denial to the linked runs. These may be slow to fail, so all denials are recorded first.
+    """
     from magicid.adapters import _copies
+    from magicid.errors import MagicIDError
     from magicid.people.privacy import permission
     from magicid.utils import ids
 
     known_keys: set[str] = set()
+    recorded = []
 
     def deny_one(run: str, name: str, is_known: bool) -> str:
         line = deny(run, name)
+        recorded.append((run, name))
         if is_known or permission.is_deleted(run, name):
             known_keys.add(ids.key(name))
         return "\n".join([line, *_copies.warnings(run, name)])
 
     succeeded = _for_each(locations, identities, deny_one)
+    for run, name in recorded:
+        try:
+            share(run, name)
+        except MagicIDError as error:
+            typer.echo(str(error), err=True)
+            succeeded = False
     unknown = [name for name in identities if ids.key(name) not in known_keys] if succeeded else []
     for name in unknown:
         typer.echo(f"{name} is not in any of these runs yet: check the spelling of the id", err=True)

@@ -175,6 +175,7 @@ PLACES = {
     "magicid.world.train_vae": "magicid.world.training.vae",
     "magicid.world.train_video": "magicid.world.training.video",
     "magicid.world.training_loop": "magicid.world.training.loop",
+    "serve.backup.migration": "serve.run_migration",
 }
 """The current import path for each old one. An entry for a package also covers its submodules.
 

@@ -3,11 +3,13 @@
 Each run's `migration.json` names all the others. Only `magicid migrate` and a restore write it. Every denial and
 deletion follows these links (`magicid.people.privacy._linked_denials`). Readers of permissions do not, so a run keeps
 serving while a linked one is unavailable, and is complete when that one is removed. Functions raise StorageError.
+
+No file shows whether a missing run was removed or is only out of sight, or whether a run under another name is the same
+run or a copy. Both cases are therefore errors until the operator decides (`serve.run_migration.confirmations`).
 """
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
@@ -33,10 +35,10 @@ class Links:
     """A run's part in its migrations.
 
     Attributes:
-        location: The run's own `absolute` location. It tells the run from a plain copy of its files.
+        location: The run's own `absolute` location. The run follows its links only under this name.
         role: Only the `active` run is served. Jobs also train in a `successor`. A `standby` run is a move's target or
             was left by a switch, and a run is `leaving` during that switch.
-        linked: The other runs' locations, each with its `parent_inode`.
+        linked: The other runs' locations. The values are unused, but version 0.9.0 needs a mapping.
         generation: A number that a move keeps and a successor raises.
         base_name: The start of the model names that clients use, if the run has inherited one.
         moved_from: The run's earlier locations, which its delivered batches still name.
@@ -48,6 +50,10 @@ class Links:
     generation: int = 0
     base_name: str = ""
     moved_from: tuple[str, ...] = ()
+
+
+class LinkError(StorageError):
+    """A run cannot reach a linked run, or may not follow its links. Its action names the remedy."""
 
 
 _LINKS = TypeAdapter(Links)
@@ -68,17 +74,12 @@ def read_stored(run: str) -> Links | None:
     try:
         return None if data is None else _LINKS.validate_json(data)
     except ValidationError as error:
-        raise StorageError(f"{storage.public_name(file)} is damaged", "restore it from a backup") from error
+        raise StorageError(f"{storage.public_name(file)} is damaged", "put it back with `magicid restore`") from error
 
 
 def read(run: str) -> Links:
-    """Return a run's links. A plain copy of a run that still exists has none, so its deletions harm no other run."""
-    location = absolute(run)
-    stored = read_stored(run) or Links(location)
-    with suppress(StorageError):  # The run may have been moved by hand from a storage that is gone.
-        if stored.location != location and storage.exists(storage.join(stored.location, FILE)):
-            return Links(location, base_name=stored.base_name)
-    return stored
+    """Return a run's links. Their `location` differs from the run's if the run was renamed or copied."""
+    return read_stored(run) or Links(absolute(run))
 
 
 def write(links: Links, run: str = "") -> None:
@@ -87,52 +88,74 @@ def write(links: Links, run: str = "") -> None:
 
 
 def for_others(run: str, action: Callable[[str], T]) -> list[T]:
-    """Call `action` with each linked run that was not removed, and return the results.
+    """Call `action` with each linked run, and return the results.
 
     Raises:
-        StorageError: A linked run is unreachable, or its action failed. The remaining runs were still visited.
+        LinkError: The run is not at its recorded location, and no run was visited. Or a linked run is unreachable or
+            its action failed, and the remaining runs were still visited.
     """
     links = read(run)
+    if error := location_error(links, run):
+        raise error
     results = []
     errors = []
     for other in links.linked:
         try:
-            if is_linked_back(other, links):
-                results.append(action(other))
-            elif not _was_removed(other, links.linked[other]):
-                raise StorageError(
-                    f"{other}, which holds the same people as {links.location}, is not reachable from here",
-                    f"mount it and repeat this; if you have removed it, run `{command(other, run)} --confirm-gone`",
-                )
-        except StorageError as error:
-            errors.append(error)
+            if not is_linked_back(other, links):
+                problem = f"{other}, which holds the same people as {links.location}, is not reachable from here"
+                raise StorageError(problem, "mount it and repeat this")
+            results.append(action(other))
+        except StorageError as cause:
+            errors.append(cause if isinstance(cause, LinkError) else _link_error(cause, other, links))
     if errors:
         raise errors[0]
     return results
 
 
+def _link_error(error: StorageError, other: str, links: Links) -> LinkError:
+    gone = f"if you have removed or lost {other}, run `{command(other, links.location)} --confirm-gone`"
+    renamed = f"if you have renamed it, run `{command(other, 'NEW_NAME')} --confirm-renamed`"
+    linked = LinkError(error.problem, f"{gone}; {renamed}; otherwise {error.action}")
+    linked.__cause__ = error.__cause__  # It says whether a retry may succeed.
+    return linked
+
+
+def location_error(links: Links, run: str) -> LinkError | None:
+    """Return an error if a linked run is used under another name than its recorded one."""
+    location = absolute(run)
+    if not links.linked or links.location == location:
+        return None
+    migrate = command(links.location, location)
+    return LinkError(
+        f"{location} is linked to other runs under the name {links.location}",
+        f"use that name; if you have renamed the run, run `{migrate} --confirm-renamed`; "
+        f"if this is a copy that must not change the other runs, run `{migrate} --confirm-copy`",
+    )
+
+
 def others(run: str) -> list[str]:
-    """Return the linked runs that were not removed. Raises like `for_others`."""
+    """Return the linked runs. Raises like `for_others`."""
     return for_others(run, str)
 
 
 def is_linked_back(other: str, links: Links) -> bool:
     """Return whether the run at `other` names the run of `links` too. An unrelated run may have taken its place."""
     stored = read_stored(other)
-    return stored is not None and links.location in stored.linked
+    return stored is not None and stored.location == other and links.location in stored.linked
 
 
-def parent_inode(location: str) -> int | None:
-    """Return the inode of the folder above a local run, or None if it is missing or the location is a URL."""
-    parent = os.path.dirname(location)
-    return os.stat(parent).st_ino if "://" not in location and os.path.isdir(parent) else None
+def are_copies(run: str, other: str) -> bool:
+    """Return whether two linked runs come from a move, so that they have the same recipe and adapters."""
+    return read(run).generation == read(other).generation
 
 
-def _was_removed(location: str, recorded_inode: int | None) -> bool:
-    """Tell a removed run from one whose disk is not mounted here, where the folder above it is missing or another."""
-    if "://" in location:
-        return not storage.list_names(location)  # A missing bucket raises, because it may be on another server.
-    return not storage.exists(location) and parent_inode(location) == recorded_inode
+def find_active(links: Links) -> str | None:
+    """Return the linked run that is active, if it can be reached."""
+    for other in links.linked:
+        with suppress(StorageError):
+            if (stored := read_stored(other)) and stored.role == "active":
+                return other
+    return None
 
 
 def locations_of(run: str) -> set[str]:
@@ -141,18 +164,22 @@ def locations_of(run: str) -> set[str]:
 
 
 def reject_standby(run: str) -> None:
-    """Raise StorageError for a standby run, whose decisions may be outdated and whose changes would be lost."""
+    """Raise StorageError for a standby run, whose adapters may be outdated and whose changes would be lost."""
     links = read(run)
     if links.role in ("standby", "leaving"):
-        raise inactive_error(links)
+        raise inactive_error(links, run)
 
 
-def inactive_error(links: Links) -> StorageError:
+def inactive_error(links: Links, run: str) -> StorageError:
     """Return the error for the use of a run to which the operator has not switched."""
-    other = next(iter(links.linked)) if len(links.linked) == 1 else "ACTIVE_RUN"
+    if error := location_error(links, run):
+        return error
+    other = (next(iter(links.linked)) if len(links.linked) == 1 else find_active(links)) or "ACTIVE_RUN"
+    migrate = command(other, links.location)
     return StorageError(
         f"{links.location} is not the active run of its migration",
-        f"use {other}, or stop the endpoint and run `{command(other, links.location)} --switch`",
+        f"use {other}, or stop the endpoint and run `{migrate} --switch`; "
+        f"if that run is lost, run `{migrate} --confirm-gone`",
     )
 
 

@@ -141,17 +141,17 @@ REJECTED = StoredFile(
 
 RUN_FILES = (
     # The run itself.
-    StoredFile("recipe.toml", Deletion.KEEP, transfer=_transfer.SETTING),
+    StoredFile("recipe.toml", Deletion.KEEP, transfer=_transfer.SERVED),
     StoredFile("run.json", Deletion.KEEP, transfer=_transfer.SERVED),
     StoredFile("memory.json", Deletion.KEEP, transfer=_transfer.WORK),
-    StoredFile("approval.json", Deletion.KEEP, transfer=_transfer.SETTING),
+    StoredFile("approval.json", Deletion.KEEP, transfer=_transfer.SERVED),
     StoredFile("reward_models.json", Deletion.KEEP, transfer=_transfer.WORK),
     StoredFile("prompts.parquet", Deletion.KEEP, transfer=_transfer.SERVED),
     StoredFile("variants/*.toml", Deletion.KEEP, transfer=_transfer.WORK),  # The recipes of a pilot's variants.
     # Recipe files from `magicid submit`.
     StoredFile("sent_recipes/*/recipe.toml", Deletion.KEEP, transfer=_transfer.WORK),
     # A prompt file from `magicid submit`, until its job has read it.
-    StoredFile("sent_prompts/*", Deletion.KEEP, transfer=_transfer.WORK),
+    StoredFile("sent_prompts/*", Deletion.KEEP, transfer=_transfer.REQUEST),
     StoredFile(".magicid-write-probe-*", Deletion.KEEP, transfer=_transfer.LOCAL),
     # Empty files with which nodes prove that they share the run.
     StoredFile(".magicid-nodes/**", Deletion.KEEP, transfer=_transfer.LOCAL),
@@ -163,17 +163,19 @@ RUN_FILES = (
     # Ray Train's own state. Checkpoints are under `training/`.
     StoredFile("ray_train/**", Deletion.KEEP, transfer=_transfer.LOCAL),
     # The manifest and the photos that `magicid submit` sent, and the checked copies of the photos, with masks.
-    StoredFile("sent.jsonl", Deletion.ROWS, people=(Column("id"),), transfer=_transfer.WORK),
-    StoredFile("sent-*.jsonl", Deletion.ROWS, people=(Column("id"),), transfer=_transfer.WORK),  # Further manifests.
+    StoredFile("sent.jsonl", Deletion.ROWS, people=(Column("id"),), transfer=_transfer.TRAINING_INPUT),
+    StoredFile(
+        "sent-*.jsonl", Deletion.ROWS, people=(Column("id"),), transfer=_transfer.TRAINING_INPUT
+    ),  # Further manifests.
     StoredFile("sent-origins.json", Deletion.KEEP, transfer=_transfer.WORK),  # Hashes of the manifests' own paths.
-    StoredFile("sent/{person}/**", Deletion.FILE, transfer=_transfer.WORK),
+    StoredFile("sent/{person}/**", Deletion.FILE, transfer=_transfer.TRAINING_INPUT),
     StoredFile("identities/{person}/**", Deletion.FILE, transfer=_transfer.SERVED),
     # The photos and manifest rows of people who were enrolled through the endpoint.
     # A verifier's selfie, which is never trained on.
     StoredFile("uploads/{person}/*.selfie", Deletion.FILE, transfer=_transfer.INPUT),
     StoredFile("uploads/{person}/*", Deletion.FILE, transfer=_transfer.INPUT),
-    StoredFile("queue/{person}.json", Deletion.FILE, transfer=_transfer.TO_TRAIN),
-    StoredFile("queue/{person}.retrain", Deletion.FILE, transfer=_transfer.WORK),  # A request of `magicid retrain`.
+    StoredFile("queue/{person}.json", Deletion.FILE, transfer=_transfer.REQUEST),
+    StoredFile("queue/{person}.retrain", Deletion.FILE, transfer=_transfer.REQUEST),  # A request of `magicid retrain`.
     # A person's clips, with their latents and the text embeddings of their captions.
     StoredFile("personal/{person}/{clip}*", Deletion.FILE, transfer=_transfer.WORK),
     # The base model's clips and the embeddings of the run's prompts, which belong to no person. Only these are copied
@@ -202,39 +204,41 @@ RUN_FILES = (
     ),
     StoredFile(f"curve/{ENROLLED}/{{person}}/*.parquet", Deletion.FILE, hashes=_CLIP_HASHES, transfer=_transfer.WORK),
     # Training and published adapters.
+    StoredFile("training/{person}/sft/pytorch_lora_weights.*", Deletion.FILE, transfer=_transfer.TRAINING_INPUT),
     StoredFile("training/{person}/**", Deletion.FILE, transfer=_transfer.WORK),
     StoredFile(
         "adapters/{person}/*/manifest.json", Deletion.FILE, hashes=("sha256", "version"), transfer=_transfer.SERVED
     ),
+    StoredFile("adapters/{person}/decision-*.json", Deletion.FILE, transfer=_transfer.DECISION),
     StoredFile("adapters/{person}/**", Deletion.FILE, transfer=_transfer.SERVED),
     # Compact copies of each version's test clips, with their moderation results. They can be rebuilt.
     StoredFile("review/{person}/**", Deletion.FILE, transfer=_transfer.WORK),
     # Empty marks of the versions that reviewers have open.
     StoredFile("reservations/*", Deletion.KEEP, transfer=_transfer.LOCAL),
-    # Progress, commands and attempt counters.
-    StoredFile("ledger/snapshot-*.parquet", Deletion.ROWS, people=_IDENTITY_ID, transfer=_transfer.LEDGER),
-    StoredFile("ledger/events-*.jsonl", Deletion.ROWS, people=_IDENTITY_ID, transfer=_transfer.LEDGER),
-    StoredFile("commands/*.json", Deletion.ROWS, people=_IDENTITY_ID, transfer=_transfer.WORK),
-    StoredFile("attempts/*/{clip}.json", Deletion.FILE, transfer=_transfer.WORK),
+    # Progress, commands and attempt counters. A backup and a move write their own ledger from its records.
+    StoredFile("ledger/snapshot-*.parquet", Deletion.ROWS, people=_IDENTITY_ID, transfer=_transfer.LOCAL),
+    StoredFile("ledger/events-*.jsonl", Deletion.ROWS, people=_IDENTITY_ID, transfer=_transfer.LOCAL),
+    StoredFile("commands/*.json", Deletion.ROWS, people=_IDENTITY_ID, transfer=_transfer.REQUEST),
+    StoredFile("attempts/*/{clip}.json", Deletion.FILE, transfer=_transfer.REQUEST),
     # Written by earlier versions.
-    StoredFile("attempts/*/identity-{person}.json", Deletion.FILE, transfer=_transfer.WORK),
-    StoredFile("attempts/*/PhotoChecker-{person}-photos.json", Deletion.FILE, transfer=_transfer.WORK),
-    StoredFile("attempts/*/{stage}-_shared-*.json", Deletion.KEEP, transfer=_transfer.WORK),
-    StoredFile("attempts/*/{stage}-{person}-{clip}.json", Deletion.FILE, transfer=_transfer.WORK),
+    StoredFile("attempts/*/identity-{person}.json", Deletion.FILE, transfer=_transfer.REQUEST),
+    StoredFile("attempts/*/PhotoChecker-{person}-photos.json", Deletion.FILE, transfer=_transfer.REQUEST),
+    StoredFile("attempts/*/{stage}-_shared-*.json", Deletion.KEEP, transfer=_transfer.REQUEST),
+    StoredFile("attempts/*/{stage}-{person}-{clip}.json", Deletion.FILE, transfer=_transfer.REQUEST),
     # Empty marks of the items that have failed, named by a hash.
-    StoredFile("failures/*.json", Deletion.KEEP, transfer=_transfer.WORK),
+    StoredFile("failures/*.json", Deletion.KEEP, transfer=_transfer.REQUEST),
     # Named by a hash of the id. The endpoint removes it.
-    StoredFile("charges/*.json", Deletion.KEEP, transfer=_transfer.WORK),
+    StoredFile("charges/*.json", Deletion.KEEP, transfer=_transfer.REQUEST),
     # The destinations of batches, under a hash of the id. `magicid.videos._delivery.removal` removes those that it
     # cleared.
-    StoredFile("destinations/*/*.json", Deletion.KEEP, transfer=_transfer.DELIVERY),
+    StoredFile("destinations/*/*.json", Deletion.KEEP, transfer=_transfer.SHARED_RECORD),
     # The files of `magicid migrate`: its links, its lease, hashes of the verified copies, and a successor's inputs.
     StoredFile("migration.json", Deletion.KEEP, transfer=_transfer.MIGRATION),
     StoredFile("migration/*.json", Deletion.KEEP, transfer=_transfer.LOCAL),
     StoredFile("migration/verified-*", Deletion.KEEP, transfer=_transfer.LOCAL),
-    StoredFile("migrated.jsonl", Deletion.ROWS, people=(Column("id"),), transfer=_transfer.TO_TRAIN),
-    StoredFile("migrated/{person}/*", Deletion.FILE, transfer=_transfer.TO_TRAIN),
-    StoredFile("inherited/{person}/*", Deletion.FILE, transfer=_transfer.SETTING),
+    StoredFile("migrated.jsonl", Deletion.ROWS, people=(Column("id"),), transfer=_transfer.TRAINING_INPUT),
+    StoredFile("migrated/{person}/*", Deletion.FILE, transfer=_transfer.TRAINING_INPUT),
+    StoredFile("inherited/{person}/*", Deletion.FILE, transfer=_transfer.SERVED),
     # Summaries.
     REJECTED,
     StoredFile("report.html", Deletion.SUMMARY, transfer=_transfer.WORK),
@@ -251,7 +255,7 @@ RUN_FILES = (
     StoredFile("erased/*.json", Deletion.KEEP, transfer=_transfer.DENIAL),
     # Records of deleted photos and videos, which hold only hashes.
     StoredFile("taken-down/*/*", Deletion.KEEP, transfer=_transfer.DENIAL),
-    StoredFile("deleting/*.json", Deletion.REQUEST, transfer=_transfer.DELETION_REQUEST),
+    StoredFile("deleting/*.json", Deletion.REQUEST, transfer=_transfer.DENIAL),
 )
 """Every kind of file that jobs and commands write into a run. The first matching pattern applies."""
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 import logging
 from contextlib import suppress
 from dataclasses import replace
+from itertools import zip_longest
 
 from magicid import storage
 from magicid.errors import IdentityError, PhotoError, StorageError
@@ -20,7 +21,8 @@ from magicid.people.images.photos import check_size
 from magicid.people.lists import photo_files
 from magicid.people.lists.zipped_photos import expand_archives
 from magicid.people.manifests import ManifestRow
-from magicid.runs import lifecycle
+from magicid.people.video_stills._listed_videos import file_sha256
+from magicid.runs import _inherited, lifecycle
 from magicid.runs.directory import MASK_SUFFIX, Run
 from magicid.runs.ledger import Ledger
 from magicid.schema import Identity
@@ -72,10 +74,21 @@ def is_as_begun(row: ManifestRow, run: Run, ledger: Ledger) -> bool:
             unchanged = photos == record.photos
             same = originals.is_same(row, person, unchanged=unchanged)
             same = same and (unchanged or not _has_replaced_photo(row, person, run))
-            same = same or _lacks_only_masks(row, person)
+            same = same or _lacks_only_masks(row, person) or _has_originals_of_copies(row, person, run)
         if same:
             ledger.apply(row.id, lifecycle.PhotosChecked(row_sha256, photos))
     return same
+
+
+def has_better_photos(row: ManifestRow, run: Run) -> bool:
+    """Return whether a successor has trained on an earlier run's checked copies, and the row lists other files.
+
+    `is_as_begun` accepts their originals, but a further training should start again from those. Raises StorageError.
+    """
+    sources = _inherited.read(run.location, row.id).photo_sources
+    if not sources or all(f"/migrated/{row.id}/" in photo for photo in row.photos):
+        return False
+    return any(digest not in sources.get(digest, [digest]) for digest in run.identity(row.id).originals)
 
 
 def may_ignore_additions(row: ManifestRow, run: Run, ledger: Ledger) -> bool:
@@ -101,6 +114,26 @@ def may_ignore_additions(row: ManifestRow, run: Run, ledger: Ledger) -> bool:
             row.id,
         )
     return only_adds
+
+
+@photo_files.reusing_archives()
+def _has_originals_of_copies(row: ManifestRow, person: Identity, run: Run) -> bool:
+    """Return whether a row is the one from which an earlier run made the copies on which a successor has trained."""
+    sources = _inherited.read(run.location, row.id).photo_sources
+    if not sources or not originals.has_same_settings(row, person):
+        return False
+    limits = run.recipe().identities
+    captions = {}  # By the hash of each readable photo.
+    for photo, caption in zip_longest(row.photos[:SAMPLE_PHOTOS], row.captions[:SAMPLE_PHOTOS], fillvalue=""):
+        with suppress(StorageError, PhotoError):
+            check_size(photo_files.file_size(photo), photo, limits)
+            captions[file_sha256(photo)] = " ".join(caption.split())
+    keeps_photos = all(
+        any(captions.get(source) in ("", *person.captions) for source in (digest, *sources.get(digest, ())))
+        for digest in filter(None, person.originals)
+    )
+    has_additions = not captions.keys() <= set(sources).union(*sources.values())
+    return keeps_photos and (not has_additions or len(person.originals) >= limits.max_photos)
 
 
 @photo_files.reusing_archives()

@@ -28,6 +28,7 @@ from magicid.schema import Identity
 from ray_jobs.people.row_changes import (
     another_row,
     content_sha256,
+    has_better_photos,
     is_as_begun,
     may_ignore_additions,
     with_retrain_overrides,
@@ -70,6 +71,7 @@ def before_check(recipe: Recipe, run: Run, ledger: Ledger, row: ManifestRow) -> 
     if number > previous.number:
         _earlier_warnings.keep(run, row.id, previous)  # Earlier releases kept no warnings in an adapter manifest.
         own_recipe = recipe.for_identity(row.overrides)
+        changed = changed or (was_checked and has_better_photos(row, run))
         plan = revisions.plan_next(run, own_recipe, row.id, row.owner, number, changed=changed) if was_checked else None
         revision = plan or Revision(number)
         if revision.continues and revision.first_round != previous.first_round:
@@ -98,6 +100,7 @@ def _may_keep_sft(recipe: Recipe, run: Run, ledger: Ledger, row: ManifestRow) ->
         sft_reuse.trains_same_sft(recipe.for_identity(stored), own_recipe)
         and clip_kinds_by_reward(own_recipe).keys() <= clip_kinds_by_reward(recipe).keys()
         and is_as_begun(replace(row, overrides=stored), run, ledger)
+        and not has_better_photos(row, run)
     )
 
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 import json
 import math
 import posixpath
+import re
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -21,7 +22,7 @@ from datetime import datetime
 from magicid import adapters, storage
 from magicid.errors import StorageError
 from magicid.people.lists.consent import GRANTED, WITHDRAWN
-from magicid.people.privacy import blocks, consent, permission, taken_down
+from magicid.people.privacy import _event_conflicts, blocks, consent, permission, taken_down
 from magicid.runs import deletions, tombstones
 from magicid.runs.directory import Run
 from magicid.runs.tombstones import TOMBSTONES, id_hash
@@ -36,6 +37,8 @@ from serve.records.enrolments import DELETED
 
 FOLDERS = (permission.FOLDER, TOMBSTONES)
 """The folders of a run that record which people may be used."""
+_BLOCKS = f"{permission.FOLDER}/blocks/"
+_EVENT = re.compile(rf"{permission.FOLDER}/(?:events|blocks)/[^/]+/(\d+)\.json")
 _REFERENCE = "repeated after a restore"
 _SKEW_S = 60.0  # Times of different machines are compared with this margin.
 
@@ -126,24 +129,49 @@ def _read_best(name: str, copies: _Copies) -> bytes:
 
 
 def restore_consent(run: str, copies: Mapping[str, Hashes]) -> None:
-    """Add the consent events and blocks of all copies of the run that the run lacks. Raises StorageError."""
+    """Merge the consent events and blocks of all copies of the run into the run. Raises StorageError."""
     sources = _sources(copies, permission.FOLDER)
-    current = dict(zip(sources, files.for_each(lambda name: read_if_present(join(run, name)), sources)))
-    intact = {name for name, data in current.items() if files.is_valid(name, data)}
-    lacking = [name for name in sources if name not in intact]
-    backed_up = dict(zip(lacking, files.for_each(lambda name: _read_best(name, sources[name]), lacking)))
-    # A run that was used after its loss numbers a person's events from 1 again. The higher numbers in the copies from
-    # before the loss are then older, and must not outrank them.
-    times = files.for_each(lambda name: _recorded_at(current[name] if name in intact else backed_up[name]), sources)
-    latest: dict[str, str] = defaultdict(str)
-    outranked = set()
-    for name, at in sorted(zip(sources, times)):
-        person = posixpath.dirname(name)
-        if at and at < latest[person] and name not in intact and _was_restarted(run, person, sources):
-            outranked.add(name)
-        latest[person] = max(latest[person], at)
-    missing = [name for name in lacking if name not in outranked]
-    files.for_each(lambda name: storage.write_bytes(join(run, name), backed_up[name]), missing)
+    by_folder: dict[str, dict[str, _Copies]] = defaultdict(dict)
+    for name, found in sources.items():
+        if _EVENT.fullmatch(name):
+            by_folder[posixpath.dirname(name)][name] = found
+    files.for_each(lambda folder: _merge_events(run, folder, by_folder[folder]), by_folder)
+
+    def restore(name: str) -> None:
+        if not files.is_valid(name, read_if_present(join(run, name))):
+            storage.write_bytes(join(run, name), _read_best(name, sources[name]))
+
+    files.for_each(restore, sources)  # These are the tables, and the events of which no copy is intact.
+
+
+def _merge_events(run: str, folder: str, sources: Mapping[str, _Copies]) -> None:
+    """Merge the intact events in one person's folder. A run that was lost or used in a drill reuses their numbers."""
+    own = {}
+    for name in (f"{folder}/{name}" for name in storage.list_names(join(run, folder))):
+        if (
+            (event := _EVENT.fullmatch(name))
+            and (data := read_if_present(join(run, name)))
+            and files.is_valid(name, data)
+        ):
+            own[int(event[1])] = data
+
+    known = {storage.sha256_bytes(data): data for data in own.values()}  # Most backups hold the same files.
+    histories: dict[str, dict[int, bytes]] = defaultdict(dict)
+    for name, found in sources.items():
+        number = int(posixpath.basename(name).removesuffix(".json"))
+        for location, recorded in found.items():
+            data = known.get(recorded) if isinstance(recorded, str) else None
+            data = data or next(_read_unchanged({location: recorded}), None)
+            if data and files.is_valid(name, data):
+                known[storage.sha256_bytes(data)] = data
+                histories[location.removesuffix(name).removesuffix(deleted_people_archive.NAME)][number] = data
+
+    merged = own
+    for history in histories.values():
+        merged = _event_conflicts.merge(merged, history, are_blocks=folder.startswith(_BLOCKS))
+    for number in sorted(merged, reverse=True):  # An outdated grant must not be in force even for a moment.
+        if merged[number] != own.get(number):
+            storage.write_bytes(join(run, folder, f"{number:08d}.json"), merged[number])
 
 
 def restore_take_downs(run: str, copies: Mapping[str, Hashes], report: Callable[[str], None]) -> None:
@@ -168,24 +196,11 @@ def restore_take_downs(run: str, copies: Mapping[str, Hashes], report: Callable[
     files.for_each(restore, sources.keys() | archived.keys())
 
 
-def _was_restarted(run: str, person: str, sources: dict[str, _Copies]) -> bool:
-    """Return whether two different events in a person's folder have had the same number."""
-    return any(
-        len({*map(_recorded_at, (read_if_present(join(run, name)), *_read_unchanged(copies)))} - {""}) > 1
-        for name, copies in sources.items()
-        if posixpath.dirname(name) == person
-    )
-
-
-def _recorded_at(event: bytes | None) -> str:
-    """Return the time in the file of one consent or block event, or "" if it has none."""
-    with suppress(ValueError, KeyError, TypeError):
-        return str(json.loads(event or b"")["recorded_at"])
-    return ""
-
-
 def repeat_lost_denials(run: str, enrolments: Iterable[Enrolment], log: Iterable[AuditEntry]) -> None:
-    """Record in the run the withdrawals, blocks and deletions that only the database knows. Raises StorageError."""
+    """Record in the run the withdrawals, blocks and deletions that only the database knows. Raises StorageError.
+
+    A linked run may be unavailable, so the endpoint brings them there later.
+    """
     refusals = permission.read(run)
     for enrolment in enrolments:
         identity_id = enrolment.identity_id
@@ -194,12 +209,12 @@ def repeat_lost_denials(run: str, enrolments: Iterable[Enrolment], log: Iterable
         event = refusals.latest_event(identity_id)
         is_lost = enrolment.consent_sequence > (event.sequence if event else 0) and enrolment.error_code != DELETED
         if is_lost and enrolment.consent_status == WITHDRAWN and not (event and event.denies):
-            consent.withdraw(run, identity_id, _REFERENCE)
+            consent.withdraw(run, identity_id, _REFERENCE, share=False)
         elif is_lost and enrolment.consent_status == GRANTED and not event and not refusals.is_deleted(identity_id):
             actor = consent.actor_of_key(enrolment.tenant, admin=False)
             consent.grant(run, identity_id, enrolment.consent, actor=actor)
         if enrolment.is_blocked and enrolment.block_sequence > refusals.block_sequence(identity_id):
-            blocks.block(run, identity_id, _REFERENCE)
+            blocks.block(run, identity_id, _REFERENCE, share=False)
     changes = [entry for entry in log if entry.action in ("identity.block", "identity.unblock")]
     latest = {entry.subject: entry for entry in sorted(changes, key=_changed_at)}
     for identity_id, entry in latest.items():
@@ -207,7 +222,7 @@ def repeat_lost_denials(run: str, enrolments: Iterable[Enrolment], log: Iterable
             continue
         since = _changed_at(entry) - _SKEW_S
         if not any(_seconds(event.recorded_at) > since for event in blocks.history(run, identity_id)):
-            blocks.block(run, identity_id, _REFERENCE)
+            blocks.block(run, identity_id, _REFERENCE, share=False)
 
 
 def _changed_at(entry: AuditEntry) -> float:

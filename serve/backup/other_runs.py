@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import replace
 
 from magicid import storage
@@ -36,22 +35,14 @@ def original_run(backup: Backup, run: Run, report: Callable[[str], None]) -> dic
 
 
 def restore_links(backup: Backup, run: Run, report: Callable[[str], None]) -> None:
-    """Put back the run's lost links, and take the denials of its linked runs."""
+    """Put back the run's lost links, and take the denials of its linked runs.
+
+    At another location, the links stay unused until the operator says whether the run replaces the original one.
+    """
     is_intact = files.is_valid(_links.FILE, read_if_present(run.path(_links.FILE)))
     if not is_intact and (saved := _links.read_stored(backup.run_location)):
-        location = _links.absolute(run.location)
-        if saved.location != location:  # The deletions of a drill must not reach the real runs.
-            _links.write(_links.Links(location, base_name=saved.base_name))
-        else:
-            _links.write(replace(saved, role="standby") if any(map(_is_active, saved.linked)) else saved)
+        _links.write(replace(saved, role="standby") if _links.find_active(saved) else saved, run.location)
     try:
         _linked_denials.share_all(run.location)
     except StorageError as error:
-        report(f"warning the denials of a linked run are not restored: {error}")
-
-
-def _is_active(run: str) -> bool:
-    with suppress(StorageError):
-        links = _links.read_stored(run)
-        return links is not None and links.role == "active"
-    return False
+        report(f"warning the denials of a linked run are not restored, and deletions stay pending: {error}")

@@ -1,4 +1,4 @@
-"""Applies the recorded take-downs and deletions after a restore or a migration, so that no deleted item returns.
+"""Applies the recorded take-downs and deletions after a restore, so that no deleted item returns.
 
 A take-down records that a photo or a video was deleted. It is stored twice: as a row in the database, and as a file in
 the run directory. After the restore of a backup, either side may lack the newer ones. A take-down with a *cascade* also
@@ -8,6 +8,7 @@ covers the videos that contain its item. A *lifted* take-down allows its photo a
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from functools import partial
 from typing import Any
@@ -17,10 +18,9 @@ from pydantic import TypeAdapter, ValidationError
 
 from magicid import storage
 from magicid.operations.deletion import sweep
-from magicid.operations.deletion.paths import list_folders
-from magicid.people.privacy import _linked_denials, permission, taken_down
+from magicid.people.privacy import taken_down
 from magicid.people.privacy.blocks import id_hash
-from magicid.runs import deletions, layout
+from magicid.runs import _links, deletions
 from magicid.runs.directory import Run
 from magicid.utils._threads import in_parallel
 from serve.deletion.removal import Failures
@@ -89,27 +89,9 @@ def finish_after_restore(run: Run) -> None:
     """Carry out the run's pending deletions of people. The caller must hold its lease. Raises StorageError."""
     failures = Failures()
     for identity_id in deletions.pending(run):
-        with failures.log_and_continue():
+        with failures.log_and_continue(), suppress(_links.LinkError):  # The restore has warned about the link.
             sweep.finish_as_driver(run.location, identity_id)
     failures.raise_first()
-
-
-def prepare_migration(old: Run, new: Run) -> None:
-    """Merge linked runs' denials, and request the deletions that the new run still needs. Raises StorageError."""
-    pending = deletions.pending(old)  # The old run's tables, which are copied next, may still name these people.
-    for identity_id in pending:
-        deletions.deny(old, identity_id)
-    _linked_denials.share_all(old.location)
-    # An earlier release deletes from one run only, and leaves no request.
-    is_deleted = permission.read_deletions(new.location).is_deleted
-    stored = {layout.person_of_entry(name) for _, name in list_folders(new, layout.PERSONAL_FOLDERS)}
-    for identity_id in {*pending, *filter(is_deleted, stored)}:
-        deletions.request(new, identity_id)
-
-
-def finish_after_migration(run: Run) -> None:
-    """Continue the deletions that a migration's leases have kept pending, in all linked runs. Raises StorageError."""
-    sweep.resume_all(run.location)
 
 
 def _synchronise_records(connection: sa.Connection, run: str, report: Callable[[str], None]) -> _History:
@@ -119,12 +101,16 @@ def _synchronise_records(connection: sa.Connection, run: str, report: Callable[[
     file_names = storage.list_relative(storage.join(run, taken_down.FOLDER))
     in_run = {f"{taken_down.FOLDER}/{name}" for name in file_names}
 
+    def write(uri: str) -> None:
+        with suppress(_links.LinkError):  # The endpoint brings the record to a linked run later.
+            record.write(run, in_database[uri])
+
     # Copy from the database to the run, where a second file marks a take-down as lifted.
     missing_files = in_database.keys() - in_run
     missing_lifts = {
         uri for uri, take_down in in_database.items() if take_down.lifted and take_down.uri("lifted") not in in_run
     }
-    in_parallel(lambda uri: record.write(run, in_database[uri]), missing_files | missing_lifts)
+    in_parallel(write, missing_files | missing_lifts)
 
     # Copy from the run to the database.
     only_in_run = [uri for uri in in_run - in_database.keys() if uri.endswith(".json")]

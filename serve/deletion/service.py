@@ -163,7 +163,7 @@ class Deleter:
             unused_uri = photo.uri
 
         if unused_uri:
-            self._remove_upload(unused_uri)
+            self.remove_upload(unused_uri)
         self._take_downs.copy_to_run(self._run.location, item=key)
         return code
 
@@ -184,7 +184,7 @@ class Deleter:
             unused_uris = [each.photo.uri for each in new]
             code = "photo_taken_down"
         for uri in unused_uris:
-            self._remove_upload(uri)
+            self.remove_upload(uri)
         return code
 
     def is_taken_down(self, enrolment: Enrolment, name: str, sha256: str) -> bool:
@@ -196,7 +196,8 @@ class Deleter:
                 return True
         return False
 
-    def _remove_upload(self, uri: str) -> None:
+    def remove_upload(self, uri: str) -> None:
+        """Remove a replaced or rejected upload from the run and from its linked runs. Raises StorageError."""
         storage.remove(self._run.path(uri))
         with suppress(StorageError):  # A replaced photo then stays in the queue of removals.
             if remove_linked_copies(self._run.location, uri):

@@ -16,6 +16,7 @@ import pytest
 from magicid import storage
 from magicid.operations.deletion import sweep
 from magicid.runs import layout
+from magicid.runs._transfer import Action
 from tests.runs.declared import read_files
 
 # The paths that released versions wrote for one person, with the clip ids that their tables name.
@@ -103,3 +104,6 @@ def test_an_unfinished_write_of_a_shared_table_goes_if_it_may_name_the_person(tm
 
 def test_every_kind_says_what_a_backup_a_move_and_a_successor_do_with_it() -> None:
     assert [kind.pattern for kind in layout.RUN_FILES if kind.transfer is None] == []
+    assert [
+        kind.pattern for kind in layout.RUN_FILES if kind.transfer.backup is Action.MERGE
+    ] == []  # Nothing reads it.

@@ -12,7 +12,6 @@ from __future__ import annotations
 import functools
 import logging
 from collections.abc import Collection, Mapping
-from contextlib import suppress
 from datetime import UTC, datetime
 
 from magicid import storage
@@ -57,25 +56,31 @@ def reference_hash(tenant: str, name: str, reference: str) -> str:
     return storage.sha256_json([tenant, "reference", ids.key(name), consent.reference_key(reference)])
 
 
-def block(run: str, identity_id: str, reference: str = "", *, actor: str = consent.OPERATOR) -> bool:
+def block(
+    run: str, identity_id: str, reference: str = "", *, actor: str = consent.OPERATOR, share: bool = True
+) -> bool:
     """Block a person, who may already be deleted. Return False if they were blocked before.
 
     Args:
         reference: The reason, such as a ticket number. Tenants do not see it.
         actor: Who records the block: `consent.OPERATOR`, or a result of `consent.actor_of_key`.
+        share: Whether to bring the block to the runs that a migration has linked to this one. It holds in this run
+            before any of them is contacted.
 
     Raises:
         IdentityError: The id or the reference is invalid.
-        StorageError: The run, or one that a migration has linked to it, cannot be read or written.
+        StorageError: The run, or a linked one, cannot be read or written.
     """
     consent.check_arguments(identity_id, reference)
     hashes = set(_hashes_in_run(Run(run), identity_id))
-    with suppress(StorageError):  # `share` reports that, once the block is in force here.
-        _links.for_others(run, lambda other: hashes.update(_hashes_in_run(Run(other), identity_id)))
-    record = functools.partial(_change, run, identity_id, reference, actor, blocked=True, hashes=sorted(hashes))
-    is_new = record()
+    record = functools.partial(_change, run, identity_id, reference, actor, blocked=True)
+    is_new = record(hashes=hashes)
+    if not share:
+        return is_new
     _linked_denials.share(run, identity_id)
-    if not is_new and (is_new := record()):  # Only a linked run knew that the earlier block was lifted.
+    if linked := _links.for_others(run, lambda other: _hashes_in_run(Run(other), identity_id)):
+        # A linked run may have had other photos of the person, or may alone have known that the block was lifted.
+        is_new |= record(hashes=hashes.union(*linked), adds_hashes=True)
         _linked_denials.share(run, identity_id)
     return is_new
 
@@ -113,12 +118,8 @@ def events_after(
             sequence=key[1], status="blocked" if is_block(key[1]) else "unblocked", source=COMMAND, **texts
         )
 
-    latest = consent_log.latest_sequences(run, None if identity_id is None else {id_hash(identity_id)}, BLOCKS)
-    keys = [
-        (person, sequence)
-        for person in sorted(latest)
-        for sequence in range(seen.get(person, 0) + 1, latest[person] + 1)
-    ]
+    stored = consent_log._sequences(run, None if identity_id is None else {id_hash(identity_id)}, BLOCKS)
+    keys = sorted((person, number) for person in stored for number in stored[person] if number > seen.get(person, 0))
     return dict(zip(keys, in_parallel(read, keys)))
 
 
@@ -158,19 +159,34 @@ def _hashes_in_run(run: Run, identity_id: str) -> list[str]:
 
 
 def _change(
-    run: str, identity_id: str, reference: str, actor: str, *, blocked: bool, hashes: Collection[str] = ()
+    run: str,
+    identity_id: str,
+    reference: str,
+    actor: str,
+    *,
+    blocked: bool,
+    hashes: Collection[str] = (),
+    adds_hashes: bool = False,
 ) -> bool:
+    """Store a block or its lifting, and return whether that has changed the person's state.
+
+    Args:
+        adds_hashes: Whether a block that lacks some of `hashes` is followed by another, because events never change.
+    """
     person = id_hash(identity_id)
-    fields = {"identity_id": identity_id, "reference": reference.strip(), "actor": actor, "hashes": list(hashes)}
+    fields: dict[str, object] = {"identity_id": identity_id, "reference": reference.strip(), "actor": actor}
     fields["recorded_at"] = datetime.now(UTC).isoformat(timespec="seconds")
     if tombstones.exists(run, identity_id):  # A crash after the write must not leave a deleted person's id behind.
         del fields["identity_id"], fields["reference"]
     while True:
         latest = consent_log.latest_sequences(run, {person}, BLOCKS).get(person, 0)
-        if is_block(latest) == blocked:
+        is_change = is_block(latest) != blocked
+        known = set(consent_log.read_block_event(run, person, latest).get("hashes", ())) if adds_hashes else set()
+        if not is_change and (not adds_hashes or known.issuperset(hashes)):
             return False
-        if consent_log.append_block_event(run, person, latest + 1, fields):
+        sequence = latest + 1 if is_change else latest + 2  # Every block has an odd number.
+        if consent_log.append_block_event(run, person, sequence, fields | {"hashes": sorted(known.union(hashes))}):
             break
     if tombstones.exists(run, identity_id):  # A deletion may have missed this event.
         consent_log.anonymize_block_events(run, identity_id)
-    return True
+    return is_change

@@ -61,7 +61,9 @@ def actor_of_key(tenant: str, *, admin: bool) -> str:
     return f"admin:{tenant}" if admin else f"{_TENANT_PREFIX}{tenant}"
 
 
-def withdraw(run: str, identity_id: str, reference: str = "", *, actor: str = OPERATOR) -> ConsentEvent | None:
+def withdraw(
+    run: str, identity_id: str, reference: str = "", *, actor: str = OPERATOR, share: bool = True
+) -> ConsentEvent | None:
     """Record that a person has withdrawn consent. This works even if the person is not in the run yet.
 
     An event is stored even if consent is already withdrawn, so that a concurrent `grant` fails.
@@ -69,6 +71,8 @@ def withdraw(run: str, identity_id: str, reference: str = "", *, actor: str = OP
     Args:
         reference: The evidence, such as the name of a letter.
         actor: Who records the withdrawal: `OPERATOR`, or a result of `actor_of_key`.
+        share: Whether to bring the withdrawal to the runs that a migration has linked to this one. It holds in this
+            run before any of them is contacted.
 
     Returns:
         The stored event, or None if the person was deleted. For a deleted person, the withdrawal is stored without the
@@ -76,7 +80,7 @@ def withdraw(run: str, identity_id: str, reference: str = "", *, actor: str = OP
 
     Raises:
         IdentityError: The id or the reference is invalid.
-        StorageError: The run, or one that a migration has linked to it, cannot be read or written.
+        StorageError: The run, or a linked one, cannot be read or written.
     """
     check_arguments(identity_id, reference)
     event = None
@@ -85,7 +89,8 @@ def withdraw(run: str, identity_id: str, reference: str = "", *, actor: str = OP
         event = _append(run, snapshot, identity_id, WITHDRAWN, COMMAND, reference.strip(), actor)
     if event is None:
         _anonymize(run, identity_id, withdraws=True)
-    _linked_denials.share(run, identity_id)
+    if share:
+        _linked_denials.share(run, identity_id)
     return event
 
 
@@ -195,12 +200,12 @@ def record_manifest(run: str, rows: Iterable[ManifestRow], limits: Identities) -
         state = snapshot
         while (status := pending_status(person, state)) and not tombstones.exists(run, row.id):
             if _append(run, state, row.id, status, MANIFEST, _evidence(row), OPERATOR):
-                _linked_denials.share_or_warn(run, row.id)
                 return
             state = consent_log.read(run, only=[row.id])
 
     changed = {person for person in rows_by_hash if pending_status(person, snapshot)}
     in_parallel(record, changed)  # withdrawals come first, in case the caller is interrupted
+    in_parallel(lambda person: _linked_denials.share_or_warn(run, rows_by_hash[person].id), changed)
     new_grants = [
         ConsentEvent(row.id, 0, GRANTED, MANIFEST, row.consent or "", _now(), actor=OPERATOR)
         for person, row in rows_by_hash.items()

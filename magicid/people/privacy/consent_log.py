@@ -155,7 +155,8 @@ def latest_sequences(run: str, people: Collection[str] | None, folder: str) -> d
 def is_block(sequence: int) -> bool:
     """Return whether a block event's sequence number means that the person is blocked.
 
-    Blocks and their liftings alternate. A listing therefore shows who is blocked, and a damaged file lifts no block.
+    Blocks have odd numbers, and liftings even ones. A listing therefore shows who is blocked, and a damaged file lifts
+    no block.
     """
     return sequence % 2 == 1
 

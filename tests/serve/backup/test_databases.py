@@ -23,10 +23,10 @@ from serve.records.audit import AuditLog
 from serve.tables import metadata
 from tests.object_store import s3_bucket
 from tests.programs import find_postgres
-from tests.serve.backup.migration.deployment import Deployment
 from tests.serve.backup.site import Site, magicid, shell
 from tests.serve.earlier_databases import _TENANT, _check_tenant, _database_at_revision, _insert_tenant
 from tests.serve.enrolment_bench import ok
+from tests.serve.run_migration.deployment import Deployment
 
 pytestmark = pytest.mark.slow
 

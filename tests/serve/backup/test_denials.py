@@ -21,7 +21,8 @@ from magicid.runs import ledger, tombstones
 from magicid.videos._delivery import records
 from serve.records.deletion.deletion_requests import DeletionRequest
 from tests.lifecycle.faults import Faults
-from tests.serve.backup.site import Site
+from tests.runs.declared import read_files
+from tests.serve.backup.site import Site, magicid
 from tests.serve.endpoint import publish, store_identity
 from tests.serve.enrolment_bench import ok
 
@@ -152,6 +153,30 @@ def test_an_older_grant_does_not_outrank_a_withdrawal_in_a_run_that_was_lost(sit
         site.back_up("--only-permissions")
     site.restore()
     assert site.request_video("ada").status_code == 403
+
+
+@pytest.mark.parametrize(("deny", "allow"), [("withdraw", "grant"), ("block", "unblock")])
+def test_a_drill_in_the_target_does_not_outrank_a_later_denial(site: Site, deny, allow) -> None:
+    def change(command, run, reference):
+        magicid("identities", command, "ada", "--run", run, "--reference", reference)
+
+    def restore_to_standby():
+        magicid("restore", site.folder / "backup", f"adapters={standby}", f"data={site.folder}/standby-data", "--yes")
+        return permission.read(standby).why("ada")
+
+    standby = str(site.folder / "standby")
+    site.back_up()
+    restore_to_standby()
+    change(deny, standby, "drill-1")
+    change(allow, standby, "drill-2")
+    change(deny, site.run.location, "letter")
+    site.back_up()
+    original = read_files(site.run.location)
+    assert restore_to_standby()
+    assert read_files(site.run.location) == original
+
+    change(allow, standby, "form-2")  # This one has seen the denial, so the same backups do not repeat it.
+    assert not restore_to_standby()
 
 
 def test_a_person_who_got_a_deleted_id_is_not_deleted(site: Site) -> None:

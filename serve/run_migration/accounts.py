@@ -20,7 +20,6 @@ from magicid.people.enrolment_queue import QUEUE, UPLOADS
 from magicid.runs import charges, ledger
 from magicid.runs.directory import Run
 from serve.backup import database_copy, files, folders, people
-from serve.backup.migration.pair import served_recipe
 from serve.database import Database
 from serve.enrolment import progress
 from serve.records import enrolment_rows as rows
@@ -28,9 +27,10 @@ from serve.records.deletion.take_downs import TakeDownStore
 from serve.records.enrolment_photos import PhotoStore
 from serve.records.enrolment_rows import Enrolment
 from serve.records.enrolments import EnrolmentLimits, EnrolmentStore
+from serve.run_migration.pair import served_recipe
 from serve.served_run import base_name, has_enrolled_people
 from serve.settings import ServeSettings
-from serve.tables import enrolments, jobs
+from serve.tables import enrolments, jobs, removals
 
 _NOT_MOVED = "The server now has another video model, for which this person has no adapter. Train again."
 
@@ -76,6 +76,12 @@ def _has_served(database: Database, run: Run) -> bool:
     video = sa.exists().where(jobs.c.location.startswith(f"{run.location}/", autoescape=True))
     with database.reading() as connection:
         return bool(connection.scalar(sa.select(video | sa.select(enrolments).exists())))
+
+
+def discarded_uploads(stores: Stores) -> set[str]:
+    """Return the paths of the deleted or replaced uploads that some linked run may still hold."""
+    with stores.database.reading() as connection:
+        return set(connection.scalars(sa.select(removals.c.id).where(removals.c.in_run)))
 
 
 def settle(stores: Stores, run: Run) -> None:

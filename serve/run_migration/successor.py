@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
@@ -19,23 +19,25 @@ from magicid.adapters import _decisions
 from magicid.adapters._aliases import Alias, write_aliases
 from magicid.errors import AdapterError, IdentityError, RecipeError
 from magicid.people import enrolment_queue
-from magicid.people.lists.mask_files import mask_location
+from magicid.people.lists.mask_files import is_mask, mask_location
 from magicid.people.privacy import permission
 from magicid.recipe import Recipe
 from magicid.runs import _inherited, ledger, lifecycle
 from magicid.runs.directory import SENT_PHOTOS, Run, identity_uri
 from magicid.runs.lock import hold_rewrite_lock
 from magicid.schema import Identity
+from magicid.storage import _streams
 from magicid.storage._single_files import read_if_present
 from magicid.utils import ids
 from serve.backup import files, people
-from serve.backup.migration import stored_rows
-from serve.backup.migration.accounts import Stores
-from serve.backup.migration.mirror import copy_file
-from serve.backup.migration.pair import Pair
-from serve.backup.migration.stored_rows import PHOTOS, StoredRow
+from serve.run_migration import stored_rows
+from serve.run_migration.accounts import Stores
+from serve.run_migration.evidence import MIGRATED_PHOTOS
+from serve.run_migration.mirror import copy_file
+from serve.run_migration.pair import Pair
+from serve.run_migration.stored_rows import StoredRow
 
-MANIFEST = f"{PHOTOS}.jsonl"
+MANIFEST = f"{MIGRATED_PHOTOS}.jsonl"
 State = Literal["ready", "not trained yet", "not approved", "cannot move", "denied"]
 _TRAINED_COLUMNS = ("photos", "captions", "class_word", "overrides")
 _BATCH = 100  # People between two reports of progress.
@@ -49,6 +51,7 @@ class Person:
         is_served: Whether the old run has a usable version of them.
         row: The columns from which the successor trains them, if it has or needs any.
         copied: The `files` and `bytes` that were copied for that row.
+        obsolete: The person's files in the successor that a denial, a take-down or a retraining has made obsolete.
     """
 
     identity_id: str
@@ -57,6 +60,7 @@ class Person:
     is_served: bool = False
     row: dict[str, Any] | None = None
     copied: Counter[str] = field(default_factory=Counter)
+    obsolete: Collection[str] = ()
 
     @property
     def would_be_missed(self) -> bool:
@@ -116,6 +120,8 @@ class Successor:
             on_progress(min(start + _BATCH, len(names)), len(names))
         if not self._is_dry_run:
             self._write_rows({person.identity_id: person.row for person in found if person.row})
+            obsolete = [self._pair.new.path(name) for person in found for name in person.obsolete]
+            files.for_each(storage.remove, obsolete)
         return found
 
     def _visit(self, name: str) -> Person | None:
@@ -127,7 +133,7 @@ class Successor:
         if not self._is_dry_run:
             _inherited.add(self._pair.new.location, name, stored_rows.history_of(old, name, identity))
         if (reason := self._refusals.denial_reason(name, (identity.consent or "") if identity else "")) is not None:
-            return Person(name, "denied", permission.format_denial_reason(reason))
+            return Person(name, "denied", permission.format_denial_reason(reason), obsolete=self._stored_photos(name))
 
         try:
             person = self._queue(name, self._stored_row(name, identity, has_versions=bool(versions)))
@@ -135,12 +141,15 @@ class Successor:
             has_own_version = bool(people.finished_versions(self._pair.new, name))
             person = self._trained(name) if has_own_version else Person(name, "cannot move", str(error))
         is_served = served_version(old, name) is not None
-        if person.state == "ready" and versions and not is_served:
+        if person.state == "ready" and not is_served and (versions or _published_revision(self._old_records.get(name))):
             person = replace(person, detail="the old run has no usable version, but the new one will be served")
         return replace(person, is_served=is_served)
 
     def _stored_row(self, name: str, identity: Identity | None, *, has_versions: bool) -> StoredRow:
         record = self._old_records.get(name)
+        if not has_versions and _published_revision(record):
+            action = "train the person again if you want them back"
+            raise IdentityError("all of their versions were deleted from the old run, or lost", action)
         if identity is None and has_versions:
             raise IdentityError("the adapter was imported without photos", "import one for the new video model")
         if identity is None or (record and record.state == ledger.CANCELLED and not has_versions):
@@ -153,7 +162,7 @@ class Successor:
             # A repeat without the setting `enrolment_overrides` must not train everyone again.
             overrides = identity.overrides | self._rows.get(name, {}).get("overrides", {})
             return stored_rows.of_enrolled(replace(identity, overrides=overrides), self._recipe, self._stores)
-        return stored_rows.of_listed(self._pair.old, identity, self._recipe, self._stores)
+        return stored_rows.of_listed(self._pair, identity, self._recipe, self._stores)
 
     def _queue(self, name: str, stored: StoredRow) -> Person:
         """Return the person with the row that they need, after copying its files."""
@@ -173,12 +182,34 @@ class Successor:
             copied += self._copy(self._pair.old.path(source), self._pair.new.path(target))
         detail = f"the last training failed: {record.problem}" if record and record.state == ledger.FAILED else ""
         row = stored.columns | {"training_revision": revision}
-        return Person(name, "not trained yet", detail, row=row, copied=copied)
+        return Person(
+            name, "not trained yet", detail, row=row, copied=copied, obsolete=self._obsolete_photos(name, stored)
+        )
+
+    def _stored_photos(self, name: str) -> list[str]:
+        folder = f"{MIGRATED_PHOTOS}/{name}"
+        return (
+            []
+            if ids.is_enrolled(name)
+            else [f"{folder}/{file}" for file in storage.list_names(self._pair.new.path(folder))]
+        )
+
+    def _obsolete_photos(self, name: str, stored: StoredRow) -> list[str]:
+        """Return the copies that the row has dropped on request. The old run may have lost any other."""
+        record = self._old_records.get(name)
+        was_retrained = record is not None and record.revision > self._rows.get(name, {}).get("training_revision", 1)
+        needed = {path for photo in stored.columns["photos"] for path in (photo, mask_location(photo))}
+        return [
+            path
+            for path in self._stored_photos(name)
+            if path not in needed and (was_retrained or any(_is_named_after(path, each) for each in stored.taken_down))
+        ]
 
     def _copy(self, source: str, target: str) -> Counter[str]:
-        if not self._is_dry_run:
-            return copy_file(source, target)
-        return Counter() if storage.exists(target) else Counter(files=1, bytes=storage.file_size(source))
+        if self._is_dry_run:
+            return Counter() if storage.exists(target) else Counter(files=1, bytes=storage.file_size(source))
+        copy = None if is_mask(target) else _streams.hash_file(target)
+        return Counter() if copy and _is_named_after(target, copy.sha256) else copy_file(source, target)
 
     def _trained(self, name: str) -> Person:
         return Person(name, "ready" if served_version(self._pair.new, name) else "not approved")
@@ -194,12 +225,10 @@ class Successor:
                 enrolment_queue.remove(new, name)
 
         files.for_each(update_queue, filter(ids.is_enrolled, changed))
-        if listed := [name for name in changed if not ids.is_enrolled(name)]:
+        if not all(map(ids.is_enrolled, changed)):
             text = "".join(json.dumps(row) + "\n" for name, row in rows.items() if not ids.is_enrolled(name))
             with hold_rewrite_lock(new):  # A deletion rewrites the manifest too.
                 storage.write_bytes(new.path(MANIFEST), text.encode())
-            for name in self._rows.keys() & listed:
-                _remove_other_photos(new, name, rows.get(name, {}).get("photos", []))
 
 
 def _published_revision(record: ledger.Record | None) -> int:
@@ -215,8 +244,6 @@ def _read_rows(run: Run) -> dict[str, dict[str, Any]]:
     return {row["id"]: row for row in map(json.loads, [*filter(None, queued), *listed])}
 
 
-def _remove_other_photos(run: Run, identity_id: str, photos: Iterable[str]) -> None:
-    kept = {path for photo in photos for path in (photo, mask_location(photo))}
-    for name in storage.list_names(run.path(PHOTOS, identity_id)):
-        if (path := f"{PHOTOS}/{identity_id}/{name}") not in kept:
-            storage.remove(run.path(path))
+def _is_named_after(path: str, sha256: str) -> bool:
+    """Return whether a photo's file name starts with the first digits of this hash."""
+    return path.rpartition("/")[2].startswith(f"{sha256[:12]}-")

@@ -100,6 +100,7 @@ def test_a_client_gets_videos_before_and_after_each_switch(tmp_path):
             check_videos()
         switch(disk, moved)
         shutil.rmtree(disk)
+        magicid("migrate", disk, moved, data, "--confirm-gone")
 
         with served.running():
             output = magicid("migrate", moved, successor, data, "--recipe", tmp_path / "demo.toml")

@@ -60,9 +60,11 @@ def test_a_move_keeps_every_file_and_can_be_reversed(site):
 
 
 def test_a_wrong_copy_is_reported_and_a_repeat_repairs_damage(site, monkeypatch):
-    write = storage.write_bytes
+    write = storage.files.write_bytes
     with monkeypatch.context() as patch:
-        patch.setattr(storage, "write_bytes", lambda file, data: write(file, data[::-1] if ".png" in file else data))
+        patch.setattr(
+            storage.files, "write_bytes", lambda file, data, **_: write(file, data[::-1] if ".png" in file else data)
+        )
         assert "differs from its original" in site.migrate(code=2)
     site.migrate()
     Path(adapters.served_version(site.new, "dana").weights).write_bytes(b"damaged")
@@ -103,19 +105,35 @@ def test_an_unrelated_or_inactive_run_is_refused(site, tmp_path):
         api.generate_batch(site.new, tmp_path / "videos", requests=tmp_path / "videos.csv", dry_run=True)
 
 
-def test_a_restore_to_another_place_takes_the_old_runs_denials_but_not_its_links(site, tmp_path):
+def test_the_old_run_does_not_stay_in_use_unnoticed(site, runs):
+    assert "warning no database is used" in magicid("migrate", *runs, "--switch")
+    site.switch()
+    assert site.new in magicid("backup", site.folder / "backup", *site.settings, code=2)
+
+
+def test_a_replaced_or_deleted_upload_does_not_stop_a_move(site):
+    site.migrate()
+    ok(site.a.put("/v1/identities/42/photos/0.jpg", content="photo 7"))
+    ok(site.a.delete("/v1/identities/42/photos/1.jpg"))
+    site.switch()
+    assert lasting_files(site.new) == lasting_files(site.old)
+
+
+def test_a_restore_to_another_place_takes_the_old_runs_denials_and_changes_no_other_run(site, tmp_path):
     site.migrate()
     site.back_up()
     magicid("identities", "withdraw", "chidi", "--run", site.old)
     magicid("identities", "delete", "dana", "--run", site.old, "--yes")
     elsewhere = str(tmp_path / "elsewhere")
     site.settings[0] = f"adapters={elsewhere}"
-    site.restore()
+    assert "--confirm-copy" in site.restore()
     site.serve(elsewhere)
 
     assert site.request_video("chidi").status_code == 403
     assert not list(Path(elsewhere).rglob("dana*"))
     for copy in (elsewhere, shutil.copytree(site.old, tmp_path / "copy")):
+        assert "--confirm-copy" in magicid("identities", "withdraw", site.enrolled, "--run", copy, code=1)
+        magicid("migrate", site.old, copy, "--confirm-copy")
         magicid("identities", "withdraw", site.enrolled, "--run", copy)
         permission.check(site.new, site.enrolled)
 

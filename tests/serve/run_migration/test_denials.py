@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-import shutil
+import threading
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -12,14 +12,17 @@ import pytest
 from magicid import storage
 from magicid.errors import StorageError
 from magicid.operations.deletion import sweep
+from magicid.people.lists.rows import ManifestRow
 from magicid.people.privacy import _linked_denials, blocks, consent, permission
-from magicid.runs import _links, deletions, lease
-from magicid.runs.directory import Run
+from magicid.recipe import Identities
+from magicid.runs import _links, _transfer, deletions, layout, lease
+from magicid.runs.directory import Run, identity_uri
+from magicid.schema import Identity
 from serve.tables import audit
 from tests.lifecycle.faults import Faults, Killed
-from tests.serve.backup.migration.deployment import SUCCESSOR
 from tests.serve.backup.site import magicid
 from tests.serve.enrolment_bench import ok
+from tests.serve.run_migration.deployment import SUCCESSOR
 
 DENIALS = {
     "withdrawn": consent.withdraw,
@@ -38,15 +41,6 @@ def unmounted(run):
     yield
     disk.rmdir()
     hidden.rename(disk)
-
-
-@pytest.fixture
-def runs(tmp_path):
-    old, new = (str(tmp_path / disk / "run") for disk in ("first", "second"))
-    consent.grant(old, "ada", "form-1")
-    storage.write_bytes(f"{old}/identities/ada/photo-1.png", b"ada")
-    magicid("migrate", old, new)
-    return old, new
 
 
 @pytest.mark.parametrize("kind", REVERSALS)
@@ -89,6 +83,59 @@ def test_a_denial_during_an_outage_holds_in_its_run_and_reaches_the_other_later(
     assert not deletions.is_pending(Run(new), "ada")
 
 
+@pytest.mark.parametrize("command", ["block", "withdraw", "manifest"])
+def test_all_denials_hold_before_the_other_run_is_contacted(runs, command, monkeypatch):
+    old, new = runs
+    people = ["ada", *(f"person-{number}" for number in range(20))]
+    allowed_at_contact = []
+    read_stored = _links.read_stored
+
+    def notice_contact(run):
+        if run == old:
+            with lock:
+                refusals = permission.read(new)
+                allowed_at_contact.extend(name for name in people if not refusals.why(name))
+                contacts.append(run)
+        return read_stored(run)
+
+    lock = threading.Lock()
+    contacts = []
+    for name in people:
+        consent.grant(new, name, "form-1", actor="tenant:a")
+    monkeypatch.setattr(_links, "read_stored", notice_contact)
+    if command == "manifest":
+        consent.record_manifest(
+            new, [ManifestRow(name, [], consent_status="withdrawn") for name in people], Identities()
+        )
+    else:
+        magicid("identities", command, *people, "--run", new)
+    assert contacts
+    assert allowed_at_contact == []
+    assert all(map(permission.read(old).why, people))
+
+
+def test_a_block_covers_the_photos_that_only_the_other_run_has(runs):
+    old, new = runs
+    Run(old).write(identity_uri("ada"), [Identity("ada", "a", [], originals=["f" * 64])], Identity)
+    with unmounted(old), pytest.raises(StorageError, match="not reachable"):
+        blocks.block(new, "ada")
+    assert permission.read(new).is_blocked("ada")
+    assert not blocks.block(new, "ada")
+    assert blocks.matches_block(new, [blocks.photo_hash("a", "f" * 64)], [])
+    assert {event.status for event in blocks.history(old)} == {"blocked"}
+    assert blocks.unblock(new, "ada")
+    assert not permission.read(old).is_blocked("ada")
+
+
+def test_a_newly_declared_kind_of_record_is_merged(runs, monkeypatch):
+    old, new = runs
+    kind = layout.StoredFile("objections/*/*.json", layout.Deletion.KEEP, transfer=_transfer.SHARED_RECORD)
+    monkeypatch.setattr(layout, "RUN_FILES", (*layout.RUN_FILES, kind))
+    storage.write_json(f"{new}/objections/a/1.json", {})
+    _linked_denials.share_all(old)
+    assert Path(old, "objections/a/1.json").exists()
+
+
 def test_the_endpoint_audits_and_applies_denials_that_cannot_reach_the_other_run(site, tmp_path):
     site.new = str(tmp_path / "disk/new")
     site.migrate()
@@ -116,27 +163,6 @@ def test_a_repeat_carries_out_the_deletion_of_a_release_that_knows_no_links(runs
     assert not list(Path(new).rglob("ada"))
 
 
-def test_the_operator_confirms_that_a_run_is_gone_with_its_disk(runs):
-    old, new = runs
-    assert "still exists" in magicid("migrate", old, new, "--confirm-gone", code=2)
-    shutil.rmtree(Path(old).parent)
-    new = shutil.move(new, f"{new}-renamed")
-    assert "--confirm-gone" in magicid("identities", "delete", "ada", "--run", new, "--yes", code=2)
-    magicid("migrate", old, new, "--confirm-gone")
-    assert "the deletion is complete" in magicid("identities", "delete", "ada", "--run", new, "--yes")
-    assert _links.read(new).role == "active"
-
-
-def test_a_deletion_reaches_the_first_run_after_two_moves(runs, tmp_path):
-    first, second = runs
-    third = tmp_path / "third"
-    magicid("migrate", first, second, "--switch")
-    magicid("migrate", second, third, "--switch")
-    shutil.rmtree(second)
-    assert f"{first}: " in magicid("identities", "delete", "ada", "--run", third, "--yes")
-    assert not list(tmp_path.rglob("ada"))
-
-
 def test_a_deletion_is_pending_while_the_successors_job_may_write(site):
     statuses = []
 
@@ -152,15 +178,15 @@ def test_a_deletion_is_pending_while_the_successors_job_may_write(site):
 
 @pytest.mark.parametrize(("route", "text"), [("dana", "dana"), ("42/photos/1.jpg", "photo 1")])
 def test_a_copy_that_overtakes_a_deletion_is_removed(site, monkeypatch, route, text):
-    write = storage.write_bytes
+    write = storage.files.write_bytes
     responses = []
 
-    def delete_and_write(file, data):
+    def delete_and_write(file, data, **options):
         if data.startswith(text.encode()) and not responses:
             responses.append(ok(site.a.delete(f"/v1/identities/{route}")))
-        return write(file, data)
+        return write(file, data, **options)
 
-    monkeypatch.setattr(storage, "write_bytes", delete_and_write)
+    monkeypatch.setattr(storage.files, "write_bytes", delete_and_write)
     site.migrate()
     site.reconcile(after_s=60)
     assert responses[0].get("status") != "complete"

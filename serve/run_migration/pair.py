@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import stat
+from contextlib import suppress
 from dataclasses import dataclass, replace
+from pathlib import Path
 
 from magicid import recipe as recipes
 from magicid import storage
@@ -14,6 +17,7 @@ from magicid.runs.directory import Run
 from serve.served_run import base_name
 from serve.settings import ServeSettings
 
+LEASE_S = 20.0
 # People can be submitted, imported or enrolled before a job has opened the run.
 _RUN_ENTRIES = frozenset({"run.json", "sent", "adapters", "consent", _links.FILE})
 
@@ -53,10 +57,20 @@ def open_pair(settings: ServeSettings, new: str, recipe: Recipe | None) -> Pair:
     new = _links.absolute(new)
     if f"{old}/".startswith(f"{new}/") or new.startswith(f"{old}/"):
         raise StorageError(f"{old} and {new} are not separate folders", "choose a NEW outside the old run")
+    stored = _links.read_stored(new)
+    if stored and (error := _links.location_error(stored, new)):
+        raise error
+    if stored and old in stored.linked and _has_files(new) and not _names(old, new):
+        raise StorageError(
+            f"{old} is not the run that is linked to {new}, or has lost its {_links.FILE}",
+            f"mount that run or restore it; if it is lost, run `{_links.command(old, new)} --confirm-gone`",
+        )
     if _RUN_ENTRIES.isdisjoint(storage.list_names(old)):
         raise StorageError(f"{old} is not a run directory", "name one run as OLD")
+    if error := _links.location_error(_links.read(old), old):
+        raise error
     old_links = replace(_links.read(old), location=old)
-    new_links = _links.read_stored(new) or _plan_links(settings, old_links, new, recipe)
+    new_links = stored or _plan_links(settings, old_links, new, recipe)
 
     is_active = new_links.role == "active"
     if new_links.location != new or old not in new_links.linked or (is_active and old_links.role == "active"):
@@ -65,6 +79,17 @@ def open_pair(settings: ServeSettings, new: str, recipe: Recipe | None) -> Pair:
         action = "give the active run as OLD, or repeat an interrupted --switch"
         raise StorageError(f"{old} is not the active run of its migration", action)
     return Pair(old_links, new_links, _successor_recipe(old_links, new_links, recipe))
+
+
+def _has_files(run: str) -> bool:
+    """Return whether a run is more than the target of a command that was interrupted while it linked the runs."""
+    return not (_RUN_ENTRIES - {_links.FILE}).isdisjoint(storage.list_names(run))
+
+
+def _names(run: str, other: str) -> bool:
+    with suppress(StorageError):  # Its storage may be gone.
+        return other in _links.read(run).linked
+    return False
 
 
 def _plan_links(settings: ServeSettings, old: Links, new: str, recipe: Recipe | None) -> Links:
@@ -106,26 +131,35 @@ def served_recipe(settings: ServeSettings) -> Recipe:
 
 def link(pair: Pair) -> None:
     """Link the two runs, and any that remain from earlier migrations, with each other."""
+    earlier = [_links.read(other) for other in _links.others(pair.old.location) if other != pair.new.location]
+    if not pair.new.has(_links.FILE):
+        _copy_mode(pair.old.location, pair.new.location)
     storage.check_creates_once(pair.new.location)
     new = replace(pair.new_links, role="successor" if pair.recipe else "standby")
     if not pair.recipe:  # Batches may have been delivered from either place.
         new = replace(new, moved_from=tuple(sorted({*new.moved_from, *_links.locations_of(pair.old.location)})))
     _links.write(new)
-    earlier = [_links.read(other) for other in _links.others(pair.old.location) if other != new.location]
     members = [new, *earlier, pair.old_links]  # A run in use must never name one that does not name it back.
     for member in members:
         others = [other.location for other in members if other is not member]
-        _links.write(replace(member, linked={other: _links.parent_inode(other) for other in others}))
+        _links.write(replace(member, linked=dict.fromkeys(others)))
+
+
+def _copy_mode(old: str, new: str) -> None:
+    """Close a local folder to the users who have no access to the old one."""
+    if "://" in old or "://" in new:
+        return
+    with storage.wrap_storage_errors("restrict the access to", new, "choose a folder that you own as NEW"):
+        old_mode = stat.S_IMODE(Path(old).stat().st_mode)
+        folder = Path(new)
+        if not folder.exists():
+            folder.mkdir(mode=0o700, parents=True)
+            folder.chmod(old_mode | stat.S_IRWXU)
+        mode = stat.S_IMODE(folder.stat().st_mode)
+        if excess := sum(mode & users for users in (stat.S_IRWXG, stat.S_IRWXO) if not old_mode & users):
+            folder.chmod(mode - excess)
 
 
 def set_role(run: Run, role: Role) -> None:
     """Change a linked run's role."""
     _links.write(replace(_links.read(run.location), role=role), run.location)
-
-
-def unlink(gone: str, run: Run) -> None:
-    """Remove a run from the links of `run` and of its other linked runs."""
-    for location in [*_links.read(run.location).linked.keys() - {gone}, run.location]:
-        if links := _links.read_stored(location):
-            linked = {other: inode for other, inode in links.linked.items() if other != gone}
-            _links.write(replace(links, linked=linked), location)

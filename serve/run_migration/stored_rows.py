@@ -5,7 +5,7 @@ Functions raise IdentityError for a person who cannot be trained again, and Stor
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -21,19 +21,25 @@ from magicid.runs import _inherited
 from magicid.runs.directory import SENT_PHOTOS, Run
 from magicid.schema import Identity
 from magicid.utils import ids
-from serve.backup.migration.accounts import Stores
 from serve.enrolment import verification
 from serve.enrolment.reconciler import _manifest_row
-
-PHOTOS = "migrated"
+from serve.run_migration.accounts import Stores
+from serve.run_migration.evidence import MIGRATED_PHOTOS
+from serve.run_migration.pair import Pair
 
 
 @dataclass(frozen=True)
 class StoredRow:
-    """A row's columns, and the path in the old run of each file that it needs, by its path in the successor."""
+    """A row for the successor.
+
+    Attributes:
+        files: The path in the old run of each file that the row needs, by its path in the successor.
+        taken_down: The hashes of the photos that were taken down, and of their originals.
+    """
 
     columns: dict[str, Any]
     files: Mapping[str, str] = field(default_factory=dict)
+    taken_down: Collection[str] = ()
 
 
 def of_enrolled(person: Identity, recipe: Recipe, stores: Stores | None) -> StoredRow:
@@ -52,21 +58,24 @@ def of_enrolled(person: Identity, recipe: Recipe, stores: Stores | None) -> Stor
     return StoredRow(_manifest_row(enrolment, photos, overrides) | {"consent_status": GRANTED})
 
 
-def of_listed(run: Run, person: Identity, recipe: Recipe, stores: Stores | None) -> StoredRow:
+def of_listed(pair: Pair, person: Identity, recipe: Recipe, stores: Stores | None) -> StoredRow:
     """Return the row of a manifest's person, without the photos that were taken down."""
+    run = pair.old
     holder = taken_down.person_key(person.owner, person.identity_id)
     unrecorded = stores.take_downs.find(in_run=False, lifted=False, holder=holder) if stores else []
     allowed = taken_down.allowed_copies(run.location, person, [each.item for each in unrecorded])
     hashes = taken_down.copy_hashes(run.location, person)
-    originals = _stored_originals(run, person)
+    if lost := set(allowed) - hashes.keys():
+        raise IdentityError(f"the old run has lost {len(lost)} of the photos", "restore them, or submit their manifest")
+    originals = _stored_originals(pair, person)
     captions = dict(zip(person.photos, person.captions))
     masks = dict(zip(person.photos, person.masks))
 
     files = {}
     photos = {}  # The caption of each photo in the successor.
-    for uri in filter(hashes.__contains__, allowed):
+    for uri in allowed:
         name = originals[uri].rpartition("/")[2] if uri in originals else f"{hashes[uri][:12]}-photo.png"
-        target = f"{PHOTOS}/{person.identity_id}/{name}"
+        target = f"{MIGRATED_PHOTOS}/{person.identity_id}/{name}"
         photos[target] = captions.get(uri, "")
         files[target] = originals.get(uri, uri)
         mask = mask_location(originals[uri]) if uri in originals else masks.get(uri)
@@ -86,15 +95,18 @@ def of_listed(run: Run, person: Identity, recipe: Recipe, stores: Stores | None)
         consent_status=GRANTED,
     )
     permission.check_consent(row, recipe.identities)  # The job would record such a row as a withdrawal.
-    return StoredRow(record(row), files)
+    sources = taken_down._possible_originals(person)
+    denied = [sha256 for uri in hashes.keys() - set(allowed) for sha256 in (hashes[uri], *sources[uri])]
+    return StoredRow(record(row), files, denied)
 
 
-def _stored_originals(run: Run, person: Identity) -> dict[str, str]:
-    """Return the path of each checked copy's full-size original, where the run holds it under its hash."""
-    folders = [f"{top}/{person.identity_id}" for top in (SENT_PHOTOS, PHOTOS)]
+def _stored_originals(pair: Pair, person: Identity) -> dict[str, str]:
+    """Return the path of each checked copy's full-size original, where either run holds it under its hash."""
+    places = [(pair.new, MIGRATED_PHOTOS), (pair.old, SENT_PHOTOS), (pair.old, MIGRATED_PHOTOS)]
+    folders = [(run, f"{top}/{person.identity_id}") for run, top in places]
     by_prefix = {
         name.partition("-")[0]: f"{folder}/{name}"
-        for folder in folders
+        for run, folder in folders
         for name in storage.list_names(run.path(folder))
         if not is_mask(name)
     }

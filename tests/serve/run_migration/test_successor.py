@@ -19,10 +19,11 @@ from magicid.schema import Identity
 from magicid.videos._delivery import records
 from serve.schema import Source
 from serve.tables import jobs
-from tests.serve.backup.migration.deployment import SUCCESSOR
+from tests.ray_jobs import instant
 from tests.serve.backup.site import magicid
 from tests.serve.endpoint import publish
 from tests.serve.enrolment_bench import CONSENT, ok
+from tests.serve.run_migration.deployment import SUCCESSOR
 
 
 def test_a_successor_keeps_people_names_and_queued_videos_but_no_approvals(site):
@@ -112,6 +113,51 @@ def test_people_who_cannot_move_are_named_and_stop_the_switch(site):
     ok(site.request_video("chidi"))
 
 
+@pytest.mark.parametrize("was_trained", [False, True])
+def test_a_person_whose_versions_were_deleted_does_not_return_unnoticed(site, was_trained):
+    if was_trained:
+        site.prepare_successor()
+    magicid("adapters", "delete", site.old, "dana", "--yes")
+    site.prepare_successor()
+    assert ": dana (" in site.switch()
+    assert site.request_video("dana").is_success == was_trained
+
+
+@pytest.mark.parametrize("lost", ["identities/dana", "identities/dana/photo-1.png", "sent"])
+def test_the_successor_keeps_the_photos_that_the_old_run_has_lost(site, lost):
+    sha256 = storage.sha256_bytes(b"full size")
+    storage.write_bytes(site.run.path(f"sent/dana/{sha256[:12]}-1.jpg"), b"full size")
+    site.run.write(identity_uri("dana"), [replace(site.run.identity("dana"), originals=[sha256])], Identity)
+    site.migrate(*SUCCESSOR)
+    storage.remove(site.run.path(lost))
+    site.migrate()
+    assert [photo.read_bytes() for photo in Path(site.new, "migrated/dana").iterdir()] == [b"full size"]
+    magicid("identities", "withdraw", "dana", "--run", site.old)
+    assert "1 were removed" in site.migrate()
+    assert not list(Path(site.new).glob("migrated/dana/*"))
+
+
+def test_the_successor_accepts_a_teams_unchanged_manifest(site):
+    def write_manifest(*names, **columns):
+        rows = [instant.person(name, "team-a", photos=[f"{name}.png"], **columns) for name in names]
+        return instant.manifest(site.folder, rows)
+
+    def start(manifest):
+        return instant.start(manifest, Path(site.new), Run(site.new).recipe())
+
+    for name in ("eve", "fay", "gil"):
+        (site.folder / f"{name}.png").write_text(f"the original of {name}")
+    site.train(site.old, write_manifest("eve", "fay"))
+    site.prepare_successor()
+    site.switch()
+    (site.folder / "fay.png").write_text("another photo")
+    outcome = start(write_manifest("eve", "fay", "gil"))
+    assert ([row.name for row in outcome.rejected], outcome.published) == (["fay"], ["gil"])
+
+    assert "eve/sft" in start(write_manifest("eve", training_revision=2)).trained  # It restarts from the original.
+    assert Run(site.new).identity("eve").originals == [storage.sha256_bytes(b"the original of eve")]
+
+
 def test_blocks_and_outside_copies_outlive_the_old_run(site):
     ok(site.root.put(f"/v1/identities/{site.enrolled}/block"))
     storage.write_json(f"{adapters.served_version(site.old, 'dana').location}/{PUSHED_NAME}", ["/hub/dana"])
@@ -119,6 +165,7 @@ def test_blocks_and_outside_copies_outlive_the_old_run(site):
     records.add(site.old, "dana", "/delivered", "batch")
     site.switch()
     shutil.rmtree(site.old)
+    site.migrate("--confirm-gone")
 
     assert permission.read(site.new).is_blocked(site.enrolled)
     ok(site.a.post("/v1/identities", json={"id": "again", **CONSENT}))

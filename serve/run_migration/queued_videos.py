@@ -15,11 +15,11 @@ from magicid.runs.directory import Run
 from magicid.storage._single_files import read_if_present
 from magicid.videos._generation.options import VideoOptions
 from magicid.videos._generation.rules import RequestRules
-from serve.backup.migration.accounts import Stores
-from serve.backup.migration.pair import served_recipe
-from serve.backup.migration.successor import served_version
 from serve.database import Database
 from serve.records.job_rows import to_job
+from serve.run_migration.accounts import Stores
+from serve.run_migration.pair import served_recipe
+from serve.run_migration.successor import served_version
 from serve.schema import OPEN, Job, Target, VideoRequest
 from serve.settings import ServeSettings
 from serve.tables import jobs
