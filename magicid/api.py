@@ -64,6 +64,7 @@ def submit(
     wait: bool = True,
     strict: bool = False,
     log: Callable[[str], object] = lambda text: print(text, end="", flush=True),
+    upload_as: str = "",
 ) -> Submission:
     """Submit a run as a Ray job, or attach to this manifest's job. The jobs of a run's manifests take turns.
 
@@ -79,9 +80,11 @@ def submit(
         wait: whether to follow the job's log until it ends.
         strict: whether the job fails, with exit code 4, if any identity failed.
         log: receives messages and the job's log, with their line breaks.
+        upload_as: a constant name for an uploaded manifest, which then replaces the earlier upload of that name.
 
     Raises:
-        MagicIDError: the job could not be submitted. A job that fails is reported in the result instead.
+        MagicIDError: the job could not be submitted, or a withdrawal in the manifest could not be applied. A job
+            that fails is reported in the result instead.
     """
     from ray_jobs.submit import submit_run
 
@@ -95,6 +98,7 @@ def submit(
         wait=wait,
         strict=strict,
         log=log,
+        upload_as=upload_as,
     )
 
 

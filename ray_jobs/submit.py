@@ -17,7 +17,7 @@ import shlex
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from importlib import import_module
 from typing import Annotated, Any
@@ -29,8 +29,10 @@ from rich.text import Text
 
 from magicid import recipe, storage
 from magicid.errors import MagicIDError
+from magicid.people import _owners
 from magicid.runs import _sent_tables
 from magicid.runs.directory import Run
+from magicid.schema import Rejected
 from magicid.storage.locations import _as_argument
 from magicid.utils import _help
 from magicid.utils.outcomes import Submission
@@ -69,6 +71,13 @@ class _Submitter:
     def report(self, line: str) -> None:
         self.log(f"{line}\n")
 
+    def command(self, module: str, arguments: Sequence[str]) -> str:
+        """Return the `magicid submit` command with these options, for a message."""
+        words = ["magicid", "submit", *(["pilot"] if module == _PILOT else []), *arguments]
+        words += ["--address", storage.public_name(self.address)] if self.address else []
+        words += ["--working-dir", self.working_dir] if self.working_dir else []
+        return shlex.join(words if self.wait else [*words, "--no-wait"])
+
     def start(self, first_id: str, command: str, hint: str = "") -> Submission:
         """Submit a job unless it is running, and follow it. `hint` ends the message for a caller who does not wait."""
         job_id = job_server.submit(self.client, first_id, command, self.working_dir, self.report)
@@ -100,39 +109,74 @@ def submit_run(
     wait: bool,
     strict: bool,
     log: Callable[[str], object] = _print,
+    upload_as: str = "",
 ) -> Submission:
     """Check, upload and submit a run, and follow its job. `magicid.api.submit` documents the arguments and errors."""
     submitter = _Submitter(address, working_dir, wait, log)
     given = inputs.read_recipe(recipe_name, overrides, working_dir, submitter.report)
     run = inputs.location(out)
     options = [*(["--strict"] if strict else []), *recipe.format_overrides(overrides)]
-    command = _prepare_training(submitter, _RUN, given, identities, run, options)
-    return submitter.start(_first_id(_RUN, run), command, f", or `magicid status {_as_argument(run)} --watch`")
+    command, skipped = _prepare_training(submitter, _RUN, given, identities, run, options, upload_as)
+    job = submitter.start(_first_id(_RUN, run), command, f", or `magicid status {_as_argument(run)} --watch`")
+    _check_withdrawals(run, skipped, job)
+    is_incomplete = strict and skipped and job.state == "succeeded"  # The job has not seen an upload's skipped rows.
+    return replace(job, state="failed", exit_code=SOME_FAILED) if is_incomplete else job
+
+
+def _check_withdrawals(run: str, skipped: Sequence[Rejected], job: Submission) -> None:
+    """Raise MagicIDError if a skipped row withdraws consent. The other people's job has started all the same."""
+    if error := _owners.withdrawal_error(Run(run), skipped):
+        raise type(error)(f"the job {job.job_id} was submitted, but {error.problem}", error.action)
 
 
 def _prepare_training(
-    submitter: _Submitter, module: str, given: inputs.GivenRecipe, people: str, run: str, options: Sequence[str]
-) -> str:
-    """Check and upload the inputs of a run or a pilot, and return its job's command line. Raises MagicIDError."""
+    submitter: _Submitter,
+    module: str,
+    given: inputs.GivenRecipe,
+    people: str,
+    run: str,
+    options: Sequence[str],
+    upload_as: str,
+) -> tuple[str, list[Rejected]]:
+    """Check and upload the inputs of a run or a pilot. Raises MagicIDError.
+
+    Returns:
+        The job's command line, and the manifest's rows that are skipped.
+    """
+    uploads_people = inputs.is_relative(people)
+    if upload_as and not uploads_people:
+        raise MagicIDError(f"{people} is read on the cluster, and not uploaded", "leave out --upload-as")
     if submitter.working_dir and given.settings:
         inputs.check_models(given.settings)
     # A caller who waits sees this error in the job's log, even without access to the bucket.
     if not submitter.wait or "://" not in run:
         inputs.check_recipe(run, given.name, given.overrides)
     client = submitter.client  # Nothing is uploaded for a cluster that does not respond.
-    uploads_people = inputs.is_relative(people)
     other_job = _first_id(_PILOT if module == _RUN else _RUN, run)
     if uploads_people and job_server.is_running(client, other_job):  # The upload could replace that job's people.
         problem = f"the job {other_job} is working in {storage.public_name(run)}"
         raise MagicIDError(problem, "let it finish, or choose another --out")
-    if not uploads_people:
-        inputs.check_owners(people, run, given.for_photos())
+    skipped = [] if uploads_people else inputs.check_owners(people, run, given.for_photos(), submitter.report)
     inputs.upload_prompts(given, run, submitter.report)
     if uploads_people:
-        people = inputs.upload_people(people, run, given.for_photos(), submitter.report)
+        sent = inputs.upload_people(people, run, given.for_photos(), submitter.report, upload_as)
+        for earlier, names in sent.left_behind.items():
+            repeat = submitter.command(
+                module, [*_job_arguments(given.name, people, run, options), "--upload-as", earlier]
+            )
+            submitter.report(
+                f"the earlier upload {earlier} also lists {', '.join(names)}, whose photos stay in the run: "
+                f"if {people} replaces that upload, remove them with `{repeat}`"
+            )
+        people = sent.location
+        skipped = sent.rejected
     name = inputs.upload_recipe(given.name, run, submitter.report) if given.is_local else given.name
-    arguments = [*(["--recipe", name] if name else []), "--identities", people, "--out", run, *options]
-    return entrypoint(module, arguments, inputs.import_permissions(given.trusted_imports()))
+    arguments = _job_arguments(name, people, run, options)
+    return entrypoint(module, arguments, inputs.import_permissions(given.trusted_imports())), skipped
+
+
+def _job_arguments(recipe_name: str, people: str, run: str, options: Sequence[str]) -> list[str]:
+    return [*(["--recipe", recipe_name] if recipe_name else []), "--identities", people, "--out", run, *options]
 
 
 def _upload_table(submitter: _Submitter, file: str, run: str, first_id: str, *, names_people: bool) -> str:
@@ -205,6 +249,13 @@ _WorkingDir = Annotated[
     str | None,
     typer.Option(help="A checkout to upload, such as `.`, for nodes that have magicid's dependencies but not magicid."),
 ]
+_UploadAs = Annotated[
+    str,
+    typer.Option(
+        help="A constant name for the uploaded manifest, such as `nightly`, or an earlier upload's, such as "
+        "`sent.jsonl`. The manifest replaces that upload, and the photos of the people whom it omits are removed."
+    ),
+]
 _Wait = Annotated[bool, typer.Option(help="Follow the job's log until it ends, and exit with its result.")]
 
 
@@ -218,6 +269,7 @@ def main(
     working_dir: _WorkingDir = None,
     wait: _Wait = True,
     strict: bool = typer.Option(False, "--strict", help="Exit with code 4 if any identity failed or was rejected."),
+    upload_as: _UploadAs = "",
 ) -> None:
     """Submit a run to a Ray cluster, or follow the manifest's job if one is running.
 
@@ -232,7 +284,15 @@ def main(
     with _exiting_on_error():
         overrides = recipe.parse_overrides(context.args)
         job = submit_run(
-            identities, out, recipe_name, overrides, address=address, working_dir=working_dir, wait=wait, strict=strict
+            identities,
+            out,
+            recipe_name,
+            overrides,
+            address=address,
+            working_dir=working_dir,
+            wait=wait,
+            strict=strict,
+            upload_as=upload_as,
         )
     sys.exit(_exit_code(job, wait))
 
@@ -246,6 +306,7 @@ def submit_pilot(
     address: _Address = None,
     working_dir: _WorkingDir = None,
     wait: _Wait = True,
+    upload_as: _UploadAs = "",
 ) -> None:
     """Submit a pilot to a Ray cluster, or follow its job. All other options of `magicid pilot` are passed on."""
     submitter = _Submitter(address, working_dir, wait)
@@ -255,8 +316,9 @@ def submit_pilot(
             raise MagicIDError("a dry run uploads no photos", "run `magicid pilot --dry-run`, which needs no cluster")
         run = inputs.location(out)
         given = inputs.read_recipe(recipe_name, overrides, working_dir, submitter.report)
-        command = _prepare_training(submitter, _PILOT, given, identities, run, context.args)
+        command, skipped = _prepare_training(submitter, _PILOT, given, identities, run, context.args, upload_as)
         job = submitter.start(_first_id(_PILOT, run, dry_run=options["dry_run"]), command)
+        _check_withdrawals(run, skipped, job)
     sys.exit(_exit_code(job, wait))
 
 

@@ -1,9 +1,11 @@
-"""Keeps the manifests that were uploaded to a run apart, and recognises a corrected version of one.
+"""Keeps the manifests that were uploaded to a run apart, and decides which of them a new upload replaces.
 
     sent.jsonl, sent-2.jsonl, ...    one file per manifest
+    sent-<name>.jsonl                a manifest to which the user has given a name
     sent-origins.json                the `Origin` of each file; earlier versions of magicid stored none
 
-Only a correction may drop people and their photos, so a manifest in doubt counts as a new one.
+A replacement drops the people whom it omits, with their photos. An upload therefore replaces only the same file's
+earlier upload, one whose people it all lists, or one that the user names.
 """
 
 from __future__ import annotations
@@ -13,17 +15,20 @@ import json
 import os
 import re
 import socket
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from magicid import storage
-from magicid.people.lists.rows import ManifestRow
+from magicid.errors import ManifestError, StorageError
+from magicid.people.lists.rows import _DEFAULT_OWNER, ManifestRow
 from magicid.runs._manifest_keys import is_same_manifest, manifest_key
-from magicid.runs.directory import SENT_LIST, Run
+from magicid.runs.directory import SENT_LIST, SENT_PHOTOS, Run
 from magicid.runs.lifecycle import Record
 
-FILE_NAME = re.compile(r"sent(-\d+)?\.jsonl")
+FILE_NAME = re.compile(r"sent(-[\w-]{1,64})?\.jsonl", re.ASCII)
+_NUMBERED = re.compile(r"sent(-\d+)?\.jsonl")
 _ORIGINS = "sent-origins.json"
 
 Lines = dict[str, dict[str, Any]]  # The JSON rows of a manifest, by id.
@@ -31,7 +36,7 @@ Lines = dict[str, dict[str, Any]]  # The JSON rows of a manifest, by id.
 
 @dataclass(frozen=True)
 class Origin:
-    """Hashes of a local manifest's machine with its absolute path, and of its file name alone."""
+    """Hashes of a local manifest's machine with its absolute path, and of its file name, which 0.9.0 requires."""
 
     place: str
     file_name: str
@@ -50,6 +55,11 @@ class SentManifest:
     origin: Origin | None = None
     lines: Lines = field(default_factory=dict)
 
+    @property
+    def owners(self) -> dict[str, str]:
+        """The owner of each person, by id."""
+        return _owners_of(self.lines)
+
 
 def read_all(run: Run) -> list[SentManifest]:
     """Read the run's uploaded manifests, oldest first. Raises StorageError."""
@@ -58,30 +68,66 @@ def read_all(run: Run) -> list[SentManifest]:
     return [SentManifest(name, origins.get(name), _read_lines(run, name)) for name in names]
 
 
-def find_edited(
-    manifests: Iterable[SentManifest], origin: Origin, rows: Collection[ManifestRow]
-) -> SentManifest | None:
-    """Return the earlier upload of the very same file, unless the file now has only other people of other owners."""
-    names = {row.id for row in rows}
-    owners = {row.owner for row in rows}
-    for manifest in manifests:
-        is_related = any(name in names or line.get("owner") in owners for name, line in manifest.lines.items())
-        if manifest.origin == origin and (is_related or not manifest.lines):
-            return manifest
-    return None
+def file_name_of(upload_as: str) -> str:
+    """Return the file for the user's name of an upload, which may be the file's name. Raises ManifestError."""
+    for name in (upload_as, f"sent-{upload_as}.jsonl"):
+        if FILE_NAME.fullmatch(name):
+            return name
+    action = "use up to 64 letters, digits, - and _, or an earlier upload's name, such as sent-2.jsonl"
+    raise ManifestError(f"{upload_as!r} cannot be the name of an upload", action)
 
 
-def find_moved(manifests: Iterable[SentManifest], origin: Origin, lines: Lines) -> SentManifest | None:
-    """Return the earlier upload of a manifest that now comes from another machine or path.
+def find_replaced(
+    manifests: Sequence[SentManifest], origin: Origin, rows: Collection[ManifestRow], name: str = ""
+) -> list[SentManifest]:
+    """Return the upload with this file name, and then the same file's earlier upload, as far as they apply.
 
-    The two must share a person's photo. If the file's name has changed too, the new one must keep all people.
+    The same file counts as another manifest if it now has only other people of other owners.
+
+    Raises:
+        ManifestError: The named upload has people whom the rows omit, and none of the rows' owners.
     """
-    photos = _photos(lines)
+    people = {row.id for row in rows}
+    owners = {row.owner for row in rows}
+    found = [next((each for each in manifests if each.name == name), SentManifest(name))] if name else []
+    if found and found[0].lines.keys() - people and owners.isdisjoint(found[0].owners.values()):
+        raise ManifestError(f"the upload {name} holds only other owners' people", "choose another --upload-as")
     for manifest in manifests:
-        has_same_name = manifest.origin is None or manifest.origin.file_name == origin.file_name
-        if (has_same_name or manifest.lines.keys() <= lines.keys()) and photos & _photos(manifest.lines):
-            return manifest
-    return None
+        is_related = not people.isdisjoint(manifest.lines) or not owners.isdisjoint(manifest.owners.values())
+        if manifest.origin == origin and manifest.name != name and (is_related or not manifest.lines):
+            return [*found, manifest]
+    return found
+
+
+def find_covered(manifests: Iterable[SentManifest], lines: Lines) -> SentManifest | None:
+    """Return an upload whose people are all in `lines`, with the same owners. A named one is left to its sender."""
+    owners = _owners_of(lines).items()
+    unnamed = (manifest for manifest in manifests if _NUMBERED.fullmatch(manifest.name))
+    return next((manifest for manifest in unnamed if manifest.lines and manifest.owners.items() <= owners), None)
+
+
+def find_omitted(manifests: Iterable[SentManifest], lines: Lines, listed: Collection[str]) -> dict[str, list[str]]:
+    """Return the people with uploaded photos who are not `listed`, for each upload that shares a person with `lines`.
+
+    Only the people of the new upload's own owners count.
+    """
+    owners = set(_owners_of(lines).values())
+    omitted = {
+        manifest.name: sorted(
+            name
+            for name, owner in manifest.owners.items()
+            if owner in owners and name not in listed and uploaded_photos([{name: manifest.lines[name]}])
+        )
+        for manifest in manifests
+        if not lines.keys().isdisjoint(manifest.lines)
+    }
+    return {name: people for name, people in omitted.items() if people}
+
+
+def uploaded_photos(manifests: Iterable[Lines]) -> set[str]:
+    """Return `<id>/<file name>` for each uploaded photo that these manifests refer to."""
+    photos = (photo for lines in manifests for line in lines.values() for photo in line.get("photos", ()))
+    return {photo.partition("/")[2] for photo in photos if photo.startswith(f"{SENT_PHOTOS}/")}
 
 
 def new(run: Run, manifests: Iterable[SentManifest], records: Mapping[str, Record], lines: Lines) -> SentManifest:
@@ -101,17 +147,18 @@ def new(run: Run, manifests: Iterable[SentManifest], records: Mapping[str, Recor
     return SentManifest(next(filter(is_free, names)))
 
 
-def write(run: Run, previous: SentManifest, origin: Origin, lines: Lines) -> None:
+def write(run: Run, previous: SentManifest, origin: Origin | None, lines: Lines) -> None:
     """Replace a manifest, unless it is unchanged. The caller must hold the rewrite lock. Raises StorageError."""
     if origin != previous.origin:
-        storage.write_json(run.path(_ORIGINS), _read_origins(run) | {previous.name: asdict(origin)})
+        others = {name: fields for name, fields in _read_origins(run).items() if name != previous.name}
+        storage.write_json(run.path(_ORIGINS), others | ({previous.name: asdict(origin)} if origin else {}))
     if lines != previous.lines or not run.has(previous.name):
         text = "".join(json.dumps(line) + "\n" for line in lines.values())
         storage.write_bytes(run.path(previous.name), text.encode())
 
 
-def _photos(lines: Lines) -> set[tuple[str, str]]:
-    return {(name, photo) for name, line in lines.items() for photo in line.get("photos", ())}
+def _owners_of(lines: Lines) -> dict[str, str]:
+    return {name: line.get("owner", _DEFAULT_OWNER) for name, line in lines.items()}
 
 
 def _read_origins(run: Run) -> dict[str, dict[str, str]]:
@@ -119,4 +166,7 @@ def _read_origins(run: Run) -> dict[str, dict[str, str]]:
 
 
 def _read_lines(run: Run, name: str) -> Lines:
-    return {str(line["id"]): line for line in map(json.loads, storage.read_bytes(run.path(name)).splitlines())}
+    with suppress(ValueError, KeyError, TypeError):
+        return {str(line["id"]): line for line in map(json.loads, storage.read_bytes(run.path(name)).splitlines())}
+    problem = f"the uploaded manifest {storage.public_name(run.path(name))} is damaged"
+    raise StorageError(problem, "remove that file, and submit its manifest again")

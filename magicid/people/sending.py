@@ -12,7 +12,7 @@ from __future__ import annotations
 import logging
 import os
 import re
-from collections.abc import Iterable
+from collections.abc import Collection
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -21,7 +21,7 @@ from itertools import zip_longest
 from magicid import storage
 from magicid.errors import ManifestError, RecipeError, StorageError
 from magicid.people import _owners, _sent_manifests
-from magicid.people._sent_manifests import Lines, Origin, SentManifest
+from magicid.people._sent_manifests import Lines, Origin, SentManifest, uploaded_photos
 from magicid.people.captioning._unused_captions import unused_caption_warning
 from magicid.people.lists import photo_files
 from magicid.people.lists.consent import GRANTED
@@ -33,10 +33,12 @@ from magicid.people.video_stills._listed_videos import is_video
 from magicid.people.video_stills._row_stills import replace_files
 from magicid.people.video_stills._sent_stills import ESTIMATED_BYTES, StillSender
 from magicid.recipe import Identities, Recipe
-from magicid.runs import _links, ledger
+from magicid.runs import _links, layout, ledger
+from magicid.runs._manifest_keys import manifest_key
 from magicid.runs.directory import SENT_PHOTOS, Run
 from magicid.runs.lock import hold_rewrite_lock
 from magicid.schema import Rejected
+from magicid.utils import ids
 
 MOST_GB = 2.0  # The maximum total size of a manifest's local photos.
 _UPLOAD_THREADS = 16
@@ -52,11 +54,13 @@ class Sent:
         location: The location of the uploaded manifest.
         people: The number of people in it.
         photos: The number of uploaded photos that it refers to.
-        rejected: The rows that could not be read.
+        rejected: The rows that could not be read, or whose id belongs to another owner. Their earlier rows stay.
         missing: The photos that are listed in the manifest but are missing or unreadable on this machine.
         held_back: The people whose row or consent record denies consent. Their photos were not sent.
         deleted: The people who were deleted from the run.
         absent: The people who were in the previous upload of this manifest but are no longer in it.
+        left_behind: For each earlier upload that this one overlaps but has not replaced, the same owners' people whom
+            it omits. Their photos stay in the run.
     """
 
     location: str
@@ -67,9 +71,10 @@ class Sent:
     held_back: list[str] = field(default_factory=list)
     deleted: list[str] = field(default_factory=list)
     absent: list[str] = field(default_factory=list)
+    left_behind: dict[str, list[str]] = field(default_factory=dict)
 
 
-def send(people: str, run: str, limits: Identities, recipe: Recipe | None = None) -> Sent:
+def send(people: str, run: str, limits: Identities, recipe: Recipe | None = None, upload_as: str = "") -> Sent:
     """Copy a manifest and its local photos into a run. Photos that are given as URLs are not copied.
 
     A corrected manifest replaces its previous upload. The rows and photos of all other manifests stay.
@@ -79,32 +84,65 @@ def send(people: str, run: str, limits: Identities, recipe: Recipe | None = None
         run: The run directory, on storage that both this machine and the cluster can reach.
         limits: The identity settings, which say whether a row needs a consent reference.
         recipe: Its face models choose the stills of videos, unless the run has a stored recipe.
+        upload_as: A name for the upload, which then replaces the earlier upload of that name.
 
     Raises:
-        ManifestError: The manifest is unreadable or empty, one of its ids belongs to another owner, or its local
-            photos total more than `MOST_GB` gigabytes.
+        ManifestError: The manifest is unreadable or empty, all of its ids belong to other owners, or its local photos
+            total more than `MOST_GB` gigabytes. Or it was uploaded, but one of its withdrawals could not be applied.
         StorageError: This machine cannot write to the run.
     """
-    rows, rejected = read_manifest(people)
+    sent = upload(people, run, limits, recipe, upload_as)
+    if error := _owners.withdrawal_error(Run(run), sent.rejected):
+        raise error
+    return sent
+
+
+def upload(people: str, run: str, limits: Identities, recipe: Recipe | None = None, upload_as: str = "") -> Sent:
+    """Do the same as `send`, for a caller that reports the withdrawals in the result's `rejected` rows itself."""
+    name = _sent_manifests.file_name_of(upload_as) if upload_as else ""
+    rows, unreadable = read_manifest(people)
     try:
-        return replace(_send_rows(people, rows, Run(run), limits, recipe), rejected=rejected)
+        return _send_rows(_Manifest(people, name, rows, unreadable), Run(run), limits, recipe)
     except StorageError as error:
         raise StorageError(
             f"{people} cannot be sent: {error.problem}", f"{error.action}; {_ALTERNATIVE_ACTION}"
         ) from error
 
 
-def _send_rows(people: str, rows: list[ManifestRow], run: Run, limits: Identities, recipe: Recipe | None) -> Sent:
-    origin = Origin.of(people)
+@dataclass(frozen=True)
+class _Manifest:
+    """A local manifest. `upload_name` is the file that the user has chosen for it in the run, if any."""
+
+    location: str
+    upload_name: str
+    rows: list[ManifestRow]
+    rejected: list[Rejected]
+
+    def find_replaced(self, uploads: list[SentManifest]) -> list[SentManifest]:
+        return _sent_manifests.find_replaced(uploads, Origin.of(self.location), self.rows, self.upload_name)
+
+    def may_list(self, name: str) -> bool:
+        """Return whether a rejected row is, or may be, this person's. A mistake in a row is no request to drop it."""
+        return any(
+            ids.key(row.name) == ids.key(name) or not re.fullmatch(layout.ID_PATTERN, row.name) for row in self.rejected
+        )
+
+
+def _send_rows(manifest: _Manifest, run: Run, limits: Identities, recipe: Recipe | None) -> Sent:
+    people = manifest.location
     uploads = _sent_manifests.read_all(run)
-    known = {name: line for upload in uploads for name, line in upload.lines.items()}
-    rows = permission.read(run.location).resolve_rows(rows, known)
-    edited = _sent_manifests.find_edited(uploads, origin, rows)
-    known |= edited.lines if edited else {}
+    known = {name: line for earlier in uploads for name, line in earlier.lines.items()}
+    manifest = replace(manifest, rows=permission.read(run.location).resolve_rows(manifest.rows, known))
+    replaced = manifest.find_replaced(uploads)
+    known |= {name: line for earlier in replaced for name, line in earlier.lines.items()}
     # A command with a stricter `require_consent` than the run's must not record empty cells as withdrawals.
     stored_recipe = _stored_recipe(run.location)
     recorded_limits = stored_recipe.identities if stored_recipe else limits
-    rows = _owners.admit(run, rows, run.path(edited.name) if edited else "", recorded_limits)
+    keys = " ".join(manifest_key(run, run.path(earlier.name)) for earlier in replaced)
+    rows, skipped = _owners.admit(run, manifest.rows, keys, ledger.read(run))
+    if skipped and not rows:
+        raise _owners.withdrawal_error(run, skipped) or _owners.skipped_error(skipped)
+    manifest = replace(manifest, rejected=skipped + manifest.rejected)
     granting = {row.id for row in rows if row.declared_status(required=limits.require_consent) == GRANTED}
     # Withdrawals take effect at once, even if the rest of the manifest cannot be sent.
     _owners.record_denials(run, rows, recorded_limits)
@@ -134,46 +172,50 @@ def _send_rows(people: str, rows: list[ManifestRow], run: Run, limits: Identitie
     try:
         with hold_rewrite_lock(run):  # Deletions and other submissions rewrite the uploaded manifests too.
             refusals = permission.read(run.location, refusals)  # a person may have been deleted during the upload
-            lines = {name: line for name, line in lines.items() if not refusals.is_deleted(name)}
-            previous = _store_manifest(run, origin, rows, lines)
+            sent = _store_manifest(run, manifest, rows, lines, refusals)
     except ManifestError:
         _remove_unused_photos(run, listed, refusals)
         raise
-    _remove_unused_photos(run, listed | previous.lines.keys(), refusals)
-    return Sent(
-        run.path(previous.name),
-        people=len(lines),
-        photos=len(_uploaded_photos([lines])),
+    _remove_unused_photos(run, listed | set(sent.absent), refusals)
+    return replace(
+        sent,
+        rejected=manifest.rejected,
         missing=missing,
         held_back=[row.id for row in rows if row.id in held_back],
         deleted=[row.id for row in rows if refusals.is_deleted(row.id)],
-        absent=sorted(name for name in previous.lines.keys() - listed if not refusals.is_deleted(name)),
     )
 
 
-def _store_manifest(run: Run, origin: Origin, rows: list[ManifestRow], lines: Lines) -> SentManifest:
-    """Write a manifest over its previous upload or into a new file, and return what that file held before.
+def _store_manifest(
+    run: Run, manifest: _Manifest, rows: Collection[ManifestRow], lines: Lines, refusals: permission.Refusals
+) -> Sent:
+    """Write the lines over the uploads that they replace, or into a new file.
 
     Raises:
         ManifestError: Another owner took one of the ids while the photos were uploaded.
     """
     uploads = _sent_manifests.read_all(run)
-    previous = (
-        _sent_manifests.find_edited(uploads, origin, rows)
-        or _sent_manifests.find_moved(uploads, origin, lines)
-        or _sent_manifests.new(run, uploads, ledger.read(run), lines)
+    replaced = manifest.find_replaced(uploads) or [
+        _sent_manifests.find_covered(uploads, lines) or _sent_manifests.new(run, uploads, ledger.read(run), lines)
+    ]
+    others = [earlier for earlier in uploads if earlier not in replaced]
+    if conflicts := _owners.split(run, rows, _owners.in_uploads(others))[1]:
+        raise _owners.skipped_error(conflicts)
+
+    previous = {name: line for earlier in replaced for name, line in earlier.lines.items()}
+    kept = {name: line for name, line in previous.items() if name not in lines and manifest.may_list(name)}
+    lines = {name: line for name, line in (lines | kept).items() if not refusals.is_deleted(name)}
+    target, *superseded = replaced
+    _sent_manifests.write(run, target, Origin.of(manifest.location), lines)
+    for earlier in superseded:  # The empty file shows a migration that the manifest was not lost.
+        _sent_manifests.write(run, earlier, None, {})
+    return Sent(
+        run.path(target.name),
+        people=len(lines),
+        photos=len(uploaded_photos([lines])),
+        absent=sorted(name for name in previous.keys() - lines.keys() if not refusals.is_deleted(name)),
+        left_behind=_sent_manifests.find_omitted(others, lines, {*lines, *(row.id for row in manifest.rows)}),
     )
-    _, conflicts = _owners.split(rows, _owners.in_uploads(upload for upload in uploads if upload is not previous))
-    if conflicts:
-        raise _owners.conflict_error(run, conflicts)
-    _sent_manifests.write(run, previous, origin, lines)
-    return previous
-
-
-def _uploaded_photos(manifests: Iterable[Lines]) -> set[str]:
-    """Return `<id>/<file name>` for each uploaded photo that these manifests refer to."""
-    photos = (photo for lines in manifests for line in lines.values() for photo in line.get("photos", ()))
-    return {photo.partition("/")[2] for photo in photos if photo.startswith(f"{SENT_PHOTOS}/")}
 
 
 def _remove_unused_photos(run: Run, own: set[str], refusals: permission.Refusals) -> None:
@@ -181,7 +223,7 @@ def _remove_unused_photos(run: Run, own: set[str], refusals: permission.Refusals
 
     Other people's unlisted photos stay unless the person is denied, because another submission may be uploading them.
     """
-    kept = _uploaded_photos(upload.lines for upload in _sent_manifests.read_all(run))
+    kept = uploaded_photos(earlier.lines for earlier in _sent_manifests.read_all(run))
     kept_ids = {photo.partition("/")[0] for photo in kept}
     folders = set(storage.list_folder(run.path(SENT_PHOTOS))[1])
     denied = {name for name in folders if refusals.denial_reason(name) is not None}

@@ -71,9 +71,9 @@ def _record_denials(run: Run, settings: Recipe, people: str, report: Callable[[s
     """Record the manifest's withdrawals now, because the other job may run for days."""
     records = ledger.read(run)
     rows = permission.read(run.location).resolve_rows(manifests.read_manifest(people)[0], records)
-    rows, conflicts = _owners.split(rows, _owners.in_other_manifests(records.values(), manifest_key(run, people), rows))
-    if conflicts:
-        report(str(_owners.conflict_error(run, conflicts)))
+    rows, skipped = _owners.admit(run, rows, manifest_key(run, people), records)
+    if error := _owners.withdrawal_error(run, skipped):
+        report(str(error))
     denying = _owners.record_denials(run, rows, settings.identities)
     for warning in _copies.warnings_for_all(run.location, (row.id for row in denying)):
         report(warning)

@@ -11,7 +11,6 @@ from magicid.people import _owners, enrolment_queue, manifests
 from magicid.people.manifests import ManifestRow
 from magicid.people.privacy import permission, same_photos
 from magicid.runs import deletions, lifecycle
-from magicid.schema import Rejected
 from magicid.utils import ids
 from ray_jobs.scheduling.roster import Roster
 
@@ -40,18 +39,11 @@ class ManifestSource:
         if fingerprint == self._fingerprint:
             return
         rows, unreadable = manifests.read_manifest(self._people)
-        reserved = "ids of this form are reserved for people who are enrolled over HTTP"
-        unreadable += [
-            Rejected("identity", row.id, reserved, "give the row another id")
-            for row in rows
-            if enrolment_queue.is_enrolled(row.id)
-        ]
-        rows = [row for row in rows if not enrolment_queue.is_enrolled(row.id)]
         rows = permission.read(self._run.location, self._roster.refusals).resolve_rows(rows, list(self._ledger.records))
-        owners = _owners.in_other_manifests(list(self._ledger.records.values()), self._roster.manifest_key, rows)
-        rows, conflicts = _owners.split(rows, owners)
-        for conflict in conflicts:  # Unlike `reject_rows`, this logs every row, so that no withdrawal is overlooked.
-            self._accounts.reject("identity", conflict.row.id, _owners.conflict_error(self._run, [conflict]))
+        rows, skipped = _owners.admit(self._run, rows, self._roster.manifest_key, dict(self._ledger.records))
+        for row in skipped:  # Unlike `reject_rows`, this logs every row, so that no withdrawal is overlooked.
+            if row not in self._accounts.rejected:
+                self._accounts.reject(row.kind, row.name, MagicIDError(row.problem, row.action))
         self._roster.refusals = permission.note(self._run.location, rows, self._accounts.recipe.identities)
         self._accounts.reject_rows([row for row in unreadable if not self._roster.refusals.is_deleted(row.name)])
         new = [row for row in rows if self._roster.rows.get(row.id) != row]

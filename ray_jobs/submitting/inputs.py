@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import threading
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
@@ -19,7 +20,9 @@ from magicid.people.privacy import permission
 from magicid.recipe import Recipe
 from magicid.recipe._files import STORED_NAME, is_recipe_file, is_trusted, read_recipe_file
 from magicid.runs import _links, ledger
+from magicid.runs._manifest_keys import manifest_key
 from magicid.runs.directory import Run
+from magicid.schema import Rejected
 from magicid.storage.locations import _as_argument
 from magicid.utils import external
 from ray_jobs.submitting.job_server import Report
@@ -135,22 +138,32 @@ def check_recipe(out: str, recipe_name: str, overrides: dict[str, Any]) -> None:
     run.check_recipe(requested)
 
 
-def check_owners(people: str, out: str, settings: Recipe) -> None:
+def check_owners(people: str, out: str, settings: Recipe, report: Report) -> list[Rejected]:
     """Check the ids of a manifest on shared storage, if this machine can read it and the run. The job checks again.
 
+    Returns:
+        The rows that the job will skip, because their ids belong to other owners.
+
     Raises:
-        ManifestError: an id belongs to another owner.
-        StorageError: the manifest's withdrawals could then not be recorded, or the run is a migration's standby copy.
+        ManifestError: the job would skip all rows.
+        StorageError: the manifest's withdrawals could not be recorded, or the run is a migration's standby copy.
     """
     if not _sees_files(out):
-        return
+        return []
     run = Run(out)
     try:
-        rows = permission.read(out).resolve_rows(manifests.read_manifest(people)[0], ledger.read(run))
+        records = ledger.read(run)
+        rows = permission.read(out).resolve_rows(manifests.read_manifest(people)[0], records)
     except (ManifestError, StorageError):
-        return
-    _owners.admit(run, rows, people, (sending._stored_recipe(out) or settings).identities)
+        return []
+    rows, skipped = _owners.admit(run, rows, manifest_key(run, people), records)
+    if skipped and not rows:
+        raise _owners.withdrawal_error(run, skipped) or _owners.skipped_error(skipped)
+    if skipped:  # The command may end with an error, which must not leave the other withdrawals in doubt.
+        _owners.record_denials(run, rows, (sending._stored_recipe(out) or settings).identities)
     _links.reject_standby(out)
+    _report_skipped(people, skipped, report)
+    return skipped
 
 
 def _sees_files(folder: str) -> bool:
@@ -202,17 +215,14 @@ def upload_prompts(given: GivenRecipe, run: str, report: Report) -> None:
         run_prompts.upload(Run(run), file, given.settings)
 
 
-def upload_people(people: str, run: str, settings: Recipe, report: Report) -> str:
-    """Upload a local manifest and its photos to the run, and return the new manifest's location.
+def upload_people(people: str, run: str, settings: Recipe, report: Report, upload_as: str = "") -> sending.Sent:
+    """Upload a local manifest and its photos to the run, and report the result.
 
     Raises:
         MagicIDError: the manifest cannot be read or uploaded.
     """
-    sent = sending.send(people, run, settings.identities, recipe=settings)
-    for row in sent.rejected[:_LISTED_ROWS]:
-        report(f"skipped {row.kind} {row.name}: {MagicIDError(row.problem, row.action)}")
-    if more := len(sent.rejected[_LISTED_ROWS:]):
-        report(f"skipped {more} more rows: `magicid identities {_as_argument(people)}` lists them")
+    sent = sending.upload(people, run, settings.identities, settings, upload_as)
+    _report_skipped(people, sent.rejected, report)
     for names, message in (
         (sent.missing, "photos are not on this machine: correct the manifest and submit it again"),
         (sent.held_back, "people have not consented, so their photos are not uploaded"),
@@ -224,4 +234,11 @@ def upload_people(people: str, run: str, settings: Recipe, report: Report) -> st
     for warning in _copies.warnings_for_all(run, sent.held_back):
         report(warning)
     report(f"uploaded {people} to {storage.public_name(sent.location)}: {sent.people} people, {sent.photos} photos")
-    return sent.location
+    return sent
+
+
+def _report_skipped(people: str, rows: Sequence[Rejected], report: Report) -> None:
+    for row in rows[:_LISTED_ROWS]:
+        report(f"skipped {row.kind} {row.name}: {MagicIDError(row.problem, row.action)}")
+    if more := len(rows[_LISTED_ROWS:]):
+        report(f"skipped {more} more rows: `magicid identities {_as_argument(people)}` lists the unreadable ones")

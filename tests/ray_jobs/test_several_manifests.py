@@ -4,6 +4,7 @@ The fake cluster's jobs run nothing. `start` runs the real driver with stubs, an
 """
 
 import json
+import re
 import shlex
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -15,12 +16,12 @@ from ray.job_submission import JobStatus
 from typer.testing import CliRunner
 
 from magicid import adapters, storage
-from magicid.errors import LeaseError
+from magicid.errors import LeaseError, ManifestError
 from magicid.operations.deletion import sweep
 from magicid.operations.deletion.proof import scan
 from magicid.people import sending
-from magicid.people.privacy import permission
-from magicid.runs import commands, handover
+from magicid.people.privacy import consent, permission
+from magicid.runs import commands, handover, ledger
 from magicid.runs.directory import Run
 from ray_jobs import submit
 from ray_jobs.scheduling.job_turns import take_lease
@@ -51,7 +52,7 @@ def folder(request, tmp_path):
 def write(file, owner, *names, withdrawn=()):
     """Write a manifest with one photo per person. The rows of withdrawn people have none."""
     file = Path(file)
-    file.parent.mkdir(exist_ok=True)
+    file.parent.mkdir(parents=True, exist_ok=True)
     rows = [{"id": name, "photos": [f"{name}.png"], "consent": "form-1"} for name in names]
     rows += [{"id": name, "photos": [], "consent_status": "withdrawn"} for name in withdrawn]
     for name in names:
@@ -70,8 +71,8 @@ def invoke(people, out, *options, exit_code=0):
 def submitted(cluster, out):
     """Submit a manifest, and return the location at which its job reads it."""
 
-    def location(people):
-        invoke(people, out)
+    def location(people, *options):
+        invoke(people, out, *options)
         words = shlex.split(cluster.list_jobs()[-1].entrypoint)
         return words[words.index("--identities") + 1]
 
@@ -108,12 +109,62 @@ def test_a_manifest_with_some_of_anothers_people_drops_none_of_them(submitted, o
     assert uploaded(out) == ["ada", "bo", "cy"]
 
 
-@pytest.mark.parametrize("file", ["b.jsonl", "another-checkout/b.jsonl"])
-def test_a_correction_drops_only_its_own_people(submitted, out, file):
+@pytest.mark.parametrize(("file", "options"), [("b.jsonl", []), ("elsewhere/c.jsonl", ["--upload-as", "sent-2.jsonl"])])
+def test_a_correction_drops_only_its_own_people(submitted, out, file, options):
     interrupt(submitted(write("a.jsonl", "a", "ada")), out)
     interrupt(submitted(write("b.jsonl", "b", "bo", "cy")), out)
-    outcome = start(submitted(write(file, "b", "bo")), out)
+    outcome = start(submitted(write(file, "b", "bo"), *options), out)
     assert outcome.states() == {"ada": "waiting", "bo": "done", "cy": "failed"}
+    assert uploaded(out) == ["ada", "bo"]
+
+
+def test_a_shared_person_does_not_let_a_team_replace_anothers_file_of_the_same_name(submitted, out):
+    submitted(write("sales/people.jsonl", "sales", "ada", "chidi"))
+    file = Path(write("press/people.jsonl", "press", "ada", "dana"))
+    assert "ada belongs to the owner 'sales'" in invoke(str(file), out)
+    file.write_text(file.read_text().replace('"press"', '"sales"', 1))
+    Path("press/ada.png").write_text("ada of sales")
+    submitted(str(file))
+    assert uploaded(out) == ["ada", "chidi", "dana"]
+
+
+def test_omitted_people_are_named_with_the_command_that_removes_their_photos(submitted, out):
+    first = submitted(write("january.jsonl", "a", "ada", "chidi"))
+    output = invoke(write("february.jsonl", "a", "ada", "dana"), out, "--hpo.beta=3")
+    assert "sent.jsonl also lists chidi, whose photos stay" in output
+    assert uploaded(out) == ["ada", "chidi", "dana"]
+
+    _, _, *arguments = shlex.split(re.search("remove them with `(.*)`", output)[1])
+    assert "--hpo.beta=3" in arguments
+    assert CliRunner().invoke(submit.app, arguments).exit_code == 0
+    assert uploaded(out) == ["ada", "dana"]
+    assert submitted(write("february.jsonl", "a", "ada")) == first
+    assert uploaded(out) == ["ada"]
+
+
+def test_an_upload_replaces_one_whose_people_it_all_lists(submitted):
+    assert submitted(write("a.jsonl", "a", "ada")) == submitted(write("elsewhere/b.jsonl", "a", "ada", "bo"))
+
+
+def test_a_pipeline_needs_only_a_constant_name(submitted, out):
+    name = ("--upload-as", "nightly")
+    submitted(write("runner-1/monday.jsonl", "a", "ada", "bo"), *name)
+    submitted(write("all.jsonl", "a", "ada", "bo", "cy"))
+    submitted(write("all.jsonl", "a", "cy"))
+    submitted(write("runner-2/tuesday.jsonl", "a", "ada"), *name)
+    assert uploaded(out) == ["ada", "cy"]
+    assert "only other owners' people" in invoke(write("b.jsonl", "b", "dana"), out, *name, exit_code=submit.ERROR)
+    assert "cannot be the name" in invoke("b.jsonl", out, "--upload-as", "../x", exit_code=submit.ERROR)
+    assert "sent-nightly.jsonl: 1 rows" in sweep.delete(str(out), "ada")
+    assert scan(str(out), "ada", set()).found == []
+
+
+@pytest.mark.parametrize("row", [{"id": "bo", "photos": ["bo.png"], "priority": "high"}, {"photos": ["bo.png"]}])
+def test_a_mistake_in_a_row_does_not_remove_its_photos(submitted, out, row):
+    submitted(write("a.jsonl", "a", "ada", "bo"))
+    file = Path(write("a.jsonl", "a", "ada"))
+    file.write_text(file.read_text() + json.dumps(row) + "\n")
+    submitted("a.jsonl")
     assert uploaded(out) == ["ada", "bo"]
 
 
@@ -123,7 +174,7 @@ def test_an_earlier_versions_upload_and_records_stay_with_their_manifest(submitt
     (snapshot,) = out.glob("ledger/*")
     pq.write_table(pq.read_table(snapshot).drop_columns("manifest"), snapshot)
     assert start(submitted(write("b.jsonl", "b", "bo")), out).states()["cy"] == "waiting"
-    assert start(submitted(write("a.jsonl", "a", "ada")), out).states()["cy"] == "failed"
+    assert start(submitted(write("a.jsonl", "a", "ada"), "--upload-as", "sent.jsonl"), out).states()["cy"] == "failed"
     assert uploaded(out) == ["ada", "bo"]
 
 
@@ -176,21 +227,48 @@ def test_each_manifest_gets_its_own_job_and_exit_code(cluster, out, folder):
     assert len(cluster.jobs) == 2
 
 
-def test_another_owners_id_is_named_before_anything_is_recorded(cluster, submitted, out, folder):
+def test_the_rows_of_other_owners_ids_are_named_and_skipped(submitted, out, folder):
     interrupt(submitted(write(folder / "a.jsonl", "a", "ada")), out)
     submitted(write("queued.jsonl", "a", "cy"))
     adapters.publish(str(out), "ink", weights("ink"), adapters.AdapterManifest("base", "", 1, 1.0, owner="a"))
-    before = storage.file_sizes(str(out))
-    output = invoke(write(folder / "b.jsonl", "b", "bo", "ADA", "cy", "ink"), out, exit_code=submit.ERROR).lower()
+    people = write(folder / "b" / "b.jsonl", "b", "bo", "ADA", "cy", "ink")
+    output = invoke(people, out, "--strict", exit_code=4).lower()
     assert all(f"{name} belongs to the owner 'a'" in output for name in ("ada", "cy", "ink"))
-    assert (storage.file_sizes(str(out)), len(cluster.jobs)) == (before, 2)
+    assert start(submitted(people), out).published == ["bo"]
+    assert not [
+        photo for photo in out.glob("sent/*/*") if photo.read_text().endswith("of b") and "bo" not in photo.name
+    ]
 
 
-def test_a_rejected_submission_records_its_own_withdrawals_and_names_the_others(submitted, out, folder):
+def test_a_changed_owner_keeps_only_that_row_from_training(submitted, out, folder):
+    start(submitted(write(folder / "a.jsonl", "a", "ada")), out)
+    photos = uploaded(out)
+    outcome = start(submitted(write(folder / "a.jsonl", "renamed", "ada", "bo")), out)
+    assert (outcome.published, outcome.records["ada"].owner) == (["bo"], "a")
+    assert set(photos) <= set(uploaded(out))
+
+
+def test_a_submission_that_cannot_apply_a_withdrawal_applies_the_rest_and_fails(cluster, submitted, out, folder):
     submitted(write("a.jsonl", "a", "ada"))
-    output = invoke(write(folder / "b.jsonl", "b", withdrawn=["ada", "bo"]), out, exit_code=submit.ERROR)
-    assert f"magicid identities withdraw ada --run {out}" in output
-    assert (denied(out), uploaded(out)) == ({"bo"}, ["ada"])
+    people = write(folder / "b.jsonl", "b", "cy", withdrawn=["ada", "bo"])
+    assert f"magicid identities withdraw ada --run {out}" in invoke(people, out, "--no-wait", exit_code=submit.ERROR)
+    assert (denied(out), len(cluster.jobs)) == ({"bo"}, 2)
+    assert "ada" in uploaded(out)
+    with pytest.raises(ManifestError, match="withdrawal of ada was not recorded"):
+        sending.send(people, str(out), settings().identities)
+    consent.withdraw(str(out), "ada")
+    invoke(people, out)
+
+
+@pytest.mark.parametrize("is_trained", [False, True])
+def test_a_withdrawal_with_the_persons_photo_applies_under_another_owner_and_file(submitted, out, folder, is_trained):
+    first = submitted(write((folder if is_trained else Path()) / "january.jsonl", "a", "ada"))
+    if is_trained:
+        start(first, out)
+    row = {"id": "ada", "owner": "renamed", "photos": ["ada.png"], "consent_status": "withdrawn"}
+    (folder / "february.jsonl").write_text(json.dumps(row))
+    outcome = start(submitted(str(folder / "february.jsonl")), out)
+    assert (denied(out), outcome.records["ada"].owner) == ({"ada"}, "a")
 
 
 def test_a_withdrawal_without_an_owner_applies(submitted, out, folder):
@@ -205,13 +283,13 @@ def test_a_manifest_may_correct_an_owner_until_the_training_starts(submitted, ou
     invoke(write(folder / "a.jsonl", "b", "ada"), out, exit_code=submit.ERROR)
 
 
-def test_a_job_rejects_the_rows_of_another_owners_people(out):
+@pytest.mark.parametrize("withdrawn", ["cy", "enrolled-0123456789abcdef"])
+def test_a_job_that_skips_a_withdrawal_trains_the_others_and_fails(out, withdrawn):
     interrupt(write("a.jsonl", "a", "ada", "cy"), out)
-    outcome = start(write("b.jsonl", "b", "ada", "bo", withdrawn=["cy"]), out)
-    assert outcome.states() == {"ada": "waiting", "bo": "done", "cy": "waiting"}
-    assert [row.name for row in outcome.rejected] == ["ada", "cy"]
-    assert "withdrawal of cy was therefore not recorded" in outcome.rejected[1].problem
-    assert denied(out) == set()
+    with pytest.raises(ManifestError, match=f"magicid identities withdraw {withdrawn} --run"):
+        start(write("b.jsonl", "b", "ada", "bo", withdrawn=[withdrawn]), out)
+    states = {name: record.state for name, record in ledger.read(Run(str(out))).items()}
+    assert (states, denied(out)) == ({"ada": "waiting", "bo": "done", "cy": "waiting"}, set())
 
 
 @pytest.mark.process_timing
