@@ -104,7 +104,13 @@ class PersonDeletion:
         name = person.enrolled_as or person.identity_id
         requested_at = self.enrolments.clock() - age_s
         request = DeletionRequest(
-            person.identity_id, name, sorted(person.owners), sender.tenant, sender.request_id, requested_at
+            person.identity_id,
+            name,
+            sorted(person.owners),
+            sender.tenant,
+            sender.request_id,
+            requested_at,
+            sender.signed_on_user,
         )
         return self.jobs.take_downs.people.add(request)
 
