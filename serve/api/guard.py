@@ -15,6 +15,7 @@ _log = logging.getLogger("magicid.serve")
 
 MAX_HEADERS = 100
 MAX_HEADER_BYTES = 64 << 10  # A sign-on proxy forwards about 33 KB for a member of 200 groups.
+_UUID_LENGTH = 36
 
 _SECURITY_HEADERS = {
     "X-Content-Type-Options": "nosniff",
@@ -82,6 +83,8 @@ class Guard:
 def _check_headers(scope: Scope) -> None:
     """Raise ApiError if the headers are too large, or if the body's encoding or length header is invalid."""
     raw = scope["headers"]
+    if raw and raw[-1][0] == b"x-request-id" and len(raw[-1][1]) == _UUID_LENGTH:
+        raw = raw[:-1]  # Ray Serve's proxy appends this header, so it must not count against the client.
     if len(raw) > MAX_HEADERS or sum(len(name) + len(value) for name, value in raw) > MAX_HEADER_BYTES:
         raise _closing_error(
             431,
