@@ -13,6 +13,7 @@ from datetime import UTC, datetime
 from typing import Any, TextIO
 
 from magicid.errors import GpuMemoryError, MagicIDError
+from magicid.runs._links import LinkError
 from serve.database import outage_reason
 
 LOGGERS = ("magicid", "serve")
@@ -41,6 +42,8 @@ def describe(error: BaseException) -> dict[str, str]:
     """Return an error's type and traceback, plus its message if it is a MagicIDError or a database outage."""
     stack = "".join(traceback.format_tb(error.__traceback__))
     problem = error.problem if isinstance(error, MagicIDError) else outage_reason(error)
+    if isinstance(error, LinkError):  # Clients see only an outage, which never ends without the operator's command.
+        problem = str(error)
     advice = {"action": error.action} if isinstance(error, GpuMemoryError) else {}  # It names the setting to change.
     return {"type": type(error).__name__, "problem": problem, **advice, "place": stack}
 

@@ -84,7 +84,8 @@ def read(run: str) -> Links:
 
 def write(links: Links, run: str = "") -> None:
     """Store the links in their run. `run` is its location, if that may differ from the recorded one."""
-    storage.write_json(storage.join(run or links.location, FILE), asdict(links))
+    linked = dict.fromkeys(links.linked, 0)  # Version 0.9.0 takes None for the mark of a removed run.
+    storage.write_json(storage.join(run or links.location, FILE), asdict(links) | {"linked": linked})
 
 
 def for_others(run: str, action: Callable[[str], T]) -> list[T]:

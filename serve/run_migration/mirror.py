@@ -190,7 +190,8 @@ class Mirror:
         for name, details in sorted(originals.items()):
             if _is_published_weights(name) or (name in copies and _hash(name, details, copies[name]) in known):
                 continue
-            if name in copies and not self._may_replace(name, is_unchanged=_hash(name, details) in known):
+            has_content = name in copies and copies[name][0] > 0
+            if has_content and not self._may_replace(name, is_unchanged=_hash(name, details) in known):
                 changes.lost.append(name)
                 if self.on_loss != "remove":
                     continue

@@ -136,13 +136,14 @@ def test_a_newly_declared_kind_of_record_is_merged(runs, monkeypatch):
     assert Path(old, "objections/a/1.json").exists()
 
 
-def test_the_endpoint_audits_and_applies_denials_that_cannot_reach_the_other_run(site, tmp_path):
+def test_the_endpoint_audits_and_applies_denials_that_cannot_reach_the_other_run(site, tmp_path, caplog):
     site.new = str(tmp_path / "disk/new")
     site.migrate()
     ok(site.a.post("/v1/identities/42/train"))
     with unmounted(site.new):
         assert site.a.put("/v1/identities/42/consent", json={"consent_status": "withdrawn"}).status_code == 503
         assert site.root.put("/v1/identities/dana/block").status_code == 503
+        assert "--confirm-gone" in caplog.text
         site.reconcile()
         assert site.get()["status"] == "cancelled"
         assert site.request_video("dana").status_code == 403
