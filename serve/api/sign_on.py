@@ -29,7 +29,7 @@ def reject_other_sites(headers: Headers, settings: ServeSettings) -> None:
     """
     has_cookie = "cookie" in headers
     has_user = read_user(headers, settings) is not None
-    if headers.get("origin") in filter(None, settings.allowed_origins.split(",")):
+    if headers.get("origin") in settings.allowed_origins.split(","):
         uses_sign_on = has_cookie and has_user  # The operator trusts this site, but it may not act as the user.
     else:
         uses_sign_on = has_cookie or has_user

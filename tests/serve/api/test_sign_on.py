@@ -52,12 +52,13 @@ def test_every_audit_entry_of_a_request_names_the_user(bench):
     bench.endpoint.finish(job)
     ok(bench.root.delete(f"/v1/videos/{video}"))
     ok(bench.root.put("/v1/identities/bruno/block"))
+    ok(bench.root.delete("/v1/identities/bruno"))
 
     entries = bench.endpoint.audit.read(tenant="root")
     assert {entry.action: entry.detail.get("signed_on_user") for entry in entries} == dict.fromkeys(
         [
             *("adapter.decide", "identity.create", "photo.delete", "video.create", "moderation.reject"),
-            *("video.delete", "identity.block"),
+            *("video.delete", "identity.block", "identity.take_down", "identity.delete"),
         ],
         USER,
     )
