@@ -31,7 +31,7 @@ from magicid.adapters.versions import (
     release_of,
 )
 from magicid.errors import AdapterError, IdentityError
-from magicid.people.privacy import permission
+from magicid.people.privacy import _linked_denials, permission
 from magicid.runs import _links
 from magicid.storage._single_files import read_if_present
 from magicid.storage.locations import _as_argument
@@ -295,6 +295,8 @@ def decide(
     if permission.is_deleted(run, adapter.identity_id):  # The deletion may have missed the new file.
         storage.remove(location_of(run, adapter.identity_id, decision))
         raise IdentityError(f"{adapter.identity_id} was deleted", "review another person")
+    if state == REJECTED:
+        _linked_denials.share_or_warn(run, adapter.identity_id)
 
     in_force = read(run, adapter.identity_id, before.policy).state_of(adapter.version)
     if in_force != state or (seen is not None and not is_written):

@@ -8,7 +8,6 @@ import sqlalchemy as sa
 from fastapi import APIRouter, Depends, Path, Query, Request
 from fastapi.concurrency import run_in_threadpool
 
-from magicid import storage
 from magicid.people import enrolment_queue
 from magicid.people.lists.rows import LONGEST_TEXT
 from magicid.runs.directory import Run
@@ -97,4 +96,4 @@ def _store(call: Call, identity_id: str, reference: str, data: bytes, fingerprin
     with stored_file(run, identity_id, uri, data):
         replaced = parts.enrolments.attestations.put(identity_id, attestation, audit)
     if replaced:
-        storage.remove(run.path(replaced))
+        parts.deleter.remove_upload(replaced)
