@@ -40,7 +40,7 @@ from magicid.operations._node_check import Requirements, SharedFolder, last_fail
 from magicid.operations.planning import plan
 from magicid.operations.planning._disk_room import disk_room
 from magicid.operations.planning.needed_models import model_locations
-from magicid.people import enrolment_queue
+from magicid.people import _owners, enrolment_queue
 from magicid.recipe import Recipe
 from magicid.rewards import registry
 from magicid.runs import ledger
@@ -249,6 +249,8 @@ def _drive(driver: Driver) -> TrainResult:
     while arrivals.resume_deletions():  # the report may have shown the person, so their deletion has removed it
         report = write_report(accounts, with_page=bool(people))
     summarise(accounts, people or "the enrolment queue", report)
+    if error := _owners.withdrawal_error(accounts.run, accounts.rejected):
+        raise error
     return _result(arrivals)
 
 

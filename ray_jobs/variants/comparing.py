@@ -19,6 +19,7 @@ from magicid.evaluation._comparison.margins import DEFAULT_MARGINS, Margins
 from magicid.operations._pilot import fast_mode, recipe_files, recommendation
 from magicid.operations._pilot.full_cost import Estimator
 from magicid.operations._pilot.variants import Variant
+from magicid.people import _owners
 from magicid.recipe import FAST, STANDARD, Recipe
 from magicid.runs import ledger
 from magicid.runs.directory import Run
@@ -61,6 +62,8 @@ def train_and_compare(driver: Driver, design: Design) -> tuple[Comparison, str]:
         comparison = replace(comparison, notes=[*notes, *comparison.notes])
         page = output.store_in_run(comparison, driver.run)
         if not arrivals.resume_deletions():  # A deletion removes the page, which may have shown the person.
+            if error := _owners.withdrawal_error(arrivals.accounts.run, arrivals.accounts.rejected):
+                raise error
             return comparison, page
 
 
