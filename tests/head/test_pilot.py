@@ -45,6 +45,7 @@ def test_a_pilot_reuses_the_served_version_and_compares_another_seed_and_fast_mo
     assert seed["measures"]["motion"]["clips"] == RUN["evaluation.clips"]
     assert "<video" in (out / "comparison.html").read_text()
     assert "seed = 1" in (out / "variants" / "seed.toml").read_text()
-    assert [file.parent.name for file in out.glob(f"training/ada/pilot/*/*/{adapters.WEIGHTS_NAME}")] == ["hpo"]
+    assert [file.parent.name for file in out.glob("training/ada/pilot/*/*/log.parquet")] == ["hpo"]
+    assert not list(out.glob(f"training/ada/pilot/*/*/{adapters.WEIGHTS_NAME}")), "the variant's version replaces it"
     assert (adapters.served_version(run.location, "ada"), ledger.read(run)) == (served, records)
     assert layout.undeclared(storage.list_relative(run.location)) == []

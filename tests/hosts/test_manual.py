@@ -79,7 +79,7 @@ def test_a_person_is_trained_served_and_deleted_on_separate_hosts(tmp_path):
 
         cluster.upload_person()
         output = client.run(commands("Train"), timeout=1500).stdout
-        assert bucket.exists(f"{RUN}/training/ada/hpo/pytorch_lora_weights.safetensors"), output
+        assert bucket.exists(f"{RUN}/training/ada/hpo/log.parquet"), output
         ranks = [len(list(node.disk.glob("tmp/trainer.*"))) for node in (head, *workers)]
         assert ranks == [0, 2, 2], "each worker runs one rank of SFT and one of HPO"
 

@@ -91,7 +91,7 @@ def test_a_whole_job_shards_its_trainers_and_streams_its_generators_weights(kill
     exit_code = job.finish([sys.executable, "-m", "ray_jobs.customize", *arguments], log, timeout_s=1500)
     assert exit_code == 0, log.read_text()[-3000:]
     assert job.adapter_sha256(Path(run.location), "ada")
-    assert run.has(training_uri("ada", "hpo", adapters.WEIGHTS_NAME))
+    assert run.has(training_uri("ada", "hpo", "log.parquet"))
 
     resident = load_backbone(
         run.recipe().with_overrides({"memory.stream_for_generation": 0}), device=DEVICE, only_clips=True
