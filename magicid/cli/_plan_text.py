@@ -14,7 +14,7 @@ from magicid.errors import GpuMemoryError
 from magicid.operations.planning import fitting, memory
 from magicid.operations.planning._answer import Answer, Question
 from magicid.operations.planning._savings import savings
-from magicid.operations.planning._storage import model_bytes, run_bytes
+from magicid.operations.planning._storage import adapter_seconds, model_bytes, run_bytes
 from magicid.operations.planning.plan import CLASS_WORD, SINGLE_FRAME_SPEED, Plan, _format_duration, format_hours
 from magicid.operations.planning.scaling import speedup
 from magicid.operations.planning.sizes import sizes
@@ -144,6 +144,8 @@ def _show_videos(planned: Plan, gpus: int) -> None:
             passes = planned.recipe.passes(quality)
             where = f"with replica_gpus={size}" if size > 1 else "on one GPU"
             typer.echo(f"A {quality} video takes {passes} transformer passes and, {where}, {_format_video(seconds)}.")
+    loading_s = adapter_seconds(planned.recipe, sizes(planned.recipe))
+    typer.echo(f"An idle replica first needs {loading_s:.1f} s to load an adapter that it has not cached.")
     if largest > 1:
         typer.echo(f"{largest} GPUs of one node are assumed to be {speedup(largest):.1f} times as fast as one.")
 

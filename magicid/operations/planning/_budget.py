@@ -20,6 +20,7 @@ from magicid import schema
 from magicid.operations.planning import _overheads as overheads
 from magicid.operations.planning._estimate import Plan
 from magicid.operations.planning._stages import CLASS_WORD, CLIPS, EVALUATION, PHOTOS, Stage
+from magicid.operations.planning._storage import adapter_seconds, training_wait_seconds
 from magicid.operations.planning.memory import reward_memory
 from magicid.operations.planning.needed_models import _captions_photos
 from magicid.operations.planning.sizes import sizes
@@ -38,7 +39,7 @@ class Budget:
 
     Attributes:
         hours: the time until the last person is trained and evaluated.
-        uses: the rented GPU-hours by their use: computing, streaming, loading, scoring and idle.
+        uses: the rented GPU-hours by their use: computing, streaming, loading, scoring, storage and idle.
         first_adapter_hours: the time until the first wave's adapters are published.
         preview_hours: the time until that wave has finished SFT.
     """
@@ -107,7 +108,7 @@ class _Cluster:
 
     def __init__(self, gpus: int) -> None:
         self.gpus = gpus
-        self.busy_s = dict.fromkeys(("computing", "streaming", "loading", "scoring"), 0.0)
+        self.busy_s = dict.fromkeys(("computing", "streaming", "loading", "scoring", "storage"), 0.0)
         self._free_at = [0.0] * gpus  # a heap
 
     def idle_gpus(self, now_s: float) -> int:
@@ -245,6 +246,7 @@ class _Run:
             "computing": sum(stage.transformer_seconds(speed) / stage.gpus for stage in stages) - saved_s,
             "streaming": sum(stage.copy_s / stage.gpus for stage in stages),
         }
+        item_s["storage"] = training_wait_seconds(self._recipe, self._sizes, stages[0].busy, sum(item_s.values()))
         trainers = min(people, self._slots, resources.slots or people)
         reading_s = self._load_s("transformer") - overheads.START_S
         load_s = overheads.START_S + reading_s / group  # A group reads together.
@@ -256,10 +258,12 @@ class _Run:
         clips = sum(repeats * stage.gpus for stage, repeats in stages)  # `gpus` is the number of a stage's clips.
         sampling_s = sum(repeats * stage.transformer_seconds(speed) for stage, repeats in stages) / clips
         vae_s = sum(repeats * stage.vae_flops / stage.vae_speed / speed for stage, repeats in stages) / clips
+        switches = sum(repeats for stage, repeats in stages if stage.per != CLASS_WORD)  # to a person's adapter
         item_s = {
             "computing": sampling_s + max(vae_s, overheads.DECODED_S) + overheads.STORED_S,
             "streaming": sum(repeats * stage.copy_s for stage, repeats in stages) / clips,
             "scoring": 0.0,
+            "storage": switches * adapter_seconds(self._recipe, self._sizes) / clips,
         }
         kind = stages[-1][0].clip_kind
         text = () if kind == schema.CANDIDATE_CLIP else ("text",)  # Those clips' prompts are stored.

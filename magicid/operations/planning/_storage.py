@@ -1,4 +1,4 @@
-"""Estimates the bytes of a recipe's models and of a finished run, without reading either.
+"""Estimates the bytes of a recipe's models and of a run, and how long a GPU waits for the files of an adapter.
 
 Tensors are counted from their shapes. The sizes of compressed files are typical values.
 """
@@ -11,12 +11,13 @@ from magicid import schema
 from magicid.clips.wanted import frames_of
 from magicid.method.rounds import checkpoint_steps
 from magicid.operations.planning._estimate import Plan
-from magicid.operations.planning._overheads import FLOAT32_PARTS, weights_gib
-from magicid.operations.planning._stages import CLIPS, EVALUATION, PHOTOS, has_still_copy
+from magicid.operations.planning._overheads import ADAPTER_GB_PER_S, CHECKPOINT_GB_PER_S, FLOAT32_PARTS, weights_gib
+from magicid.operations.planning._stages import CLIPS, EVALUATION, PHOTOS, SFT, has_still_copy
 from magicid.operations.planning.memory import GIB
 from magicid.operations.planning.needed_models import model_locations, optional_locations
 from magicid.operations.planning.sizes import Sizes, sizes
 from magicid.recipe import Recipe
+from magicid.recipe.training import CHECKPOINT_INTERVAL_S
 
 _FLOAT32 = 4  # bytes; a run stores all tensors in this type
 _SMALL_MODELS = 0.5e9  # the bytes of the face recognisers, RAFT and SAM 2
@@ -25,7 +26,7 @@ _REVIEW_BYTES_PER_PIXEL = 0.03  # the same for the compact copy of a test clip
 _PNG_BYTES_PER_PIXEL = 1.5
 _ROW_BYTES = 10e3  # a clip's scores and metrics
 _KEPT_CHECKPOINTS = 2
-CHECKPOINT_ADAPTERS = 3  # the LoRA and AdamW's two moments
+_ADAPTERS_PER_CHECKPOINT = 3  # the LoRA and AdamW's two moments
 
 
 def model_bytes(recipe: Recipe) -> tuple[float, float]:
@@ -69,7 +70,7 @@ def _clip_bytes(recipe: Recipe, size: Sizes, kind: str, needs_latents: bool = Tr
     return copies * latents + _MP4_BYTES_PER_PIXEL * frames * pixels + _ROW_BYTES
 
 
-def adapter_bytes(recipe: Recipe, size: Sizes) -> float:
+def _adapter_bytes(recipe: Recipe, size: Sizes) -> float:
     """Return the bytes of one adapter file, with all experts."""
     return len(size.model.experts) * _FLOAT32 * _lora_parameters(recipe, size)
 
@@ -81,7 +82,7 @@ def _training_bytes(recipe: Recipe, size: Sizes) -> float:
     snapshots = _snapshots(recipe, size, recipe.sft.steps, 0)
     if recipe.evaluation.every:
         snapshots += _snapshots(recipe, size, recipe.hpo.steps, recipe.hpo.validate_every)
-    return (1 + _versions(recipe) + snapshots) * adapter_bytes(recipe, size)
+    return (1 + _versions(recipe) + snapshots) * _adapter_bytes(recipe, size)
 
 
 def _all_training_bytes(recipe: Recipe, size: Sizes) -> float:
@@ -89,8 +90,10 @@ def _all_training_bytes(recipe: Recipe, size: Sizes) -> float:
     adapters = _versions(recipe)
     for steps, validate_every in ((recipe.sft.steps, 0), (recipe.hpo.steps, recipe.hpo.validate_every)):
         checkpoints = min(_KEPT_CHECKPOINTS, math.ceil(steps / (recipe.trainer.checkpoint_every or 1)))
-        adapters += bool(steps) + CHECKPOINT_ADAPTERS * checkpoints + _snapshots(recipe, size, steps, validate_every)
-    return adapters * adapter_bytes(recipe, size)
+        adapters += (
+            bool(steps) + _ADAPTERS_PER_CHECKPOINT * checkpoints + _snapshots(recipe, size, steps, validate_every)
+        )
+    return adapters * _adapter_bytes(recipe, size)
 
 
 def _versions(recipe: Recipe) -> int:
@@ -106,14 +109,34 @@ def _snapshots(recipe: Recipe, size: Sizes, steps: int, validate_every: int) -> 
 def working_bytes(recipe: Recipe) -> float:
     """Return the most bytes that a person needs during their training, besides those that they keep."""
     size = sizes(recipe)
-    adapter = adapter_bytes(recipe, size)
-    being_written = CHECKPOINT_ADAPTERS * adapter / len(size.model.experts)  # The oldest one is removed afterwards.
+    adapter = _adapter_bytes(recipe, size)
+    being_written = (
+        _ADAPTERS_PER_CHECKPOINT * adapter / len(size.model.experts)
+    )  # The oldest one is removed afterwards.
     if recipe.trainer.keep_files:
         return being_written
     # The last HPO round has no published version yet, so its own adapter takes that space.
     hpo = recipe.hpo
     hpo_adapters = hpo.rounds * (bool(hpo.steps) + _snapshots(recipe, size, hpo.steps, hpo.validate_every))
-    return being_written + (_KEPT_CHECKPOINTS * CHECKPOINT_ADAPTERS + max(0, hpo_adapters - 1)) * adapter
+    return being_written + (_KEPT_CHECKPOINTS * _ADAPTERS_PER_CHECKPOINT + max(0, hpo_adapters - 1)) * adapter
+
+
+def adapter_seconds(recipe: Recipe, size: Sizes) -> float:
+    """Return the seconds for which a GPU waits while one adapter is read or written."""
+    return _adapter_bytes(recipe, size) / 1e9 / ADAPTER_GB_PER_S
+
+
+def training_wait_seconds(recipe: Recipe, size: Sizes, stage: str, training_s: float) -> float:
+    """Return the seconds for which a GPU waits for the files of a person's SFT or HPO, which lasts `training_s`."""
+    experts = len(size.model.experts)
+    steps, validate_every = (recipe.sft.steps, 0) if stage == SFT else (recipe.hpo.steps, recipe.hpo.validate_every)
+    every = recipe.trainer.checkpoint_every
+    checkpoints = experts * math.ceil(steps / every) if every else training_s // CHECKPOINT_INTERVAL_S
+    checkpoint_s = _ADAPTERS_PER_CHECKPOINT * _adapter_bytes(recipe, size) / experts / 1e9 / CHECKPOINT_GB_PER_S
+    # The stage starts from an adapter, and each of its own is written and hashed. The last is published and verified.
+    is_last = stage != SFT or not recipe.hpo.steps
+    transfers = 1 + 2 * (1 + _snapshots(recipe, size, steps, validate_every)) + 2 * is_last
+    return checkpoints * checkpoint_s + transfers * adapter_seconds(recipe, size)
 
 
 def _lora_parameters(recipe: Recipe, size: Sizes) -> float:

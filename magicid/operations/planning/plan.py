@@ -2,7 +2,7 @@
 
 time = FLOPs / (utilisation * the GPU's peak speed). costs.py counts the FLOPs. The utilisation is an assumption, and
 `magicid rehearse` can measure the real speed. The times include streamed weights and the clips' VAE and MP4 work.
-_budget.py adds model loading, the reward models, the photos' masks and captions, and idle GPUs.
+_budget.py adds model loading, the reward models, the photos' masks and captions, storage, and idle GPUs.
 """
 
 from __future__ import annotations

@@ -18,6 +18,7 @@ from magicid import recipe
 from magicid.cli import app
 from magicid.operations.planning import cards, plan, rehearsal
 from magicid.operations.planning._budget import budget
+from magicid.operations.planning._overheads import ADAPTER_GB_PER_S, CHECKPOINT_GB_PER_S
 from magicid.operations.planning.rehearsal import Row
 
 RTX_4090 = "NVIDIA GeForce RTX 4090"
@@ -62,6 +63,16 @@ def test_the_budget_follows_limits_and_several_workers():
     # A batch of one keeps three workers waiting through each person's 0.59 hours of training, partly on idle GPUs.
     assert 8 * (hours(8, resources__workers_per_slot=4) - hours(8)) == pytest.approx(20 * 3 * 0.59, rel=0.15)
     assert hours(8, evaluation__clips=0, hpo__steps=0) < hours(8) / 2
+
+
+def test_the_budget_counts_the_waits_for_adapters_and_checkpoints():
+    def storage_s(**overrides):
+        return 3600 * budget(plan.plan(recipe.load("wan-480p", overrides)), 1, 1).uses["storage"]
+
+    adapter_s = 0.3067 / ADAPTER_GB_PER_S
+    checkpoint_s = 3 * 0.3067 / CHECKPOINT_GB_PER_S
+    assert storage_s() == pytest.approx(14 * adapter_s + 6 * checkpoint_s, rel=0.01)
+    assert storage_s(**{"trainer.checkpoint_every": 100}) - storage_s() == pytest.approx(16 * checkpoint_s, rel=0.01)
 
 
 def test_every_waiting_worker_is_paid_for():
