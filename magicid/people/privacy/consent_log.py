@@ -19,6 +19,7 @@ from __future__ import annotations
 import functools
 import json
 import re
+import secrets
 import uuid
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
@@ -167,7 +168,9 @@ def append_block_event(run: str, person: str, sequence: int, fields: Mapping[str
     Raises:
         StorageError: The run cannot be written.
     """
-    return storage.create_bytes(_event_file(run, person, sequence, BLOCKS), json.dumps(fields).encode())
+    return storage.create_bytes(
+        _event_file(run, person, sequence, BLOCKS), json.dumps({**fields, **_unique()}).encode()
+    )
 
 
 def read_block_event(run: str, person: str, sequence: int) -> dict[str, Any]:
@@ -205,7 +208,8 @@ def append(run: str, person: str, event: ConsentEvent) -> bool:
     Raises:
         StorageError: The run cannot be written.
     """
-    return storage.create_bytes(_event_file(run, person, event.sequence), _line(event).encode())
+    unique = {} if event.source == DELETION else _unique()  # Linked runs each write the same event for a deletion.
+    return storage.create_bytes(_event_file(run, person, event.sequence), _line(event, **unique).encode())
 
 
 def first_grants(run: str) -> dict[str, ConsentEvent]:
@@ -295,8 +299,14 @@ def remove_rows(run: str, is_removable: Callable[[str], bool]) -> list[str]:
     return [_relative(run, file) for file in affected]
 
 
-def _line(event: ConsentEvent) -> str:
-    return json.dumps({name: value for name, value in asdict(event).items() if value != ""}, sort_keys=True) + "\n"
+def _line(event: ConsentEvent, **further: str) -> str:
+    fields = {name: value for name, value in asdict(event).items() if value != ""}
+    return json.dumps(fields | further, sort_keys=True) + "\n"
+
+
+def _unique() -> dict[str, str]:
+    """Return a random field, by which a merge tells apart two equal events that two runs wrote in the same second."""
+    return {"nonce": str(secrets.randbits(48))}
 
 
 def _event_file(run: str, person: str, sequence: int, folder: str = EVENTS) -> str:

@@ -167,7 +167,7 @@ def test_a_drill_in_the_target_does_not_outrank_a_later_denial(site: Site, deny,
     standby = str(site.folder / "standby")
     site.back_up()
     restore_to_standby()
-    change(deny, standby, "drill-1")
+    change(deny, standby, "letter")
     change(allow, standby, "drill-2")
     change(deny, site.run.location, "letter")
     site.back_up()
