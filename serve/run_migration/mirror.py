@@ -175,11 +175,13 @@ class Mirror:
         copies = self._list(self.pair.new, entry) if changed or unchecked else copies
         hashes = set()
         for name in originals.keys() & copies.keys() - {*changes.lost, *changes.unverified}:
-            hashes.add(_hash(name, copies[name]))
+            original, copy = originals[name], copies[name]
             if name not in weights:
-                hashes |= {_hash(name, originals[name]), _hash(name, originals[name], copies[name])}
-            elif name in intact_originals or _hash(name, originals[name]) in known:
-                hashes.add(_hash(name, originals[name]))
+                hashes.add(_hash(name, original, copy))
+                hashes |= {_hash_of_side(name, original, self.pair.new), _hash_of_side(name, copy, self.pair.old)}
+            else:
+                is_intact = name in intact_originals or _hash(name, original) in known
+                hashes |= {_hash(name, copy), _hash(name, original if is_intact else copy)}
         return changes, hashes
 
     def _choose_changed(
@@ -191,22 +193,23 @@ class Mirror:
             if _is_published_weights(name) or (name in copies and _hash(name, details, copies[name]) in known):
                 continue
             has_content = name in copies and copies[name][0] > 0
-            if has_content and not self._may_replace(name, is_unchanged=_hash(name, details) in known):
+            only_copy_changed = _hash_of_side(name, details, self.pair.new) in known
+            if has_content and not self._may_replace(name, only_copy_changed=only_copy_changed):
                 changes.lost.append(name)
                 if self.on_loss != "remove":
                     continue
             changed.append(name)
         return changed
 
-    def _may_replace(self, name: str, *, is_unchanged: bool) -> bool:
-        """Return whether the old run's file may replace its copy. `is_unchanged` means since it was last verified."""
+    def _may_replace(self, name: str, *, only_copy_changed: bool) -> bool:
+        """Return whether the old run's file may replace its copy."""
         match = layout.match(name)
         if match is None or _absence(match) is not Absence.LOSS:
             return True
         source = self.pair.old.path(name)
         target = self.pair.new.path(name)
         if not name.endswith(_TEXT_FORMATS):
-            return is_unchanged or self.evidence.explains_change(name, match) or _have_same_content(source, target)
+            return only_copy_changed or self.evidence.explains_change(name, match) or _have_same_content(source, target)
         original = read_if_present(source)
         copy = read_if_present(target)
         if original is None or copy is None or not _is_intact(name, copy):
@@ -323,5 +326,10 @@ def _have_same_content(source: str, target: str) -> bool:
 
 
 def _hash(name: str, *versions: _Details) -> bytes:
-    """Return the journal's line for one verified file, or for two files that were verified to be equal."""
+    """Return the journal's line for weights that match their manifest, or for two other files that are equal."""
     return storage.sha256_json([name, sorted(versions)])[:24].encode()
+
+
+def _hash_of_side(name: str, version: _Details, other: Run) -> bytes:
+    """Return the journal's line for a file that once equalled the other run's. It shows which of them has changed."""
+    return _hash(f"{other.location}/{name}", version)

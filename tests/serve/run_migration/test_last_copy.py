@@ -65,6 +65,20 @@ def test_going_back_stops_at_a_loss_and_can_keep_the_intact_files(switched, patt
     assert (personal_files(old), _links.read(old).role) == (intact, "active")
 
 
+def test_a_damaged_photo_that_a_later_move_has_copied_does_not_replace_the_first_runs(switched, tmp_path):
+    first, second = switched
+    Path(second, "identities/ada/photo-0.png").write_bytes(b"damaged")
+    magicid("migrate", second, tmp_path / "third", "--switch")
+    assert "identities/ada/photo-0.png" in magicid("migrate", tmp_path / "third", first, code=2)
+
+
+def test_a_repeat_repairs_a_damaged_copy_of_a_photo(runs):
+    old, new = runs
+    Path(new, "identities/ada/photo-0.png").write_bytes(b"damaged")
+    magicid("migrate", old, new)
+    assert personal_files(new) == personal_files(old)
+
+
 def test_the_operator_can_confirm_the_removals(switched):
     old, new = switched
     shutil.rmtree(f"{new}/adapters")
