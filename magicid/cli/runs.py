@@ -33,7 +33,7 @@ def register(app: typer.Typer) -> None:
 def status(
     run: str = RUN,
     watch: bool = typer.Option(
-        False, "--watch", help="Refresh until the run ends: every two seconds, or every ten in a bucket."
+        False, "--watch", help="Refresh until the run ends: every two seconds, or every 15 seconds in a bucket."
     ),
     as_json: bool = typer.Option(
         False, "--json", help="Print JSON. `magicid.operations.status.to_json` documents the keys."

@@ -29,7 +29,7 @@ from magicid.storage.locations import _as_argument
 from magicid.utils.terminal import _build_table, by_reason, escape_controls
 
 EVERY_S = 2.0
-_BUCKET_EVERY_S = 10.0  # Each request to a bucket is billed.
+_BUCKET_EVERY_S = 15.0  # Each request to a bucket is billed.
 SHOWN_UNDER_WAY = 16
 SHOWN_FAILED = 8
 SHOWN_TENANTS = 20
