@@ -15,7 +15,7 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any
+from typing import Any, cast
 from uuid import uuid4
 
 import torch
@@ -89,7 +89,7 @@ class LoraWeights:
 
     def moved_to(self, transformer: nn.Module) -> LoraWeights:
         """Return a LoRA with a `source` of its own, whose tensors are on the devices of the transformer's layers."""
-        devices = {name: transformer.get_submodule(name).weight.device for name in self.tensors}
+        devices = {name: cast(Tensor, transformer.get_submodule(name).weight).device for name in self.tensors}
         changes = {name: change.to(transformer.get_parameter(name).device) for name, change in self.differences.items()}
         return LoraWeights(
             {name: (a.to(devices[name]), b.to(devices[name])) for name, (a, b) in self.tensors.items()},
