@@ -41,7 +41,7 @@ def disk_room(recipe: Recipe, out: str, at_once: int, people: int = 1) -> Findin
             return run_bytes(planned, count) + min(count, at_once) * working
 
         each = run_bytes(planned, 2) - run_bytes(planned, 1)
-        fitting = bisect.bisect_right(range(1, free // 1000), free, key=peak_bytes)
+        fitting = bisect.bisect_right(range(1, free // 1000), float(free), key=peak_bytes)
         has_room = has_room and fitting >= people
         problem += (
             f", enough for about {fitting:,} {'person' if fitting == 1 else 'people'}"
