@@ -40,6 +40,7 @@ from ray_jobs.training.token_groups import UNUSED_S
 from ray_jobs.training.turns import slots_with_room
 
 SHIPPED_NODES = Nodes()
+STEPS_PER_PIECE = 100  # the training steps whose duration varies together
 
 
 @dataclass
@@ -334,13 +335,18 @@ class Simulation:
         await asyncio.sleep(STAGE_S)
 
     async def _steps(self, stage: str, remaining: list[int], gpus: int = 1) -> None:
-        """Count `remaining[0]` down to 0, from checkpoint to checkpoint."""
+        """Count `remaining[0]` down to 0. If the machine is lost, only the steps before the last checkpoint count."""
         step_s = self.times.step(stage, gpus)
-        interval = self.recipe.trainer.checkpoint_every or max(1, int(CHECKPOINT_INTERVAL_S / step_s))
-        while remaining[0]:
-            part = min(interval, remaining[0])
-            await self._work(part * step_s, gpus=gpus)
-            remaining[0] -= part
+        interval_s = self.recipe.trainer.checkpoint_every * step_s or CHECKPOINT_INTERVAL_S
+        started = _now()
+        try:
+            for left in range(remaining[0], 0, -STEPS_PER_PIECE):
+                await self._work(min(STEPS_PER_PIECE, left) * step_s, gpus=gpus)
+        except asyncio.CancelledError:
+            saved_s = (_now() - started) // interval_s * interval_s
+            remaining[0] = max(1, remaining[0] - int(saved_s / step_s))
+            raise
+        remaining[0] = 0
 
     async def _work(self, seconds: float, beside: float = 0.0, gpus: int = 1) -> None:
         took = seconds * self.chance.uniform(1 - SPREAD, 1 + SPREAD)
