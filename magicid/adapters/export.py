@@ -52,7 +52,8 @@ def export(run: str, adapter: str, out: str, file_format: str = "comfyui") -> Ex
     if file_format != "comfyui" and out.endswith(".safetensors"):
         raise StorageError(f"a {file_format} export is a folder, not a .safetensors file", "give a folder's name")
     ref = adapters.resolve_usable_version(run, adapter)
-    manifest, _, tensors = adapters.read_verified(ref.location)
+    manifest, weights, tensors = adapters.read_verified(ref.location)
+    del weights  # The conversion needs several more copies in memory.
     permission.check(run, ref.identity_id, str(manifest.get("consent") or ""))
     base = comfyui.base_model(tensors)
     if file_format == "comfyui":
