@@ -4,7 +4,7 @@
 
 Each person has one adapter of 307 MB. For the move, the first person also has a checkpoint of 920 MB. Both commands
 copy eight files at once, so eight people show the peak of their memory. The run and its copies are on one storage.
-Version 0.9.0 needs about 10 GB of memory on MinIO.
+Version 0.9.0 needs over 1 GB of memory per person on MinIO.
 """
 
 from __future__ import annotations
