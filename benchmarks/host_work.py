@@ -149,8 +149,10 @@ def measuring() -> Iterator[Cost]:
     Path("/proc/self/clear_refs").write_text("5")  # This resets the peak.
     cost = Cost()
     resident_kib = _process_value("status", "VmRSS")
-    read, written = _process_value("io", "rchar"), _process_value("io", "wchar")
-    started, cpu_started = time.perf_counter(), time.process_time()
+    read = _process_value("io", "rchar")
+    written = _process_value("io", "wchar")
+    started = time.perf_counter()
+    cpu_started = time.process_time()
     with recording_requests() as requests, recording_hashes() as hashed:
         yield cost
     cost.seconds = time.perf_counter() - started

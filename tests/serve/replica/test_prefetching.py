@@ -58,7 +58,8 @@ def loader(bench, monkeypatch):
 
 def test_the_next_adapter_is_read_and_hashed_once_during_the_current_video(bench, loader, reads):
     sizes = [storage.file_size(f"{target.location}/{adapters.WEIGHTS_NAME}") for target in bench.targets[1:]]
-    _, second = bench.create_job(1), bench.create_job(2)
+    bench.create_job(1)
+    second = bench.create_job(2)
     with recording_hashes() as hashed:
         running = bench.take()
         until(lambda: reads == ["person-0", "person-1"])
@@ -73,7 +74,8 @@ def test_the_next_adapter_is_read_and_hashed_once_during_the_current_video(bench
 
 @pytest.mark.parametrize("denial", DENIALS)
 def test_a_denial_stops_a_prefetched_video_and_clears_its_adapter(bench, loader, reads, denial):
-    bench.create_job(1), bench.create_job(2)
+    bench.create_job(1)
+    bench.create_job(2)
     running = bench.take()
     until(lambda: len(reads) == 2)
     DENIALS[denial](bench.run, "person-1")
@@ -97,7 +99,8 @@ def test_a_denied_persons_adapter_is_not_read_and_is_checked_only_once(bench, lo
     check = refusals.check
     monkeypatch.setattr(refusals, "check", lambda location: checked.append(location) or check(location))
     consent.withdraw(bench.run, "person-1")
-    bench.create_job(1), bench.create_job(2)
+    bench.create_job(1)
+    bench.create_job(2)
     bench.take()
     until(lambda: bench.targets[2].location in checked)
     time.sleep(10 * prefetching.PERIOD_S)
@@ -105,7 +108,8 @@ def test_a_denied_persons_adapter_is_not_read_and_is_checked_only_once(bench, lo
 
 
 def test_an_adapter_leaves_memory_when_another_replica_takes_its_job(bench, loader):
-    bench.create_job(1), bench.create_job(2)
+    bench.create_job(1)
+    bench.create_job(2)
     bench.take()
     until(loader.prefetched)
     assert bench.jobs.leases.claim("another")
@@ -114,7 +118,8 @@ def test_an_adapter_leaves_memory_when_another_replica_takes_its_job(bench, load
 
 def test_a_damaged_adapter_fails_only_its_own_job(bench, loader, reads):
     storage.write_bytes(f"{bench.targets[2].location}/{adapters.WEIGHTS_NAME}", b"damaged")
-    bench.create_job(1), bench.create_job(2)
+    bench.create_job(1)
+    bench.create_job(2)
     running = bench.take()
     until(lambda: len(reads) == 2)
     bench.sampler.unpaused.set()

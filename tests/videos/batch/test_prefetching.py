@@ -26,7 +26,8 @@ def test_the_next_adapter_is_read_once_during_the_current_video(campaign, monkey
         checker.check([name], "a person nods", {"num_inference_steps": 2}) for name in ("ada", "ada", "bruno", "bruno")
     ]
     maker = VideoMaker(run, recipe, "cpu", Safeguards())
-    read_verified, sample = adapters.read_verified, maker._sampler.sample
+    read_verified = adapters.read_verified
+    sample = maker._sampler.sample
     reads = []
     sampled = []
 
