@@ -75,6 +75,7 @@ class VideoMaker:
         self._policy = PolicyChecks(safeguards.moderation, recipe.identities) if safeguards.moderation else None
         self._loader = AdapterLoader(self._backbone.base_sha256, self._backbone.transformer)
         self._loras: dict[PinnedAdapter, LoraWeights] = {}
+        self._current: Sequence[PinnedAdapter] = ()  # These are in `_loras`, or are being loaded.
         self.model_lock = ModelLock()
         self._rating = threading.Lock()
 
@@ -88,12 +89,13 @@ class VideoMaker:
         Raises:
             IdentityError, AdapterError, StorageError: The video's permission is denied or unknown, as in `make`.
         """
-        missing = {adapter.location(self._run): adapter for adapter in video.adapters if adapter not in self._loras}
+        missing = {adapter.location(self._run): adapter for adapter in video.adapters if adapter not in self._current}
         if missing:
             self._check_permission(video)
         try:
             for location, adapter in missing.items():
-                self._loader.prefetch(location, (verified or {}).get(adapter.version))
+                if adapter not in self._current:  # The other thread may have started to load it during the check.
+                    self._loader.prefetch(location, (verified or {}).get(adapter.version))
             yield
         finally:
             for location in missing:
@@ -170,6 +172,7 @@ class VideoMaker:
 
     @reading_input()
     def _load_adapters(self, adapters: Sequence[PinnedAdapter]) -> tuple[LoraWeights, ...]:
+        self._current = adapters
         self._loras = {adapter: lora for adapter, lora in self._loras.items() if adapter in adapters}
         for adapter in adapters:
             if adapter not in self._loras:
