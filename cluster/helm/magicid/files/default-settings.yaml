@@ -43,6 +43,7 @@ selfie_similarity: null
 shutdown_s: 3600
 threads: 1
 training_attempts: 12
+user_header: ''
 video_disk_bytes: 8000000000
 video_enrolment: true
 visible_label: false
