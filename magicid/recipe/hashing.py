@@ -46,8 +46,11 @@ class StoredIfUsed:
 
 
 @dataclass(frozen=True)
-class EarlierDefault:
-    """The key changes no result, and had the default `value` when hashes counted it. Its new default hashes alike."""
+class RecipeDefault:
+    """A recipe that does not set the key gets `value`, while a section on its own keeps the field's released default.
+
+    The key must change no result. The stored recipe omits `value`, and hashes count it as the field's default.
+    """
 
     value: Any
 

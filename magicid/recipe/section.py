@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 import pydantic
 from pydantic import BaseModel, ConfigDict
 
-from magicid.recipe.hashing import AddedLater, EarlierDefault, Hash, NoEffect, NotHashed, StoredIfUsed
+from magicid.recipe.hashing import AddedLater, Hash, NoEffect, NotHashed, RecipeDefault, StoredIfUsed
 from magicid.utils import external
 
 _Mark = TypeVar("_Mark")
@@ -78,16 +78,19 @@ class Section(BaseModel):
         def section_of(dotted: str) -> dict[str, Any]:
             return functools.reduce(lambda section, parent: section.get(parent, {}), dotted.split(".")[:-1], values)
 
-        for dotted, section, key, mark in self._marked(EarlierDefault):
-            if section._has_default(key):
-                section_of(dotted)[key] = mark.value
+        for dotted, section, key, mark in self._marked(RecipeDefault):
+            if getattr(section, key) == mark.value:
+                section_of(dotted)[key] = type(section).model_fields[key].default
         for dotted in dotted_keys:
             section_of(dotted).pop(dotted.rpartition(".")[2], None)
         return values
 
     @pydantic.model_serializer(mode="wrap")
     def _without_unused(self, write: pydantic.SerializerFunctionWrapHandler, info: pydantic.SerializationInfo) -> Any:
-        unused = [] if info.exclude_unset else [key for key, _ in self.marks(StoredIfUsed) if self._has_default(key)]
+        if info.exclude_unset:
+            return write(self)
+        unused = [key for key, _ in self.marks(StoredIfUsed) if self._has_default(key)]
+        unused += [key for key, mark in self.marks(RecipeDefault) if getattr(self, key) == mark.value]
         return {key: value for key, value in write(self).items() if key not in unused}
 
 

@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 import pydantic
 from pydantic import Field
 
-from magicid.recipe.hashing import AddedLater, EarlierDefault, Hash, NoEffect, NotHashed, StoredIfUsed
+from magicid.recipe.hashing import AddedLater, Hash, NoEffect, NotHashed, RecipeDefault, StoredIfUsed
 from magicid.recipe.section import Section
 
 # The number of leading frames that the face-identity loss decodes. Later frames cost more, because decoding a frame
@@ -319,10 +319,11 @@ class Trainer(Section):
         description="Recompute activations in the backward pass. This saves memory and takes about a third more "
         "computation.",
     )
-    checkpoint_every: Annotated[int, StoredIfUsed(), EarlierDefault(100), NotHashed(Hash.CHECKPOINT)] = Field(
-        0,
+    checkpoint_every: Annotated[int, RecipeDefault(0), NotHashed(Hash.CHECKPOINT)] = Field(
+        100,
         ge=0,
-        description="Steps between the checkpoints from which a training resumes. 0 writes one every five minutes.",
+        description="Steps between the checkpoints from which a training resumes. 0 writes one every five minutes, "
+        "and applies if a recipe does not set this key.",
     )
     keep_files: Annotated[bool, StoredIfUsed(), NotHashed()] = Field(
         False,

@@ -19,7 +19,7 @@ from magicid.recipe.clips import Prompts, Repository, Rewards, Selection
 from magicid.recipe.cluster import Fleet, Resources
 from magicid.recipe.evaluation import Evaluation
 from magicid.recipe.fast import FAST, STANDARD, Fast, Quality
-from magicid.recipe.hashing import Hash, NotHashed
+from magicid.recipe.hashing import Hash, NotHashed, RecipeDefault
 from magicid.recipe.memory import Memory
 from magicid.recipe.people import Identities
 from magicid.recipe.recognisers import thresholds
@@ -135,6 +135,11 @@ class Recipe(Section):
                 cls.__name__, [{"type": "value_error", "loc": (key,), "input": frames, "ctx": {"error": error}}]
             )
         return value
+
+    @pydantic.field_validator("trainer")
+    @classmethod
+    def _fill_recipe_defaults(cls, value: Section) -> Section:
+        return _with_defaults(value, {key: mark.value for key, mark in value.marks(RecipeDefault)})
 
     @pydantic.field_validator("identities")
     @classmethod

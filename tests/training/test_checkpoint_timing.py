@@ -62,6 +62,7 @@ def test_the_gpu_recipes_use_the_clock_and_stay_readable_for_earlier_releases():
         settings = recipe.load(name)
         assert settings.trainer.checkpoint_every == 0
         assert "checkpoint_every" not in settings.to_toml()
+    assert recipe.Trainer().checkpoint_every == 100, "a program's own section keeps the released default"
     explicit = settings.with_overrides({"trainer.checkpoint_every": 100})
     assert recipe.from_toml(explicit.to_toml(), "stored").trainer.checkpoint_every == 100
     assert explicit.content_sha256 == settings.content_sha256, "so an earlier run can change to the clock"
