@@ -62,8 +62,8 @@ def train_and_compare(driver: Driver, design: Design) -> tuple[Comparison, str]:
         comparison = replace(comparison, notes=[*notes, *comparison.notes])
         page = output.store_in_run(comparison, driver.run)
         if not arrivals.resume_deletions():  # A deletion removes the page, which may have shown the person.
-            if error := _owners.withdrawal_error(arrivals.accounts.run, arrivals.accounts.rejected):
-                raise error
+            if skipped := _owners.withdrawal_error(arrivals.accounts.run, arrivals.accounts.rejected):
+                raise skipped
             return comparison, page
 
 
