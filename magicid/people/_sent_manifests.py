@@ -36,7 +36,7 @@ Lines = dict[str, dict[str, Any]]  # The JSON rows of a manifest, by id.
 
 @dataclass(frozen=True)
 class Origin:
-    """Hashes of a local manifest's machine with its absolute path, and of its file name, which 0.9.0 requires."""
+    """Identifies a local manifest. `place` hashes its host and absolute path. Only 0.9.0 needs `file_name`."""
 
     place: str
     file_name: str
@@ -82,7 +82,8 @@ def find_replaced(
 ) -> list[SentManifest]:
     """Return the upload with this file name, and then the same file's earlier upload, as far as they apply.
 
-    The same file counts as another manifest if it now has only other people of other owners.
+    The same file counts as another manifest if it now has only other people of other owners, or if the user has given
+    the two uploads different names.
 
     Raises:
         ManifestError: The named upload has people whom the rows omit, and none of the rows' owners.
@@ -94,9 +95,15 @@ def find_replaced(
         raise ManifestError(f"the upload {name} holds only other owners' people", "choose another --upload-as")
     for manifest in manifests:
         is_related = not people.isdisjoint(manifest.lines) or not owners.isdisjoint(manifest.owners.values())
-        if manifest.origin == origin and manifest.name != name and (is_related or not manifest.lines):
+        is_exempt = name and (manifest.name == name or not _NUMBERED.fullmatch(manifest.name))
+        if manifest.origin == origin and not is_exempt and (is_related or not manifest.lines):
             return [*found, manifest]
     return found
+
+
+def is_superseded(run: Run, name: str) -> bool:
+    """Return whether an empty manifest was emptied by a later upload, and not by a fault. Raises StorageError."""
+    return run.has(_ORIGINS) and name not in _read_origins(run)
 
 
 def find_covered(manifests: Iterable[SentManifest], lines: Lines) -> SentManifest | None:

@@ -164,11 +164,14 @@ def _send_rows(manifest: _Manifest, run: Run, limits: Identities, recipe: Recipe
         # The column photos is required, even if all rows are withdrawals without any.
         lines = {row.id: record(row) | {"photos": row.photos} for row in uploaded}
     for name in known.keys() & lines.keys() - held_back:
-        # If a local photo has gone missing, keep the row that was uploaded before.
-        if not {*local_photos[name]}.isdisjoint(missing):
+        # If a local photo has gone missing or cannot be read, keep the row that was uploaded before.
+        unsent = {photo for photo in lines[name]["photos"] if not is_video(photo)}
+        if any(sizes[photo] is None or photo in unsent for photo in local_photos[name]):
             lines[name] = known[name]
 
-    listed = {row.id for row in rows}
+    # A person with a rejected row, or whom only this command's recipe holds back, has not asked for any removal.
+    in_doubt = {ids.key(row.name) for row in manifest.rejected} | set(map(ids.key, held_back))
+    listed = {row.id for row in rows if ids.key(row.id) not in in_doubt or refusals.denial_reason(row.id) is not None}
     try:
         with hold_rewrite_lock(run):  # Deletions and other submissions rewrite the uploaded manifests too.
             refusals = permission.read(run.location, refusals)  # a person may have been deleted during the upload

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 
 from magicid import storage
 from magicid.adapters import revisions
+from magicid.people import _sent_manifests
 from magicid.people.lists.mask_files import is_mask
 from magicid.people.privacy.permission import Refusals
 from magicid.runs import layout
@@ -65,11 +66,19 @@ class Evidence:
             return self._has_trained_again(match.person)
         return is_mask(name)
 
-    def drops_only_deleted_people(self, original: bytes, copy: bytes) -> bool:
-        """Return whether a consent table has all rows of its intact copy, apart from those of deleted people."""
-        kept = [json.loads(line) for line in original.splitlines()]
-        dropped = [row for row in map(json.loads, copy.splitlines()) if row not in kept]
-        return all(self.refusals.is_deleted(str(row.get("identity_id"))) for row in dropped)
+    def explains_rows(self, name: str, match: layout.Match, original: bytes, copy: bytes) -> bool:
+        """Return False for a consent table or an emptied manifest that lacks the row of an undeleted person."""
+        if match.kind.deletion is not layout.Deletion.CONSENT and not self._is_emptied(name, original):
+            return True
+        kept = set(original.splitlines())
+        kept_rows = [json.loads(line) for line in kept.difference(copy.splitlines())]  # A deletion reformats them.
+        dropped = [row for row in map(json.loads, set(copy.splitlines()) - kept) if row not in kept_rows]
+        return all(self.refusals.is_deleted(str(row.get(match.kind.people[0].name))) for row in dropped)
+
+    def _is_emptied(self, name: str, original: bytes) -> bool:
+        """Return whether an uploaded manifest of the old run is empty, although no upload has superseded it."""
+        is_upload = _sent_manifests.FILE_NAME.fullmatch(name) is not None
+        return is_upload and not original and not _sent_manifests.is_superseded(self.pair.old, name)
 
     def _has_trained_again(self, person: str) -> bool:
         old, new = (_read_revision(run, person) for run in (self.pair.old, self.pair.new))
@@ -81,7 +90,8 @@ class Evidence:
         for run in (self.pair.new, self.pair.old):
             for name in storage.list_folder(run.location)[0]:
                 is_manifest = name.startswith(folder) and name.endswith(".jsonl")
-                if is_manifest and (data := _read_if_valid(run, name)) is not None:
+                data = _read_if_valid(run, name) if is_manifest else None
+                if data is not None and not self._is_emptied(name, data):
                     manifests[name] = data
         rows = (json.loads(line) for data in manifests.values() for line in data.splitlines())
         return {photo for row in rows for photo in row.get("photos", ())}

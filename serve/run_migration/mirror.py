@@ -175,7 +175,8 @@ class Mirror:
         copies = self._list(self.pair.new, entry) if changed or unchecked else copies
         hashes = set()
         for name in originals.keys() & copies.keys() - {*changes.lost, *changes.unverified}:
-            original, copy = originals[name], copies[name]
+            original = originals[name]
+            copy = copies[name]
             if name not in weights:
                 hashes.add(_hash(name, original, copy))
                 hashes |= {_hash_of_side(name, original, self.pair.new), _hash_of_side(name, copy, self.pair.old)}
@@ -214,10 +215,7 @@ class Mirror:
         copy = read_if_present(target)
         if original is None or copy is None or not _is_intact(name, copy):
             return True
-        is_consent = match.kind.deletion is layout.Deletion.CONSENT
-        return _is_intact(name, original) and (
-            not is_consent or self.evidence.drops_only_deleted_people(original, copy)
-        )
+        return _is_intact(name, original) and self.evidence.explains_rows(name, match, original, copy)
 
     def _choose_outdated(self, names: Collection[str], changes: Changes) -> list[str]:
         """Return which of the files that only the new run has are removed, and add the lost ones to `changes.lost`."""

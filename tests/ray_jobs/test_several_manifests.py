@@ -16,7 +16,7 @@ from ray.job_submission import JobStatus
 from typer.testing import CliRunner
 
 from magicid import adapters, storage
-from magicid.errors import LeaseError, ManifestError
+from magicid.errors import LeaseError, ManifestError, StorageError
 from magicid.operations.deletion import sweep
 from magicid.operations.deletion.proof import scan
 from magicid.people import sending
@@ -166,6 +166,32 @@ def test_a_mistake_in_a_row_does_not_remove_its_photos(submitted, out, row):
     file.write_text(file.read_text() + json.dumps(row) + "\n")
     submitted("a.jsonl")
     assert uploaded(out) == ["ada", "bo"]
+
+
+def test_one_file_can_be_uploaded_under_two_names(submitted, out):
+    submitted(write("people.jsonl", "a", "ada"), "--upload-as", "first")
+    submitted(write("people.jsonl", "a", "bo"), "--upload-as", "second")
+    assert uploaded(out) == ["ada", "bo"]
+
+
+@pytest.mark.parametrize("fault", ["one of several rows", "read error", "stricter recipe"])
+def test_a_faulty_upload_keeps_the_earlier_photos(out, monkeypatch, fault):
+    def send(second_row, **limits):
+        rows = [{"id": "ada", "photos": ["1.png"]}, {"id": "ada", "photos": ["2.png"], **second_row}]
+        Path("a.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+        sending.send("a.jsonl", str(out), settings().identities.model_copy(update=limits))
+
+    def fail(photo):
+        raise StorageError(f"cannot read {photo}", "check the disk")
+
+    Run(str(out)).open(settings(identities__require_consent=False), "base")
+    for name in ("1.png", "2.png"):
+        Path(name).write_text(name)
+    send({}, require_consent=False)
+    if fault == "read error":
+        monkeypatch.setattr(sending.photo_files, "read_bytes", fail)
+    send({"priority": "high"} if fault == "one of several rows" else {}, require_consent=fault == "stricter recipe")
+    assert uploaded(out) == ["ada", "ada"]
 
 
 def test_an_earlier_versions_upload_and_records_stay_with_their_manifest(submitted, out):

@@ -26,7 +26,8 @@ def merge(first: History, second: History, *, are_blocks: bool) -> dict[int, byt
     those numbers are therefore repeated after all events, unless one history shows that this has already happened.
     """
     if are_blocks:
-        first, second = _with_anonymous_events(first, second), _with_anonymous_events(second, first)
+        first = _with_anonymous_events(first, second)
+        second = _with_anonymous_events(second, first)
     conflicts = sorted(number for number in first.keys() & second.keys() if first[number] != second[number])
     if not conflicts:
         return {**first, **second}

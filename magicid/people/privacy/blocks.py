@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import functools
 import logging
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from datetime import UTC, datetime
 
 from magicid import storage
@@ -77,10 +77,16 @@ def block(
     is_new = record(hashes=hashes)
     if not share:
         return is_new
-    _linked_denials.share(run, identity_id)
+    try:
+        _linked_denials.share(run, identity_id)
+    except StorageError:
+        if not is_new:  # The unreachable run may have lifted the earlier block, which must not lift this one.
+            record(hashes=hashes, repeats=lambda _: True)
+        raise
     if linked := _links.for_others(run, lambda other: _hashes_in_run(Run(other), identity_id)):
         # A linked run may have had other photos of the person, or may alone have known that the block was lifted.
-        is_new |= record(hashes=hashes.union(*linked), adds_hashes=True)
+        hashes.update(*linked)
+        is_new |= record(hashes=hashes, repeats=lambda known: not known >= hashes)
         _linked_denials.share(run, identity_id)
     return is_new
 
@@ -166,12 +172,12 @@ def _change(
     *,
     blocked: bool,
     hashes: Collection[str] = (),
-    adds_hashes: bool = False,
+    repeats: Callable[[set[str]], bool] | None = None,
 ) -> bool:
     """Store a block or its lifting, and return whether that has changed the person's state.
 
     Args:
-        adds_hashes: Whether a block that lacks some of `hashes` is followed by another, because events never change.
+        repeats: Decides from the hashes of a block in force whether another follows it, because events never change.
     """
     person = id_hash(identity_id)
     fields: dict[str, object] = {"identity_id": identity_id, "reference": reference.strip(), "actor": actor}
@@ -181,8 +187,8 @@ def _change(
     while True:
         latest = consent_log.latest_sequences(run, {person}, BLOCKS).get(person, 0)
         is_change = is_block(latest) != blocked
-        known = set(consent_log.read_block_event(run, person, latest).get("hashes", ())) if adds_hashes else set()
-        if not is_change and (not adds_hashes or known.issuperset(hashes)):
+        known = set(consent_log.read_block_event(run, person, latest).get("hashes", ())) if repeats else set()
+        if not is_change and not (repeats and repeats(known)):
             return False
         sequence = latest + 1 if is_change else latest + 2  # Every block has an odd number.
         if consent_log.append_block_event(run, person, sequence, fields | {"hashes": sorted(known.union(hashes))}):

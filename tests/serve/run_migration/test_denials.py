@@ -13,7 +13,7 @@ from magicid import storage
 from magicid.errors import StorageError
 from magicid.operations.deletion import sweep
 from magicid.people.lists.rows import ManifestRow
-from magicid.people.privacy import _linked_denials, blocks, consent, permission
+from magicid.people.privacy import _linked_denials, blocks, consent, consent_log, permission
 from magicid.recipe import Identities
 from magicid.runs import _links, _transfer, deletions, layout, lease
 from magicid.runs.directory import Run, identity_uri
@@ -112,6 +112,16 @@ def test_all_denials_hold_before_the_other_run_is_contacted(runs, command, monke
     assert contacts
     assert allowed_at_contact == []
     assert all(map(permission.read(old).why, people))
+
+
+def test_a_repeated_block_outranks_a_lifting_in_a_run_that_was_unreachable(runs):
+    old, new = runs
+    blocks.block(new, "ada")
+    consent_log.append_block_event(old, blocks.id_hash("ada"), 2, {})  # The command died before it reached the other.
+    with unmounted(old), pytest.raises(StorageError, match="not reachable"):
+        blocks.block(new, "ada")
+    _linked_denials.share_all(new)
+    assert all(permission.read(run).is_blocked("ada") for run in runs)
 
 
 def test_a_block_covers_the_photos_that_only_the_other_run_has(runs):

@@ -47,6 +47,7 @@ def switched(runs, tmp_path):
     [
         *((pattern, None) for pattern in ("adapters", "identities", "identities/*/photo-1.png", "sent*", "training")),
         *((pattern, b"") for pattern in ("adapters/*/*/manifest.json", "identities/*/*", "sent/bo/*", SFT_ADAPTER)),
+        ("sent.jsonl", b""),
         ("identities/*/photo-1.png", b"first photo of adb"),
     ],
 )
@@ -116,6 +117,13 @@ def test_requested_removals_need_no_confirmation(switched, tmp_path):
     assert personal_files(old) == personal_files(new)
 
 
+def test_a_superseded_upload_needs_no_confirmation(switched, tmp_path):
+    old, new = switched
+    sending.send(str(tmp_path / "people.csv"), new, Identities(require_consent=False), upload_as="nightly")
+    magicid("migrate", new, old)
+    assert Path(old, "sent.jsonl").read_bytes() == b""
+
+
 def test_a_damaged_consent_table_does_not_replace_an_earlier_releases_withdrawal(runs):
     old, new = runs
     storage.write_bytes(f"{old}/consent/1-a.jsonl", b'{"identity_id": "ada", "refused": true}\n')
@@ -126,7 +134,8 @@ def test_a_damaged_consent_table_does_not_replace_an_earlier_releases_withdrawal
 
 @pytest.mark.parametrize("damage", [b"", None])
 def test_weights_that_differ_from_their_manifest_are_not_verified(tmp_path, damage):
-    old, new = tmp_path / "old", tmp_path / "new"
+    old = tmp_path / "old"
+    new = tmp_path / "new"
     add_person(old, "ada")
     weights = Path(adapters.served_version(str(old), "ada").weights)
     weights.unlink() if damage is None else weights.write_bytes(damage)
@@ -153,7 +162,8 @@ def test_a_batch_inside_the_run_is_named_and_not_copied_out_of_the_deletions_rea
 
 @pytest.mark.parametrize("exists", [False, True])
 def test_a_private_run_stays_private(tmp_path, exists):
-    old, new = tmp_path / "old", tmp_path / "new"
+    old = tmp_path / "old"
+    new = tmp_path / "new"
     add_person(old, "ada")
     os.chmod(old, 0o700)
     if exists:
