@@ -68,10 +68,11 @@ def restore(
     same_run: bool = typer.Option(
         False, "--same-run", help="Confirm that `adapters` is the run that was backed up, although it has moved."
     ),
-    allow_missing: bool = typer.Option(
-        False, "--allow-missing", help="Continue without the adapters whose weights are damaged or lost in all backups."
-    ),
     yes: bool = typer.Option(False, "--yes", help="Do not ask for confirmation."),
+    allow_missing: Annotated[
+        bool,
+        typer.Option("--allow-missing", help="Continue without the adapters that no backup has an intact copy of."),
+    ] = False,
 ) -> None:
     """Restore an endpoint from a backup. Stop the endpoint and the run's job first.
 

@@ -81,7 +81,10 @@ def list_identities(
     after: Annotated[Name | None, Query(description="The `last_id` of the previous page.")] = None,
     status: Annotated[TrainingStatus | None, Query(description="List only identities with this status.")] = None,
 ) -> IdentityList:
-    """List your enrolled identities, newest first. An admin key gets those of all tenants."""
+    """List your enrolled identities, newest first. An admin key gets those of all tenants.
+
+    In a large run, their versions can be up to a minute old. Retrieve a single identity for its current ones.
+    """
     last = enrolled.find(call, after) if after else None
     found = call.context.parts.enrolments.page(call.scope, limit + 1, last, status)
     page = enrolled.describe_all(call, found[:limit])

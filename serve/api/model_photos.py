@@ -109,7 +109,7 @@ def authorize_photos(call: Call, target: Target) -> Enrolment | None:
     if target.identity_id is None:
         raise UnknownPhoto("the base model shows no person", "name a person's model from GET /v1/models")
     if not may_see_photos(call, target.owner):
-        message = "only the identity's owner or an admin may review it, or see or animate its photos"
+        message = "only the identity's owner, a reviewer or an admin may review it, or see or animate its photos"
         raise ApiError(403, "not_the_owner", message, param="model")
     call.context.check_permission([target])
     enrolment = call.context.parts.enrolments.find(
