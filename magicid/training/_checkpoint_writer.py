@@ -41,7 +41,8 @@ class CheckpointWriter:
         A checkpoint is also due once a write has failed, so that `wait` raises its error without delay.
         """
         now = monotonic()
-        step_s, self._step_time = now - self._step_time, now
+        step_s = now - self._step_time
+        self._step_time = now
         has_failed = self._pending is not None and self._pending.done() and self._pending.exception() is not None
         return has_failed or now + step_s - self._checkpoint_time > CHECKPOINT_INTERVAL_S
 
@@ -54,7 +55,8 @@ class CheckpointWriter:
     def write(self, save: Callable[[], object], *, at_once: bool) -> None:
         """Call `save`, in the background if possible. Call `wait` before copying the state that it writes."""
         now = monotonic()
-        interval_s, self._checkpoint_time = now - self._checkpoint_time, now
+        interval_s = now - self._checkpoint_time
+        self._checkpoint_time = now
         if self._thread and not at_once and interval_s >= _MIN_OVERLAP_S:
             self._pending = self._thread.submit(save)
         else:
