@@ -119,11 +119,11 @@ def test_training_continues_with_the_same_adapters_or_fails_with_advice(folders,
         for name, arrays in files.items():
             storage.write_arrays(run.path(name), arrays)
         job = Job(settings, run, "base", [], mock.Mock(), accounts, mock.Mock(still_wanted=set), "job")
-        job.run_task = lambda _, uri: storage.read_bytes(run.path(uri))
+        job.run_task = lambda function, uri: function(run, uri)
         common = {"recipe": settings, "identity.overrides": {}, "revision.continues": False}
         people = [mock.Mock(id=name, trained={}, **common) for name in names]
         examples = [{"clip_id": "photo", "latents_uri": "latents", "text_uri": "text"}]
-        return [person.trained["sft"] for person in job.train("sft", people, lambda _: examples)]
+        return [person.trained["sft"].sha256 for person in job.train("sft", people, lambda _: examples)]
 
     monkeypatch.setattr(trainers, "train", run_trainer)
     monkeypatch.setattr(worker_loop, "own_device", lambda: DEVICE)
