@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal
 import pydantic
 from pydantic import Field
 
-from magicid.recipe.hashing import AddedLater, Hash, NotHashed
+from magicid.recipe.hashing import AddedLater, Hash, NotHashed, StoredIfUsed
 from magicid.recipe.section import Section
 
 Quality = Literal["standard", "fast"]
@@ -23,6 +23,11 @@ class Fast(Section):
         "",
         description="A local or object-store folder with the LoRA's safetensors file. A model with two experts needs "
         "two files, with `high` and `low` in their names. Empty disables fast mode.",
+    )
+    by_default: Annotated[bool, StoredIfUsed(), NotHashed()] = Field(
+        False,
+        description="The endpoint, `magicid generate` and a batch use fast mode for videos that name no quality. "
+        "It has no effect without `lora`, or on the clips that a run generates for itself.",
     )
     noise_levels: tuple[float, ...] = Field(
         (1.0, 0.75, 0.5, 0.25),

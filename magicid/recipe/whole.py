@@ -189,6 +189,11 @@ class Recipe(Section):
         return self.repository.quality == FAST or bool(self.evaluation.clips and self.evaluation.quality != STANDARD)
 
     @property
+    def default_quality(self) -> Quality:
+        """The mode of a video for which neither the request nor a setting names one."""
+        return FAST if self.fast.by_default and self.fast.lora else STANDARD
+
+    @property
     def training_frames(self) -> int:
         """The number of frames of the photo clips, the clips for pairs and the validation clips."""
         if not self.repository.frames:

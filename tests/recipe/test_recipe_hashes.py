@@ -67,6 +67,15 @@ def test_a_key_changes_only_its_own_hashes(key, value, changed):
     assert [name for name in before if before[name] != after[name]] == changed.split()
 
 
+def test_the_default_mode_of_videos_changes_no_hash_of_a_run_with_fast_clips():
+    fast = DEFAULTS.with_overrides({"fast.lora": "lora", "repository.quality": "fast", "evaluation.quality": "fast"})
+    by_default = fast.with_overrides({"fast.by_default": True})
+    assert hashes(by_default) == hashes(fast)
+    assert "by_default" not in fast.to_toml()
+    assert [recipe.default_quality for recipe in (fast, by_default)] == ["standard", "fast"]
+    assert by_default.without_fast_mode().default_quality == "standard"
+
+
 def test_the_hash_of_a_manifest_row_omits_the_same_overrides_as_in_released_versions():
     sections = {name: keys for name, keys in DEFAULTS.model_dump().items() if isinstance(keys, dict)}
     overrides = {f"{name}.{key}": "1" for name, keys in sections.items() for key in keys}
