@@ -97,6 +97,7 @@ lint: lint-style lint-types  ## Run the formatter, the linter and the type check
 
 lint-style: $(READY)
 	@$(BIN)/ruff format --check . && $(BIN)/ruff check .
+	@$(BIN)/python -m tests.interface.private_names
 
 lint-types: $(READY)
 	@$(BIN)/mypy --num-workers 2

@@ -17,6 +17,7 @@ import cv2
 import numpy as np
 
 from magicid.clips import mp4
+from magicid.clips._h264 import QUICK_X264, X264
 from magicid.rewards.dynamics import MotionReward
 from tests.real_faces import photo
 from tests.rewards.footage import DisFlow
@@ -60,8 +61,8 @@ def main() -> None:
     print("|---|---|---:|---:|---:|---:|---:|---:|")
     for height, width in ((480, 832), (704, 1280)):
         frames = footage(height, width)
-        for options in (mp4._X264, mp4._QUICK_X264):
-            with mock.patch.object(mp4, "_QUICK_X264", options):
+        for options in (X264, QUICK_X264):
+            with mock.patch.object(mp4, "QUICK_X264", options):
                 video, encoding_s = timed(mp4.encode_mp4, frames, FPS)
             (decoded, _), decoding_s = timed(mp4.decode_mp4, video)
             flow = TimedFlow()

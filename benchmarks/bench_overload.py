@@ -95,13 +95,13 @@ async def accepted_share(endpoint: Endpoint, load: int) -> float:
 
 async def list_seconds(endpoint: Endpoint) -> tuple[list[float], list[float]]:
     """Return the times of another tenant's lists, when idle and from the request of 100 new thumbnails to their end."""
-    render = previews._thumbnail
+    render = previews.make_thumbnail
 
     def slow_render(*arguments: Any) -> bytes:
         time.sleep(DECODE_S)
         return render(*arguments)
 
-    with Server(endpoint.app) as server, mock.patch.object(previews, "_thumbnail", slow_render):
+    with Server(endpoint.app) as server, mock.patch.object(previews, "make_thumbnail", slow_render):
         async with _client(endpoint, server, "busy") as owner, _client(endpoint, server, "other") as other:
 
             async def timed_list() -> float:

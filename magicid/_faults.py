@@ -24,7 +24,7 @@ import tenacity
 
 from magicid import storage
 from magicid.errors import (
-    _MODERATION_MISCONFIGURED,
+    MODERATION_MISCONFIGURED,
     AdapterError,
     BackboneError,
     GenerationError,
@@ -92,7 +92,7 @@ class GivenUp(GenerationError):
 def fault_of(error: BaseException) -> Fault:
     """Return whose fault an error is. Call this in the process that raised it, whose GPU it may test."""
     if isinstance(error, ModerationUnavailable):
-        is_lasting = any(getattr(cause, "code", "") == _MODERATION_MISCONFIGURED for cause in _causes(error))
+        is_lasting = any(getattr(cause, "code", "") == MODERATION_MISCONFIGURED for cause in _causes(error))
         return Fault.SETUP if is_lasting else Fault.OUTAGE
     if isinstance(error, StorageError) and storage_errors.outage(error):
         return Fault.OUTAGE if storage_errors.transient(error) else Fault.SETUP

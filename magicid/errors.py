@@ -100,7 +100,7 @@ class ModerationUnavailable(MagicIDError):
     """Moderation could not check the content, so it must not be used. A later attempt may succeed."""
 
 
-_MODERATION_MISCONFIGURED = "moderation_misconfigured"  # The code of a `ModerationUnavailable` that waiting cannot end.
+MODERATION_MISCONFIGURED = "moderation_misconfigured"  # The code of a `ModerationUnavailable` that waiting cannot end.
 
 
 class SelectionError(MagicIDError):

@@ -14,8 +14,8 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from magicid.errors import MagicIDError, StorageError, cause
 from magicid.operations import check as local
 from magicid.operations._node_check import Requirements, SharedFolder, node_name
+from magicid.operations.planning._requirements import compare_cpus, requests_gpus
 from magicid.operations.planning.findings import Finding
-from magicid.operations.planning.requirements import compare_cpus, requests_gpus
 from magicid.recipe import Recipe
 from magicid.rewards import registry
 from ray_jobs.runtime import job_models

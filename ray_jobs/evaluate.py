@@ -17,6 +17,7 @@ import typer
 from magicid import recipe
 from magicid._faults import GivenUp
 from magicid.evaluation import folder, resumable
+from magicid.evaluation._foreign_clips import failed_row, measure_foreign_clip
 from magicid.evaluation.metrics import Metrics
 from magicid.operations._node_check import Requirements
 from magicid.recipe import Recipe
@@ -61,9 +62,9 @@ class MeasureForeign:
         try:
             referee().begin(clip.clip_id)
         except GivenUp as error:  # The clip has already failed on two GPUs, or keeps crashing the only one.
-            return folder._failed_row(clip, self.method, error)
+            return failed_row(clip, self.method, error)
         with time_limit(self.limit_s):
-            row = folder._measure_one(clip, self.people, self.metrics, self.method, errors.append)
+            row = measure_foreign_clip(clip, self.people, self.metrics, self.method, errors.append)
         referee().end(clip.clip_id)  # The clip has not crashed this process.
         if errors:
             referee().judge(clip.clip_id, errors[0])  # This decides whether the clip or the GPU is to blame.

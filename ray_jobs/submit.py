@@ -33,7 +33,7 @@ from magicid.people import _owners
 from magicid.runs import _sent_tables
 from magicid.runs.directory import Run
 from magicid.schema import Rejected
-from magicid.storage.locations import _as_argument
+from magicid.storage._quoting import as_argument
 from magicid.utils import _help
 from magicid.utils.outcomes import Submission
 from magicid.utils.terminal import OVERRIDES
@@ -117,7 +117,7 @@ def submit_run(
     run = inputs.location(out)
     options = [*(["--strict"] if strict else []), *recipe.format_overrides(overrides)]
     command, skipped = _prepare_training(submitter, _RUN, given, identities, run, options, upload_as)
-    job = submitter.start(_first_id(_RUN, run), command, f", or `magicid status {_as_argument(run)} --watch`")
+    job = submitter.start(_first_id(_RUN, run), command, f", or `magicid status {as_argument(run)} --watch`")
     _check_withdrawals(run, skipped, job)
     is_incomplete = strict and skipped and job.state == "succeeded"  # The job has not seen an upload's skipped rows.
     return replace(job, state="failed", exit_code=SOME_FAILED) if is_incomplete else job

@@ -19,7 +19,7 @@ import ray
 from magicid import storage
 from magicid.errors import StorageError
 from magicid.operations._node_check import Requirements, SharedFolder
-from magicid.operations.planning.memory import _Videos
+from magicid.operations.planning._memory import KnownVideos
 from magicid.recipe import Pool, Recipe
 from magicid.runs._fault_rule import KnownFailures
 from magicid.runs.attempts import Attempts
@@ -91,7 +91,7 @@ class VideoPool:
         allocation_size.check_batch(recipe)
         with BatchMetrics().exporting(batch, self.destination.location):
             # Choose memory settings with which the most demanding video fits on the cluster's GPUs.
-            videos = _Videos.of(requests)
+            videos = KnownVideos.of(requests)
             recipe = with_shared_gpus(fit_generator(recipe, videos, self.explicit, display.say), display.say)
             # Each node must have the models, and must see the same run and destination as the driver.
             folders = (SharedFolder.mark("--run", self.run), SharedFolder.mark("--out", state.location, role="driver"))

@@ -57,7 +57,7 @@ class Previews:
         return image
 
     def _render(self, uri: str, video: bytes, variant: str, copied_frames: int) -> bytes:
-        image = _thumbnail(uri, video, copied_frames) if variant == "thumbnail" else _spritesheet(uri, video)
+        image = make_thumbnail(uri, video, copied_frames) if variant == "thumbnail" else _spritesheet(uri, video)
         claim = provenance.read(video).claim
         return image if claim is None else provenance.sign(image, claim, self._signer)
 
@@ -71,7 +71,7 @@ def _store(image: bytes, image_file: str, video_file: str) -> None:
         storage.remove(image_file)
 
 
-def _thumbnail(uri: str, video: bytes, start: int) -> bytes:
+def make_thumbnail(uri: str, video: bytes, start: int) -> bytes:
     """Return the middle of the frames from `start` on, as a WebP image of at most 640 px on its longer side."""
     return _encode_image(_sample_frames(uri, video, 1, _THUMBNAIL_PX, start)[0], "WEBP")
 

@@ -20,7 +20,8 @@ from magicid import adapters, storage
 from magicid.errors import MagicIDError, StorageError
 from magicid.runs import _links
 from magicid.runs.directory import Run
-from magicid.utils import _help, machine
+from magicid.utils import _help
+from magicid.utils._user import current_user_name
 from magicid.utils.terminal import exits_on_error
 from serve import page
 from serve.api import caller, errors, held_out_clips, review_sessions, reviews, verdicts
@@ -49,7 +50,7 @@ def main(
     key = secrets.token_urlsafe(32)
     with tempfile.TemporaryDirectory() as folder:
         application = create_review_app(
-            run, Path(folder), reviewer or machine._user_name(), key, moderation=moderation, visible_label=visible_label
+            run, Path(folder), reviewer or current_user_name(), key, moderation=moderation, visible_label=visible_label
         )
         with _listen(host, port) as listener:
             typer.echo(

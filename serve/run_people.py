@@ -11,7 +11,8 @@ from dataclasses import dataclass
 
 from magicid import adapters
 from magicid.people.privacy import permission
-from magicid.people.privacy.taken_down import _hashes_in_all_runs, allowed_copies, copy_hashes, person_key
+from magicid.people.privacy._photo_hashes import hashes_in_all_runs
+from magicid.people.privacy.taken_down import allowed_copies, copy_hashes, person_key
 from magicid.runs import _links
 from magicid.runs.directory import Run, identity_uri
 from magicid.utils import ids
@@ -91,5 +92,5 @@ def earlier_photo_hashes(run: Run, identity_id: str, sha256: str) -> list[str]:
     """Return the hashes that one of the job's copies had in the runs before a change of the recipe."""
     if not run.has(identity_uri(identity_id)):
         return []
-    photos = _hashes_in_all_runs(run.location, run.identity(identity_id)).values()
+    photos = hashes_in_all_runs(run.location, run.identity(identity_id)).values()
     return next((earlier for own, *earlier in photos if own == sha256), [])

@@ -10,7 +10,7 @@ def set_host_memory(monkeypatch, gib, busy_gib=0):
     """Give this machine so much RAM, without a container's limit. Other programs hold `busy_gib` of it."""
     memory = psutil.virtual_memory()._replace(total=int(gib * 2**30), available=int((gib - busy_gib) * 2**30))
     monkeypatch.setattr("psutil.virtual_memory", lambda: memory)
-    monkeypatch.setattr("magicid.utils.machine._control_groups", lambda controller: ())
+    monkeypatch.setattr("magicid.utils._process_limits._control_groups", lambda controller: ())
 
 
 @pytest.fixture

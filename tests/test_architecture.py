@@ -153,7 +153,10 @@ def test_only_the_permission_module_decides_whether_a_person_may_be_used() -> No
     permission += ("magicid/people/privacy/_event_conflicts.py",)
     deletion = ("magicid/runs/", "magicid/operations/deletion/", "magicid/people/privacy/same_photos.py")
     deletion += ("serve/backup/denials.py", "serve/backup/deleted_people_archive.py")  # They copy the tombstones.
-    allowed = {"magicid.runs.tombstones": (*permission, *deletion), "magicid.people.privacy.consent_log": permission}
+    allowed = {
+        **dict.fromkeys(("magicid.runs.tombstones", "magicid.runs._tombstone_files"), (*permission, *deletion)),
+        **dict.fromkeys(("magicid.people.privacy.consent_log", "magicid.people.privacy._event_files"), permission),
+    }
     wrong = []
     for file in MODULES.values():
         name = file.relative_to(ROOT).as_posix()
@@ -172,6 +175,7 @@ def deletion_internals_in(file: Path) -> set[str]:
     """Return the deletion stores and steps that a file imports, or reaches through another object."""
     tables = ("take_downs", "deferred_take_downs", "deletion_requests", "removals")
     modules = ["serve.records.deletion", "magicid.operations.deletion", "magicid.runs.deletions"]
+    modules += ["magicid.runs._deletion_notes"]
     modules += [f"serve.tables.{table}" for table in tables]
     modules += [module for module in MODULES if module.startswith("serve.deletion.")]
     found = {name for name in imported(file) for module in modules if f"{name}.".startswith(f"{module}.")}

@@ -6,7 +6,7 @@ import math
 import re
 from pathlib import Path
 
-from magicid.operations.planning import cards, requirements
+from magicid.operations.planning import _requirements, cards
 from magicid.operations.planning._storage import model_bytes
 from magicid.operations.planning.disk_space import RESERVE
 from magicid.recipe import Recipe
@@ -29,8 +29,8 @@ def table(recipe: Recipe) -> str:
     }
     rows = [
         ["NVIDIA driver", f"{minimum_driver(cuda)} or later"],
-        ["Host memory", f"{requirements.host_gib(recipe, cards.get('rtx4090').gib)} GiB"],
-        ["CPUs", str(math.ceil(requirements.cpus(recipe)))],
+        ["Host memory", f"{_requirements.host_gib(recipe, cards.get('rtx4090').gib)} GiB"],
+        ["CPUs", str(math.ceil(_requirements.cpus(recipe)))],
         ["Disk", _total(disk)],
         ["Download", _total({"models": models, "Python packages": PACKAGES_DOWNLOAD})],
     ]

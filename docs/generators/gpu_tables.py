@@ -10,15 +10,16 @@ from docs.generators import published_timings
 from docs.generators.formatting import table
 from magicid import recipe as recipes
 from magicid.cli import app
-from magicid.operations.planning import cards, fitting, plan
+from magicid.cli._plan_text import format_duration
+from magicid.operations.planning import _fitting, cards, plan
 from magicid.operations.planning._budget import budget
-from magicid.operations.planning._fit import _STREAMING
-from magicid.operations.planning.memory import Replica
+from magicid.operations.planning._fit import STREAMING
+from magicid.operations.planning._memory import Replica
 from magicid.operations.planning.sizes import published_sizes
 
 # The usable GiB of the smallest common GPU of each size -> the size that it is sold as
 GPU_SIZES = {cards.get(name).gib: size for name, size in {"l4": "24 GB", "l40s": "48 GB", "h100": "80 GB"}.items()}
-RESIDENT = ["backbone.storage_dtype", *_STREAMING]  # Keeping these keys unset leaves all weights on the GPU.
+RESIDENT = ["backbone.storage_dtype", *STREAMING]  # Keeping these keys unset leaves all weights on the GPU.
 SMALL_RUN = {"people": 20, "gpus": 4}
 LARGE_RUN = {"people": 500, "gpus": 64}
 
@@ -53,8 +54,8 @@ def gpu_recipes() -> list[recipes.Recipe]:
     return sorted(published, key=lambda recipe: plan.plan(recipe).total(1))
 
 
-def _smallest_fit(recipe: recipes.Recipe) -> tuple[fitting.Fit, fitting.Fit]:
-    fits = (fitting.fit_job_and_endpoint(recipe, published_sizes(recipe), gib, explicit=RESIDENT) for gib in GPU_SIZES)
+def _smallest_fit(recipe: recipes.Recipe) -> tuple[_fitting.Fit, _fitting.Fit]:
+    fits = (_fitting.fit_job_and_endpoint(recipe, published_sizes(recipe), gib, explicit=RESIDENT) for gib in GPU_SIZES)
     return next((job, endpoint) for job, endpoint in fits if job.fits and endpoint.fits)
 
 
@@ -63,7 +64,7 @@ def gpu_summary() -> str:
     for recipe in gpu_recipes():
         if recipe.name != "hunyuan-paper":  # It reproduces the paper, and is too slow for a product.
             job, _ = _smallest_fit(recipe)
-            streaming = fitting.fit_job_and_endpoint(recipe, published_sizes(recipe), min(GPU_SIZES))
+            streaming = _fitting.fit_job_and_endpoint(recipe, published_sizes(recipe), min(GPU_SIZES))
             smallest = GPU_SIZES[min(GPU_SIZES) if all(fit.fits for fit in streaming) else job.gpu_gib]
             hours = budget(plan.plan(recipe), **SMALL_RUN).gpu_hours / SMALL_RUN["people"]
             rows.append([f"`{recipe.name}`", smallest, GPU_SIZES[job.gpu_gib], plan.format_hours(hours)])
@@ -154,11 +155,11 @@ def full_length() -> str:
 
 def _full_length_on(recipe: recipes.Recipe, frames: int, gpu_gib: float) -> str:
     size = published_sizes(recipe)
-    usual = fitting.fit(recipe, size, gpu_gib, replica=Replica())
+    usual = _fitting.fit(recipe, size, gpu_gib, replica=Replica())
     replica = Replica(max_frames=frames)
-    if (longest := fitting.most_frames(recipe.with_overrides(usual.lossy), size, gpu_gib, replica)) < frames:
+    if (longest := _fitting.most_frames(recipe.with_overrides(usual.lossy), size, gpu_gib, replica)) < frames:
         return f"at most {longest} frames"
-    found = fitting.require_fit(recipe, size, gpu_gib, replica=replica)
+    found = _fitting.require_fit(recipe, size, gpu_gib, replica=replica)
     return f"{found.peak_gib:.1f} GiB{', streamed' if found.slowdown else ''}"
 
 
@@ -166,7 +167,7 @@ def waiting_times() -> str:
     rows = []
     for recipe in gpu_recipes():
         planned = plan.plan(recipe)
-        preview = plan._format_duration(budget(planned, people=1, gpus=1).preview_hours)
+        preview = format_duration(budget(planned, people=1, gpus=1).preview_hours)
         videos = [f"{seconds.total:.3g} s" for seconds in planned.served_videos().values()]
         cells = [preview, *[*videos, "–"][:2], recipe.passes("standard")]
         rows.append([f"`{recipe.name}`", *cells])

@@ -33,8 +33,8 @@ from magicid.adapters.versions import (
 from magicid.errors import AdapterError, IdentityError
 from magicid.people.privacy import _linked_denials, permission
 from magicid.runs import _links
+from magicid.storage._quoting import as_argument
 from magicid.storage._single_files import read_if_present
-from magicid.storage.locations import _as_argument
 
 State = Literal["pending", "approved", "rejected"]
 PENDING: State = "pending"
@@ -240,7 +240,7 @@ def check_usable(run: str, identity_id: str, version: str, release: str) -> None
     if decisions.allows(version, release):
         return
     name = f"{identity_id}@{version}"
-    run_argument = _as_argument(run)
+    run_argument = as_argument(run)
     if decisions.state_of(version) == REJECTED:
         action = f"retrain {identity_id}, or approve another version with `magicid review {run_argument}`"
     elif release == PREVIEW:

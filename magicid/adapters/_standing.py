@@ -14,17 +14,10 @@ from typing import Any, Literal
 from magicid.adapters import _decisions
 from magicid.adapters._aliases import ALIASES_NAME, DEFAULT_ALIAS, Alias, aliases, select_version
 from magicid.adapters._decisions import APPROVED, PENDING, REJECTED, Decisions, Policy, State
-from magicid.adapters.versions import (
-    PILOT,
-    PREVIEW,
-    AdapterRef,
-    _ordered_manifests,
-    complete_versions,
-    list_adapter_files,
-    release_of,
-)
+from magicid.adapters._version_files import ordered_manifests
+from magicid.adapters.versions import PILOT, PREVIEW, AdapterRef, complete_versions, list_adapter_files, release_of
 from magicid.errors import AdapterError
-from magicid.storage.locations import _as_argument
+from magicid.storage._quoting import as_argument
 from magicid.utils._threads import in_parallel
 
 NextStep = Literal["train", "set_alias", "wait", "review", "retrain"]
@@ -163,7 +156,7 @@ class Standing:
 
     def action(self, run: str = "RUN") -> str:
         """Return `next_step` as advice for the operator, or "" if there is none."""
-        run = _as_argument(run)
+        run = as_argument(run)
         name = self.identity_id
         match self.next_step:
             case "train":
@@ -227,7 +220,7 @@ def is_reviewed(decisions: Decisions) -> bool:
 
 
 def _from_listing(run: str, identity_id: str, files: dict[str, str], policy: Policy) -> StoredStanding:
-    manifests = _ordered_manifests(run, identity_id, files)
+    manifests = ordered_manifests(run, identity_id, files)
     standing = StoredStanding(
         identity_id,
         releases={ref.version: release_of(manifest) for ref, manifest in manifests},
@@ -246,8 +239,8 @@ def list_open_steps(run: str, standings: Iterable[Standing]) -> list[str]:
     steps = {standing.identity_id: standing.next_step for standing in standings}
     lines = []
     for step, title, action in (
-        ("review", "awaiting a decision", f"run `magicid review {_as_argument(run)}`"),
-        ("retrain", "rejected", f"try other photos or settings with `magicid retrain {_as_argument(run)} --rejected`"),
+        ("review", "awaiting a decision", f"run `magicid review {as_argument(run)}`"),
+        ("retrain", "rejected", f"try other photos or settings with `magicid retrain {as_argument(run)} --rejected`"),
     ):
         if names := [name for name in steps if steps[name] == step]:
             more = f" and {len(names) - _MAX_NAMED:,} more" if len(names) > _MAX_NAMED else ""

@@ -30,7 +30,7 @@ from magicid.errors import MagicIDError
 CERTIFICATE_NAME = "certificate.pem"
 KEY_NAME = "key.pem"
 ROOT_NAME = "root.pem"
-_NAME = "magicid"
+DEFAULT_SIGNER = "magicid"
 _ROOT_SUBJECT = "magicid, self-made root"
 _VALIDITY_YEARS = 10  # Clips carry no trusted timestamp, so a signature is valid only as long as its certificate.
 _CLOCK_SKEW = datetime.timedelta(hours=1)
@@ -141,7 +141,7 @@ def _generate_files() -> dict[str, bytes]:
         .sign(root_key, hashes.SHA256())
     )
     leaf = (
-        _certificate_builder(_NAME, key.public_key(), root_key.public_key())
+        _certificate_builder(DEFAULT_SIGNER, key.public_key(), root_key.public_key())
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_key_usage(digital_signature=True), critical=True)
         # C2PA now requires the claim-signing usage; older readers know only email protection.
@@ -176,7 +176,7 @@ def _certificate_builder(
 
 
 def _x509_name(name: str) -> x509.Name:
-    organisation = x509.NameAttribute(NameOID.ORGANIZATION_NAME, _NAME)
+    organisation = x509.NameAttribute(NameOID.ORGANIZATION_NAME, DEFAULT_SIGNER)
     return x509.Name([organisation, x509.NameAttribute(NameOID.COMMON_NAME, name)])
 
 

@@ -9,7 +9,7 @@ from magicid import adapters, storage
 from magicid.adapters import _decisions
 from magicid.errors import AdapterError, IdentityError
 from magicid.people.privacy import permission
-from magicid.storage.locations import _as_argument
+from magicid.storage._quoting import as_argument
 
 _THREADS = 32  # An object store needs tens of milliseconds per manifest.
 
@@ -62,7 +62,7 @@ def errors(run: str, refusals: Mapping[str, str]) -> dict[str, IdentityError]:
             f"{person} {reason}, and an adapter is back"
             if reason == permission.DELETED
             else f"{person} has an adapter and has not consented: {permission.format_denial_reason(reason)}",
-            f"magicid identities delete {person} --run {_as_argument(run)}",
+            f"magicid identities delete {person} --run {as_argument(run)}",
         )
         for person, reason in refusals.items()
     }

@@ -15,23 +15,32 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from magicid import __version__, storage
-from magicid.errors import AdapterError, StorageError
+from magicid.adapters._version_files import (
+    MANIFEST_NAME,
+    WEIGHTS_NAME,
+    AdapterRef,
+    complete_versions,
+    folder_of,
+    ordered_manifests,
+    read_adapter_file,
+    read_manifest,
+    version_order,
+)
+from magicid.adapters._version_files import parse_manifest as parse_manifest
+from magicid.errors import AdapterError
 from magicid.models.fingerprint import is_same_model
-from magicid.storage import join, public_name, read_bytes, sha256_bytes, write_bytes, write_json
+from magicid.storage import join, sha256_bytes, write_bytes, write_json
 from magicid.utils import ids
 from magicid.version import commit
 
 if TYPE_CHECKING:
     from torch import Tensor
 
-WEIGHTS_NAME = "pytorch_lora_weights.safetensors"  # what `load_lora_weights` looks for in a folder
-MANIFEST_NAME = "manifest.json"
 PUSHED_NAME = "pushed.json"  # lists the destinations to which an adapter was pushed
 FINAL, PREVIEW, HELD, PILOT = "final", "preview", "held", "pilot"  # the values of a manifest's `release`
 _PREFIX = "transformer"
 VERSION_LENGTH = 12
 VERSION = re.compile(rf"[0-9a-f]{{{VERSION_LENGTH}}}")
-_IDENTITY = re.compile(r"[A-Za-z0-9_-]+")
 
 
 @dataclass(frozen=True)
@@ -77,21 +86,6 @@ class AdapterManifest:
 
 
 _DEFAULTS = AdapterManifest("", "", 0, 0)  # for the keys that manifests from earlier releases lack
-
-
-@dataclass(frozen=True)
-class AdapterRef:
-    """A reference to a published adapter. `location` is its folder, and `sha256` is the hash of its weights file."""
-
-    identity_id: str
-    version: str
-    location: str
-    sha256: str
-
-    @property
-    def weights(self) -> str:
-        """The location of the weights file."""
-        return join(self.location, WEIGHTS_NAME)
 
 
 class VerifiedAdapter(NamedTuple):
@@ -166,19 +160,6 @@ def latest_version(releases: Mapping[str, str]) -> str | None:
     return next((version for version in reversed(list(releases)) if releases[version] != PILOT), None)
 
 
-def version_order(manifest: Mapping[str, Any], version: str) -> tuple[int, str, str]:
-    """Return the key that sorts an identity's versions, oldest first.
-
-    Versions are ordered by their manifest's `sequence` number. Manifests from earlier releases of magicid have no such
-    number, so they come first and are ordered by creation time. Concurrently published versions may have the same
-    number. Such ties are broken by version name, so that every process sees the same order.
-    """
-    sequence = manifest.get("sequence")
-    if isinstance(sequence, int) and sequence > 0:
-        return sequence, "", version
-    return 0, str(manifest.get("created") or ""), version
-
-
 def to_bytes(published: dict[str, Tensor], rank: int, alpha: float) -> bytes:
     """Serialise LoRA tensors as a safetensors file, with the metadata from which diffusers reads rank and alpha.
 
@@ -219,7 +200,7 @@ def read_verified(location: str, base_sha256: str | None = None) -> VerifiedAdap
     """
     weights = join(location, WEIGHTS_NAME)
     manifest = read_manifest(location)
-    data = _read_adapter_file(location, WEIGHTS_NAME)
+    data = read_adapter_file(location, WEIGHTS_NAME)
     if sha256_bytes(data) != manifest["sha256"]:
         raise AdapterError(
             f"{weights} is truncated or corrupt: its SHA-256 differs from the manifest's", "publish it again"
@@ -241,7 +222,7 @@ def load(weights: str) -> dict[str, Tensor]:
         StorageError: The storage is unavailable.
     """
     folder, _, name = weights.rpartition("/")
-    return parse_weights(_read_adapter_file(folder, name), weights)
+    return parse_weights(read_adapter_file(folder, name), weights)
 
 
 def parse_weights(data: bytes, weights: str) -> dict[str, Tensor]:
@@ -259,37 +240,6 @@ def parse_weights(data: bytes, weights: str) -> dict[str, Tensor]:
     if not tensors or not all(".lora_" in name for name in tensors):
         raise AdapterError(f"{weights} holds no LoRA tensors", "publish the adapter again")
     return dict(tensors)
-
-
-def read_manifest(location: str) -> dict[str, Any]:
-    """Read the manifest in an adapter's folder.
-
-    Raises:
-        AdapterError: The manifest is missing, is not JSON or lacks required keys.
-        StorageError: The storage is unavailable. The adapter itself may be intact.
-    """
-    return parse_manifest(_read_adapter_file(location, MANIFEST_NAME), location)
-
-
-def _read_adapter_file(location: str, name: str) -> bytes:
-    try:
-        return read_bytes(join(location, name))
-    except StorageError as error:
-        if not storage.is_missing(error):
-            raise
-        raise AdapterError(f"adapter {location} is incomplete: {error.problem}", "publish it again") from error
-
-
-def parse_manifest(data: bytes, location: str) -> dict[str, Any]:
-    """Parse the bytes of a manifest. `location` is for messages. Raises AdapterError if they are invalid."""
-    try:
-        manifest = json.loads(data)
-    except ValueError as error:
-        problem = f"adapter {public_name(location)} is incomplete: {MANIFEST_NAME} is not valid JSON: {error}"
-        raise AdapterError(problem, "publish it again") from error
-    if not isinstance(manifest, dict) or not {"sha256", "base_sha256", "rank", "alpha"} <= manifest.keys():
-        raise AdapterError(f"adapter {public_name(location)}: {MANIFEST_NAME} lacks required keys", "publish it again")
-    return manifest
 
 
 def list_adapter_files(run: str, identity_id: str | None = None) -> dict[str, dict[str, str]]:
@@ -316,15 +266,6 @@ def list_folders(run: str) -> list[str]:
     return storage.list_names(join(run, "adapters"))
 
 
-def complete_versions(files: dict[str, str]) -> list[str]:
-    """Return the sorted names of the complete versions, which have both a weights file and a manifest.
-
-    `files` is one identity's entry in the result of `list_adapter_files`.
-    """
-    folders = {name.split("/")[0] for name in files if name.count("/") == 1}
-    return sorted(v for v in folders if f"{v}/{MANIFEST_NAME}" in files and f"{v}/{WEIGHTS_NAME}" in files)
-
-
 def list_identities(run: str) -> list[str]:
     """Return the sorted ids of the identities that have a published adapter."""
     return sorted(identity_id for identity_id, files in list_adapter_files(run).items() if complete_versions(files))
@@ -341,19 +282,7 @@ def list_versions(run: str, identity_id: str) -> list[AdapterRef]:
 
 def list_manifests(run: str, identity_id: str) -> list[tuple[AdapterRef, dict[str, Any]]]:
     """List an identity's published adapters as `list_versions` does, each together with its manifest."""
-    return _ordered_manifests(run, identity_id, list_adapter_files(run, identity_id).get(identity_id, {}))
-
-
-def _ordered_manifests(run: str, identity_id: str, files: dict[str, str]) -> list[tuple[AdapterRef, dict[str, Any]]]:
-    manifests = []
-    for version in complete_versions(files):
-        location = join(folder_of(run, identity_id), version)
-        try:
-            manifest = read_manifest(location)
-        except AdapterError:  # `verify` reports the damage.
-            continue
-        manifests.append((AdapterRef(identity_id, version, location, manifest["sha256"]), manifest))
-    return sorted(manifests, key=lambda item: version_order(item[1], item[0].version))
+    return ordered_manifests(run, identity_id, list_adapter_files(run, identity_id).get(identity_id, {}))
 
 
 def pushed_to(run: str, identity_id: str, version: str | None = None) -> list[str]:
@@ -370,10 +299,3 @@ def canonical_id(run: str, identity_id: str) -> str:
     if ids.is_enrolled(identity_id):
         return ids.key(identity_id)
     return ids.known_as(identity_id, [*list_folders(run), *storage.list_names(join(run, "identities"))])
-
-
-def folder_of(run: str, identity_id: str) -> str:
-    """Return an identity's adapter folder. The id is validated, because it may come from a command or a request."""
-    if not _IDENTITY.fullmatch(identity_id):
-        raise AdapterError(f"{identity_id!r} is not an identity's id", "use letters, digits, - and _")
-    return join(run, "adapters", identity_id)

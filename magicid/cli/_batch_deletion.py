@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from magicid import storage
-from magicid.runs import deletions
+from magicid.runs._deletion_notes import destinations_with_old_versions
 from magicid.runs.directory import Run
 from magicid.storage._old_versions import EXPIRE_ACTION, keeps_old_versions
 from magicid.videos._delivery import records, removal
@@ -58,7 +58,7 @@ def confirmations_of_old_versions(run: str, identity_id: str, gone: Sequence[str
 
     The confirmation of any other destination is about its missing videos.
     """
-    reported = [run, *deletions._destinations_with_old_versions(Run(run), identity_id)]
+    reported = [run, *destinations_with_old_versions(Run(run), identity_id)]
     return [location for location in reported if removal.is_confirmed(location, gone)]
 
 
@@ -68,7 +68,7 @@ def find_old_versions(run: str, identity_id: str, gone: Sequence[str], findings:
     Those that the operator confirms to be `gone` are added to the findings instead. Raises StorageError.
     """
     versioned = [run] if keeps_old_versions(run) else []
-    versioned += deletions._destinations_with_old_versions(Run(run), identity_id)
+    versioned += destinations_with_old_versions(Run(run), identity_id)
     findings.confirmed_gone += [each for each in versioned if removal.is_confirmed(each, gone)]
     return [each for each in versioned if not removal.is_confirmed(each, gone)]
 

@@ -95,12 +95,12 @@ def _describe_consequences(run: str, people: list[Standing]) -> None:
     """Print what the requirement means for a run, which may not exist yet or may make no test clips."""
     from magicid.errors import MagicIDError
     from magicid.runs.directory import Run
-    from magicid.storage.locations import _as_argument
+    from magicid.storage._quoting import as_argument
 
     if not people and not Run(run).has("run.json"):
         typer.echo("warning no job has used this folder yet: check its name, unless the run is still to come", err=True)
     if waiting := sum(standing.in_use is None for standing in people):
-        review = f"magicid review {_as_argument(run)}"
+        review = f"magicid review {as_argument(run)}"
         typer.echo(f"{waiting:,} of {len(people):,} people have no approved version, and get no videos: run `{review}`")
     with suppress(MagicIDError):  # A run of imported adapters has no recipe.
         evaluation = Run(run).recipe().evaluation
@@ -113,7 +113,7 @@ def _decide(run: str, names: list[str], state: State, reviewer: str, reason: str
     from magicid import adapters
     from magicid.adapters import _decisions
     from magicid.utils._threads import in_parallel
-    from magicid.utils.machine import _user_name
+    from magicid.utils._user import current_user_name
 
     def look_up(name: str) -> AdapterRef:
         adapter = adapters.look_up_version(run, name) if name.partition("@")[2] else _current_version(run, name)
@@ -121,7 +121,9 @@ def _decide(run: str, names: list[str], state: State, reviewer: str, reason: str
         return adapter
 
     versions = list(dict.fromkeys(in_parallel(look_up, names)))
-    in_parallel(lambda adapter: _decisions.decide(run, adapter, state, reviewer or _user_name(), reason), versions)
+    in_parallel(
+        lambda adapter: _decisions.decide(run, adapter, state, reviewer or current_user_name(), reason), versions
+    )
     return versions
 
 

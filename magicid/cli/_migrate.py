@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 import typer
 
-from magicid.cli.backup import _parse_settings, _report
+from magicid.cli._backup_commands import parse_settings, report_progress
 from magicid.errors import MagicIDError
 from magicid.utils.terminal import escape_controls, exits_on_error
 
@@ -65,7 +65,7 @@ def migrate(
         raise MagicIDError("--dry-run, --switch and the --confirm options exclude each other", "give only one of them")
     if any("=" in text and text.partition("=")[0].isidentifier() for text in (old, new)):
         raise MagicIDError("a run is missing", "give OLD and NEW before the settings")
-    loaded = _parse_settings([*assignments, f"adapters={new if confirm_gone else old}"])
+    loaded = parse_settings([*assignments, f"adapters={new if confirm_gone else old}"])
     if confirm_gone:
         confirmations.confirm_gone(old, loaded)
         typer.echo("the runs are no longer linked")
@@ -81,11 +81,13 @@ def migrate(
 
     pair = open_pair(loaded, new, recipes.load(recipe, recipes.parse_overrides(overrides)) if recipe else None)
     for warning in output.warnings(pair, loaded):
-        _report(f"warning {warning}")
+        report_progress(f"warning {warning}")
     if dry_run:
-        result = steps.estimate(pair, loaded, _report, on_loss)
+        result = steps.estimate(pair, loaded, report_progress, on_loss)
     else:
-        result = steps.migrate(pair, loaded, _report, switch=switch, allow_missing=allow_missing, on_loss=on_loss)
+        result = steps.migrate(
+            pair, loaded, report_progress, switch=switch, allow_missing=allow_missing, on_loss=on_loss
+        )
     for line in output.describe(pair, result):
         typer.echo(escape_controls(line))
     if result.has_stopped:
@@ -93,5 +95,5 @@ def migrate(
     if not dry_run:
         typer.echo(output.next_action(pair, result))
     if switch and not result.has_switched:
-        _report("error nothing was switched: resolve the cases above, or add --allow-missing")
+        report_progress("error nothing was switched: resolve the cases above, or add --allow-missing")
         raise typer.Exit(1)

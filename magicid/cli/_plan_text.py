@@ -9,13 +9,13 @@ from collections.abc import Iterable, Iterator
 import typer
 from rich.filesize import decimal
 
-from magicid.cli._rehearse import _format_video
+from magicid.cli._rehearse import format_video
 from magicid.errors import GpuMemoryError
-from magicid.operations.planning import fitting, memory
+from magicid.operations.planning import _fitting, _memory
 from magicid.operations.planning._answer import Answer, Question
 from magicid.operations.planning._savings import savings
 from magicid.operations.planning._storage import adapter_seconds, model_bytes, run_bytes
-from magicid.operations.planning.plan import CLASS_WORD, SINGLE_FRAME_SPEED, Plan, _format_duration, format_hours
+from magicid.operations.planning.plan import CLASS_WORD, SINGLE_FRAME_SPEED, Plan, format_hours
 from magicid.operations.planning.scaling import speedup
 from magicid.operations.planning.sizes import sizes
 from magicid.utils.terminal import show
@@ -55,7 +55,7 @@ def _wrap(paragraphs: Iterable[str]) -> list[str]:
     return [line for paragraph in paragraphs for line in wrapper.wrap(paragraph) or [""]]
 
 
-def _memory_savings(fit: fitting.Fit) -> str:
+def _memory_savings(fit: _fitting.Fit) -> str:
     """Name the chosen settings that cost much time or change results."""
     lossy = " and ".join(_LOSSY_NAMES[key] for key in fit.lossy)
     means = filter(None, [fit.slowdown and "streamed weights", lossy and f"{lossy} (changes results)"])
@@ -72,8 +72,8 @@ def _estimates(question: Question, answer: Answer, price: float | None) -> Itera
     if answer.knows_speed:
         each = f" ({format_hours(total.gpu_hours / people)} per person)" if people > 1 else ""
         cost = "pass the price per GPU-hour as --price" if price is None else f"{price * total.gpu_hours:,.2f}"
-        yield f"  First adapter  {_format_duration(total.first_adapter_hours)}"
-        yield f"  Whole run      {_format_duration(total.hours)}"
+        yield f"  First adapter  {format_duration(total.first_adapter_hours)}"
+        yield f"  Whole run      {format_duration(total.hours)}"
         yield f"  GPU-hours      {format_hours(total.gpu_hours)}{each}"
         yield f"  Price          {cost}"
     else:
@@ -103,7 +103,7 @@ def show_details(question: Question, answer: Answer) -> None:
     typer.echo()
     rows = [[name, f"{need.total:.1f}", str(math.ceil(need.host))] for name, need in planned.memory.items()]
     show(["process", f"GPU GiB, of {planned.card.gib:g}", "host GiB"], rows)
-    typer.echo(f"GPU figures are estimates and include {memory.CUDA_OVERHEAD_GIB} GiB for CUDA itself.\n")
+    typer.echo(f"GPU figures are estimates and include {_memory.CUDA_OVERHEAD_GIB} GiB for CUDA itself.\n")
     for finding in answer.findings:
         typer.echo(f"{finding.level:<8}{finding.line()}")
     if answer.endpoint.fits:
@@ -132,7 +132,7 @@ def _show_stages(question: Question, answer: Answer) -> None:
     totals = planned.totals_with_early_stop(question.people)
     if saved := totals["most"] - totals["typical"]:
         typer.echo(f"They count on clear verdicts saving {format_hours(saved)} (evaluation.stop_early_after).")
-    typer.echo(f"The first preview (sft.preview) would come after {_format_duration(answer.total.preview_hours)}.")
+    typer.echo(f"The first preview (sft.preview) would come after {format_duration(answer.total.preview_hours)}.")
     if question.recipe.hpo.steps:
         typer.echo(f"Each further HPO round computes for {format_hours(planned.round_hours())} GPU-hours.")
 
@@ -143,24 +143,28 @@ def _show_videos(planned: Plan, gpus: int) -> None:
         for quality, seconds in planned.served_videos(size).items():
             passes = planned.recipe.passes(quality)
             where = f"with replica_gpus={size}" if size > 1 else "on one GPU"
-            typer.echo(f"A {quality} video takes {passes} transformer passes and, {where}, {_format_video(seconds)}.")
+            typer.echo(f"A {quality} video takes {passes} transformer passes and, {where}, {format_video(seconds)}.")
     loading_s = adapter_seconds(planned.recipe, sizes(planned.recipe))
     typer.echo(f"An idle replica first needs {loading_s:.1f} s to load an adapter that it has not cached.")
     if largest > 1:
         typer.echo(f"{largest} GPUs of one node are assumed to be {speedup(largest):.1f} times as fast as one.")
 
 
-def _show_full_length(endpoint: fitting.Fit, question: Question) -> None:
+def _show_full_length(endpoint: _fitting.Fit, question: Question) -> None:
     """Say whether the endpoint can serve videos of the model's full length, if the recipe's clips are shorter."""
     recipe = endpoint._recipe_to_refit.with_overrides(endpoint.lossy)
     model_sizes = sizes(recipe)
     frames = model_sizes.model.full_frames
     if frames <= recipe.sampling.frames:
         return
-    replica = memory.Replica(max_frames=frames)
+    replica = _memory.Replica(max_frames=frames)
     try:
-        fit = fitting.require_fit(recipe, model_sizes, endpoint.gpu_gib, explicit=question.explicit, replica=replica)
+        fit = _fitting.require_fit(recipe, model_sizes, endpoint.gpu_gib, explicit=question.explicit, replica=replica)
         outcome = f"serve with max_frames={frames}. The estimated peak is {fit.peak_gib:.1f} GiB of GPU memory."
     except GpuMemoryError as error:
         outcome = str(error)
     typer.echo(f"Videos of {frames / recipe.sampling.fps:.0f} seconds: {outcome}")
+
+
+def format_duration(hours: float) -> str:
+    return f"{60 * hours:.0f} minutes" if hours < 2 else f"{format_hours(hours)} hours"

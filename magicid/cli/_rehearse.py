@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from magicid.cli.options import _local_path, explicit_keys, load_recipe
+from magicid.cli._local_paths import local_path
+from magicid.cli.options import explicit_keys, load_recipe
 from magicid.utils.terminal import exits_on_error
 
 if TYPE_CHECKING:
@@ -19,10 +20,10 @@ if TYPE_CHECKING:
     from magicid.operations.planning.video_time import VideoTime
     from magicid.recipe import Recipe
 
-_RECIPE = typer.Option(
+RECIPE_ARGUMENT = typer.Option(
     "hunyuan-480p", "--recipe", help="The name of a shipped recipe, or the path or URL of a .toml file."
 )
-_REHEARSAL_FILE = "rehearsal.jsonl"
+REHEARSAL_FILE = "rehearsal.jsonl"
 _PARTS = typer.Option(
     [],
     "--part",
@@ -33,9 +34,9 @@ _PARTS = typer.Option(
 @exits_on_error
 def rehearse(
     context: typer.Context,
-    recipe_name: str = _RECIPE,
+    recipe_name: str = RECIPE_ARGUMENT,
     parts: list[str] = _PARTS,
-    out: str = typer.Option(_REHEARSAL_FILE, help="A local JSON Lines file that receives one result per part."),
+    out: str = typer.Option(REHEARSAL_FILE, help="A local JSON Lines file that receives one result per part."),
     tune: Annotated[
         bool, typer.Option("--tune", help="Find the fastest attention backend and compilation setting instead.")
     ] = False,
@@ -64,7 +65,7 @@ def rehearse(
 
     settings = requested = load_recipe(recipe_name, context)
     explicit = explicit_keys(recipe_name, context)
-    file = _local_path(out)
+    file = local_path(out)
     if unknown := sorted(set(parts) - set(rehearsal.PARTS)):
         raise MagicIDError(f"there is no part {unknown[0]!r}", f"choose from {', '.join(rehearsal.PARTS)}")
     if not set(parts) <= set(rehearsal.runnable_parts()):
@@ -89,7 +90,7 @@ def rehearse(
         failed |= bool(row.problem)
     rows = rehearsal.read(file)
     for quality, seconds in rehearsal.served_videos(settings, rows).items():
-        typer.echo(f"a {quality} video takes {_format_video(seconds)}")
+        typer.echo(f"a {quality} video takes {format_video(seconds)}")
     if hours := rehearsal.hours_of_a_person(settings, rows):
         typer.echo(_format_person(requested, explicit, rows, computing_hours=hours))
     if rehearsal.measured_card(settings, rows):
@@ -185,7 +186,7 @@ def _format_settings(trial: Trial, prefix: str) -> str:
     return " ".join(f"{prefix}{key}={str(value).lower()}" for key, value in changed.items())
 
 
-def _format_video(seconds: VideoTime) -> str:
+def format_video(seconds: VideoTime) -> str:
     shown = {name: value for name, value in asdict(seconds).items() if value or name != "copying"}
     parts = ", ".join(f"{name} {_format_seconds(value)}" for name, value in shown.items())
     return f"{_format_seconds(seconds.total)} ({parts})"

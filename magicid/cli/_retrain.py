@@ -14,9 +14,10 @@ from magicid.people import manifests
 from magicid.people.privacy import permission
 from magicid.recipe import format_overrides, parse_overrides
 from magicid.runs import commands
+from magicid.runs._command_rules import find_targets
 from magicid.runs.directory import Run
 from magicid.runs.ledger import Record
-from magicid.storage.locations import _as_argument
+from magicid.storage._quoting import as_argument
 from magicid.utils import ids
 from magicid.utils._threads import in_parallel
 from magicid.utils.terminal import escape_controls
@@ -50,7 +51,7 @@ def plan_named(run: Run, names: Sequence[str], overrides: Mapping[str, str], man
     for name in filter(refusals.is_blocked, names):  # Unlike consent, no manifest can change a block.
         if denial := refusals.why(name):
             raise denial
-    records = commands._find_targets(run, commands.RETRAIN, names)
+    records = find_targets(run, commands.RETRAIN, names)
     try:
         trainings = _forecast(run, records, overrides, manifest)
     except MagicIDError as error:
@@ -70,7 +71,7 @@ def warn_if_served_unseen(run: Run, records: Sequence[Record]) -> None:
     """Say how to require approval if the replacement of a reviewed version would be used without one."""
     policy = _decisions.read_policy(run.location)
     if not policy.required and any(_decisions.read(run.location, each.identity_id, policy).latest for each in records):
-        command = f"magicid adapters approval {_as_argument(run.location)} --require"
+        command = f"magicid adapters approval {as_argument(run.location)} --require"
         action = f"to prevent that, approve the versions that are in use, and run `{command}`"
         typer.echo(f"warning a new version will be served before anyone has seen it — {action}", err=True)
 

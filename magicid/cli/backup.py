@@ -6,8 +6,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from magicid.cli._backup_commands import parse_settings, report_progress
 from magicid.errors import MagicIDError
-from magicid.utils.terminal import escape_controls, exits_on_error
+from magicid.utils.terminal import exits_on_error
 
 if TYPE_CHECKING:
     from serve.settings import ServeSettings
@@ -53,7 +54,7 @@ def backup(
     if only_permissions:
         typer.echo(f"the permissions were backed up to {public_name(create.back_up_permissions(loaded, folder))}")
         return
-    made = create.back_up(loaded, folder, _report, share_weights)
+    made = create.back_up(loaded, folder, report_progress, share_weights)
     sizes = [entry["size"] for entry in made.index["files"].values()]
     typer.echo(f"{len(sizes)} files ({sum(sizes) / 1e6:.1f} MB) were backed up to {public_name(made.location)}")
 
@@ -91,7 +92,7 @@ def restore(
         target = f"{Database(loaded.database_url).name} and the videos in {public_name(loaded.clips_location)}"
         removal = f"remove deleted people and photos from the run {public_name(loaded.adapters)}"
         typer.confirm(f"Replace {target} with {public_name(chosen.location)}, and {removal}?", abort=True)
-    restore_backup(loaded, chosen, dump, _report, same_run, allow_missing)
+    restore_backup(loaded, chosen, dump, report_progress, same_run, allow_missing)
     typer.echo(f"{public_name(chosen.location)} was restored to {public_name(loaded.adapters)}")
 
 
@@ -101,18 +102,4 @@ def _load(folder: str, values: list[str] | None) -> ServeSettings:
     key, equals, _ = folder.partition("=")
     if equals and key in ServeSettings.model_fields:
         raise MagicIDError("no backup folder was given", "give it before the settings")
-    return _parse_settings(values or [])
-
-
-def _parse_settings(values: list[str]) -> ServeSettings:
-    """Parse the server's settings. The errors quote no value, because it may contain a password."""
-    from serve.settings import load
-
-    pairs = [value.partition("=") for value in values]
-    if not all(equals and key.isidentifier() for key, equals, _ in pairs):
-        raise MagicIDError("a setting is not of the form key=value", "write adapters=RUN or database=URL, for example")
-    return load({key: value for key, _, value in pairs})
-
-
-def _report(line: str) -> None:
-    typer.echo(escape_controls(line), err=True)
+    return parse_settings(values or [])

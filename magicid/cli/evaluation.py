@@ -47,7 +47,7 @@ def evaluate(
     from magicid import recipe
     from magicid.evaluation import folder
     from magicid.evaluation.metrics import Metrics
-    from magicid.storage.locations import _as_argument
+    from magicid.storage._quoting import as_argument
     from magicid.utils.devices import device_name
 
     settings = recipe.load(recipe_name, recipe.parse_overrides(context.args))
@@ -56,7 +56,7 @@ def evaluate(
     typer.echo(f"{len(pending)} clips to measure, {len(people) if people else 'no'} people")
     for part in parts(pending):
         save(out, [folder.measure_one(clip, people, metrics, name) for clip in part])
-    typer.echo(f"wrote the rows to {out}; `magicid results {_as_argument(out)}` builds the tables")
+    typer.echo(f"wrote the rows to {out}; `magicid results {as_argument(out)}` builds the tables")
 
 
 def show_results(
@@ -93,7 +93,7 @@ def show_comparison(
     from magicid import storage
     from magicid.evaluation._comparison import compared, output, sides
     from magicid.runs.directory import Run
-    from magicid.storage.locations import _as_argument
+    from magicid.storage._quoting import as_argument
 
     margins = parse_margins(margin or ())
     comparison = compared.compare(sides.read(locations), margins)
@@ -103,5 +103,5 @@ def show_comparison(
     if not Run(out).has("run.json"):
         typer.echo("This folder is outside a run, so remove it yourself when you delete a person.", err=as_json)
     elif any(side.run and side.run.location != Run(out).location for side in comparison.sides):
-        reminder = f"It shows another run's people. When you delete one, also give --run {_as_argument(out)}."
+        reminder = f"It shows another run's people. When you delete one, also give --run {as_argument(out)}."
         typer.echo(reminder, err=as_json)

@@ -6,7 +6,8 @@ from pathlib import Path
 
 import typer
 
-from magicid.cli.options import RECIPE, _local_path, load_recipe
+from magicid.cli._local_paths import local_path
+from magicid.cli.options import RECIPE, load_recipe
 from magicid.errors import StorageError
 from magicid.utils.terminal import OVERRIDES, exits_on_error
 
@@ -31,11 +32,11 @@ def frames(
     """
     from magicid import storage
     from magicid.people.contact_sheet import load_face_reader
-    from magicid.people.video_stills.video_files import sample_frames
-    from magicid.people.video_stills.video_photos import SAMPLED_FRAMES, choose_frames
+    from magicid.people.video_stills._video_files import sample_frames
+    from magicid.people.video_stills._video_photos import SAMPLED_FRAMES, choose_frames
 
     recipe = load_recipe(recipe_name, context)
-    sampled = sample_frames(_local_path(video), SAMPLED_FRAMES, _warn)
+    sampled = sample_frames(local_path(video), SAMPLED_FRAMES, _warn)
     photos, warnings = choose_frames(sampled, count, recipe, load_face_reader(recipe))
     files = {
         storage.join(out, f"{Path(video).stem}-{1000 * photo.seconds:07.0f}ms.jpg"): photo.jpeg for photo in photos

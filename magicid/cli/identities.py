@@ -222,7 +222,7 @@ def delete_identity(
     from magicid.people.privacy.blocks import id_hash
     from magicid.runs import _links, deletions, lease
     from magicid.runs.directory import Run
-    from magicid.storage.locations import _as_argument
+    from magicid.storage._quoting import as_argument
     from magicid.videos._delivery.records import destinations_of
     from magicid.videos._delivery.removal import remove_person
 
@@ -255,7 +255,7 @@ def delete_identity(
             typer.echo(f"{name} still names {identity}: {reason}", err=True)
         for other, count in shared_photos.items():
             problem = f"{count} photos of {identity} were given for {other} too, so they and their derived data remain"
-            typer.echo(f"{problem}: magicid identities delete {other} --run {_as_argument(location)}", err=True)
+            typer.echo(f"{problem}: magicid identities delete {other} --run {as_argument(location)}", err=True)
         for copy in copies:
             typer.echo(f"an adapter of {identity} was pushed to {copy}: delete it there", err=True)
         destinations = destinations_of(location, identity)

@@ -88,7 +88,7 @@ def fetch(
 
     settings = load_recipe(recipe_name, context)
     from magicid.errors import MagicIDError
-    from magicid.operations.planning import downloads, requirements
+    from magicid.operations.planning import _requirements, downloads
     from magicid.operations.planning.needed_models import OPTIONAL_FEATURES, model_folders
 
     recipe_models = downloads.list_recipe_models(settings, to)
@@ -122,7 +122,7 @@ def fetch(
         show(["model folder", "from", "to download", "licence"], rows)
     local = {model.location for model, need in needs.items() if need.download and "://" not in model.target}
     if local.intersection(model_folders(settings)):
-        for warning in requirements.require_machine(settings, explicit_keys(recipe_name, context)):
+        for warning in _requirements.require_machine(settings, explicit_keys(recipe_name, context)):
             typer.echo(f"warning {warning}", err=True)
     video = next((model for model in recipe_models if "backbone.path" in model.keys and model not in failed), None)
     has_room_for_copy = _state_space(settings, needs, None if no_copy else video)

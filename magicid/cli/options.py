@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import typer
-
-from magicid.errors import MagicIDError
 
 if TYPE_CHECKING:
     from magicid.recipe import Recipe
@@ -30,14 +27,3 @@ def explicit_keys(name: str, context: typer.Context) -> set[str]:
     from magicid import recipe
 
     return recipe.explicit_keys(name, recipe.parse_overrides(context.args))
-
-
-def _local_path(location: str) -> Path:
-    """Return an argument as a path. Raises MagicIDError for a URL, which `Path` would turn into a folder like `s3:`."""
-    path = location.removeprefix("file://")
-    if "://" in path:
-        raise MagicIDError(
-            f"this command cannot use a {path.partition('://')[0]}:// URL here",
-            "give a local path, and copy the files to or from the store yourself",
-        )
-    return Path(path)

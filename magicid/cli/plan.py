@@ -9,8 +9,9 @@ from typing import Annotated
 
 import typer
 
-from magicid.cli._rehearse import _RECIPE, _REHEARSAL_FILE, rehearse
-from magicid.cli.options import _local_path, explicit_keys, load_recipe
+from magicid.cli._local_paths import local_path
+from magicid.cli._rehearse import RECIPE_ARGUMENT, REHEARSAL_FILE, rehearse
+from magicid.cli.options import explicit_keys, load_recipe
 from magicid.operations.planning.cards import CARDS
 from magicid.operations.planning.rehearsal_rows import Row, read
 from magicid.utils.terminal import OVERRIDES, exits_on_error
@@ -25,7 +26,7 @@ def register(app: typer.Typer) -> None:
 @exits_on_error
 def plan(
     context: typer.Context,
-    recipe_name: str = _RECIPE,
+    recipe_name: str = RECIPE_ARGUMENT,
     people: int = typer.Option(1, min=1, help="The number of people to train adapters for."),
     gpus: int = typer.Option(1, min=1, help="The number of GPUs."),
     gpu: str = typer.Option(
@@ -44,7 +45,7 @@ def plan(
         False, "--json", help="Print JSON. `magicid.operations.planning.plan.to_json` documents the keys."
     ),
     rehearsal_file: str = typer.Option(
-        "", "--rehearsal", help=f"The results of `magicid rehearse`. The default is {_REHEARSAL_FILE}, if it exists."
+        "", "--rehearsal", help=f"The results of `magicid rehearse`. The default is {REHEARSAL_FILE}, if it exists."
     ),
     price: Annotated[float | None, typer.Option(min=0, help="The price of one GPU-hour, in any currency.")] = None,
     details: Annotated[
@@ -103,6 +104,6 @@ def plan(
 def _rehearsal_rows(given_file: str) -> list[Row]:
     """Read a rehearsal. Only the default file may be missing."""
     if given_file:
-        return read(_local_path(given_file))
-    default_file = _local_path(_REHEARSAL_FILE)
+        return read(local_path(given_file))
+    default_file = local_path(REHEARSAL_FILE)
     return read(default_file) if default_file.exists() else []

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING
 
 import typer
 
-from magicid.cli.options import RECIPE, _local_path, explicit_keys, load_recipe
+from magicid.cli._local_paths import local_path
+from magicid.cli.options import RECIPE, explicit_keys, load_recipe
 from magicid.utils.terminal import OVERRIDES, STATES, exits_on_error, show
 
 if TYPE_CHECKING:
@@ -31,7 +32,7 @@ def examples(folder: str = typer.Argument(..., help="The local folder to write. 
     """Write photos of synthetic example people, their manifests and a table of video requests, for the CPU demo."""
     from magicid.world.examples import write_folder
 
-    typer.echo(write_folder(_local_path(folder)))
+    typer.echo(write_folder(local_path(folder)))
 
 
 @exits_on_error

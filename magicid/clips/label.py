@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import av
 import cv2
 import numpy as np
 from numpy.typing import NDArray
@@ -18,7 +17,6 @@ _BITMAP = (
     "...........",
 )
 _FRAME_SIDE_IN_DOTS = 96  # The label's height is then about 7% of the frame's shorter side.
-_BLACK_LUMA, _WHITE_LUMA, _GREY_CHROMA = 16, 235, 128  # In the limited range of stored clips.
 _TOLERANCE = 64  # How far compression may move the mean brightness of the letters or their background, of 255.
 
 
@@ -37,18 +35,6 @@ def with_label(frames_FHWC: NDArray[np.uint8]) -> NDArray[np.uint8]:
     labelled = frames_FHWC.copy()
     labelled[:, rows, columns] = label[..., None]
     return labelled
-
-
-def _label_picture(picture: av.VideoFrame) -> av.VideoFrame:
-    """Do what `with_label` does for one decoded yuv420p frame, without converting it to RGB."""
-    height = picture.height
-    width = picture.width
-    (rows, columns), label = label_layout(height, width)
-    planes = np.array(picture.to_ndarray(), np.uint8)  # The decoder still needs the original.
-    planes[:height][rows, columns] = np.where(label, _WHITE_LUMA, _BLACK_LUMA)
-    chroma = planes[height:].reshape(2, height // 2, width // 2)
-    chroma[:, rows.start // 2 : rows.stop // 2, columns.start // 2 : columns.stop // 2] = _GREY_CHROMA
-    return av.VideoFrame.from_ndarray(planes, format="yuv420p")
 
 
 def without_label(frame_HWC: NDArray[np.uint8]) -> NDArray[np.uint8]:

@@ -7,41 +7,29 @@ because it is the only one that every browser plays.
 
 from __future__ import annotations
 
-import io
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
-from typing import cast
+from collections.abc import Iterator
 
 import av
 import cv2
 import numpy as np
 from av.container import InputContainer
-from av.video.reformatter import ColorRange, Colorspace, Interpolation, VideoReformatter
+from av.video.reformatter import ColorRange, Colorspace, VideoReformatter
 from numpy.typing import NDArray
 from PIL import Image
 
+from magicid.clips._h264 import (
+    EXACT,
+    QUICK_PIXELS,
+    QUICK_X264,
+    X264,
+    Frames,
+    compact_options,
+    encode_pictures,
+    open_mp4,
+    to_rgb,
+)
 from magicid.errors import StorageError
 from magicid.storage import read_bytes
-
-Frames = NDArray[np.uint8]  # (F, H, W, 3) RGB
-
-# x264's lookahead reads uninitialized memory for small frames, and depends on the thread count. Without it, and with
-# one thread, the same frames give the same bytes in every process and on every machine.
-_X264 = {"crf": "8", "preset": "medium", "x264-params": "mbtree=0:bframes=0:scenecut=0:rc-lookahead=0:weightp=0"}
-# Several times as fast with the same PSNR, for files of almost twice the size (benchmarks/bench_mp4.py).
-_QUICK_X264 = _X264 | {"crf": "6", "preset": "ultrafast"}
-_QUICK_PIXELS = 256 * 256  # Clips with smaller frames take little time with either setting.
-# The tools of slower presets that save the most bytes for their time (benchmarks/bench_delivery.py). `chromaloc` states
-# where our conversion samples the colours. Without it, they would shift by half a pixel with every continuation.
-_COMPACT_TOOLS = "cabac=1:deblock=0,0:8x8dct=1:subme=1:chromaloc=1"
-_COMPACT_X264 = _QUICK_X264 | {"crf": "19", "x264-params": f"{_X264['x264-params']}:{_COMPACT_TOOLS}"}
-_MAX_BITS_PER_PIXEL = 0.3  # Limits grainy clips, to 6.5 Mbit/s at 1280x704 and 24 fps.
-_BUFFER_FRAMES = 24  # The number of frames over which that limit is averaged.
-# Without these flags each conversion between RGB and YUV darkens the picture by a level.
-_EXACT = (
-    Interpolation.BICUBIC | Interpolation.ACCURATE_RND | Interpolation.FULL_CHR_H_INP | Interpolation.FULL_CHR_H_INT
-)
-_BT709 = 1  # AVCOL_SPC_BT709, AVCOL_PRI_BT709 and AVCOL_TRC_BT709 share this number
 
 
 def encode_mp4(frames_FHWC: Frames, fps: int, *, crf: int | None = None) -> bytes:
@@ -58,42 +46,14 @@ def encode_mp4(frames_FHWC: Frames, fps: int, *, crf: int | None = None) -> byte
     """
     frames = _checked(frames_FHWC, fps)
     if crf is not None:
-        return _encode(frames, fps, _X264 | {"crf": str(crf)})
-    return _encode(frames, fps, _QUICK_X264 if frames.shape[1] * frames.shape[2] >= _QUICK_PIXELS else _X264)
+        return _encode(frames, fps, X264 | {"crf": str(crf)})
+    return _encode(frames, fps, QUICK_X264 if frames.shape[1] * frames.shape[2] >= QUICK_PIXELS else X264)
 
 
 def encode_compact(frames_FHWC: Frames, fps: int) -> bytes:
     """Do what `encode_mp4` does, but at an ordinary bit rate for viewing. Small frames stay nearly lossless."""
     frames = _checked(frames_FHWC, fps)
-    return _encode(frames, fps, _compact_options(frames.shape[1] * frames.shape[2], fps))
-
-
-def _transcode_compact(
-    data: bytes, max_bytes: int, edit: Callable[[av.VideoFrame], av.VideoFrame] | None = None
-) -> tuple[bytes, int]:
-    """Return a clip of `encode_mp4` as `encode_compact` would encode it, and its frame rate. Raises StorageError.
-
-    The frames stay in YUV, because the two exact conversions would take most of the time.
-
-    Args:
-        max_bytes: The size that lowers the bit rate of a long or large clip. Small frames stay nearly lossless.
-        edit: Changes each frame.
-    """
-    with open_mp4(data) as container:
-        stream = container.streams.video[0]
-        fps = round(float(stream.average_rate or 1))
-        pixels = stream.height * stream.width
-        bits_per_pixel = 8 * max_bytes / (pixels * (stream.frames + _BUFFER_FRAMES))  # The buffer starts full.
-        options = _compact_options(pixels, fps, min(bits_per_pixel, _MAX_BITS_PER_PIXEL))
-        pictures = (edit(picture) if edit else picture for picture in container.decode(stream))
-        return _encode_pictures(pictures, stream.height, stream.width, fps, options), fps
-
-
-def _compact_options(pixels: int, fps: int, bits_per_pixel: float = _MAX_BITS_PER_PIXEL) -> dict[str, str]:
-    if pixels < _QUICK_PIXELS:
-        return _X264
-    frame_kbits = round(bits_per_pixel * pixels / 1000)
-    return _COMPACT_X264 | {"maxrate": f"{frame_kbits * fps}k", "bufsize": f"{frame_kbits * _BUFFER_FRAMES}k"}
+    return _encode(frames, fps, compact_options(frames.shape[1] * frames.shape[2], fps))
 
 
 def _checked(frames_FHWC: Frames, fps: int) -> Frames:
@@ -114,60 +74,17 @@ def _encode(frames: Frames, fps: int, options: dict[str, str]) -> bytes:
             format="yuv420p",
             dst_colorspace=Colorspace.ITU709,
             dst_color_range=ColorRange.MPEG,
-            interpolation=_EXACT,
+            interpolation=EXACT,
         )
         for pixels in frames
     )
     height, width = frames.shape[1:3]
-    return _encode_pictures(pictures, height, width, fps, options)
-
-
-def _encode_pictures(
-    pictures: Iterable[av.VideoFrame], height: int, width: int, fps: int, options: dict[str, str]
-) -> bytes:
-    buffer = io.BytesIO()
-    with av.open(buffer, "w", format="mp4") as container:
-        stream = container.add_stream("libx264", rate=fps, options=options)
-        context = stream.codec_context
-        context.width = width
-        context.height = height
-        context.pix_fmt = "yuv420p"
-        context.thread_count = 1
-        context.colorspace = context.color_primaries = context.color_trc = _BT709
-        context.color_range = ColorRange.MPEG
-        for picture in pictures:
-            container.mux(stream.encode(picture))
-        container.mux(stream.encode())
-    return buffer.getvalue()
-
-
-@contextmanager
-def open_mp4(data: bytes) -> Iterator[InputContainer]:
-    """Open a video for reading. Raises StorageError if it cannot be opened, or cannot be decoded within the block."""
-    try:
-        with av.open(io.BytesIO(data), "r") as container:
-            yield container
-    except (av.FFmpegError, IndexError, OSError) as error:
-        raise StorageError(f"cannot decode the clip: {error}", "remove the file and run again") from error
+    return encode_pictures(pictures, height, width, fps, options)
 
 
 def rgb_frames(container: InputContainer) -> Iterator[NDArray[np.uint8]]:
     """Decode the rest of the first video stream, one uint8 RGB frame (H, W, 3) at a time."""
-    yield from _to_rgb(container.decode(video=0))
-
-
-def _decode_some(data: bytes, choose: Callable[[int], Iterable[int]]) -> Frames:
-    """Return the frames (F, H, W, 3) whose indices `choose` returns for the clip's length. Raises StorageError."""
-    with open_mp4(data) as container:
-        chosen = set(choose(container.streams.video[0].frames))
-        pictures = (picture for index, picture in enumerate(container.decode(video=0)) if index in chosen)
-        return np.stack(list(_to_rgb(pictures)))
-
-
-def _to_rgb(pictures: Iterable[av.VideoFrame]) -> Iterator[NDArray[np.uint8]]:
-    converter = VideoReformatter()
-    for frame in pictures:
-        yield cast(NDArray[np.uint8], converter.reformat(frame, format="rgb24", interpolation=_EXACT).to_ndarray())
+    yield from to_rgb(container.decode(video=0))
 
 
 def decode_mp4(data: bytes) -> tuple[Frames, int]:

@@ -8,6 +8,7 @@ import matplotlib
 from matplotlib.figure import Figure
 
 from magicid.evaluation import figures, results
+from magicid.evaluation._figure_style import STYLE, render_figure
 from magicid.schema import MetricRow
 
 
@@ -23,5 +24,5 @@ def by_setting(rows: Sequence[MetricRow], key: str) -> figures.Pictures:
 
 
 def _render(plot: Callable[[], Figure]) -> figures.Pictures:
-    with matplotlib.rc_context(figures._STYLE):  # type: ignore[arg-type]  # The stubs want literal keys.
-        return figures._render(plot())
+    with matplotlib.rc_context(STYLE):  # type: ignore[arg-type]  # The stubs want literal keys.
+        return render_figure(plot())

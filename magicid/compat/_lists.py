@@ -7,7 +7,7 @@ import logging
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, BinaryIO, TextIO
 
-from magicid.people.lists import limits, sidecars, workbooks
+from magicid.people.lists import _sidecars, limits, workbooks
 from magicid.people.lists.columns import Columns, MissingColumn
 from magicid.people.lists.photo_paths import path_comparison_key
 from magicid.people.lists.text import open_text as open_bytes
@@ -45,7 +45,7 @@ def read_sheet(data: bytes, shown: str) -> Iterator[workbooks.Row]:
 
 def captions(photos: Sequence[str], files: Iterable[str], listed: Mapping[str, str] | None = None) -> list[str]:
     """Return one caption per photo. `listed` has further captions, by the photos' locations."""
-    return sidecars.captions(
+    return _sidecars.captions(
         photos, files, {path_comparison_key(photo): caption for photo, caption in (listed or {}).items()}
     )
 
@@ -53,7 +53,7 @@ def captions(photos: Sequence[str], files: Iterable[str], listed: Mapping[str, s
 def metadata(file: str) -> dict[str, str]:
     """Return the captions in a table such as `metadata.csv`, by the photos' locations."""
     try:
-        return dict(sidecars._table_rows_as_written(file, None))
+        return dict(_sidecars.table_rows_as_written(file, None))
     except MissingColumn as error:
         _log.warning("%s; no caption is taken from it", error)
         return {}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 
 from magicid.evaluation.report import scale
+from magicid.evaluation.report._ticks import tick_label, tick_values
 
 WIDTH = 340.0
 HEIGHT = 206.0
@@ -16,9 +17,9 @@ TOP = scale.TOP
 BOTTOM = HEIGHT - scale.BOTTOM
 
 Scale = scale.Scale
-label = scale._tick_label
+label = tick_label
 
 
 def ticks(low: float, high: float, count: int = 5) -> list[float]:
     """Return about `count` round values between `low` and `high`."""
-    return scale._tick_values(low, high, count) if 0 < high - low < math.inf else [low]
+    return tick_values(low, high, count) if 0 < high - low < math.inf else [low]

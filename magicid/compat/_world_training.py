@@ -14,10 +14,12 @@ from torch import Tensor, nn
 
 from magicid.world.text_encoders import train_text_encoders
 from magicid.world.training import vae, video
-from magicid.world.training.loop import _MovingAverage, choose_device, written_whole
+from magicid.world.training._moving_average import MovingAverage
+from magicid.world.training._video_metrics import measure_model
+from magicid.world.training.loop import choose_device, written_whole
 
 
-class Ema(_MovingAverage):
+class Ema(MovingAverage):
     """An exponential moving average of a module's state, which the caller updates and applies."""
 
     @property
@@ -63,4 +65,4 @@ def export_checkpoint(out: Path, work: Path, phase: str = "transformer") -> int:
 
 def measure(folder: Path, classifier: Path | None = None, clips: int = 128, **options: Any) -> dict[str, float]:
     """Evaluate the pipeline in `folder`, with the classifier in another folder and with other sampling options."""
-    return video._measure(folder, classifier, clips, **options)
+    return measure_model(folder, classifier, clips, **options)

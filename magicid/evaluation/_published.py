@@ -15,6 +15,7 @@ from magicid import adapters, storage
 from magicid.adapters.versions import FINAL, HELD
 from magicid.errors import StorageError
 from magicid.evaluation import results, verified
+from magicid.evaluation._result_rows import combine_rows, label_row, split_name, without_checkpoints
 from magicid.evaluation._row_selection import seeds_after_a_stop
 from magicid.people.privacy import permission
 from magicid.runs import ledger
@@ -43,7 +44,7 @@ def read(locations: Sequence[str]) -> RowsWithNotes:
     notes: list[str] = []
     skipped_seeds: set[int] = set()
     unlabelled: dict[tuple[Any, ...], str] = {}
-    given = [results._split_name(location) for location in locations]
+    given = [split_name(location) for location in locations]
     for (location, label), short_name in zip(given, short_names([location for location, _ in given])):
         from_run = is_run(location)
         counted = _of_run(Run(location)) if from_run else RowsWithNotes(results.read([location]), [])
@@ -55,8 +56,8 @@ def read(locations: Sequence[str]) -> RowsWithNotes:
             notes.append(f"{label} has the same methods and people as an earlier location, so its rows carry its name.")
         elif not label:
             unlabelled |= clips
-        rows += [results._labelled(row, label) for row in counted.rows]
-    kept = results._combined(row for row in rows if row.seed not in skipped_seeds)
+        rows += [label_row(row, label) for row in counted.rows]
+    kept = combine_rows(row for row in rows if row.seed not in skipped_seeds)
     return RowsWithNotes(kept, [*notes, STOP_NOTE] if skipped_seeds else notes)
 
 
@@ -151,9 +152,9 @@ def _newest_measured(run: Run, name: str, latest: list[MetricRow], last_trained:
     versions = [ref.version for ref, manifest in manifests if adapters.release_of(manifest) in (FINAL, HELD)]
     for version in sorted(versions, key=lambda version: version != last_trained):
         rows = latest
-        if not verified.of_version(results._without_checkpoints(rows), version):
+        if not verified.of_version(without_checkpoints(rows), version):
             rows = verified.read_held_out(run, name, version)
-        final = results._without_checkpoints(rows)
+        final = without_checkpoints(rows)
         if published := verified.of_version(final, version):
             others = {row.clip_id for row in final if row.method == "hpo"} - {row.clip_id for row in published}
             return _Person([row for row in rows if row.clip_id not in others], published, len(versions) > 1)

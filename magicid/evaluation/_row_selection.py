@@ -1,7 +1,7 @@
 """Selects per-clip metric rows so that summaries cover the same people and clips.
 
 People's adapters are trained for different numbers of steps. A person's evaluation may also stop early, after one of
-the numbers of clips in `_STOPS`.
+the numbers of clips in `EARLY_STOPS`.
 """
 
 from __future__ import annotations
@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from magicid.evaluation import results
-from magicid.recipe.evaluation import _STOPS
+from magicid.evaluation._result_rows import without_checkpoints
+from magicid.recipe._early_stops import EARLY_STOPS
 from magicid.schema import MetricRow
 
 
@@ -40,7 +41,7 @@ def seeds_after_a_stop(rows: Sequence[MetricRow]) -> set[int]:
     A person stops because their first clips are good, so the mean of whichever clips each person has is too high. Only
     the clips before the first stop were measured regardless of their results.
     """
-    trained = [row for row in results._without_checkpoints(rows) if row.method in ("sft", "hpo")]
+    trained = [row for row in without_checkpoints(rows) if row.method in ("sft", "hpo")]
     seeds = sorted({row.seed for row in trained})
     own_seeds = [{row.seed for row in own} for own in results.group_rows(trained, ["identity_id", "method"]).values()]
-    return next((set(seeds[count:]) for count in _STOPS if set(seeds[:count]) in own_seeds), set())
+    return next((set(seeds[count:]) for count in EARLY_STOPS if set(seeds[:count]) in own_seeds), set())

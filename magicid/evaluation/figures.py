@@ -11,7 +11,6 @@ Each point shows a mean and its 95% confidence interval over people, training se
 
 from __future__ import annotations
 
-import io
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any
@@ -20,6 +19,7 @@ import matplotlib
 from matplotlib.figure import Figure
 
 from magicid.evaluation import results
+from magicid.evaluation._figure_style import STYLE, Pictures, render_figure
 from magicid.evaluation._row_selection import by_step
 from magicid.evaluation.cells import method_label
 from magicid.evaluation.headline import RECONSTRUCTION
@@ -42,21 +42,7 @@ _COLOURS = (
     "#6b7280", "#d97706", "#059669", "#7c3aed", "#2563eb", "#db2777", "#0891b2", "#65a30d", "#dc2626",
     "#111827", "#92400e", "#f472b6", "#a3e635", "#1e3a8a", "#c084fc", "#14b8a6", "#78716c",
 )  # fmt: skip
-_STYLE = {
-    "svg.hashsalt": "magicid",
-    "svg.fonttype": "path",
-    "font.size": 9,
-    "axes.spines.top": False,
-    "axes.spines.right": False,
-    "axes.grid": True,
-    "grid.color": "#e5e7eb",
-    "grid.linewidth": 0.6,
-    "axes.axisbelow": True,
-    "legend.frameon": False,
-    "figure.constrained_layout.use": True,
-}
 
-Pictures = dict[str, bytes]
 Point = tuple[Any, Interval, Interval]
 
 
@@ -66,8 +52,8 @@ def draw_all(rows: Sequence[MetricRow]) -> dict[str, Pictures]:
     Returns:
         A dict that maps each figure's name to {"svg": bytes, "png": bytes}.
     """
-    with matplotlib.rc_context(_STYLE):  # type: ignore[arg-type]
-        return {name: _render(figure) for name, figure in _figures(rows)}
+    with matplotlib.rc_context(STYLE):  # type: ignore[arg-type]
+        return {name: render_figure(figure) for name, figure in _figures(rows)}
 
 
 def _figures(rows: Sequence[MetricRow]) -> Iterator[tuple[str, Figure]]:
@@ -281,12 +267,3 @@ def _varies(rows: Sequence[MetricRow], field: str) -> bool:
     """Return whether at least one method has rows with different values of the attribute `field`."""
     methods = [method for method, _ in results.group_rows(rows, ["method", field])]
     return len(methods) > len(set(methods))
-
-
-def _render(figure: Figure) -> Pictures:
-    pictures = {}
-    for kind, metadata in (("svg", {"Date": None}), ("png", {"Software": None})):
-        data = io.BytesIO()
-        figure.savefig(data, format=kind, dpi=150, metadata=metadata)
-        pictures[kind] = data.getvalue()
-    return pictures

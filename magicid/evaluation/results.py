@@ -6,31 +6,37 @@ Rows from any number of runs, methods and locations can be combined if they have
 
 from __future__ import annotations
 
-import dataclasses
 import json
-import logging
 import warnings
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
 from magicid import schema, storage
 from magicid.errors import StorageError
 from magicid.evaluation import names
+from magicid.evaluation._result_rows import (
+    BY,
+    CheckpointRow,
+    combine_rows,
+    group_rows,
+    label_row,
+    result_files,
+    split_name,
+    without_checkpoints,
+)
+from magicid.evaluation._result_rows import T as T
+from magicid.evaluation._result_rows import without_superseded as without_superseded
 from magicid.evaluation.intervals import Interval, Statistic, difference, hierarchical
 from magicid.evaluation.names import order
-from magicid.schema import MetricRow, face_definition
+from magicid.schema import MetricRow
 from magicid.utils._threads import in_parallel
 
 MEASURES = tuple(names.MEASURES)
 """The metrics that can be averaged over clips. The Fréchet distance is excluded, because it compares sets of clips."""
-_RUN_SUBDIRECTORIES = ("evaluation", "curve")
-BY = ("method", "setting", "step")
-T = TypeVar("T")
-_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -44,10 +50,6 @@ class Estimate:
     measure: str
     interval: Interval | None
     nulls: int  # The number of clips without a value.
-
-
-class _CheckpointRow(MetricRow):
-    """A row from a run's `curve` folder. Its adapter was not published, although it may have the higher step."""
 
 
 def write(location: str, rows: Sequence[MetricRow]) -> None:
@@ -76,82 +78,16 @@ def read(locations: Iterable[str]) -> list[MetricRow]:
     """
     rows = []
     for given in locations:
-        location, name = _split_name(given)
-        files = _result_files(location)
+        location, name = split_name(given)
+        files = result_files(location)
         if not files:
             action = "give a run directory, or .parquet or .jsonl files of metric rows"
             raise StorageError(f"{location} holds no results", action)
         curves = set() if files == [location] else set(storage.list_files(storage.join(location, "curve")))
         tables = in_parallel(_read_file, files)
         for file, table in zip(files, tables):
-            rows += [_labelled(_CheckpointRow(**vars(row)) if file in curves else row, name) for row in table]
-    return _combined(rows)
-
-
-def _labelled(row: MetricRow, name: str) -> MetricRow:
-    if not name or row.method in ("base", "renderer"):
-        return row
-    return dataclasses.replace(row, setting=f"{name}, {row.setting}" if row.setting else name)
-
-
-def _combined(rows: Iterable[MetricRow]) -> list[MetricRow]:
-    """Remove the duplicate, validation and superseded rows, and check that the rest can be combined."""
-    same_clip = group_rows(rows, ["identity_id", *BY, "train_seed", "clip_id"]).values()
-    distinct = [(_without_checkpoints(copies) or copies)[-1] for copies in same_clip]
-    current = without_superseded([row for row in distinct if row.method != "validation"])
-    _check_definitions(current)
-    return current
-
-
-def _without_checkpoints(rows: Iterable[MetricRow]) -> list[MetricRow]:
-    return [row for row in rows if not isinstance(row, _CheckpointRow)]
-
-
-def _check_definitions(rows: Sequence[MetricRow]) -> None:
-    """Reject rows of different definitions that would be averaged, and warn about those that would be compared."""
-    measured = [row for row in rows if row.face_sim is not None]
-    if len({face_definition(row.definition) for row in measured}) < 2:
-        return
-    for (method, *_), members in group_rows(measured, BY).items():
-        if len({face_definition(row.definition) for row in members}) > 1:
-            raise StorageError(
-                f"the results of {method!r} were measured with different values of rewards.definition",
-                "read them separately, or measure all clips with one recipe",
-            )
-    _log.warning(
-        "these results were measured with different values of rewards.definition, so their face metrics are comparable "
-        "only for clips that show one face throughout"
-    )
-
-
-def without_superseded(rows: Sequence[MetricRow]) -> list[MetricRow]:
-    """Return the rows, keeping only the newest revision of the video model's sampling code for each person.
-
-    If a run resumes after a fix to the sampler, it regenerates the evaluation clips of its unfinished people. Their
-    older rows must not be counted as well.
-    """
-    newest: dict[tuple[str, str, str], int] = {}
-    keys = [(row.identity_id, row.base_sha256, row.setting) for row in rows]
-    for key, row in zip(keys, rows):
-        newest[key] = max(row.model_revision or 0, newest.get(key, 0))
-    return [row for key, row in zip(keys, rows) if (row.model_revision or 0) == newest[key]]
-
-
-def _split_name(given: str) -> tuple[str, str]:
-    """Split `LOCATION=NAME` into (location, name).
-
-    The name is empty if `given` has no `=`, or if the `=` is part of the path.
-    """
-    location, equals, name = given.rpartition("=")
-    return (given, "") if not equals or "/" in name or _result_files(given) else (location, name)
-
-
-def _result_files(location: str) -> list[str]:
-    """Return the result files at a location, which may be a file, a run directory or another folder."""
-    if location.endswith((".parquet", ".jsonl")):
-        return [location]
-    run_files = [file for name in _RUN_SUBDIRECTORIES for file in storage.list_files(storage.join(location, name))]
-    return [file for file in run_files or storage.list_files(location) if file.endswith((".parquet", ".jsonl"))]
+            rows += [label_row(CheckpointRow(**vars(row)) if file in curves else row, name) for row in table]
+    return combine_rows(rows)
 
 
 def _read_file(file: str) -> list[MetricRow]:
@@ -181,14 +117,6 @@ def estimates(
     return all_estimates
 
 
-def group_rows(rows: Iterable[T], by: Sequence[str]) -> dict[tuple[Any, ...], list[T]]:
-    """Group rows by the values of the fields `by`, in order of first appearance."""
-    groups: dict[tuple[Any, ...], list[T]] = {}
-    for row in rows:
-        groups.setdefault(tuple(getattr(row, name) for name in by), []).append(row)
-    return groups
-
-
 def of_usual_length(rows: Sequence[MetricRow]) -> list[MetricRow]:
     """Return the rows whose clips have the most common frame count.
 
@@ -211,7 +139,7 @@ def last_steps(rows: Sequence[MetricRow]) -> list[MetricRow]:
     hpo = group_rows((row for row in usual if row.method == "hpo"), ["identity_id"])
     kept = []
     for members in group_rows(usual, ["method", "setting"]).values():
-        for person, own in group_rows(_without_checkpoints(members) or members, ["identity_id"]).items():
+        for person, own in group_rows(without_checkpoints(members) or members, ["identity_id"]).items():
             hpo_step = max(row.step for row in hpo.get(person, own))
             steps = {row.step for row in own}
             step = max([step for step in steps if step <= hpo_step] or steps)

@@ -16,7 +16,7 @@ from magicid.evaluation.intervals import LEVEL
 from magicid.evaluation.names import MEASURES, method_name, order
 from magicid.evaluation.verified import VerifiedShare
 from magicid.schema import MetricRow
-from magicid.utils.terminal import _build_table
+from magicid.utils._terminal_text import build_table
 
 SHOWN = ("face_sim", "dynamic_magnitude", "prompt_score")  # The terminal shows one metric per reward.
 
@@ -46,7 +46,7 @@ def summary(rows: Sequence[MetricRow], identity_id: str, method: str) -> dict[st
 def render_retention(cells: Mapping[str, Sequence[str]]) -> rich.table.Table:
     """Build the table of `retention.cells`, which are given by identity, for an 80-column terminal."""
     rows = [[identity_id, *row] for identity_id, row in cells.items()]
-    table = _build_table(["identity", *retention.COLUMNS], rows, retention.COLUMNS)
+    table = build_table(["identity", *retention.COLUMNS], rows, retention.COLUMNS)
     table.title = retention.TITLE
     table.title_justify = "left"
     return table
@@ -101,7 +101,7 @@ def _evaluation_table(rows: Sequence[MetricRow], *, has_identity_column: bool, h
         previous = identity_id
     labels = ["identity", "method"] if has_identity_column else [""]
     numbers = ["N", *(MEASURES[metric].name for metric in SHOWN), *(["traits"] if has_traits else [])]
-    table = _build_table([*labels, *numbers], lines, numbers, gap=1)
+    table = build_table([*labels, *numbers], lines, numbers, gap=1)
     table.caption_justify = "left"
     if has_intervals:
         table.caption = f"mean [{LEVEL:.0%} bootstrap interval over N clips]"

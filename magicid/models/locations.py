@@ -13,13 +13,13 @@ Each node caches its own copy of a Hub or object-store model.
 from __future__ import annotations
 
 import re
-from functools import lru_cache
 from importlib import resources
 from pathlib import Path
 
 from magicid import video_models
 from magicid.errors import BackboneError
 from magicid.models import fingerprint
+from magicid.models._fingerprint_cache import cached_fingerprint
 from magicid.models.contents import LocalContents, RemoteContents
 from magicid.models.download import cache, partial_copy, remote_hashes, sources
 from magicid.models.inspection.files import FETCH, damaged_model_error, single_file_error
@@ -126,9 +126,6 @@ def folder_sha256(folder: Path, subfolders: tuple[str, ...] = ("",)) -> str:
     return fingerprint.of_model(LocalContents(folder), subfolders, has_own_loader=True)
 
 
-_cached_fingerprint = lru_cache(maxsize=8)(fingerprint.of_model)
-
-
 def base_sha256(recipe: Recipe) -> str:
     """Return the SHA-256 of the base model's transformer and VAE files. The result is cached in each process.
 
@@ -143,7 +140,7 @@ def base_sha256(recipe: Recipe) -> str:
     model = video_models.get(recipe.backbone.kind)
     is_local = not is_only_remote(location) or partial_copy.folder_of(location).is_dir()
     contents = LocalContents(resolve_video_model(recipe), location) if is_local else RemoteContents(location)
-    return _cached_fingerprint(contents, (*model.experts, "vae"), has_own_loader=_has_own_loader(model))
+    return cached_fingerprint(contents, (*model.experts, "vae"), has_own_loader=_has_own_loader(model))
 
 
 def hashes_of_files(location: str, names: list[str]) -> list[str]:

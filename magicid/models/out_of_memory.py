@@ -8,6 +8,7 @@ from contextlib import contextmanager, suppress
 from typing import Literal
 
 from magicid.errors import GpuMemoryError, RecipeError
+from magicid.models._streaming_keys import STREAM_FOR_GENERATION, STREAM_FOR_SFT, STREAM_FOR_TRAINING, overrides_for
 from magicid.recipe import Recipe
 from magicid.recipe.cluster import gpus_key
 from magicid.utils._memory_errors import find_out_of_memory_cause
@@ -15,15 +16,12 @@ from magicid.utils._memory_errors import find_out_of_memory_cause
 Stage = Literal["generation", "decoding", "video encoding", "text encoding", "training", "steering", "evaluation"]
 
 SFT_CHECKPOINTING = "memory.sft_checkpointing"
-_STREAM_FOR_TRAINING = "memory.stream_for_training"
-_STREAM_FOR_SFT = "memory.stream_for_sft"
-_STREAM_FOR_GENERATION = "memory.stream_for_generation"
 _UNCHECKPOINTED_SFT = "SFT without gradient checkpointing"
 _SFT_WITH_OWN_SHARE = "SFT"
 _TEXT_ENCODER = ("memory.offload_text_encoder", True)
 _ACTIVATIONS = ("memory.offload_activations", True)
 _WHOLE_GPU = ("resources.generator.gpus", 1)
-_STREAM = (_STREAM_FOR_GENERATION, 1)
+_STREAM = (STREAM_FOR_GENERATION, 1)
 _TILES = ("backbone.tile_vae", True)
 _FLOAT8 = ("backbone.storage_dtype", "float8")
 _SETTINGS: dict[str, tuple[tuple[str, object], ...]] = {  # lossless settings first
@@ -31,9 +29,9 @@ _SETTINGS: dict[str, tuple[tuple[str, object], ...]] = {  # lossless settings fi
     "decoding": (_TEXT_ENCODER, _WHOLE_GPU, _STREAM, _TILES, _FLOAT8),
     "video encoding": (_TEXT_ENCODER, _WHOLE_GPU, _STREAM, _TILES, _FLOAT8),
     "text encoding": (_TEXT_ENCODER, _WHOLE_GPU, _STREAM, _FLOAT8),
-    "training": (_ACTIVATIONS, ("trainer.gradient_checkpointing", True), (_STREAM_FOR_TRAINING, 1), _FLOAT8),
+    "training": (_ACTIVATIONS, ("trainer.gradient_checkpointing", True), (STREAM_FOR_TRAINING, 1), _FLOAT8),
     _UNCHECKPOINTED_SFT: ((SFT_CHECKPOINTING, True), _ACTIVATIONS),
-    _SFT_WITH_OWN_SHARE: (_ACTIVATIONS, (_STREAM_FOR_SFT, 1)),
+    _SFT_WITH_OWN_SHARE: (_ACTIVATIONS, (STREAM_FOR_SFT, 1)),
     "steering": (_ACTIVATIONS, _TEXT_ENCODER, _STREAM, ("sampling.steering", 0)),
     "evaluation": (("resources.motion.gpus", 1),),
 }
@@ -80,12 +78,6 @@ def helpful_settings(stage: Stage | str) -> tuple[tuple[str, object], ...]:
     return _SETTINGS.get(stage, ((gpus_key(stage), 1),))
 
 
-def _overrides_for(key: str, value: object, recipe: Recipe) -> dict[str, object]:
-    """Return the overrides that enable a helpful setting. Compilation only saves time, so it gives way to streaming."""
-    is_in_the_way = key == _STREAM_FOR_GENERATION and recipe.backbone.compile
-    return {key: value, "backbone.compile": False} if is_in_the_way else {key: value}
-
-
 def _error(stage: str, detail: str, recipe: Recipe) -> GpuMemoryError:
     error = GpuMemoryError(f"the GPU ran out of memory during {stage} ({detail})", _advice(stage, recipe))
     error.stage = stage
@@ -96,7 +88,7 @@ def _advice(stage: str, recipe: Recipe) -> str:
     """Return advice for an out-of-memory error, which suggests the first helpful setting that is not yet enabled."""
     otherwise = "check that no other process uses the GPU, or use a larger one; finished work is kept"
     for key, value in helpful_settings(stage):
-        overrides = _overrides_for(key, value, recipe)
+        overrides = overrides_for(key, value, recipe)
         with suppress(RecipeError):  # the setting conflicts with another one
             if (changed := recipe.with_overrides(overrides)) != recipe:
                 where = " in a new run directory, because it changes results" if changed.changes(recipe) else ""

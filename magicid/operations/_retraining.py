@@ -15,8 +15,8 @@ from magicid.operations._pilot.cost import comes_with_sft
 from magicid.operations.planning import plan
 from magicid.operations.sft_reuse import trains_same_sft
 from magicid.people import _retrain_requests, originals
+from magicid.people._overrides import apply_overrides
 from magicid.people.enrolment_queue import UPLOADS
-from magicid.people.identities import _apply_overrides
 from magicid.people.manifests import ManifestRow
 from magicid.people.privacy import permission
 from magicid.recipe import Recipe
@@ -96,7 +96,7 @@ def forecast(
     person = run.identity(name) if run.has(identity_uri(name)) else None
     listed = row or ManifestRow(name, [], overrides=person.overrides if person else {})
     combined = {**listed.overrides, **_retrain_requests.read_overrides(run, name), **overrides}
-    own = _apply_overrides(replace(listed, overrides=combined), recipe)
+    own = apply_overrides(replace(listed, overrides=combined), recipe)
     if person is None or _has_other_inputs(run, record, person, row):
         return Retraining(record, own, Work.RESTART)
     before = recipe.for_identity(person.overrides)

@@ -22,7 +22,7 @@ from magicid.models.download import cache, sources
 from magicid.models.inspection.loaders import check_model, check_raft_file
 from magicid.models.locations import is_only_remote, is_remote, require, resolve
 from magicid.operations import run_prompts
-from magicid.operations.planning import memory, requirements
+from magicid.operations.planning import _memory, _requirements
 from magicid.operations.planning._budget import SMALLEST_WAVE
 from magicid.operations.planning._disk_room import disk_room
 from magicid.operations.planning.findings import Finding, Level
@@ -72,7 +72,7 @@ def check(
             findings += _recogniser_in_torch(recipe.rewards.identity)
         findings += _close_ups(recipe)
     findings += _speedups(recipe)
-    findings += requirements.findings(recipe, explicit, cluster_cpus=cpus, cluster_gpu_gib=gpu_gib)
+    findings += _requirements.findings(recipe, explicit, cluster_cpus=cpus, cluster_gpu_gib=gpu_gib)
     findings += _prompts(recipe, out)
     if out is not None:
         findings += _storage(recipe, out)
@@ -232,7 +232,7 @@ def _speedups(recipe: Recipe) -> Iterator[Finding]:
 
 def machine_gib() -> float:
     """Return the host memory that this process may use, in GiB."""
-    return machine.memory_bytes() / memory.GIB
+    return machine.memory_bytes() / _memory.GIB
 
 
 def smallest_gpu_gib() -> float | None:

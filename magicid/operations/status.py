@@ -26,6 +26,7 @@ from magicid.adapters import refusals
 from magicid.errors import FaceNotLearned, MagicIDError, StorageError
 from magicid.evaluation.verdict import GO_ON, Verdict
 from magicid.evaluation.verified import VerifiedShare
+from magicid.operations._remaining_time import estimate_remaining_seconds
 from magicid.operations._status_cache import StatusCache
 from magicid.operations.planning.plan import Plan, of_run
 from magicid.runs import lease, ledger, stills
@@ -64,7 +65,6 @@ ENDED = "ended"
 LOST = "lost"
 MAX_WITH_STILLS = 16  # the most identities whose stills are read, because each takes a request to the storage
 MAX_WITH_VERIFIED = 50  # the same for the verdict; the report has it for everyone
-_RATE_FROM_S = 60.0  # no remaining time is estimated earlier, because start-up would distort the rate
 
 
 class NoRun(StorageError):
@@ -217,7 +217,7 @@ def read(
         driver=driver,
         tenants=[_tenant(owner, owned, driver.state == DRIVING, now) for owner, owned in owners.items()],
         records=records,
-        left_s=_remaining_seconds(records, driver.began, now) if driver.state == DRIVING else None,
+        left_s=estimate_remaining_seconds(records, driver.began, now) if driver.state == DRIVING else None,
         attempts=int(sum(sum(record.attempts.values()) for record in records)),
         failed=[record for record in records if record.state == ledger.FAILED],
         planned=_planned(run),
@@ -286,34 +286,6 @@ def _driver(latest: dict[str, Any] | None, records: list[Record], now: float) ->
         heartbeat_age_s,
         latest.get("submission", ""),
     )
-
-
-def _remaining_seconds(records: list[Record], began: float, now: float) -> float | None:
-    """Estimate the run's remaining seconds from the rate of progress since the driver started at `began`.
-
-    An unfinished identity counts by the fraction of its work that is done. Returns None if no work is left, or if it is
-    too early to measure a rate.
-    """
-    elapsed = now - began
-    open_records = [record for record in records if record.state in (ledger.WAITING, ledger.RUNNING)]
-    completed = sum(1.0 for record in records if record.ended is not None and record.ended >= began)
-    completed += sum(
-        _fraction_done(record) for record in open_records if record.began is not None and record.began >= began
-    )
-    if not open_records or elapsed < _RATE_FROM_S or completed == 0:
-        return None
-    return (len(open_records) - sum(_fraction_done(record) for record in open_records)) * elapsed / completed
-
-
-def _fraction_done(record: Record) -> float:
-    """Return an identity's progress from 0 to 1, giving all stages equal weight.
-
-    progress = (finished stages + finished fraction of the current stage) / number of stages
-    """
-    if record.stage not in ledger.STAGES:
-        return 0.0
-    part = record.done / record.total if record.total else 0.0
-    return (ledger.STAGES.index(record.stage) + min(1.0, part)) / len(ledger.STAGES)
 
 
 def duration(seconds: float) -> str:

@@ -25,8 +25,9 @@ from magicid.operations.status import DRIVING, ENDED, INTERRUPTED, STATES, STOPP
 from magicid.runs import ledger, stills
 from magicid.runs.ledger import Record
 from magicid.storage import open_fs, public_name
-from magicid.storage.locations import _as_argument
-from magicid.utils.terminal import _build_table, by_reason, escape_controls
+from magicid.storage._quoting import as_argument
+from magicid.utils._terminal_text import build_table
+from magicid.utils.terminal import by_reason, escape_controls
 
 EVERY_S = 2.0
 _BUCKET_EVERY_S = 15.0  # Each request to a bucket is billed.
@@ -62,9 +63,9 @@ def render(status: Status) -> RenderableType:
         rows: list[list[str | Text]] = [
             [Text(error.problem, style="red"), error.action] for error in list(errors)[:SHOWN_FAILED]
         ]
-        command = f"magicid identities {_as_argument(status.location)}"
+        command = f"magicid identities {as_argument(status.location)}"
         more = f"and {len(errors) - len(rows)} more: {command}" if len(errors) > len(rows) else ""
-        parts += [Text(), _build_table(["adapters without consent", "what to do"], rows), Text(more)]
+        parts += [Text(), build_table(["adapters without consent", "what to do"], rows), Text(more)]
     return Group(*parts)
 
 
@@ -102,7 +103,7 @@ def _tenants(status: Status) -> Table:
         for tenant in tenants
     ]
     headers = ["tenant", *states, "wait", "device-s"]
-    return _build_table(headers, rows, headers[1:])
+    return build_table(headers, rows, headers[1:])
 
 
 def _count(number: int, state: str) -> Text:
@@ -118,7 +119,7 @@ def _running(status: Status) -> RenderableType:
         [r.identity_id, r.owner, r.stage or DASH, _progress(r), duration(status.at - r.began) if r.began else DASH]
         for r in status.under_way
     ]
-    return _build_table([title, "tenant", "stage", "progress", "elapsed"], rows, ["progress", "elapsed"])
+    return build_table([title, "tenant", "stage", "progress", "elapsed"], rows, ["progress", "elapsed"])
 
 
 def _progress(record: Record) -> str:
@@ -127,7 +128,7 @@ def _progress(record: Record) -> str:
 
 def _sft_fallbacks(records: Sequence[Record]) -> RenderableType:
     rows = [[r.identity_id, r.adapter or DASH, r.sft_fallback] for r in records[:SHOWN_FAILED]]
-    table = _build_table(["SFT adapter published", "version", "reason"], rows)
+    table = build_table(["SFT adapter published", "version", "reason"], rows)
     if len(rows) == len(records):
         return table
     return Group(table, Text(f"and {len(records) - len(rows)} more: use --json for all", style="dim"))
@@ -137,8 +138,8 @@ def _stills(status: Status) -> RenderableType:
     """Return a table of the face similarity of SFT's stills, and where to look at them."""
     rows = [[name, stills.describe(sets)] for name, sets in status.stills.items()]
     run = public_name(status.location)
-    where = f"images: {run}/{stills.folder_uri('ID')}, or `magicid report {_as_argument(status.location)}`"
-    return Group(_build_table(["stills", "face similarity during SFT"], rows), Text(where, style="dim"))
+    where = f"images: {run}/{stills.folder_uri('ID')}, or `magicid report {as_argument(status.location)}`"
+    return Group(build_table(["stills", "face similarity during SFT"], rows), Text(where, style="dim"))
 
 
 def render_verdicts(verdicts: Iterable[Verdict], limit: int | None = None) -> Table:
@@ -152,7 +153,7 @@ def render_verdicts(verdicts: Iterable[Verdict], limit: int | None = None) -> Ta
         ]
         for verdict in sorted(verdicts, key=lambda verdict: verdict.rank)[:limit]
     ]
-    return _build_table(["identity", "verdict", "verified", "reason"], rows)
+    return build_table(["identity", "verdict", "verified", "reason"], rows)
 
 
 def _reasons(verdict: Verdict) -> list[str]:
@@ -165,7 +166,7 @@ def _verdicts(status: Status) -> RenderableType:
     table = render_verdicts(status.verdicts.values(), SHOWN_VERIFIED)
     if len(status.done) <= SHOWN_VERIFIED:
         return table
-    command = f"magicid report {_as_argument(status.location)}"
+    command = f"magicid report {as_argument(status.location)}"
     return Group(table, Text(f"the worst of the last {len(status.verdicts)} finished; for all: {command}", style="dim"))
 
 
@@ -180,7 +181,7 @@ def _cost(status: Status) -> Table:
     rows = [
         [_activity(name), f"{seconds:.0f}", f"{seconds / total:.0%}"] for name, seconds in status.seconds.most_common()
     ]
-    return _build_table(["spent on", "device-seconds", "share"], rows, ["device-seconds", "share"])
+    return build_table(["spent on", "device-seconds", "share"], rows, ["device-seconds", "share"])
 
 
 def render_failures(status: Status, page: int = 1) -> RenderableType:
@@ -190,7 +191,7 @@ def render_failures(status: Status, page: int = 1) -> RenderableType:
     counts = by_reason(((r.identity_id, r.problem or DASH) for r in status.failed), SHOWN_REASONS)
     first = (page - 1) * FAILED_EACH_PAGE
     shown = replace(status, failed=status.failed[first : first + FAILED_EACH_PAGE])
-    parts: list[RenderableType] = [_build_table(["failed", "reason"], counts, ["failed"]), Text(), render_failed(shown)]
+    parts: list[RenderableType] = [build_table(["failed", "reason"], counts, ["failed"]), Text(), render_failed(shown)]
     if pages > 1:
         parts.append(Text(f"page {page} of {pages}: use --page for another page, or --json for all", style="dim"))
     return Group(*parts)
@@ -203,7 +204,7 @@ def _planned(plan: Plan, done: Sequence[Record], people: int) -> Table:
         used = sum(record.seconds.get(name, 0.0) for record in done) / len(done) if done else None
         rows.append([_activity(name), f"{seconds / 3600:.2f}", DASH if used is None else f"{used / 3600:.2f}"])
     headers = ["GPU-hours per person", f"estimate for {plan.card.title}", f"mean of {len(done)} finished"]
-    return _build_table(headers, rows, headers[1:])
+    return build_table(headers, rows, headers[1:])
 
 
 def render_failed(status: Status, most: int | None = None) -> RenderableType:
@@ -220,10 +221,10 @@ def render_failed(status: Status, most: int | None = None) -> RenderableType:
         ]
         for r in shown
     ]
-    table = _build_table(["failed", "tenant", "stage", "attempts", "reason", "what to do"], rows, ["attempts"])
+    table = build_table(["failed", "tenant", "stage", "attempts", "reason", "what to do"], rows, ["attempts"])
     if len(shown) == len(status.failed):
         return table
-    command = f"magicid status {_as_argument(status.location)} --failed"
+    command = f"magicid status {as_argument(status.location)} --failed"
     return Group(table, Text(f"and {len(status.failed) - len(shown)} more: {command}", style="dim"))
 
 

@@ -13,7 +13,7 @@ from magicid.clips import distillation
 from magicid.errors import MagicIDError
 from magicid.models.backbones import base_sha256
 from magicid.operations.planning._machine import Machine
-from magicid.operations.planning.memory import _Videos
+from magicid.operations.planning._memory import KnownVideos
 from magicid.operations.video_start import FirstFrameLoader, VideoStart
 from magicid.recipe import FAST, STANDARD, Quality, Recipe
 from magicid.runs.directory import Run
@@ -70,7 +70,7 @@ def generate_video(
     verified = {adapter.version: adapters.read_verified(adapter.location, base_sha256(recipe)) for adapter in named}
     video = _pinned_video(run, recipe, places, prompt, seed, quality, start)
     if device.startswith("cuda"):
-        recipe = _fit_to_gpu(recipe, int(device.partition(":")[2] or 0), overrides, _Videos.of([video.request]))
+        recipe = _fit_to_gpu(recipe, int(device.partition(":")[2] or 0), overrides, KnownVideos.of([video.request]))
 
     from magicid.videos._generation.maker import VideoMaker  # Importing the model's libraries takes seconds.
 
@@ -94,10 +94,10 @@ def _check_people(people: Sequence[str | None], identity: str, photo: str | None
         raise MagicIDError("a video of several named people cannot be continued here", "use the endpoint")
 
 
-def _fit_to_gpu(recipe: Recipe, index: int, explicit: Collection[str], videos: _Videos | None = None) -> Recipe:
+def _fit_to_gpu(recipe: Recipe, index: int, explicit: Collection[str], videos: KnownVideos | None = None) -> Recipe:
     """Return the recipe with the memory-saving settings for one of this machine's GPUs. Raises MagicIDError."""
     machine = Machine.local().alone_on(index)
-    return machine.require_fit(recipe, explicit, videos or _Videos(), _log.warning, _log.warning).recipe
+    return machine.require_fit(recipe, explicit, videos or KnownVideos(), _log.warning, _log.warning).recipe
 
 
 def _start(

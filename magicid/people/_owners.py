@@ -16,7 +16,7 @@ from magicid.people._sent_manifests import SentManifest, read_all
 from magicid.people.images.photo_choice import SAMPLE_PHOTOS
 from magicid.people.lists import photo_files
 from magicid.people.lists.consent import GRANTED, WITHDRAWN
-from magicid.people.lists.rows import _DEFAULT_OWNER, ManifestRow
+from magicid.people.lists.rows import DEFAULT_OWNER, ManifestRow
 from magicid.people.lists.zipped_photos import expand_archives
 from magicid.people.privacy import permission, same_photos
 from magicid.people.privacy.consent import record_manifest
@@ -27,7 +27,7 @@ from magicid.runs._manifest_keys import is_same_manifest, manifest_key
 from magicid.runs.directory import SENT_PHOTOS, Run
 from magicid.runs.lifecycle import Record
 from magicid.schema import Rejected
-from magicid.storage.locations import _as_argument
+from magicid.storage._quoting import as_argument
 from magicid.utils import ids
 from magicid.utils._threads import in_parallel
 
@@ -75,7 +75,7 @@ def split(run: Run, rows: Iterable[ManifestRow], owners: Mapping[str, str]) -> t
         is_withdrawal = row.declared_status(required=False) == WITHDRAWN
         if owner == row.owner:
             accepted.append(row)
-        elif is_withdrawal and (row.owner == _DEFAULT_OWNER or _has_stored_photo(run, row)):
+        elif is_withdrawal and (row.owner == DEFAULT_OWNER or _has_stored_photo(run, row)):
             accepted.append(replace(row, owner=owner))
         else:
             problem = f"{row.id} belongs to the owner {owner!r} in this run, not to {row.owner!r}"
@@ -110,7 +110,7 @@ def withdrawal_error(run: Run, skipped: Iterable[Rejected]) -> ManifestError | N
 
     if not (allowed := " ".join(name for name in names if not has_withdrawn(name))):
         return None
-    withdraw = f"magicid identities withdraw {allowed} --run {_as_argument(run.location)}"
+    withdraw = f"magicid identities withdraw {allowed} --run {as_argument(run.location)}"
     return ManifestError(
         f"the withdrawal of {allowed} was not recorded, because that id belongs to another owner or to an enrolment",
         f"if the run's person has withdrawn, run `{withdraw}`; otherwise remove the row",

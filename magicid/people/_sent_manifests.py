@@ -22,7 +22,7 @@ from typing import Any
 
 from magicid import storage
 from magicid.errors import ManifestError, StorageError
-from magicid.people.lists.rows import _DEFAULT_OWNER, ManifestRow
+from magicid.people.lists.rows import DEFAULT_OWNER, ManifestRow
 from magicid.runs._manifest_keys import is_same_manifest, manifest_key
 from magicid.runs.directory import SENT_LIST, SENT_PHOTOS, Run
 from magicid.runs.lifecycle import Record
@@ -165,7 +165,7 @@ def write(run: Run, previous: SentManifest, origin: Origin | None, lines: Lines)
 
 
 def _owners_of(lines: Lines) -> dict[str, str]:
-    return {name: line.get("owner", _DEFAULT_OWNER) for name, line in lines.items()}
+    return {name: line.get("owner", DEFAULT_OWNER) for name, line in lines.items()}
 
 
 def _read_origins(run: Run) -> dict[str, dict[str, str]]:

@@ -20,11 +20,11 @@ from magicid.errors import (
     BackboneError,
     IdentityError,
     ManifestError,
-    RecipeError,
     TooFewUsablePhotos,
     error_message,
 )
 from magicid.models.backbones.prompt_length import prompt_length
+from magicid.people._overrides import apply_overrides
 from magicid.people.captioning._unused_captions import unused_caption_warning
 from magicid.people.captioning.text_check import check_text, merged_warnings
 from magicid.people.images.faces import Face, FaceReader
@@ -36,7 +36,6 @@ from magicid.people.privacy.permission import check_consent
 from magicid.people.segmentation.masking import store_masks
 from magicid.recipe import Recipe
 from magicid.rewards._face_boxes import relative_boxes
-from magicid.rewards.registry import clip_kinds_by_reward
 from magicid.runs.directory import photo_uri
 from magicid.schema import Identity
 from magicid.storage import join, public_text, write_bytes
@@ -73,7 +72,7 @@ def check_identity(
             message lists every reason.
         StorageError: A photo's storage is unavailable, or the copies cannot be written.
     """
-    identity_recipe = _apply_overrides(row, recipe)
+    identity_recipe = apply_overrides(row, recipe)
     limits = identity_recipe.identities
     check_consent(row, limits)
 
@@ -134,22 +133,6 @@ def check_identity(
 def is_about_captions(warning: str) -> bool:
     """Return whether one of `Identity.warnings` concerns the user's captions."""
     return warning.startswith(_CAPTION_OF)
-
-
-def _apply_overrides(row: ManifestRow, recipe: Recipe) -> Recipe:
-    """Return the person's own recipe. Raises IdentityError if the run cannot follow the row's overrides."""
-    try:
-        identity_recipe = recipe.for_identity(row.overrides)
-    except RecipeError as error:
-        raise IdentityError(f"{row.id}: {error.problem}", error.action) from error
-    if row.overrides and (
-        missing := clip_kinds_by_reward(identity_recipe).keys() - clip_kinds_by_reward(recipe).keys()
-    ):
-        raise IdentityError(
-            f"{row.id}: its overrides need the reward {' and '.join(sorted(missing))}, which the run does not have",
-            "remove the selection and hpo overrides, or start a run whose recipe uses that reward",
-        )
-    return identity_recipe
 
 
 def _read_metric_faces(

@@ -18,12 +18,12 @@ from typing import Any
 from magicid.errors import ManifestError, StorageError
 from magicid.people.images.photo_formats import PHOTO_ENDINGS, has_ending
 from magicid.people.lists import folders
+from magicid.people.lists._sidecars import is_metadata
 from magicid.people.lists.columns import COLUMNS, CONSENT_COLUMNS, HELP, OVERRIDE_PREFIX, STROKE, STRUCK_ROW, UNSEEN
 from magicid.people.lists.consent import WITHDRAWN
 from magicid.people.lists.mask_files import is_mask, warn_of_unused_masks
 from magicid.people.lists.photo_paths import short
 from magicid.people.lists.rows import ManifestRow, read_refusal, read_row
-from magicid.people.lists.sidecars import is_metadata
 from magicid.people.lists.tables import PARQUET, has_people, is_table, may_be_list, read_table
 from magicid.people.lists.zipped_photos import expand_archives, names_archive
 from magicid.schema import Rejected

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field, replace
 from itertools import zip_longest
 
 from magicid import storage
-from magicid.errors import ManifestError, RecipeError, StorageError
+from magicid.errors import ManifestError, StorageError
 from magicid.people import _owners, _sent_manifests
 from magicid.people._sent_manifests import Lines, Origin, SentManifest, uploaded_photos
 from magicid.people.captioning._unused_captions import unused_caption_warning
@@ -35,6 +35,7 @@ from magicid.people.video_stills._sent_stills import ESTIMATED_BYTES, StillSende
 from magicid.recipe import Identities, Recipe
 from magicid.runs import _links, layout, ledger
 from magicid.runs._manifest_keys import manifest_key
+from magicid.runs._stored_recipe import read_stored_recipe
 from magicid.runs.directory import SENT_PHOTOS, Run
 from magicid.runs.lock import hold_rewrite_lock
 from magicid.schema import Rejected
@@ -136,7 +137,7 @@ def _send_rows(manifest: _Manifest, run: Run, limits: Identities, recipe: Recipe
     replaced = manifest.find_replaced(uploads)
     known |= {name: line for earlier in replaced for name, line in earlier.lines.items()}
     # A command with a stricter `require_consent` than the run's must not record empty cells as withdrawals.
-    stored_recipe = _stored_recipe(run.location)
+    stored_recipe = read_stored_recipe(run.location)
     recorded_limits = stored_recipe.identities if stored_recipe else limits
     keys = " ".join(manifest_key(run, run.path(earlier.name)) for earlier in replaced)
     rows, skipped = _owners.admit(run, manifest.rows, keys, ledger.read(run))
@@ -235,14 +236,6 @@ def _remove_unused_photos(run: Run, own: set[str], refusals: permission.Refusals
     unlisted = storage.file_sizes(run.path(SENT_PHOTOS)).keys() - kept - set(map(mask_location, kept))
     for name in unused_folders | {photo for photo in unlisted if photo.partition("/")[0] in remaining}:
         storage.remove(run.path(SENT_PHOTOS, name))
-
-
-def _stored_recipe(run: str) -> Recipe | None:
-    """Return the run's stored recipe, or None if it has no readable one."""
-    if Run(run).has("recipe.toml"):
-        with suppress(RecipeError):  # the job reports it
-            return Run(run).recipe()
-    return None
 
 
 def _check_size(people: str, size: int) -> None:

@@ -14,11 +14,11 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from magicid.recipe import recognisers
+from magicid.recipe._early_stops import EARLY_STOPS
 from magicid.recipe.hashing import AddedLater, Hash, NotHashed, StoredIfUsed
 from magicid.recipe.section import Section
 
 SAME_PERSON = recognisers.SAME_PERSON
-_STOPS = (4, 8)  # The numbers of clips after which a job may stop a person's evaluation.
 
 
 class Evaluation(Section):
@@ -112,7 +112,7 @@ class Evaluation(Section):
     @property
     def stops(self) -> list[int]:
         """The numbers of clips, in ascending order, at which a person's evaluation can stop early."""
-        return [count for count in _STOPS if self.stop_early_after and count < self.clips]
+        return [count for count in EARLY_STOPS if self.stop_early_after and count < self.clips]
 
     @property
     def same_person(self) -> float | None:

@@ -11,7 +11,7 @@ from magicid.recipe.section import Section
 
 
 class Memory(Section):
-    """GPU memory. `magicid.operations.planning.fitting` chooses every setting that is not given."""
+    """GPU memory. Every setting that is not given is chosen to fit the GPU."""
 
     gpu_gib: float = Field(0, ge=0, description="Usable memory of one GPU in GiB. 0 detects it.")
     host_gib: Annotated[float, StoredIfUsed()] = Field(

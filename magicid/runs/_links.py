@@ -20,8 +20,8 @@ from pydantic import TypeAdapter, ValidationError
 
 from magicid import storage
 from magicid.errors import StorageError
+from magicid.storage._quoting import as_argument
 from magicid.storage._single_files import read_if_present
-from magicid.storage.locations import _as_argument
 
 FILE = "migration.json"
 FOLDER = "migration"  # It holds the lease of the command that copies into the run, and the hashes of its copies.
@@ -186,4 +186,4 @@ def inactive_error(links: Links, run: str) -> StorageError:
 
 def command(old: str, new: str) -> str:
     """Return the command that migrates one run to another, for a message."""
-    return f"magicid migrate {_as_argument(old)} {_as_argument(new)}"
+    return f"magicid migrate {as_argument(old)} {as_argument(new)}"

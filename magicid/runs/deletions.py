@@ -9,11 +9,10 @@ still write for the person. The tombstone outlives the request, but it does not 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
 
 from magicid import storage
 from magicid.errors import StorageError
-from magicid.runs import _links, lease, tombstones
+from magicid.runs import _links, tombstones
 from magicid.runs.directory import Run
 
 FOLDER = "deleting"
@@ -47,24 +46,6 @@ def is_pending(run: Run, identity_id: str) -> bool:
     return has_request(run.location) or any(_links.for_others(run.location, has_request))
 
 
-def _pending_with_linked(run: Run) -> list[str]:
-    """Return the ids of the people for whom `is_pending` is true. Raises StorageError."""
-    return sorted(
-        {name for location in (run.location, *_links.others(run.location)) for name in pending(Run(location))}
-    )
-
-
-def _watch_migration(run: Run) -> Callable[[], bool]:
-    """Return a function that says whether a migration may have copied into the run since now. Raises StorageError.
-
-    If so, a removal must be repeated, because the migration may have read its file before the removal.
-    """
-    fence = lease.newest_fence(run, _links.FOLDER)
-    newest = lease.newest(run, _links.FOLDER) if fence else None
-    was_copying = newest is not None and lease.may_still_write(newest)
-    return lambda: was_copying or fence != lease.newest_fence(run, _links.FOLDER)
-
-
 def pending(run: Run) -> list[str]:
     """Return the ids of the people whose deletion is pending. Raises StorageError."""
     identity_ids = []
@@ -81,20 +62,6 @@ def complete(run: Run, identity_id: str) -> None:
     """Remove the request, which is the last file that names the person. Raises StorageError."""
     storage.remove_partials(_file(run, identity_id))
     storage.remove(_file(run, identity_id))
-
-
-def _note_old_versions(run: Run, identity_id: str, destination: str) -> None:
-    """Record that a cleared destination's bucket keeps old versions of the person's files. Raises StorageError."""
-    tombstones.update(run.location, identity_id, old_versions_in=[destination])
-
-
-def _destinations_with_old_versions(run: Run, identity_id: str) -> list[str]:
-    """Return the destinations that `_note_old_versions` has recorded. Raises StorageError."""
-    return _old_versions_by_hash(run, tombstones.id_hash(identity_id))
-
-
-def _old_versions_by_hash(run: Run, id_hash: str) -> list[str]:
-    return list(tombstones._read_by_hash(run.location, id_hash).get("old_versions_in", []))
 
 
 def _file(run: Run, identity_id: str) -> str:

@@ -10,18 +10,16 @@ endpoint submits no new one. The operator's job trains the remaining enrolled pe
 
 from __future__ import annotations
 
-import re
 import time
 from collections.abc import Callable
-from typing import Any
 
 from magicid import storage
 from magicid.errors import StorageError
 from magicid.runs import lease
+from magicid.runs._enrolment_jobs import ENROLMENT_SUFFIX as ENROLMENT_SUFFIX
+from magicid.runs._enrolment_jobs import is_enrolment_job
 from magicid.runs.directory import Run
 
-ENROLMENT_SUFFIX = "-enrolments"  # It follows the run's submission id in the ids of the endpoint's jobs.
-_ENROLMENT_JOB = re.compile(rf".*-[0-9a-f]{{8}}{ENROLMENT_SUFFIX}(-\d+)?")
 POLL_S = 2.0
 _VALID_S = 30.0  # A request expires, because the waiting driver may die. Clock skew can only delay a job.
 
@@ -50,11 +48,7 @@ def is_requested(run: Run) -> bool:
 def is_held_for_enrolments(run: Run) -> bool:
     """Return whether the running driver is the endpoint's job. Raises StorageError."""
     newest = lease.newest(run)
-    return bool(newest and lease.alive(newest) and _is_enrolment_job(newest))
-
-
-def _is_enrolment_job(holder: dict[str, Any]) -> bool:
-    return _ENROLMENT_JOB.fullmatch(holder.get("submission", "")) is not None
+    return bool(newest and lease.alive(newest) and is_enrolment_job(newest))
 
 
 def _request_file(run: Run) -> str:

@@ -12,11 +12,9 @@ from datetime import UTC, datetime
 from typing import Any
 
 from magicid import storage
-from magicid.errors import StorageError
+from magicid.runs._tombstone_files import TOMBSTONES, read_by_hash
 from magicid.storage._single_files import read_if_present
 from magicid.utils import ids
-
-TOMBSTONES = "erased"
 
 
 def id_hash(identity_id: str) -> str:
@@ -36,16 +34,7 @@ def read(run: str, identity_id: str) -> dict[str, Any]:
     Raises:
         StorageError: the tombstone cannot be read.
     """
-    return _read_by_hash(run, id_hash(identity_id))
-
-
-def _read_by_hash(run: str, person: str) -> dict[str, Any]:
-    try:
-        return dict(storage.read_json(storage.join(run, TOMBSTONES, f"{person}.json")))
-    except StorageError as error:
-        if storage.is_missing(error):
-            return {}
-        raise
+    return read_by_hash(run, id_hash(identity_id))
 
 
 def create(run: str, identity_id: str) -> None:

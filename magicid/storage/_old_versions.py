@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from magicid.storage._file_access import PROBE, REMOVE_ACTION
 from magicid.storage.connection import S3, call_with_retries, open_fs, protocols_of
-from magicid.storage.files import _PROBE, _REMOVE_ACTION
 from magicid.storage.locations import join
 
 EXPIRE_ACTION = "delete its old versions, or let a lifecycle rule for noncurrent versions expire them"
@@ -19,7 +19,7 @@ def keeps_old_versions(folder: str) -> bool:
     Raises:
         StorageError: The bucket is unavailable, or denies the removal.
     """
-    probe = join(folder, f"{_PROBE}-versions")
+    probe = join(folder, f"{PROBE}-versions")
     fs, path = open_fs(probe)
     bucket, _, key = path.partition("/")
 
@@ -34,5 +34,5 @@ def keeps_old_versions(folder: str) -> bool:
         return any("timeDeleted" in version for version in versions)
 
     if not S3.isdisjoint(protocols_of(fs)):
-        return call_with_retries("remove", probe, _REMOVE_ACTION, ask_s3)
-    return not _GCS.isdisjoint(protocols_of(fs)) and call_with_retries("remove", probe, _REMOVE_ACTION, ask_gcs)
+        return call_with_retries("remove", probe, REMOVE_ACTION, ask_s3)
+    return not _GCS.isdisjoint(protocols_of(fs)) and call_with_retries("remove", probe, REMOVE_ACTION, ask_gcs)

@@ -6,8 +6,8 @@ from contextlib import suppress
 
 from magicid import storage
 from magicid.errors import StorageError
+from magicid.storage._file_access import REMOVE_ACTION
 from magicid.storage.connection import call_with_retries, open_fs
-from magicid.storage.files import _REMOVE_ACTION
 
 
 def read_if_present(location: str) -> bytes | None:
@@ -28,4 +28,4 @@ def remove_unconfirmed(location: str) -> None:
         with suppress(FileNotFoundError):
             fs.rm_file(path)
 
-    call_with_retries("remove", location, _REMOVE_ACTION, remove)
+    call_with_retries("remove", location, REMOVE_ACTION, remove)

@@ -15,6 +15,14 @@ from fsspec.implementations.local import LocalFileSystem
 from magicid.errors import StorageError
 from magicid.storage import errors as storage_errors
 from magicid.storage import files
+from magicid.storage._file_access import (
+    READ_ACTION,
+    WRITE_ACTION,
+    content_type,
+    naming_missing_bucket,
+    single_request,
+    write_local,
+)
 from magicid.storage.connection import call_with_retries, is_missing, open_fs, protocols_of, wrap_storage_errors
 from magicid.storage.guard import check_write
 from magicid.storage.locations import public_name
@@ -59,7 +67,7 @@ def copy_file(source: str, target: str, expected_sha256: str | None = None) -> D
             data = b"".join(reader)
             files.write_bytes(target, data, sha256=reader.digest.sha256)
         else:
-            call_with_retries("write", target, files._WRITE_ACTION, lambda: _write_blocks(target, reader))
+            call_with_retries("write", target, WRITE_ACTION, lambda: _write_blocks(target, reader))
         return reader.digest
     return None
 
@@ -74,7 +82,7 @@ def hash_file(location: str) -> Digest | None:
 
     with suppress(_MissingSourceError):
         reader = _Reader(location)
-        return read() if reader.is_small else call_with_retries("read", location, files._READ_ACTION, read)
+        return read() if reader.is_small else call_with_retries("read", location, READ_ACTION, read)
     return None
 
 
@@ -119,14 +127,14 @@ def _detecting_missing_source() -> Iterator[None]:
 def _read_small(location: str) -> bytes:
     """Return a file's content with one request, because its size is already known."""
     fs, path = open_fs(location)
-    options = files._single_request(fs)
-    return call_with_retries("read", location, files._READ_ACTION, lambda: bytes(fs.cat_file(path, **options)))
+    options = single_request(fs)
+    return call_with_retries("read", location, READ_ACTION, lambda: bytes(fs.cat_file(path, **options)))
 
 
 def _read_blocks(location: str) -> Iterator[bytes]:
     """Yield a file's content. If the file is replaced meanwhile, raise a StorageError that counts as transient."""
     fs, path = open_fs(location)
-    with wrap_storage_errors("read", location, files._READ_ACTION):
+    with wrap_storage_errors("read", location, READ_ACTION):
         if isinstance(fs, LocalFileSystem):
             with open(path, "rb") as file:  # An open file keeps its content when its name is given to another.
                 yield from iter(lambda: file.read(_BLOCK_BYTES), b"")
@@ -147,7 +155,7 @@ def _write_blocks(location: str, blocks: Iterable[bytes]) -> None:
     """Write a file atomically. If the iteration raises an error, the location keeps its earlier content."""
     fs, path = open_fs(location)
     if isinstance(fs, LocalFileSystem):
-        files._write_local(path, blocks)
+        write_local(path, blocks)
     elif BUCKET_PROTOCOLS.isdisjoint(protocols_of(fs)):
         with tempfile.NamedTemporaryFile() as temporary:
             temporary.writelines(blocks)
@@ -155,9 +163,9 @@ def _write_blocks(location: str, blocks: Iterable[bytes]) -> None:
             check_write()
             files.upload(Path(temporary.name), location)
     else:
-        upload = fs.open(path, "wb", block_size=_BLOCK_BYTES, **files._content_type(fs, path))
+        upload = fs.open(path, "wb", block_size=_BLOCK_BYTES, **content_type(fs, path))
         try:
-            with files._naming_missing_bucket(fs, path):
+            with naming_missing_bucket(fs, path):
                 for block in blocks:
                     upload.write(block)
                 check_write()

@@ -8,7 +8,9 @@ recognises them by the server's error code, by `errno` and by class name. The co
 from __future__ import annotations
 
 import errno
-from collections.abc import Iterator
+
+from magicid.storage._error_codes import ARCHIVED, chain, is_archived, response_code
+from magicid.storage._error_codes import code as code
 
 _TRANSIENT_STATUS = frozenset({408, 429, 500, 502, 503, 504})
 _TRANSIENT_CODES = frozenset(
@@ -42,7 +44,6 @@ _TRANSIENT_TYPES = frozenset(
 )
 _PERMANENT_TYPES = frozenset({"SSLError", "ClientSSLError", "InvalidProxyConfigurationError"})
 
-_ARCHIVED = "InvalidObjectState"
 
 _RENEW = "renew the credentials (for S3 e.g. `aws sso login`, for GCS `gcloud auth application-default login`)"
 _LOG_IN = (
@@ -73,7 +74,7 @@ _ACTIONS: dict[str, tuple[str, ...]] = {
     "correct the access key and its secret": ("InvalidAccessKeyId", "SignatureDoesNotMatch"),
     "set this machine's clock": ("RequestTimeTooSkewed",),
     _ALLOW: ("AccessDenied", "AllAccessDisabled", "AccountProblem", "InvalidSecurity"),
-    "restore it from its archive storage class, then run the same command again": (_ARCHIVED,),
+    "restore it from its archive storage class, then run the same command again": (ARCHIVED,),
     "make the bucket, or correct its name": ("NoSuchBucket", "InvalidBucketName"),
     _FREE_SPACE: ("QuotaExceeded", "XMinioStorageFull", "XMinioAdminBucketQuotaExceeded", "ServiceQuotaExceeded"),
 }
@@ -91,36 +92,13 @@ class NoSuchBucket(FileNotFoundError):
     """Raised when a write fails with a plain 404 response, which means that the bucket does not exist."""
 
 
-def _chain(error: BaseException | None) -> Iterator[BaseException]:
-    """Yield the error and its chain of causes."""
-    while error is not None:
-        yield error
-        error = error.__cause__
-
-
-def _response_code(error: BaseException) -> tuple[str, int]:
-    """Return the error code and HTTP status of the server's response, or ("", 0) if there was none."""
-    response = getattr(error, "response", None)
-    if isinstance(response, dict):  # botocore
-        status = response.get("ResponseMetadata", {}).get("HTTPStatusCode") or 0
-        code = str(response.get("Error", {}).get("Code") or "")
-        return code, int(status or (code if code.isdigit() else 0))
-    status = str(getattr(error, "status", None) or getattr(error, "code", None))  # aiohttp, gcsfs
-    return "", int(status) if status.isdigit() else 0
-
-
 def _types(error: BaseException) -> set[str]:
     return {cls.__name__ for cls in type(error).__mro__}
 
 
-def code(error: BaseException) -> str:
-    """Return the error code of an S3 server, such as `SlowDown`, or "" if there is none."""
-    return next((server_code for cause in _chain(error) if (server_code := _response_code(cause)[0])), "")
-
-
 def transient(error: BaseException) -> bool:
     """Return whether a retry may succeed: after throttling, a 5xx response, a broken connection or a timeout."""
-    for cause in _chain(error):
+    for cause in chain(error):
         types = _types(cause)
         if types & _PERMANENT_TYPES:
             return False
@@ -128,7 +106,7 @@ def transient(error: BaseException) -> bool:
             return True
         if isinstance(cause, OSError) and cause.errno == errno.ESTALE:  # NFS; the next lookup gets a new handle
             return True
-        name, status = _response_code(cause)
+        name, status = response_code(cause)
         if name in _TRANSIENT_CODES or status in _TRANSIENT_STATUS:
             return True
     return False
@@ -139,18 +117,13 @@ def outage(error: BaseException) -> bool:
 
     This is the case if the storage is full, denies access or is unavailable.
     """
-    return not _is_archived(error) and next_action(error, "") != ""
-
-
-def _is_archived(error: BaseException) -> bool:
-    """Return whether an object cannot be read until it is restored from a storage class such as Glacier."""
-    return code(error) == _ARCHIVED
+    return not is_archived(error) and next_action(error, "") != ""
 
 
 def next_action(error: BaseException, otherwise: str) -> str:
     """Return advice for a storage error, or `otherwise` if the error is not recognised."""
-    for cause in _chain(error):
-        name, status = _response_code(cause)
+    for cause in chain(error):
+        name, status = response_code(cause)
         for key in (name, *(cls.__name__ for cls in type(cause).__mro__)):
             if key in _ACTION_OF:
                 return _ACTION_OF[key]

@@ -6,13 +6,10 @@ import errno
 import fnmatch
 import glob
 import hashlib
-import inspect
-import mimetypes
 import os
 import posixpath
 import uuid
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from pathlib import Path
 
 import fsspec
@@ -20,38 +17,43 @@ from fsspec.implementations.local import LocalFileSystem
 
 from magicid.errors import StorageError
 from magicid.storage import errors as storage_errors
-from magicid.storage.connection import S3, call_with_retries, open_fs, protocols_of
+from magicid.storage._file_access import (
+    OBJECT_STORES,
+    PROBE,
+    READ_ACTION,
+    REMOVE_ACTION,
+    WRITE_ACTION,
+    content_type,
+    naming_missing_bucket,
+    single_request,
+    temporary_file,
+    write_local,
+)
+from magicid.storage.connection import call_with_retries, open_fs, protocols_of
 from magicid.storage.guard import check_write
 from magicid.storage.hashes import sha256_bytes
 from magicid.storage.listing import is_present, list_folder
 from magicid.storage.locations import join, public_name
 from magicid.storage.removal import remove_and_confirm
 
-_PROBE = ".magicid-write-probe"
-# Object stores have no folders. Creating one would need the permission to create buckets.
-_OBJECT_STORES = frozenset({"s3", "s3a", "gs", "gcs", "abfs", "abfss", "az", "oci", "oss", "r2"})
-_READ_ACTION = "check that the path exists and is readable"
-_WRITE_ACTION = "check free space and write permission, or choose another --out"
-_REMOVE_ACTION = "check the permission to delete there and any retention rule, or remove it by hand"
 # The fields, besides the size, by which file systems identify a version of a file.
 _VERSION_FIELDS = ("ETag", "etag", "mtime", "blob_id", "modify", "modificationTime", "created")
 _WRITER = "magicid-writer"  # the metadata key that identifies the `create_bytes` call that wrote an object
 # Each store's keyword for a new object's metadata. Only these stores are known to support exclusive creation.
 _METADATA = {"s3": "Metadata", "s3a": "Metadata", "gs": "metadata", "gcs": "metadata", "memory": ""}
 _SMALL_FILES = (".json", ".parquet", ".mp4")  # Unlike weights, these seldom reach the 50 MB of a parallel download.
-_CONTENT_TYPE = {"s3": "ContentType", "s3a": "ContentType", "gs": "content_type", "gcs": "content_type"}
 
 
 def exists(location: str | Path) -> bool:
     """Return whether a file or folder exists. Raises StorageError if the storage cannot be queried."""
     fs, path = open_fs(location)
-    return call_with_retries("look for", location, _READ_ACTION, lambda: is_present(fs, path))
+    return call_with_retries("look for", location, READ_ACTION, lambda: is_present(fs, path))
 
 
 def file_size(location: str | Path) -> int:
     """Return a file's size in bytes, or 0 if the storage does not report it. Raises StorageError if it is missing."""
     fs, path = open_fs(location)
-    return call_with_retries("read", location, _READ_ACTION, lambda: int(fs.size(path) or 0))
+    return call_with_retries("read", location, READ_ACTION, lambda: int(fs.size(path) or 0))
 
 
 def file_version(location: str | Path) -> str:
@@ -61,21 +63,21 @@ def file_version(location: str | Path) -> str:
         StorageError: the file is missing.
     """
     fs, path = open_fs(location)
-    details = call_with_retries("read", location, _READ_ACTION, lambda: fs.info(path))
+    details = call_with_retries("read", location, READ_ACTION, lambda: fs.info(path))
     return f"{details['size']} {next((details[name] for name in _VERSION_FIELDS if details.get(name)), '')}"
 
 
 def read_bytes(location: str | Path, first: int | None = None) -> bytes:
     """Return a file's content, or only its `first` bytes. Raises StorageError if it is missing or unreadable."""
     fs, path = open_fs(location)
-    options = _single_request(fs) if path.endswith(_SMALL_FILES) else {}
-    return call_with_retries("read", location, _READ_ACTION, lambda: bytes(fs.cat_file(path, end=first, **options)))
+    options = single_request(fs) if path.endswith(_SMALL_FILES) else {}
+    return call_with_retries("read", location, READ_ACTION, lambda: bytes(fs.cat_file(path, end=first, **options)))
 
 
 def read_range(location: str | Path, start: int, end: int) -> bytes:
     """Return a file's bytes from `start` up to `end`, or all if a web server ignores ranges. Raises StorageError."""
     fs, path = open_fs(location)
-    return call_with_retries("read", location, _READ_ACTION, lambda: bytes(fs.cat_file(path, start=start, end=end)))
+    return call_with_retries("read", location, READ_ACTION, lambda: bytes(fs.cat_file(path, start=start, end=end)))
 
 
 def sha256_stream(location: str | Path) -> str:
@@ -86,7 +88,7 @@ def sha256_stream(location: str | Path) -> str:
         with fs.open(path, "rb") as stream:
             return hashlib.file_digest(stream, "sha256").hexdigest()
 
-    return call_with_retries("read", location, _READ_ACTION, digest)
+    return call_with_retries("read", location, READ_ACTION, digest)
 
 
 def write_bytes(location: str | Path, data: bytes, *, staging: str = "", sha256: str = "") -> str:
@@ -101,14 +103,14 @@ def write_bytes(location: str | Path, data: bytes, *, staging: str = "", sha256:
 
     def write() -> None:
         if isinstance(fs, LocalFileSystem):
-            _write_local(path, [data], staging and fs._strip_protocol(staging))
+            write_local(path, [data], staging and fs._strip_protocol(staging))
         else:
             _make_folder(fs, path)
             check_write()
-            with _naming_missing_bucket(fs, path):
-                fs.pipe_file(path, data, **_content_type(fs, path))
+            with naming_missing_bucket(fs, path):
+                fs.pipe_file(path, data, **content_type(fs, path))
 
-    call_with_retries("write", location, _WRITE_ACTION, write)
+    call_with_retries("write", location, WRITE_ACTION, write)
     return sha256 or sha256_bytes(data)
 
 
@@ -124,7 +126,7 @@ def create_bytes(location: str | Path, data: bytes) -> bool:
     """
     fs, path = open_fs(location)
     if isinstance(fs, LocalFileSystem):
-        return call_with_retries("write", location, _WRITE_ACTION, lambda: _create_local(path, data))
+        return call_with_retries("write", location, WRITE_ACTION, lambda: _create_local(path, data))
     keyword = next((_METADATA[name] for name in protocols_of(fs) if name in _METADATA), None)
     if keyword is None:
         raise StorageError(
@@ -137,8 +139,8 @@ def create_bytes(location: str | Path, data: bytes) -> bool:
     def create() -> bool:
         _make_folder(fs, path)
         try:
-            with _naming_missing_bucket(fs, path):
-                fs.pipe_file(path, data, mode="create", **metadata, **_content_type(fs, path))
+            with naming_missing_bucket(fs, path):
+                fs.pipe_file(path, data, mode="create", **metadata, **content_type(fs, path))
         except Exception as error:
             if not isinstance(error, FileExistsError) and storage_errors.code(error) != "PreconditionFailed":
                 raise
@@ -146,7 +148,7 @@ def create_bytes(location: str | Path, data: bytes) -> bool:
             return bool(keyword) and _metadata(fs, path, keyword).get(_WRITER) == writer
         return True
 
-    return call_with_retries("write", location, _WRITE_ACTION, create)
+    return call_with_retries("write", location, WRITE_ACTION, create)
 
 
 def upload(file: Path, location: str | Path) -> None:
@@ -155,10 +157,10 @@ def upload(file: Path, location: str | Path) -> None:
 
     def put() -> None:
         _make_folder(fs, path)
-        with _naming_missing_bucket(fs, path):
-            fs.put_file(str(file), path, **_content_type(fs, path))
+        with naming_missing_bucket(fs, path):
+            fs.put_file(str(file), path, **content_type(fs, path))
 
-    call_with_retries("write", location, _WRITE_ACTION, put)
+    call_with_retries("write", location, WRITE_ACTION, put)
 
 
 def download(location: str | Path, file: Path) -> None:
@@ -166,7 +168,7 @@ def download(location: str | Path, file: Path) -> None:
     fs, path = open_fs(location)
     partial = file.with_name(f".{file.name}.partial")
     file.parent.mkdir(parents=True, exist_ok=True)
-    call_with_retries("read", location, _READ_ACTION, lambda: fs.get_file(path, str(partial)))
+    call_with_retries("read", location, READ_ACTION, lambda: fs.get_file(path, str(partial)))
     partial.replace(file)
 
 
@@ -179,7 +181,7 @@ def remove(location: str | Path) -> None:
         StorageError: the storage cannot be listed, refuses the removal, or still holds a file afterwards.
     """
     fs, path = open_fs(location)
-    call_with_retries("remove", location, _REMOVE_ACTION, lambda: remove_and_confirm(fs, path))
+    call_with_retries("remove", location, REMOVE_ACTION, lambda: remove_and_confirm(fs, path))
 
 
 def remove_partials(location: str | Path) -> None:
@@ -213,7 +215,7 @@ def check_deletable(location: str | Path) -> None:
 
 
 def _write_probe(location: str | Path) -> str:
-    probe = join(location, f"{_PROBE}-{uuid.uuid4().hex[:8]}")
+    probe = join(location, f"{PROBE}-{uuid.uuid4().hex[:8]}")
     write_bytes(probe, b"probe")
     return probe
 
@@ -226,7 +228,7 @@ def check_creates_once(location: str | Path) -> None:
     Raises:
         StorageError: the store overwrote the probe, or the location is not writable.
     """
-    probe = join(location, f"{_PROBE}-{uuid.uuid4().hex[:8]}")
+    probe = join(location, f"{PROBE}-{uuid.uuid4().hex[:8]}")
     once = create_bytes(probe, b"first") and not create_bytes(probe, b"second")
     remove(probe)
     if not once:
@@ -236,37 +238,9 @@ def check_creates_once(location: str | Path) -> None:
         )
 
 
-def _single_request(fs: fsspec.AbstractFileSystem) -> dict[str, int]:
-    """Return the argument that keeps a recent s3fs from asking for a file's size before it reads the file."""
-    if S3.isdisjoint(protocols_of(fs)) or "max_concurrency" not in inspect.signature(fs.cat_file).parameters:
-        return {}
-    return {"max_concurrency": 1}
-
-
-def _content_type(fs: fsspec.AbstractFileSystem, path: str) -> dict[str, str]:
-    """Return the argument that gives a new object its type. Without one, a browser downloads pages and videos."""
-    keyword = _CONTENT_TYPE.get(protocols_of(fs)[0])
-    kind, compression = mimetypes.guess_type(path)
-    return {keyword: kind} if keyword and kind and not compression else {}
-
-
 def _make_folder(fs: fsspec.AbstractFileSystem, path: str) -> None:
-    if _OBJECT_STORES.isdisjoint(protocols_of(fs)):
+    if OBJECT_STORES.isdisjoint(protocols_of(fs)):
         fs.makedirs(posixpath.dirname(path), exist_ok=True)
-
-
-@contextmanager
-def _naming_missing_bucket(fs: fsspec.AbstractFileSystem, path: str) -> Iterator[None]:
-    """Turn FileNotFoundError from a write to an object store into an error that names the missing bucket.
-
-    GCS's own error does not say that the bucket is the cause.
-    """
-    try:
-        yield
-    except FileNotFoundError as error:
-        if _OBJECT_STORES.isdisjoint(protocols_of(fs)):
-            raise
-        raise storage_errors.NoSuchBucket(f"there is no bucket {path.split('/')[0]}") from error
 
 
 def _metadata(fs: fsspec.AbstractFileSystem, path: str, keyword: str) -> dict[str, str]:
@@ -274,37 +248,8 @@ def _metadata(fs: fsspec.AbstractFileSystem, path: str, keyword: str) -> dict[st
     return dict(fs.metadata(path) if keyword == "Metadata" else fs.info(path).get("metadata") or {})
 
 
-@contextmanager
-def _temporary(path: str, blocks: Iterable[bytes], staging: str = "") -> Iterator[str]:
-    """Write the blocks to a temporary file in `staging` or else beside `path`, yield its name, and then remove it."""
-    folder = staging or os.path.dirname(path)
-    for each in {folder, os.path.dirname(path)}:
-        os.makedirs(each, exist_ok=True)
-    temporary = os.path.join(folder, f".{os.path.basename(path)}.{uuid.uuid4().hex[:8]}.partial")
-    try:
-        with open(temporary, "wb") as file:
-            file.writelines(blocks)
-            file.flush()
-            os.fsync(file.fileno())
-        yield temporary
-    finally:
-        if os.path.exists(temporary):
-            os.unlink(temporary)
-
-
-def _write_local(path: str, blocks: Iterable[bytes], staging: str = "") -> None:
-    try:
-        with _temporary(path, blocks, staging) as temporary:
-            check_write()
-            os.replace(temporary, path)
-    except OSError as error:
-        if error.errno != errno.EXDEV or not staging:
-            raise
-        _write_local(path, blocks)
-
-
 def _create_local(path: str, data: bytes) -> bool:
-    with _temporary(path, [data]) as temporary:
+    with temporary_file(path, [data]) as temporary:
         try:
             os.link(temporary, path)
         except FileExistsError:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import posixpath
 import re
-import shlex
 from pathlib import Path
 
 _URL = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*://[^\s<>\"]+")
@@ -32,8 +31,3 @@ def public_text(text: str) -> str:
         return public_name(bare) + url[len(bare) :]
 
     return _URL.sub(redact, text)
-
-
-def _as_argument(location: str) -> str:
-    """Return a location's public name for a suggested command, quoted if a shell would otherwise split it."""
-    return shlex.quote(public_name(location))

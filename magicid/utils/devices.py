@@ -9,13 +9,13 @@ import sys
 
 from magicid.errors import MagicIDError
 from magicid.utils import machine
+from magicid.utils._amd import has_amd_device
 
 CPU_ADVICE = "to use the CPU instead, set CUDA_VISIBLE_DEVICES=''"
 _ALLOCATOR_VARIABLES = ("PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_ALLOC_CONF")  # Older versions read only the first.
 _EXPANDABLE = "expandable_segments:True"
 _VIRTUAL_GPU = re.compile(r"^GRID |-\d+[ABCQ]$")  # such as "NVIDIA A10-24Q"
 _JETSON_FILE = "/etc/nv_tegra_release"
-_AMD_DEVICE_FILE = "/dev/kfd"
 _log = logging.getLogger(__name__)
 
 
@@ -39,14 +39,10 @@ def device_name(name: str = "auto") -> str:
         raise MagicIDError(error.problem, f"{error.action}; {CPU_ADVICE}")
     if name != "auto":
         return name
-    has_other_gpu = _has_amd_device() or torch.backends.mps.is_available()
+    has_other_gpu = has_amd_device() or torch.backends.mps.is_available()
     if not machine.gpus_are_hidden() and (has_other_gpu or machine.has_nvidia_device() or machine.local_gpus()):
         _log.warning("torch %s cannot use this machine's GPU through CUDA, so the CPU is used", torch.__version__)
     return "cpu"
-
-
-def _has_amd_device() -> bool:
-    return os.path.exists(_AMD_DEVICE_FILE)
 
 
 def cuda_error() -> MagicIDError | None:

@@ -1,31 +1,32 @@
 """Describes what this process may use of its machine: the NVIDIA driver, the GPUs, the CPUs and the host memory.
 
-Nothing here imports torch or creates a CUDA context. psutil reports the physical memory. The control groups are read
-here, because Ray reads only the root group: that is a container's, but not a Slurm job's.
+Nothing here imports torch or creates a CUDA context.
 """
 
 from __future__ import annotations
 
 import csv
-import getpass
 import glob
 import importlib.util
 import os
-import platform
 import re
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
-from pathlib import Path, PurePosixPath
+from pathlib import Path
 
-import psutil
+from magicid.utils._process_limits import cpus as cpus
+from magicid.utils._process_limits import is_memory_limited as is_memory_limited
+from magicid.utils._process_limits import (
+    is_wsl,
+    memory_bytes,
+    memory_limit,
+    read_or_empty,
+)
 
 _DEVICE_FILES = "/dev/nvidia[0-9]*"
 _WSL_NVIDIA_SMI = "/usr/lib/wsl/lib/nvidia-smi"  # An SSH login or a service does not have it on the PATH.
-_OWN_GROUPS = Path("/proc/self/cgroup")
-_GROUP_ROOT = Path("/sys/fs/cgroup")
 _GPU_FIELDS = "name,memory.total,compute_cap,memory.used,driver_version"
 _DRIVER_GIB = 0.5  # nvidia-smi's total includes what the driver reserves for itself.
 _MINIMUM_DRIVERS = {11: 450, 12: 525, 13: 580}  # by CUDA's major version, within which drivers are compatible
@@ -55,22 +56,6 @@ class Gpu:
     def free_gib(self) -> float:
         """The memory that other programs leave. It is 0 only if the GPU's memory is unknown."""
         return self.gib and max(0.1, round(self.gib - self.used_gib, 1))
-
-
-@dataclass(frozen=True)
-class _HostMemory:
-    """The host memory that this process may use.
-
-    Attributes:
-        free_gib: the part of `gib` that other programs leave now.
-        limit: what sets `gib`, such as "WSL2's limit".
-        advice: the action that raises that limit.
-    """
-
-    gib: float
-    free_gib: float
-    limit: str
-    advice: str
 
 
 def gib_for_processes(total_mib: float) -> float:
@@ -124,15 +109,10 @@ def has_nvidia_device() -> bool:
     return not gpus_are_hidden() and any(os.access(file, os.R_OK) for file in glob.glob(_DEVICE_FILES))
 
 
-def is_wsl() -> bool:
-    """Return whether this is the Windows Subsystem for Linux, or a container in it."""
-    return "microsoft" in platform.release().lower()
-
-
 def torch_cuda_version() -> str:
     """Return the CUDA version of the installed torch, such as "13.2", or "" if it was built without CUDA."""
     spec = importlib.util.find_spec("torch")
-    source = _read(Path(spec.origin).with_name("version.py")) if spec and spec.origin else ""
+    source = read_or_empty(Path(spec.origin).with_name("version.py")) if spec and spec.origin else ""
     found = re.search(r"^cuda\b.*= ['\"]([\d.]+)", source, re.MULTILINE)
     return found[1] if found else ""
 
@@ -143,95 +123,6 @@ def minimum_driver(cuda_version: str = "") -> int:
     return max((driver for cuda, driver in _MINIMUM_DRIVERS.items() if cuda <= major), default=0)
 
 
-def cpus() -> int:
-    """Return the whole CPUs that the affinity, the control groups' quotas and a Slurm allocation allow; at least 1."""
-    limits: list[int] = [len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else psutil.cpu_count() or 1]
-    for group in _control_groups("cpu"):
-        text = _read(group / "cpu.max") or f"{_read(group / 'cpu.cfs_quota_us')} {_read(group / 'cpu.cfs_period_us')}"
-        quota, _, period = text.partition(" ")
-        if quota.isdecimal() and period.isdecimal():
-            limits.append(int(quota) // int(period))
-    if allocated := _slurm("CPUS_ON_NODE"):  # Not every site enforces its allocations.
-        limits.append(allocated)
-    return max(1, min(limits))
-
-
-def memory_bytes() -> int:
-    """Return the host memory that the machine, the control groups and a Slurm allocation allow, without swap."""
-    limits = [int(psutil.virtual_memory().total), *(limit for limit, _ in _group_memory())]
-    # A job that asks for memory per GPU may also carry the site's default per CPU or per node.
-    if allocated_mib := (
-        _slurm("MEM_PER_GPU") * _slurm("GPUS_ON_NODE")
-        or _slurm("MEM_PER_NODE")
-        or _slurm("MEM_PER_CPU") * _slurm("CPUS_ON_NODE")
-    ):
-        limits.append(allocated_mib << 20)
-    return min(limits)
-
-
-def _group_memory() -> Iterator[tuple[int, int]]:
-    """Yield the limit of each control group that has one, and the bytes in use there apart from the page cache."""
-    for group in _control_groups("memory"):
-        if (limit := _read(group / "memory.max") or _read(group / "memory.limit_in_bytes")).isdecimal():
-            used = re.findall(
-                r"^(?:anon|shmem|total_rss|total_shmem) (\d+)", _read(group / "memory.stat"), re.MULTILINE
-            )
-            yield int(limit), sum(map(int, used))
-
-
-def _host_memory() -> _HostMemory:
-    allowed = memory_bytes()
-    free = min(allowed, psutil.virtual_memory().available, *(limit - used for limit, used in _group_memory()))
-    return _HostMemory(allowed / 2**30, free / 2**30, *_memory_limit())
-
-
-def is_memory_limited() -> bool:
-    """Return whether this process may use less than the machine's physical memory."""
-    return bool(memory_bytes() < psutil.virtual_memory().total)
-
-
 def more_memory_advice() -> str:
     """Return the action that gives this process more host memory."""
-    return _memory_limit()[1]
-
-
-def _memory_limit() -> tuple[str, str]:
-    """Return what limits this process's host memory, and the action that raises the limit."""
-    if _slurm("JOB_ID"):
-        option = "--mem-per-gpu" if _slurm("MEM_PER_GPU") else "--mem"  # Slurm rejects a job that has both.
-        return "Slurm's allocation", f"request more with Slurm's {option}"
-    if is_memory_limited():
-        return "the container's limit", "raise the container's memory limit"
-    if is_wsl():
-        return "WSL2's limit", "raise `memory` in Windows' .wslconfig and run `wsl --shutdown`"
-    return "the machine's RAM", "use a machine with more RAM"
-
-
-def _control_groups(controller: str) -> Iterator[Path]:
-    """Yield the folders of this process's control group and of its ancestors, whose limits all apply."""
-    for line in _read(_OWN_GROUPS).splitlines():
-        _, controllers, path = line.split(":", 2)
-        if not controllers or controller in controllers.split(","):  # Version 2 names no controllers.
-            root = _GROUP_ROOT / controller if controllers else _GROUP_ROOT
-            group = PurePosixPath(path.lstrip("/"))
-            yield from (root / folder for folder in (group, *group.parents))
-
-
-def _slurm(name: str) -> int:
-    value = os.environ.get(f"SLURM_{name}", "")
-    return int(value) if value.isdecimal() else 0
-
-
-def _read(file: Path) -> str:
-    try:
-        return file.read_text().strip()
-    except OSError:
-        return ""
-
-
-def _user_name() -> str:
-    """Return the name of this process's user, or "operator" in a container whose user has none."""
-    try:
-        return getpass.getuser()
-    except (KeyError, OSError):
-        return "operator"
+    return memory_limit()[1]

@@ -10,19 +10,23 @@ from __future__ import annotations
 import json
 from dataclasses import dataclass
 
+import av
+import numpy as np
+
 from magicid import storage
 from magicid.adapters._measurements import REVIEW_COPIES
 from magicid.adapters.versions import MANIFEST_NAME, PREVIEW, VERSION_LENGTH, folder_of, read_manifest, release_of
-from magicid.clips.label import _label_picture
-from magicid.clips.mp4 import _transcode_compact
+from magicid.clips._h264 import transcode_compact
+from magicid.clips.label import label_layout
 from magicid.people.privacy import permission
 from magicid.runs.directory import Run
 from magicid.schema import EVALUATION_CLIP, Clip
 from magicid.storage._single_files import read_if_present
-from magicid.videos.encoding import _with_index_first
+from magicid.videos._mp4_index import with_index_first
 
 MAX_CLIP_BYTES = 700_000  # Twelve clips and the photos then stay below 10 MB.
 _BOX_HEADER_BYTES = 8
+_BLACK_LUMA, _WHITE_LUMA, _GREY_CHROMA = 16, 235, 128  # In the limited range of stored clips.
 
 
 @dataclass(frozen=True)
@@ -89,7 +93,7 @@ def _is_complete(video: bytes) -> bool:
 
 def encode_copy(stored: bytes, *, labelled: bool) -> bytes:
     """Transcode a run's clip into a compact MP4 of the same frame size. Raises StorageError if it is damaged."""
-    return _with_index_first(*_transcode_compact(stored, MAX_CLIP_BYTES, _label_picture if labelled else None))
+    return with_index_first(*transcode_compact(stored, MAX_CLIP_BYTES, _label_picture if labelled else None))
 
 
 def prepare(run: Run, clip: Clip) -> None:
@@ -109,3 +113,15 @@ def prepare(run: Run, clip: Clip) -> None:
     copies = ReviewCopies(run.location, clip.identity_id, version, clip.clip_id)
     if copies.read_video(labelled=False) is None:
         copies.store_video(encode_copy(storage.read_bytes(run.path(clip.video_uri)), labelled=False), labelled=False)
+
+
+def _label_picture(picture: av.VideoFrame) -> av.VideoFrame:
+    """Do what `with_label` does for one decoded yuv420p frame, without converting it to RGB."""
+    height = picture.height
+    width = picture.width
+    (rows, columns), label = label_layout(height, width)
+    planes = np.array(picture.to_ndarray(), np.uint8)  # The decoder still needs the original.
+    planes[:height][rows, columns] = np.where(label, _WHITE_LUMA, _BLACK_LUMA)
+    chroma = planes[height:].reshape(2, height // 2, width // 2)
+    chroma[:, rows.start // 2 : rows.stop // 2, columns.start // 2 : columns.stop // 2] = _GREY_CHROMA
+    return av.VideoFrame.from_ndarray(planes, format="yuv420p")

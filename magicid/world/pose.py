@@ -10,15 +10,13 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
+from magicid.world._pose_scale import MEAN, SPREAD
 from magicid.world.face import HEAD
 from magicid.world.motion_paths import PITCH, ROLL, SCALE, YAW, X, Y
 from magicid.world.networks import SmallNetwork, conv, scaled
 
 SIDE = 48
 TARGETS = ("x", "y", "yaw", "pitch", "roll", "log_scale")
-# The targets' means and standard deviations in rendered clips, which give the raw outputs a similar scale.
-_MEAN = torch.tensor([0.5, 0.48, 0.0, 0.0, 0.0, 0.0])
-_SPREAD = torch.tensor([0.08, 0.06, 0.4, 0.3, 0.15, 0.12])
 
 
 class HeadPose(SmallNetwork):
@@ -45,7 +43,7 @@ class HeadPose(SmallNetwork):
 
     def forward(self, frames: Tensor) -> Tensor:
         raw = self.head(self.narrow(self.trunk(frames)).flatten(1))
-        return raw * _SPREAD.to(raw) + _MEAN.to(raw)
+        return raw * SPREAD.to(raw) + MEAN.to(raw)
 
     @torch.no_grad()
     def poses(self, frames: NDArray[np.uint8], batch: int = 512) -> NDArray[np.float32]:

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 
-from magicid.operations.status import _remaining_seconds
+from magicid.operations._remaining_time import estimate_remaining_seconds
 from magicid.runs import ledger
 from ray_jobs.monitoring.progress import Display, Row, describe_metrics
 from ray_jobs.runtime.worker_activity import Activity
@@ -111,7 +111,7 @@ class JobRows:
             ", ".join(notes),
             failed=states[ledger.FAILED],
             waiting=hidden[0].waiting if is_waiting else "",
-            estimate=lambda: _remaining_seconds(list(records), self._began, self._clock()),
+            estimate=lambda: estimate_remaining_seconds(list(records), self._began, self._clock()),
         )
 
     def _is_detailed(self) -> bool:

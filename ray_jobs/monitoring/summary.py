@@ -15,7 +15,7 @@ from magicid.runs import ledger
 from magicid.runs.directory import Run
 from magicid.runs.lock import hold_rewrite_lock
 from magicid.schema import MetricRow, Rejected
-from magicid.storage.locations import _as_argument
+from magicid.storage._quoting import as_argument
 from magicid.utils._threads import in_parallel
 
 if TYPE_CHECKING:
@@ -104,7 +104,7 @@ def summarise(accounts: Accounts, manifest: str, report: str) -> int:
         location = accounts.run.path("adapters", record.identity_id, str(record.adapter))
         console.print(f"adapter  {storage.public_name(location)}", soft_wrap=True, highlight=False)
     if len(done) > len(shown):
-        more = f"and {len(done) - len(shown)} more: magicid adapters list {_as_argument(accounts.run.location)}"
+        more = f"and {len(done) - len(shown)} more: magicid adapters list {as_argument(accounts.run.location)}"
         console.print(f"         {more}", soft_wrap=True, highlight=False)
     console.print(f"report   {storage.public_name(report)}", soft_wrap=True, highlight=False)
     for line in _list_versions_in_use(accounts, shown, done):

@@ -14,6 +14,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from magicid.errors import MagicIDError
 from magicid.utils import devices
+from magicid.utils._amd import has_amd_device
 from ray_jobs.runtime.node_check import RELEASE_ONLY
 from ray_jobs.runtime.ray_start import is_own_instance
 from ray_jobs.runtime.tasks import result_of, start_task
@@ -75,7 +76,7 @@ def _error(kind: str) -> MagicIDError | None:
     """Return the error for this machine, on which Ray found GPUs of this type. Ray knows no type for some of AMD's."""
     if error := devices.cuda_error():
         return error
-    if not (kind or devices._has_amd_device()):
+    if not (kind or has_amd_device()):
         return None
     import torch
 

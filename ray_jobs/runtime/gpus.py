@@ -10,10 +10,10 @@ from dataclasses import replace
 import ray
 
 from magicid.errors import MagicIDError
-from magicid.operations.planning import fitting, requirements
+from magicid.operations.planning import _fitting, _requirements
 from magicid.operations.planning._machine import Machine
+from magicid.operations.planning._memory import Replica
 from magicid.operations.planning.detection import check_generation
-from magicid.operations.planning.memory import Replica
 from magicid.recipe import Memory, Recipe
 from magicid.runs.directory import Run
 from ray_jobs.runtime import capacity, gpu_support
@@ -72,19 +72,19 @@ def fit_to_cluster(
     """
     if resumes := run.has("recipe.toml"):
         stored = run.recipe().backbone
-        kept = {key: getattr(stored, key.removeprefix("backbone.")) for key in fitting.LOSSY if key not in explicit}
+        kept = {key: getattr(stored, key.removeprefix("backbone.")) for key in _fitting.LOSSY if key not in explicit}
         recipe = recipe.with_overrides({key: value for key, value in kept.items() if value})
-        explicit = {*explicit, *fitting.LOSSY}
+        explicit = {*explicit, *_fitting.LOSSY}
     if is_local := is_own_instance():
         resources = recipe.resources
         _require_local_gpus(recipe, max(resources.worker_gpus * resources.workers_per_slot, resources.generator.gpus))
         cpus = ray.cluster_resources().get("CPU", 0)
-        requirements.enforce(requirements.compare_cpus(recipe, cpus, owner="this machine's "))
+        _requirements.enforce(_requirements.compare_cpus(recipe, cpus, owner="this machine's "))
     cannot_grow = is_local or capacity.is_slurm_allocation()
     machine = _cluster_machine(recipe, report)
-    if not requirements.requests_gpus(recipe):
+    if not _requirements.requests_gpus(recipe):
         if cannot_grow:
-            for warning in requirements.enforce([requirements._cpu_job_memory()]):
+            for warning in _requirements.enforce([_requirements.check_cpu_job_memory()]):
                 report(warning)
         for gpu in machine.gpus:  # Such a job may still share the GPUs that it finds.
             check_generation(recipe, gpu)
@@ -93,7 +93,7 @@ def fit_to_cluster(
     if not fit.needs:  # The GPU's memory is unknown.
         return recipe, recipe
     if cannot_grow and not resumes:  # A started run may be past the stage that needs the most.
-        requirements.enforce([machine.compare_host_memory(fit)])
+        _requirements.enforce([machine.compare_host_memory(fit)])
     return recipe.with_overrides(fit._stored).model_copy(update={"memory": Memory()}), fit.recipe
 
 
@@ -118,7 +118,7 @@ def _cluster_machine(recipe: Recipe, report: Callable[[str], None]) -> Machine:
         return Machine.local()
     if nodes := gpu_support.gpu_nodes():
         return Machine.smallest(gpu_support.probe_nodes(nodes, _probe_node))
-    if not requirements.requests_gpus(recipe) or recipe.memory.gpu_gib or recipe.backbone.path.startswith("world:"):
+    if not _requirements.requests_gpus(recipe) or recipe.memory.gpu_gib or recipe.backbone.path.startswith("world:"):
         return Machine()
     report("Waiting for a GPU node, to fit the recipe to its memory. Set --memory.gpu_gib to start without it.")
     options = {"num_cpus": 0, "num_gpus": 0.01, "max_calls": 1}  # The request makes an autoscaler add a node.
@@ -128,7 +128,7 @@ def _cluster_machine(recipe: Recipe, report: Callable[[str], None]) -> Machine:
 def _require_local_gpus(recipe: Recipe, needed: float, submit: str = "magicid submit") -> None:
     """Raise MagicIDError if the job needs a GPU, and this machine has too few or torch cannot use them."""
     available = ray.cluster_resources()
-    if requirements.requests_gpus(recipe) and (error := gpu_support.own_instance_error()):
+    if _requirements.requests_gpus(recipe) and (error := gpu_support.own_instance_error()):
         raise error
     if needed > available.get("GPU", 0):
         raise MagicIDError(

@@ -14,9 +14,10 @@ from typing import Any
 from magicid import storage
 from magicid.errors import RecipeError, StorageError
 from magicid.models import out_of_memory
-from magicid.operations.planning import fitting
-from magicid.operations.planning._fit import _STREAMING, _options
-from magicid.operations.planning.fitting import LOSSLESS
+from magicid.models._streaming_keys import overrides_for
+from magicid.operations.planning import _fitting
+from magicid.operations.planning._fit import STREAMING, format_options
+from magicid.operations.planning._fitting import LOSSLESS
 from magicid.recipe import Recipe
 from magicid.recipe.cluster import gpus_key
 from magicid.rewards import registry
@@ -69,7 +70,7 @@ class MemoryFallback:
             if key in unused:
                 self._enable(key, unused[key], stage)
                 return True
-            if key in _STREAMING and self._stream_more(key, failed, stage):
+            if key in STREAMING and self._stream_more(key, failed, stage):
                 return True
         return False
 
@@ -83,12 +84,12 @@ class MemoryFallback:
 
     def _stream_more(self, key: str, failed: Recipe, stage: str) -> bool:
         """Raise the share of streamed weights, and return whether the recipe and the host memory allow that."""
-        current = fitting._value(failed, key) or 0.0
+        current = _fitting.recipe_value(failed, key) or 0.0
         share = min(1.0, round(current + _STREAMING_STEP, 2))
         if key in self._explicit or share == current:
             return False
-        overrides = out_of_memory._overrides_for(key, share, failed)
-        if not (streaming := fitting._with_more_streaming(failed, overrides)):
+        overrides = overrides_for(key, share, failed)
+        if not (streaming := _fitting.with_more_streaming(failed, overrides)):
             return False
         with self._lock:
             if share > self._streamed.get(key, 0.0):
@@ -111,6 +112,6 @@ class MemoryFallback:
 
 def _continuation(stage: str, overrides: dict[str, object]) -> str:
     return (
-        f"The GPU ran out of memory during {stage}. The run continues with {_options(overrides)}, which does "
+        f"The GPU ran out of memory during {stage}. The run continues with {format_options(overrides)}, which does "
         "not change its results."
     )

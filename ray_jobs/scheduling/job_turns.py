@@ -11,6 +11,7 @@ from magicid.people import _owners, manifests
 from magicid.people.privacy import permission
 from magicid.recipe import Recipe
 from magicid.runs import handover, lease, ledger
+from magicid.runs._enrolment_jobs import is_enrolment_job
 from magicid.runs._manifest_keys import is_other_manifest, manifest_key
 from magicid.runs.directory import Run
 from magicid.runs.lease import Lease
@@ -44,7 +45,7 @@ def take_lease(run: Run, settings: Recipe, people: str, submission: str, report:
             return Lease.take(run, settings.fleet.lease_s, report_once, submission, manifest=key)
         except LeaseError:
             holder = lease.newest(run) or {}
-            is_other_job = is_other_manifest(holder.get("manifest", ""), key) or handover._is_enrolment_job(holder)
+            is_other_job = is_other_manifest(holder.get("manifest", ""), key) or is_enrolment_job(holder)
             if not (people and is_other_job):
                 raise
         report_once(

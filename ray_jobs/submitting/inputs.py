@@ -21,9 +21,10 @@ from magicid.recipe import Recipe
 from magicid.recipe._files import STORED_NAME, is_recipe_file, is_trusted, read_recipe_file
 from magicid.runs import _links, ledger
 from magicid.runs._manifest_keys import manifest_key
+from magicid.runs._stored_recipe import read_stored_recipe
 from magicid.runs.directory import Run
 from magicid.schema import Rejected
-from magicid.storage.locations import _as_argument
+from magicid.storage._quoting import as_argument
 from magicid.utils import external
 from ray_jobs.submitting.job_server import Report
 
@@ -160,7 +161,7 @@ def check_owners(people: str, out: str, settings: Recipe, report: Report) -> lis
     if skipped and not rows:
         raise _owners.withdrawal_error(run, skipped) or _owners.skipped_error(skipped)
     if skipped:  # The command may end with an error, which must not leave the other withdrawals in doubt.
-        _owners.record_denials(run, rows, (sending._stored_recipe(out) or settings).identities)
+        _owners.record_denials(run, rows, (read_stored_recipe(out) or settings).identities)
     _links.reject_standby(out)
     _report_skipped(people, skipped, report)
     return skipped
@@ -241,4 +242,4 @@ def _report_skipped(people: str, rows: Sequence[Rejected], report: Report) -> No
     for row in rows[:_LISTED_ROWS]:
         report(f"skipped {row.kind} {row.name}: {MagicIDError(row.problem, row.action)}")
     if more := len(rows[_LISTED_ROWS:]):
-        report(f"skipped {more} more rows: `magicid identities {_as_argument(people)}` lists the unreadable ones")
+        report(f"skipped {more} more rows: `magicid identities {as_argument(people)}` lists the unreadable ones")

@@ -16,7 +16,7 @@ from magicid.adapters import _measurements
 from magicid.clips import distillation
 from magicid.operations._pilot import fast_mode
 from magicid.operations._pilot.variants import DEFAULT
-from magicid.operations.planning.requirements import requests_gpus
+from magicid.operations.planning._requirements import requests_gpus
 from magicid.people.manifests import ManifestRow
 from magicid.recipe import Recipe
 from magicid.runs.directory import Run

@@ -13,7 +13,8 @@ from fastapi.concurrency import run_in_threadpool
 
 from magicid import storage
 from magicid.adapters import provenance
-from magicid.clips.mp4 import Frames, _decode_some
+from magicid.clips._h264 import decode_some
+from magicid.clips.mp4 import Frames
 from magicid.errors import StorageError
 from magicid.rewards.frames import evenly_spaced
 from magicid.schema import MetricRow
@@ -82,7 +83,7 @@ async def _check_allowed(call: Call, policy: Moderation, copies: ReviewCopies, v
 
     def sample() -> Frames:
         with _reporting_damage():
-            return _decode_some(video, lambda total: evenly_spaced(total, frame_count))
+            return decode_some(video, lambda total: evenly_spaced(total, frame_count))
 
     category = await run_in_threadpool(copies.read_category, check_sha256)
     if category is None:

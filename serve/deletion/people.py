@@ -26,6 +26,7 @@ from magicid.operations.deletion import sweep
 from magicid.people.privacy import _linked_denials, blocks, consent, permission, same_photos
 from magicid.people.privacy.taken_down import person_key
 from magicid.runs import _links, deletions, ledger
+from magicid.runs._deletion_notes import old_versions_by_hash, pending_with_linked
 from magicid.runs.directory import Run
 from magicid.runs.ledger import Record
 from magicid.storage._old_versions import EXPIRE_ACTION, keeps_old_versions
@@ -164,7 +165,7 @@ class PersonDeletion:
         id_hashes |= self.enrolments.hashes.holders([own_receipt])
         if sender.admin:  # An admin may ask about every pending deletion.
             pending_ids = [request.identity_id for request in requests]
-            pending_ids.extend(deletions._pending_with_linked(self.run))
+            pending_ids.extend(pending_with_linked(self.run))
             requested_hash = blocks.id_hash(requested_id)
             if requested_hash in map(blocks.id_hash, pending_ids):
                 id_hashes.add(requested_hash)
@@ -189,7 +190,7 @@ class PersonDeletion:
         own_hashes = id_hashes - other_tenants_hashes
 
         # Repeat the deletions that are still pending in the run.
-        pending_ids = [name for name in deletions._pending_with_linked(self.run) if blocks.id_hash(name) in own_hashes]
+        pending_ids = [name for name in pending_with_linked(self.run) if blocks.id_hash(name) in own_hashes]
         resumable_ids = [name for name in pending_ids if self._may_resume(sender, name)]
         for identity_id in resumable_ids:
             self._delete_from_run(identity_id, removed)
@@ -232,7 +233,7 @@ class PersonDeletion:
     def _versioned_locations(self, id_hashes: Iterable[str]) -> list[str]:
         """Return the locations whose buckets keep old versions of these people's removed files."""
         stores = [name for name, location in self._own_stores().items() if keeps_old_versions(location)]
-        return stores + [each for person in id_hashes for each in deletions._old_versions_by_hash(self.run, person)]
+        return stores + [each for person in id_hashes for each in old_versions_by_hash(self.run, person)]
 
     def _deny(self, request: DeletionRequest, failures: Failures) -> bool:
         """Try to mark the person as deleted, and return whether that succeeded."""

@@ -14,7 +14,8 @@ from contextlib import contextmanager
 from functools import partial
 
 from magicid import storage
-from magicid.runs import _links, deletions
+from magicid.runs import _links
+from magicid.runs._deletion_notes import watch_migration
 from magicid.runs.directory import Run
 from serve.logs import describe
 from serve.records.deletion.removals import Removal
@@ -86,7 +87,7 @@ def remove_linked_copies(run: str, uri: str) -> bool:
     """Remove an upload from the linked runs. Return False if a migration may still copy it. Raises StorageError."""
 
     def remove(other: str) -> bool:
-        may_have_copied = deletions._watch_migration(Run(other))
+        may_have_copied = watch_migration(Run(other))
         _remove_file(storage.join(other, uri))
         return not may_have_copied()
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from magicid import recipe
 from magicid.errors import ManifestError, RecipeError, StorageError
-from magicid.people.lists.rows import _overrides
+from magicid.people.lists._row_values import read_overrides
 from magicid.runs.directory import Run
 from serve.settings import ServeSettings
 
@@ -18,6 +18,6 @@ def check_overrides(settings: ServeSettings) -> None:
     except StorageError:  # The run is new or unavailable.
         trained_with = recipe.load(settings.recipe)
     try:
-        trained_with.for_identity(_overrides({"overrides": settings.enrolment_overrides}))
+        trained_with.for_identity(read_overrides({"overrides": settings.enrolment_overrides}))
     except (ManifestError, RecipeError) as error:
         raise RecipeError(f"endpoint setting enrolment_overrides: {error.problem}", error.action) from error

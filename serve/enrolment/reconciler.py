@@ -206,7 +206,7 @@ class Reconciler:
                 self._cancel(identity_id, queued_revision)
             self._change(enrolment, waiting_for=reason)
             return False
-        enrolment_queue.put(self._run, _manifest_row(enrolment, photos, self._overrides))
+        enrolment_queue.put(self._run, manifest_row(enrolment, photos, self._overrides))
         self._sweep_if_deleted(identity_id)
         return True
 
@@ -293,7 +293,7 @@ class Reconciler:
         return enrolment
 
 
-def _manifest_row(enrolment: Enrolment, photos: Sequence[Photo], overrides: Mapping[str, str]) -> dict[str, Any]:
+def manifest_row(enrolment: Enrolment, photos: Sequence[Photo], overrides: Mapping[str, str]) -> dict[str, Any]:
     # An operator's grant may have any reference, which the job must not read as a manifest's refusal.
     is_plain = declared_status(GRANTED, enrolment.consent, required=True) == GRANTED
     return {

@@ -24,7 +24,7 @@ from numpy.typing import NDArray
 
 from magicid.errors import MagicIDError, PhotoError
 from magicid.people.images.photo_formats import VIDEO, format_of
-from magicid.people.video_stills import video_files
+from magicid.people.video_stills import _video_files
 from magicid.recipe import Recipe
 from serve.enrolment.video_process import Extraction, Task
 from serve.enrolment.video_rules import MAX_FRAMES, MAX_SECONDS, MAX_SIDE_PX, MESSAGES
@@ -54,12 +54,12 @@ def extract(file: IO[bytes], recipe: Recipe, face_models: str) -> Extraction:
     start = file.read(_SIGNATURE_BYTES)
     if not start:
         return Extraction(code="empty_file")
-    source = video_files._Source("the video", file, _CONTAINER_OPTIONS, _DECODER_OPTIONS, _MAX_DECODED_PIXELS)
+    source = _video_files.VideoSource("the video", file, _CONTAINER_OPTIONS, _DECODER_OPTIONS, _MAX_DECODED_PIXELS)
     try:
         if code := _broken_rule(source):
             return Extraction(code=code)
-        frames = video_files._sample(source, video_files._SAMPLED_FRAMES, warn=lambda _: None)
-    except video_files._NoVideoStream:
+        frames = _video_files.sample_source(source, _video_files.SAMPLED_FRAMES, warn=lambda _: None)
+    except _video_files.NoVideoStream:
         return Extraction(code="unsupported_format")
     except (MagicIDError, av.FFmpegError, OSError) as error:
         if isinstance(error.__cause__ or error, MemoryError):
@@ -69,7 +69,7 @@ def extract(file: IO[bytes], recipe: Recipe, face_models: str) -> Extraction:
     return _choose_stills(frames, recipe, face_models)
 
 
-def _broken_rule(source: video_files._Source) -> str:
+def _broken_rule(source: _video_files.VideoSource) -> str:
     """Return the code that rejects a video by its header and timestamps, or "" if it may be decoded."""
     with source.open() as (container, stream):
         if stream.codec_context.name not in _DECODERS:
@@ -79,7 +79,7 @@ def _broken_rule(source: video_files._Source) -> str:
         # A browser's recording declares no duration, and another file may declare a wrong one.
         first_s = math.inf
         last_s = -math.inf
-        packets = (packet for packet in video_files._packets(container) if packet.stream is stream)
+        packets = (packet for packet in _video_files.read_packets(container) if packet.stream is stream)
         for count, packet in enumerate(packets, start=1):
             if packet.pts is not None and not packet.is_discard:
                 seconds = float(packet.pts * packet.time_base)
@@ -92,13 +92,13 @@ def _broken_rule(source: video_files._Source) -> str:
 
 def _choose_stills(frames: dict[float, NDArray[np.uint8]], recipe: Recipe, face_models: str) -> Extraction:
     # These imports take longer than the rejection of a file.
-    from magicid.people.video_stills.video_photos import _MAX_STILLS, _select_frames
+    from magicid.people.video_stills._video_photos import MAX_STILLS, select_frames
     from serve.enrolment.photo_check import load_face_models
 
     limits = recipe.identities
     try:
-        selection = _select_frames(
-            frames, min(_MAX_STILLS, limits.max_photos), recipe, load_face_models(recipe, face_models)
+        selection = select_frames(
+            frames, min(MAX_STILLS, limits.max_photos), recipe, load_face_models(recipe, face_models)
         )
     except PhotoError as error:
         if error.code == "no_face" and _is_dark(frames.values(), faces=[]):  # More light would not cure another code.

@@ -16,7 +16,7 @@ import sqlalchemy as sa
 
 from magicid import recipe, storage
 from magicid.errors import BackboneError, RecipeError, StorageError
-from magicid.models import locations
+from magicid.models._fingerprint_cache import cached_fingerprint
 from magicid.operations._node_check import Model, NodeError, SharedFolder, describe_models, naming_node, release_error
 from magicid.operations._node_check.models import VIDEO_MODEL
 from magicid.runs.directory import Run
@@ -68,7 +68,7 @@ class NodeChecks:
 
     def check_video_model(self, expected: Iterable[Model]) -> tuple[Model, ...]:
         """Compare this node's video model with each expected one, and return its own description."""
-        locations._cached_fingerprint.cache_clear()  # The files may have been repaired. Stored hashes are reused.
+        cached_fingerprint.cache_clear()  # The files may have been repaired. Stored hashes are reused.
         with self._failing_as(NODE_MODEL):
             loaded = recipe.load(self._settings.recipe)
             for model in dict.fromkeys(expected):

@@ -6,9 +6,9 @@ import logging
 from dataclasses import replace
 
 from magicid import recipe as recipes
-from magicid.operations.planning import fitting
-from magicid.operations.planning.memory import Replica
-from magicid.operations.planning.requirements import _as_served
+from magicid.operations.planning import _fitting
+from magicid.operations.planning._memory import Replica
+from magicid.operations.planning._requirements import as_served
 from magicid.recipe import Recipe
 from ray_jobs.runtime.gpus import node_machine
 from serve.replica.run_recipe import serving_recipe
@@ -34,7 +34,7 @@ def fit_to_gpu(settings: ServeSettings) -> tuple[Recipe, int]:
             "backbone.cache has no effect in the endpoint, which runs every step in full. For cheaper videos, use fast "
             "mode or fewer steps."
         )
-    recipe = _as_served(recipe)  # The API reports a missing LoRA when it starts.
+    recipe = as_served(recipe)  # The API reports a missing LoRA when it starts.
     if not settings.replica_gpus:
         return recipe, settings.cache_bytes
     node = node_machine()
@@ -47,4 +47,4 @@ def fit_to_gpu(settings: ServeSettings) -> tuple[Recipe, int]:
         _log.info,
         _log.warning,
     )
-    return fit.recipe, fit.chosen.get(fitting.CACHE_BYTES, settings.cache_bytes)
+    return fit.recipe, fit.chosen.get(_fitting.CACHE_BYTES, settings.cache_bytes)

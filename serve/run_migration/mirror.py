@@ -22,8 +22,8 @@ from magicid.runs import _links, layout
 from magicid.runs._transfer import Absence, Action
 from magicid.runs.directory import Run
 from magicid.storage import _streams
+from magicid.storage._file_details import sizes_and_fingerprints
 from magicid.storage._single_files import read_if_present
-from magicid.storage.listing import _sizes_and_fingerprints
 from serve.backup import files
 from serve.run_migration.evidence import Evidence
 from serve.run_migration.pair import Pair
@@ -134,7 +134,7 @@ class Mirror:
 
     def _list(self, run: Run, entry: str) -> _Listing:
         listing = {}
-        found = _sizes_and_fingerprints(run.path(entry))
+        found = sizes_and_fingerprints(run.path(entry))
         for below, details in found.items():
             name = f"{entry}/{below}" if below else entry
             match = layout.match(name)

@@ -16,13 +16,14 @@ from magicid.people.lists.consent import GRANTED
 from magicid.people.lists.mask_files import is_mask, mask_location
 from magicid.people.lists.rows import ManifestRow, record
 from magicid.people.privacy import permission, taken_down
+from magicid.people.privacy._photo_hashes import possible_originals
 from magicid.recipe import Recipe
 from magicid.runs import _inherited
 from magicid.runs.directory import SENT_PHOTOS, Run
 from magicid.schema import Identity
 from magicid.utils import ids
 from serve.enrolment import verification
-from serve.enrolment.reconciler import _manifest_row
+from serve.enrolment.reconciler import manifest_row
 from serve.run_migration.accounts import Stores
 from serve.run_migration.evidence import MIGRATED_PHOTOS
 from serve.run_migration.pair import Pair
@@ -55,7 +56,7 @@ def of_enrolled(person: Identity, recipe: Recipe, stores: Stores | None) -> Stor
         raise IdentityError("their new photos are not verified", "verify the person")
     overrides = {**person.overrides, **stores.settings.enrolment_overrides}
     # The run's consent record decides, and the database's copy of it may be a minute old.
-    return StoredRow(_manifest_row(enrolment, photos, overrides) | {"consent_status": GRANTED})
+    return StoredRow(manifest_row(enrolment, photos, overrides) | {"consent_status": GRANTED})
 
 
 def of_listed(pair: Pair, person: Identity, recipe: Recipe, stores: Stores | None) -> StoredRow:
@@ -95,7 +96,7 @@ def of_listed(pair: Pair, person: Identity, recipe: Recipe, stores: Stores | Non
         consent_status=GRANTED,
     )
     permission.check_consent(row, recipe.identities)  # The job would record such a row as a withdrawal.
-    sources = taken_down._possible_originals(person)
+    sources = possible_originals(person)
     denied = [sha256 for uri in hashes.keys() - set(allowed) for sha256 in (hashes[uri], *sources[uri])]
     return StoredRow(record(row), files, denied)
 
@@ -112,7 +113,7 @@ def _stored_originals(pair: Pair, person: Identity) -> dict[str, str]:
     }
     return {
         uri: by_prefix[candidates[0][:12]]
-        for uri, candidates in taken_down._possible_originals(person).items()
+        for uri, candidates in possible_originals(person).items()
         if len(candidates) == 1 and candidates[0][:12] in by_prefix
     }
 
@@ -127,7 +128,7 @@ def history_of(run: Run, identity_id: str, person: Identity | None) -> _inherite
     inherited = _inherited.read(run.location, identity_id)
     sources = inherited.photo_sources
     if person and not ids.is_enrolled(identity_id):  # An enrolled person's take-downs name the uploads themselves.
-        originals = taken_down._possible_originals(person)
+        originals = possible_originals(person)
         for uri, sha256 in taken_down.copy_hashes(run.location, person).items():
             earlier = [source for original in originals[uri] for source in sources.get(original, [])]
             sources.setdefault(sha256, sorted({*originals[uri], *earlier}))

@@ -131,7 +131,7 @@ def test_a_storage_outage_is_not_reported_as_a_damaged_adapter(
     def unavailable(location: str) -> bytes:
         raise StorageError(f"cannot read {location}: 503", "wait")
 
-    monkeypatch.setattr("magicid.adapters.versions.read_bytes", unavailable)
+    monkeypatch.setattr("magicid.adapters._version_files.read_bytes", unavailable)
     for operation in (list_versions, lambda run, name: adapters.check_import_allowed(run, name, "somebody else")):
         with pytest.raises(StorageError, match="503"):
             operation(str(tmp_path), "anna")

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from magicid.people.video_stills.video_files import sample_frames
+from magicid.people.video_stills._video_files import sample_frames
 from magicid.world.renderer import render_photos, sample_people
 from tests.cli.frames_command import run
 from tests.people.images.choice_pictures import pictures

@@ -22,7 +22,7 @@ from magicid.clips.mp4 import decode_mp4, encode_mp4
 from magicid.errors import BackboneError, RecipeError, StorageError
 from magicid.models.backbones import base_sha256, load_backbone
 from magicid.operations.check import check
-from magicid.operations.planning import fitting, memory
+from magicid.operations.planning import _fitting, _memory
 from magicid.operations.planning.costs import Costs
 from magicid.operations.planning.needed_models import model_locations
 from magicid.operations.planning.sizes import published_sizes, sizes
@@ -174,10 +174,10 @@ def test_the_lora_is_in_the_memory_estimates_and_fits_the_documented_gpus(name, 
     both = recipe.load(name, BOTH)
     size = published_sizes(both)
     without = both.without_fast_mode()
-    two_copies_gib = 2 * experts * 631_344_264 / memory.GIB  # The size of the published file for Wan 2.1.
-    for estimate in (memory.sampling_memory, lambda *model: memory.replica_memory(*model, memory.Replica())):
+    two_copies_gib = 2 * experts * 631_344_264 / _memory.GIB  # The size of the published file for Wan 2.1.
+    for estimate in (_memory.sampling_memory, lambda *model: _memory.replica_memory(*model, _memory.Replica())):
         assert two_copies_gib <= estimate(both, size).total - estimate(without, size).total <= 1.1 * two_copies_gib
-    for fit, plain in zip(*(fitting.fit_job_and_endpoint(settings, size, gpu_gib) for settings in (both, without))):
+    for fit, plain in zip(*(_fitting.fit_job_and_endpoint(settings, size, gpu_gib) for settings in (both, without))):
         assert (fit.fits, fit.lossy) == (True, plain.lossy)
 
 

@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 
 from magicid.clips import mp4
+from magicid.clips._h264 import X264
 from magicid.clips.mp4 import decode_mp4, encode_mp4, inflate_photo, pan_photo, read_clip
 from magicid.errors import StorageError
 from magicid.evaluation.report.media import preview
@@ -52,7 +53,7 @@ def test_flat_colours_round_trip_within_three_levels() -> None:
 def test_the_quick_setting_for_large_frames_loses_less_than_half_a_decibel(monkeypatch, name) -> None:
     frames = pan_photo(real_photo(name), 33, 256, 320, seed=0)[:9]
     quick = encode_mp4(frames, 16)
-    monkeypatch.setattr(mp4, "_QUICK_X264", mp4._X264)
+    monkeypatch.setattr(mp4, "QUICK_X264", X264)
     slow = encode_mp4(frames, 16)
     assert quick != slow
     assert cv2.PSNR(frames, decode_mp4(quick)[0]) > cv2.PSNR(frames, decode_mp4(slow)[0]) - 0.5

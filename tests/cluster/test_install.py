@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 from packaging.specifiers import SpecifierSet
 
-from magicid.operations.planning import requirements
+from magicid.operations.planning import _requirements
 from tests.cluster.fresh_machine import CLOSED_PORT, SCRIPT, UV, Machine
 from tests.cluster.manifests import ROOT
 from tests.cluster.package_mirror import Mirror
@@ -85,7 +85,7 @@ def test_a_path_that_ray_cannot_use_is_rejected_before_any_download(machine):
 def test_a_small_machine_gets_a_warning_before_the_download(machine, gib, warns):
     machine.add_program("sysctl", f"echo {gib << 30}")
     machine.add_program("cat", "echo max")  # No container limits the memory.
-    need = f"{requirements._CPU_JOB_GIB} GiB of memory"
+    need = f"{_requirements._CPU_JOB_GIB} GiB of memory"
     assert (f"the demo needs {need}" in machine.set_up(succeeds=False)) == warns
     assert need in (ROOT / "README.md").read_text()
 

@@ -13,7 +13,7 @@ from ray.autoscaler.v2.instance_manager.config import AutoscalingConfig
 
 from benchmarks.simulated_times import READ_GIB_PER_S
 from magicid import recipe
-from magicid.operations.planning.fitting import fit_job_and_endpoint
+from magicid.operations.planning._fitting import fit_job_and_endpoint
 from magicid.operations.planning.sizes import published_sizes
 from tests.cluster.manifests import amount, container, document, documents, ray_clusters
 

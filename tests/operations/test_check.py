@@ -13,7 +13,7 @@ from huggingface_hub import constants
 
 from magicid import recipe
 from magicid.operations.check import Finding, check, licences
-from magicid.operations.planning import memory
+from magicid.operations.planning import _memory
 from magicid.operations.planning.sizes import sizes
 from tests.fake_gpus import fake_gpus  # noqa: F401
 from tests.real_segmenter import stand_in_folder
@@ -163,8 +163,8 @@ def test_the_estimate_is_near_the_authors_figures(height: int, width: int, publi
     """The expected values come from HunyuanVideo's table of peak memory for sampling 129 frames."""
     changes = {"sampling.frames": 129, "sampling.height": height, "sampling.width": width}
     settings = recipe.load("hunyuan-paper", changes)
-    need = memory.sampling_memory(settings, sizes(settings))
-    assert (need.total - need.overhead) * memory.GIB / 1e9 == pytest.approx(published_gb, rel=0.15)
+    need = _memory.sampling_memory(settings, sizes(settings))
+    assert (need.total - need.overhead) * _memory.GIB / 1e9 == pytest.approx(published_gb, rel=0.15)
 
 
 def test_a_small_gpu_gets_memory_saving_settings_or_an_error() -> None:

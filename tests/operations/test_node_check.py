@@ -30,7 +30,9 @@ def in_own_folder(tmp_path, monkeypatch):
 
 @pytest.fixture
 def requirements(monkeypatch):
-    monkeypatch.setattr(locations, "_cached_fingerprint", locations.fingerprint.of_model)  # as in a new process
+    monkeypatch.setattr(
+        locations, "cached_fingerprint", locations.cached_fingerprint.__wrapped__
+    )  # as in a new process
     monkeypatch.setattr(node_hashes, "MIN_BYTES", 0)
     for part in ("video/transformer", "video/vae", "video/text_encoder", "faces"):
         storage.write_bytes(f"models/{part}/model.safetensors", b"weights")

@@ -38,7 +38,7 @@ def node(tmp_path, monkeypatch):
     monkeypatch.setattr("torch.cuda.is_available", lambda: False)
     monkeypatch.setattr("magicid.utils.machine.local_gpus", list)
     monkeypatch.setattr("magicid.utils.machine._DEVICE_FILES", str(tmp_path / "nvidia*"))
-    monkeypatch.setattr("magicid.utils.devices._AMD_DEVICE_FILE", str(tmp_path / "kfd"))
+    monkeypatch.setattr("magicid.utils._amd._AMD_DEVICE_FILE", str(tmp_path / "kfd"))
     return simulate
 
 

@@ -25,7 +25,7 @@ from magicid.evaluation.report import build_report
 from magicid.method import rounds
 from magicid.method.selection import select_pairs, with_stills
 from magicid.operations import check, sft_reuse
-from magicid.operations.planning import downloads, fitting, plan
+from magicid.operations.planning import _fitting, downloads, plan
 from magicid.operations.planning.sizes import published_sizes
 from magicid.rewards import registry
 from magicid.rewards.built_in import BUILT_IN
@@ -132,7 +132,7 @@ def test_the_check_reports_an_unusable_reward(overrides, attributes, problem, mo
 def test_downloads_planning_and_pools_read_the_declaration(allowed):
     settings = recipe.load("wan22-5b", {"rewards.extra": AESTHETICS})
     assert "example/aesthetics" in [model.source.repository for model in downloads.list_recipe_models(settings)]
-    fitted = fitting.fit(settings, published_sizes(settings), 40).recipe
+    fitted = _fitting.fit(settings, published_sizes(settings), 40).recipe
     stage = stages.scorer_of(*registry.extra(fitted))
     assert stage.gpu_share(fitted) == 0.45  # 16 GiB of weights, a margin of 2% and 1.5 GiB for CUDA
     phases = layout.phases(fitted, stages.with_work(fitted, [clip("a", "V_s")]))
@@ -144,7 +144,7 @@ def test_downloads_planning_and_pools_read_the_declaration(allowed):
     rewarded, plain = (schedule.of_recipe(each).seconds for each in (settings, recipe.load("wan22-5b")))
     assert rewarded["hpo"] > plain["hpo"]
     assert {**rewarded, "hpo": 0} == {**plain, "hpo": 0}
-    assert fitting.require_fit(settings, published_sizes(settings), 80, replica=fitting.Replica()).warnings() == []
+    assert _fitting.require_fit(settings, published_sizes(settings), 80, replica=_fitting.Replica()).warnings() == []
 
 
 def test_a_damaged_model_is_reported(tmp_path):

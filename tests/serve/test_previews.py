@@ -66,13 +66,13 @@ def test_the_images_go_with_their_video(site, end):
 
 def test_a_deletion_during_the_rendering_leaves_no_image(site, monkeypatch):
     video_id = site.video("ada")
-    render = previews._thumbnail
+    render = previews.make_thumbnail
 
     def delete_and_render(*arguments):
         ok(site.a.delete(f"/v1/videos/{video_id}"))
         return render(*arguments)
 
-    monkeypatch.setattr(previews, "_thumbnail", delete_and_render)
+    monkeypatch.setattr(previews, "make_thumbnail", delete_and_render)
     assert site.a.get(f"/v1/videos/{video_id}/content?variant=thumbnail").status_code == 404
     assert site.traces(video_id) == []
 

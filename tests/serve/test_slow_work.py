@@ -124,10 +124,10 @@ def test_abandoned_work_keeps_its_slot_until_it_ends_and_waiting_work_never_star
 def test_waiting_thumbnails_hold_no_request_thread(tmp_path, monkeypatch):
     bench = Bench(tmp_path)
     gate = threading.Event()
-    render = previews._thumbnail
+    render = previews.make_thumbnail
     cached, new = (f"/v1/videos/{finished(bench, bench.a)}/content?variant=thumbnail" for _ in range(2))
     bench.a.get(cached).raise_for_status()
-    monkeypatch.setattr(previews, "_thumbnail", lambda *arguments: gate.wait(60) and render(*arguments))
+    monkeypatch.setattr(previews, "make_thumbnail", lambda *arguments: gate.wait(60) and render(*arguments))
     monkeypatch.setattr("serve.slow_work.MAX_PER_TENANT", 45)  # There are 40 request threads.
 
     async def scenario():

@@ -26,8 +26,8 @@ from magicid.models.backbones import offload
 from magicid.models.backbones._streaming import StreamedLinear
 from magicid.models.backbones.mixed_lora import LoraWeights
 from magicid.models.backbones.people import TokenAssignment
-from magicid.operations.planning.memory import Replica
-from magicid.operations.planning.rehearsal_parts import largest_face
+from magicid.operations.planning._memory import Replica
+from magicid.operations.planning._rehearsal_parts import largest_face
 from magicid.recipe import Recipe
 from magicid.rewards.head_colours import HeadColours
 from magicid.rewards.likeness import Likeness

@@ -8,8 +8,8 @@ stay in host memory, and are copied to the GPU for each use.
 import pytest
 
 from magicid import recipe as recipes
-from magicid.operations.planning import fitting
-from magicid.operations.planning.memory import CUDA_OVERHEAD_GIB, PROCESS_HOST_GIB, Replica, _stage_memory, _Videos
+from magicid.operations.planning import _fitting
+from magicid.operations.planning._memory import CUDA_OVERHEAD_GIB, PROCESS_HOST_GIB, KnownVideos, Replica, stage_memory
 from magicid.operations.planning.sizes import published_sizes
 from tests.rewards.folders import motion_folder, semantics_folder
 from tests.simulated_gpu import count_memory
@@ -56,22 +56,22 @@ def check_estimate(process, need, counted):
 def test_each_estimate_is_at_most_a_quarter_above_the_count(folders, scorers, case):
     name, gpu_gib, overrides = CASES[case]
     recipe = recipes.load(name, {"backbone.path": str(folders[name]), **overrides})
-    job, endpoint = fitting.fit_job_and_endpoint(recipe, published_sizes(recipe), gpu_gib)
+    job, endpoint = _fitting.fit_job_and_endpoint(recipe, published_sizes(recipe), gpu_gib)
     assert job.fits
     assert endpoint.fits
     assert ("float8" in case) == bool(job.recipe.backbone.storage_dtype)
     assert ("streamed" in case) == bool(job.slowdown) == bool(endpoint.slowdown)
     face_frames = 5 if "small" in case else 1  # In large frames, a close-up in the first frame takes the most.
     counts = {
-        fitting.TRAINER: count_memory.hpo_trainer(job.recipe, face_frames),
-        fitting.GENERATOR: count_memory.generator(job.recipe),
-        fitting.MOTION: count_memory.motion_scorer(job.recipe, scorers[0]),
-        fitting.SEMANTICS: count_memory.semantics_scorer(job.recipe, scorers[1]),
-        fitting.REPLICA: count_memory.replica(endpoint.recipe, endpoint.replica),
+        _fitting.TRAINER: count_memory.hpo_trainer(job.recipe, face_frames),
+        _fitting.GENERATOR: count_memory.generator(job.recipe),
+        _fitting.MOTION: count_memory.motion_scorer(job.recipe, scorers[0]),
+        _fitting.SEMANTICS: count_memory.semantics_scorer(job.recipe, scorers[1]),
+        _fitting.REPLICA: count_memory.replica(endpoint.recipe, endpoint.replica),
     }
     needs = {**job.needs, **endpoint.needs}
     assert needs.keys() == counts.keys()
-    needs[fitting.TRAINER] = _stage_memory(job.recipe, published_sizes(recipe), "hpo")  # SFT has its own test.
+    needs[_fitting.TRAINER] = stage_memory(job.recipe, published_sizes(recipe), "hpo")  # SFT has its own test.
     for process, counted in counts.items():
         check_estimate(process, needs[process], counted)
 
@@ -82,22 +82,22 @@ def test_each_estimate_is_at_most_a_quarter_above_the_count(folders, scorers, ca
 def test_the_estimate_covers_sft_with_its_own_streamed_share_or_without_checkpointing(folders, name, gpu_gib):
     recipe = recipes.load(name, {"backbone.path": str(folders[name])})
     size = published_sizes(recipe)
-    chosen = fitting.fit(recipe, size, gpu_gib).recipe
+    chosen = _fitting.fit(recipe, size, gpu_gib).recipe
     assert chosen.sft_skips_checkpointing or chosen.memory.stream_for_sft < chosen.memory.stream_for_training
-    check_estimate(f"SFT of {name}", _stage_memory(chosen, size, "sft"), count_memory.sft_trainer(chosen))
+    check_estimate(f"SFT of {name}", stage_memory(chosen, size, "sft"), count_memory.sft_trainer(chosen))
 
 
 @pytest.mark.parametrize("name", ["wan22-480p", "hunyuan-480p"])
 def test_the_estimate_covers_a_single_video(folders, name):
     recipe = recipes.load(name, {"backbone.path": str(folders[name])}).without_fast_mode()
-    found = fitting.fit(recipe, published_sizes(recipe), 23.5, replica=_Videos())
+    found = _fitting.fit(recipe, published_sizes(recipe), 23.5, replica=KnownVideos())
     check_estimate(name, *found.needs.values(), count_memory.one_video(found.recipe))
 
 
 def test_the_estimate_follows_the_batch_size(folders):
     recipe = recipes.load("wan22-5b", {"backbone.path": str(folders["wan22-5b"]), **clip(33, 704, 1280)})
-    found = fitting.fit(recipe, published_sizes(recipe), 30, replica=Replica(max_batch=4))
-    check_estimate("a batch of four", found.needs[fitting.REPLICA], count_memory.replica(found.recipe, found.replica))
+    found = _fitting.fit(recipe, published_sizes(recipe), 30, replica=Replica(max_batch=4))
+    check_estimate("a batch of four", found.needs[_fitting.REPLICA], count_memory.replica(found.recipe, found.replica))
 
 
 @pytest.mark.parametrize(
@@ -106,8 +106,8 @@ def test_the_estimate_follows_the_batch_size(folders):
 def test_a_replica_holds_five_second_videos(folders, name, gpu_gib):
     recipe = recipes.load(name, {"backbone.path": str(folders[name])})
     size = published_sizes(recipe)
-    found = fitting.require_fit(recipe, size, gpu_gib, replica=Replica(max_frames=size.model.full_frames))
-    check_estimate(name, found.needs[fitting.REPLICA], count_memory.replica(found.recipe, found.replica))
+    found = _fitting.require_fit(recipe, size, gpu_gib, replica=Replica(max_frames=size.model.full_frames))
+    check_estimate(name, found.needs[_fitting.REPLICA], count_memory.replica(found.recipe, found.replica))
 
 
 def test_every_shipped_gpu_recipe_is_counted():

@@ -19,7 +19,7 @@ from magicid import storage
 from magicid.clips.prompts import load_prompts
 from magicid.clips.wanted import base_clips
 from magicid.models.backbones import base_sha256, load_backbone
-from magicid.operations.planning import rehearsal_parts
+from magicid.operations.planning import _rehearsal_parts
 from magicid.runs import ledger
 from magicid.runs.directory import Run
 from ray_jobs.clips import passes, stages
@@ -148,14 +148,14 @@ def test_training_continues_with_the_same_adapters_or_fails_with_advice(folders,
 
 def test_a_rehearsal_fails_if_a_part_fits_only_alone(monkeypatch):
     # `magicid rehearse` benchmarks one part of a job at a time, but must leave room for the other models on its GPU.
-    monkeypatch.setattr(rehearsal_parts, "device_name", lambda: DEVICE)
+    monkeypatch.setattr(_rehearsal_parts, "device_name", lambda: DEVICE)
     monkeypatch.setattr(torch.cuda, "reset_peak_memory_stats", take_peak_bytes)
     monkeypatch.setattr(torch.cuda, "max_memory_allocated", take_peak_bytes)
     settings = recipes.load("face-world", {"sampling.frames": 5, "rewards.semantics_frames": 5})
     before = allocated_bytes()
-    with mock.patch.object(rehearsal_parts, "other_models_bytes", return_value=0):
-        alone = rehearsal_parts.measure("vae", settings)
+    with mock.patch.object(_rehearsal_parts, "other_models_bytes", return_value=0):
+        alone = _rehearsal_parts.measure("vae", settings)
     gc.collect()
     set_memory_limit(before + 1.05 * (alone.peak_gib * 2**30 - before))
     assert alone.problem == ""
-    assert rehearsal_parts.measure("vae", settings).problem.startswith("out of memory")
+    assert _rehearsal_parts.measure("vae", settings).problem.startswith("out of memory")

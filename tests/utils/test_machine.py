@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from magicid.errors import MagicIDError
-from magicid.utils import devices, machine
+from magicid.utils import _process_limits, devices, machine
 from magicid.utils.machine import torch_cuda_version
 from tests.fake_gpus import fake_gpus  # noqa: F401
 
@@ -24,8 +24,8 @@ def host(tmp_path, monkeypatch, fake_gpus):  # noqa: F811
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(64), raising=False)
     monkeypatch.setattr("psutil.virtual_memory", lambda: SimpleNamespace(total=512 * GIB))
     monkeypatch.setattr("platform.release", lambda: "6.8.0")
-    monkeypatch.setattr(machine, "_OWN_GROUPS", tmp_path / "own")
-    monkeypatch.setattr(machine, "_GROUP_ROOT", tmp_path)
+    monkeypatch.setattr(_process_limits, "_OWN_GROUPS", tmp_path / "own")
+    monkeypatch.setattr(_process_limits, "_GROUP_ROOT", tmp_path)
     monkeypatch.setattr(machine, "_DEVICE_FILES", str(tmp_path / "nvidia*"))
     monkeypatch.setattr(machine, "torch_cuda_version", lambda: "13.2")
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)

@@ -18,7 +18,7 @@ from magicid.clips.prompts import load_prompts
 from magicid.clips.wanted import base_clips, static_clips
 from magicid.models.backbones import base_sha256, load_backbone
 from magicid.models.inspection.loaders import check_model
-from magicid.operations.planning.memory import training_memory
+from magicid.operations.planning._memory import training_memory
 from magicid.operations.planning.sizes import sizes
 from magicid.runs.directory import Run, training_uri
 from magicid.schema import Identity, Pair

@@ -38,7 +38,7 @@ def test_a_chain_has_each_frame_once_and_never_changes_the_earlier_frames(side):
 def test_a_video_with_other_encoder_settings_is_reencoded_only_once(monkeypatch):
     frames = brightening(41)
     with monkeypatch.context() as earlier:
-        earlier.setattr(mp4, "_X264", {"crf": "12"})
+        earlier.setattr(mp4, "X264", {"crf": "12"})
         video = encode_mp4(frames[:33], 8)
     once = join(video, frames[32:37], 8)
     twice, fps = decode_mp4(join(once, frames[36:], 8))

@@ -22,7 +22,8 @@ from magicid.evaluation._comparison.compared import EXPLANATION, Comparison
 from magicid.evaluation._comparison.differences import HEADERS, Difference
 from magicid.evaluation._comparison.measures import DISPLAY
 from magicid.evaluation._comparison.sides import Side
-from magicid.evaluation.report.build import TEMPLATES, Shot, _shot
+from magicid.evaluation.report._shots import make_shot
+from magicid.evaluation.report.build import TEMPLATES, Shot
 from magicid.evaluation.report.media import PHOTO_SIDE, Media, picture
 from magicid.people.images.photos import decode_photo
 from magicid.people.lists.photo_files import read_bytes
@@ -132,7 +133,7 @@ def _takes(sides: Sequence[Side], name: str, count: int, media: Media) -> list[T
     shared_by = Counter(key for own in clips for key in own)
     takes = []
     for seed, prompt in sorted(shared_by, key=lambda key: (-shared_by[key], key))[:count]:
-        shots = [_shot(side.name, own.get((seed, prompt)), media) for side, own in zip(sides, clips)]
+        shots = [make_shot(side.name, own.get((seed, prompt)), media) for side, own in zip(sides, clips)]
         takes.append((prompt, seed, [_without_credentials(shot) for shot in shots]))
     return takes
 

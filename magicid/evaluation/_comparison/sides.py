@@ -15,6 +15,7 @@ from magicid.adapters import revisions
 from magicid.adapters.versions import folder_of
 from magicid.errors import AdapterError, MagicIDError, StorageError
 from magicid.evaluation import _published, _setup, results, verified
+from magicid.evaluation._result_rows import split_name
 from magicid.evaluation._setup import Setup
 from magicid.evaluation.verdict import Assessor, State, Verdict
 from magicid.runs import ledger
@@ -163,7 +164,7 @@ def read(given: Sequence[str]) -> list[Side]:
         AdapterError: No person of a run has the selected version.
         StorageError: A location has no results, or does not have exactly one selected method.
     """
-    labelled = [results._split_name(text) for text in given]
+    labelled = [split_name(text) for text in given]
     sides = []
     for (text, name), short_name in zip(labelled, _published.short_names([text for text, _ in labelled])):
         location, at, selector = text.rpartition("@")

@@ -15,6 +15,7 @@ from magicid.evaluation import extra_rewards, retention
 from magicid.evaluation.cells import number
 from magicid.evaluation.names import MEASURES, method_name, order
 from magicid.evaluation.report import comparison, curves, losses, pareto, plane
+from magicid.evaluation.report._shots import Shot, make_shot
 from magicid.evaluation.report.media import THUMBNAIL_SIDE, Media, Video
 from magicid.evaluation.report.reading import STAGES, Contents, IdentityData, read
 from magicid.evaluation.report.scale import Scale, ends
@@ -58,18 +59,6 @@ TEMPLATES.globals |= {
     "describe_losses": losses.describe,
     "people_listed": PEOPLE_LISTED,
 }
-
-
-@dataclass(frozen=True)
-class Shot:
-    """One clip in the report's side-by-side comparison of methods.
-
-    `video` is the embedded clip, or the reason why it cannot be shown. `caption` lists the clip's metrics.
-    """
-
-    method: str
-    video: Video | str
-    caption: str = ""
 
 
 @dataclass(frozen=True)
@@ -267,24 +256,9 @@ def _comparison_rows(
     by_key = {(row.seed, row.prompt, row.method): row for row in rows}
     takes = []
     for seed, prompt in sorted({(row.seed, row.prompt) for row in rows})[:limit]:
-        shots = [_shot(method, by_key.get((seed, prompt, method)), media) for method in methods]
+        shots = [make_shot(method, by_key.get((seed, prompt, method)), media) for method in methods]
         takes.append((prompt, seed, shots))
     return takes
-
-
-def _shot(method: str, row: MetricRow | None, media: Media) -> Shot:
-    if row is None:
-        return Shot(method, "no clip")
-    if row.video_uri is None:
-        return Shot(method, row.error or "no clip")
-    values = [
-        ("face", row.face_sim, 2),
-        ("motion", row.dynamic_magnitude, 1),
-        ("head", row.head_motion, 1),
-        ("prompt", row.prompt_score, 2),
-    ]
-    caption = " · ".join(f"{name} {value:.{digits}f}" for name, value, digits in values if value is not None)
-    return Shot(method, media.video(row.video_uri), caption or row.error or "not measured")
 
 
 def _side(latents_uri: str, kind: str, rewards: list[float | None], media: Media, person: IdentityData) -> Side:

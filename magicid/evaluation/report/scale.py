@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from magicid.evaluation.intervals import Interval
+from magicid.evaluation.report._ticks import tick_label, tick_values
 
 LEFT, RIGHT, TOP, BOTTOM = 42.0, 330.0, 12.0, 172.0  # The plot area of a small chart, in pixels.
 
@@ -37,20 +37,7 @@ class Scale:
 
     def ticks(self, count: int = 5) -> list[tuple[float, str]]:
         """Return about `count` ticks at round values, as (pixel position, label)."""
-        return [(self(value), _tick_label(value)) for value in _tick_values(self.low, self.high, count)]
-
-
-def _tick_values(low: float, high: float, count: int) -> list[float]:
-    min_step = (high - low) / count
-    power = 10.0 ** math.floor(math.log10(min_step))
-    step = next(power * factor for factor in (1, 2, 2.5, 5, 10) if power * factor >= min_step * (1 - 1e-9))
-    first = math.ceil(low / step - 1e-9)
-    last = math.floor(high / step + 1e-9)
-    return [round(k * step, 12) for k in range(first, last + 1)]
-
-
-def _tick_label(value: float) -> str:
-    return f"{value:.4g}".replace("e-0", "e-").replace("-", "−")
+        return [(self(value), tick_label(value)) for value in tick_values(self.low, self.high, count)]
 
 
 def ends(intervals: Iterable[Interval]) -> list[float]:

@@ -26,6 +26,7 @@ from PIL import Image
 from magicid import storage
 from magicid.errors import StorageError
 from magicid.evaluation import _published, results
+from magicid.evaluation._result_rows import split_name
 from magicid.people.privacy import permission
 from magicid.people.privacy.taken_down import allowed_copies
 from magicid.runs.directory import Run
@@ -126,7 +127,7 @@ def _comparisons_and_notes(
 ) -> tuple[list[Comparison], list[str]]:
     directory = Run(run)
     notes = []
-    locations = [(run, ""), *map(results._split_name, others)]
+    locations = [(run, ""), *map(split_name, others)]
     consents = [permission.read(location) for location, _ in locations if _published.is_run(location)]
     clips: dict[tuple[str, str, int], dict[str, str]] = {}
     for location, name in locations:

@@ -12,7 +12,7 @@ from magicid.models.contents import LocalContents
 from magicid.models.download import cache
 from magicid.operations._node_check.errors import NodeError, naming_node
 from magicid.recipe import Recipe
-from magicid.runs.reward_models import _model_sha256
+from magicid.runs._model_hashes import model_sha256
 
 VIDEO_MODEL = "backbone.path"
 _COPY = "copy the model to that path on the node, or name it by a URL, from which every node fetches it"
@@ -59,7 +59,7 @@ def describe_models(recipe: Recipe, located: Mapping[str, str]) -> tuple[Model, 
 
 def _describe(key: str, location: str, recipe: Recipe) -> Model:
     if key != VIDEO_MODEL:
-        return Model(key, location, _model_sha256(location))
+        return Model(key, location, model_sha256(location))
     sha256 = locations.base_sha256(recipe)
     if locations.is_remote(location):  # A node could have to download a text encoder only to hash it.
         return Model(key, location, sha256)

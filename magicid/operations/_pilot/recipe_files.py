@@ -11,7 +11,7 @@ import tomli_w
 from magicid import recipe as recipes
 from magicid import storage
 from magicid.operations._pilot.variants import Variant
-from magicid.operations.planning import fitting
+from magicid.operations.planning import _fitting
 from magicid.recipe import Recipe
 from magicid.recipe._files import read_recipe_file
 from magicid.runs.directory import Run
@@ -57,6 +57,6 @@ def _add_changes(values: dict[str, Any], loaded: Recipe, after: Recipe, explicit
     for section, keys in after.model_dump(mode="json", exclude={"name"}, exclude_none=True).items():
         for key in {**before[section], **keys}:
             value = keys.get(key, getattr(getattr(after, section), key))  # A dump omits some keys at their default.
-            is_changed = value != before[section].get(key) and f"{section}.{key}" not in fitting.LOSSY
+            is_changed = value != before[section].get(key) and f"{section}.{key}" not in _fitting.LOSSY
             if value is not None and (is_changed or f"{section}.{key}" in explicit):
                 values.setdefault(section, {})[key] = value

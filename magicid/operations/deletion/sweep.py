@@ -26,6 +26,7 @@ from magicid.operations.deletion.tables import SharedTable
 from magicid.operations.deletion.traces import files_named_by, traces_of, unfinished_tables
 from magicid.people.privacy import _linked_denials, consent, same_photos
 from magicid.runs import _inherited, _links, deletions, layout, lease, tombstones
+from magicid.runs._deletion_notes import watch_migration
 from magicid.runs.directory import PERSONAL_CLIPS, SENT_LIST, Run, revision_uri
 from magicid.runs.layout import Deletion
 from magicid.runs.lock import hold_rewrite_lock
@@ -203,7 +204,7 @@ def _is_idle(run: Run) -> bool:
 
 def _sweep_until_clean(run: Run, identity_id: str) -> tuple[list[str], bool]:
     """Return what the sweeps removed, and whether the last one found nothing and no migration was copying."""
-    may_have_copied = deletions._watch_migration(run)
+    may_have_copied = watch_migration(run)
     removed: list[str] = []
     for _ in range(_SWEEPS):
         try:

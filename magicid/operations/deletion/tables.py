@@ -18,7 +18,7 @@ from magicid.errors import StorageError
 from magicid.runs import layout
 from magicid.runs.directory import Run
 from magicid.runs.lock import hold_rewrite_lock
-from magicid.storage.errors import _is_archived
+from magicid.storage._error_codes import is_archived
 
 _VIDEO_SUFFIXES = (".mp4", ".mov", ".mkv", ".webm", ".avi")
 
@@ -98,7 +98,7 @@ class SharedTable:
         except StorageError as error:
             if storage.is_missing(error):  # A driver has replaced it with a newer file.
                 return empty
-            if _is_archived(error):
+            if is_archived(error):
                 return None
             raise
         if not kind.pattern.endswith(".parquet"):

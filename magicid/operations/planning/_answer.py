@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import dataclass, replace
 
-from magicid.operations.planning import cards, fitting, rehearsal, requirements
+from magicid.operations.planning import _fitting, _requirements, cards, rehearsal
 from magicid.operations.planning._budget import Budget, budget, gpus_of_one_training
-from magicid.operations.planning._machine import Machine
+from magicid.operations.planning._machine import Machine, card_of_device
+from magicid.operations.planning._memory import Replica
 from magicid.operations.planning.findings import Finding
-from magicid.operations.planning.memory import Replica
 from magicid.operations.planning.plan import Plan, plan
 from magicid.recipe import Recipe
 from magicid.utils import machine as this_machine
@@ -25,8 +25,8 @@ class Answer:
     """
 
     planned: Plan
-    job: fitting.Fit
-    endpoint: fitting.Fit
+    job: _fitting.Fit
+    endpoint: _fitting.Fit
     total: Budget
     machine: Machine
     findings: list[Finding]
@@ -59,7 +59,7 @@ class Question:
         if not local.gpus:
             return None
         smallest = min(local.gpus, key=lambda gpu: gpu.free_gib)
-        card = cards._of_device(smallest.name, smallest.gib)
+        card = card_of_device(smallest.name, smallest.gib)
         return self._answer(card, local) if card.gib or local.gpu_gib(self.recipe) else None
 
     def on_rehearsed_gpu(self) -> Answer | None:
@@ -85,12 +85,12 @@ class Question:
         job = planned._job
         endpoint = planned._endpoint
         findings = [
-            *requirements._of_job(job, recipe, machine),
-            *requirements._of_generator(requirements.ENDPOINT, endpoint, recipe, machine),
+            *_requirements.job_findings(job, recipe, machine),
+            *_requirements.generator_findings(_requirements.ENDPOINT, endpoint, recipe, machine),
         ]
         if machine.gpus:
-            findings = [*requirements._driver(recipe, machine.gpus), *findings]
-            findings += requirements.compare_cpus(recipe, this_machine.cpus(), owner="this machine's ")
+            findings = [*_requirements.check_driver(recipe, machine.gpus), *findings]
+            findings += _requirements.compare_cpus(recipe, this_machine.cpus(), owner="this machine's ")
         if (needed := gpus_of_one_training(recipe)) > self.gpus:
             findings.append(Finding("error", "GPUs", f"one training needs {needed}", f"give --gpus {needed} or more"))
         return Answer(planned, job, endpoint, budget(planned, self.people, self.gpus), machine, findings)

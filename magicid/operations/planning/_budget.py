@@ -19,10 +19,9 @@ from dataclasses import dataclass, replace
 from magicid import schema
 from magicid.operations.planning import _overheads as overheads
 from magicid.operations.planning._estimate import Plan
-from magicid.operations.planning._stages import CLASS_WORD, CLIPS, EVALUATION, PHOTOS, Stage
+from magicid.operations.planning._memory import reward_memory
+from magicid.operations.planning._stages import CLASS_WORD, CLIPS, EVALUATION, PHOTOS, Stage, captions_photos
 from magicid.operations.planning._storage import adapter_seconds, training_wait_seconds
-from magicid.operations.planning.memory import reward_memory
-from magicid.operations.planning.needed_models import _captions_photos
 from magicid.operations.planning.sizes import sizes
 from magicid.recipe import Recipe
 from magicid.rewards import registry
@@ -229,7 +228,7 @@ class _Run:
         photos = people * PHOTOS
         if recipe.uses_segmenter:
             yield _Phase(1, {"scoring": PHOTOS * overheads.MASK_S}, 1, overheads.START_S, gpus=0)
-        if _captions_photos(recipe):
+        if captions_photos(recipe):
             captioners = min(self._gpus, max(1, photos // _PHOTOS_PER_CAPTIONER))
             load_s = self._load_s(other_gib=overheads.SEMANTICS_GIB)
             yield _Phase(people, {"scoring": PHOTOS * overheads.GPU_SCORE_S}, captioners, load_s)

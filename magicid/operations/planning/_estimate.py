@@ -6,7 +6,8 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
-from magicid.operations.planning import fitting
+from magicid.operations.planning import _fitting
+from magicid.operations.planning._memory import MemoryNeed
 from magicid.operations.planning._stages import (
     CLASS_WORD,
     CLIPS,
@@ -19,7 +20,6 @@ from magicid.operations.planning._stages import (
 from magicid.operations.planning._streaming_time import COPY_GB_S, video_copy_seconds
 from magicid.operations.planning.cards import Card
 from magicid.operations.planning.costs import Costs
-from magicid.operations.planning.memory import MemoryNeed
 from magicid.operations.planning.scaling import EFFICIENCY
 from magicid.operations.planning.sizes import sizes
 from magicid.operations.planning.splitting import gpu_counts
@@ -52,8 +52,8 @@ class Plan:
     card: Card
     share: float
     memory: dict[str, MemoryNeed]
-    job: fitting.Fit | None = None
-    endpoint: fitting.Fit | None = None
+    job: _fitting.Fit | None = None
+    endpoint: _fitting.Fit | None = None
     video_flops: Mapping[Quality, float] = field(default_factory=dict)
     measured: tuple[str, ...] = ()
     measured_videos: Mapping[Quality, VideoTime] = field(default_factory=dict)
@@ -67,16 +67,16 @@ class Plan:
         return [stage for stage in self.stages if stage.per in per]
 
     @property
-    def _job(self) -> fitting.Fit:
+    def _job(self) -> _fitting.Fit:
         return self._fit_or_unchanged(self.job)
 
     @property
-    def _endpoint(self) -> fitting.Fit:
+    def _endpoint(self) -> _fitting.Fit:
         return self._fit_or_unchanged(self.endpoint)
 
-    def _fit_or_unchanged(self, fit: fitting.Fit | None) -> fitting.Fit:
+    def _fit_or_unchanged(self, fit: _fitting.Fit | None) -> _fitting.Fit:
         """Stand in for a missing fit with the unchanged recipe. Only a plan that a caller has built can lack one."""
-        return fit or fitting.Fit(self.recipe, self.card.gib, self.memory, chosen={})
+        return fit or _fitting.Fit(self.recipe, self.card.gib, self.memory, chosen={})
 
     @property
     def speed(self) -> float:

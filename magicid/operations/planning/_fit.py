@@ -1,4 +1,4 @@
-"""Estimates the memory of each process under a set of memory-saving settings, among which `fitting.py` chooses."""
+"""Estimates the memory of each process under a set of memory-saving settings, among which `_fitting.py` chooses."""
 
 from __future__ import annotations
 
@@ -7,14 +7,10 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from magicid.models.out_of_memory import (
-    _STREAM_FOR_GENERATION,
-    _STREAM_FOR_SFT,
-    _STREAM_FOR_TRAINING,
-)
-from magicid.operations.planning import memory
+from magicid.models._streaming_keys import STREAM_FOR_GENERATION, STREAM_FOR_SFT, STREAM_FOR_TRAINING
+from magicid.operations.planning import _memory
+from magicid.operations.planning._memory import MemoryNeed, Replica
 from magicid.operations.planning._streaming_time import slowdown
-from magicid.operations.planning.memory import MemoryNeed, Replica
 from magicid.operations.planning.sizes import Sizes
 from magicid.recipe import Recipe
 from magicid.recipe.cluster import gpus_key
@@ -25,17 +21,17 @@ from magicid.rewards.built_in import OpticalFlow
 TRAINER, GENERATOR = "a training worker", "a generator of clips"  # keys of `magicid plan --json`
 MOTION = "the motion scorer"
 SEMANTICS = "the semantics scorer"
-REPLICA = memory._REPLICA
+REPLICA = _memory.REPLICA
 CACHE_BYTES = "cache_bytes"  # a setting of the endpoint, not of the recipe
 HEADROOM_GIB = 3.0  # No estimate has been compared with a real GPU, so some will be too low.
 _TIGHT_GIB = 1.0  # A job that leaves less memory free gets a warning.
 
-_FLOAT8 = "backbone.storage_dtype"
+FLOAT8 = "backbone.storage_dtype"
 LOSSLESS: Mapping[str, Any] = {"memory.offload_text_encoder": True, "memory.offload_activations": True}
-LOSSY: Mapping[str, Any] = {"backbone.tile_vae": True, _FLOAT8: "float8"}
+LOSSY: Mapping[str, Any] = {"backbone.tile_vae": True, FLOAT8: "float8"}
 """Recipe keys and their memory-saving values, from the least to the most harmful."""
-_STREAMING = (_STREAM_FOR_TRAINING, _STREAM_FOR_SFT, _STREAM_FOR_GENERATION)  # lossless, but slow
-_CHECKPOINTING = "trainer.gradient_checkpointing"
+STREAMING = (STREAM_FOR_TRAINING, STREAM_FOR_SFT, STREAM_FOR_GENERATION)  # lossless, but slow
+CHECKPOINTING = "trainer.gradient_checkpointing"
 
 
 @dataclass(frozen=True)
@@ -84,7 +80,7 @@ class Fit:
     def _streaming_host_gib(self) -> float:
         """The host memory without which a process that streams would read its weights from disk in every pass."""
         return max(
-            (need.offloaded + memory.PROCESS_HOST_GIB for need in self.needs.values() if need.streamed), default=0
+            (need.offloaded + _memory.PROCESS_HOST_GIB for need in self.needs.values() if need.streamed), default=0
         )
 
     @property
@@ -98,12 +94,12 @@ class Fit:
     @property
     def _stored(self) -> dict[str, Any]:
         """The chosen settings that count in a run's hash, and that the run therefore stores."""
-        return {key: value for key, value in self.chosen.items() if key in (*LOSSY, _CHECKPOINTING)}
+        return {key: value for key, value in self.chosen.items() if key in (*LOSSY, CHECKPOINTING)}
 
     @property
     def _recipe_to_refit(self) -> Recipe:
         """The recipe without the chosen streaming and float8, which exclude each other and suit only this fit."""
-        unset = {**dict.fromkeys(_STREAMING), _FLOAT8: ""}
+        unset = {**dict.fromkeys(STREAMING), FLOAT8: ""}
         return self.recipe.with_overrides({key: value for key, value in unset.items() if key in self.chosen})
 
     @property
@@ -114,7 +110,7 @@ class Fit:
     def summary(self) -> str:
         """Say in one line what was enabled, and how much GPU and host memory that takes."""
         enabled = ", ".join(
-            _options({key: value}) + (" (changes results)" if key in LOSSY else "")
+            format_options({key: value}) + (" (changes results)" if key in LOSSY else "")
             for key, value in self.chosen.items()
         )
         return (
@@ -144,17 +140,17 @@ class Fit:
         return ([tight] if self.headroom_gib < _TIGHT_GIB else []) + [
             f"{key}={share:g} reserves less than the {self.needs[name].total:.1f} of {self.gpu_gib:g} GiB that {name} "
             "needs, so the processes on one GPU may run out of memory. Remove the setting to have it chosen."
-            for name, key, share in _requested_shares(self.recipe)
-            if 0 < share < _share(self.needs[name], self.gpu_gib)
+            for name, key, share in requested_shares(self.recipe)
+            if 0 < share < streamed_share(self.needs[name], self.gpu_gib)
         ]
 
 
-def _with_settings(found: Fit, settings: Mapping[str, Any], sizes: Sizes) -> Fit:
+def with_settings(found: Fit, settings: Mapping[str, Any], sizes: Sizes) -> Fit:
     """Estimate a fit again with further chosen settings. Raises RecipeError if they conflict with others."""
     return _estimated_again(found, settings, found.recipe.with_overrides(dict(settings)), found.replica, sizes)
 
 
-def _with_quick_settings(found: Fit, settings: Mapping[str, Any], sizes: Sizes) -> Fit:
+def with_quick_settings(found: Fit, settings: Mapping[str, Any], sizes: Sizes) -> Fit:
     """Add settings of `LOSSLESS` and `CACHE_BYTES`. They conflict with nothing, so the slow validation is skipped."""
     offloads = {key.removeprefix("memory."): value for key, value in settings.items() if key in LOSSLESS}
     replica = found.replica and replace(found.replica, cache_bytes=settings.get(CACHE_BYTES, found.replica.cache_bytes))
@@ -165,20 +161,22 @@ def _estimated_again(
     found: Fit, settings: Mapping[str, Any], recipe: Recipe, replica: Replica | None, sizes: Sizes
 ) -> Fit:
     added_time = slowdown(recipe, sizes, trains=replica is None)
-    return Fit(recipe, found.gpu_gib, _needs(recipe, sizes, replica), {**found.chosen, **settings}, replica, added_time)
+    return Fit(
+        recipe, found.gpu_gib, estimate_needs(recipe, sizes, replica), {**found.chosen, **settings}, replica, added_time
+    )
 
 
-def _generating_need(recipe: Recipe, sizes: Sizes, replica: Replica | None) -> tuple[str, MemoryNeed]:
+def generating_need(recipe: Recipe, sizes: Sizes, replica: Replica | None) -> tuple[str, MemoryNeed]:
     """Return the name and the memory of the process that generates clips or videos."""
-    return replica._estimate(recipe, sizes) if replica else (GENERATOR, memory.sampling_memory(recipe, sizes))
+    return replica._estimate(recipe, sizes) if replica else (GENERATOR, _memory.sampling_memory(recipe, sizes))
 
 
-def _needs(recipe: Recipe, sizes: Sizes, replica: Replica | None) -> dict[str, MemoryNeed]:
-    generating = dict([_generating_need(recipe, sizes, replica)])
+def estimate_needs(recipe: Recipe, sizes: Sizes, replica: Replica | None) -> dict[str, MemoryNeed]:
+    generating = dict([generating_need(recipe, sizes, replica)])
     if replica:
         return generating
-    scorers = {name: memory.reward_memory(reward, recipe, sizes) for name, reward in _gpu_scorers(recipe).items()}
-    return {TRAINER: memory.training_memory(recipe, sizes), **generating, **scorers}
+    scorers = {name: _memory.reward_memory(reward, recipe, sizes) for name, reward in _gpu_scorers(recipe).items()}
+    return {TRAINER: _memory.training_memory(recipe, sizes), **generating, **scorers}
 
 
 def _gpu_scorers(recipe: Recipe) -> dict[str, type[Reward]]:
@@ -191,7 +189,7 @@ def _gpu_scorers(recipe: Recipe) -> dict[str, type[Reward]]:
     }
 
 
-def _requested_shares(recipe: Recipe) -> Iterator[tuple[str, str, float]]:
+def requested_shares(recipe: Recipe) -> Iterator[tuple[str, str, float]]:
     """Yield the name of each of a job's processes, with the recipe key and the value of its GPU fraction."""
     yield TRAINER, "resources.worker_gpus", recipe.resources.worker_gpus
     yield GENERATOR, "resources.generator.gpus", recipe.resources.generator.gpus
@@ -199,9 +197,9 @@ def _requested_shares(recipe: Recipe) -> Iterator[tuple[str, str, float]]:
         yield name, gpus_key(reward.name), reward.pool(recipe).gpus
 
 
-def _share(need: MemoryNeed, gpu_gib: float) -> float:
+def streamed_share(need: MemoryNeed, gpu_gib: float) -> float:
     return min(1.0, math.ceil(100 * need.total / gpu_gib) / 100)
 
 
-def _options(settings: Mapping[str, Any]) -> str:
+def format_options(settings: Mapping[str, Any]) -> str:
     return " and ".join(f"{key}={str(value).lower()}" for key, value in settings.items())

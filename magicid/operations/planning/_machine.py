@@ -13,17 +13,19 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 
 from magicid.errors import GpuMemoryError
-from magicid.operations.planning import fitting
+from magicid.operations.planning import _fitting
+from magicid.operations.planning._memory import Replica
+from magicid.operations.planning.cards import CARDS, Card, match_device_name
 from magicid.operations.planning.detection import check_generation, other_programs, planned_gib
 from magicid.operations.planning.findings import Finding
-from magicid.operations.planning.memory import Replica
 from magicid.operations.planning.sizes import sizes
 from magicid.recipe import Recipe
 from magicid.utils import machine
-from magicid.utils.machine import Gpu, _HostMemory
+from magicid.utils._process_limits import HostMemory, read_host_memory
+from magicid.utils.machine import Gpu
 
 _LEAST_PROCESS_GIB = 2.0  # Ray, the driver and a worker with torch, before any model is loaded
-_UNKNOWN_HOST = _HostMemory(math.inf, math.inf, "", "")
+_UNKNOWN_HOST = HostMemory(math.inf, math.inf, "", "")
 
 
 @dataclass(frozen=True)
@@ -36,7 +38,7 @@ class Machine:
     """
 
     gpus: Sequence[Gpu] = ()
-    host: _HostMemory = _UNKNOWN_HOST
+    host: HostMemory = _UNKNOWN_HOST
     processes: int = 1
     gpu_share: float = 1.0
 
@@ -44,7 +46,7 @@ class Machine:
     def local(cls) -> Machine:
         """Describe this machine as it is now, with one process on each GPU."""
         gpus = machine.local_gpus()
-        return cls(gpus, machine._host_memory(), len(gpus)) if gpus else cls()
+        return cls(gpus, read_host_memory(), len(gpus)) if gpus else cls()
 
     @classmethod
     def smallest(cls, nodes: Sequence[Machine]) -> Machine:
@@ -68,15 +70,15 @@ class Machine:
             return recipe
         return recipe._with_memory(host_gib=self.host.gib / self.processes)
 
-    def fit(self, recipe: Recipe, explicit: Collection[str], replica: Replica | None = None) -> fitting.Fit:
-        """Choose the settings as `fitting.fit` does, without raising an error if the recipe does not fit."""
+    def fit(self, recipe: Recipe, explicit: Collection[str], replica: Replica | None = None) -> _fitting.Fit:
+        """Choose the settings as `_fitting.fit` does, without raising an error if the recipe does not fit."""
         recipe = self.with_host_memory(recipe)
-        return fitting.fit(recipe, sizes(recipe), self.gpu_gib(recipe), explicit=explicit, replica=replica)
+        return _fitting.fit(recipe, sizes(recipe), self.gpu_gib(recipe), explicit=explicit, replica=replica)
 
-    def fit_after(self, job: fitting.Fit, recipe: Recipe, explicit: Collection[str], replica: Replica) -> fitting.Fit:
+    def fit_after(self, job: _fitting.Fit, recipe: Recipe, explicit: Collection[str], replica: Replica) -> _fitting.Fit:
         """Choose the settings of a single process that generates videos from the job's run."""
         recipe = replace(self, processes=1).with_host_memory(recipe)
-        return fitting._fit_after(job, recipe, sizes(recipe), self.gpu_gib(recipe), explicit, replica)
+        return _fitting.fit_after(job, recipe, sizes(recipe), self.gpu_gib(recipe), explicit, replica)
 
     def require_fit(
         self,
@@ -85,7 +87,7 @@ class Machine:
         replica: Replica | None,
         report: Callable[[str], None],
         warn: Callable[[str], None],
-    ) -> fitting.Fit:
+    ) -> _fitting.Fit:
         """Choose and report the settings of a process that is about to start.
 
         If the GPU's memory is unknown, the result has the unchanged recipe and no `needs`.
@@ -97,9 +99,9 @@ class Machine:
             check_generation(recipe, gpu, trains=replica is None)
         if not (gpu_gib := self.gpu_gib(recipe)):
             warn("The GPU's memory is unknown, so no memory-saving setting was chosen. Give it as memory.gpu_gib.")
-            return fitting.Fit(recipe, gpu_gib, needs={}, chosen={}, replica=replica)
+            return _fitting.Fit(recipe, gpu_gib, needs={}, chosen={}, replica=replica)
         try:
-            found = fitting.require_fit(
+            found = _fitting.require_fit(
                 self.with_host_memory(recipe), sizes(recipe), gpu_gib, explicit=explicit, replica=replica
             )
         except GpuMemoryError as error:
@@ -116,12 +118,12 @@ class Machine:
     def naming_limits(self, error: GpuMemoryError, recipe: Recipe) -> GpuMemoryError:
         """Add to a rejection what limits this machine's memory, and how to lift that limit."""
         action = error.action
-        if isinstance(error, fitting._HostMemoryError):
+        if isinstance(error, _fitting.HostMemoryError):
             action = f"{'raise memory.host_gib' if recipe.memory.host_gib else self._host_advice}, or {action}"
         held = other_programs(recipe, self.gpus)
         return GpuMemoryError(error.problem, f"{action}. {held}" if held else action)
 
-    def compare_host_memory(self, found: fitting.Fit) -> Finding:
+    def compare_host_memory(self, found: _fitting.Fit) -> Finding:
         """Compare the host memory that the processes need with the limit, and with what other programs leave."""
         host = self.host
         needed_gib = found.host_gib * self.processes
@@ -145,3 +147,8 @@ class Machine:
     def _host_advice(self) -> str:
         fewer_gpus = ", or use fewer of each machine's GPUs with CUDA_VISIBLE_DEVICES" if self.processes > 1 else ""
         return self.host.advice + fewer_gpus
+
+
+def card_of_device(name: str, gib: float = 0.0) -> Card:
+    """Return a device's model. An unlisted one gets a placeholder for its speed, which only a rehearsal replaces."""
+    return match_device_name(name) or Card(name, CARDS["h100"].tflops, gib)

@@ -184,3 +184,7 @@ def _counted_stages(recipe: Recipe, costs: Costs) -> list[Stage]:
         work += [replace(stage, max_people=evaluation.sft_identities) for stage in sample]
         work += clips("evaluation of the base model", evaluation.clips, CLASS_WORD)
     return work
+
+
+def captions_photos(recipe: Recipe) -> bool:
+    return recipe.sft.auto_caption and recipe.sft.captions

@@ -11,9 +11,9 @@ from magicid import schema
 from magicid.clips.wanted import frames_of
 from magicid.method.rounds import checkpoint_steps
 from magicid.operations.planning._estimate import Plan
+from magicid.operations.planning._memory import GIB
 from magicid.operations.planning._overheads import ADAPTER_GB_PER_S, CHECKPOINT_GB_PER_S, FLOAT32_PARTS, weights_gib
 from magicid.operations.planning._stages import CLIPS, EVALUATION, PHOTOS, SFT, has_still_copy
-from magicid.operations.planning.memory import GIB
 from magicid.operations.planning.needed_models import model_locations, optional_locations
 from magicid.operations.planning.sizes import Sizes, sizes
 from magicid.recipe import Recipe

@@ -5,7 +5,7 @@ Streamed weights stay in host memory to save GPU memory, and are copied each tim
 
 from __future__ import annotations
 
-from magicid.operations.planning import memory
+from magicid.operations.planning import _memory
 from magicid.operations.planning.costs import Costs
 from magicid.operations.planning.sizes import Sizes
 from magicid.recipe import Quality, Recipe
@@ -27,7 +27,7 @@ class ForwardPasses(Costs):
 
 def streamed_gb(recipe: Recipe, sizes: Sizes, *, trains: bool) -> float:
     """Return the 10^9 bytes that one forward pass of a trainer, or else of a generator, copies."""
-    return memory._streamed_bytes(recipe, sizes, trains=trains) / 1e9
+    return _memory.streamed_bytes(recipe, sizes, trains=trains) / 1e9
 
 
 def video_copy_seconds(recipe: Recipe, sizes: Sizes, quality: Quality, gb_s: float = COPY_GB_S) -> float:

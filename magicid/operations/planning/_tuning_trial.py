@@ -14,11 +14,11 @@ from functools import partial
 import torch
 from torch import Tensor
 
+from magicid.operations.planning import _rehearsal_parts as parts
 from magicid.operations.planning import plan
-from magicid.operations.planning import rehearsal_parts as parts
+from magicid.operations.planning._memory import GIB, sft_frames
 from magicid.operations.planning._tuning import Candidate, Trial
 from magicid.operations.planning.costs import Costs
-from magicid.operations.planning.memory import GIB, _sft_frames
 from magicid.operations.planning.random_weights import RandomBackbone
 from magicid.operations.planning.sizes import sizes
 from magicid.recipe import Memory, Recipe
@@ -40,11 +40,12 @@ def compare(recipe: Recipe, candidate: Candidate) -> Trial:
     """Run the default settings and a candidate in turns, on the same random weights and inputs."""
     device = torch.device(device_name())
     full = Costs(recipe.model_copy(update={"memory": Memory()}), sizes(recipe))  # A few blocks need no streaming.
-    for_device = parts._for_cpu("transformer", full, _CPU_FLOPS) if device.type == "cpu" else full
+    for_device = parts.shrink_for_cpu("transformer", full, _CPU_FLOPS) if device.type == "cpu" else full
     costs = for_device._with_one_block_of_each_kind()
     default, tried = (_Model(costs, each, device) for each in (Candidate(), candidate))
     trial = Trial(
-        candidate, setup=f"{parts._describe_reduction(costs, full) or 'the whole model'} on {parts._name(device)}"
+        candidate,
+        setup=f"{parts.describe_reduction(costs, full) or 'the whole model'} on {parts.describe_device(device)}",
     )
 
     default.velocity()  # This loads the kernels, which must not count as compilation.
@@ -77,7 +78,7 @@ def compare(recipe: Recipe, candidate: Candidate) -> Trial:
 def _training_passes(costs: Costs) -> dict[str, _Pass]:
     """Return a pass over each stage's longest clips. Attention matters far less in SFT's single frames."""
     longest = costs.recipe.training_frames
-    frames = {plan.SFT: min(_sft_frames(costs.recipe), longest), plan.HPO: longest}
+    frames = {plan.SFT: min(sft_frames(costs.recipe), longest), plan.HPO: longest}
     return {
         stage: partial(_Model.gradient, latent_frames=(count - 1) // costs.sizes.temporal + 1)
         for stage, count in frames.items()
@@ -112,7 +113,7 @@ class _Model:
                 parameter.data = (factor * parameter.float()).to(parameter.dtype)  # float8 has no multiplication.
         if recipe.trainer.gradient_checkpointing:
             self.backbone.transformer.enable_gradient_checkpointing()
-        self._text = parts._text(costs, device)
+        self._text = parts.random_text(costs, device)
         self._latents = torch.randn(1, *self.backbone.latent_shape(), device=device)
 
     def _predict(self, latents_BCFHW: Tensor) -> Tensor:
@@ -132,7 +133,7 @@ class _Model:
 
     def seconds(self, run: _Pass, repeats: int) -> float:
         """Return the mean seconds of a pass."""
-        return parts._seconds(lambda: [run(self).shape for _ in range(repeats)], self.backbone.device) / repeats
+        return parts.time_call(lambda: [run(self).shape for _ in range(repeats)], self.backbone.device) / repeats
 
     def peak_gib(self, run: _Pass) -> float:
         """Run a pass, and return the process's peak GPU memory during it, which is 0 without a GPU."""

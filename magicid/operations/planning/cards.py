@@ -71,11 +71,6 @@ def get(name: str) -> Card:
     )
 
 
-def _of_device(name: str, gib: float = 0.0) -> Card:
-    """Return a device's model. An unlisted one gets a placeholder for its speed, which only a rehearsal replaces."""
-    return match_device_name(name) or Card(name, CARDS["h100"].tflops, gib)
-
-
 def match_device_name(device: str) -> Card | None:
     """Return the known GPU model that matches a device name such as "NVIDIA H100 80GB HBM3".
 

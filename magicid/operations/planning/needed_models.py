@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from magicid.operations.planning._stages import captions_photos
 from magicid.recipe import Recipe
 from magicid.rewards import registry
 
@@ -28,14 +29,10 @@ def model_locations(recipe: Recipe) -> dict[str, str]:
 def optional_locations(recipe: Recipe) -> dict[str, str]:
     """Return the locations, by key, of the models that only `OPTIONAL_FEATURES` need. A run starts without them."""
     locations = {"fast.lora": recipe.fast.lora}
-    if _captions_photos(recipe):
+    if captions_photos(recipe):
         locations["rewards.semantics"] = recipe.rewards.semantics
     required = model_locations(recipe)
     return {key: location for key, location in locations.items() if location and key not in required}
-
-
-def _captions_photos(recipe: Recipe) -> bool:
-    return recipe.sft.auto_caption and recipe.sft.captions
 
 
 def model_folders(recipe: Recipe) -> list[str]:

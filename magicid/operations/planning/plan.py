@@ -12,7 +12,7 @@ from dataclasses import asdict, replace
 from typing import Any
 
 from magicid.errors import MagicIDError
-from magicid.operations.planning import cards, fitting
+from magicid.operations.planning import _fitting, cards
 from magicid.operations.planning._budget import budget, gpus_of_one_training
 from magicid.operations.planning._estimate import Plan
 from magicid.operations.planning._stages import (
@@ -76,7 +76,7 @@ def plan(
         BackboneError: a model folder exists, but its sizes cannot be read.
     """
     model_sizes = sizes(recipe)
-    job, endpoint = fitting.fit_job_and_endpoint(recipe, model_sizes, card.gib, explicit)
+    job, endpoint = _fitting.fit_job_and_endpoint(recipe, model_sizes, card.gib, explicit)
     needs = {**job.needs, **endpoint.needs}
     costs = Costs(job.recipe, model_sizes)
     videos = {quality: costs.video(quality) for quality in qualities(recipe)}
@@ -116,10 +116,6 @@ def format_hours(hours: float) -> str:
     if hours < 0.01:
         return "under 0.01"
     return f"{hours:,.0f}" if hours >= 100 else f"{hours:.1f}" if hours >= 1 else f"{hours:.2f}"
-
-
-def _format_duration(hours: float) -> str:
-    return f"{60 * hours:.0f} minutes" if hours < 2 else f"{format_hours(hours)} hours"
 
 
 def sentence(planned: Plan) -> str:

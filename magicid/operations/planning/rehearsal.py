@@ -24,8 +24,8 @@ from concurrent.futures.process import BrokenProcessPool
 from dataclasses import replace
 from importlib.util import find_spec
 
-from magicid.operations.planning import cards, fitting, plan
-from magicid.operations.planning._machine import Machine
+from magicid.operations.planning import _fitting, cards, plan
+from magicid.operations.planning._machine import Machine, card_of_device
 from magicid.operations.planning._streaming_time import COPY_GB_S, slowdown, video_copy_seconds
 from magicid.operations.planning.costs import Costs
 from magicid.operations.planning.detection import planned_gib
@@ -60,7 +60,7 @@ def runnable_parts() -> tuple[str, ...]:
     return tuple(part for part in PARTS if part != "mp4" or (find_spec("av") and find_spec("cv2")))
 
 
-def fit_to_local_gpu(recipe: Recipe, explicit: Collection[str] = ()) -> fitting.Fit | None:
+def fit_to_local_gpu(recipe: Recipe, explicit: Collection[str] = ()) -> _fitting.Fit | None:
     """Return the memory-saving settings that a job would choose here, or None if the GPU's memory is unknown.
 
     A recipe that does not fit gets those that need the least memory.
@@ -84,7 +84,7 @@ def rehearse(part: str, recipe: Recipe) -> Row:
 
 def _measure(part: str, recipe: Recipe) -> Row:
     os.environ.setdefault("KINETO_LOG_LEVEL", "99")  # silence the profiler's warning that there is no GPU
-    from magicid.operations.planning.rehearsal_parts import measure  # imports torch, so only in the new process
+    from magicid.operations.planning._rehearsal_parts import measure  # imports torch, so only in the new process
 
     return measure(part, recipe)
 
@@ -123,7 +123,7 @@ def with_measurements(planned: plan.Plan, rows: list[Row]) -> plan.Plan:
     """Replace a plan's assumed speeds with those that were measured for the same settings on the same GPU model."""
 
     def applies(row: Row) -> bool:
-        return row.part == "mp4" or cards._of_device(row.device).title == planned.card.title
+        return row.part == "mp4" or card_of_device(row.device).title == planned.card.title
 
     recipe = planned._job.recipe
     rows = list(filter(applies, rows))

@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from magicid import storage
 from magicid.errors import ManifestError, StorageError
-from magicid.people.lists import sidecars
+from magicid.people.lists import _sidecars
 from magicid.people.lists.photo_paths import path_comparison_key
 from magicid.storage import public_name
 
@@ -28,7 +28,7 @@ def unused_caption_warning(uncaptioned: Sequence[str]) -> str:
     skipped, because a server may answer any guessed name.
     """
     photos = [photo for photo in uncaptioned if not photo.lower().startswith(("http://", "https://"))]
-    files = {file: [photo] for photo in photos for file in sidecars._names_beside(photo)}
+    files = {file: [photo] for photo in photos for file in _sidecars.names_beside(photo)}
     files |= {posixpath.join(posixpath.dirname(photo), table): photos for photo in photos for table in _TABLES}
     with ThreadPoolExecutor(_THREADS) as pool:
         unused = {
@@ -49,9 +49,9 @@ def _captioned(file: str, photos: Sequence[str]) -> list[str]:
     try:
         if storage.file_size(file) > _MAX_BYTES:
             return []
-        if sidecars.is_metadata(file):
-            captions = dict(sidecars._table_rows(file, None))
+        if _sidecars.is_metadata(file):
+            captions = dict(_sidecars.table_rows(file, None))
             return [photo for photo in photos if captions.get(path_comparison_key(photo))]
-        return list(photos) if sidecars._read_caption_file(file, None, warn=False).strip() else []
+        return list(photos) if _sidecars.read_caption_file(file, None, warn=False).strip() else []
     except (ManifestError, StorageError):
         return []

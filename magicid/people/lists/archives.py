@@ -8,24 +8,20 @@ from __future__ import annotations
 import io
 import re
 import stat
-import struct
 import zipfile
-import zlib
 from collections import Counter
 from contextlib import suppress
 from typing import IO, cast
 
 from magicid import storage
 from magicid.errors import ManifestError
+from magicid.people.lists._zip_errors import ENCRYPTED_FLAG, ZIP_DAMAGE
 from magicid.people.lists.limits import MAX_ARCHIVE_BYTES, MAX_ARCHIVE_ENTRIES
 
 _BLOCK_BYTES = 1 << 16  # the least that one request reads
 _MAX_INDEX_BYTES = 1000 * MAX_ARCHIVE_ENTRIES  # An entry takes about 80 bytes and its name.
-_ENCRYPTED_FLAG = 0x1
 _UTF8_FLAG = 0x800
 _UNSAFE_IN_LOCATION = re.compile(r"[\x00-\x1f\x7f?#%:]")
-# zipfile raises all of these for a damaged archive, including NotImplementedError for an unknown version or flag.
-_DAMAGE = (zipfile.BadZipFile, zlib.error, struct.error, EOFError, NotImplementedError, ValueError, OSError)
 _SMALLER_ACTION = "make an archive with only the best photos; twenty are enough"
 _AGAIN_ACTION = "download or create the archive again, as one file"
 
@@ -50,7 +46,7 @@ class Archive:
             self._zip = zipfile.ZipFile(cast(IO[bytes], file))
         except _IndexTooLarge as error:
             raise self._too_many_entries() from error
-        except _DAMAGE as error:
+        except ZIP_DAMAGE as error:
             problem = f"{self.display_name} is not a zip archive, or it is damaged or incomplete"
             raise ManifestError(problem, _AGAIN_ACTION) from error
         file.max_read_bytes = size
@@ -66,7 +62,7 @@ class Archive:
         entry = self._entries.get(path)
         if entry is None:
             raise ManifestError(f"the archive {self.display_name} has no file {path}", "correct the name")
-        if entry.flag_bits & _ENCRYPTED_FLAG:
+        if entry.flag_bits & ENCRYPTED_FLAG:
             raise ManifestError(
                 f"the archive {self.display_name} is encrypted", "unpack it, or create it again without a password"
             )
@@ -85,7 +81,7 @@ class Archive:
         try:
             with self._zip.open(self._entries[path]) as stream:
                 return stream.read(self.sizes[path])
-        except _DAMAGE as error:
+        except ZIP_DAMAGE as error:
             raise ManifestError(f"{path} in the archive {self.display_name} is damaged", _AGAIN_ACTION) from error
 
     def _check_size(self, size: int, verb: str) -> None:

@@ -6,12 +6,11 @@ import difflib
 import itertools
 import logging
 import re
-import uuid
 from collections.abc import Iterable
-from contextlib import suppress
 from typing import Any
 
 from magicid.errors import ManifestError
+from magicid.people.lists._cells import CONSENT_COLUMNS, STROKE, visible_value
 from magicid.people.lists.consent import WITHDRAWN
 
 COLUMNS = (
@@ -27,7 +26,6 @@ COLUMNS = (
     "overrides",
     "training_revision",
 )
-CONSENT_COLUMNS = ("consent_status", "consent")
 OVERRIDE_PREFIX = "recipe."  # a column `recipe.hpo.beta` is one override
 NEEDED = ("id", "photos")
 UNSEEN = ""  # The record key under which a hidden or struck-out row stores the reason. No column has this name.
@@ -37,12 +35,7 @@ _PHOTO = re.compile(r"photos?([_.]?\d+)?")  # one column for each photo
 _INDEX = re.compile(r"|unnamed:_\d+|__index_level_\d+__|level_\d+|index")  # index columns that pandas adds
 _TYPO_CUTOFF = 0.8  # A header that is at least this similar to a known column is reported as a misspelling.
 _MAX_NAMES_SHOWN = 12  # columns or cells in a message
-STROKE = "\u0336"  # the combining character that follows each struck-out letter
 STRUCK_ROW = "is struck out in the sheet"  # a value of UNSEEN
-_STRUCK = re.compile(f".{STROKE}", re.DOTALL)
-# A formula error such as #REF!, in any spreadsheet locale, as a whole cell or as one of several captions.
-_FORMULA_ERROR = re.compile(r"(?:^|(?<=[;\n]))\s*(#[^\s;#a-z]{2,16}[!?]|#[^\W\d]/[^\W\d]|#NV|Err:\d+)\s*(?=$|[;\n])")
-_NULL_TEXTS = frozenset(["nan", "NaN", "NaT", "<NA>", "NULL", "null", "None", "\\N"])  # how programs export empty cells
 _log = logging.getLogger(__name__)
 
 
@@ -103,7 +96,7 @@ class Columns:
             if name is None:
                 self._check_for_hidden_withdrawal(given, value)
                 continue
-            value = _visible_value(name, value, ignored)
+            value = visible_value(name, value, ignored)
             if name not in record:
                 record[name] = value
             elif name != "photos":
@@ -180,41 +173,6 @@ def known_name(given: str) -> str | None:
     if plain == "caption":
         return "captions"
     return plain if plain in COLUMNS else None
-
-
-def _visible_value(name: str, value: Any, ignored: list[str]) -> Any:
-    """Return a cell's value as a reader sees it: bytes are decoded, and struck-out text and formula errors are dropped.
-
-    Struck-out text is kept in the consent columns, where it denies consent, and in an id that is entirely struck out.
-
-    Args:
-        ignored: An output list, to which a description of each dropped text is appended.
-    """
-    if isinstance(value, list):
-        return [_visible_value(name, item, ignored) for item in value]
-    if isinstance(value, uuid.UUID):
-        return str(value)
-    if isinstance(value, bytes):
-        with suppress(UnicodeDecodeError):
-            value = value.decode()
-    if not isinstance(value, str):
-        return value
-    # In the id, photo and consent columns, a text such as "null" may be a real value.
-    if value in _NULL_TEXTS and name not in ("id", "photos", *CONSENT_COLUMNS):
-        return None
-    if STROKE in value:
-        visible = _STRUCK.sub("", value).strip()
-        if name in CONSENT_COLUMNS or (name == "id" and not visible):
-            return value
-        ignored.append(f"struck-out text in {name}")
-        return visible or None
-    if name == "consent_status":  # a formula error must deny consent, and an empty status would not
-        return value
-    if ("#" in value or "Err:" in value) and (formula_error := _FORMULA_ERROR.search(value)):
-        ignored.append(f"{formula_error[1]} in {name}")
-        value = _FORMULA_ERROR.sub("", value)
-        return value if value.strip(" ;\n") else None
-    return value
 
 
 def _join_names(names: Iterable[str]) -> str:

@@ -15,12 +15,12 @@ from fsspec.implementations.local import LocalFileSystem
 from magicid import storage
 from magicid.errors import ManifestError
 from magicid.people.images.photo_formats import PHOTO_ENDINGS, RAW, RAW_ENDINGS, VIDEO, VIDEO_ENDINGS, has_ending
-from magicid.people.lists.mask_files import RENAME_ACTION, is_mask, is_other_tools_mask, warn_of_unused_masks
-from magicid.people.lists.sidecars import captions, is_metadata, metadata
+from magicid.people.lists._folder_media import ICLOUD_SUFFIX, select_photos, select_videos
+from magicid.people.lists._sidecars import captions, is_metadata, metadata
+from magicid.people.lists.mask_files import RENAME_ACTION, is_other_tools_mask, warn_of_unused_masks
 from magicid.schema import Rejected
 
 _SYSTEM_NAMES = ("@eaDir", "__MACOSX", "$RECYCLE.BIN", "System Volume Information", "Thumbs.db", "desktop.ini")
-_ICLOUD_SUFFIX = ".icloud"
 _DOWNLOAD_ACTION = "download them by right-clicking the folder in Finder"
 _MAX_NAMES_SHOWN = 3  # videos in a warning
 _log = logging.getLogger(__name__)
@@ -78,7 +78,7 @@ def people(location: str, files: list[str]) -> Iterator[dict[str, Any] | Rejecte
                 folders.setdefault(folder, []).append(file)
     photos = {folder: select_photos(paths) for folder, paths in folders.items()}
     with_photos = {folder.partition("/")[0] for folder, paths in photos.items() if paths}
-    photos |= {folder: _select_videos(folders[folder]) for folder in folders.keys() - with_photos if "/" not in folder}
+    photos |= {folder: select_videos(folders[folder]) for folder in folders.keys() - with_photos if "/" not in folder}
     if not any(photos.values()) and not any(map(_describe_placeholders, folders.values())):
         action = "pass its parent folder" if loose_photos else "check the location"
         if not loose_photos and any(has_ending(file, VIDEO_ENDINGS) for file in [location, *files]):
@@ -116,7 +116,7 @@ def photos_of(location: str) -> tuple[list[str], list[str]]:
     all_files = listing(location)
     files = [file for file, path in zip(all_files, relative(location, all_files)) if not is_system_file(path)]
     warn_of_unused_files(storage.public_name(location), files)
-    photos = select_photos(files) or _select_videos(files)
+    photos = select_photos(files) or select_videos(files)
     return photos, captions(photos, files)
 
 
@@ -134,21 +134,8 @@ def is_system_file(path: str) -> bool:
     iCloud placeholders do not count as hidden, although their names start with a dot.
     """
     folder, _, name = path.rpartition("/")
-    parts = [*folder.split("/"), name.removeprefix(".") if name.endswith(_ICLOUD_SUFFIX) else name]
+    parts = [*folder.split("/"), name.removeprefix(".") if name.endswith(ICLOUD_SUFFIX) else name]
     return any(part.startswith(".") or part in _SYSTEM_NAMES for part in parts)
-
-
-def select_photos(files: list[str]) -> list[str]:
-    """Return the files with a photo extension or, if there are none, those without any extension. Skip masks."""
-    named = [file for file in files if has_ending(file, PHOTO_ENDINGS) and not is_mask(file)]
-    return named or [file for file in files if not posixpath.splitext(file)[1] and not file.endswith("/")]
-
-
-def _select_videos(files: list[str]) -> list[str]:
-    """Return a folder's videos, unless it has any photo, even an unreadable one. Phones export Live Photos that way."""
-    if select_photos(files) or any(has_ending(file, (*RAW_ENDINGS, _ICLOUD_SUFFIX)) for file in files):
-        return []
-    return [file for file in files if has_ending(file, VIDEO_ENDINGS)]
 
 
 def warn_of_unused_files(folder: str, files: list[str]) -> None:
@@ -157,7 +144,7 @@ def warn_of_unused_files(folder: str, files: list[str]) -> None:
     if placeholders := _describe_placeholders(files):
         _log.warning("%s: %s and are not used; %s", folder, placeholders, _DOWNLOAD_ACTION)
     videos = [posixpath.basename(file) for file in files if has_ending(file, VIDEO_ENDINGS)]
-    if videos and not _select_videos(files):
+    if videos and not select_videos(files):
         names = ", ".join(videos[:_MAX_NAMES_SHOWN]) + (
             f" and {len(videos) - _MAX_NAMES_SHOWN} more" if len(videos) > _MAX_NAMES_SHOWN else ""
         )
@@ -167,7 +154,7 @@ def warn_of_unused_files(folder: str, files: list[str]) -> None:
 
 def _describe_placeholders(files: Iterable[str]) -> str:
     """Return a message that counts the iCloud placeholders (such as `.1.heic.icloud`), or "" if there are none."""
-    count = sum(file.endswith(_ICLOUD_SUFFIX) for file in files)
+    count = sum(file.endswith(ICLOUD_SUFFIX) for file in files)
     return f"{count} photos are iCloud placeholders" if count else ""
 
 

@@ -5,18 +5,16 @@ A photo in an archive has a location such as `photos/ada.zip/holiday/1.jpg`. The
 
 from __future__ import annotations
 
-import os
-import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
 from magicid import storage
 from magicid.errors import ManifestError, StorageError
+from magicid.people.lists._archive_paths import archive_size, locate_in_archive, split_query
 from magicid.people.lists.archives import Archive
 from magicid.storage import errors as storage_errors
 
-_AFTER_ZIP = re.compile(r"(?<=\.zip)/", re.IGNORECASE)
 _open_archives: ContextVar[dict[str, Archive]] = ContextVar("open_archives")
 
 
@@ -32,7 +30,7 @@ def reusing_archives() -> Iterator[None]:
 
 def open_archive(location: str) -> Archive | None:
     """Open a zip archive. Return None if the location is missing or is a folder. Raises like `Archive`."""
-    size = _archive_size(location)
+    size = archive_size(location)
     return None if size is None else Archive(location, size)
 
 
@@ -40,12 +38,6 @@ def location_in(archive: str, path: str) -> str:
     """Return the location of the file with this path in an archive."""
     name, query = split_query(archive)
     return f"{name}/{path}{query}"
-
-
-def split_query(location: str) -> tuple[str, str]:
-    """Split a web address into the part that names the file and its query, such as `?signature=...`."""
-    name, mark, query = location.partition("?")
-    return (name, mark + query) if location.lower().startswith(("http://", "https://")) else (location, "")
 
 
 def exists(location: str) -> bool:
@@ -61,7 +53,7 @@ def exists(location: str) -> bool:
 
 def file_size(location: str) -> int:
     """Return a photo's unpacked size in bytes. Raises StorageError."""
-    if not (member := _locate(location)):
+    if not (member := locate_in_archive(location)):
         return storage.file_size(location)
     with _opened(*member) as (archive, path):
         return archive.sizes[path]
@@ -69,7 +61,7 @@ def file_size(location: str) -> int:
 
 def read_bytes(location: str) -> bytes:
     """Return a photo's content. Raises StorageError."""
-    if not (member := _locate(location)):
+    if not (member := locate_in_archive(location)):
         return storage.read_bytes(location)
     with _opened(*member) as (archive, path):
         return archive.read(path)
@@ -77,31 +69,8 @@ def read_bytes(location: str) -> bytes:
 
 def file_version(location: str) -> str:
     """Return a string that changes when a photo, or the archive that holds it, changes. Raises StorageError."""
-    member = _locate(location)
+    member = locate_in_archive(location)
     return storage.file_version(member[0] if member else location)
-
-
-def _locate(location: str) -> tuple[str, int, str] | None:
-    """Return the archive that holds a photo, its size and the photo's path in it, or None for an ordinary file."""
-    name, query = split_query(location)
-    for match in _AFTER_ZIP.finditer(name):
-        archive = name[: match.start()] + query
-        if (size := _archive_size(archive)) is not None:
-            return archive, size, name[match.end() :]
-    return None
-
-
-def _archive_size(location: str) -> int | None:
-    """Return a file's size in bytes, or None if the location is missing or is a folder with a name like `ada.zip`."""
-    path = location.removeprefix("file://")
-    if "://" not in path:
-        return storage.file_size(path) if os.path.isfile(path) else None
-    try:
-        return storage.file_size(location) or None  # An object store gives a folder the size 0.
-    except StorageError as error:
-        if storage.is_missing(error) and not storage_errors.transient(error):  # fsspec calls any HTTP failure missing.
-            return None
-        raise
 
 
 @contextmanager

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import json
 import math
 import re
 import sys
@@ -16,15 +15,14 @@ from typing import Any
 
 from magicid.clips.prompts import PEOPLE, TOKEN
 from magicid.errors import ManifestError
-from magicid.people.lists.columns import COLUMNS, CONSENT_COLUMNS, OVERRIDE_PREFIX, UNSEEN
+from magicid.people.lists._row_values import LONGEST_OVERRIDE as LONGEST_OVERRIDE
+from magicid.people.lists._row_values import LONGEST_TEXT, check_length, read_overrides
+from magicid.people.lists.columns import CONSENT_COLUMNS, UNSEEN
 from magicid.people.lists.consent import GRANTED, WITHDRAWN, declared_status, is_agreement, is_missing
 from magicid.people.lists.dates import MONTHS, readings
 from magicid.people.lists.photo_paths import locate, parse_list_literal, short, split_photos
 
-LONGEST_TEXT = 1000  # characters in an owner, a consent reference or a caption
-LONGEST_OVERRIDE = 10_000  # characters
-
-_DEFAULT_OWNER = "default"
+DEFAULT_OWNER = "default"
 _ID = re.compile(r"[a-z0-9][a-z0-9_-]{0,62}", re.IGNORECASE | re.ASCII)
 _CLASS_WORD = re.compile(r"[^\W\d_][\w' -]{0,39}")
 _SPACE = re.compile(r"[\x00-\x1f\x7f\xa0]+")  # line ends, tabs and no-break spaces within a name
@@ -32,8 +30,6 @@ _CONTROL_CODES = re.compile(r"\x1b\[[0-9;]*[A-Za-z]|[\x00-\x08\x0e-\x1f\x7f]")  
 # Tools export the integers of a column with empty cells as 4.0. Three zeros are excluded: 1.000 may mean a thousand.
 _WHOLE_NUMBER = re.compile(r"([+-]?\d+)[.,]0{1,2}")
 _EXPONENT = re.compile(r"(\d)(?:[.,](\d+))?E\+?(\d\d?)", re.IGNORECASE)  # Excel's 1.2E+01
-_THOUSANDS = re.compile(r"[+-]?[1-9]\d{0,2}(?:[.,]\d{3})+(?:[.,]\d+)?")  # 1.500 may be 1500
-_DECIMAL_COMMA = re.compile(r"^([+-]?\d+),(\d+)$")
 _MONTH = "|".join(MONTHS)
 _DATE = re.compile(rf"\d\d?\.?[ -](?:{_MONTH})\.?|(?=(?-i:[A-Z]))(?:{_MONTH})-(?:3[2-9]|[4-9]\d|00)", re.IGNORECASE)
 _SPREADSHEET_DIGITS = 15  # significant digits that a spreadsheet keeps
@@ -55,7 +51,7 @@ class ManifestRow:
 
     id: str
     photos: list[str]
-    owner: str = _DEFAULT_OWNER
+    owner: str = DEFAULT_OWNER
     class_word: str = "person"
     consent: str | None = None
     priority: int = 0
@@ -95,14 +91,14 @@ def read_row(record: dict[str, Any], base: str | None) -> ManifestRow:
     row = ManifestRow(
         id=identity,
         photos=photos,
-        owner=sys.intern(_text(record, "owner") or _DEFAULT_OWNER),  # rows of one owner share the string
+        owner=sys.intern(_text(record, "owner") or DEFAULT_OWNER),  # rows of one owner share the string
         class_word=sys.intern(class_word),
         consent=_consent(record, "consent"),
         consent_status=_consent_status(record),
         priority=_whole_number(record, "priority", default=0),
         training_revision=_training_revision(record),
         deadline=_deadline(record),
-        overrides=_overrides(record),
+        overrides=read_overrides(record),
         captions=_captions(record.get("captions"), len(photos)),
     )
     try:  # JSON can encode a lone surrogate, which Parquet tables cannot store.
@@ -133,7 +129,7 @@ def read_refusal(record: dict[str, Any]) -> ManifestRow | None:
     row = ManifestRow("", [], consent=text and _encodable(text), consent_status=_consent_status(cells | cut))
     denies = row.declared_status(required=False) == WITHDRAWN if cut else row.denies_consent
     with suppress(ManifestError):
-        row = replace(row, owner=_encodable(_text(record, "owner") or _DEFAULT_OWNER))
+        row = replace(row, owner=_encodable(_text(record, "owner") or DEFAULT_OWNER))
     return replace(row, id=_identity_id(record)) if denies else None
 
 
@@ -162,14 +158,7 @@ def _text(record: dict[str, Any], column: str) -> str | None:
         value = str(value.date() if value.time() == datetime.min.time() else value)
     elif isinstance(value, bool) or not isinstance(value, int | date | None):
         raise ManifestError(f"{column} {short(value)} is neither text nor a number", "write it as text")
-    return _check_length(column, "" if value is None else str(value).strip()) or None
-
-
-def _check_length(name: str, text: str, max_chars: int = LONGEST_TEXT) -> str:
-    """Return the text, or raise ManifestError if it is longer than `max_chars`."""
-    if len(text) > max_chars:
-        raise ManifestError(f"{name} has more than {max_chars} characters", "write a shorter one")
-    return text
+    return check_length(column, "" if value is None else str(value).strip()) or None
 
 
 def _encodable(text: str) -> str:
@@ -189,7 +178,7 @@ def _consent(record: dict[str, Any], column: str) -> str | None:
     if value in ("\0", "\1"):
         value = value == "\1"
     is_text = isinstance(value, str | int | float | date | None) and not isinstance(value, bool)
-    return _text(record, column) if is_text else _check_length(column, str(value))
+    return _text(record, column) if is_text else check_length(column, str(value))
 
 
 def _identity_id(record: dict[str, Any]) -> str:
@@ -232,7 +221,7 @@ def _captions(value: Any, photos: int) -> list[str]:
             'write one for each, "" for none; where a caption holds ";", write all as ["...", "..."]',
         )
     captions = [_CONTROL_CODES.sub("", caption or "").replace("\xa0", " ").strip() for caption in value]
-    return [_check_length(f"the caption {caption[:24]!r}...", caption) for caption in captions]
+    return [check_length(f"the caption {caption[:24]!r}...", caption) for caption in captions]
 
 
 def _split_captions(text: str, photos: int) -> list[Any]:
@@ -295,32 +284,3 @@ def _deadline(record: dict[str, Any]) -> float | None:
     if not times:
         raise ManifestError(f"deadline {short(value)} is not a time", "write it like 2027-01-31T18:00:00+00:00")
     return (times[0] if times[0].tzinfo else times[0].replace(tzinfo=UTC)).timestamp()
-
-
-def _overrides(record: dict[str, Any]) -> dict[str, str]:
-    given = record.get("overrides") or {}
-    if isinstance(given, str):
-        try:
-            given = json.loads(given)
-        except (ValueError, RecursionError) as error:
-            raise ManifestError(f"overrides {short(given)} is not JSON: {error}", 'write {"hpo.beta": 500}') from error
-    if not isinstance(given, dict):
-        raise ManifestError(f"overrides {short(given)} is not a mapping", 'write {"hpo.beta": 500}')
-    columns = {key.removeprefix(OVERRIDE_PREFIX): value for key, value in record.items() if key not in COLUMNS}
-    # JSON numbers, booleans and lists are already valid TOML. Text is kept and parsed with the recipe.
-    overrides = {}
-    for key, value in {**given, **columns}.items():
-        if value is not None:
-            try:
-                text = value if isinstance(value, str) else json.dumps(value)
-            except (TypeError, ValueError, RecursionError) as error:
-                raise ManifestError(
-                    f"the override {key!r} cannot be used: {error}", "write a number or a text"
-                ) from error
-            if isinstance(value, str) and _THOUSANDS.fullmatch(value):
-                problem = f"the override {key!r} {text!r} may be using a thousands separator or a decimal one"
-                raise ManifestError(problem, "write it like 1500 or 1.5")
-            overrides[str(key)] = _check_length(
-                f"the override {key!r}", _DECIMAL_COMMA.sub(r"\1.\2", text), LONGEST_OVERRIDE
-            )
-    return overrides

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 from xml.etree import ElementTree
 
 from magicid.errors import ManifestError
-from magicid.people.lists.archives import _DAMAGE, _ENCRYPTED_FLAG
+from magicid.people.lists._zip_errors import ENCRYPTED_FLAG, ZIP_DAMAGE
 from magicid.people.lists.columns import Columns
 from magicid.people.lists.limits import HEADER_WITHIN, check_bytes
 from magicid.people.lists.looks import SheetFormatting, read_formatting
@@ -47,7 +47,7 @@ def read_sheet(data: bytes, columns: Columns) -> Iterator[Row]:
         archive = zipfile.ZipFile(io.BytesIO(data)) if zipfile.is_zipfile(io.BytesIO(data)) else None
         parts = archive.infolist() if archive else []
         check_bytes(sum(part.file_size for part in parts), shown)
-        if any(part.flag_bits & _ENCRYPTED_FLAG for part in parts):
+        if any(part.flag_bits & ENCRYPTED_FLAG for part in parts):
             raise PasswordError
         if _ENCRYPTED.search(
             b"".join(archive.read(x) for x in parts if x.filename == _ODS_MANIFEST) if archive else data
@@ -57,7 +57,7 @@ def read_sheet(data: bytes, columns: Columns) -> Iterator[Row]:
         loaded = {name: _load_sheet(book, name) for name in book.sheet_names}
     except PasswordError as error:
         raise ManifestError(f"{shown} is protected by a password", "save it without one") from error
-    except (CalamineError, *_DAMAGE) as error:
+    except (CalamineError, *ZIP_DAMAGE) as error:
         raise ManifestError(f"{shown} is not a valid workbook: {error}", "save it again, or as CSV") from error
     sheets = [sheet for sheet, _ in loaded.values()]
     matching = [
@@ -74,7 +74,7 @@ def read_sheet(data: bytes, columns: Columns) -> Iterator[Row]:
         formatting = SheetFormatting()
         try:
             formatting = read_formatting(archive, sheet.name) if archive else formatting
-        except (*_DAMAGE, ElementTree.ParseError, LookupError):
+        except (*ZIP_DAMAGE, ElementTree.ParseError, LookupError):
             archive = None
         if not archive:
             _log.warning("%s: cannot detect hidden or struck-out cells; if it has any, save it as .xlsx", shown)

@@ -7,7 +7,8 @@ import os
 from dataclasses import replace
 
 from magicid.errors import ManifestError, StorageError
-from magicid.people.lists import folders, photo_files, sidecars
+from magicid.people.lists import _sidecars, folders, photo_files
+from magicid.people.lists._folder_media import select_videos
 from magicid.people.lists.archives import Archive
 from magicid.people.lists.limits import MAX_ARCHIVE_CAPTION_BYTES
 from magicid.people.lists.photo_paths import check_photo_count
@@ -70,7 +71,7 @@ def _photos_in(archive: Archive) -> list[tuple[str, str]]:
     prefix = f"{archive.display_name}/"  # Warnings about captions then name the archive.
     paths = {prefix + path: path for path in sorted(archive.sizes) if not folders.is_system_file(path)}
     files = list(paths)
-    photos = folders.select_photos(files) or folders._select_videos(files)
+    photos = folders.select_photos(files) or select_videos(files)
     if not photos:
         name = f"the archive {archive.display_name}"
         if not files:
@@ -78,7 +79,7 @@ def _photos_in(archive: Archive) -> list[tuple[str, str]]:
         raise ManifestError(*folders.explain_no_photo(name, files))
     for photo in photos:
         archive.check_readable(paths[photo])
-    caption_bytes = sum(archive.sizes[paths[file]] for file in files if sidecars.may_hold_captions(file))
+    caption_bytes = sum(archive.sizes[paths[file]] for file in files if _sidecars.may_hold_captions(file))
     if caption_bytes > MAX_ARCHIVE_CAPTION_BYTES:
         raise ManifestError(
             f"the archive {archive.display_name} holds more than {MAX_ARCHIVE_CAPTION_BYTES / 1e6:g} MB of text files",
@@ -88,9 +89,9 @@ def _photos_in(archive: Archive) -> list[tuple[str, str]]:
 
     def read(file: str) -> bytes:
         data = archive.read(paths[file])
-        if sidecars.is_metadata(file) and is_packed(file, data):  # It would escape the limit above.
+        if _sidecars.is_metadata(file) and is_packed(file, data):  # It would escape the limit above.
             raise ManifestError(f"{file} is not a plain text table", "in an archive, save captions as CSV or JSON")
         return data
 
-    captions = sidecars.captions(photos, files, read=read)
+    captions = _sidecars.captions(photos, files, read=read)
     return list(itertools.zip_longest((paths[photo] for photo in photos), captions, fillvalue=""))

@@ -23,7 +23,8 @@ from magicid import storage
 from magicid.errors import StorageError
 from magicid.people.privacy import _event_conflicts
 from magicid.people.privacy._event_conflicts import History, fields_of
-from magicid.people.privacy.consent_log import BLOCKS, EVENTS, _event_file, _sequences
+from magicid.people.privacy._event_files import event_file, stored_sequences
+from magicid.people.privacy.consent_log import BLOCKS, EVENTS
 from magicid.runs import _links, deletions, layout, tombstones
 from magicid.runs._transfer import Action
 from magicid.runs.directory import Run
@@ -170,7 +171,7 @@ def _merge_events(runs: _Pair, person: str, folder: str, written: list[str], *, 
     merged = _event_conflicts.merge(first, second, are_blocks=folder == BLOCKS)
     for number in sorted(merged, reverse=True):  # An outdated grant must not be in force even for a moment.
         for run, events, compared in zip(runs, stored, (first, second)):
-            file = _event_file(run, person, number, folder)
+            file = event_file(run, person, number, folder)
             if number not in events:
                 if not storage.create_bytes(file, merged[number]):
                     return False
@@ -190,7 +191,9 @@ def _repeat_overtaken_deletion(runs: _Pair, tombstone: str, written: Collection[
 
 
 def _read_events(run: str, person: str, folder: str) -> History:
-    files = {number: _event_file(run, person, number, folder) for number in _sequences(run, {person}, folder)[person]}
+    files = {
+        number: event_file(run, person, number, folder) for number in stored_sequences(run, {person}, folder)[person]
+    }
     return {number: data for number, file in files.items() if (data := read_if_present(file)) is not None}
 
 

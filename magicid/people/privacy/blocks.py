@@ -17,6 +17,7 @@ from datetime import UTC, datetime
 from magicid import storage
 from magicid.errors import StorageError
 from magicid.people.privacy import _linked_denials, consent, consent_log, same_photos
+from magicid.people.privacy._event_files import stored_sequences
 from magicid.people.privacy.consent_log import BLOCKS, COMMAND, ConsentEvent, is_block
 from magicid.runs import _links, tombstones
 from magicid.runs.directory import Run, identity_uri
@@ -124,7 +125,7 @@ def events_after(
             sequence=key[1], status="blocked" if is_block(key[1]) else "unblocked", source=COMMAND, **texts
         )
 
-    stored = consent_log._sequences(run, None if identity_id is None else {id_hash(identity_id)}, BLOCKS)
+    stored = stored_sequences(run, None if identity_id is None else {id_hash(identity_id)}, BLOCKS)
     keys = sorted((person, number) for person in stored for number in stored[person] if number > seen.get(person, 0))
     return dict(zip(keys, in_parallel(read, keys)))
 

@@ -26,7 +26,7 @@ from magicid.recipe import Identities
 from magicid.runs import tombstones
 from magicid.runs.directory import SENT_PHOTOS
 from magicid.runs.tombstones import id_hash
-from magicid.storage.locations import _as_argument
+from magicid.storage._quoting import as_argument
 from magicid.utils import ids
 from magicid.utils._threads import in_parallel
 
@@ -127,7 +127,7 @@ def grant(run: str, identity_id: str, reference: str, *, actor: str = OPERATOR) 
         if current and current.status == WITHDRAWN and current.source != DELETION:
             raise IdentityError(
                 f"consent of {identity_id} was withdrawn while this grant was being recorded, and the withdrawal wins",
-                f"see magicid identities history {identity_id} --run {_as_argument(run)}",
+                f"see magicid identities history {identity_id} --run {as_argument(run)}",
             )
     raise IdentityError(f"{identity_id} was deleted from {storage.public_name(run)}", "enrol the person with a new id")
 

@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import functools
 import json
-import re
 import secrets
 import uuid
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -28,6 +27,7 @@ from typing import Any
 from magicid import storage
 from magicid.errors import StorageError
 from magicid.people.lists.consent import GRANTED, UNCONFIRMED, WITHDRAWN, is_plain_withdrawal
+from magicid.people.privacy._event_files import EVENTS, FOLDER, event_file, stored_sequences
 from magicid.runs.directory import Run
 from magicid.runs.lock import hold_rewrite_lock
 from magicid.runs.tombstones import id_hash
@@ -35,8 +35,6 @@ from magicid.storage._single_files import read_if_present
 from magicid.utils import ids
 from magicid.utils._threads import in_parallel
 
-FOLDER = "consent"
-EVENTS = f"{FOLDER}/events"
 FIRST_GRANTS = f"{FOLDER}/first-grants"
 BLOCKS = f"{FOLDER}/blocks"
 
@@ -46,8 +44,6 @@ MANIFEST = "manifest"
 EARLIER_VERSION = "earlier version"
 DELETION = "deletion"
 DAMAGED = "damaged file"
-
-_EVENT_FILE = re.compile(r"(\d+)\.json")
 
 
 @dataclass(frozen=True)
@@ -150,7 +146,7 @@ def latest_sequences(run: str, people: Collection[str] | None, folder: str) -> d
 
     People without an event in that folder are omitted. Raises StorageError.
     """
-    return {person: max(sequences) for person, sequences in _sequences(run, people, folder).items() if sequences}
+    return {person: max(sequences) for person, sequences in stored_sequences(run, people, folder).items() if sequences}
 
 
 def is_block(sequence: int) -> bool:
@@ -168,15 +164,13 @@ def append_block_event(run: str, person: str, sequence: int, fields: Mapping[str
     Raises:
         StorageError: The run cannot be written.
     """
-    return storage.create_bytes(
-        _event_file(run, person, sequence, BLOCKS), json.dumps({**fields, **_unique()}).encode()
-    )
+    return storage.create_bytes(event_file(run, person, sequence, BLOCKS), json.dumps({**fields, **_unique()}).encode())
 
 
 def read_block_event(run: str, person: str, sequence: int) -> dict[str, Any]:
     """Return the fields of a block event, or {} if its file is missing or damaged. Raises StorageError."""
     try:
-        return dict(json.loads(read_if_present(_event_file(run, person, sequence, BLOCKS)) or "{}"))
+        return dict(json.loads(read_if_present(event_file(run, person, sequence, BLOCKS)) or "{}"))
     except (ValueError, TypeError):
         return {}
 
@@ -192,11 +186,11 @@ def anonymize_block_events(run: str, identity_id: str) -> list[str]:
     """
     person = id_hash(identity_id)
     changed = []
-    for sequence in sorted(_sequences(run, {person}, BLOCKS)[person]):
+    for sequence in sorted(stored_sequences(run, {person}, BLOCKS)[person]):
         fields = read_block_event(run, person, sequence)
         kept = {name: value for name, value in fields.items() if name not in ("identity_id", "reference")}
         if kept != fields:
-            file = _event_file(run, person, sequence, BLOCKS)
+            file = event_file(run, person, sequence, BLOCKS)
             storage.write_json(file, kept)
             changed.append(_relative(run, file))
     return changed
@@ -209,7 +203,7 @@ def append(run: str, person: str, event: ConsentEvent) -> bool:
         StorageError: The run cannot be written.
     """
     unique = {} if event.source == DELETION else _unique()  # Linked runs each write the same event for a deletion.
-    return storage.create_bytes(_event_file(run, person, event.sequence), _line(event, **unique).encode())
+    return storage.create_bytes(event_file(run, person, event.sequence), _line(event, **unique).encode())
 
 
 def first_grants(run: str) -> dict[str, ConsentEvent]:
@@ -248,7 +242,7 @@ def all_events(run: str, identity_id: str | None = None) -> list[ConsentEvent]:
     people = None if identity_id is None else {id_hash(identity_id)}
     legacy = _legacy_events(run)
     first = first_grants(run)
-    sequences = _sequences(run, people)
+    sequences = stored_sequences(run, people)
 
     def events_of(person: str) -> list[ConsentEvent]:
         stored = (_read_event(run, person, sequence) for sequence in sorted(sequences.get(person, [])))
@@ -270,8 +264,8 @@ def remove_events(run: str, identity_id: str, before_sequence: int) -> list[str]
         StorageError: The run cannot be read or written.
     """
     person = id_hash(identity_id)
-    sequences = sorted(number for number in _sequences(run, {person})[person] if number < before_sequence)
-    files = [_event_file(run, person, sequence) for sequence in sequences]
+    sequences = sorted(number for number in stored_sequences(run, {person})[person] if number < before_sequence)
+    files = [event_file(run, person, sequence) for sequence in sequences]
     for file in files:
         storage.remove(file)
     return [_relative(run, file) for file in files]
@@ -309,30 +303,10 @@ def _unique() -> dict[str, str]:
     return {"nonce": str(secrets.randbits(48))}
 
 
-def _event_file(run: str, person: str, sequence: int, folder: str = EVENTS) -> str:
-    return storage.join(run, folder, person, f"{sequence:08d}.json")
-
-
-def _sequences(run: str, people: Collection[str] | None, folder: str = EVENTS) -> dict[str, list[int]]:
-    """Return the stored event sequence numbers for each id hash in `people`, or for everyone if it is None."""
-    names: dict[str, list[str]] = {}
-    if people is None:
-        for file in storage.file_sizes(storage.join(run, folder)):
-            person, _, name = file.partition("/")
-            names.setdefault(person, []).append(name)
-    else:
-        listings = in_parallel(lambda person: storage.list_folder(storage.join(run, folder, person))[0], people)
-        names = dict(zip(people, listings))
-    return {
-        person: [int(match[1]) for name in files if (match := _EVENT_FILE.fullmatch(name))]
-        for person, files in names.items()
-    }
-
-
 def _read_last(run: str, person: str, sequence: int) -> ConsentEvent | None:
     """Read a person's event at `sequence`, or their newest event if a concurrent deletion has replaced that one."""
     while (event := _read_event(run, person, sequence)) is None:
-        later = [number for number in _sequences(run, {person})[person] if number > sequence]
+        later = [number for number in stored_sequences(run, {person})[person] if number > sequence]
         if not later:
             return None
         sequence = max(later)
@@ -341,7 +315,7 @@ def _read_last(run: str, person: str, sequence: int) -> ConsentEvent | None:
 
 def _read_event(run: str, person: str, sequence: int) -> ConsentEvent | None:
     """Read one event, or return None if its file is missing. For safety, a damaged file counts as a withdrawal."""
-    data = read_if_present(_event_file(run, person, sequence))
+    data = read_if_present(event_file(run, person, sequence))
     if data is None:
         return None
     try:

@@ -31,7 +31,7 @@ from magicid.recipe import Identities
 from magicid.runs import tombstones
 from magicid.runs.directory import SENT_PHOTOS
 from magicid.runs.tombstones import TOMBSTONES, id_hash
-from magicid.storage.locations import _as_argument
+from magicid.storage._quoting import as_argument
 from magicid.utils import ids
 from magicid.utils._threads import in_parallel
 
@@ -123,16 +123,16 @@ class Refusals:
         run = storage.public_name(self.run)
         if reason is None:
             return None
-        delete = f"magicid identities delete {identity_id} --run {_as_argument(self.run)}"
+        delete = f"magicid identities delete {identity_id} --run {as_argument(self.run)}"
         if reason == DELETED:
             allow = f"to allow the id again, remove {TOMBSTONES}/{id_hash(identity_id)}.json there"
             action = f"remove any restored data: {delete}; {allow}"
             return IdentityError(f"{identity_id} was deleted from {run}", action)
         if self.is_blocked(identity_id):
-            unblock = f"magicid identities unblock {identity_id} --run {_as_argument(self.run)}"
+            unblock = f"magicid identities unblock {identity_id} --run {as_argument(self.run)}"
             action = f"to lift the block: {unblock}; to remove the person's data: {delete}"
             return IdentityError(f"an operator has blocked {identity_id}", action)
-        grant = f"magicid identities grant {identity_id} --run {_as_argument(self.run)} --reference REFERENCE"
+        grant = f"magicid identities grant {identity_id} --run {as_argument(self.run)} --reference REFERENCE"
         problem = f"{identity_id} has not consented: {format_denial_reason(reason)}"
         return IdentityError(problem, f"{delete}; if they consent: {grant}")
 
@@ -277,7 +277,7 @@ def check_row(row: ManifestRow, limits: Identities, run: str) -> None:
             ]
         if not remaining:
             raise
-        where = f"{row.id} --run {_as_argument(run)}"
+        where = f"{row.id} --run {as_argument(run)}"
         raise IdentityError(
             f"{error.problem}; the run still has {' and '.join(remaining)} of {row.id}",
             f"remove them: magicid identities delete {where}; if they consent, correct the row and run "

@@ -11,23 +11,21 @@ photo's key, so its content is seldom read.
 from __future__ import annotations
 
 import json
-import posixpath
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
-from functools import lru_cache, partial
+from functools import lru_cache
 
 from magicid import storage
 from magicid.errors import StorageError
-from magicid.runs import _inherited
+from magicid.people.privacy._photo_hashes import CACHED_FILES, hashes_in_all_runs, possible_originals
+from magicid.people.privacy._photo_hashes import copy_hashes as copy_hashes
 from magicid.runs.directory import Run
 from magicid.schema import Identity
-from magicid.storage.connection import call_with_retries
 from magicid.utils import ids
 
 FOLDER = "taken-down"
 CASCADE = "-cascade"
-_CACHED_FILES = 20_000
 
 
 def person_key(owner: str | None, identity_id: str | None) -> str:
@@ -72,23 +70,6 @@ def load_identity(run: str, identity_id: str) -> Identity | None:
     return replace(person, photos=kept, references=references)
 
 
-def copy_hashes(run: str, person: Identity) -> dict[str, str]:
-    """Return the SHA-256 of each stored file in `person.photos`, by path. A file is read again only if it changes."""
-    hashes = {}
-    for folder in set(map(posixpath.dirname, person.photos)):
-        location = storage.join(run, folder)
-        listed = call_with_retries("list", location, "try again", partial(storage.fingerprints, location))
-        for name, fingerprint in listed.items():
-            if (uri := posixpath.join(folder, name)) in person.photos:
-                hashes[uri] = _sha256(storage.join(run, uri), fingerprint)
-    return hashes
-
-
-@lru_cache(_CACHED_FILES)
-def _sha256(location: str, _fingerprint: str) -> str:
-    return storage.sha256_bytes(storage.read_bytes(location))
-
-
 def _records(run: str, person: Identity) -> dict[str, str]:
     """Return the `photo_key` of each take-down that is not lifted, by its record's location."""
     folder = storage.join(run, FOLDER, person_key(person.owner, person.identity_id))
@@ -97,7 +78,7 @@ def _records(run: str, person: Identity) -> dict[str, str]:
     return {storage.join(folder, name): name.partition("-")[0] for name in in_force}
 
 
-@lru_cache(_CACHED_FILES)
+@lru_cache(CACHED_FILES)
 def _is_objection(record: str, owner: str) -> bool:
     """Return whether a record is a cascade's or an admin's, so that it is more than the owner's clearing of uploads."""
     with suppress(ValueError, KeyError, TypeError):
@@ -114,26 +95,5 @@ def _copies_without(run: str, person: Identity, photo_keys: set[str]) -> list[st
         return photo_key(holder, sha256) in photo_keys
 
     # The take-downs of an enrolled person name uploads.
-    hashes = _possible_originals(person) if ids.is_enrolled(person.identity_id) else _hashes_in_all_runs(run, person)
+    hashes = possible_originals(person) if ids.is_enrolled(person.identity_id) else hashes_in_all_runs(run, person)
     return [uri for uri in person.photos if not any(map(is_named, hashes.get(uri, [])))]
-
-
-def _hashes_in_all_runs(run: str, person: Identity) -> dict[str, list[str]]:
-    """Return the SHA-256 of each stored copy, and then those of the same photo's copies in earlier runs, by path."""
-    copies = copy_hashes(run, person)
-    originals = _possible_originals(person)
-    hashes = {uri: [sha256] for uri, sha256 in copies.items()}
-    for earlier, sources in _inherited.read(run, person.identity_id).photo_sources.items():
-        for uri, sha256 in copies.items():
-            if earlier not in copies.values() and {earlier, *sources} & {sha256, *originals[uri]}:
-                hashes[uri].append(earlier)
-    return hashes
-
-
-def _possible_originals(person: Identity) -> dict[str, list[str]]:
-    """Return the hashes of the files from which each copy may derive. The job keeps their order, but can skip some."""
-    skipped = len(person.originals) - len(person.photos)
-    return {
-        uri: list(filter(None, person.originals[index : index + max(skipped, 0) + 1]))
-        for index, uri in enumerate(person.photos)
-    }

@@ -11,6 +11,7 @@ from typing import IO
 from magicid import storage
 from magicid.people.images.photo_formats import VIDEO_ENDINGS, has_ending
 from magicid.people.lists import photo_files
+from magicid.people.lists._archive_paths import locate_in_archive
 from magicid.storage.connection import call_with_retries
 
 
@@ -21,7 +22,7 @@ def is_video(location: str) -> bool:
 
 def file_sha256(location: str) -> str:
     """Return the SHA-256 of a photo or video. A video outside an archive is streamed. Raises StorageError."""
-    if is_video(location) and not photo_files._locate(location):
+    if is_video(location) and not locate_in_archive(location):
         return storage.sha256_stream(location)
     return storage.sha256_bytes(photo_files.read_bytes(location))
 
@@ -37,7 +38,7 @@ def local_copy(location: str) -> Iterator[IO[bytes]]:
             with fs.open(path, "rb") as stream:
                 shutil.copyfileobj(stream, file)
 
-        if photo_files._locate(location):
+        if locate_in_archive(location):
             file.write(photo_files.read_bytes(location))
         else:
             call_with_retries("read", location, "check the location, and the room in the temporary folder", download)

@@ -44,14 +44,14 @@ class Stills:
 def take_stills(video: str, row: ManifestRow, recipe: Recipe, faces: FaceReader) -> Stills:
     """Choose the stills of one of a row's videos. Raises StorageError if its storage is unavailable for now."""
     # Most manifests name no video, and the decoder's import is slow.
-    from magicid.people.video_stills.video_files import _sample, _Source
-    from magicid.people.video_stills.video_photos import _MAX_STILLS, SAMPLED_FRAMES, choose_frames
+    from magicid.people.video_stills._video_files import VideoSource, sample_source
+    from magicid.people.video_stills._video_photos import MAX_STILLS, SAMPLED_FRAMES, choose_frames
 
     videos = list(filter(is_video, row.photos))
     limits = recipe.identities
     # The videos share the room that the photos leave, because photos from several days teach an adapter more.
     share = (limits.max_photos - len(row.photos) + len(videos)) // min(len(videos), MAX_VIDEOS)
-    count = min(_MAX_STILLS, max(share, limits.min_photos))
+    count = min(MAX_STILLS, max(share, limits.min_photos))
     path = photo_files.split_query(video)[0]
     name = posixpath.basename(public_name(path))
     stills = Stills()
@@ -63,7 +63,7 @@ def take_stills(video: str, row: ManifestRow, recipe: Recipe, faces: FaceReader)
             raise PhotoError(f"it is larger than {_MAX_BYTES / 1e9:g} GB", "trim it")
         with local_copy(video) as file:
             stills.sha256 = hashlib.file_digest(file, "sha256").hexdigest()  # type: ignore[arg-type]  # IO omits `readinto`.
-            frames = _sample(_Source("the file", file), SAMPLED_FRAMES, file_warnings.append)
+            frames = sample_source(VideoSource("the file", file), SAMPLED_FRAMES, file_warnings.append)
         photos, face_warnings = choose_frames(frames, count, recipe, faces)
     except MagicIDError as error:
         if storage_errors.transient(error):

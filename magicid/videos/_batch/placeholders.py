@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from magicid.clips.prompts import TOKEN
 from magicid.errors import ManifestError
-from magicid.people.lists.columns import _visible_value
+from magicid.people.lists._cells import visible_value
 from magicid.videos._batch.table import Row, column_name
 from magicid.videos._delivery.names import as_name_part
 from magicid.videos._generation.request import PinnedVideo
@@ -63,7 +63,7 @@ class Placeholders:
                 self.unknown.setdefault(placeholder, row.line)
                 return placeholder
             self.used.add(header)
-            value = " ".join((_visible_value("", row.cells.get(header), []) or "").split())
+            value = " ".join((visible_value("", row.cells.get(header), []) or "").split())
             value = as_name_part(value) if is_file else value.replace("{", _HIDDEN_BRACE)
             if not value:
                 problem = f"{placeholder} has no value, because the cell in the column {header} is empty or unusable"

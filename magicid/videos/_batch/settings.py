@@ -111,4 +111,4 @@ def _signer_of_a_video(destination: Destination, inventory: Inventory) -> str:
     """Return the signer of a destination of 0.6.0, which only its videos record."""
     path = next((video.copies[0] for video in inventory.videos.values() if video.copies), None)
     names = provenance.read(storage.read_bytes(destination.path(path))).signed_by if path else ""
-    return "" if names == certificates._NAME else names
+    return "" if names == certificates.DEFAULT_SIGNER else names

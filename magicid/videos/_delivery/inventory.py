@@ -17,7 +17,7 @@ from typing import NamedTuple
 from magicid import storage
 from magicid.errors import StorageError
 from magicid.storage import errors as storage_errors
-from magicid.storage.listing import _sizes_and_fingerprints
+from magicid.storage._file_details import sizes_and_fingerprints
 from magicid.utils._threads import in_parallel
 from magicid.videos._delivery.destination import STATE, SUMMARIES, Destination
 from magicid.videos._delivery.names import file_key
@@ -200,5 +200,5 @@ class Inventory:
 
 
 def _list_files(destination: Destination) -> dict[str, tuple[int, str]]:
-    files = _sizes_and_fingerprints(destination.location)
+    files = sizes_and_fingerprints(destination.location)
     return {path: details for path, details in files.items() if path.partition("/")[0] not in ("", STATE, *SUMMARIES)}

@@ -16,7 +16,8 @@ from typing import TypeVar
 
 from magicid import storage
 from magicid.errors import StorageError
-from magicid.runs import _links, deletions, layout, lease
+from magicid.runs import _links, layout, lease
+from magicid.runs._deletion_notes import note_old_versions
 from magicid.runs.directory import Run
 from magicid.runs.lock import hold_rewrite_lock
 from magicid.storage import errors as storage_errors
@@ -71,7 +72,7 @@ def remove_person(run: str, identity_id: str, gone: Collection[str] = ()) -> Fin
             if _clear(record, identity_id, confirmed, findings):
                 is_there = Destination(record.location).batch_id() is not None
                 if is_there and keeps_old_versions(Destination(record.location).state.location):
-                    deletions._note_old_versions(Run(run), identity_id, record.location)
+                    note_old_versions(Run(run), identity_id, record.location)
                 storage.remove(records.file_of(run, identity_id, record))
         except StorageError as error:
             logger.warning("A deletion could not clear %s: %s", record.location, error.problem)

@@ -11,7 +11,7 @@ from pydantic import ValidationError
 from magicid import adapters
 from magicid.adapters import refusals
 from magicid.adapters._decisions import NotApproved
-from magicid.adapters.names import _resolve_unchecked
+from magicid.adapters._lookup import resolve_unchecked
 from magicid.clips import distillation
 from magicid.errors import AdapterError, BackboneError, MagicIDError, RecipeError, StorageError
 from magicid.models.backbones import base_sha256
@@ -126,7 +126,7 @@ class RequestChecker:
         return PinnedAdapter(adapter.identity_id, adapter.version)
 
     def _resolve(self, name: str) -> adapters.AdapterRef:
-        """Resolve a name. Only aliases, prefixes and refusals need `_resolve_unchecked`, which lists all people."""
+        """Resolve a name. Only aliases, prefixes and refusals need `resolve_unchecked`, which lists all people."""
         person, _, version = name.partition("@")
         if (identity_id := self._ids.get(ids.key(person))) is None:
             raise AdapterError(f"the run has no adapter of {person!r}", "check the id with `magicid status`")
@@ -136,7 +136,7 @@ class RequestChecker:
             )
         else:
             found = adapters.served_version(self._run, identity_id)
-        return found or _resolve_unchecked(self._run, name)
+        return found or resolve_unchecked(self._run, name)
 
     @cached_property
     def _fast_mode_error(self) -> MagicIDError | None:

@@ -14,7 +14,7 @@ import httpx
 from PIL import Image
 from pydantic import BaseModel, Field, FiniteFloat, StrictBool, ValidationError
 
-from magicid.errors import _MODERATION_MISCONFIGURED, ModerationUnavailable
+from magicid.errors import MODERATION_MISCONFIGURED, ModerationUnavailable
 from magicid.utils import _proxies
 from magicid.videos.moderation.policy import Category, Service
 from magicid.videos.moderation.throttle import Throttle
@@ -100,7 +100,7 @@ class ServiceModerator:
         if not response.is_success:
             problem = f"the moderation service returned the status {response.status_code}"
             failure = ModerationUnavailable(problem, _ACTION)
-            failure.code = _MODERATION_MISCONFIGURED if response.status_code in _WRONG_KEY_OR_URL else ""
+            failure.code = MODERATION_MISCONFIGURED if response.status_code in _WRONG_KEY_OR_URL else ""
             raise failure
         try:
             results = _Response.model_validate_json(response.content).results

@@ -21,6 +21,7 @@ import torch
 from torch import Tensor, nn
 
 from magicid.utils.devices import device_name
+from magicid.world.training._moving_average import MovingAverage
 
 StepFunction = Callable[[int, np.random.Generator], Mapping[str, Tensor]]
 
@@ -46,24 +47,6 @@ def warmup_cosine(step: int, steps: int, *, warmup: int = 100, final: float = 0.
         return (step + 1) / warmup
     progress = min(1.0, (step - warmup) / max(1, steps - warmup))
     return final + (1 - final) * 0.5 * (1 + math.cos(math.pi * progress))
-
-
-class _MovingAverage:
-    """An exponential moving average of a module's floating-point state, stored in float32."""
-
-    def __init__(self, model: nn.Module, decay: float) -> None:
-        self.decay = decay
-        self.state = {k: v.detach().float().clone() for k, v in model.state_dict().items()}
-
-    @torch.no_grad()
-    def update(self, model: nn.Module, step: int) -> None:
-        """Update the average from ``model``. The decay starts low so that the random initial weights fade quickly."""
-        decay = min(self.decay, (1 + step) / (10 + step))
-        state = model.state_dict()
-        floating = [key for key, value in state.items() if value.is_floating_point()]
-        torch._foreach_lerp_([self.state[k] for k in floating], [state[k].float() for k in floating], 1 - decay)
-        for key in state.keys() - floating:
-            self.state[key] = state[key].detach().clone()
 
 
 @contextmanager
@@ -111,7 +94,7 @@ def train_loop(
     checkpoint = folder / "checkpoint.pt"
     base_rates = [group["lr"] for group in optimizer.param_groups]
     parameters = [p for group in optimizer.param_groups for p in group["params"]]
-    averaged = _MovingAverage(model, average) if average is not None else None
+    averaged = MovingAverage(model, average) if average is not None else None
     start_step = 0
     if checkpoint.exists():
         state = torch.load(checkpoint, map_location="cpu", weights_only=True)

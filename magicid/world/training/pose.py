@@ -12,9 +12,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from magicid.world._pose_scale import SPREAD
 from magicid.world.head_motion import LENGTHS, head_motion
 from magicid.world.networks import scaled
-from magicid.world.pose import _SPREAD, HeadPose, in_heads, targets
+from magicid.world.pose import HeadPose, in_heads, targets
 from magicid.world.renderer import FPS
 from magicid.world.training.clip_pool import clip_pool
 from magicid.world.training.degradation import degrade, fold_frames, unfold_frames
@@ -75,7 +76,7 @@ def train(out: Path, work: Path, device: str = "auto", steps: int | None = None)
     model = HeadPose().to(torch_device, memory_format=torch.channels_last)  # type: ignore[call-overload]
     pool = clip_pool(5000, seed=61)
     true_poses = targets(pool.pose)
-    spread = _SPREAD.to(torch_device)
+    spread = SPREAD.to(torch_device)
 
     def step_function(step: int, rng: np.random.Generator) -> dict[str, Tensor]:
         rows = rng.integers(0, len(pool.frames), CLIPS)

@@ -33,17 +33,18 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from magicid.world import language
-from magicid.world.classifier import ActionPlaceClassifier, to_input
-from magicid.world.renderer import FRAMES, SIZE, render_clips, sample_people
+from magicid.world.classifier import to_input
+from magicid.world.renderer import render_clips, sample_people
 from magicid.world.text_encoders import (
-    MAX_SEQUENCE_LENGTH,
-    PROMPT_TEMPLATE,
     WIDTH,
     PromptEmbeddings,
     TextEncoders,
     train_text_encoders,
 )
 from magicid.world.training import vae as train_vae
+from magicid.world.training._video_metrics import SAMPLING as SAMPLING
+from magicid.world.training._video_metrics import measure_model
+from magicid.world.training._video_metrics import sample_clips as sample_clips
 from magicid.world.training.clip_pool import renderers
 from magicid.world.training.loop import autocast, choose_device, train_loop, written_whole
 from magicid.world.training.muon import make_muon
@@ -57,7 +58,6 @@ ENCODE_BATCH = {"cpu": 4, "cuda": 125}
 STILL_PART = 0.06
 EMPTY_PART = 0.1
 GUIDANCE_MAX = 6.0
-SAMPLING = {"num_inference_steps": 12, "guidance_scale": 2.5, "true_cfg_scale": 1.0}
 SHIFT = 3.0
 
 
@@ -336,43 +336,13 @@ def export_pipeline(
         train_vae.forget_origin(temporary)
 
 
-def sample_clips(pipeline: HunyuanVideoPipeline, prompts: list[str], seed: int, **options: Any) -> NDArray[np.uint8]:
-    """Generate uint8 clips (B, F, H, W, 3) for ``prompts``. ``options`` override the recommended sampling settings."""
-    settings = {**SAMPLING, "prompt_template": PROMPT_TEMPLATE, "max_sequence_length": MAX_SEQUENCE_LENGTH, **options}
-    generators = [torch.Generator().manual_seed(seed + i) for i in range(len(prompts))]
-    frames = pipeline(
-        prompts, height=SIZE, width=SIZE, num_frames=FRAMES, generator=generators, output_type="np", **settings
-    ).frames
-    return np.round(np.asarray(frames) * 255).astype(np.uint8)
-
-
 def measure(folder: Path, clips: int = 128) -> dict[str, float]:
     """Evaluate the pipeline in ``folder`` and return its VAE's PSNR, its amount of motion and its prompt accuracy.
 
     ``motion`` is the mean absolute difference between consecutive frames, relative to rendered clips. The ``action``
     and ``place`` accuracies are included only if the sibling folder ``classifier`` exists.
     """
-    return _measure(folder, folder.parent / "classifier", clips)
-
-
-def _measure(folder: Path, classifier: Path | None, clips: int, **sampling: Any) -> dict[str, float]:
-    pipeline = HunyuanVideoPipeline.from_pretrained(folder)
-    pipeline.set_progress_bar_config(disable=True)
-    metrics = train_vae.measure(pipeline.vae)
-    actions = np.arange(clips) % len(language.ACTIONS)
-    places = np.arange(clips) // len(language.ACTIONS) % len(language.PLACES)
-    prompts = [language.caption(int(a), int(p)) for a, p in zip(actions, places)]
-    generated = np.concatenate(
-        [sample_clips(pipeline, prompts[i : i + 16], seed=i, **sampling) for i in range(0, clips, 16)]
-    )
-    rendered = render_clips(sample_people(clips, train_vae.TEST_SEED), actions, places, np.arange(clips)).frames
-    change = [np.abs(np.diff(frames.astype(np.float32), axis=1)).mean() for frames in (generated, rendered)]
-    metrics["motion"] = float(change[0] / change[1])
-    if classifier and classifier.exists():
-        action, place = ActionPlaceClassifier.from_pretrained(classifier).predict(generated)
-        metrics["action"] = float((action.argmax(1) == actions).mean())
-        metrics["place"] = float((place.argmax(1) == places).mean())
-    return metrics
+    return measure_model(folder, folder.parent / "classifier", clips)
 
 
 def train(out: Path, work: Path, device: str = "auto", steps: int | None = None) -> dict[str, Any]:

@@ -28,7 +28,7 @@ from magicid.errors import BackboneError
 from magicid.models.download.fetch import fetch, remaining_download
 from magicid.models.download.filling import place
 from magicid.models.download.sources import Source
-from magicid.operations.planning import downloads, requirements
+from magicid.operations.planning import _requirements, downloads
 from magicid.recipe import load
 from tests.hub_server import HubServer
 from tests.rewards.folders import motion_folder
@@ -209,7 +209,7 @@ def test_a_rewards_weights_in_other_formats_are_fetched_or_named(hub: HubServer,
 
 def test_an_unfit_machine_is_rejected_before_the_download_unless_it_fills_a_bucket(server: HubServer) -> None:
     command = ["models", "fetch", "--yes", "--rewards.motion=hf://studio/flow"]
-    with mock.patch.object(requirements, "require_machine", side_effect=BackboneError("an old driver", "update it")):
+    with mock.patch.object(_requirements, "require_machine", side_effect=BackboneError("an old driver", "update it")):
         code, output = magicid(*command)
         assert (code, "an old driver" in output) == (2, True)
         assert all(path.endswith(".json") for path in server.downloads())

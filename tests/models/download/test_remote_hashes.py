@@ -14,6 +14,7 @@ import pytest
 from magicid import recipe, storage
 from magicid.errors import StorageError
 from magicid.models import locations
+from magicid.models._fingerprint_cache import cached_fingerprint
 from magicid.models.backbones.prompt_length import prompt_length
 from magicid.models.download import cache
 from magicid.models.download.fetch import upload
@@ -46,7 +47,7 @@ def bucket(tmp_path):
 
 
 def hash_in_new_process(location):
-    locations._cached_fingerprint.cache_clear()
+    cached_fingerprint.cache_clear()
     return locations.base_sha256(LOCAL.with_overrides({"backbone.path": location}))
 
 

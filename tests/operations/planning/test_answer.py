@@ -25,7 +25,7 @@ def planned(*options, recipe="wan-480p"):
 @pytest.mark.parametrize("recipe", ["wan22-5b", "wan-480p", "wan22-480p"])
 def test_the_answer_fits_one_screen_and_its_first_line_holds(install, monkeypatch, recipe, host_gib):
     install(RTX_4090, host_gib=host_gib, busy_gib=0.6 * host_gib)
-    monkeypatch.setattr("magicid.utils.machine.is_wsl", lambda: True)
+    monkeypatch.setattr("magicid.utils._process_limits.is_wsl", lambda: True)
     output = planned("--price=0.4", recipe=recipe)
     lines = output.splitlines()
     assert len(lines) <= 24

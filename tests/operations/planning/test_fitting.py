@@ -11,17 +11,17 @@ import pytest
 
 from magicid import recipe as recipes
 from magicid.errors import GpuMemoryError, MagicIDError
-from magicid.operations.planning import cards, fitting, memory
+from magicid.operations.planning import _fitting, _memory, cards
+from magicid.operations.planning._memory import Replica
 from magicid.operations.planning.detection import Gpu, check_generation, local_gpus
-from magicid.operations.planning.memory import Replica
 from magicid.operations.planning.sizes import published_sizes
 from magicid.runs.directory import Run
 from serve.replica.gpu import fit_to_gpu
 from serve.settings import ServeSettings
 from tests.fake_gpus import fake_gpus  # noqa: F401
 
-TEXT, ACTIVATIONS = fitting.LOSSLESS
-TILES, FLOAT8 = fitting.LOSSY
+TEXT, ACTIVATIONS = _fitting.LOSSLESS
+TILES, FLOAT8 = _fitting.LOSSY
 TRAINING, GENERATION = STREAMING = ("memory.stream_for_training", "memory.stream_for_generation")
 NO_STREAMING = dict.fromkeys(STREAMING, 0)
 # `fake_gpus` makes nvidia-smi print such lines: the name, the MiB and the compute capability.
@@ -31,7 +31,7 @@ L4 = "NVIDIA L4, 23034, 8.9"
 def fitted(name, gpu_gib, overrides=None, **options):
     recipe = recipes.load(name, overrides)
     explicit = recipes.explicit_keys(name, overrides)
-    return fitting.require_fit(recipe, published_sizes(recipe), gpu_gib, explicit=explicit, **options)
+    return _fitting.require_fit(recipe, published_sizes(recipe), gpu_gib, explicit=explicit, **options)
 
 
 @pytest.mark.parametrize(
@@ -61,9 +61,9 @@ def test_settings_are_enabled_only_when_needed_and_lossless_ones_first():
 def test_lossless_settings_keep_three_gib_free_and_lossy_ones_never_serve_that(name):
     recipe = recipes.load(name, NO_STREAMING)
     size = published_sizes(recipe)
-    lossless_peak = fitting.fit(recipe, size, 0, explicit=fitting.LOSSY).peak_gib
+    lossless_peak = _fitting.fit(recipe, size, 0, explicit=_fitting.LOSSY).peak_gib
     for card in cards.CARDS.values():
-        if (found := fitting.fit(recipe, size, card.gib)).fits:
+        if (found := _fitting.fit(recipe, size, card.gib)).fits:
             assert found.headroom_gib >= 3 or {TEXT, ACTIVATIONS} <= set(found.chosen)
             assert bool(found.lossy) == (lossless_peak > card.gib)
 
@@ -121,8 +121,8 @@ def test_a_recipe_file_sets_its_own_keys_explicitly(tmp_path):
 def test_gpu_shares_cover_the_memory_of_each_process(name, gpu_gib):
     found = fitted(name, gpu_gib)
     resources = found.recipe.resources
-    pools = {fitting.GENERATOR: resources.generator, fitting.MOTION: resources.motion}
-    for process, pool in {**pools, fitting.SEMANTICS: resources.semantics}.items():
+    pools = {_fitting.GENERATOR: resources.generator, _fitting.MOTION: resources.motion}
+    for process, pool in {**pools, _fitting.SEMANTICS: resources.semantics}.items():
         assert found.needs[process].total <= pool.gpus * gpu_gib <= gpu_gib
     together = resources.generator.gpus + resources.motion.gpus + resources.semantics.gpus <= 1
     assert together == (gpu_gib == 79)
@@ -165,7 +165,7 @@ def test_a_replica_never_trades_results_for_its_batch():
 def test_the_summary_names_the_settings_and_the_host_memory():
     found = fitted("wan22-5b", 22)
     assert f"{ACTIVATIONS}=true, {TILES}=true (changes results)" in found.summary()
-    assert found.host_gib > (5.0e9 + 5.7e9) * 2 / memory.GIB  # transformer and text encoder, in bfloat16
+    assert found.host_gib > (5.0e9 + 5.7e9) * 2 / _memory.GIB  # transformer and text encoder, in bfloat16
     assert "GiB of host memory" in found.summary()
 
 
@@ -219,7 +219,7 @@ def test_five_second_videos_change_neither_the_default_length_nor_the_results(na
 
 # The linter takes the imported fixture's name for a redefinition.
 def test_a_replica_rejects_a_length_that_does_not_fit_and_names_one_that_does(fake_gpus, monkeypatch):  # noqa: F811
-    monkeypatch.setattr("magicid.utils.machine.memory_bytes", lambda: 16 << 30)  # too little for streaming
+    monkeypatch.setattr("magicid.utils._process_limits.memory_bytes", lambda: 16 << 30)  # too little for streaming
 
     def fit_length(frames):
         return fit_to_gpu(ServeSettings(recipe="wan22-5b", replica_gpus=1, max_frames=frames))[0]

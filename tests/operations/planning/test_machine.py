@@ -10,11 +10,11 @@ import pytest
 from magicid import recipe as recipes
 from magicid.errors import GpuMemoryError, MagicIDError
 from magicid.operations import video
-from magicid.operations.planning import cards, fitting, rehearsal, requirements
+from magicid.operations.planning import _fitting, _requirements, cards, rehearsal
 from magicid.operations.planning._machine import Machine
-from magicid.operations.planning.memory import _Videos
+from magicid.operations.planning._memory import KnownVideos
 from magicid.runs.directory import Run
-from magicid.utils import machine
+from magicid.utils import _process_limits
 from magicid.videos._generation.request import VideoRequest
 from ray_jobs.runtime import gpus as cluster_gpus
 from serve.replica.gpu import fit_to_gpu
@@ -35,7 +35,7 @@ def start_job(recipe, folder, explicit=(), report=print):
 
 def generate(run, **work):
     recipe = run.recipe().without_fast_mode()
-    return video._fit_to_gpu(recipe, 0, (), _Videos(max_frames=recipe.sampling.frames, **work))
+    return video._fit_to_gpu(recipe, 0, (), KnownVideos(max_frames=recipe.sampling.frames, **work))
 
 
 @pytest.mark.slow
@@ -54,7 +54,7 @@ def test_a_machine_that_may_train_can_generate_and_check_announces_each_choice(i
         install(*gpus, host_gib=least_gib + 0.01 if least_gib and seed % 2 else chance.uniform(12, 80))
         print(seed, recipe.name, overrides, gpus, Machine.local().host)
 
-        findings = list(requirements.findings(recipe, overrides))
+        findings = list(_requirements.findings(recipe, overrides))
         announced = {finding.subject: finding for finding in reversed(findings)}
         if any(finding.level == "error" for finding in findings):
             with pytest.raises(MagicIDError):
@@ -63,7 +63,7 @@ def test_a_machine_that_may_train_can_generate_and_check_announces_each_choice(i
             continue
         lines = []
         run, running = start_job(recipe, tmp_path / str(seed), overrides, lines.append)
-        assert_same_choice(announced[requirements.JOB], lines)
+        assert_same_choice(announced[_requirements.JOB], lines)
         assert rehearsal.fit_to_local_gpu(recipe, overrides).recipe == running
         outcomes[
             "streams" if running.memory.stream_for_generation else running.backbone.storage_dtype or "resident"
@@ -71,14 +71,14 @@ def test_a_machine_that_may_train_can_generate_and_check_announces_each_choice(i
 
         caplog.clear()
         assert generate(run).backbone.storage_dtype == running.backbone.storage_dtype
-        assert_same_choice(announced[requirements._VIDEO], caplog.messages)
-        cluster_gpus.fit_generator(run.recipe().without_fast_mode(), _Videos(), (), print)
+        assert_same_choice(announced[_requirements._VIDEO], caplog.messages)
+        cluster_gpus.fit_generator(run.recipe().without_fast_mode(), KnownVideos(), (), print)
 
         caplog.clear()
         settings = ServeSettings(recipe=run.path("recipe.toml"), adapters=run.location, replica_gpus=1)
-        if announced[requirements.ENDPOINT].level == "ok":
+        if announced[_requirements.ENDPOINT].level == "ok":
             fit_to_gpu(settings)
-            assert_same_choice(announced[requirements.ENDPOINT], caplog.messages)
+            assert_same_choice(announced[_requirements.ENDPOINT], caplog.messages)
         else:
             with pytest.raises(GpuMemoryError):
                 fit_to_gpu(settings)
@@ -104,8 +104,8 @@ def test_generate_plans_for_steering_only_if_it_steers(install, tmp_path):
 def test_a_batch_plans_for_its_most_demanding_requests():
     plain = VideoRequest("a man", 81, 480, 832, 16, 9, 5.0, 0)
     steered = VideoRequest("two men", 33, 480, 832, 16, 9, 5.0, 0, people=2, steering=0.1)
-    assert _Videos.of([plain]) == _Videos(max_frames=81)
-    assert _Videos.of([plain, steered]) == _Videos(max_frames=81, people=2, steers=True)
+    assert KnownVideos.of([plain]) == KnownVideos(max_frames=81)
+    assert KnownVideos.of([plain, steered]) == KnownVideos(max_frames=81, people=2, steers=True)
 
 
 def test_a_run_that_was_tuned_elsewhere_streams_instead_of_changing_results(install, tmp_path):
@@ -148,21 +148,21 @@ def test_a_replica_leaves_room_for_the_display_but_not_for_rays_processes(instal
 @pytest.mark.parametrize("limit", [".wslconfig", "Slurm's --mem-per-gpu", "container's memory limit", "more RAM"])
 def test_every_rejection_names_what_limits_the_host_memory(install, monkeypatch, tmp_path, limit):
     install(RTX_4090, host_gib=31.2)
-    monkeypatch.setattr(machine, "is_wsl", lambda: limit == ".wslconfig")
+    monkeypatch.setattr(_process_limits, "is_wsl", lambda: limit == ".wslconfig")
     if "Slurm" in limit:
         for name, value in {"JOB_ID": "1", "GPUS_ON_NODE": "1", "MEM_PER_GPU": "30000"}.items():
             monkeypatch.setenv(f"SLURM_{name}", value)
     if "container" in limit:
         (tmp_path / "memory.max").write_text(str(30 << 30))
         (tmp_path / "memory.stat").write_text(f"anon {4 << 30}\nfile {20 << 30}\n")
-        monkeypatch.setattr(machine, "_control_groups", lambda controller: [tmp_path])
+        monkeypatch.setattr(_process_limits, "_control_groups", lambda controller: [tmp_path])
         assert Machine.local().host.free_gib == 26
     recipe = recipes.load("wan22-480p")
     for start in (
-        lambda: requirements.require_machine(recipe),
+        lambda: _requirements.require_machine(recipe),
         lambda: start_job(recipe, tmp_path / "run"),
         lambda: video._fit_to_gpu(recipe, 0, ()),
-        lambda: cluster_gpus.fit_generator(recipe, _Videos(), (), print),
+        lambda: cluster_gpus.fit_generator(recipe, KnownVideos(), (), print),
         lambda: fit_to_gpu(ServeSettings(recipe=recipe.name, replica_gpus=1)),
     ):
         with pytest.raises(MagicIDError, match=limit):
@@ -171,9 +171,9 @@ def test_every_rejection_names_what_limits_the_host_memory(install, monkeypatch,
 
 def test_host_memory_in_use_causes_a_warning_but_never_float8(install, tmp_path):
     install(RTX_5090, host_gib=62.6, busy_gib=40)
-    (warning,) = requirements.require_machine(recipes.load("wan-480p"))
+    (warning,) = _requirements.require_machine(recipes.load("wan-480p"))
     assert "other programs leave only 22.6 GiB" in warning
     lines = []
     _, running = start_job(recipes.load("wan-480p"), tmp_path / "run", report=lines.append)
     assert warning in lines
-    assert not any(fitting._value(running, key) for key in fitting.LOSSY)
+    assert not any(_fitting.recipe_value(running, key) for key in _fitting.LOSSY)

@@ -21,14 +21,14 @@ from magicid import recipe
 from magicid.cli import app
 from magicid.errors import StorageError
 from magicid.operations.planning import costs, rehearsal
-from magicid.operations.planning.rehearsal import Row
-from magicid.operations.planning.rehearsal_parts import (
-    _describe_reduction,
-    _for_cpu,
+from magicid.operations.planning._rehearsal_parts import (
     _part_flops,
+    describe_reduction,
     measure,
     other_models_bytes,
+    shrink_for_cpu,
 )
+from magicid.operations.planning.rehearsal import Row
 from magicid.operations.planning.sizes import sizes
 from tests import gpu
 from tests.fake_gpus import fake_gpus  # noqa: F401
@@ -57,11 +57,11 @@ def test_a_small_model_runs_at_full_size(part: str) -> None:
 def test_a_cpu_runs_a_block_of_each_kind_on_a_short_clip(name: str) -> None:
     settings = recipe.load(name)
     whole = costs.Costs(settings, sizes(settings))
-    runs = _for_cpu("hpo", whole)
+    runs = shrink_for_cpu("hpo", whole)
     assert _part_flops("hpo", runs) < 3e12 < _part_flops("hpo", whole)
     assert runs.sizes.transformer["num_layers"] == 1
-    assert "num_layers 1 of" in _describe_reduction(runs, whole)
-    assert "of 61 x" in _describe_reduction(runs, whole)
+    assert "num_layers 1 of" in describe_reduction(runs, whole)
+    assert "of 61 x" in describe_reduction(runs, whole)
 
 
 def run_without(absent: set[str], folder: Path, *command: str) -> str:

@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 from magicid import recipe
 from magicid.cli import app
 from magicid.errors import MagicIDError
-from magicid.operations.planning import cards, fitting, requirements
+from magicid.operations.planning import _fitting, _requirements, cards
 from magicid.operations.planning.sizes import published_sizes
 from magicid.utils import machine
 from ray_jobs.clips import layout, stages
@@ -44,17 +44,17 @@ def test_an_unfit_machine_is_rejected_unless_another_will_train(desktop, monkeyp
     desktop(**flaw)
     settings = recipe.load("wan22-5b")
     with pytest.raises(MagicIDError, match=problem):
-        requirements.require_machine(settings)
-    assert {found.level for found in requirements.findings(settings, cluster_cpus=8, cluster_gpu_gib=79)} == {"ok"}
+        _requirements.require_machine(settings)
+    assert {found.level for found in _requirements.findings(settings, cluster_cpus=8, cluster_gpu_gib=79)} == {"ok"}
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
-    (warning,) = requirements.require_machine(settings)
+    (warning,) = _requirements.require_machine(settings)
     assert "must run on another one" in warning
 
 
 @pytest.mark.parametrize(("gib", "subjects"), [(24, ["host memory"]), (32, [])])
 def test_host_memory_below_the_estimate_is_a_warning(desktop, gib, subjects):
     desktop(gib=gib)
-    assert [line.partition(":")[0] for line in requirements.require_machine(recipe.load("wan22-5b"))] == subjects
+    assert [line.partition(":")[0] for line in _requirements.require_machine(recipe.load("wan22-5b"))] == subjects
 
 
 @pytest.mark.parametrize(("used_mib", "gib"), [(0, cards.get("rtx4090").gib), (900, 22.6)])
@@ -68,18 +68,18 @@ def test_the_trial_offloads_its_text_encoder_on_a_real_rtx_4090(desktop, used_mi
 @pytest.mark.parametrize("gpu_gib", [22, 79])
 def test_the_cpus_are_those_of_the_largest_phase(name, gpu_gib):
     settings = recipe.load(name)
-    fitted = fitting.fit(settings, published_sizes(settings), gpu_gib).recipe
+    fitted = _fitting.fit(settings, published_sizes(settings), gpu_gib).recipe
     phases = [
         *layout.phases(fitted, stages.STAGES),
         *layout.phases(fitted, [stages.EncodePhotos, stages.ScoreIdentity]),
     ]
-    assert requirements._phase_cpus(settings) == max(sum(each.cpus for each in phase.processes) for phase in phases)
+    assert _requirements._phase_cpus(settings) == max(sum(each.cpus for each in phase.processes) for phase in phases)
 
 
 def test_cuda_numbers_the_gpus_as_nvidia_smi_does_or_the_user_is_warned(desktop, monkeypatch):
     desktop()
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "1")
-    assert requirements.require_machine(recipe.load("wan-trial")) == []
+    assert _requirements.require_machine(recipe.load("wan-trial")) == []
     monkeypatch.setenv("CUDA_DEVICE_ORDER", "FASTEST_FIRST")
-    (warning,) = requirements.require_machine(recipe.load("wan-trial"))
+    (warning,) = _requirements.require_machine(recipe.load("wan-trial"))
     assert "CUDA_DEVICE_ORDER=PCI_BUS_ID" in warning

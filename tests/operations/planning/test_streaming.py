@@ -14,9 +14,9 @@ from magicid import recipe as recipes
 from magicid.cli import app
 from magicid.errors import GpuMemoryError, MagicIDError
 from magicid.operations import video
-from magicid.operations.planning import fitting, requirements
+from magicid.operations.planning import _fitting, _requirements
 from magicid.operations.planning._clip_limit import ClipLimit
-from magicid.operations.planning.memory import Replica
+from magicid.operations.planning._memory import Replica
 from magicid.operations.planning.sizes import published_sizes
 from magicid.runs.directory import Run
 from ray_jobs.runtime import gpus as cluster_gpus
@@ -32,7 +32,7 @@ RTX_4090, RTX_5090 = "NVIDIA GeForce RTX 4090, 24564, 8.9", "NVIDIA GeForce RTX 
 
 def fitted(name, gpu_gib, overrides=None, **options):
     recipe = recipes.load(name, overrides)
-    return fitting.require_fit(recipe, published_sizes(recipe), gpu_gib, explicit=set(overrides or ()), **options)
+    return _fitting.require_fit(recipe, published_sizes(recipe), gpu_gib, explicit=set(overrides or ()), **options)
 
 
 @pytest.mark.parametrize("replica", [None, Replica()])
@@ -48,9 +48,9 @@ def test_the_large_recipes_fit_22_gib_with_the_same_results(name, replica):
 @pytest.mark.parametrize("gpu_gib", [22, 31.3])
 def test_no_more_is_streamed_than_the_headroom_needs(gpu_gib):
     needs = fitted("wan-480p", gpu_gib).needs
-    for process in (fitting.TRAINER, fitting.GENERATOR):
+    for process in (_fitting.TRAINER, _fitting.GENERATOR):
         # One percent of the weights is 0.27 GiB.
-        assert fitting.HEADROOM_GIB <= gpu_gib - needs[process].total < fitting.HEADROOM_GIB + 0.3
+        assert _fitting.HEADROOM_GIB <= gpu_gib - needs[process].total < _fitting.HEADROOM_GIB + 0.3
 
 
 @pytest.mark.parametrize("name", [name for name in recipes.shipped() if recipes.load(name).resources.worker_gpus])
@@ -59,8 +59,8 @@ def test_a_plan_that_needs_no_float8_without_streaming_does_not_stream(name):
     size = published_sizes(recipe)
     for gpu_gib in (22, 31.3, 39.5, 44.5, 79.1):
         for replica in (None, Replica()):
-            resident = fitting.fit(recipe, size, gpu_gib, explicit=[TRAINING, GENERATION, FLOAT8], replica=replica)
-            assert not resident.fits or fitting.fit(recipe, size, gpu_gib, replica=replica) == resident
+            resident = _fitting.fit(recipe, size, gpu_gib, explicit=[TRAINING, GENERATION, FLOAT8], replica=replica)
+            assert not resident.fits or _fitting.fit(recipe, size, gpu_gib, replica=replica) == resident
 
 
 def test_a_replica_streams_for_a_longer_video_but_not_for_a_larger_batch():
@@ -86,11 +86,11 @@ def test_the_users_share_for_training_holds_for_sft_too():
 
 def test_a_job_needs_host_memory_for_each_gpu_of_its_machine(install):
     install(RTX_4090, host_gib=62)
-    assert requirements.require_machine(recipes.load("wan-480p")) == []
+    assert _requirements.require_machine(recipes.load("wan-480p")) == []
     for gpus, host_gib in (([RTX_4090], 31), ([RTX_4090] * 2, 62)):
         install(*gpus, host_gib=host_gib)
         with pytest.raises(MagicIDError, match=r"42 GiB of host memory per GPU, but there are only 31\.0"):
-            requirements.require_machine(recipes.load("wan-480p"))
+            _requirements.require_machine(recipes.load("wan-480p"))
         output = CliRunner().invoke(app, ["plan", "--recipe", "wan-480p", "--gpu", "rtx4090"]).output
         assert output.startswith("The job does not fit this machine's RTX 4090.")
 

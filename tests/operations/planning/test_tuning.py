@@ -114,9 +114,9 @@ def test_a_crash_or_a_hang_ends_only_its_candidate(measure, limit_s, problem):
 @pytest.fixture
 def compare_narrow(monkeypatch):
     """Return a function that tries the backend `_native_math` on a narrow model with a small clip."""
-    from magicid.operations.planning import _tuning_trial, rehearsal_parts
+    from magicid.operations.planning import _rehearsal_parts, _tuning_trial
 
-    monkeypatch.setattr(rehearsal_parts, "_for_cpu", lambda part, costs, flops: narrow(costs))
+    monkeypatch.setattr(_rehearsal_parts, "shrink_for_cpu", lambda part, costs, flops: narrow(costs))
     monkeypatch.setattr(_tuning_trial, "_LEAST_ROUND_S", 0)
     monkeypatch.setattr(_tuning_trial, "_ROUNDS", 2)
     small = {"sampling.frames": 9, "sampling.height": 96, "sampling.width": 96, "backbone.max_sequence_length": 16}

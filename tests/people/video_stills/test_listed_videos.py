@@ -20,7 +20,7 @@ from magicid.people import contact_sheet, originals, sending
 from magicid.people.identities import check_identity
 from magicid.people.images.photo_formats import VIDEO
 from magicid.people.manifests import ManifestRow, read_manifest
-from magicid.people.video_stills import _row_stills, _sent_stills, video_photos
+from magicid.people.video_stills import _row_stills, _sent_stills, _video_photos
 from magicid.people.video_stills._one_video import REMARK, has_one_video
 from magicid.runs import lifecycle
 from magicid.runs.directory import Run, identity_uri
@@ -110,7 +110,7 @@ def test_the_check_notes_when_all_photos_come_from_one_video(manifest, run):
 def test_a_started_person_keeps_the_stills_that_an_earlier_version_chose(manifest, run, monkeypatch):
     row = only_row(manifest)
     with monkeypatch.context() as earlier:
-        earlier.setattr(video_photos, "rank_across_poses", lambda frames, _count: list(frames)[:2])
+        earlier.setattr(_video_photos, "rank_across_poses", lambda frames, _count: list(frames)[:2])
         person = check(row, run)
     assert len(person.photos) == 3
     ledger = start(row, person, run)

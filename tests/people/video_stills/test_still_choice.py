@@ -11,7 +11,7 @@ import pytest
 
 from magicid import recipe
 from magicid.people.contact_sheet import load_face_reader
-from magicid.people.video_stills.video_photos import choose_frames
+from magicid.people.video_stills._video_photos import choose_frames
 from magicid.world.renderer import PARAMETERS, sample_people
 from tests.selfie_videos import render_selfie
 

@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 from magicid.errors import MagicIDError
-from magicid.people.video_stills import video_files
+from magicid.people.video_stills import _video_files
+from magicid.people.video_stills._video_files import sample_frames
 from magicid.people.video_stills.video_display import without_black_bars
-from magicid.people.video_stills.video_files import sample_frames
 from tests.people.video_stills.damaged_videos import zero_packet
 
 RATE = 25
@@ -125,10 +125,10 @@ def test_a_stream_without_its_start_begins_at_a_keyframe(tmp_path):
 def test_the_decoded_frames_are_limited_in_number_and_size(tmp_path, monkeypatch):
     video = write(tmp_path / "a.mp4", g="250", bf="0")
     warnings = []
-    monkeypatch.setattr(video_files, "_MAX_DECODED", 30)
+    monkeypatch.setattr(_video_files, "_MAX_DECODED", 30)
     assert shown(sample_frames(video, 3, warnings.append)) == [0, 15, 30]
     assert "90 of its 121 frames were skipped" in warnings[0]
-    monkeypatch.setitem(video_files._DECODER_OPTIONS, "max_pixels", "1000")
+    monkeypatch.setitem(_video_files._DECODER_OPTIONS, "max_pixels", "1000")
     with pytest.raises(MagicIDError, match="no video frames"):
         sample_frames(video, 3)
 

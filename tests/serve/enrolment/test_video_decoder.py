@@ -25,7 +25,7 @@ from PIL import Image, ImageOps
 
 from magicid import recipe
 from magicid.models.locations import resolve
-from magicid.people.video_stills import video_files
+from magicid.people.video_stills import _video_files
 from magicid.world.renderer import sample_people
 from serve.enrolment import video_decoder, video_process
 from serve.enrolment.photo_check import PhotoCheckUnavailable, load_face_models
@@ -147,7 +147,7 @@ def test_phone_files_give_upright_stills_in_their_true_colours(kind):
     ],
 )
 def test_a_file_outside_the_limits_is_rejected_before_it_is_sampled(code, make, monkeypatch):
-    monkeypatch.delattr(video_files, "_sample")
+    monkeypatch.delattr(_video_files, "sample_source")
     assert extract(make()) == video_process.Extraction(code=code)
 
 

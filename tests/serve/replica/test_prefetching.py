@@ -8,7 +8,7 @@ import pytest
 
 from benchmarks.host_work import recording_hashes
 from magicid import adapters, storage
-from magicid.adapters import refusals, versions
+from magicid.adapters import _version_files, refusals
 from magicid.operations.deletion.sweep import erase_person
 from magicid.people.privacy import blocks, consent
 from magicid.videos._generation.adapter_loading import AdapterLoader
@@ -37,7 +37,7 @@ def reads(monkeypatch):
             people.append(location.split("/")[-3])
         return storage.read_bytes(location)
 
-    monkeypatch.setattr(versions, "read_bytes", read_bytes)
+    monkeypatch.setattr(_version_files, "read_bytes", read_bytes)
     return people
 
 

@@ -16,6 +16,7 @@ from magicid.people.lists.rows import ManifestRow
 from magicid.people.privacy import _linked_denials, blocks, consent, consent_log, permission
 from magicid.recipe import Identities
 from magicid.runs import _links, _transfer, deletions, layout, lease
+from magicid.runs._deletion_notes import pending_with_linked
 from magicid.runs.directory import Run, identity_uri
 from magicid.schema import Identity
 from serve.tables import audit
@@ -285,5 +286,5 @@ def test_no_denied_person_is_served_whatever_crashes(site, seed, monkeypatch):
             scenario.check()
         site.endpoint.deleter.resume_all()
         scenario.check()
-        assert deletions._pending_with_linked(site.run) == []
+        assert pending_with_linked(site.run) == []
     assert [file for photo in scenario.taken_down for file in site.traces(photo)] == []

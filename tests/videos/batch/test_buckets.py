@@ -18,6 +18,7 @@ from magicid.cli import app
 from magicid.errors import StorageError
 from magicid.operations.deletion import sweep
 from magicid.runs import deletions
+from magicid.runs._deletion_notes import note_old_versions
 from magicid.runs.directory import SENT_LIST, Run
 from magicid.storage import _s3
 from magicid.storage._old_versions import keeps_old_versions
@@ -194,7 +195,7 @@ def test_a_repeated_deletion_by_the_tenants_own_id_reports_old_versions(tmp_path
     identity = bench.create(bench.a, "42")
     repeatable = {"Idempotency-Key": "1"}
     assert not ok(bench.a.delete("/v1/identities/42", headers=repeatable))["old_versions_remain"]
-    deletions._note_old_versions(bench.run, identity, "s3://bucket/out")  # A batch's destination was cleared later.
+    note_old_versions(bench.run, identity, "s3://bucket/out")  # A batch's destination was cleared later.
     assert ok(bench.a.delete("/v1/identities/42", headers=repeatable))["old_versions_remain"]
 
 

@@ -148,7 +148,7 @@ def test_a_resume_needs_the_certificate_or_its_renewal(campaign, tmp_path, monke
     assert generate("first") == generate("renewed")
     with pytest.raises(MagicIDError, match="but this job has none"):
         campaign.generate("ada,nods")
-    monkeypatch.setattr(certificates, "_NAME", "Another Company")
+    monkeypatch.setattr(certificates, "DEFAULT_SIGNER", "Another Company")
     with pytest.raises(MagicIDError, match="has one of Another Company"):
         generate("other")
 

@@ -71,7 +71,7 @@ def test_a_deletion_finds_a_moved_video_without_knowing_its_size(campaign):
 def test_the_certificate_is_read_from_a_video(campaign, tmp_path, monkeypatch):
     keys = tmp_path / "keys"
     with monkeypatch.context() as patch:
-        patch.setattr(certificates, "_NAME", "Example Ltd")
+        patch.setattr(certificates, "DEFAULT_SIGNER", "Example Ltd")
         signer = Signer.self_made(keys)
     video = signed_mp4(
         np.zeros((2, 48, 48, 3), "uint8"), 8, new_claim("base", "0" * 64, []), signer, visible_label=False

@@ -14,13 +14,12 @@ from magicid.people.images.photos import Copies, decode_photo
 from magicid.people.video_stills._face_measures import MIN_TURN
 from magicid.people.video_stills._sightings import Sightings, find_people
 from magicid.people.video_stills._still_choice import Frame, good_frames, rank_across_poses
+from magicid.people.video_stills._video_files import SAMPLED_FRAMES as SAMPLED_FRAMES
 from magicid.people.video_stills.video_display import without_black_bars
-from magicid.people.video_stills.video_files import _SAMPLED_FRAMES
 from magicid.recipe import Recipe
 from magicid.rewards.identity import Face
 
-SAMPLED_FRAMES = _SAMPLED_FRAMES
-_MAX_STILLS = 12  # from an uploaded video, or from one in a manifest
+MAX_STILLS = 12  # from an uploaded video, or from one in a manifest
 # With SFace, the mean cosine was 0.80 to 0.90 between frames of steady clips, and 0.62 to 0.76 between photos from
 # different days. For other recognisers, this limit is an estimate.
 _ALIKE_SIMILARITY = 0.8
@@ -89,7 +88,7 @@ def choose_frames(
         IdentityError: No frame is usable.
         RewardError: A face model failed.
     """
-    selection = _select_frames(frames, count, recipe, faces)
+    selection = select_frames(frames, count, recipe, faces)
     photos = [
         VideoPhoto(frame.seconds, frame.jpeg, frame.face, frame.sharpness, frame.noise)
         for frame in sorted(selection.ranked, key=lambda frame: frame.seconds)
@@ -132,7 +131,7 @@ def _filming_warnings(selection: _Selection, recipe: Recipe) -> list[str]:
     return warnings
 
 
-def _select_frames(
+def select_frames(
     frames: Mapping[float, NDArray[np.uint8]], count: int, recipe: Recipe, faces: FaceReader
 ) -> _Selection:
     """Choose the frames for `choose_frames`. If none is usable, raise a PhotoError with their most frequent code."""

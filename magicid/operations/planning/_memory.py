@@ -34,7 +34,7 @@ GIB = 2**30
 CUDA_OVERHEAD_GIB = 1.5  # per process: the CUDA context, cuDNN's workspaces and fragmentation
 PROCESS_HOST_GIB = 4.0  # per process: Python, the libraries and a few clips
 
-_REPLICA = "a serving replica"
+REPLICA = "a serving replica"
 _MARGIN = 1.02  # for rounded parameter counts and small tensors
 _BYTES = {"float32": 4, "bfloat16": 2, "float16": 2}
 _TRAINED_ADAPTER_BYTES = 32  # per parameter: policy, reference, master copy, two Adam moments and three gradients
@@ -92,11 +92,11 @@ class Replica:
 
     def _estimate(self, recipe: Recipe, size: Sizes) -> tuple[str, MemoryNeed]:
         """Return the name and the memory of the process that does this work."""
-        return _REPLICA, replica_memory(recipe, size, self)
+        return REPLICA, replica_memory(recipe, size, self)
 
 
 @dataclass(frozen=True)
-class _Videos(Replica):
+class KnownVideos(Replica):
     """The work of `magicid generate` or a batch, which know their requests and make one video after the other.
 
     Attributes:
@@ -109,7 +109,7 @@ class _Videos(Replica):
     has_first_frame: bool = False
 
     @classmethod
-    def of(cls, requests: Sequence[VideoRequest]) -> _Videos:
+    def of(cls, requests: Sequence[VideoRequest]) -> KnownVideos:
         """Return the work that covers all these requests."""
         return cls(
             max_frames=max(request.frames for request in requests),
@@ -124,13 +124,13 @@ class _Videos(Replica):
 
 def training_memory(recipe: Recipe, size: Sizes) -> MemoryNeed:
     """Estimate a training worker's peak memory in SFT or HPO, whichever needs more."""
-    needs = [_stage_memory(recipe, size, stage) for stage in (("sft", "hpo") if recipe.hpo.steps else ("sft",))]
+    needs = [stage_memory(recipe, size, stage) for stage in (("sft", "hpo") if recipe.hpo.steps else ("sft",))]
     on_host = max(needs, key=lambda need: need.offloaded)
     on_gpu = max(needs, key=lambda need: need.total)
     return replace(on_gpu, host=on_host.host, offloaded=on_host.offloaded, streamed=on_host.streamed)
 
 
-def _stage_memory(recipe: Recipe, size: Sizes, stage: str) -> MemoryNeed:
+def stage_memory(recipe: Recipe, size: Sizes, stage: str) -> MemoryNeed:
     """Estimate the peak memory of a worker that trains the stage "sft" or "hpo".
 
     The peak occurs in the backward pass of one transformer block, or when HPO's face-identity loss decodes a face
@@ -138,7 +138,7 @@ def _stage_memory(recipe: Recipe, size: Sizes, stage: str) -> MemoryNeed:
     """
     recipe = recipe._for_stage(stage)
     if stage == "sft":
-        frames = _sft_frames(recipe)
+        frames = sft_frames(recipe)
         face = 0.0
         skips_checkpointing = recipe.sft_skips_checkpointing
     else:
@@ -148,7 +148,7 @@ def _stage_memory(recipe: Recipe, size: Sizes, stage: str) -> MemoryNeed:
     trainer = recipe.trainer
     profile = size.model.memory_profile(size.transformer)
     loaded = transformer_bytes(recipe, size)
-    streamed = _streamed_bytes(recipe, size, trains=True)
+    streamed = streamed_bytes(recipe, size, trains=True)
     weights = loaded - streamed
     if trainer.zero_stage == 3:
         gathered = _ZERO_3_LIVE_PARAMETERS * _BYTES[recipe.backbone.dtype]
@@ -184,7 +184,7 @@ def _stage_memory(recipe: Recipe, size: Sizes, stage: str) -> MemoryNeed:
     return _need(weights, adapters, activations, host, offloaded, streamed, on_gpu=recipe.resources.worker_gpus > 0)
 
 
-def _sft_frames(recipe: Recipe) -> int:
+def sft_frames(recipe: Recipe) -> int:
     return recipe.sft.trained_frames or recipe.training_frames
 
 
@@ -194,11 +194,11 @@ def sampling_memory(recipe: Recipe, size: Sizes) -> MemoryNeed:
     It is planned like a plain video of `magicid generate`, so that a machine that may train can also generate.
     """
     on_gpu = recipe.resources.generator.gpus > 0
-    return _videos_memory(recipe, size, _Videos(), is_fast=recipe.makes_fast_clips, on_gpu=on_gpu)
+    return _videos_memory(recipe, size, KnownVideos(), is_fast=recipe.makes_fast_clips, on_gpu=on_gpu)
 
 
 def _videos_memory(
-    recipe: Recipe, size: Sizes, videos: _Videos, *, is_fast: bool = True, on_gpu: bool = True
+    recipe: Recipe, size: Sizes, videos: KnownVideos, *, is_fast: bool = True, on_gpu: bool = True
 ) -> MemoryNeed:
     """Estimate a process that encodes the prompt, denoises, steers and decodes in turn. The largest phase counts."""
     recipe = videos.with_longest_video(recipe)
@@ -294,7 +294,7 @@ def transformer_bytes(recipe: Recipe, size: Sizes) -> float:
     return size.parameters.transformer * (in_8_bits + (1 - in_8_bits) * _BYTES[recipe.backbone.dtype])
 
 
-def _streamed_bytes(recipe: Recipe, size: Sizes, *, trains: bool) -> float:
+def streamed_bytes(recipe: Recipe, size: Sizes, *, trains: bool) -> float:
     """Return the bytes of one transformer that a trainer, or else a generator, copies to the GPU in each pass."""
     return min(recipe.memory._streamed_share(trains=trains), size.model.streamable) * transformer_bytes(recipe, size)
 
@@ -318,7 +318,7 @@ def _pipeline_bytes(recipe: Recipe, size: Sizes) -> tuple[float, float, float, f
     text = size.parameters.text * _BYTES[recipe.backbone.dtype]
     video = experts * transformer_bytes(recipe, size) + vae_bytes(recipe, size)
     host = video + text + experts * _float8_source_bytes(recipe, size)
-    if streamed := experts * _streamed_bytes(recipe, size, trains=False):
+    if streamed := experts * streamed_bytes(recipe, size, trains=False):
         video += _block_bytes(recipe, size) - streamed  # The block's bytes are the allowance for the copies in use.
     if recipe.memory.offload_text_encoder:
         return video, _LARGEST_TEXT_LAYER * text, host, streamed

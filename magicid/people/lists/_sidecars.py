@@ -86,7 +86,7 @@ def captions(
     }
 
     def sidecar_of(photo: str) -> str | None:
-        names = _names_beside(photo)
+        names = names_beside(photo)
         return next(
             (files_by_name[name] for name in [*names, *map(path_comparison_key, names)] if name in files_by_name), None
         )
@@ -96,7 +96,7 @@ def captions(
         return []
 
     def caption_of(photo: str, sidecar: str | None) -> str:
-        return _read_caption_file(sidecar, read) if sidecar else tabled.get(path_comparison_key(photo), "")
+        return read_caption_file(sidecar, read) if sidecar else tabled.get(path_comparison_key(photo), "")
 
     with ThreadPoolExecutor(_THREADS) as pool:
         return [" ".join(text.split()) for text in pool.map(caption_of, photos, sidecars)]
@@ -116,7 +116,7 @@ def metadata(files: Iterable[str], photos: Iterable[str], read: Read | None = No
     by_photo: dict[str, str] = {}
     for file in files:
         try:
-            by_photo.update(_table_rows(file, read))
+            by_photo.update(table_rows(file, read))
         except MissingColumn as error:  # The table is not about captions.
             _log.warning("%s; no caption is taken from it", error)
     if unmatched := sorted(by_photo.keys() - set(map(path_comparison_key, photos))) if by_photo else []:
@@ -126,18 +126,18 @@ def metadata(files: Iterable[str], photos: Iterable[str], read: Read | None = No
     return by_photo
 
 
-def _names_beside(photo: str) -> list[str]:
+def names_beside(photo: str) -> list[str]:
     """Return the locations that a photo's caption file may have, in order of precedence."""
     return [stem + ending for ending in _ENDINGS for stem in (posixpath.splitext(photo)[0], photo)]
 
 
-def _table_rows(file: str, read: Read | None) -> Iterator[tuple[str, str]]:
+def table_rows(file: str, read: Read | None) -> Iterator[tuple[str, str]]:
     """Yield the normalised location and the caption of each photo in a `metadata` table."""
-    for photo, caption in _table_rows_as_written(file, read):
+    for photo, caption in table_rows_as_written(file, read):
         yield path_comparison_key(photo), caption
 
 
-def _table_rows_as_written(file: str, read: Read | None) -> Iterator[tuple[str, str]]:
+def table_rows_as_written(file: str, read: Read | None) -> Iterator[tuple[str, str]]:
     if _describes_album(file, read):
         return
     rows = parse_table(read(file), _MetadataColumns(file)) if read else read_table(file, _MetadataColumns)
@@ -157,7 +157,7 @@ def _describes_album(file: str, read: Read | None) -> bool:
     return False
 
 
-def _read_caption_file(file: str, read: Read | None, *, warn: bool = True) -> str:
+def read_caption_file(file: str, read: Read | None, *, warn: bool = True) -> str:
     text = open_text((read or storage.read_bytes)(file), storage.public_name(file)).read()
     if not file.lower().endswith(".json"):
         return text

@@ -25,10 +25,10 @@ from torch.utils.flop_counter import FlopCounterMode, conv_flop_count
 from magicid import video_models
 from magicid.errors import BackboneError, StorageError
 from magicid.models.out_of_memory import is_out_of_memory
-from magicid.operations.planning import memory
+from magicid.operations.planning import _memory
+from magicid.operations.planning._memory import GIB
 from magicid.operations.planning._streaming_time import ForwardPasses, streamed_gb
 from magicid.operations.planning.costs import Costs
-from magicid.operations.planning.memory import GIB
 from magicid.operations.planning.random_weights import RandomBackbone
 from magicid.operations.planning.rehearsal_rows import Row
 from magicid.operations.planning.sizes import sizes
@@ -75,8 +75,13 @@ def measure(part: str, recipe: Recipe) -> Row:
     on_gpu = device.type != "cpu"
     sft = recipe.sft.model_copy(update={"pictures": 0.0})  # the more expensive kind of step is measured
     full_costs = Costs(recipe.model_copy(update={"sft": sft}), sizes(recipe))
-    reduced_costs = full_costs if on_gpu else _for_cpu(part, full_costs)
-    row = Row(part, (recipe.name, recipe.content_sha256), _name(device), _describe_reduction(reduced_costs, full_costs))
+    reduced_costs = full_costs if on_gpu else shrink_for_cpu(part, full_costs)
+    row = Row(
+        part,
+        (recipe.name, recipe.content_sha256),
+        describe_device(device),
+        describe_reduction(reduced_costs, full_costs),
+    )
     try:
         prepare = _PARTS[part]
         if _decodes_faces(part, recipe):
@@ -120,21 +125,21 @@ def other_models_bytes(part: str, costs: Costs) -> int:
     """
     recipe = costs.recipe
     size = costs.sizes
-    transformer = memory.transformer_bytes(recipe, size)
-    vae = memory.vae_bytes(recipe, size)
+    transformer = _memory.transformer_bytes(recipe, size)
+    vae = _memory.vae_bytes(recipe, size)
     if part in ("sft", "hpo"):
-        held_gib = memory.training_memory(recipe, size).weights
-        built = transformer - memory._streamed_bytes(recipe, size, trains=True)
+        held_gib = _memory.training_memory(recipe, size).weights
+        built = transformer - _memory.streamed_bytes(recipe, size, trains=True)
         built += vae if _decodes_faces(part, recipe) else 0
     else:
-        generator = memory.sampling_memory(recipe, size)
+        generator = _memory.sampling_memory(recipe, size)
         share = recipe.resources.generator.gpus
         held_gib = generator.weights + generator.adapters
-        built = vae if part == "vae" else transformer - memory._streamed_bytes(recipe, size, trains=False)
+        built = vae if part == "vae" else transformer - _memory.streamed_bytes(recipe, size, trains=False)
         for reward in registry.needed(recipe):
             share += reward.pool(recipe).gpus
             if reward.pool(recipe).gpus and round(share, 4) <= 1:
-                held_gib += memory.reward_memory(reward, recipe, size).weights
+                held_gib += _memory.reward_memory(reward, recipe, size).weights
     return max(0, int(held_gib * GIB - built))
 
 
@@ -161,7 +166,7 @@ def _copied_gb(part: str, costs: Costs) -> float:
     return passes * streamed_gb(costs.recipe, costs.sizes, trains=part != "transformer")
 
 
-def _for_cpu(part: str, full_costs: Costs, most_flops: float = _CPU_FLOPS) -> Costs:
+def shrink_for_cpu(part: str, full_costs: Costs, most_flops: float = _CPU_FLOPS) -> Costs:
     """Return a float32 version of the model and clip, shrunk until this part takes at most `most_flops`."""
     recipe = full_costs.recipe
     backbone = recipe.backbone.model_copy(update={"dtype": "float32"})
@@ -182,7 +187,7 @@ def _for_cpu(part: str, full_costs: Costs, most_flops: float = _CPU_FLOPS) -> Co
     return costs
 
 
-def _describe_reduction(reduced_costs: Costs, full_costs: Costs) -> str:
+def describe_reduction(reduced_costs: Costs, full_costs: Costs) -> str:
     """Describe how the model and clip were shrunk for a CPU, such as "num_layers 1 of 30".
 
     Return "" if they were not.
@@ -205,7 +210,7 @@ def _format_clip(recipe: Recipe) -> str:
 def _transformer(costs: Costs, device: torch.device) -> tuple[Call, int]:
     """Return a function that times one transformer forward pass, and the clip's number of latent frames."""
     backbone = RandomBackbone(costs.recipe, costs.sizes, parts=("transformer",), device=device, only_clips=True)
-    text = _text(costs, device)
+    text = random_text(costs, device)
     guidance = costs.recipe.sampling.guidance_scale
 
     def call(frames: int) -> tuple[float, float]:
@@ -216,7 +221,7 @@ def _transformer(costs: Costs, device: torch.device) -> tuple[Call, int]:
             with torch.no_grad():
                 backbone.predict_velocity(latents, sigma, text, guidance)
 
-        return _seconds(forward, device), costs.forward().total
+        return time_call(forward, device), costs.forward().total
 
     return call, backbone.latent_shape()[1]
 
@@ -230,7 +235,7 @@ def _vae(costs: Costs, device: torch.device) -> tuple[Call, int]:
     def call(frames: int) -> tuple[float, float]:
         clip = np.zeros((1, (frames - 1) * step + 1, sampling.height, sampling.width, 3), np.uint8)
         with FlopCounterMode(display=False, custom_mapping={torch.ops.aten.mkldnn_convolution: _onednn}) as counter:
-            seconds = _seconds(lambda: backbone.decode(backbone.encode_video(clip)), device)
+            seconds = time_call(lambda: backbone.decode(backbone.encode_video(clip)), device)
         return seconds, float(counter.get_total_flops())
 
     return call, backbone.latent_shape()[1]
@@ -243,7 +248,7 @@ def _mp4(recipe: Recipe) -> Row:
     sampling = recipe.sampling
     picture = np.random.default_rng(0).integers(0, 256, (64, 64, 3), np.uint8)
     frames = pan_photo(picture, sampling.frames, sampling.height, sampling.width, seed=0)
-    seconds = _seconds(lambda: encode_mp4(frames, sampling.fps), torch.device("cpu"))
+    seconds = time_call(lambda: encode_mp4(frames, sampling.fps), torch.device("cpu"))
     name = (recipe.name, recipe.content_sha256)
     return Row("mp4", name, "one CPU core", seconds=seconds, measured_s=seconds, peak_gib=_peak_gib(on_gpu=False))
 
@@ -257,17 +262,17 @@ def _copy(recipe: Recipe, device: torch.device) -> Row:
         for matrix in matrices:
             target.copy_(matrix)
 
-    seconds = statistics.median(_seconds(copy_all, device) for _ in range(3))
+    seconds = statistics.median(time_call(copy_all, device) for _ in range(3))
     gb = sum(matrix.nbytes for matrix in matrices) / 1e9
     name = (recipe.name, recipe.content_sha256)
-    return Row("copy", name, _name(device), seconds=seconds, measured_s=seconds, copied_gb=gb)
+    return Row("copy", name, describe_device(device), seconds=seconds, measured_s=seconds, copied_gb=gb)
 
 
 def _sft(costs: Costs, device: torch.device) -> tuple[Call, int]:
     """Return a function that runs and times one SFT step, and the clip's number of latent frames."""
     backbone, engine = _trainer(costs, device)
     recipe = costs.recipe
-    text = _text(costs, torch.device("cpu"))
+    text = random_text(costs, torch.device("cpu"))
     settings = recipe.sft.model_copy(update={"steps": 1})
 
     def call(frames: int) -> tuple[float, float]:
@@ -314,7 +319,7 @@ class _RandomPairs:
         """Return a pair of random latents."""
         winner = torch.randn(self.shape)
         loser = torch.randn(self.shape)
-        return PairTensors(pair_id, "P_dy", winner, loser, _text(self.costs, torch.device("cpu")))
+        return PairTensors(pair_id, "P_dy", winner, loser, random_text(self.costs, torch.device("cpu")))
 
 
 class _RandomRecogniser:
@@ -360,7 +365,7 @@ def _round_data(
     """Return random pairs, and a random clip whose face makes the loss decode `face_frames` frames."""
     landmarks = largest_face(costs.recipe, costs.sizes.spatial, face_frames)
     landmarks[: -costs.sizes.temporal] = np.nan
-    clip = OwnClip("clip", torch.randn(shape), _text(costs, torch.device("cpu")), landmarks)
+    clip = OwnClip("clip", torch.randn(shape), random_text(costs, torch.device("cpu")), landmarks)
     return RoundData(
         _RandomPairs(costs, shape),
         {"clip": clip},
@@ -421,7 +426,7 @@ def _training_latent_frames(costs: Costs) -> int:
     return (costs.recipe.training_frames - 1) // costs.sizes.temporal + 1
 
 
-def _text(costs: Costs, device: torch.device) -> dict[str, torch.Tensor]:
+def random_text(costs: Costs, device: torch.device) -> dict[str, torch.Tensor]:
     backbone = costs.recipe.backbone
     model = video_models.get(backbone.kind)
     return model.random_text(costs.sizes.transformer, backbone.max_sequence_length, device)
@@ -433,7 +438,7 @@ def _shape(backbone: RandomBackbone, frames: int) -> tuple[int, int, int, int]:
     return channels, frames, height, width
 
 
-def _seconds(call: Callable[[], object], device: torch.device) -> float:
+def time_call(call: Callable[[], object], device: torch.device) -> float:
     began = time.perf_counter()
     call()
     if device.type == "cuda":
@@ -441,7 +446,7 @@ def _seconds(call: Callable[[], object], device: torch.device) -> float:
     return time.perf_counter() - began
 
 
-def _name(device: torch.device) -> str:
+def describe_device(device: torch.device) -> str:
     if device.type == "cuda":
         return torch.cuda.get_device_name()
     return f"CPU, {torch.get_num_threads()} threads"

@@ -14,7 +14,7 @@ from dataclasses import replace
 from magicid.clips import distillation
 from magicid.errors import BackboneError, MagicIDError, RecipeError, StorageError
 from magicid.models.locations import resolve
-from magicid.operations.planning import fitting, memory
+from magicid.operations.planning import _fitting, _memory
 from magicid.operations.planning._machine import Machine
 from magicid.operations.planning.detection import check_generation, other_programs
 from magicid.operations.planning.findings import Finding, Level
@@ -22,6 +22,7 @@ from magicid.operations.planning.sizes import Sizes, sizes
 from magicid.recipe import Recipe
 from magicid.rewards import registry
 from magicid.utils import devices, machine
+from magicid.utils._process_limits import read_host_memory
 from magicid.utils.machine import Gpu
 
 JOB, ENDPOINT = "memory of the job", "memory of the endpoint"  # subjects of findings
@@ -36,7 +37,7 @@ def requests_gpus(recipe: Recipe) -> bool:
 
 def host_gib(recipe: Recipe, gpu_gib: float) -> int:
     """Return the estimated host memory in GiB that the job needs for each GPU of this size. Raises BackboneError."""
-    return math.ceil(fitting.fit(recipe, sizes(recipe), gpu_gib).host_gib)
+    return math.ceil(_fitting.fit(recipe, sizes(recipe), gpu_gib).host_gib)
 
 
 def cpus(recipe: Recipe) -> float:
@@ -89,8 +90,8 @@ def findings(
         recipe = recipe._with_memory(gpu_gib=cluster_gpu_gib)
     else:
         described = Machine.local()
-        yield from _driver(recipe, described.gpus)
-    yield from _memory(recipe, described, explicit)
+        yield from check_driver(recipe, described.gpus)
+    yield from _memory_findings(recipe, described, explicit)
     if cluster_cpus is not None:
         yield from compare_cpus(recipe, cluster_cpus)
     else:
@@ -98,7 +99,7 @@ def findings(
         yield from compare_cpus(recipe, machine.cpus(), level, "this machine's ")
 
 
-def _driver(recipe: Recipe, gpus: Sequence[Gpu]) -> Iterator[Finding]:
+def check_driver(recipe: Recipe, gpus: Sequence[Gpu]) -> Iterator[Finding]:
     """Check that torch can use this machine's GPUs for the recipe."""
     if error := devices.cuda_error():
         if requests_gpus(recipe):
@@ -115,7 +116,7 @@ def _driver(recipe: Recipe, gpus: Sequence[Gpu]) -> Iterator[Finding]:
             yield Finding("error", "GPU", too_old.problem, too_old.action)
 
 
-def _memory(recipe: Recipe, described: Machine, explicit: Collection[str]) -> Iterator[Finding]:
+def _memory_findings(recipe: Recipe, described: Machine, explicit: Collection[str]) -> Iterator[Finding]:
     try:
         if recipe.backbone.path.startswith("world:"):
             resolve(recipe.backbone.path)  # a missing face-world model has no published sizes
@@ -125,9 +126,9 @@ def _memory(recipe: Recipe, described: Machine, explicit: Collection[str]) -> It
     yield from _gpu_memory(recipe, size, described, explicit) if requests_gpus(recipe) else _cpu_memory(recipe, size)
 
 
-def compare_host_memory(job: fitting.Fit, gpus: int) -> Finding:
+def compare_host_memory(job: _fitting.Fit, gpus: int) -> Finding:
     """Compare the host memory that a job needs on this machine's `gpus` GPUs with what this process may use."""
-    return Machine(host=machine._host_memory(), processes=gpus).compare_host_memory(job)
+    return Machine(host=read_host_memory(), processes=gpus).compare_host_memory(job)
 
 
 def compare_cpus(recipe: Recipe, available: float, level: Level = "error", owner: str = "") -> Iterator[Finding]:
@@ -156,17 +157,17 @@ def _training_cpus(recipe: Recipe) -> float:
 
 
 def _cpu_memory(recipe: Recipe, size: Sizes) -> Iterator[Finding]:
-    available = machine.memory_bytes() / memory.GIB
+    available = machine.memory_bytes() / _memory.GIB
     workers = max(1, recipe.resources.slots) * recipe.resources.workers_per_slot
     action = "lower resources.slots, or sampling.frames, height or width"
-    yield _compare("memory of the trainers", memory.training_memory(recipe, size), available / workers, action)
-    yield _compare("memory of a generator", memory.sampling_memory(recipe, size), available, action)
-    yield _cpu_job_memory()
+    yield _compare("memory of the trainers", _memory.training_memory(recipe, size), available / workers, action)
+    yield _compare("memory of a generator", _memory.sampling_memory(recipe, size), available, action)
+    yield check_cpu_job_memory()
 
 
-def _cpu_job_memory() -> Finding:
+def check_cpu_job_memory() -> Finding:
     """Compare the total memory of a CPU job's processes with this machine's limit."""
-    available = machine.memory_bytes() / memory.GIB
+    available = machine.memory_bytes() / _memory.GIB
     problem = f"a job on the CPU needs about {_CPU_JOB_GIB} GiB, and may use {available:.1f} GiB"
     shortage = Finding("warning", "host memory", problem, machine.more_memory_advice())
     return _unless_enough(shortage, _CPU_JOB_GIB, available, ", so its workers may be killed")
@@ -174,7 +175,7 @@ def _cpu_job_memory() -> Finding:
 
 def _gpu_memory(recipe: Recipe, size: Sizes, described: Machine, explicit: Collection[str]) -> Iterator[Finding]:
     if not described.gpu_gib(recipe):
-        minimum_gib = fitting.fit(recipe, size, 0.0, explicit=explicit).peak_gib
+        minimum_gib = _fitting.fit(recipe, size, 0.0, explicit=explicit).peak_gib
         needed = f"the job needs one with at least {minimum_gib:.1f} GiB"
         if unknown := next((gpu for gpu in described.gpus if not gpu.gib), None):
             problem = f"nvidia-smi does not report the memory of the GPU {unknown.name}; {needed}"
@@ -184,22 +185,24 @@ def _gpu_memory(recipe: Recipe, size: Sizes, described: Machine, explicit: Colle
             yield Finding("ok", JOB, problem, "give the cluster's GPU size with --gpu-gib")
         return
     job = described.fit(recipe, explicit)
-    yield from _of_job(job, recipe, described)
+    yield from job_findings(job, recipe, described)
     served = recipe
     if described.gpus:  # Another machine may have the LoRA that this one lacks.
         with suppress(StorageError):  # The check of the weights reports it.
-            served = _as_served(recipe)
-    yield from _of_generator(ENDPOINT, described.fit_after(job, served, explicit, memory.Replica()), recipe, described)
+            served = as_served(recipe)
+    yield from generator_findings(
+        ENDPOINT, described.fit_after(job, served, explicit, _memory.Replica()), recipe, described
+    )
     first_gpu = described.alone_on(0)
-    videos = memory._Videos(steers=bool(recipe.sampling.steering))
-    yield from _of_generator(
+    videos = _memory.KnownVideos(steers=bool(recipe.sampling.steering))
+    yield from generator_findings(
         _VIDEO, first_gpu.fit_after(job, recipe.without_fast_mode(), explicit, videos), recipe, first_gpu
     )
     for name, need in job.needs.items():
         yield _compare(f"memory of {name.removesuffix(' of clips')}", need, job.gpu_gib, f"see the {JOB}")
 
 
-def _of_job(job: fitting.Fit, recipe: Recipe, described: Machine) -> Iterator[Finding]:
+def job_findings(job: _fitting.Fit, recipe: Recipe, described: Machine) -> Iterator[Finding]:
     """Announce the job's settings and its host memory, or its rejection."""
     if not job.fits:
         yield _rejection("error", JOB, job, recipe, described)
@@ -209,7 +212,7 @@ def _of_job(job: fitting.Fit, recipe: Recipe, described: Machine) -> Iterator[Fi
         yield described.compare_host_memory(job)
 
 
-def _of_generator(subject: str, fit: fitting.Fit, recipe: Recipe, described: Machine) -> Iterator[Finding]:
+def generator_findings(subject: str, fit: _fitting.Fit, recipe: Recipe, described: Machine) -> Iterator[Finding]:
     """Announce the settings of a single process that generates videos. Its rejection does not stop the job."""
     if fit.fits:
         yield from _announcement(subject, fit)
@@ -217,17 +220,17 @@ def _of_generator(subject: str, fit: fitting.Fit, recipe: Recipe, described: Mac
         yield _rejection("warning", subject, fit, recipe, replace(described, processes=1))
 
 
-def _announcement(subject: str, fit: fitting.Fit, note: str = "") -> Iterator[Finding]:
+def _announcement(subject: str, fit: _fitting.Fit, note: str = "") -> Iterator[Finding]:
     yield Finding("ok", subject, f"{fit.summary()} {note}".strip(), "")
     yield from (Finding("warning", subject, warning, "") for warning in fit.warnings())
 
 
-def _rejection(level: Level, subject: str, fit: fitting.Fit, recipe: Recipe, described: Machine) -> Finding:
-    error = described.naming_limits(fitting.rejection(fit, sizes(recipe)), recipe)
+def _rejection(level: Level, subject: str, fit: _fitting.Fit, recipe: Recipe, described: Machine) -> Finding:
+    error = described.naming_limits(_fitting.rejection(fit, sizes(recipe)), recipe)
     return Finding(level, subject, error.problem, error.action)
 
 
-def _as_served(recipe: Recipe) -> Recipe:
+def as_served(recipe: Recipe) -> Recipe:
     """Return the recipe without fast mode if its LoRA is unusable, as a replica runs it. Raises StorageError."""
     try:
         distillation.check(recipe)
@@ -236,7 +239,7 @@ def _as_served(recipe: Recipe) -> Recipe:
     return recipe
 
 
-def _compare(subject: str, need: memory.MemoryNeed, available_gib: float, action: str) -> Finding:
+def _compare(subject: str, need: _memory.MemoryNeed, available_gib: float, action: str) -> Finding:
     parts = f"weights {need.weights:.1f}, adapters {need.adapters:.1f}, activations {need.activations:.1f}"
     parts += f", CUDA {need.overhead:.1f}" if need.overhead else ""
     problem = f"about {need.total:.1f} of {available_gib:.1f} GiB ({parts})"

@@ -17,18 +17,13 @@ from typing import Any
 
 from magicid import recipe as recipes
 from magicid.errors import GpuMemoryError, RecipeError
-from magicid.models.out_of_memory import (
-    _STREAM_FOR_GENERATION,
-    _STREAM_FOR_SFT,
-    _STREAM_FOR_TRAINING,
-    SFT_CHECKPOINTING,
-)
-from magicid.operations.planning import memory
+from magicid.models._streaming_keys import STREAM_FOR_GENERATION, STREAM_FOR_SFT, STREAM_FOR_TRAINING
+from magicid.models.out_of_memory import SFT_CHECKPOINTING
+from magicid.operations.planning import _memory
 from magicid.operations.planning._fit import (
-    _CHECKPOINTING,
-    _FLOAT8,
-    _STREAMING,
     CACHE_BYTES,
+    CHECKPOINTING,
+    FLOAT8,
     GENERATOR,
     HEADROOM_GIB,
     LOSSLESS,
@@ -36,17 +31,18 @@ from magicid.operations.planning._fit import (
     MOTION,
     REPLICA,
     SEMANTICS,
+    STREAMING,
     TRAINER,
     Fit,
-    _generating_need,
-    _needs,
-    _options,
-    _requested_shares,
-    _share,
-    _with_quick_settings,
-    _with_settings,
+    estimate_needs,
+    format_options,
+    generating_need,
+    requested_shares,
+    streamed_share,
+    with_quick_settings,
+    with_settings,
 )
-from magicid.operations.planning.memory import MemoryNeed, Replica
+from magicid.operations.planning._memory import MemoryNeed, Replica
 from magicid.operations.planning.sizes import Sizes, published_sizes
 from magicid.recipe import Recipe
 
@@ -68,10 +64,10 @@ __all__ = [
     "require_fit",
 ]
 
-_SLOWER = {"backbone.compile": False, _CHECKPOINTING: True}  # the values to which the speed settings give way
+_SLOWER = {"backbone.compile": False, CHECKPOINTING: True}  # the values to which the speed settings give way
 
 
-class _HostMemoryError(GpuMemoryError):
+class HostMemoryError(GpuMemoryError):
     """A recipe fits the GPU only if it streams more than the host memory holds."""
 
 
@@ -96,10 +92,10 @@ def fit(
     Returns:
         The chosen settings. No error is raised if the recipe does not fit: check `Fit.fits`, or use `require_fit`.
     """
-    slower = {key: value for key, value in _SLOWER.items() if _value(recipe, key) != value}
-    unchanged = Fit(recipe, gpu_gib, _needs(recipe, sizes, replica), {}, replica)
+    slower = {key: value for key, value in _SLOWER.items() if recipe_value(recipe, key) != value}
+    unchanged = Fit(recipe, gpu_gib, estimate_needs(recipe, sizes, replica), {}, replica)
     kept = {*explicit, *_keys_already_set(recipe)}
-    candidates = [_first_fit(_with_settings(unchanged, subset, sizes), sizes, kept) for subset in _subsets(slower)]
+    candidates = [_first_fit(with_settings(unchanged, subset, sizes), sizes, kept) for subset in _subsets(slower)]
     found = min(candidates, key=_harm)
     if replica or not found.fits:
         return found
@@ -115,10 +111,10 @@ def fit_job_and_endpoint(
     because the job stores them in the run's recipe.
     """
     job = fit(recipe, sizes, gpu_gib, explicit=explicit)
-    return job, _fit_after(job, recipe, sizes, gpu_gib, explicit, Replica())
+    return job, fit_after(job, recipe, sizes, gpu_gib, explicit, Replica())
 
 
-def _fit_after(
+def fit_after(
     job: Fit, recipe: Recipe, sizes: Sizes, gpu_gib: float, explicit: Collection[str], replica: Replica
 ) -> Fit:
     inherited = job.lossy if job.fits else {}
@@ -148,8 +144,8 @@ def require_fit(
     longest = _fit_losslessly(recipe, sizes, gpu_gib, explicit, replace(replica, max_batch=1))
     if not longest.fits:
         raise _length_rejection(longest, sizes, explicit, replica)
-    streams = _STREAM_FOR_GENERATION in longest.chosen
-    batched = _fit_losslessly(recipe, sizes, gpu_gib, explicit if streams else {*explicit, *_STREAMING}, replica)
+    streams = STREAM_FOR_GENERATION in longest.chosen
+    batched = _fit_losslessly(recipe, sizes, gpu_gib, explicit if streams else {*explicit, *STREAMING}, replica)
     if batched._lacks_host_memory:
         raise _host_rejection(batched)
     return replace(batched, chosen={**batched.chosen, **found.lossy})
@@ -188,11 +184,11 @@ def rejection(found: Fit, sizes: Sizes) -> GpuMemoryError:
     )
 
 
-def _with_more_streaming(recipe: Recipe, overrides: Mapping[str, Any]) -> Fit | None:
+def with_more_streaming(recipe: Recipe, overrides: Mapping[str, Any]) -> Fit | None:
     """Estimate a job with these streamed shares, or return None if its model, settings or host memory forbid them."""
     sizes = published_sizes(recipe)
     try:
-        found = _with_settings(Fit(recipe, math.inf, {}, {}), overrides, sizes)
+        found = with_settings(Fit(recipe, math.inf, {}, {}), overrides, sizes)
     except RecipeError:
         return None
     return found if sizes.model.streamable and found.fits else None
@@ -201,7 +197,7 @@ def _with_more_streaming(recipe: Recipe, overrides: Mapping[str, Any]) -> Fit | 
 def _host_rejection(found: Fit) -> GpuMemoryError:
     lower_batch = "lower max_batch, or " if found.replica and found.replica.max_batch > 1 else ""
     no_steering = "turn steering off, or " if getattr(found.replica, "steers", False) else ""
-    return _HostMemoryError(
+    return HostMemoryError(
         f"recipe {found.recipe.name} streams weights on a GPU with {found.gpu_gib:g} GiB, which needs an estimated "
         f"{math.ceil(found._streaming_host_gib)} GiB of host memory per GPU, but there are only "
         f"{found.recipe.memory.host_gib:.1f}",
@@ -218,10 +214,10 @@ def _length_rejection(found: Fit, sizes: Sizes, explicit: Collection[str], repli
         error_class = GpuMemoryError
         options.append(f"use a GPU with {math.ceil(found.peak_gib)} GiB or more")
     else:
-        error_class = _HostMemoryError
+        error_class = HostMemoryError
         options.append(f"provide {math.ceil(found._streaming_host_gib)} GiB of host memory per GPU")
     if (unrestricted := fit(recipe, sizes, found.gpu_gib, explicit=explicit, replica=found.replica)).fits:
-        options.append(f"set {_options(unrestricted.lossy)} in the endpoint's recipe, which changes all videos")
+        options.append(f"set {format_options(unrestricted.lossy)} in the endpoint's recipe, which changes all videos")
     return error_class(
         f"max_frames={replica.max_frames} does not fit a GPU with {found.gpu_gib:g} GiB: {found._largest_process} of "
         f"recipe {found.recipe.name} needs an estimated {found.peak_gib:.1f} GiB for a video of that length",
@@ -241,13 +237,13 @@ def _subsets(settings: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
 
 def _harm(found: Fit) -> tuple[bool, float, bool, int]:
     """Order fits: first those that fit or come closest, and among them those that change the results least."""
-    return not found.fits, max(found.peak_gib, found.gpu_gib), _FLOAT8 in found.chosen, len(found.lossy)
+    return not found.fits, max(found.peak_gib, found.gpu_gib), FLOAT8 in found.chosen, len(found.lossy)
 
 
 def _keys_already_set(recipe: Recipe) -> set[str]:
     """Return the keys of the memory-saving settings that the recipe has decided, and that fitting therefore keeps."""
     decided = {f"memory.{key}" for key in recipe.memory.model_dump(exclude_none=True)}
-    return decided | {key for key in LOSSY if _value(recipe, key)}
+    return decided | {key for key in LOSSY if recipe_value(recipe, key)}
 
 
 def _first_fit(start: Fit, sizes: Sizes, kept: set[str]) -> Fit:
@@ -255,29 +251,29 @@ def _first_fit(start: Fit, sizes: Sizes, kept: set[str]) -> Fit:
     recipe = start.recipe
     quick = dict(LOSSLESS)
     if replica := start.replica:
-        quick[CACHE_BYTES] = min(replica.cache_bytes, 2 * replica.max_batch * memory.adapter_bytes(recipe, sizes))
+        quick[CACHE_BYTES] = min(replica.cache_bytes, 2 * replica.max_batch * _memory.adapter_bytes(recipe, sizes))
     quick = {
         key: value
         for key, value in quick.items()
-        if key not in kept and _with_quick_settings(start, {key: value}, sizes).needs != start.needs
+        if key not in kept and with_quick_settings(start, {key: value}, sizes).needs != start.needs
     }
     lossy = {key: value for key, value in LOSSY.items() if key not in kept}
 
     def with_headroom(required: Mapping[str, Any]) -> Fit:
-        validated = _with_settings(start, required, sizes)
+        validated = with_settings(start, required, sizes)
         for optional in _subsets(quick):  # The last one has all of them.
-            if (candidate := _with_quick_settings(validated, optional, sizes)).headroom_gib >= HEADROOM_GIB:
+            if (candidate := with_quick_settings(validated, optional, sizes)).headroom_gib >= HEADROOM_GIB:
                 break
         return replace(candidate, chosen={**start.chosen, **optional, **required})  # the least harmful first
 
     def with_streaming(required: Mapping[str, Any]) -> Fit:
         # Every GiB that the quick settings save needs no copying.
-        offloading = _with_quick_settings(start, quick, sizes)
-        return _with_least_streaming(_with_settings(offloading, required, sizes), sizes, kept)
+        offloading = with_quick_settings(start, quick, sizes)
+        return _with_least_streaming(with_settings(offloading, required, sizes), sizes, kept)
 
     attempts = itertools.product((with_headroom, with_streaming), _subsets(lossy))
     tried: list[Fit] = []
-    for choose, required in sorted(attempts, key=lambda attempt: _FLOAT8 in attempt[1]):
+    for choose, required in sorted(attempts, key=lambda attempt: FLOAT8 in attempt[1]):
         with suppress(RecipeError):  # float8 cannot be combined with ZeRO-3 or with streaming
             tried.append(choose(required))
         if tried[-1].fits:
@@ -299,31 +295,31 @@ def _with_least_streaming(found: Fit, sizes: Sizes, kept: set[str]) -> Fit:
 
     # SFT comes with HPO, because it follows a share that the user has set for training.
     training: dict[str, Callable[[Recipe], MemoryNeed]] = {
-        _STREAM_FOR_TRAINING: partial(memory._stage_memory, size=sizes, stage="hpo"),
-        _STREAM_FOR_SFT: partial(memory._stage_memory, size=sizes, stage="sft"),
+        STREAM_FOR_TRAINING: partial(_memory.stage_memory, size=sizes, stage="hpo"),
+        STREAM_FOR_SFT: partial(_memory.stage_memory, size=sizes, stage="sft"),
     }
     generation: dict[str, Callable[[Recipe], MemoryNeed]] = {
-        _STREAM_FOR_GENERATION: lambda streaming: _generating_need(streaming, sizes, replica)[1]
+        STREAM_FOR_GENERATION: lambda streaming: generating_need(streaming, sizes, replica)[1]
     }
     for stages in [generation] if replica else [training, generation]:
         unset = [key for key in stages if key not in kept]
         shares = {key: least_share(key, stages[key]) for key in unset}
-        if sizes.model.streamable and any(shares.values()) and unset != [_STREAM_FOR_SFT]:
+        if sizes.model.streamable and any(shares.values()) and unset != [STREAM_FOR_SFT]:
             with suppress(RecipeError):  # ZeRO-3's trainers, for example, stay whole beside streaming generators.
-                found = _with_settings(found, shares, sizes)
+                found = with_settings(found, shares, sizes)
     return found
 
 
 def _with_faster_sft(found: Fit, sizes: Sizes, kept: set[str]) -> Fit:
     """Turn gradient checkpointing off for SFT's single-frame steps, if the trainer still has `HEADROOM_GIB` free."""
     recipe = found.recipe
-    is_set = not kept.isdisjoint({SFT_CHECKPOINTING, _CHECKPOINTING})
+    is_set = not kept.isdisjoint({SFT_CHECKPOINTING, CHECKPOINTING})
     would_gain = recipe.trainer.gradient_checkpointing and (recipe.sft.trained_frames == 1 or recipe.sft.pictures)
     saves_memory = recipe.backbone.storage_dtype or recipe.trainer.zero_stage == 3
     faster = recipe._with_memory(sft_checkpointing=False)
     if is_set or saves_memory or not (would_gain and faster.sft_skips_checkpointing):
         return found
-    need = memory.training_memory(faster, sizes)
+    need = _memory.training_memory(faster, sizes)
     if need.total + HEADROOM_GIB > min(1, recipe.resources.worker_gpus) * found.gpu_gib:
         return found
     return replace(found, recipe=faster, needs={**found.needs, TRAINER: need})
@@ -331,8 +327,8 @@ def _with_faster_sft(found: Fit, sizes: Sizes, kept: set[str]) -> Fit:
 
 def _with_shares(found: Fit, kept: set[str]) -> Fit:
     shares = {
-        key: max(share, _share(found.needs[name], found.gpu_gib))
-        for name, key, share in _requested_shares(found.recipe)
+        key: max(share, streamed_share(found.needs[name], found.gpu_gib))
+        for name, key, share in requested_shares(found.recipe)
         if share and key not in kept
     }
     return replace(found, recipe=found.recipe.with_overrides(shares))
@@ -340,16 +336,16 @@ def _with_shares(found: Fit, kept: set[str]) -> Fit:
 
 def _advice(found: Fit, sizes: Sizes) -> str:
     options = [f"use a GPU with {math.ceil(found.peak_gib)} GiB or more"]
-    switched_off = {key: None for key in LOSSLESS if _value(found.recipe, key) is False}
-    reset = {**switched_off, **dict.fromkeys(_STREAMING)}
+    switched_off = {key: None for key in LOSSLESS if recipe_value(found.recipe, key) is False}
+    reset = {**switched_off, **dict.fromkeys(STREAMING)}
     unrestricted = fit(found._recipe_to_refit.with_overrides(reset), sizes, found.gpu_gib, replica=found.replica)
     if unrestricted.fits:  # so explicit settings, or those of a started run, are in the way
         needed = {
             key: value for key, value in unrestricted.chosen.items() if key in switched_off or key not in LOSSLESS
         }
         where = " in a new run directory" if unrestricted.lossy and found.replica is None else ""
-        options.append(f"set {_options(needed)}{where}")
-    slow_or_lossy = [*_STREAMING, _FLOAT8]
+        options.append(f"set {format_options(needed)}{where}")
+    slow_or_lossy = [*STREAMING, FLOAT8]
     alternatives = [
         f"{other.name} (which only checks a set-up)" if other.name == "wan-trial" else other.name
         for other in map(recipes.load, recipes.shipped())
@@ -366,5 +362,5 @@ def _advice(found: Fit, sizes: Sizes) -> str:
     return ", or ".join(options)
 
 
-def _value(recipe: Recipe, key: str) -> Any:
+def recipe_value(recipe: Recipe, key: str) -> Any:
     return reduce(getattr, key.split("."), recipe)

@@ -25,7 +25,7 @@ from magicid.errors import MagicIDError
 from magicid.people.video_stills._declared_crop import Margins, read_margins
 from magicid.people.video_stills.video_display import as_displayed
 
-_SAMPLED_FRAMES = 48
+SAMPLED_FRAMES = 48
 # FFmpeg's playlist formats would open further files and URLs.
 _CONTAINERS = "mov,matroska,avi,mpegts,mpeg,asf,flv,ogg,dv,mxf"
 _DECODER_OPTIONS = {"max_pixels": str(8192 * 8192)}
@@ -38,7 +38,7 @@ _ACTION = "give a video that a player can show, such as an MP4, MOV, WebM, MKV, 
 _log = logging.getLogger(__name__)
 
 
-class _NoVideoStream(MagicIDError):
+class NoVideoStream(MagicIDError):
     """The container is readable, but it has no video, or only one that is encrypted or in an unknown codec."""
 
 
@@ -52,7 +52,7 @@ class _Position:
 
 
 @dataclass(frozen=True)
-class _Source:
+class VideoSource:
     """A video, and the limits within which FFmpeg reads it.
 
     Attributes:
@@ -83,7 +83,7 @@ class _Source:
         ) as container:
             stream = container.streams.best("video")  # The first one may be a cover or a preview.
             if not isinstance(stream, av.VideoStream) or not stream.codec_context:
-                raise _NoVideoStream(f"{self.name} has no video frames in a known format", _ACTION)
+                raise NoVideoStream(f"{self.name} has no video frames in a known format", _ACTION)
             yield container, stream
 
     def margins(self) -> Margins:
@@ -105,10 +105,10 @@ def sample_frames(
     Raises:
         MagicIDError: The file is missing, it is not a video, or none of its frames can be decoded.
     """
-    return _sample(_Source(str(video), Path(video)), count, warn)
+    return sample_source(VideoSource(str(video), Path(video)), count, warn)
 
 
-def _sample(video: _Source, count: int, warn: Callable[[str], object]) -> dict[float, NDArray[np.uint8]]:
+def sample_source(video: VideoSource, count: int, warn: Callable[[str], object]) -> dict[float, NDArray[np.uint8]]:
     try:
         positions, frame_pixels = _list_frames(video, warn)
         wanted = _evenly_spaced(positions, count, min(_MAX_DECODED, video.max_decoded_pixels / frame_pixels), warn)
@@ -131,17 +131,17 @@ def _sample(video: _Source, count: int, warn: Callable[[str], object]) -> dict[f
     return {each.seconds - wanted[0].seconds: frames[each] for each in kept}
 
 
-def _packets(container: InputContainer) -> Iterator[av.Packet]:
+def read_packets(container: InputContainer) -> Iterator[av.Packet]:
     """Yield the packets of all streams, up to the end of the file or of its readable part. Raises MagicIDError."""
     with suppress(av.InvalidDataError, av.EOFError):
         for packet in container.demux():
             if packet.stream.type == "video" and packet.has_sidedata("encryption_info"):
-                raise _NoVideoStream("the video is encrypted", "give the camera's original file")
+                raise NoVideoStream("the video is encrypted", "give the camera's original file")
             if packet.size:
                 yield packet
 
 
-def _list_frames(video: _Source, warn: Callable[[str], object]) -> tuple[dict[int, _Position], int]:
+def _list_frames(video: VideoSource, warn: Callable[[str], object]) -> tuple[dict[int, _Position], int]:
     """Return the frames that a player shows, by the numbers of their packets, and the pixels per frame."""
     positions = {}
     keyframes: deque[_Position] = deque(maxlen=2)
@@ -150,7 +150,7 @@ def _list_frames(video: _Source, warn: Callable[[str], object]) -> tuple[dict[in
     with video.open() as (container, stream):
         frame_pixels = max(1, stream.codec_context.width * stream.codec_context.height)
         frame_s = float(1 / (stream.guessed_rate or 25))
-        for packet in _packets(container):
+        for packet in read_packets(container):
             ticks = packet.dts if packet.pts is None else packet.pts
             if ticks is not None:
                 start_s = float(ticks * packet.time_base)
@@ -190,7 +190,7 @@ def _evenly_spaced(
 
 
 def _decode(
-    video: _Source, positions: dict[int, _Position], wanted: list[_Position], thread_type: str
+    video: VideoSource, positions: dict[int, _Position], wanted: list[_Position], thread_type: str
 ) -> tuple[dict[_Position, NDArray[np.uint8]], set[int]]:
     """Return the wanted frames, or the next ones where they are missing, and the numbers of the damaged packets."""
     pending = deque(wanted)
@@ -224,7 +224,7 @@ def _decode_pending(
         return frames
 
     last = -1
-    for number, packet in enumerate(packet for packet in _packets(container) if packet.stream is stream):
+    for number, packet in enumerate(packet for packet in read_packets(container) if packet.stream is stream):
         while pending and number > pending[0].packet + _MAX_DELAY:
             damaged.add(pending.popleft().packet)
         if not pending:
