@@ -22,7 +22,7 @@ from magicid.utils import ids
 from magicid.utils._threads import in_parallel
 from magicid.utils.terminal import escape_controls
 
-_HOW_TO_CHANGE = "give a setting such as --hpo.head_colour=80 or, if photos or rows have changed, --identities MANIFEST"
+_ADVISED_HEAD_COLOUR = 80  # The weight that the manual advises for a first try.
 
 
 def split_arguments(arguments: Sequence[str]) -> tuple[list[str], dict[str, str]]:
@@ -39,7 +39,7 @@ def plan_rejected(run: Run, only: Sequence[str], overrides: Mapping[str, str], m
         typer.echo(escape_controls(f"{name}: skipped, because {reason}"))
     trainings = _forecast(run, records, overrides, manifest) if records else []
     if unchanged := _name_unchanged(trainings):
-        typer.echo(f"{unchanged}: skipped, because nothing changed — {_HOW_TO_CHANGE}")
+        typer.echo(f"{unchanged}: skipped, because nothing changed — {_how_to_change(trainings)}")
     changed = [training for training in trainings if training.work != Work.CONTINUE]
     typer.echo(_retraining.describe_cost(changed) if changed else "there is no one to retrain")
     return [training.record for training in changed]
@@ -62,7 +62,7 @@ def plan_named(run: Run, names: Sequence[str], overrides: Mapping[str, str], man
     if unchanged := _name_unchanged(trainings):
         condition = "" if manifest else "unless their rows or photos differ, "
         problem = f"{condition}nothing changed for {unchanged}, so the new version may have the same faults"
-        typer.echo(f"warning {problem} — {_HOW_TO_CHANGE}", err=True)
+        typer.echo(f"warning {problem} — {_how_to_change(trainings)}", err=True)
     typer.echo(_retraining.describe_cost(trainings))
     return records
 
@@ -88,3 +88,15 @@ def _forecast(run: Run, records: Sequence[Record], overrides: Mapping[str, str],
 
 def _name_unchanged(trainings: Sequence[Retraining]) -> str:
     return ", ".join(training.record.identity_id for training in trainings if training.work == Work.CONTINUE)
+
+
+def _how_to_change(trainings: Sequence[Retraining]) -> str:
+    """Return advice with a setting that changes the training of every unchanged person, and weakens no loss."""
+    recipes = [training.recipe for training in trainings if training.work == Work.CONTINUE]
+    if not all(recipe.hpo.steps for recipe in recipes):
+        setting = f"sft.seed={max(recipe.sft.seed for recipe in recipes) + 1}"
+    elif all(recipe.hpo.head_colour < _ADVISED_HEAD_COLOUR for recipe in recipes):
+        setting = f"hpo.head_colour={_ADVISED_HEAD_COLOUR}"
+    else:
+        setting = f"hpo.seed={max(recipe.hpo.seed for recipe in recipes) + 1}"
+    return f"give a setting such as --{setting} or, if photos or rows have changed, --identities MANIFEST"

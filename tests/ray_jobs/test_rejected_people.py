@@ -74,6 +74,22 @@ def test_unchanged_people_are_skipped_unless_they_are_named_without_the_option(o
     assert resume(out).records["ada"].adapter == served(out)
 
 
+@pytest.mark.parametrize(
+    ("changes", "advice"),
+    [
+        ({"hpo.head_colour": 0}, "--hpo.head_colour=80"),
+        ({"hpo.head_colour": 80, "hpo.seed": 0}, "--hpo.seed=1"),
+        ({"hpo.head_colour": 200, "hpo.seed": 6}, "--hpo.seed=7"),
+        ({"hpo.head_colour": 0, "hpo.steps": 0, "sft.seed": 2}, "--sft.seed=3"),
+    ],
+)
+def test_the_advised_setting_follows_from_the_runs_recipe_and_counts_as_a_change(out, changes, advice):
+    (out / "recipe.toml").write_text(settings().with_overrides(changes).to_toml())
+    assert f"such as {advice} or" in magicid("retrain", out, "--rejected")
+    assert "nothing changed" not in magicid("retrain", out, "--rejected", advice)
+    assert requested(out) == ["ada"]
+
+
 def test_new_photos_count_as_a_change_and_need_not_beat_the_rejected_version(out):
     require_approval(str(out))
     (out.parent / "x.png").write_text("another photo")
