@@ -8,7 +8,7 @@ import json
 import pytest
 
 from magicid import adapters, recipe
-from magicid.adapters import _rejected_imports
+from magicid.adapters import _rejected_imports, _standing
 from magicid.errors import AdapterError
 from magicid.evaluation.report import build_report
 from magicid.people.privacy import consent
@@ -62,6 +62,17 @@ def test_a_bare_name_is_not_enough_if_a_pilots_variant_follows_the_rejected_vers
     variant = publish(run, "ada", "team", 2, release="pilot")
     assert f"ada@{variant.version}" in magicid("adapters", command, run, "ada", code=2)
     assert (state_of(run, rejected), state_of(run, variant)) == ("rejected", "pending")
+
+
+@pytest.mark.parametrize(("decision", "continued"), [(None, "new"), ("approved", "new"), ("rejected", "old")])
+def test_a_further_training_continues_the_newer_version_unless_it_was_rejected(tmp_path, decision, continued):
+    run = str(tmp_path)
+    require_approval(run)
+    versions = {"old": publish(run, "ada", "team", 1), "new": publish(run, "ada", "team", 2)}
+    decide(run, versions["old"], "approved")
+    if decision:
+        decide(run, versions["new"], decision)
+    assert _standing.read(run, "ada").training_base == versions[continued].version
 
 
 def test_the_version_that_stands_in_for_a_pending_one_cannot_be_deleted(run):

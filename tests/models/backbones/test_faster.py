@@ -61,6 +61,17 @@ def test_a_cached_clip_takes_fewer_blocks_and_differs_little(
     assert sampled("first-block", 4)[1] == blocks  # A trainable backbone does not cache.
 
 
+@pytest.mark.slow
+def test_the_negative_prompt_does_not_reuse_the_prompts_cached_step(folders, monkeypatch):
+    monkeypatch.setattr(faster, "CACHE_THRESHOLD", math.inf)  # A cache now skips every pass but its first.
+
+    def first_step(cache):
+        settings = tiny_recipe("wan-480p", folders["wan-480p"], sampling__steps=1, backbone__cache=cache)
+        return load_backbone(settings, parts=("transformer", "text"), only_clips=True).sample(PROMPT, [0])
+
+    torch.testing.assert_close(first_step("first-block"), first_step(""))
+
+
 @pytest.mark.gpu
 @pytest.mark.parametrize(
     ("name", "others"),

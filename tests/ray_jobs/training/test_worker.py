@@ -132,6 +132,32 @@ def test_a_further_round_starts_from_the_given_adapter_which_is_also_its_referen
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("task", "overrides"),
+    [
+        (SFT, {"sft.learning_rate": 0.03, "sft.seed": 5}),
+        (replace(HPO, steps=2), {"hpo.steps": 2, "hpo.beta": 7.0, "hpo.validate_every": 0}),
+    ],
+    ids=["sft", "hpo"],
+)
+def test_a_persons_overrides_train_like_a_recipe_with_these_values(worker, task, overrides):
+    def train(task):
+        """Return the hash of each adapter file that the training writes."""
+        folder = worker.run.path(task.uri(""))
+        storage.remove(folder)
+        worker.train(task, ignore_progress)
+        names = [name for name in storage.list_relative(folder) if name.endswith(".safetensors")]
+        return {name: storage.sha256_stream(storage.join(folder, name)) for name in names if "checkpoints" not in name}
+
+    before = train(task)
+    overridden = train(replace(task, overrides={key: str(value) for key, value in overrides.items()}))
+    assert overridden != before
+    assert train(task) == before, "the next person gets the run's recipe again"
+    worker.recipe = worker.recipe.with_overrides(overrides)
+    assert train(task) == overridden
+
+
+@pytest.mark.slow
 def test_the_adapter_file_has_the_recipes_rank_and_alpha(worker):
     metadata = safetensors_metadata(storage.read_bytes(worker.run.path(SFT.uri())))
     config = json.loads(metadata["lora_adapter_metadata"])

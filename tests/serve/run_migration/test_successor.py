@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import shutil
-from dataclasses import asdict, replace
+from dataclasses import MISSING, asdict, fields, replace
 from pathlib import Path
+from unittest.mock import ANY
 
 import pytest
 
@@ -12,12 +13,13 @@ from magicid import adapters, storage
 from magicid.adapters.versions import PUSHED_NAME
 from magicid.errors import IdentityError
 from magicid.operations.deletion import sweep
+from magicid.people.manifests import ManifestRow, read_manifest
 from magicid.people.privacy import permission, taken_down
 from magicid.runs import ledger
 from magicid.runs.directory import Run, identity_uri
 from magicid.schema import Identity
 from magicid.videos._delivery import records
-from serve.schema import Source
+from serve.schema import ScaledTarget, Source
 from serve.tables import jobs
 from tests.ray_jobs import instant
 from tests.serve.backup.site import magicid
@@ -188,12 +190,91 @@ def test_a_take_down_covers_the_other_runs_copy_of_another_size(site, after_swit
         assert taken_down.load_identity(run, "dana").photos != []
 
 
-def test_an_uploaded_original_is_preferred_to_its_smaller_copy(site):
-    sha256 = storage.sha256_bytes(b"full size")
-    storage.write_bytes(site.run.path(f"sent/dana/{sha256[:12]}-1.jpg"), b"full size")
-    site.run.write(identity_uri("dana"), [replace(site.run.identity("dana"), originals=[sha256])], Identity)
+def fields_at_their_default(row):
+    """Return the names of the fields whose loss a comparison of this row would not show."""
+    defaults = {
+        each.name: each.default if each.default_factory is MISSING else each.default_factory() for each in fields(row)
+    }
+    return {name for name, default in defaults.items() if getattr(row, name) == default}
+
+
+@pytest.mark.slow
+def test_a_successor_trains_each_person_from_their_whole_row_without_the_photos_that_were_taken_down(site):
+    originals = [storage.sha256_bytes(f"original {number}".encode()) for number in (1, 2, 3)]
+    uploaded = f"{originals[0][:12]}-1.jpg"  # The run has only smaller copies of the other two photos.
+    photos = [f"identities/dana/photo-{number}.png" for number in (1, 2, 3)]
+    masks = [f"identities/dana/mask-{number}.png" for number in (1, 2, 3)]
+    for uri in (*photos, *masks):
+        storage.write_bytes(site.run.path(uri), uri.encode())
+    storage.write_bytes(site.run.path("sent/dana", uploaded), b"original 1")
+    columns = {"owner": "team-a", "class_word": "woman", "consent": "form-9", "priority": 3}
+    columns["overrides"] = {"hpo.beta": "300"}
+    files = {"photos": photos, "masks": masks, "originals": originals, "captions": ["at sea", "in snow", "at night"]}
+    site.run.write(identity_uri("dana"), [replace(site.run.identity("dana"), **columns, **files)], Identity)
+    enrolled = replace(site.run.identity(site.enrolled), overrides={"hpo.seed": "4"})
+    site.run.write(identity_uri(site.enrolled), [enrolled], Identity)
+    ok(site.a.delete("/v1/identities/dana/photos/photo-2.png"))
     site.prepare_successor()
-    assert Run(site.new).identity("dana").originals == [sha256]
+
+    copied = f"{storage.sha256_bytes(photos[2].encode())[:12]}-photo"
+    folder = Path(site.new, "migrated/dana")
+    assert {file.name: file.read_text() for file in folder.iterdir()} == {
+        uploaded: "original 1",
+        f"{copied}.png": photos[2],
+        f"{copied}-masklabel.png": masks[2],
+    }
+    expected = ManifestRow(
+        "dana",
+        photos=[str(folder / uploaded), str(folder / f"{copied}.png")],
+        captions=["at sea", "at night"],
+        consent_status="granted",
+        **columns,
+    )
+    assert fields_at_their_default(expected) == {"deadline", "training_revision"}  # They belong to the old training.
+    assert [row for row in read_manifest(f"{site.new}/migrated.jsonl")[0] if row.id == "dana"] == [expected]
+    assert Run(site.new).identity("dana").originals[0] == originals[0]
+
+    moved = Run(site.new).identity(site.enrolled)  # An enrolled person's row reaches the job through its queue.
+    assert moved == replace(enrolled, overrides={"sft.auto_caption": "true", "hpo.seed": "4"}, row_sha256=ANY)
+
+
+@pytest.mark.slow
+def test_a_queued_video_keeps_its_whole_row_and_gets_the_successors_adapters(site):
+    site.prepare_successor()
+    body = {"prompt": "two people nod", "user": "user-7", "metadata": {"order": "12"}}
+    lora = [{"name": "chidi", "scale": 0.7}, {"name": "dana", "scale": 1.2}]
+    video_id = ok(site.a.post("/v1/videos", json={**body, "lora": lora}))["id"]
+    defaults = site.endpoint.jobs.get(video_id, None).request
+    request = replace(
+        defaults,
+        frames=defaults.frames - 4,
+        width=3 * defaults.width,
+        fps=defaults.fps + 1,
+        steps=defaults.steps + 5,
+        guidance_scale=defaults.guidance_scale + 1,
+        seed=77,
+        negative_prompt="blurred",
+        people=2,
+        strangers=(1,),
+        candidates=2,
+        require_verified=True,
+        steering=0.5,
+    )
+    assert fields_at_their_default(request) == {"quality", "source"}  # This recipe supports neither.
+    with site.endpoint.database.session() as connection:
+        connection.execute(jobs.update().values(request=asdict(request), attempt=2, takes=3, webhook_url="http://app"))
+    before = site.endpoint.jobs.get(video_id, None)
+    site.switch()
+
+    def in_successor(target):
+        adapter = adapters.served_version(site.new, target.identity_id)
+        assert adapter.location != target.location
+        model = f"face-world:{target.identity_id}@{adapter.version}"
+        return replace(target, model=model, version=adapter.version, location=adapter.location)
+
+    second = ScaledTarget(in_successor(before.further[0].target), 1.2)
+    expected = replace(before, target=in_successor(before.target), further=(second,))
+    assert site.endpoint.jobs.get(video_id, None) == expected
 
 
 def test_a_cascade_deletes_the_videos_that_animated_the_old_runs_copy(site):
