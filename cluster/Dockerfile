@@ -49,17 +49,19 @@ LABEL org.opencontainers.image.title="magicid" \
 # KubeRay's probes and the health check below need wget. With `ray up`, the head sets up its workers with rsync and
 # openssh-client. onnxruntime and scipy need libgomp1 (OpenMP). Triton and Inductor need g++ if compilation is enabled.
 # The user is Ubuntu's default user (UID 1000), renamed. With `ray up`, the files that Ray mounts, including the token,
-# are readable only by that UID.
+# are readable only by that UID. Any other UID, such as OpenShift's, has the group 0, which may write the same folders.
 RUN apt-get update && apt-get install --yes --no-install-recommends ca-certificates g++ libgomp1 openssh-client rsync wget \
     && rm -rf /var/lib/apt/lists/* \
     && usermod --login magicid --home /home/magicid --move-home ubuntu && groupmod --new-name magicid ubuntu \
-    && install --directory --owner magicid --group magicid /opt/magicid /opt/magicid/models
+    && install --directory --owner magicid --group 0 --mode 775 /home/magicid /opt/magicid /opt/magicid/models
 COPY --from=packages /opt/python /opt/python
 COPY --from=packages /opt/venv /opt/venv
 COPY --from=code /opt/magicid/code /opt/magicid/code
 # `ray up` reads HOME from the image to resolve `~` before a container exists.
 # PATH keeps the base image's folders, because GKE mounts nvidia-smi in one of them, /usr/local/nvidia/bin.
+# PyTorch asks for the user's name, which another UID has only through USER.
 ENV HOME=/home/magicid \
+    USER=magicid \
     PATH=/opt/venv/bin:/opt/magicid/code/bin:${PATH} \
     PYTHONPATH=/opt/magicid/code \
     PYTHONUNBUFFERED=1 \

@@ -35,7 +35,7 @@ applications:
       # With enrolment, clients upload photos and start training (docs/enrolment.md). The endpoint then needs write
       # access to `adapters`, and submits the training job with its own Ray token.
       enrolment: false
-      ray_jobs_address: http://magicid-batch-head-svc:8265  # cluster.yaml; an endpoint upgrade leaves it running
+      ray_jobs_address: http://magicid-batch-head-svc.magicid.svc:8265  # an endpoint upgrade leaves it running
       max_photo_bytes: 25000000  # every gateway in front of the endpoint must allow bodies of this size
       max_video_bytes: 500000000  # the same for a selfie video; video_enrolment: false rejects videos
       video_disk_bytes: 8000000000  # temporary disk space for the videos in flight, per API process

@@ -16,19 +16,3 @@ spec:
     - to:
         - ipBlock: {cidr: 169.254.169.252/32}  # without Dataplane V2
       ports: [{protocol: TCP, port: 988}]
----
-apiVersion: networking.k8s.io/v1
-kind: NetworkPolicy
-metadata:
-  name: gke-cloud-dns
-  namespace: "magicid"
-spec:
-  podSelector: {}
-  policyTypes: [Egress]
-  egress:
-    - to:
-        - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: "kube-system"}}
-        - ipBlock: {cidr: 169.254.20.10/32}  # NodeLocal DNSCache
-        - ipBlock: {cidr: 169.254.25.10/32}  # the same with Kubespray
-        - ipBlock: {cidr: 169.254.169.254/32}  # Cloud DNS
-      ports: [{protocol: UDP, port: 53}, {protocol: TCP, port: 53}]

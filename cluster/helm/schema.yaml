@@ -16,6 +16,8 @@ definitions:
       memory: *bytes
       ephemeral-storage: *bytes
       nvidia.com/gpu: {type: [integer, string], minimum: 0, pattern: '^[0-9]+$'}
+    patternProperties:
+      '^nvidia\.com/mig-': {enum: [1, '1']}  # CUDA gives a process only one MIG instance.
   toleration:
     properties:
       key: *text
@@ -30,6 +32,7 @@ definitions:
       nodeSelector: *strings
       tolerations: {type: array, items: {$ref: '#/definitions/toleration'}}
       runtimeClassName: *text
+required: [podTemplate, workerIdleSeconds]  # With --reuse-values, Helm omits the defaults that an older chart lacked.
 properties:
   global: {type: object}  # Helm passes it to a chart that is another's dependency.
   mode: {enum: [cluster, jobs, one-machine]}
@@ -50,6 +53,7 @@ properties:
           properties: {training: *count, serving: *count, job: *count}
         priority: *count
   workerStartSeconds: {type: integer, minimum: 60}
+  workerIdleSeconds: {type: integer, minimum: 1}
   head: {$ref: '#/definitions/pod'}
   door: {$ref: '#/definitions/pod'}
   machine: {$ref: '#/definitions/pod'}
@@ -93,6 +97,12 @@ properties:
   dedicatedNamespace: *switch
   monitoring:
     properties: {enabled: *switch, alerts: *switch, labels: *strings}
+  podTemplate:
+    properties:
+      metadata:
+        properties: {labels: *strings, annotations: *strings}
+      spec: {type: object}
+      container: {type: object}
   podAnnotations: *strings
   endpointRevision: *count
   job:

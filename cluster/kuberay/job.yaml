@@ -36,23 +36,43 @@ spec:
         app.kubernetes.io/component: submitter
         magicid/release: magicid
     spec:
-      restartPolicy: Never
-      serviceAccountName: magicid
       automountServiceAccountToken: false
-      nodeSelector: {"karpenter.sh/capacity-type":"on-demand"}
+      containers:
+      - image: registry.example.com/magicid:0.9.0
+        livenessProbe:
+          exec:
+            command:
+            - bash
+            - -c
+            - wget --no-proxy -q -t 1 -T 8 -O- "http://$RAY_DASHBOARD_ADDRESS/api/gcs_healthz"
+          failureThreshold: 6
+          periodSeconds: 10
+          terminationGracePeriodSeconds: 1
+          timeoutSeconds: 10
+        name: ray-job-submitter
+        resources:
+          limits:
+            cpu: 500m
+            memory: 512Mi
+          requests:
+            cpu: 500m
+            memory: 512Mi
+        securityContext:
+          allowPrivilegeEscalation: false
+          capabilities:
+            drop:
+            - ALL
+      nodeSelector:
+        karpenter.sh/capacity-type: on-demand
+      restartPolicy: Never
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 1000
         fsGroup: 1000
         fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: {type: RuntimeDefault}
-      containers:
-        - name: ray-job-submitter
-          image: registry.example.com/magicid:0.9.0
-          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
-          resources:
-            requests: {"cpu":"500m","memory":"512Mi"}
-            limits: {"cpu":"500m","memory":"512Mi"}
+        runAsNonRoot: true
+        runAsUser: 1000
+        seccompProfile:
+          type: RuntimeDefault
+      serviceAccountName: magicid
   rayClusterSpec:
     rayVersion: "2.61.0"
     authOptions:
@@ -62,10 +82,16 @@ spec:
     autoscalerOptions:
       version: v2  # v2 drains nodes before removing them, and supports the groups' priority
       upscalingMode: Default
-      idleTimeoutSeconds: 600  # loading a model takes minutes, so keep nodes through the pauses between stages
+      idleTimeoutSeconds: 600
+      # The autoscaler ends if the API server is away at its start, and KubeRay restarts neither the container nor its pod.
+      args: ['trap exit TERM; while true; do $KUBERAY_GEN_AUTOSCALER_START_CMD & wait; sleep 5; done']
       env:
         - {name: RAY_AUTOSCALER_RECONCILE_ALLOCATE_STATUS_TIMEOUT_S, value: "720"}
-      securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+      securityContext:
+        allowPrivilegeEscalation: false
+        capabilities:
+          drop:
+          - ALL
       # The default of 512Mi is too small for hundreds of pending requests.
       resources:
         requests: {"cpu":"500m","memory":"1Gi"}
@@ -79,218 +105,285 @@ spec:
             app.kubernetes.io/component: job
             magicid/release: magicid
         spec:
-          serviceAccountName: magicid
           automountServiceAccountToken: true
-          nodeSelector: {"karpenter.sh/capacity-type":"on-demand"}
+          containers:
+          - env:
+            - name: MAGICID_MODERATION_API_KEY
+              valueFrom:
+                secretKeyRef:
+                  key: api-key
+                  name: magicid-moderation
+                  optional: true
+            envFrom:
+            - secretRef:
+                name: magicid-storage
+                optional: true
+            image: registry.example.com/magicid:0.9.0
+            name: ray-head
+            ports:
+            - containerPort: 8080
+              name: metrics
+            - containerPort: 6379
+              name: gcs-server
+            - containerPort: 8265
+              name: dashboard
+            - containerPort: 44217
+              name: as-metrics
+            - containerPort: 44227
+              name: dash-metrics
+            resources:
+              limits:
+                cpu: "4"
+                memory: 16Gi
+              requests:
+                cpu: "4"
+                memory: 16Gi
+            securityContext:
+              allowPrivilegeEscalation: false
+              capabilities:
+                drop:
+                - ALL
+            volumeMounts:
+            - mountPath: /opt/magicid/models
+              name: models
+              readOnly: true
+            - mountPath: /opt/magicid/signing
+              name: signing
+              readOnly: true
+          nodeSelector:
+            karpenter.sh/capacity-type: on-demand
           securityContext:
-            runAsNonRoot: true
-            runAsUser: 1000
             fsGroup: 1000
             fsGroupChangePolicy: OnRootMismatch
-            seccompProfile: {type: RuntimeDefault}
-          containers:
-            - name: ray-head
-              image: registry.example.com/magicid:0.9.0
-              securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
-              resources:
-                requests: {"cpu":"4","memory":"16Gi"}
-                limits: {"cpu":"4","memory":"16Gi"}
-              ports:
-                - {name: metrics, containerPort: 8080}
-                - {name: gcs-server, containerPort: 6379}
-                - {name: dashboard, containerPort: 8265}
-                - {name: as-metrics, containerPort: 44217}
-                - {name: dash-metrics, containerPort: 44227}
-              envFrom:
-                - secretRef: {name: magicid-storage, optional: true}
-              env:
-                - name: MAGICID_MODERATION_API_KEY
-                  valueFrom:
-                    secretKeyRef: {name: magicid-moderation, key: api-key, optional: true}
-              volumeMounts:
-                - mountPath: /opt/magicid/models
-                  name: models
-                  readOnly: true
-                - mountPath: /opt/magicid/signing
-                  name: signing
-                  readOnly: true
+            runAsNonRoot: true
+            runAsUser: 1000
+            seccompProfile:
+              type: RuntimeDefault
+          serviceAccountName: magicid
           volumes:
-            - name: models
-              persistentVolumeClaim:
-                claimName: magicid-models
-                readOnly: true
-            - name: signing
-              secret:
-                defaultMode: 288
-                optional: true
-                secretName: magicid-signing
+          - name: models
+            persistentVolumeClaim:
+              claimName: magicid-models
+              readOnly: true
+          - name: signing
+            secret:
+              defaultMode: 288
+              optional: true
+              secretName: magicid-signing
     workerGroupSpecs:
       - groupName: gpu-spot
         priority: 10
         replicas: 0
         minReplicas: 0
         maxReplicas: 13
-        rayStartParams: {}
+        rayStartParams: {num-gpus: "1"}
         template:
           metadata:
             labels:
               app.kubernetes.io/component: job
               magicid/release: magicid
           spec:
-            serviceAccountName: magicid
             automountServiceAccountToken: false
-            nodeSelector: {"karpenter.sh/capacity-type":"spot"}
-            tolerations:
-              - {"effect":"NoSchedule","key":"nvidia.com/gpu","operator":"Exists"}
+            containers:
+            - env:
+              - name: MAGICID_MODERATION_API_KEY
+                valueFrom:
+                  secretKeyRef:
+                    key: api-key
+                    name: magicid-moderation
+                    optional: true
+              - name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S
+                value: "110"
+              envFrom:
+              - secretRef:
+                  name: magicid-storage
+                  optional: true
+              image: registry.example.com/magicid:0.9.0
+              name: ray-worker
+              ports:
+              - containerPort: 8080
+                name: metrics
+              resources:
+                limits:
+                  cpu: "14"
+                  memory: 200Gi
+                  nvidia.com/gpu: "1"
+                requests:
+                  cpu: "14"
+                  memory: 200Gi
+                  nvidia.com/gpu: "1"
+              securityContext:
+                allowPrivilegeEscalation: false
+                capabilities:
+                  drop:
+                  - ALL
+              volumeMounts:
+              - mountPath: /opt/magicid/models
+                name: models
+                readOnly: true
+            nodeSelector:
+              karpenter.sh/capacity-type: spot
             securityContext:
-              runAsNonRoot: true
-              runAsUser: 1000
               fsGroup: 1000
               fsGroupChangePolicy: OnRootMismatch
-              seccompProfile: {type: RuntimeDefault}
+              runAsNonRoot: true
+              runAsUser: 1000
+              seccompProfile:
+                type: RuntimeDefault
+            serviceAccountName: magicid
             terminationGracePeriodSeconds: 120
-            containers:
-              - name: ray-worker
-                image: registry.example.com/magicid:0.9.0
-                securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
-                resources:
-                  requests: {"cpu":"14","memory":"200Gi","nvidia.com/gpu":"1"}
-                  limits: {"cpu":"14","memory":"200Gi","nvidia.com/gpu":"1"}
-                ports:
-                  - {name: metrics, containerPort: 8080}
-                envFrom:
-                  - secretRef: {name: magicid-storage, optional: true}
-                env:
-                  - name: MAGICID_MODERATION_API_KEY
-                    valueFrom:
-                      secretKeyRef: {name: magicid-moderation, key: api-key, optional: true}
-                lifecycle:
-                  preStop:
-                    exec:
-                      command:
-                        - bash
-                        - -c
-                        - ray drain-node --reason DRAIN_NODE_REASON_PREEMPTION --reason-message 'the pod is being stopped'
-                          --deadline-remaining-seconds 110 && sleep 110
-                volumeMounts:
-                  - mountPath: /opt/magicid/models
-                    name: models
-                    readOnly: true
+            tolerations:
+            - effect: NoSchedule
+              key: nvidia.com/gpu
+              operator: Exists
             volumes:
-              - name: models
-                persistentVolumeClaim:
-                  claimName: magicid-models
-                  readOnly: true
+            - name: models
+              persistentVolumeClaim:
+                claimName: magicid-models
+                readOnly: true
       - groupName: gpu-on-demand
         priority: 0
         replicas: 1
         minReplicas: 1
         maxReplicas: 2
-        rayStartParams: {}
+        rayStartParams: {num-gpus: "1"}
         template:
           metadata:
             labels:
               app.kubernetes.io/component: job
               magicid/release: magicid
           spec:
-            serviceAccountName: magicid
             automountServiceAccountToken: false
-            nodeSelector: {"karpenter.sh/capacity-type":"on-demand"}
-            tolerations:
-              - {"effect":"NoSchedule","key":"nvidia.com/gpu","operator":"Exists"}
+            containers:
+            - env:
+              - name: MAGICID_MODERATION_API_KEY
+                valueFrom:
+                  secretKeyRef:
+                    key: api-key
+                    name: magicid-moderation
+                    optional: true
+              - name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S
+                value: "110"
+              envFrom:
+              - secretRef:
+                  name: magicid-storage
+                  optional: true
+              image: registry.example.com/magicid:0.9.0
+              name: ray-worker
+              ports:
+              - containerPort: 8080
+                name: metrics
+              resources:
+                limits:
+                  cpu: "14"
+                  memory: 200Gi
+                  nvidia.com/gpu: "1"
+                requests:
+                  cpu: "14"
+                  memory: 200Gi
+                  nvidia.com/gpu: "1"
+              securityContext:
+                allowPrivilegeEscalation: false
+                capabilities:
+                  drop:
+                  - ALL
+              volumeMounts:
+              - mountPath: /opt/magicid/models
+                name: models
+                readOnly: true
+            nodeSelector:
+              karpenter.sh/capacity-type: on-demand
             securityContext:
-              runAsNonRoot: true
-              runAsUser: 1000
               fsGroup: 1000
               fsGroupChangePolicy: OnRootMismatch
-              seccompProfile: {type: RuntimeDefault}
+              runAsNonRoot: true
+              runAsUser: 1000
+              seccompProfile:
+                type: RuntimeDefault
+            serviceAccountName: magicid
             terminationGracePeriodSeconds: 120
-            containers:
-              - name: ray-worker
-                image: registry.example.com/magicid:0.9.0
-                securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
-                resources:
-                  requests: {"cpu":"14","memory":"200Gi","nvidia.com/gpu":"1"}
-                  limits: {"cpu":"14","memory":"200Gi","nvidia.com/gpu":"1"}
-                ports:
-                  - {name: metrics, containerPort: 8080}
-                envFrom:
-                  - secretRef: {name: magicid-storage, optional: true}
-                env:
-                  - name: MAGICID_MODERATION_API_KEY
-                    valueFrom:
-                      secretKeyRef: {name: magicid-moderation, key: api-key, optional: true}
-                lifecycle:
-                  preStop:
-                    exec:
-                      command:
-                        - bash
-                        - -c
-                        - ray drain-node --reason DRAIN_NODE_REASON_PREEMPTION --reason-message 'the pod is being stopped'
-                          --deadline-remaining-seconds 110 && sleep 110
-                volumeMounts:
-                  - mountPath: /opt/magicid/models
-                    name: models
-                    readOnly: true
+            tolerations:
+            - effect: NoSchedule
+              key: nvidia.com/gpu
+              operator: Exists
             volumes:
-              - name: models
-                persistentVolumeClaim:
-                  claimName: magicid-models
-                  readOnly: true
+            - name: models
+              persistentVolumeClaim:
+                claimName: magicid-models
+                readOnly: true
       - groupName: gpu-eight
         priority: 0
         replicas: 0
         minReplicas: 0
         maxReplicas: 0
-        rayStartParams: {}
+        rayStartParams: {num-gpus: "8"}
         template:
           metadata:
             labels:
               app.kubernetes.io/component: job
               magicid/release: magicid
           spec:
-            serviceAccountName: magicid
             automountServiceAccountToken: false
-            nodeSelector: {"karpenter.sh/capacity-type":"on-demand","node.kubernetes.io/instance-type":"p5.48xlarge"}
-            tolerations:
-              - {"effect":"NoSchedule","key":"nvidia.com/gpu","operator":"Exists"}
-              - {"effect":"NoSchedule","key":"magicid/eight-gpus","operator":"Exists"}
+            containers:
+            - env:
+              - name: MAGICID_MODERATION_API_KEY
+                valueFrom:
+                  secretKeyRef:
+                    key: api-key
+                    name: magicid-moderation
+                    optional: true
+              - name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S
+                value: "110"
+              envFrom:
+              - secretRef:
+                  name: magicid-storage
+                  optional: true
+              image: registry.example.com/magicid:0.9.0
+              name: ray-worker
+              ports:
+              - containerPort: 8080
+                name: metrics
+              resources:
+                limits:
+                  cpu: "180"
+                  ephemeral-storage: 800Gi
+                  memory: 1600Gi
+                  nvidia.com/gpu: "8"
+                requests:
+                  cpu: "180"
+                  ephemeral-storage: 800Gi
+                  memory: 1600Gi
+                  nvidia.com/gpu: "8"
+              securityContext:
+                allowPrivilegeEscalation: false
+                capabilities:
+                  drop:
+                  - ALL
+              volumeMounts:
+              - mountPath: /opt/magicid/models
+                name: models
+                readOnly: true
+            nodeSelector:
+              karpenter.sh/capacity-type: on-demand
+              node.kubernetes.io/instance-type: p5.48xlarge
             securityContext:
-              runAsNonRoot: true
-              runAsUser: 1000
               fsGroup: 1000
               fsGroupChangePolicy: OnRootMismatch
-              seccompProfile: {type: RuntimeDefault}
+              runAsNonRoot: true
+              runAsUser: 1000
+              seccompProfile:
+                type: RuntimeDefault
+            serviceAccountName: magicid
             terminationGracePeriodSeconds: 120
-            containers:
-              - name: ray-worker
-                image: registry.example.com/magicid:0.9.0
-                securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
-                resources:
-                  requests: {"cpu":"180","ephemeral-storage":"800Gi","memory":"1600Gi","nvidia.com/gpu":"8"}
-                  limits: {"cpu":"180","ephemeral-storage":"800Gi","memory":"1600Gi","nvidia.com/gpu":"8"}
-                ports:
-                  - {name: metrics, containerPort: 8080}
-                envFrom:
-                  - secretRef: {name: magicid-storage, optional: true}
-                env:
-                  - name: MAGICID_MODERATION_API_KEY
-                    valueFrom:
-                      secretKeyRef: {name: magicid-moderation, key: api-key, optional: true}
-                lifecycle:
-                  preStop:
-                    exec:
-                      command:
-                        - bash
-                        - -c
-                        - ray drain-node --reason DRAIN_NODE_REASON_PREEMPTION --reason-message 'the pod is being stopped'
-                          --deadline-remaining-seconds 110 && sleep 110
-                volumeMounts:
-                  - mountPath: /opt/magicid/models
-                    name: models
-                    readOnly: true
+            tolerations:
+            - effect: NoSchedule
+              key: nvidia.com/gpu
+              operator: Exists
+            - effect: NoSchedule
+              key: magicid/eight-gpus
+              operator: Exists
             volumes:
-              - name: models
-                persistentVolumeClaim:
-                  claimName: magicid-models
-                  readOnly: true
+            - name: models
+              persistentVolumeClaim:
+                claimName: magicid-models
+                readOnly: true

@@ -10,8 +10,7 @@ spec:
   policyTypes: [Ingress, Egress]
 ---
 # Lets all pods reach DNS and outside services. The instance metadata service is blocked, because it returns the node's
-# credentials. In Cilium, ipBlock does not match addresses inside the cluster, so the heads also need a
-# CiliumNetworkPolicy with `toEntities: [kube-apiserver]`.
+# credentials.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -21,16 +20,12 @@ spec:
   podSelector: {}
   policyTypes: [Egress]
   egress:
-    - to:
-        - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: "kube-system"}}
-        - ipBlock: {cidr: 169.254.20.10/32}  # NodeLocal DNSCache
-        - ipBlock: {cidr: 169.254.25.10/32}  # the same with Kubespray
-      ports: [{protocol: UDP, port: 53}, {protocol: TCP, port: 53}]
+    - ports: [{protocol: UDP, port: 53}, {protocol: TCP, port: 53}, {protocol: UDP, port: 5353}, {protocol: TCP, port: 5353}]
     - to:
         - ipBlock: {cidr: 0.0.0.0/0, except: [169.254.169.254/32]}
       ports:
-        - {protocol: TCP, port: 443}  # S3, models, webhooks, a moderation service; the API server on most clouds
-        - {protocol: TCP, port: 6443}  # the API server on other clusters
+        - {protocol: TCP, port: 443}  # S3, models, webhooks, a moderation service
+        - {protocol: TCP, port: 6443}  # the API server on some clusters
         - {protocol: TCP, port: 4318}  # traces to a collector (OTLP over HTTP)
 ---
 # Lets Ray nodes get credentials from EKS Pod Identity, and send traces. IAM roles for service accounts need port 443.
@@ -84,6 +79,18 @@ spec:
   egress:
     - to:
         - podSelector: {matchLabels: {"ray.io/is-ray-node":"yes"}}
+---
+# Lets the heads' autoscalers reach the API server. The rule names no peers, because in Cilium no ipBlock matches it.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: api-server
+  namespace: "magicid"
+spec:
+  podSelector: {matchLabels: {"ray.io/node-type":"head"}}
+  policyTypes: [Egress]
+  egress:
+    - ports: [{protocol: TCP, port: 443}, {protocol: TCP, port: 6443}]
 ---
 # Lets KubeRay and RayJob submitters reach the dashboard, which accepts jobs. Users connect with `kubectl port-forward`.
 apiVersion: networking.k8s.io/v1
@@ -183,11 +190,7 @@ spec:
     - to:
         - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: "istio-system"}}  # for certificates and routes
       ports: [{protocol: TCP, port: 15012}]
-    - to:
-        - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: "kube-system"}}
-        - ipBlock: {cidr: 169.254.20.10/32}  # NodeLocal DNSCache
-        - ipBlock: {cidr: 169.254.25.10/32}  # the same with Kubespray
-      ports: [{protocol: UDP, port: 53}, {protocol: TCP, port: 53}]
+    - ports: [{protocol: UDP, port: 53}, {protocol: TCP, port: 53}, {protocol: UDP, port: 5353}, {protocol: TCP, port: 5353}]
 ---
 # It continues to KubeRay's gateway, which splits requests between two versions during an upgrade.
 apiVersion: networking.k8s.io/v1
@@ -209,8 +212,4 @@ spec:
     - to:
         - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: "istio-system"}}  # for certificates and routes
       ports: [{protocol: TCP, port: 15012}]
-    - to:
-        - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: "kube-system"}}
-        - ipBlock: {cidr: 169.254.20.10/32}  # NodeLocal DNSCache
-        - ipBlock: {cidr: 169.254.25.10/32}  # the same with Kubespray
-      ports: [{protocol: UDP, port: 53}, {protocol: TCP, port: 53}]
+    - ports: [{protocol: UDP, port: 53}, {protocol: TCP, port: 53}, {protocol: UDP, port: 5353}, {protocol: TCP, port: 5353}]

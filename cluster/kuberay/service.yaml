@@ -55,7 +55,7 @@ spec:
           # With enrolment, clients upload photos and start training (docs/enrolment.md). The endpoint then needs write
           # access to `adapters`, and submits the training job with its own Ray token.
           enrolment: false
-          ray_jobs_address: http://magicid-batch-head-svc:8265  # cluster.yaml; an endpoint upgrade leaves it running
+          ray_jobs_address: http://magicid-batch-head-svc.magicid.svc:8265  # an endpoint upgrade leaves it running
           max_photo_bytes: 25000000  # every gateway in front of the endpoint must allow bodies of this size
           max_video_bytes: 500000000  # the same for a selfie video; video_enrolment: false rejects videos
           video_disk_bytes: 8000000000  # temporary disk space for the videos in flight, per API process
@@ -72,10 +72,16 @@ spec:
     autoscalerOptions:
       version: v2  # v2 drains nodes before removing them, and supports the groups' priority
       upscalingMode: Default
-      idleTimeoutSeconds: 600  # loading a model takes minutes, so keep nodes through the pauses between stages
+      idleTimeoutSeconds: 600
+      # The autoscaler ends if the API server is away at its start, and KubeRay restarts neither the container nor its pod.
+      args: ['trap exit TERM; while true; do $KUBERAY_GEN_AUTOSCALER_START_CMD & wait; sleep 5; done']
       env:
         - {name: RAY_AUTOSCALER_RECONCILE_ALLOCATE_STATUS_TIMEOUT_S, value: "720"}
-      securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+      securityContext:
+        allowPrivilegeEscalation: false
+        capabilities:
+          drop:
+          - ALL
       # The default of 512Mi is too small for hundreds of pending requests.
       resources:
         requests: {"cpu":"500m","memory":"1Gi"}
@@ -85,63 +91,90 @@ spec:
       rayStartParams: {num-cpus: "0", num-gpus: "0"}
       template:
         metadata:
+          annotations:
+            magicid/revision: 5b8b09a91916a85f
           labels:
             app.kubernetes.io/component: serve
             magicid/release: magicid
-          annotations:
-            magicid/revision: 1f428ffe381f30fe
         spec:
-          serviceAccountName: magicid
           automountServiceAccountToken: true
-          nodeSelector: {"karpenter.sh/capacity-type":"on-demand"}
+          containers:
+          - env:
+            - name: MAGICID_MODERATION_API_KEY
+              valueFrom:
+                secretKeyRef:
+                  key: api-key
+                  name: magicid-moderation
+                  optional: true
+            - name: PGPASSWORD
+              valueFrom:
+                secretKeyRef:
+                  key: password
+                  name: magicid-database
+                  optional: false
+            - name: MAGICID_WEBHOOK_SECRET
+              valueFrom:
+                secretKeyRef:
+                  key: secret
+                  name: magicid-webhooks
+                  optional: true
+            envFrom:
+            - secretRef:
+                name: magicid-storage
+                optional: true
+            image: registry.example.com/magicid:0.9.0
+            name: ray-head
+            ports:
+            - containerPort: 8080
+              name: metrics
+            - containerPort: 6379
+              name: gcs-server
+            - containerPort: 8265
+              name: dashboard
+            - containerPort: 44217
+              name: as-metrics
+            - containerPort: 44227
+              name: dash-metrics
+            - containerPort: 8000
+              name: serve
+            resources:
+              limits:
+                cpu: "4"
+                memory: 16Gi
+              requests:
+                cpu: "4"
+                memory: 16Gi
+            securityContext:
+              allowPrivilegeEscalation: false
+              capabilities:
+                drop:
+                - ALL
+            volumeMounts:
+            - mountPath: /opt/magicid/models
+              name: models
+              readOnly: true
+            - mountPath: /opt/magicid/signing
+              name: signing
+              readOnly: true
+          nodeSelector:
+            karpenter.sh/capacity-type: on-demand
           securityContext:
-            runAsNonRoot: true
-            runAsUser: 1000
             fsGroup: 1000
             fsGroupChangePolicy: OnRootMismatch
-            seccompProfile: {type: RuntimeDefault}
-          containers:
-            - name: ray-head
-              image: registry.example.com/magicid:0.9.0
-              securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
-              resources:
-                requests: {"cpu":"4","memory":"16Gi"}
-                limits: {"cpu":"4","memory":"16Gi"}
-              ports:
-                - {name: metrics, containerPort: 8080}
-                - {name: gcs-server, containerPort: 6379}
-                - {name: dashboard, containerPort: 8265}
-                - {name: as-metrics, containerPort: 44217}
-                - {name: dash-metrics, containerPort: 44227}
-                - {name: serve, containerPort: 8000}
-              envFrom:
-                - secretRef: {name: magicid-storage, optional: true}
-              env:
-                - name: MAGICID_MODERATION_API_KEY
-                  valueFrom:
-                    secretKeyRef: {name: magicid-moderation, key: api-key, optional: true}
-                - name: PGPASSWORD
-                  valueFrom:
-                    secretKeyRef: {name: magicid-database, key: password, optional: false}
-                - name: MAGICID_WEBHOOK_SECRET
-                  valueFrom:
-                    secretKeyRef: {name: magicid-webhooks, key: secret, optional: true}
-              volumeMounts:
-                - mountPath: /opt/magicid/models
-                  name: models
-                  readOnly: true
-                - mountPath: /opt/magicid/signing
-                  name: signing
-                  readOnly: true
+            runAsNonRoot: true
+            runAsUser: 1000
+            seccompProfile:
+              type: RuntimeDefault
+          serviceAccountName: magicid
           volumes:
-            - name: models
-              persistentVolumeClaim:
-                claimName: magicid-models
-                readOnly: true
-            - name: signing
-              secret:
-                defaultMode: 288
-                secretName: magicid-signing
+          - name: models
+            persistentVolumeClaim:
+              claimName: magicid-models
+              readOnly: true
+          - name: signing
+            secret:
+              defaultMode: 288
+              secretName: magicid-signing
     workerGroupSpecs:
       - groupName: door
         priority: 0
@@ -151,282 +184,367 @@ spec:
         rayStartParams: {num-gpus: "0"}
         template:
           metadata:
+            annotations:
+              magicid/revision: 5b8b09a91916a85f
             labels:
               app.kubernetes.io/component: serve
               magicid/release: magicid
-            annotations:
-              magicid/revision: 1f428ffe381f30fe
           spec:
-            serviceAccountName: magicid
             automountServiceAccountToken: false
-            nodeSelector: {"karpenter.sh/capacity-type":"on-demand"}
+            containers:
+            - env:
+              - name: MAGICID_MODERATION_API_KEY
+                valueFrom:
+                  secretKeyRef:
+                    key: api-key
+                    name: magicid-moderation
+                    optional: true
+              - name: PGPASSWORD
+                valueFrom:
+                  secretKeyRef:
+                    key: password
+                    name: magicid-database
+                    optional: false
+              - name: MAGICID_WEBHOOK_SECRET
+                valueFrom:
+                  secretKeyRef:
+                    key: secret
+                    name: magicid-webhooks
+                    optional: true
+              - name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S
+                value: "4620"
+              envFrom:
+              - secretRef:
+                  name: magicid-storage
+                  optional: true
+              image: registry.example.com/magicid:0.9.0
+              name: ray-worker
+              ports:
+              - containerPort: 8080
+                name: metrics
+              - containerPort: 8000
+                name: serve
+              resources:
+                limits:
+                  cpu: "2"
+                  memory: 8Gi
+                requests:
+                  cpu: "2"
+                  memory: 8Gi
+              securityContext:
+                allowPrivilegeEscalation: false
+                capabilities:
+                  drop:
+                  - ALL
+              volumeMounts:
+              - mountPath: /opt/magicid/models
+                name: models
+                readOnly: true
+              - mountPath: /opt/magicid/signing
+                name: signing
+                readOnly: true
+            nodeSelector:
+              karpenter.sh/capacity-type: on-demand
             securityContext:
-              runAsNonRoot: true
-              runAsUser: 1000
               fsGroup: 1000
               fsGroupChangePolicy: OnRootMismatch
-              seccompProfile: {type: RuntimeDefault}
-            terminationGracePeriodSeconds: 3900
-            containers:
-              - name: ray-worker
-                image: registry.example.com/magicid:0.9.0
-                securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
-                resources:
-                  requests: {"cpu":"2","memory":"8Gi"}
-                  limits: {"cpu":"2","memory":"8Gi"}
-                ports:
-                  - {name: metrics, containerPort: 8080}
-                  - {name: serve, containerPort: 8000}
-                envFrom:
-                  - secretRef: {name: magicid-storage, optional: true}
-                env:
-                  - name: MAGICID_MODERATION_API_KEY
-                    valueFrom:
-                      secretKeyRef: {name: magicid-moderation, key: api-key, optional: true}
-                  - name: PGPASSWORD
-                    valueFrom:
-                      secretKeyRef: {name: magicid-database, key: password, optional: false}
-                  - name: MAGICID_WEBHOOK_SECRET
-                    valueFrom:
-                      secretKeyRef: {name: magicid-webhooks, key: secret, optional: true}
-                lifecycle:
-                  preStop:
-                    exec:
-                      command:
-                        - bash
-                        - -c
-                        - ray drain-node --reason DRAIN_NODE_REASON_PREEMPTION --reason-message 'the pod is being stopped'
-                          --deadline-remaining-seconds 3700 && sleep 3700
-                volumeMounts:
-                  - mountPath: /opt/magicid/models
-                    name: models
-                    readOnly: true
-                  - mountPath: /opt/magicid/signing
-                    name: signing
-                    readOnly: true
+              runAsNonRoot: true
+              runAsUser: 1000
+              seccompProfile:
+                type: RuntimeDefault
+            serviceAccountName: magicid
+            terminationGracePeriodSeconds: 4630
             volumes:
-              - name: models
-                persistentVolumeClaim:
-                  claimName: magicid-models
-                  readOnly: true
-              - name: signing
-                secret:
-                  defaultMode: 288
-                  secretName: magicid-signing
+            - name: models
+              persistentVolumeClaim:
+                claimName: magicid-models
+                readOnly: true
+            - name: signing
+              secret:
+                defaultMode: 288
+                secretName: magicid-signing
       - groupName: gpu-spot
         priority: 10
         replicas: 0
         minReplicas: 0
         maxReplicas: 6
-        rayStartParams: {}
+        rayStartParams: {num-gpus: "1"}
         template:
           metadata:
+            annotations:
+              magicid/revision: 5b8b09a91916a85f
             labels:
               app.kubernetes.io/component: serve
               magicid/release: magicid
-            annotations:
-              magicid/revision: 1f428ffe381f30fe
           spec:
-            serviceAccountName: magicid
             automountServiceAccountToken: false
-            nodeSelector: {"karpenter.sh/capacity-type":"spot"}
-            tolerations:
-              - {"effect":"NoSchedule","key":"nvidia.com/gpu","operator":"Exists"}
+            containers:
+            - env:
+              - name: MAGICID_MODERATION_API_KEY
+                valueFrom:
+                  secretKeyRef:
+                    key: api-key
+                    name: magicid-moderation
+                    optional: true
+              - name: PGPASSWORD
+                valueFrom:
+                  secretKeyRef:
+                    key: password
+                    name: magicid-database
+                    optional: false
+              - name: MAGICID_WEBHOOK_SECRET
+                valueFrom:
+                  secretKeyRef:
+                    key: secret
+                    name: magicid-webhooks
+                    optional: true
+              - name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S
+                value: "3600"
+              envFrom:
+              - secretRef:
+                  name: magicid-storage
+                  optional: true
+              image: registry.example.com/magicid:0.9.0
+              name: ray-worker
+              ports:
+              - containerPort: 8080
+                name: metrics
+              - containerPort: 8000
+                name: serve
+              resources:
+                limits:
+                  cpu: "14"
+                  memory: 200Gi
+                  nvidia.com/gpu: "1"
+                requests:
+                  cpu: "14"
+                  memory: 200Gi
+                  nvidia.com/gpu: "1"
+              securityContext:
+                allowPrivilegeEscalation: false
+                capabilities:
+                  drop:
+                  - ALL
+              volumeMounts:
+              - mountPath: /opt/magicid/models
+                name: models
+                readOnly: true
+              - mountPath: /opt/magicid/signing
+                name: signing
+                readOnly: true
+            nodeSelector:
+              karpenter.sh/capacity-type: spot
             securityContext:
-              runAsNonRoot: true
-              runAsUser: 1000
               fsGroup: 1000
               fsGroupChangePolicy: OnRootMismatch
-              seccompProfile: {type: RuntimeDefault}
-            terminationGracePeriodSeconds: 3900
-            containers:
-              - name: ray-worker
-                image: registry.example.com/magicid:0.9.0
-                securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
-                resources:
-                  requests: {"cpu":"14","memory":"200Gi","nvidia.com/gpu":"1"}
-                  limits: {"cpu":"14","memory":"200Gi","nvidia.com/gpu":"1"}
-                ports:
-                  - {name: metrics, containerPort: 8080}
-                  - {name: serve, containerPort: 8000}
-                envFrom:
-                  - secretRef: {name: magicid-storage, optional: true}
-                env:
-                  - name: MAGICID_MODERATION_API_KEY
-                    valueFrom:
-                      secretKeyRef: {name: magicid-moderation, key: api-key, optional: true}
-                  - name: PGPASSWORD
-                    valueFrom:
-                      secretKeyRef: {name: magicid-database, key: password, optional: false}
-                  - name: MAGICID_WEBHOOK_SECRET
-                    valueFrom:
-                      secretKeyRef: {name: magicid-webhooks, key: secret, optional: true}
-                lifecycle:
-                  preStop:
-                    exec:
-                      command:
-                        - bash
-                        - -c
-                        - ray drain-node --reason DRAIN_NODE_REASON_PREEMPTION --reason-message 'the pod is being stopped'
-                          --deadline-remaining-seconds 3700 && sleep 3700
-                volumeMounts:
-                  - mountPath: /opt/magicid/models
-                    name: models
-                    readOnly: true
-                  - mountPath: /opt/magicid/signing
-                    name: signing
-                    readOnly: true
+              runAsNonRoot: true
+              runAsUser: 1000
+              seccompProfile:
+                type: RuntimeDefault
+            serviceAccountName: magicid
+            terminationGracePeriodSeconds: 3610
+            tolerations:
+            - effect: NoSchedule
+              key: nvidia.com/gpu
+              operator: Exists
             volumes:
-              - name: models
-                persistentVolumeClaim:
-                  claimName: magicid-models
-                  readOnly: true
-              - name: signing
-                secret:
-                  defaultMode: 288
-                  secretName: magicid-signing
+            - name: models
+              persistentVolumeClaim:
+                claimName: magicid-models
+                readOnly: true
+            - name: signing
+              secret:
+                defaultMode: 288
+                secretName: magicid-signing
       - groupName: gpu-on-demand
         priority: 0
         replicas: 0
         minReplicas: 0
         maxReplicas: 2
-        rayStartParams: {}
+        rayStartParams: {num-gpus: "1"}
         template:
           metadata:
+            annotations:
+              magicid/revision: 5b8b09a91916a85f
             labels:
               app.kubernetes.io/component: serve
               magicid/release: magicid
-            annotations:
-              magicid/revision: 1f428ffe381f30fe
           spec:
-            serviceAccountName: magicid
             automountServiceAccountToken: false
-            nodeSelector: {"karpenter.sh/capacity-type":"on-demand"}
-            tolerations:
-              - {"effect":"NoSchedule","key":"nvidia.com/gpu","operator":"Exists"}
+            containers:
+            - env:
+              - name: MAGICID_MODERATION_API_KEY
+                valueFrom:
+                  secretKeyRef:
+                    key: api-key
+                    name: magicid-moderation
+                    optional: true
+              - name: PGPASSWORD
+                valueFrom:
+                  secretKeyRef:
+                    key: password
+                    name: magicid-database
+                    optional: false
+              - name: MAGICID_WEBHOOK_SECRET
+                valueFrom:
+                  secretKeyRef:
+                    key: secret
+                    name: magicid-webhooks
+                    optional: true
+              - name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S
+                value: "3600"
+              envFrom:
+              - secretRef:
+                  name: magicid-storage
+                  optional: true
+              image: registry.example.com/magicid:0.9.0
+              name: ray-worker
+              ports:
+              - containerPort: 8080
+                name: metrics
+              - containerPort: 8000
+                name: serve
+              resources:
+                limits:
+                  cpu: "14"
+                  memory: 200Gi
+                  nvidia.com/gpu: "1"
+                requests:
+                  cpu: "14"
+                  memory: 200Gi
+                  nvidia.com/gpu: "1"
+              securityContext:
+                allowPrivilegeEscalation: false
+                capabilities:
+                  drop:
+                  - ALL
+              volumeMounts:
+              - mountPath: /opt/magicid/models
+                name: models
+                readOnly: true
+              - mountPath: /opt/magicid/signing
+                name: signing
+                readOnly: true
+            nodeSelector:
+              karpenter.sh/capacity-type: on-demand
             securityContext:
-              runAsNonRoot: true
-              runAsUser: 1000
               fsGroup: 1000
               fsGroupChangePolicy: OnRootMismatch
-              seccompProfile: {type: RuntimeDefault}
-            terminationGracePeriodSeconds: 3900
-            containers:
-              - name: ray-worker
-                image: registry.example.com/magicid:0.9.0
-                securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
-                resources:
-                  requests: {"cpu":"14","memory":"200Gi","nvidia.com/gpu":"1"}
-                  limits: {"cpu":"14","memory":"200Gi","nvidia.com/gpu":"1"}
-                ports:
-                  - {name: metrics, containerPort: 8080}
-                  - {name: serve, containerPort: 8000}
-                envFrom:
-                  - secretRef: {name: magicid-storage, optional: true}
-                env:
-                  - name: MAGICID_MODERATION_API_KEY
-                    valueFrom:
-                      secretKeyRef: {name: magicid-moderation, key: api-key, optional: true}
-                  - name: PGPASSWORD
-                    valueFrom:
-                      secretKeyRef: {name: magicid-database, key: password, optional: false}
-                  - name: MAGICID_WEBHOOK_SECRET
-                    valueFrom:
-                      secretKeyRef: {name: magicid-webhooks, key: secret, optional: true}
-                lifecycle:
-                  preStop:
-                    exec:
-                      command:
-                        - bash
-                        - -c
-                        - ray drain-node --reason DRAIN_NODE_REASON_PREEMPTION --reason-message 'the pod is being stopped'
-                          --deadline-remaining-seconds 3700 && sleep 3700
-                volumeMounts:
-                  - mountPath: /opt/magicid/models
-                    name: models
-                    readOnly: true
-                  - mountPath: /opt/magicid/signing
-                    name: signing
-                    readOnly: true
+              runAsNonRoot: true
+              runAsUser: 1000
+              seccompProfile:
+                type: RuntimeDefault
+            serviceAccountName: magicid
+            terminationGracePeriodSeconds: 3610
+            tolerations:
+            - effect: NoSchedule
+              key: nvidia.com/gpu
+              operator: Exists
             volumes:
-              - name: models
-                persistentVolumeClaim:
-                  claimName: magicid-models
-                  readOnly: true
-              - name: signing
-                secret:
-                  defaultMode: 288
-                  secretName: magicid-signing
+            - name: models
+              persistentVolumeClaim:
+                claimName: magicid-models
+                readOnly: true
+            - name: signing
+              secret:
+                defaultMode: 288
+                secretName: magicid-signing
       - groupName: gpu-eight
         priority: 0
         replicas: 0
         minReplicas: 0
         maxReplicas: 0
-        rayStartParams: {}
+        rayStartParams: {num-gpus: "8"}
         template:
           metadata:
+            annotations:
+              magicid/revision: 5b8b09a91916a85f
             labels:
               app.kubernetes.io/component: serve
               magicid/release: magicid
-            annotations:
-              magicid/revision: 1f428ffe381f30fe
           spec:
-            serviceAccountName: magicid
             automountServiceAccountToken: false
-            nodeSelector: {"karpenter.sh/capacity-type":"on-demand","node.kubernetes.io/instance-type":"p5.48xlarge"}
-            tolerations:
-              - {"effect":"NoSchedule","key":"nvidia.com/gpu","operator":"Exists"}
-              - {"effect":"NoSchedule","key":"magicid/eight-gpus","operator":"Exists"}
+            containers:
+            - env:
+              - name: MAGICID_MODERATION_API_KEY
+                valueFrom:
+                  secretKeyRef:
+                    key: api-key
+                    name: magicid-moderation
+                    optional: true
+              - name: PGPASSWORD
+                valueFrom:
+                  secretKeyRef:
+                    key: password
+                    name: magicid-database
+                    optional: false
+              - name: MAGICID_WEBHOOK_SECRET
+                valueFrom:
+                  secretKeyRef:
+                    key: secret
+                    name: magicid-webhooks
+                    optional: true
+              - name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S
+                value: "3600"
+              envFrom:
+              - secretRef:
+                  name: magicid-storage
+                  optional: true
+              image: registry.example.com/magicid:0.9.0
+              name: ray-worker
+              ports:
+              - containerPort: 8080
+                name: metrics
+              - containerPort: 8000
+                name: serve
+              resources:
+                limits:
+                  cpu: "180"
+                  ephemeral-storage: 800Gi
+                  memory: 1600Gi
+                  nvidia.com/gpu: "8"
+                requests:
+                  cpu: "180"
+                  ephemeral-storage: 800Gi
+                  memory: 1600Gi
+                  nvidia.com/gpu: "8"
+              securityContext:
+                allowPrivilegeEscalation: false
+                capabilities:
+                  drop:
+                  - ALL
+              volumeMounts:
+              - mountPath: /opt/magicid/models
+                name: models
+                readOnly: true
+              - mountPath: /opt/magicid/signing
+                name: signing
+                readOnly: true
+            nodeSelector:
+              karpenter.sh/capacity-type: on-demand
+              node.kubernetes.io/instance-type: p5.48xlarge
             securityContext:
-              runAsNonRoot: true
-              runAsUser: 1000
               fsGroup: 1000
               fsGroupChangePolicy: OnRootMismatch
-              seccompProfile: {type: RuntimeDefault}
-            terminationGracePeriodSeconds: 3900
-            containers:
-              - name: ray-worker
-                image: registry.example.com/magicid:0.9.0
-                securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
-                resources:
-                  requests: {"cpu":"180","ephemeral-storage":"800Gi","memory":"1600Gi","nvidia.com/gpu":"8"}
-                  limits: {"cpu":"180","ephemeral-storage":"800Gi","memory":"1600Gi","nvidia.com/gpu":"8"}
-                ports:
-                  - {name: metrics, containerPort: 8080}
-                  - {name: serve, containerPort: 8000}
-                envFrom:
-                  - secretRef: {name: magicid-storage, optional: true}
-                env:
-                  - name: MAGICID_MODERATION_API_KEY
-                    valueFrom:
-                      secretKeyRef: {name: magicid-moderation, key: api-key, optional: true}
-                  - name: PGPASSWORD
-                    valueFrom:
-                      secretKeyRef: {name: magicid-database, key: password, optional: false}
-                  - name: MAGICID_WEBHOOK_SECRET
-                    valueFrom:
-                      secretKeyRef: {name: magicid-webhooks, key: secret, optional: true}
-                lifecycle:
-                  preStop:
-                    exec:
-                      command:
-                        - bash
-                        - -c
-                        - ray drain-node --reason DRAIN_NODE_REASON_PREEMPTION --reason-message 'the pod is being stopped'
-                          --deadline-remaining-seconds 3700 && sleep 3700
-                volumeMounts:
-                  - mountPath: /opt/magicid/models
-                    name: models
-                    readOnly: true
-                  - mountPath: /opt/magicid/signing
-                    name: signing
-                    readOnly: true
+              runAsNonRoot: true
+              runAsUser: 1000
+              seccompProfile:
+                type: RuntimeDefault
+            serviceAccountName: magicid
+            terminationGracePeriodSeconds: 3610
+            tolerations:
+            - effect: NoSchedule
+              key: nvidia.com/gpu
+              operator: Exists
+            - effect: NoSchedule
+              key: magicid/eight-gpus
+              operator: Exists
             volumes:
-              - name: models
-                persistentVolumeClaim:
-                  claimName: magicid-models
-                  readOnly: true
-              - name: signing
-                secret:
-                  defaultMode: 288
-                  secretName: magicid-signing
+            - name: models
+              persistentVolumeClaim:
+                claimName: magicid-models
+                readOnly: true
+            - name: signing
+              secret:
+                defaultMode: 288
+                secretName: magicid-signing

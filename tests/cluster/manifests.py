@@ -13,6 +13,8 @@ import yaml
 CLUSTER = Path(__file__).parent.parent.parent / "cluster"
 ROOT = CLUSTER.parent
 
+DRAIN_VARIABLE = "RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S"
+
 Manifest = dict[str, Any]
 
 
@@ -96,6 +98,16 @@ def container(template: Manifest) -> Manifest:
     (only,) = template["spec"]["containers"]
     typed: Manifest = only
     return typed
+
+
+def variables(spec: Manifest) -> dict[str, str]:
+    """Return the environment variables with plain values of a pod's first container."""
+    return {each["name"]: each["value"] for each in spec["containers"][0].get("env", []) if "value" in each}
+
+
+def drain_s(spec: Manifest) -> int:
+    """Return the seconds for which a pod's Ray node drains after SIGTERM."""
+    return int(variables(spec)[DRAIN_VARIABLE])
 
 
 def amount(quantity: str | float) -> float:

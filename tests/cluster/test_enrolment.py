@@ -25,7 +25,7 @@ def test_enrolment_is_off_until_the_operator_enables_it() -> None:
 
 
 def test_the_jobs_address_is_the_dashboard_of_the_long_running_cluster() -> None:
-    assert JOBS_API.hostname == f"{document('kuberay/cluster.yaml')['metadata']['name']}-head-svc"
+    assert JOBS_API.hostname == f"{document('kuberay/cluster.yaml')['metadata']['name']}-head-svc.magicid.svc"
     assert {"name": "dashboard", "containerPort": JOBS_API.port} in container(BATCH_HEAD["template"])["ports"]
 
 

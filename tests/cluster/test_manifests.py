@@ -29,12 +29,14 @@ from serve.parts import open_signer
 from tests.cluster.cluster_specs import CLUSTERS, SERVE, SERVICE
 from tests.cluster.manifests import (
     CLUSTER,
+    DRAIN_VARIABLE,
     ROOT,
     Manifest,
     amount,
     container,
     document,
     documents,
+    drain_s,
     groups,
     queued_job,
     ray_clusters,
@@ -159,24 +161,13 @@ def test_grace_periods_let_running_videos_and_uploads_finish() -> None:
     assert SERVICE["spec"]["rayClusterDeletionDelaySeconds"] > shutdown_s
     for group in CLUSTERS["serve"]["workerGroupSpecs"]:
         spec = group["template"]["spec"]
-        assert spec["terminationGracePeriodSeconds"] > _drain_s(group["template"]) > shutdown_s
+        assert spec["terminationGracePeriodSeconds"] > drain_s(group["template"]["spec"]) >= shutdown_s
 
 
 @pytest.mark.parametrize("kind", ["cluster", "job"])
 def test_gpu_nodes_drain_within_the_spot_termination_notice(kind: str) -> None:
     for group in CLUSTERS[kind]["workerGroupSpecs"]:
-        assert _drain_s(group["template"]) < group["template"]["spec"]["terminationGracePeriodSeconds"] <= 120
-
-
-def _drain_s(template: Manifest) -> int:
-    """Return a pod's drain deadline in seconds, after checking that the preStop hook sleeps equally long."""
-    shell, flag, script = container(template)["lifecycle"]["preStop"]["exec"]["command"]
-    assert (shell, flag) == ("bash", "-c")
-    words = shlex.split(script)
-    deadline = words[words.index("--deadline-remaining-seconds") + 1]
-    wait = words[words.index("sleep") + 1]
-    assert deadline == wait
-    return int(wait)
+        assert drain_s(group["template"]["spec"]) < group["template"]["spec"]["terminationGracePeriodSeconds"] <= 120
 
 
 def test_a_finished_run_is_removed_in_an_order_that_kuberay_accepts() -> None:
@@ -234,7 +225,8 @@ def test_secrets_are_referenced_but_never_embedded() -> None:
         assert [s["secretRef"]["name"] for s in ray_container.get("envFrom", [])] == (
             [] if name == "submitter" else ["magicid-storage"]
         )
-        database = {v["name"]: v["valueFrom"]["secretKeyRef"]["name"] for v in ray_container.get("env", [])}
+        from_secrets = [v for v in ray_container.get("env", []) if v["name"] != DRAIN_VARIABLE]
+        database = {v["name"]: v["valueFrom"]["secretKeyRef"]["name"] for v in from_secrets}
         expected = {
             "PGPASSWORD": "magicid-database",
             KEY_VARIABLE: "magicid-moderation",
@@ -272,7 +264,7 @@ def test_a_batch_gets_the_endpoints_certificate_and_moderation_key_but_training_
     assert {"name": "signing", "secret": secret} in head["spec"]["volumes"]
     (key,) = (variable for variable in endpoint["env"] if variable["name"] == KEY_VARIABLE)
     assert key["valueFrom"]["secretKeyRef"]["optional"]
-    assert all(container(group["template"])["env"] == [key] for group in groups(CLUSTERS[name]))
+    assert all(key in container(group["template"])["env"] for group in groups(CLUSTERS[name]))
 
 
 def test_all_objects_share_one_namespace() -> None:
@@ -311,7 +303,6 @@ def test_rayjob_and_rayservice_match_the_long_running_cluster_except_for_known_d
         if "groupName" in group:
             group["maxReplicas"] = reference_group["maxReplicas"]
             group["template"]["spec"]["terminationGracePeriodSeconds"] = 120
-            ray_container["lifecycle"] = container(reference_group["template"])["lifecycle"]
     assert serve == reference
 
 

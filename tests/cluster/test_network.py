@@ -41,14 +41,15 @@ def destination(text):
     """Return the pod or outside host that a URL of the manifests names, and the port."""
     url = urlsplit(text)
     port = url.port or DEFAULT_PORTS[url.scheme]
-    if url.scheme == "s3" or "." in url.hostname:
+    name = url.hostname.removesuffix(f".{NAMESPACE}.svc")
+    if url.scheme == "s3" or "." in name:
         return PEERS["world"], port
     # A host name without a dot is a service in the pod's own namespace.
     services = {
         "postgres": "postgres",
         f"{document('kuberay/cluster.yaml')['metadata']['name']}-head-svc": "cluster head",
     }
-    return PEERS[services[url.hostname]], port
+    return PEERS[services[name]], port
 
 
 def container_ports(pod):
@@ -103,7 +104,8 @@ def test_every_pod_reaches_dns():
         for protocol in ("UDP", "TCP"):
             assert reaches(pod, PEERS["dns"], 53, protocol)
             assert reaches(pod, Pod("", address="169.254.20.10"), 53, protocol), "NodeLocal DNSCache"
-            assert reaches(pod, INSTANCE_METADATA, 53, protocol, GKE_POLICIES), "Cloud DNS"
+            assert reaches(pod, INSTANCE_METADATA, 53, protocol), "Cloud DNS"
+            assert reaches(pod, Pod("openshift-dns"), 5353, protocol)
 
 
 @pytest.mark.parametrize(
@@ -176,5 +178,7 @@ def test_other_connections_are_denied(source, target, port):
 
 
 def test_the_policies_for_all_clouds_deny_the_instance_metadata_service():
-    assert not any(reaches(pod, INSTANCE_METADATA, port) for pod in PODS.values() for port in (80, 443))
+    for name, pod in PODS.items():
+        assert not reaches(pod, INSTANCE_METADATA, 80)
+        assert reaches(pod, INSTANCE_METADATA, 443) == name.endswith(" head"), "only the API server's rule has no peers"
     assert not reaches(PODS["magicid-door"], INSTANCE_METADATA, 80, more_policies=GKE_POLICIES)

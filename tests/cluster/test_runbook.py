@@ -29,9 +29,7 @@ def test_the_time_that_a_training_survives_a_closed_tunnel_matches_the_retries()
 def test_resource_names_match_the_manifests() -> None:
     created = set(re.findall(r"create secret (?:generic|tls) (\S+)", RUNBOOK))
     text = "".join(file.read_text() for file in (ROOT / "cluster").glob("*/*.yaml"))
-    used = set(re.findall(r"(?:secretRef|secretKeyRef): {name: ([\w-]+)", text)) | set(
-        re.findall(r"secretName: (\S+)", text)
-    )
+    used = set(re.findall(r"(?:secretRef:\s+name|secretKeyRef:\s+key: \S+\s+name|secretName): (\S+)", text))
     (certificate,) = re.findall(r"certificateRefs:\s+- {name: ([\w-]+)", text)
     used.add("magicid-api-key")  # Only the chart's mode `one-machine` needs it.
     assert created == used | {certificate} | set(re.findall(r"credentials: {name: ([\w-]+)", text))

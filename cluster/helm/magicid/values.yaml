@@ -28,6 +28,7 @@ env: {}
 workers: []
 #  - name: gpu
 #    size: {cpu: 12, memory: 100Gi, nvidia.com/gpu: 1}  # the request and limit; ephemeral-storage is allowed too
+#    # For a MIG instance, replace nvidia.com/gpu with its resource, such as nvidia.com/mig-3g.40gb: 1.
 #    training: 6  # the maximum number of pods in the training cluster, and in each RayJob
 #    serving: 2  # the maximum number of pods in the endpoint
 #    minimum: {training: 0, serving: 0, job: 0}  # the pods that stay without work
@@ -38,6 +39,8 @@ workers: []
 # A worker pod that has not started after this time is replaced, if possible in another group. The time must cover a new
 # node's boot and image pull.
 workerStartSeconds: 720
+# A worker pod without work is removed after this time. Loading a model takes minutes, so it should outlast short pauses.
+workerIdleSeconds: 600
 
 # The next three kinds of pods also take nodeSelector, tolerations and runtimeClassName.
 # Each Ray cluster's head runs its drivers and keeps its history. Losing it ends the cluster, so avoid spot nodes.
@@ -58,7 +61,7 @@ models:
   storageClass: ""  # defaults to the cluster's default class
   accessMode: ""  # defaults to ReadWriteOnce for one machine, and otherwise to ReadWriteMany
   download: false  # true accepts the licences of the recipe's models (docs/recipes.md), and downloads them
-# `runs` is mounted at /opt/magicid/runs, and must be writable by UID 1000. A cluster can use an object store instead.
+# `runs` is mounted at /opt/magicid/runs, and must be writable by the pods' UID. A cluster can use an object store instead.
 runs:
   existingClaim: ""
   size: ""
@@ -108,6 +111,13 @@ monitoring:
   enabled: false  # creates the Prometheus operator's PodMonitors and alerts
   alerts: true  # one set of alerts covers all releases, so set this to false in a second one
   labels: {release: prometheus}  # the labels by which Prometheus finds these objects
+
+# Merged into the template of every pod. Maps are merged, lists are extended, and null removes one of these defaults.
+podTemplate:
+  metadata: {}  # labels and annotations
+  spec:  # any field of a pod, such as priorityClassName, affinity or volumes
+    securityContext: {runAsUser: 1000, fsGroup: 1000}
+  container: {}  # any field of the chart's containers, such as volumeMounts or securityContext
 
 podAnnotations: {}  # of all pods; a change replaces them
 endpointRevision: 0  # a change replaces only the endpoint's pods, for example before you drain its head's node

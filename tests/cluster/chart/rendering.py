@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import functools
 import json
+import re
 import subprocess
 
 import pytest
 import yaml
 
-from tests.cluster.manifests import CLUSTER, groups
+from tests.cluster.manifests import CLUSTER, ROOT, groups
 from tests.cluster.operators import NAMESPACE, Pod, ray_pod
 from tests.programs import NO_HELM, find_helm
 
 CHART = CLUSTER / "helm/magicid"
 EXAMPLES = {file.stem: file for file in sorted((CHART / "examples").glob("*.yaml"))}
+_RUNBOOK = ROOT / "docs/runbook.md"
 
 
 class HelmError(Exception):
@@ -39,6 +41,19 @@ def render(example, *assignments, release="magicid", namespace=NAMESPACE, **valu
     """Return the objects of an example with further values, which are keywords or texts for `--set`."""
     options = ["-n", namespace, "-f", EXAMPLES[example], "-f", "-", *(f"--set={text}" for text in assignments)]
     return parse(_cached_helm("template", release, CHART, *options, stdin=json.dumps(values)))
+
+
+def install_options():
+    """Return the options with which the runbook installs and upgrades a release."""
+    pattern = r"helm upgrade --install magicid cluster/helm/magicid -n magicid -f values.yaml (.*)"
+    (documented,) = set(re.findall(pattern, _RUNBOOK.read_text()))
+    return documented.split()
+
+
+def operator_environment():
+    """Return the environment variables with which the runbook installs KubeRay's operator."""
+    (documented,) = re.findall(r"--set-json 'env=(.*)'", _RUNBOOK.read_text())
+    return {each["name"]: each["value"] for each in json.loads(documented)}
 
 
 def parse(text):

@@ -6,14 +6,12 @@ kubelet leaves allocatable.
 
 from __future__ import annotations
 
-import re
-
 import pytest
 
 from magicid.version import VERSION
 from tests.cluster.chart.control_plane import control_plane
-from tests.cluster.chart.rendering import CHART, EXAMPLES, HelmError, pods, ray_clusters
-from tests.cluster.manifests import CLUSTER, ROOT
+from tests.cluster.chart.rendering import CHART, EXAMPLES, HelmError, install_options, pods, ray_clusters
+from tests.cluster.manifests import CLUSTER
 
 pytestmark = [pytest.mark.kubernetes, pytest.mark.process_timing, pytest.mark.xdist_group("ray")]
 
@@ -57,9 +55,7 @@ def plane(tmp_path_factory):
 
 def install(plane, example, namespace, *options, release="magicid"):
     """Install or upgrade a release with the options of the runbook's command."""
-    pattern = r"helm upgrade --install magicid cluster/helm/magicid -n magicid -f values.yaml (.*)"
-    (documented,) = set(re.findall(pattern, (ROOT / "docs/runbook.md").read_text()))
-    arguments = [release, CHART, "-n", namespace, "-f", EXAMPLES[example], *documented.split(), *options]
+    arguments = [release, CHART, "-n", namespace, "-f", EXAMPLES[example], *install_options(), *options]
     return plane.helm("upgrade", "--install", *arguments)
 
 

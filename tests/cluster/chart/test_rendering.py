@@ -108,8 +108,10 @@ def test_the_endpoints_settings_follow_the_other_values():
     objects = render("eks", changes, "settings.shutdown_s=600,ingress.host=video.example.com", release="video")
     loaded = settings.load(serve_settings(objects))
     assert (loaded.replica_cpus, loaded.max_replicas, loaded.public_url) == (16, 2, "https://video.example.com")
-    assert loaded.ray_jobs_address == f"http://{only(objects, 'RayCluster')['metadata']['name']}-head-svc:8265"
-    assert pods(objects)["serve door"].spec["terminationGracePeriodSeconds"] == 900
+    assert (
+        loaded.ray_jobs_address == f"http://{only(objects, 'RayCluster')['metadata']['name']}-head-svc.magicid.svc:8265"
+    )
+    assert pods(objects)["serve gpu-eight"].spec["terminationGracePeriodSeconds"] == 610
     assert only(objects, "RayService")["spec"]["rayClusterDeletionDelaySeconds"] == 900
 
 
@@ -128,6 +130,7 @@ def as_kuberay_compares(cluster):
         ("workers[0].serving=3", {"serve"}),
         ("workers[0].minimum.serving=1", {"serve"}),
         ("workers[0].tolerations[0].key=slow", {"serve"}),
+        ("podTemplate.spec.tolerations[0].key=slow", {"serve"}),
         ("endpointRevision=1", {"serve"}),
         ("workers[0].training=5", set()),
         ("settings.enrolment=true", set()),
@@ -160,6 +163,9 @@ def test_a_change_replaces_only_the_clusters_that_need_it(change, replaced):
         ("one-machine", "ingress.type=istio,ingress.host=example.com", "ingress.type"),
         ("one-machine", "ingress.type=ingress,ingress.host=example.com", "networkPolicy.clientNamespaces"),
         ("one-machine", "monitoring.enabled=true", "networkPolicy.monitoringNamespace"),
+        ("one-machine", "podTemplate.labels.team=video", "labels"),
+        ("one-machine", "podTemplate.metadata.labels.magicid/release=other", "magicid/release"),
+        ("openshift", r"workers[0].size.nvidia\.com/mig-3g\.40gb=2", "mig-3g.40gb"),
         ("jobs-only", "workers[0].size.gpus=1", "gpus"),
         ("jobs-only", "workers[0].serving=1", "workers[0].serving"),
         ("jobs-only", "workers[0].minimum.job=9", "workers[0].minimum.job"),

@@ -14,6 +14,8 @@ $defs:
       idleTimeoutSeconds: {$ref: "#/$defs/count"}
       image: {type: string}
       imagePullPolicy: {type: string}
+      args: {type: array, items: {type: string}}
+      volumeMounts: {type: array, items: {$ref: "/api/_definitions.json#/$defs/io.k8s.api.core.v1.VolumeMount"}}
       resources: {$ref: "/api/_definitions.json#/$defs/io.k8s.api.core.v1.ResourceRequirements"}
       securityContext: {$ref: "/api/_definitions.json#/$defs/io.k8s.api.core.v1.SecurityContext"}
       env: {type: array, items: {$ref: "/api/_definitions.json#/$defs/io.k8s.api.core.v1.EnvVar"}}

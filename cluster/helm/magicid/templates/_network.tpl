@@ -11,15 +11,9 @@ spec:
 namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: {{ quote . }}}}
 {{- end }}
 
+{{/* The rule names no peers, because DNS may be a pod, a node's cache or the cloud's. OpenShift's pods use port 5353. */}}
 {{- define "magicid.dnsRule" -}}
-- to:
-    - {{ include "magicid.namespacePeer" "kube-system" }}
-    - ipBlock: {cidr: 169.254.20.10/32}  # NodeLocal DNSCache
-    - ipBlock: {cidr: 169.254.25.10/32}  # the same with Kubespray
-    {{- if .Values.networkPolicy.gkeWorkloadIdentity }}
-    - ipBlock: {cidr: 169.254.169.254/32}  # Cloud DNS
-    {{- end }}
-  ports: [{protocol: UDP, port: 53}, {protocol: TCP, port: 53}]
+- ports: [{protocol: UDP, port: 53}, {protocol: TCP, port: 53}, {protocol: UDP, port: 5353}, {protocol: TCP, port: 5353}]
 {{- end }}
 
 {{/* The egress rules of an Istio gateway, whose pods do not have the release's label. */}}

@@ -4,7 +4,45 @@ The parts that all pods share. Each template takes a dict with these keys:
   component  cluster (training), job, serve (the endpoint), submitter or download
   pod        the values with the pod's size and placement
   isHead     whether the pod is a Ray head
+  variables  further environment variables, which the value `env` overrides
 */}}
+
+{{/* The number of GPUs in a size. A MIG instance counts as one GPU. */}}
+{{- define "magicid.gpus" -}}
+{{- $gpus := 0 }}
+{{- range $name, $amount := . }}
+  {{- if hasPrefix "nvidia.com/" $name }}{{ $gpus = add $gpus (int $amount) }}{{ end }}
+{{- end }}
+{{- $gpus }}
+{{- end }}
+
+{{/* Merges the second dict into the first, and prints nothing. Dicts are merged, and lists are extended. */}}
+{{- define "magicid.merge" -}}
+{{- $target := first . }}
+{{- range $key, $value := last . }}
+  {{- $own := get $target $key }}
+  {{- if kindIs "invalid" $value }}
+    {{- $_ := unset $target $key }}
+  {{- else if and (kindIs "map" $own) (kindIs "map" $value) }}
+    {{- include "magicid.merge" (list $own $value) }}
+  {{- else if and (kindIs "slice" $own) (kindIs "slice" $value) }}
+    {{- $_ := set $target $key (concat $own $value | uniq) }}
+  {{- else }}
+    {{- $_ := set $target $key $value }}
+  {{- end }}
+{{- end }}
+{{- end }}
+
+{{/* A pod's template with the value `podTemplate` merged into it. Arguments: the root context and the template's YAML. */}}
+{{- define "magicid.podTemplate" -}}
+{{- $template := last . | fromYaml }}
+{{- $additions := (first .).Values.podTemplate }}
+{{- range concat $template.spec.containers ($template.spec.initContainers | default list) }}
+  {{- include "magicid.merge" (list . ($additions.container | default dict)) }}
+{{- end }}
+{{- include "magicid.merge" (list $template (omit $additions "container")) }}
+{{- toYaml $template }}
+{{- end }}
 
 {{- define "magicid.podMetadata" -}}
 {{- $values := .root.Values -}}
@@ -15,6 +53,7 @@ labels:
 {{- if eq .component "serve" }}
   {{- /* KubeRay ignores a RayService's new counts and tolerations, and the endpoint reads its files only once. */}}
   {{- $inputs := list $values.endpointRevision $values.files $values.head.tolerations $values.door.tolerations }}
+  {{- $inputs = append $inputs (dig "spec" "tolerations" list $values.podTemplate) }}
   {{- range $values.workers }}
     {{- if .serving }}{{ $inputs = append $inputs (list .name .serving (dig "minimum" "serving" 0 .) .tolerations) }}{{ end }}
   {{- end }}
@@ -39,7 +78,7 @@ imagePullSecrets:
 nodeSelector: {{ toJson . }}
 {{- end }}
 {{- $tolerations := .pod.tolerations | default list }}
-{{- if int (get .pod.size "nvidia.com/gpu") }}
+{{- if int (include "magicid.gpus" .pod.size) }}
   {{- $tolerations = prepend $tolerations (dict "key" "nvidia.com/gpu" "operator" "Exists" "effect" "NoSchedule") }}
 {{- end }}
 {{- with $tolerations }}
@@ -53,8 +92,6 @@ runtimeClassName: {{ . }}
 {{- end }}
 securityContext:
   runAsNonRoot: true
-  runAsUser: 1000
-  fsGroup: 1000
   fsGroupChangePolicy: OnRootMismatch
   seccompProfile: {type: RuntimeDefault}
 {{- end }}
@@ -87,7 +124,14 @@ image: {{ .root.Values.image.repository }}:{{ .root.Values.image.tag | default .
   {{- $_ := set $variables "HF_HUB_OFFLINE" "0" }}
   {{- /* On a GPU node, the command could otherwise reject this small pod as unable to train. */}}
   {{- if not $isOneMachine }}{{ $_ := set $variables "CUDA_VISIBLE_DEVICES" "" }}{{ end }}
-{{- end -}}
+{{- end }}
+{{- /* Programs differ in the spelling that they read. KubeRay's probes use wget, which reads only `no_proxy`. */}}
+{{- with pick $variables "NO_PROXY" "no_proxy" | values | sortAlpha | join "," }}
+  {{- $hosts := concat (nospace . | splitList ",") (list "localhost" "127.0.0.1" ".svc" ".cluster.local") }}
+  {{- $bypass := has "*" $hosts | ternary "*" ($hosts | compact | uniq | join ",") }}
+  {{- $variables = merge (dict "NO_PROXY" $bypass "no_proxy" $bypass) $variables }}
+{{- end }}
+{{- $variables = merge $variables (.variables | default dict) -}}
 envFrom:
   - secretRef: {name: {{ tpl $secrets.storage .root }}, optional: true}
 env:

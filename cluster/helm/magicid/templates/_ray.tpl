@@ -9,17 +9,22 @@ enableInTreeAutoscaling: true
 autoscalerOptions:
   version: v2  # v2 drains nodes before removing them, and supports the groups' priority
   upscalingMode: Default
-  idleTimeoutSeconds: 600  # loading a model takes minutes, so keep nodes through the pauses between stages
+  idleTimeoutSeconds: {{ int $values.workerIdleSeconds }}
+  # The autoscaler ends if the API server is away at its start, and KubeRay restarts neither the container nor its pod.
+  args: ['trap exit TERM; while true; do $KUBERAY_GEN_AUTOSCALER_START_CMD & wait; sleep 5; done']
   env:
     - {name: RAY_AUTOSCALER_RECONCILE_ALLOCATE_STATUS_TIMEOUT_S, value: "{{ int $values.workerStartSeconds }}"}
-  {{- include "magicid.unprivileged" . | nindent 2 }}
+  {{- $sidecar := include "magicid.unprivileged" . | fromYaml }}
+  {{- include "magicid.merge" (list $sidecar (pick ($values.podTemplate.container | default dict) "securityContext" "volumeMounts")) }}
+  {{- toYaml $sidecar | nindent 2 }}
   # The default of 512Mi is too small for hundreds of pending requests.
   {{- include "magicid.resources" (dict "cpu" "500m" "memory" "1Gi") | nindent 2 }}
 headGroupSpec:
   # This keeps actors off the head, where running out of memory would end every job.
   rayStartParams: {num-cpus: "0", num-gpus: "0"}
   template:
-    {{- include "magicid.rayPod" (dict "root" .root "component" .component "pod" $values.head "isHead" true) | nindent 4 }}
+    {{- $head := include "magicid.rayPod" (dict "root" .root "component" .component "pod" $values.head "isHead" true) }}
+    {{- include "magicid.podTemplate" (list .root $head) | nindent 4 }}
 workerGroupSpecs:
   {{- $groups := $values.workers }}
   {{- $maximumKey := "training" }}
@@ -36,10 +41,11 @@ workerGroupSpecs:
     replicas: {{ dig "minimum" $minimumKey 0 . }}
     minReplicas: {{ dig "minimum" $minimumKey 0 . }}
     maxReplicas: {{ get . $maximumKey }}
-    {{- /* On a GPU node, Ray could otherwise find GPUs that Kubernetes has not given to this pod. */}}
-    rayStartParams: {{ if int (get .size "nvidia.com/gpu") }}{}{{ else }}{num-gpus: "0"}{{ end }}
+    {{- /* Ray could otherwise find GPUs that Kubernetes has not given to this pod, and its autoscaler ignores MIG. */}}
+    rayStartParams: {num-gpus: {{ include "magicid.gpus" .size | quote }}}
     template:
-      {{- include "magicid.rayPod" (dict "root" $.root "component" $.component "pod" .) | nindent 6 }}
+      {{- $worker := include "magicid.rayPod" (dict "root" $.root "component" $.component "pod" .) }}
+      {{- include "magicid.podTemplate" (list $.root $worker) | nindent 6 }}
   {{- end }}
   {{- end }}
 {{- end }}
@@ -47,23 +53,24 @@ workerGroupSpecs:
 {{/*
 The template of a Ray pod, with the argument of _pods.tpl.
 
-A worker drains its Ray node before it stops, and exits as soon as it is idle. Training gets the two minutes of a spot
-instance's notice. The endpoint's pods may finish their videos and uploads.
+On SIGTERM, a worker drains its Ray node, and exits as soon as it is idle. Training gets the two minutes of a spot
+instance's notice. Ray Serve stops a replica when its successor runs, or else shutdown_s before the drain's deadline.
+The endpoint's workers therefore only finish their videos, whereas the door keeps the API until the next door runs.
 */}}
 {{- define "magicid.rayPod" -}}
 {{- $storage := include "magicid.storage" . | fromYaml }}
-{{- $graceSeconds := 120 }}
 {{- $drainSeconds := 110 }}
 {{- if eq .component "serve" }}
-  {{- $graceSeconds = include "magicid.graceSeconds" .root }}
-  {{- $drainSeconds = sub $graceSeconds 200 }}
-{{- end -}}
+  {{- $drainSeconds = include "magicid.shutdownSeconds" .root | int }}
+  {{- if eq (toString .pod.name) "door" }}{{ $drainSeconds = add $drainSeconds .root.Values.workerStartSeconds 300 }}{{ end }}
+{{- end }}
+{{- $variables := .isHead | default false | ternary dict (dict "RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S" $drainSeconds) -}}
 metadata:
   {{- include "magicid.podMetadata" . | nindent 2 }}
 spec:
   {{- include "magicid.podSpec" . | nindent 2 }}
   {{- if not .isHead }}
-  terminationGracePeriodSeconds: {{ $graceSeconds }}
+  terminationGracePeriodSeconds: {{ add $drainSeconds 10 }}
   {{- end }}
   containers:
     - name: ray-{{ if .isHead }}head{{ else }}worker{{ end }}
@@ -79,17 +86,7 @@ spec:
         {{- if eq .component "serve" }}
         - {name: serve, containerPort: 8000}
         {{- end }}
-      {{- include "magicid.environment" . | nindent 6 }}
-      {{- if not .isHead }}
-      lifecycle:
-        preStop:
-          exec:
-            command:
-              - bash
-              - -c
-              - ray drain-node --reason DRAIN_NODE_REASON_PREEMPTION --reason-message 'the pod is being stopped'
-                --deadline-remaining-seconds {{ $drainSeconds }} && sleep {{ $drainSeconds }}
-      {{- end }}
+      {{- include "magicid.environment" (set . "variables" $variables) | nindent 6 }}
       volumeMounts: {{- $storage.mounts | default list | toYaml | nindent 8 }}
   volumes: {{- $storage.volumes | default list | toYaml | nindent 4 }}
 {{- end }}

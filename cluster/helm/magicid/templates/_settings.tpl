@@ -4,11 +4,12 @@
 {{- if eq .Values.mode "cluster" }}
   {{- $shipped := (first (.Files.Get "files/serve-config.yaml" | fromYaml).applications).args }}
   {{- $settings = omit $shipped "adapters" "clips" "database" "public_url" }}
-  {{- $_ := set $settings "ray_jobs_address" (printf "http://%s-batch-head-svc:8265" .Release.Name) }}
+  {{- /* With its domain, the name matches the `.svc` in a cluster's NO_PROXY. */}}
+  {{- $_ := set $settings "ray_jobs_address" (printf "http://%s-batch-head-svc.%s.svc:8265" .Release.Name .Release.Namespace) }}
   {{- range $name, $value := include "magicid.replicas" . | fromYaml }}{{ $_ := set $settings $name $value }}{{ end }}
 {{- else if eq .Values.mode "one-machine" }}
   {{- $settings = dict "data" "/opt/magicid/runs/serve" "enrolment" true }}
-  {{- if int (get .Values.machine.size "nvidia.com/gpu") }}{{ $_ := set $settings "replica_gpus" 1 }}{{ end }}
+  {{- if int (include "magicid.gpus" .Values.machine.size) }}{{ $_ := set $settings "replica_gpus" 1 }}{{ end }}
 {{- end }}
 {{- if include "magicid.claim" (list . "runs") }}
   {{- $_ := set $settings "adapters" "/opt/magicid/runs/people" }}
@@ -23,7 +24,7 @@
 {{- define "magicid.replicas" -}}
 {{- $gpus := 0 }}
 {{- range .Values.workers }}
-  {{- if and .serving (int (get .size "nvidia.com/gpu")) }}{{ $gpus = 1 }}{{ end }}
+  {{- if and .serving (int (include "magicid.gpus" .size)) }}{{ $gpus = 1 }}{{ end }}
 {{- end }}
 {{- $gpus = dig "replica_gpus" $gpus .Values.settings }}
 {{- $cpus := dig "replica_cpus" (mulf 4 $gpus | default 1) .Values.settings }}
@@ -32,9 +33,9 @@
   {{- $podCpus := toString .size.cpu }}
   {{- if hasSuffix "m" $podCpus }}{{ $podCpus = divf (trimSuffix "m" $podCpus) 1000 }}{{ end }}
   {{- /* The API and moderation spread over all nodes without a GPU, and reserve a part of a CPU there. */}}
-  {{- if not (int (get .size "nvidia.com/gpu")) }}{{ $podCpus = subf $podCpus 0.5 | maxf 0 }}{{ end }}
+  {{- if not (int (include "magicid.gpus" .size)) }}{{ $podCpus = subf $podCpus 0.5 | maxf 0 }}{{ end }}
   {{- $perPod := divf $podCpus ($cpus | default 1) }}
-  {{- if $gpus }}{{ $perPod = minf $perPod (divf (int (get .size "nvidia.com/gpu")) $gpus) }}{{ end }}
+  {{- if $gpus }}{{ $perPod = minf $perPod (divf (int (include "magicid.gpus" .size)) $gpus) }}{{ end }}
   {{- $replicas = add $replicas (mul (int .serving) (floor $perPod)) }}
 {{- end }}
 {{- dict "replica_gpus" $gpus "replica_cpus" $cpus "max_replicas" $replicas | toYaml }}
@@ -49,9 +50,9 @@
 {{- kindIs "string" $value | ternary $value (toJson $value) }}
 {{- end }}
 
-{{/* The seconds after which a stopping pod of a RayService is killed. Its videos and uploads get shutdown_s. */}}
-{{- define "magicid.graceSeconds" -}}
-{{ include "magicid.setting" (list . "shutdown_s") | ceil | add 300 }}
+{{/* The whole seconds that a stopping replica gets for its videos and uploads. */}}
+{{- define "magicid.shutdownSeconds" -}}
+{{ include "magicid.setting" (list . "shutdown_s") | ceil | int }}
 {{- end }}
 
 {{/* The TCP port of a URL, or nothing for any other text. */}}

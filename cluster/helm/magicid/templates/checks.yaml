@@ -62,15 +62,18 @@
 {{- end }}
 
 {{- /* Pods */}}
+{{- range $name, $_ := pick (dig "metadata" "labels" dict .Values.podTemplate) "app.kubernetes.io/component" "magicid/release" }}
+  {{- fail (printf "podTemplate sets the label %s, by which the chart selects its pods: remove it" $name) }}
+{{- end }}
 {{- if eq $mode "one-machine" }}
-  {{- $gpus := get .Values.machine.size "nvidia.com/gpu" | float64 }}
+  {{- $gpus := include "magicid.gpus" .Values.machine.size | float64 }}
   {{- if or .Values.workers .Values.job.name (omit .Values.head "size") (omit .Values.door "size") }}
     {{- fail "workers, head, door and job need KubeRay, which the mode one-machine does not use: describe the pod under `machine`" }}
   {{- else if or (and $isGpuRecipe (not $gpus)) (gt (float64 $settings.replica_gpus) $gpus) }}
     {{- fail "machine.size has too few GPUs for settings.recipe or settings.replica_gpus: raise its nvidia.com/gpu" }}
   {{- end }}
 {{- else }}
-  {{- if or (omit .Values.machine "size") (hasKey .Values.machine.size "nvidia.com/gpu") }}
+  {{- if or (omit .Values.machine "size") (int (include "magicid.gpus" .Values.machine.size)) }}
     {{- fail "machine applies only to the mode one-machine: set that mode, or use workers" }}
   {{- end }}
   {{- $names := list "door" "headgroup" }}
@@ -89,7 +92,7 @@
       {{- end }}
     {{- end }}
     {{- $names = append $names .name }}
-    {{- if and .training (or (not $isGpuRecipe) (int (get .size "nvidia.com/gpu"))) }}{{ $canTrain = true }}{{ end }}
+    {{- if and .training (or (not $isGpuRecipe) (int (include "magicid.gpus" .size))) }}{{ $canTrain = true }}{{ end }}
   {{- end }}
   {{- if and (not $canTrain) (or (eq $mode "jobs") .Values.job.name (and $given.enrolment (not (hasKey $given "ray_jobs_address")))) }}
     {{- fail "no group of workers can train settings.recipe: set a group's training, and its nvidia.com/gpu if the recipe needs a GPU" }}

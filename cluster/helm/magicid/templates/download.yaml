@@ -10,7 +10,8 @@ spec:
 {{- end }}
 
 {{- if and .Values.models.download (ne .Values.mode "one-machine") }}
-{{- $template := include "magicid.downloadPod" (dict "root" . "component" "download" "pod" .Values.head) }}
+{{- $pod := include "magicid.downloadPod" (dict "root" . "component" "download" "pod" .Values.head) }}
+{{- $template := include "magicid.podTemplate" (list . $pod) }}
 # A Job's pod cannot be changed, so each version of the pod gets a Job with another name.
 apiVersion: batch/v1
 kind: Job

@@ -12,9 +12,4 @@
     - to:
         - ipBlock: {cidr: 169.254.169.252/32}  # without Dataplane V2
       ports: [{protocol: TCP, port: 988}]
----
-{{ include "magicid.policy" (list . "gke-cloud-dns" $allPods) }}
-  policyTypes: [Egress]
-  egress:
-    {{- include "magicid.dnsRule" . | nindent 4 }}
 {{- end }}

@@ -14,11 +14,17 @@
   "nginx.org/proxy-read-timeout" (print $requestSeconds "s")
   "haproxy.org/timeout-server" (print $requestSeconds "s")
 }}
-# The annotations let large uploads pass. Each controller ignores those of the others.
+{{- $httpsOnly := dict
+  "traefik.ingress.kubernetes.io/router.tls" "true"
+  "nginx.ingress.kubernetes.io/ssl-redirect" "true"
+  "haproxy.org/ssl-redirect" "true"
+  "kubernetes.io/ingress.allow-http" "false"
+}}
+# The annotations let large uploads pass, and keep the API off plain HTTP. Each controller ignores those of the others.
 apiVersion: networking.k8s.io/v1
 kind: Ingress
 {{ include "magicid.metadata" (list . .Release.Name) }}
-  annotations: {{- mergeOverwrite $uploads $ingress.annotations | toYaml | nindent 4 }}
+  annotations: {{- mergeOverwrite $uploads $httpsOnly $ingress.annotations | toYaml | nindent 4 }}
 spec:
   {{- with $ingress.className }}
   ingressClassName: {{ . }}

@@ -1,3 +1,25 @@
+{{- /*
+If the head's node dies, the submitter waits forever for its log, and KubeRay finally fails the RayJob without a retry.
+The probe ends each of the three submitters after a minute without a head, and KubeRay does retry a failed submission.
+*/}}
+{{- define "magicid.submitterPod" -}}
+metadata:
+  {{- include "magicid.podMetadata" . | nindent 2 }}
+spec:
+  restartPolicy: Never
+  {{- include "magicid.podSpec" . | nindent 2 }}
+  containers:
+    - name: ray-job-submitter
+      {{- include "magicid.container" . | nindent 6 }}
+      livenessProbe:
+        exec:
+          command: [bash, -c, 'wget --no-proxy -q -t 1 -T 8 -O- "http://$RAY_DASHBOARD_ADDRESS/api/gcs_healthz"']
+        timeoutSeconds: 10
+        periodSeconds: 10
+        failureThreshold: 6
+        terminationGracePeriodSeconds: 1
+{{- end }}
+
 {{- if .Values.job.name }}
 {{- $pod := set (deepCopy .Values.head) "size" (dict "cpu" "500m" "memory" "512Mi") }}
 {{- $submitter := dict "root" . "component" "submitter" "pod" $pod }}
@@ -31,14 +53,7 @@ spec:
       - policy: DeleteSelf
         condition: {jobDeploymentStatus: Failed, ttlSeconds: 604800}
   submitterPodTemplate:
-    metadata:
-      {{- include "magicid.podMetadata" $submitter | nindent 6 }}
-    spec:
-      restartPolicy: Never
-      {{- include "magicid.podSpec" $submitter | nindent 6 }}
-      containers:
-        - name: ray-job-submitter
-          {{- include "magicid.container" $submitter | nindent 10 }}
+    {{- include "magicid.podTemplate" (list . (include "magicid.submitterPod" $submitter)) | nindent 4 }}
   rayClusterSpec:
     {{- include "magicid.rayCluster" (dict "root" . "component" "job") | nindent 4 }}
 {{- end }}

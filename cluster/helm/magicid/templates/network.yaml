@@ -15,8 +15,7 @@
   policyTypes: [Ingress, Egress]
 ---
 # Lets all pods reach DNS and outside services. The instance metadata service is blocked, because it returns the node's
-# credentials. In Cilium, ipBlock does not match addresses inside the cluster, so the heads also need a
-# CiliumNetworkPolicy with `toEntities: [kube-apiserver]`.
+# credentials.
 {{ include "magicid.policy" (list . "outside" $allPods) }}
   policyTypes: [Egress]
   egress:
@@ -24,8 +23,8 @@
     - to:
         - {{ $outside }}
       ports:
-        - {protocol: TCP, port: 443}  # S3, models, webhooks, a moderation service; the API server on most clouds
-        - {protocol: TCP, port: 6443}  # the API server on other clusters
+        - {protocol: TCP, port: 443}  # S3, models, webhooks, a moderation service
+        - {protocol: TCP, port: 6443}  # the API server on some clusters
         - {protocol: TCP, port: 4318}  # traces to a collector (OTLP over HTTP)
     {{- $ports := toStrings $policy.egressPorts }}
     {{- range concat (values .Values.env) (values (omit .Values.settings "database" "public_url" "allowed_origins")) }}
@@ -80,6 +79,12 @@
   egress:
     - to:
         - podSelector: {{ $rayNodes }}
+---
+# Lets the heads' autoscalers reach the API server. The rule names no peers, because in Cilium no ipBlock matches it.
+{{ include "magicid.policy" (list . "api-server" $heads) }}
+  policyTypes: [Egress]
+  egress:
+    - ports: [{protocol: TCP, port: 443}, {protocol: TCP, port: 6443}]
 ---
 # Lets KubeRay and RayJob submitters reach the dashboard, which accepts jobs. Users connect with `kubectl port-forward`.
 {{ include "magicid.policy" (list . "dashboard" $heads) }}

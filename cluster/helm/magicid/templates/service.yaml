@@ -23,7 +23,7 @@ spec:
     type: NewCluster
     {{- end }}
   # The old cluster is deleted this long after all traffic has moved, so that its videos and uploads can finish.
-  rayClusterDeletionDelaySeconds: {{ include "magicid.graceSeconds" . }}
+  rayClusterDeletionDelaySeconds: {{ include "magicid.shutdownSeconds" . | add 300 }}
   serveConfigV2: |
     {{- trim $configText | nindent 4 }}
   rayClusterConfig:
