@@ -94,7 +94,9 @@ def start(arguments: Sequence[str], port: int, host: str = HOST, *, hide_key: bo
             check_port(port, host)
             fit_to_gpu(settings)  # Reject a GPU that is too small or too old before Ray starts.
             remember_other_programs()
-            NodeChecks(settings, socket.gethostname()).check_recogniser()  # A replica would wait for the repair.
+            checks = NodeChecks(settings, socket.gethostname())  # The server's processes would wait for a repair.
+            checks.check_video_model(checks.run_models())
+            checks.check_recogniser()
         identities = adapters.list_identities(settings.adapters)
         key = set_up_access(settings, identities, hide_key=hide_key)
         serve_until_interrupted(values, port, lambda: print_summary(settings, identities, key, port, host), host)

@@ -17,7 +17,6 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from magicid.errors import StorageError
 from magicid.operations._node_check import Model, NodeError
 from serve.nodes.checks import NodeChecks
 from serve.nodes.registry import Markers, Process, Registry
@@ -57,28 +56,20 @@ class Admission:
         self._logged = ""
 
     def wait(self) -> None:
-        """Block until the node passes, because Ray Serve would give up after three failed starts. See `attempt`."""
+        """Block until the node passes, because Ray Serve gives up after three failed starts, and KubeRay with it."""
         while not self.attempt():
             time.sleep(RETRY_S if self._logged else _FIRST_RETRY_S)
         if self._role.uses_stores:
             threading.Thread(target=self._keep_leading, name="node-markers", daemon=True).start()
 
     def attempt(self) -> bool:
-        """Check the node once, report the result, and return whether the process may work.
-
-        Raises:
-            NodeError: The first API process has the wrong release, model or certificate. No `/readyz` could report
-                that, so the deployment fails instead.
-        """
+        """Check the node once, report the result, and return whether the process may work."""
         try:
             models = self._check()
         except _NoMarkersYet:
             self._registry.report(self._name, Process())
             return False
         except NodeError as error:
-            is_outage = isinstance(error.__cause__, StorageError)
-            if self._role.starts_first and not is_outage and not self._working():
-                raise
             self._failing_since = min(self._failing_since, time.monotonic())
             if time.monotonic() >= self._failing_since + _GRACE_S:
                 self._report_failure(error)

@@ -16,7 +16,9 @@ import sqlalchemy as sa
 
 from magicid import recipe, storage
 from magicid.errors import BackboneError, RecipeError, StorageError
+from magicid.models import locations
 from magicid.models._fingerprint_cache import cached_fingerprint
+from magicid.models.inspection.loaders import check_model
 from magicid.operations._node_check import Model, NodeError, SharedFolder, describe_models, naming_node, release_error
 from magicid.operations._node_check.models import VIDEO_MODEL
 from magicid.runs.directory import Run
@@ -67,12 +69,14 @@ class NodeChecks:
             return [Model(VIDEO_MODEL, recipe.load(self._settings.recipe).backbone.path, sha256)] if sha256 else []
 
     def check_video_model(self, expected: Iterable[Model]) -> tuple[Model, ...]:
-        """Compare this node's video model with each expected one, and return its own description."""
+        """Check that this node's video model is complete and matches each expected one. Return its description."""
         cached_fingerprint.cache_clear()  # The files may have been repaired. Stored hashes are reused.
         with self._failing_as(NODE_MODEL):
             loaded = recipe.load(self._settings.recipe)
             for model in dict.fromkeys(expected):
                 model.check(self.node, loaded)
+            if not locations.is_remote(loaded.backbone.path):  # It may still be arriving, and would then hash wrongly.
+                check_model(VIDEO_MODEL, locations.resolve(loaded.backbone.path), loaded.backbone.kind)
             return describe_models(loaded, {VIDEO_MODEL: loaded.backbone.path})
 
     def check_recogniser(self) -> None:

@@ -13,9 +13,10 @@ from types import SimpleNamespace
 import pytest
 
 from magicid import recipe, storage
+from magicid.adapters import certificates
 from magicid.errors import StorageError
 from magicid.models import locations
-from magicid.operations._node_check import NodeError, SharedFolder
+from magicid.operations._node_check import SharedFolder
 from magicid.operations._node_check.folders import MARKERS
 from magicid.runs.directory import Run
 from magicid.version import VERSION
@@ -147,12 +148,28 @@ def test_the_recogniser_may_be_missing_but_not_different(cluster, tmp_path):
     assert late.attempt()
 
 
-def test_the_deployment_fails_if_no_api_could_report_the_cause(cluster):
-    with pytest.raises(NodeError, match=r"node one.*every node that runs the API"):
-        cluster.start_api("one", certificate="signing/certificate.pem", private_key="signing/key.pem")
+def test_the_first_api_process_waits_for_its_certificate_and_for_the_runs_model(cluster, caplog):
+    api = cluster.process("Api", "late", certificate="signing/certificate.pem", private_key="signing/key.pem")
+    assert cluster.failure_of(api) == "node_certificate"
+    assert "every node that runs the API" in caplog.text
+    certificates.make_files(cluster.folder / "late/signing")
     storage.write_json(cluster.folder / "run/run.json", {"base_sha256": "0" * 64})
-    with pytest.raises(NodeError, match="node two has another model"):
-        cluster.start_api("two")
+    assert cluster.failure_of(api) == "node_model"
+    assert "node late has another model" in caplog.text
+
+
+@pytest.mark.parametrize("part", ["transformer", "text_encoder"])
+def test_the_first_api_process_waits_until_its_model_has_arrived_whole(cluster, tmp_path, part):
+    api = cluster.process("Api", "late", recipe=with_copied_model(tmp_path, "backbone.path", DEMO.backbone.path))
+    file = next((tmp_path / "model" / part).glob("*.safetensors"))
+    weights = file.read_bytes()
+    file.write_bytes(weights[:-1])
+    (tmp_path / "model").rename(tmp_path / "arriving")
+    assert cluster.failure_of(api) == "node_model"
+    (tmp_path / "arriving").rename(tmp_path / "model")
+    assert cluster.failure_of(api) == "node_model"
+    file.write_bytes(weights)
+    assert api.attempt()
 
 
 def test_a_process_that_starts_waits_for_its_database(cluster, caplog):
