@@ -47,7 +47,7 @@ def openai_model(settings: recipe.Prompts) -> Ask:
         except openai.OpenAIError as error:
             action = "check the URL, the model name and OPENAI_API_KEY"
             if isinstance(error, openai.APIConnectionError):
-                action = _proxies.with_advice(settings.url, action)
+                action = _proxies.with_advice(settings.url, action, error)
             raise RecipeError(f"prompts.url {settings.url} failed: {error}", action) from error
         return (answer.choices[0].message.content if answer.choices else None) or ""
 

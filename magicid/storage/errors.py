@@ -11,6 +11,7 @@ import errno
 
 from magicid.storage._error_codes import ARCHIVED, chain, is_archived, response_code
 from magicid.storage._error_codes import code as code
+from magicid.utils._tls import certificate_advice
 
 _TRANSIENT_STATUS = frozenset({408, 429, 500, 502, 503, 504})
 _TRANSIENT_CODES = frozenset(
@@ -122,6 +123,8 @@ def outage(error: BaseException) -> bool:
 
 def next_action(error: BaseException, otherwise: str) -> str:
     """Return advice for a storage error, or `otherwise` if the error is not recognised."""
+    if advice := certificate_advice(error):
+        return advice
     for cause in chain(error):
         name, status = response_code(cause)
         for key in (name, *(cls.__name__ for cls in type(cause).__mro__)):

@@ -11,6 +11,7 @@ import os
 from urllib.parse import urlsplit
 
 from magicid.errors import MagicIDError
+from magicid.utils._tls import certificate_advice
 
 _LOOPBACK = ("localhost", "127.0.0.1", "::1")
 
@@ -63,10 +64,11 @@ def require_usable(error_class: type[MagicIDError] = MagicIDError) -> None:
             raise error_class(problem, f"run `pip install socksio`, {action}")
 
 
-def with_advice(url: str, action: str) -> str:
-    """Return the action for a request that got no response, preceded by advice about its proxy if it used one."""
+def with_advice(url: str, action: str, error: BaseException) -> str:
+    """Return the action for a request that got no response, with advice about a rejected certificate or its proxy."""
     from urllib.request import proxy_bypass
 
+    action = certificate_advice(error) or action
     parts = urlsplit(url if "://" in url else f"http://{url}")
     names = variables(parts.scheme, "all")
     if not names or proxy_bypass(parts.hostname or ""):

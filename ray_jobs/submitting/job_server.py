@@ -231,7 +231,7 @@ def connect(address: str | None) -> JobSubmissionClient:
         action = "start one with `ray start --head`, or set RAY_ADDRESS and RAY_AUTH_TOKEN to those of a cluster"
         raise MagicIDError(
             f"no Ray cluster takes jobs at {storage.public_name(url)}: {cause(error)}",
-            _proxies.with_advice(url, action),
+            _proxies.with_advice(url, action, error),
         ) from error
 
 

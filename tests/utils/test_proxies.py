@@ -75,7 +75,7 @@ def test_an_unusable_proxy_is_named(request_name, variable, value, monkeypatch):
 
 def test_a_direct_request_does_not_blame_the_proxy():
     os.environ.update(https_proxy=DEAD_PROXY, no_proxy="service.invalid")
-    assert _proxies.with_advice(URL, "try again") == "try again"
+    assert _proxies.with_advice(URL, "try again", TimeoutError()) == "try again"
 
 
 @pytest.mark.parametrize(("value", "kept"), [(DEAD_PROXY, ["https_proxy"]), ("socks://127.0.0.1:9", [])])

@@ -234,5 +234,5 @@ def _wrap_hub_errors(
         reason = str(error).strip().splitlines() or [type(error).__name__]
         raise HubUnavailable(
             f"cannot reach {repository} at {constants.ENDPOINT}: {reason[0]}",
-            _proxies.with_advice(constants.ENDPOINT, "run the same command again; completed files are kept"),
+            _proxies.with_advice(constants.ENDPOINT, "run the same command again; completed files are kept", error),
         ) from error

@@ -120,5 +120,5 @@ def _wrap_http_errors(url: str) -> Iterator[None]:
         rejected = isinstance(error, httpx.HTTPStatusError) and error.response.is_client_error
         action = "check the URL, or set MAGICID_PACKS_URL to a mirror" if rejected else "run the same command again"
         if isinstance(error, httpx.TransportError):
-            action = _proxies.with_advice(url, action)
+            action = _proxies.with_advice(url, action, error)
         raise BackboneError(f"cannot fetch {url}: {reason}", action) from error

@@ -96,7 +96,7 @@ class ServiceModerator:
             response = self._throttle.send(lambda: self._client.post("moderations", json=body), self._service.timeout_s)
         except httpx.HTTPError as error:
             problem = f"the moderation service cannot be reached: {type(error).__name__}"
-            raise ModerationUnavailable(problem, _proxies.with_advice(self._service.url, _ACTION)) from None
+            raise ModerationUnavailable(problem, _proxies.with_advice(self._service.url, _ACTION, error)) from None
         if not response.is_success:
             problem = f"the moderation service returned the status {response.status_code}"
             failure = ModerationUnavailable(problem, _ACTION)
