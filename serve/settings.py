@@ -218,6 +218,11 @@ class ServeSettings(BaseModel):
         description="Header in which a sign-on proxy names its user, such as `X-Forwarded-Email`. Decisions and audit "
         "entries record that user beside the API key. The header grants nothing. If empty, no header is read.",
     )
+    public_metrics: bool = Field(
+        True,
+        description="Serve `/metrics` without an API key through a reverse proxy too. If false, a request with the "
+        "header `X-Forwarded-For` or `Forwarded` needs a key.",
+    )
     public_url: str = Field(
         "",
         pattern=r"^(https?://[^\s/?#]+[^\s?#]*)?$",

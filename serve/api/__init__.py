@@ -6,7 +6,11 @@ other routes read the jobs and the stored video files.
 
 from __future__ import annotations
 
+from typing import Annotated
+
 from fastapi import Depends, FastAPI, Request
+from fastapi.security import HTTPBearer
+from starlette.concurrency import run_in_threadpool
 from starlette.responses import Response
 
 from magicid import __version__
@@ -31,7 +35,7 @@ from serve.api import (
     verification,
     videos,
 )
-from serve.api.call import Context, Parts
+from serve.api.call import Context, Parts, authenticate
 from serve.api.guard import Guard
 from serve.api.models import ErrorBody, Health, Ready
 from serve.api.request_warnings import check_query
@@ -47,6 +51,7 @@ __all__ = ["Parts", "create_api"]
 _ERROR_RESPONSES = {"4XX": {"model": ErrorBody, "description": "The request was rejected. `error.code` says why."}}
 _ERROR_RESPONSES |= {"5XX": {"model": ErrorBody, "description": "The endpoint failed or is unavailable. Retry later."}}
 _PROMETHEUS_MEDIA_TYPE = "text/plain; version=0.0.4; charset=utf-8"
+_PROXY_HEADERS = ("x-forwarded-for", "forwarded")
 _REPLICA_START_S = 10  # roughly the time that a small model takes to load
 
 
@@ -135,8 +140,18 @@ def _ready(request: Request) -> Ready:
     return Ready(replicas=0, detail="scaled to zero while idle: the next video starts a replica")
 
 
-def _metrics(request: Request) -> Response:
-    """Return Prometheus metrics for the queue, the replicas and readiness failures. Needs no API key."""
+async def _guard_metrics(request: Request) -> None:
+    # The key is no parameter of the route, because the OpenAPI document would then always require it.
+    context: Context = request.app.state.context
+    if not context.settings.public_metrics and any(name in request.headers for name in _PROXY_HEADERS):
+        await run_in_threadpool(authenticate, context, await HTTPBearer(auto_error=False)(request))
+
+
+def _metrics(request: Request, _: Annotated[None, Depends(_guard_metrics)]) -> Response:
+    """Return Prometheus metrics for the queue, the replicas and readiness failures.
+
+    This route needs no API key, except through a reverse proxy if the setting `public_metrics` is false.
+    """
     parts = request.app.state.context.parts
     failures = parts.readiness.failures()
     work = None if DATABASE in failures else parts.jobs.open_work()

@@ -14,7 +14,7 @@ image:
 # defaults are those of serve/config.yaml. The chart derives these settings unless you give them:
 #   adapters, clips                             folders on the volume `runs`
 #   replica_gpus, replica_cpus, max_replicas    from `workers` or `machine`
-#   public_url                                  from `ingress.host`
+#   public_url, public_metrics                  from `ingress.host`
 #   ray_jobs_address                            this release's training cluster
 settings:
   recipe: wan-480p

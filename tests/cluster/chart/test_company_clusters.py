@@ -110,3 +110,10 @@ def test_the_ingress_keeps_every_controller_off_plain_http_unless_the_values_say
         own.items()
         <= only(render("on-premises", ingress={"annotations": own}), "Ingress")["metadata"]["annotations"].items()
     )
+
+
+def test_an_ingress_or_a_gateway_does_not_publish_the_metrics():
+    for example in ("on-premises", "cpu-only", "eks"):
+        assert serve_settings(render(example))["public_metrics"] is False
+    objects = render("one-machine", "ingress.type=ingress,ingress.host=example.com,networkPolicy.enabled=false")
+    assert "public_metrics=false" in pods(objects)["Deployment"].spec["containers"][0]["args"]

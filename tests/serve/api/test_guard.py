@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import httpx
+import pytest
 
 from magicid import version
 from serve.readiness import EngineStatus
@@ -48,6 +49,20 @@ def test_every_response_has_security_headers_and_a_server_generated_id(client: h
     for response in responses:
         assert response.headers["x-content-type-options"] == "nosniff"
         assert not [name for name in response.headers if name.startswith("access-control")]
+
+
+@pytest.mark.parametrize("header", ["X-Forwarded-For", "Forwarded"])
+def test_private_metrics_need_a_key_only_through_a_reverse_proxy(
+    endpoint: Endpoint, server: Server, header: str
+) -> None:
+    forwarded = {header: "192.0.2.7"}
+    with httpx.Client(base_url=server.address, trust_env=False) as client:
+        assert client.get("/metrics", headers=forwarded).status_code == 200
+        endpoint.app.state.context.settings = endpoint.settings.model_copy(update={"public_metrics": False})
+        for path in ("/metrics", "/metrics/", "/%6detrics"):
+            assert error_of(client.get(path, headers=forwarded), 401)["code"] == "invalid_api_key"
+        with_key = forwarded | {"Authorization": f"Bearer {endpoint.keys['team-a']}"}
+        assert [client.get("/metrics", headers=headers).status_code for headers in (with_key, {})] == [200, 200]
 
 
 def test_health_metrics_and_openapi_need_no_key(endpoint: Endpoint, server: Server) -> None:

@@ -33,6 +33,7 @@ min_replicas: 0
 moderation: ''
 moderation_frames: 8
 private_key: ''
+public_metrics: true
 public_url: ''
 ray_jobs_address: ''
 recipe: face-world

@@ -18,6 +18,7 @@ applications:
       clips: s3://bucket/clips
       database: postgresql+psycopg://magicid@postgres/magicid  # the password comes from PGPASSWORD or .pgpass
       public_url: https://magicid.example.com  # the gateway's address, used in download links
+      public_metrics: false  # through the gateway, /metrics needs an API key
       # The certificate that signs all videos, in the folder where Ray was started on each node (docs/runbook.md).
       certificate: signing/certificate.pem
       private_key: signing/key.pem

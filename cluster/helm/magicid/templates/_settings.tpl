@@ -3,7 +3,7 @@
 {{- $settings := dict }}
 {{- if eq .Values.mode "cluster" }}
   {{- $shipped := (first (.Files.Get "files/serve-config.yaml" | fromYaml).applications).args }}
-  {{- $settings = omit $shipped "adapters" "clips" "database" "public_url" }}
+  {{- $settings = omit $shipped "adapters" "clips" "database" "public_url" "public_metrics" }}
   {{- /* With its domain, the name matches the `.svc` in a cluster's NO_PROXY. */}}
   {{- $_ := set $settings "ray_jobs_address" (printf "http://%s-batch-head-svc.%s.svc:8265" .Release.Name .Release.Namespace) }}
   {{- range $name, $value := include "magicid.replicas" . | fromYaml }}{{ $_ := set $settings $name $value }}{{ end }}
@@ -15,7 +15,10 @@
   {{- $_ := set $settings "adapters" "/opt/magicid/runs/people" }}
   {{- $_ := set $settings "clips" "/opt/magicid/runs/serve/clips" }}
 {{- end }}
-{{- with .Values.ingress.host }}{{ $_ := set $settings "public_url" (print "https://" .) }}{{ end }}
+{{- with .Values.ingress.host }}
+  {{- $_ := set $settings "public_url" (print "https://" .) }}
+  {{- $_ := set $settings "public_metrics" false }}
+{{- end }}
 {{- range $name, $value := .Values.settings }}{{ $_ := set $settings $name $value }}{{ end }}
 {{- toYaml $settings }}
 {{- end }}
