@@ -76,8 +76,8 @@ test-distributed: $(READY)  ## Test training, serving and recovery on several Ra
 test-studies: $(READY)  ## Measure the shipped networks and repeat the small studies.
 	@$(RUN_LONG_TESTS) $(call marked,studies) $(PYTEST)
 
-test-kubernetes: $(READY)  ## Install the Helm chart on a real control plane, and run its pods' commands. Needs root.
-	@$(RUN_LONG_TESTS) -n 0 $(call marked,kubernetes) $(PYTEST)
+test-kubernetes: $(READY)  ## Install the Helm chart on a real control plane, and under the binary KUBERAY_OPERATOR. Needs root.
+	@$(RUN_LONG_TESTS) -n 0 -rfEs $(call marked,kubernetes) $(PYTEST)
 
 test-slurm: $(READY)  ## Run jobs on a real Slurm with two nodes. Needs root.
 	@$(RUN_LONG_TESTS) -n 0 $(call marked,slurm) $(PYTEST)

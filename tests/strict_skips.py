@@ -16,6 +16,8 @@ EXPECTED = (
     "backbone.attention = ", "VBench is not installed", "the extra `wandb` is not installed",
     # A model hub can be unreachable.
     "cannot be downloaded",
+    # No package provides this program.
+    "set KUBERAY_OPERATOR",
 )  # fmt: skip
 """Parts of the reasons for which a machine may skip a test after `.ci/install-programs` and `make setup`."""
 

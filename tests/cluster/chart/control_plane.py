@@ -1,7 +1,8 @@
-"""A real Kubernetes API server, scheduler and controller manager on a separate host, without a kubelet or operators."""
+"""A real Kubernetes API server, scheduler and controller manager on a separate host."""
 
 from __future__ import annotations
 
+import json
 import os
 import secrets
 import ssl
@@ -12,7 +13,9 @@ import httpx
 import pytest
 import yaml
 
-from tests.cluster.chart.rendering import helm, parse
+from tests.cluster.chart.kubelet import Kubelet
+from tests.cluster.chart.rendering import CHART, EXAMPLES, helm, install_options, parse
+from tests.cluster.operators import NAMESPACE
 from tests.hosts import Network, wait_for
 from tests.programs import find_conda_program
 
@@ -23,26 +26,38 @@ _NO_PROGRAMS = (
     "`micromamba create -y -p build/kubernetes -c conda-forge etcd kubernetes-server kubernetes-client`"
 )
 _NO_CRDS = "set KUBERAY_CRDS to the folder ray-operator/config/crd/bases of KubeRay 1.7"
+_CONTROLLERS = ("serviceaccount", "persistentvolume-binder", "pvc-protection", "disruption")
 _DEFINITIONS = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
 
 
 @contextmanager
-def control_plane(folder):
+def control_plane(folder, *further_controllers):
     """Yield a `ControlPlane` with KubeRay's own CRDs, and with stand-ins for those of the Gateway API."""
     programs = [find_conda_program(name, "kubernetes") or pytest.skip(_NO_PROGRAMS) for name in _PROGRAMS]
     crds = Path(os.environ.get("KUBERAY_CRDS") or pytest.skip(_NO_CRDS))
     program_folders = {Path(program).resolve().parent for program in programs}
-    with Network(folder, *program_folders) as network:
+    with Network(folder, *program_folders, own_name_is_loopback=False) as network:
         host = network.add("control-plane")
         host.environment["PATH"] = ":".join([*map(str, program_folders), host.environment["PATH"]])
         host.environment |= {"GOMAXPROCS": "1", "GOGC": "400", "KUBECONFIG": str(folder / "host-config")}
-        plane = ControlPlane(network, host, folder)
+        plane = ControlPlane(network, host, folder, [*_CONTROLLERS, *further_controllers])
         for plural in ("rayclusters", "rayservices", "rayjobs"):
             plane.define(parse((crds / f"ray.io_{plural}.yaml").read_text())[0])
         plane.define(_gateway_definition("GatewayClass", "gatewayclasses", "Cluster"))
         plane.define(_gateway_definition("Gateway", "gateways", "Namespaced"))
         plane.define(_gateway_definition("HTTPRoute", "httproutes", "Namespaced"))
         yield plane
+
+
+@contextmanager
+def cluster_with_kubelet(folder):
+    """Yield a running `Kubelet`, whose control plane has one large node, `NAMESPACE` and the workloads' controllers."""
+    with control_plane(folder, "endpointslice", "job", "deployment", "replicaset", "garbagecollector") as plane:
+        size = {"cpu": "64", "memory": "512Gi", "pods": "110"}
+        plane.post("/api/v1/nodes", {"metadata": {"name": "node"}, "status": {"capacity": size, "allocatable": size}})
+        plane.add_namespace(NAMESPACE)
+        with Kubelet(plane, folder / "logs") as kubelet:
+            yield kubelet
 
 
 def _gateway_definition(kind, plural, scope):
@@ -58,14 +73,17 @@ def _gateway_definition(kind, plural, scope):
 class ControlPlane:
     """Starts the servers on `host`. `api` is an administrator's HTTP client."""
 
-    def __init__(self, network, host, folder):
+    def __init__(self, network, host, folder, controllers):
+        self.network = network
         self.host = host
+        self._folder = folder
         self._config = folder / "config"
         token = secrets.token_hex(16)
-        certificate = folder / "certificate"
+        self.certificate = certificate = folder / "certificate"
         url = f"https://127.0.0.1:{network.forward(host, 6443, '127.0.0.1')}"
         host.run(
-            "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=test -addext subjectAltName=IP:127.0.0.1"
+            "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=test"
+            f" -addext subjectAltName=IP:127.0.0.1,IP:{host.address}"
             f" -keyout key -out {certificate} && echo {token},admin,1,system:masters >tokens"
         )
         _write_config(self._config, url, certificate, token)
@@ -74,19 +92,25 @@ class ControlPlane:
         headers = {"Authorization": f"Bearer {token}"}
         self.api = network.enter_context(httpx.Client(base_url=url, headers=headers, verify=verify, timeout=TIMEOUT_S))
         host.start("etcd", "etcd")
-        host.start(
-            "kube-apiserver --etcd-servers=http://127.0.0.1:2379 --bind-address=127.0.0.1"
-            f" --advertise-address={host.address} --tls-cert-file={certificate} --tls-private-key-file=key"
+        self.start_api_server()
+        options = "--kubeconfig=$KUBECONFIG --leader-elect=false --secure-port=0"
+        host.start(f"kube-scheduler {options}", "scheduler")
+        host.start(f"kube-controller-manager {options} --controllers={','.join(controllers)}", "controllers")
+
+    def start_api_server(self):
+        """Start the API server, which only the network's other hosts can reach, and wait until it is ready."""
+        self.host.start(
+            "exec kube-apiserver --etcd-servers=http://127.0.0.1:2379"
+            f" --advertise-address={self.host.address} --tls-cert-file={self.certificate} --tls-private-key-file=key"
             " --token-auth-file=tokens --authorization-mode=RBAC --service-cluster-ip-range=10.96.0.0/24"
             " --service-account-key-file=key --service-account-signing-key-file=key --service-account-issuer=test"
             " --disable-admission-plugins=TaintNodesByCondition",  # No kubelet would report a node as ready.
             "api-server",
         )
         self.wait("/readyz")
-        options = "--kubeconfig=$KUBECONFIG --leader-elect=false --secure-port=0"
-        controllers = "serviceaccount,persistentvolume-binder,pvc-protection,disruption"
-        host.start(f"kube-scheduler {options}", "scheduler")
-        host.start(f"kube-controller-manager {options} --controllers={controllers}", "controllers")
+
+    def kill_api_server(self):
+        self.host.kill(spared=[pid for pid, line in self.host.processes().items() if "kube-apiserver" not in line])
 
     def wait(self, path, condition=None):
         """Wait until a path exists, and its object satisfies the condition."""
@@ -108,11 +132,18 @@ class ControlPlane:
 
     def replace(self, path, field, value):
         """Send a JSON patch for one field."""
-        patch = [{"op": "replace", "path": field, "value": value}]
-        self.api.patch(path, json=patch, headers={"Content-Type": "application/json-patch+json"}).raise_for_status()
+        self.patch(path, [{"op": "replace", "path": field, "value": value}], "json")
 
-    def helm(self, *arguments):
-        return helm(*arguments, f"--kubeconfig={self._config}")
+    def patch(self, path, body, kind="merge"):
+        self.api.patch(path, json=body, headers={"Content-Type": f"application/{kind}-patch+json"}).raise_for_status()
+
+    def helm(self, *arguments, stdin=""):
+        return helm(*arguments, f"--kubeconfig={self._config}", stdin=stdin)
+
+    def install(self, example, namespace, *options, release="magicid", **values):
+        """Install or upgrade an example with further values, and with the options of the runbook's command."""
+        arguments = [release, CHART, "-n", namespace, "-f", EXAMPLES[example], "-f", "-", *install_options(), *options]
+        return self.helm("upgrade", "--install", *arguments, stdin=json.dumps(values))
 
     def define(self, definition):
         self.post(_DEFINITIONS, definition)
@@ -123,10 +154,36 @@ class ControlPlane:
         self.post("/api/v1/namespaces", {"metadata": {"name": name, "labels": labels}})
         self.wait(f"/api/v1/namespaces/{name}/serviceaccounts/default")
 
+    def add_secret(self, namespace, name, texts):
+        self.post(f"/api/v1/namespaces/{namespace}/secrets", {"metadata": {"name": name}, "stringData": texts})
+
+    def evict(self, namespace, pod):
+        """Evict a pod, as `kubectl drain` does."""
+        eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod}}
+        self.post(f"/api/v1/namespaces/{namespace}/pods/{pod}/eviction", eviction)
+
+    def endpoints(self):
+        """Return the Service's name, its namespace and the address of each ready pod of each Service."""
+        return [
+            (each["metadata"]["labels"]["kubernetes.io/service-name"], each["metadata"]["namespace"], address)
+            for each in self.get("/apis/discovery.k8s.io/v1/endpointslices")["items"]
+            for endpoint in each.get("endpoints") or []
+            if "targetRef" in endpoint and endpoint["conditions"]["ready"]
+            for address in endpoint["addresses"]
+        ]
+
+    def claim_folder(self, namespace, name):
+        """Return the folder with a bound claim's files. A new claim of the same name has another folder."""
+        claim = self.get(f"/api/v1/namespaces/{namespace}/persistentvolumeclaims/{name}")
+        (folder := self._folder / claim["spec"]["volumeName"]).mkdir(exist_ok=True)
+        return folder
+
     def bind_claims(self, namespace):
         """Stand in for a storage provisioner."""
         path = f"/api/v1/namespaces/{namespace}/persistentvolumeclaims"
         for claim in self.get(path)["items"]:
+            if "volumeName" in claim["spec"]:
+                continue
             spec = {
                 "capacity": claim["spec"]["resources"]["requests"],
                 "accessModes": claim["spec"]["accessModes"],

@@ -1,55 +1,70 @@
-"""Deploys and calls an endpoint on a host."""
+"""Calls an endpoint through its Service."""
 
 from __future__ import annotations
 
-import time
+import functools
+import itertools
+import random
 from contextlib import suppress
 
 import httpx
 
+from tests.cluster.manifests import ROOT
+
 TIMEOUT_S = 900
-PAUSE_S = 1.0  # Faster polling would take the CPU from the endpoint.
-
-
-def deploy(network, head, config):
-    """Send a Serve configuration to a head's dashboard, as KubeRay does."""
-    headers = {"Authorization": f"Bearer {head.environment['RAY_AUTH_TOKEN']}"}
-    url = f"http://127.0.0.1:{network.forward(head, 8265)}/api/serve/applications/"
-    httpx.put(url, json=config, headers=headers, timeout=TIMEOUT_S).raise_for_status()
 
 
 class Client:
-    """A tenant's client that connects to the host's own address, as a Service does, and retries during the start."""
+    """A tenant's client. Like kube-proxy, it sends each request to one of the Service's ready pods."""
 
-    def __init__(self, network, host, key):
-        self._host = host
-        self._url = f"http://127.0.0.1:{network.forward(host, 8000)}"
+    def __init__(self, kubelet, service, key):
+        self._kubelet = kubelet
+        self._service = service
         self._headers = {"Authorization": f"Bearer {key}"}
+        self._seeds = itertools.count()
+        plane = kubelet.plane
+        self._local_port = functools.cache(lambda address: plane.network.forward(plane.host, 8000, address))
+
+    def _addresses(self):
+        return [address for service, _, address in self._kubelet.plane.endpoints() if service == self._service]
+
+    def send(self, method, path, **arguments):
+        """Send a request once, as soon as the Service has a ready pod."""
+        port = self._local_port(random.choice(self._kubelet.wait(self._addresses, TIMEOUT_S)))
+        return httpx.request(method, f"http://127.0.0.1:{port}{path}", headers=self._headers, timeout=120, **arguments)
 
     def call(self, method, path, until=lambda response: True, **arguments):
         """Repeat a request until it succeeds and its response satisfies `until`."""
-        deadline = time.monotonic() + TIMEOUT_S
-        last_response = "no response"
-        while time.monotonic() < deadline:
+
+        def attempt():
             with suppress(httpx.TransportError):
-                response = httpx.request(method, self._url + path, headers=self._headers, timeout=300, **arguments)
+                response = self.send(method, path, **arguments)
                 assert response.status_code in (200, 429, 503), response.text
                 if response.is_success and until(response):
                     return response
-                last_response = response.text
-            time.sleep(PAUSE_S)
-        logs = self._host.run("tail -n 5 /tmp/*.log /tmp/ray/session_latest/logs/worker-*.err", check=False).stdout
-        raise AssertionError(f"{method} {path} timed out with {last_response}\n{logs}")
+            return None
+
+        return self._kubelet.wait(attempt, TIMEOUT_S)
 
     def wait_for_status(self, path, status):
         """Return a video or an identity once it has this status."""
-        state = self.call("GET", path, until=lambda response: response.json()["status"] in (status, "failed")).json()
+        ends = (status, "completed", "failed")
+        state = self.call("GET", path, until=lambda response: response.json()["status"] in ends).json()
         assert state["status"] == status, state
         return state
 
+    def request_training(self, name):
+        """Enrol an example person, and return the identity's path."""
+        path = f"/v1/identities/{name}"
+        self.call("POST", "/v1/identities", json={"id": name, "consent_status": "granted", "consent": "form-17"})
+        for photo in sorted((ROOT / "examples/identities/ada").glob("*.png"))[:3]:
+            self.call("PUT", f"{path}/photos/{photo.name}", content=photo.read_bytes())
+        self.call("POST", f"{path}/train")
+        return path
+
     def request_video(self, model, steps=2):
-        """Request a video, and return its path."""
-        body = {"model": model, "prompt": "a person nods", "num_inference_steps": steps}
+        """Request a new video, and return its path."""
+        body = {"model": model, "prompt": "a person nods", "num_inference_steps": steps, "seed": next(self._seeds)}
         return f"/v1/videos/{self.call('POST', '/v1/videos', json=body).json()['id']}"
 
     def download(self, path):

@@ -1,116 +1,176 @@
-"""Runs rendered pods on separate hosts, in place of a kubelet and of KubeRay. The checkout stands in for the image."""
+"""Runs a pod's containers on a separate host, in place of a container runtime. The checkout stands in for the image.
+
+Each container has its own mounts and process ids, and runs as the pod's user. No limit of CPU or memory applies.
+"""
 
 from __future__ import annotations
 
+import base64
 import os
+import re
 import shlex
-from pathlib import Path
+import signal
+import subprocess
+from contextlib import suppress
+
+import psutil
 
 from tests.cluster import dockerfile
-from tests.cluster.chart.rendering import of_kind
-from tests.cluster.manifests import amount
-from tests.hosts.ray_nodes import start_node
+from tests.hosts import wait_for
 
 WORKDIR = "/opt/magicid"
 _PATHS_OF_THE_IMAGE = {"HOME", "PATH", "PYTHONPATH"}
+# Each Ray node would otherwise size its object store by the whole machine's memory.
+_SMALL_OBJECT_STORE = {"RAY_DEFAULT_OBJECT_STORE_MAX_MEMORY_BYTES": "200000000"}
 
 
 class LocalPod:
-    """A host with a pod's mounts and environment.
+    """The host, the volumes and the user of a pod that the API server of `plane` has stored."""
 
-    Args:
-        volumes: A shared folder that holds the claims, Secrets and ConfigMaps, each as a folder of its name.
-    """
+    def __init__(self, plane, host, stored):
+        self.host = host
+        self._plane = plane
+        self._metadata = stored["metadata"]
+        self._spec = stored["spec"]
+        self._namespace = f"/api/v1/namespaces/{self._metadata['namespace']}"
+        self._group = self._spec["securityContext"]["fsGroup"]
+        self._prepare_image()
+        self._volumes = {volume["name"]: self._prepare_volume(volume) for volume in self._spec.get("volumes", [])}
 
-    def __init__(self, network, name, spec, volumes: Path):
-        self.host = network.add(name)
-        self._spec = spec
-        self._container = spec["containers"][0]
-        self._volumes = volumes
-        self._uid = spec["securityContext"]["runAsUser"]
-        self._create_user_and_workdir()
-        self._mount_volumes()
-        self._set_environment()
-
-    def _create_user_and_workdir(self):
+    def _prepare_image(self):
         # The host's /opt is read-only, so a writable folder with the same entries replaces it.
+        uid = dockerfile.user()
         self.host.run(
             f"""set -e; shopt -s nullglob
             for folder in /opt/*/; do mount -n --rbind -o X-mount.mkdir "$folder" "/srv$folder"; done
-            install -d -o {self._uid} /srv{WORKDIR}
+            install -d -o {uid} -g 0 -m 775 /srv{WORKDIR} "$HOME"
             mount -n --rbind /srv/opt /opt
-            printf 'root:x:0:0::/:\\nmagicid:x:{self._uid}:{self._uid}::%s:\\n' "$HOME" >/srv/passwd
+            mount -n -t tmpfs run /run
+            printf 'root:x:0:0::/:\\nmagicid:x:{uid}:{uid}::%s:\\n' "$HOME" >/srv/passwd
             mount -n --bind /srv/passwd /etc/passwd
-            chown -R {self._uid} "$HOME"
             """
         )
 
-    def _mount_volumes(self):
-        volumes = {volume["name"]: volume for volume in self._spec["volumes"]}
-        for mount in self._container["volumeMounts"]:
-            match volumes[mount["name"]]:
-                case {"persistentVolumeClaim": {"claimName": name}}:
-                    source = self._volumes / name / mount.get("subPath", "")
-                    source.mkdir(parents=True, exist_ok=True)
-                    os.chown(source, 0, self._spec["securityContext"]["fsGroup"])
-                    source.chmod(0o2775)
-                case {"secret": {"secretName": name, "optional": True}} if not (self._volumes / name).exists():
-                    continue
-                case {"secret": {"secretName": name, "defaultMode": mode}}:
-                    source = self._volumes / name
-                    source.chmod(0o755)
-                    for file in source.iterdir():
-                        os.chown(file, 0, self._spec["securityContext"]["fsGroup"])
-                        file.chmod(mode)
-                case {"configMap": {"name": name}}:
-                    source = self._volumes / name
+    def _prepare_volume(self, volume):
+        """Return the volume's folder, as the host sees it."""
+        if claim := volume.get("persistentVolumeClaim"):
+            folder = self._plane.claim_folder(self._metadata["namespace"], claim["claimName"])
+            self._give_to_group(folder, 0o2775)
+            return str(folder)
+        path = f"srv/volumes/{volume['name']}"
+        (folder := self.host.disk / path).mkdir(parents=True)
+        self._give_to_group(folder, 0o2777)
+        files, mode = self._files(volume)
+        for name, text in files.items():
+            (folder / name).write_text(text)
+            self._give_to_group(folder / name, mode)
+        return f"/{path}"
+
+    def _files(self, volume):
+        """Return the texts of a volume's files by name, and their mode."""
+        match volume:
+            case {"secret": source}:
+                return self._secret(source["secretName"], source.get("optional")), source["defaultMode"]
+            case {"configMap": source}:
+                return self._plane.get(f"{self._namespace}/configmaps/{source['name']}")["data"], source["defaultMode"]
+            case {"projected": source}:  # The API server adds this volume to a pod that may use its account.
+                path = f"{self._namespace}/serviceaccounts/{self._spec['serviceAccountName']}/token"
+                token = self._plane.post(path, {"spec": {"expirationSeconds": 86400}})["status"]["token"]
+                return {"token": token, "ca.crt": self._plane.certificate.read_text()}, source["defaultMode"]
+        assert "emptyDir" in volume, volume
+        return {}, 0
+
+    def _give_to_group(self, path, mode):
+        os.chown(path, 0, self._group)
+        path.chmod(mode)
+
+    def _secret(self, name, is_optional):
+        response = self._plane.api.get(f"{self._namespace}/secrets/{name}")
+        if response.status_code == 404 and is_optional:
+            return {}
+        data = response.raise_for_status().json()["data"]
+        return {key: base64.b64decode(text).decode() for key, text in data.items()}
+
+    def _environment(self, container):
+        image = {name: text for name, text in dockerfile.environment().items() if name not in _PATHS_OF_THE_IMAGE}
+        environment = self.host.environment | _SMALL_OBJECT_STORE | image
+        del environment["RAY_AUTH_TOKEN"]  # The pod must get its own.
+        environment |= {"KUBERNETES_SERVICE_HOST": self._plane.host.address, "KUBERNETES_SERVICE_PORT_HTTPS": "6443"}
+        for source in container.get("envFrom", []):
+            environment |= self._secret(source["secretRef"]["name"], source["secretRef"].get("optional"))
+        for variable in container.get("env", []):
+            match variable.get("valueFrom"):
+                case {"fieldRef": {"fieldPath": path}}:
+                    environment[variable["name"]] = self._field(path)
+                case {"secretKeyRef": source}:
+                    if secret := self._secret(source["name"], source.get("optional")):
+                        environment[variable["name"]] = secret[source["key"]]
                 case _:
-                    assert mount["mountPath"] == "/dev/shm"  # Every host has its own.
-                    continue
-            access = "ro" if mount.get("readOnly") else "rw"
-            self.host.run(f"mount -n --bind -o {access},X-mount.mkdir {source} {mount['mountPath']}")
+                    environment[variable["name"]] = _expand(variable.get("value", ""), environment)
+        return environment
 
-    def _set_environment(self):
-        environment = self.host.environment
-        del environment["RAY_AUTH_TOKEN"]
-        environment |= {
-            name: text for name, text in dockerfile.environment().items() if name not in _PATHS_OF_THE_IMAGE
-        }
-        for source in self._container["envFrom"]:
-            environment |= self._secret(source["secretRef"]["name"])
-        for variable in self._container["env"]:
-            if "value" in variable:
-                environment[variable["name"]] = variable["value"]
-                continue
-            reference = variable["valueFrom"]["secretKeyRef"]
-            if (secret := self._secret(reference["name"])) or not reference.get("optional"):
-                environment[variable["name"]] = secret[reference["key"]]
+    def _field(self, path):
+        if label := re.fullmatch(r"metadata\.labels\['(.+)'\]", path):
+            return self._metadata["labels"][label[1]]
+        return self._metadata[path.removeprefix("metadata.")]
 
-    def _secret(self, name):
-        return {file.name: file.read_text() for file in (self._volumes / name).glob("*")}
-
-    def command(self, *words):
-        """Return the shell command that runs a program as the pod's user. By default it is the container's own."""
-        user = [f"--reuid={self._uid}", f"--regid={self._uid}", "--clear-groups", "--no-new-privs"]
-        words = words or [*self._container["command"], *self._container["args"]]
-        return shlex.join(["setpriv", *user, "env", "-C", WORKDIR, *words])
-
-    def start_ray(self, cluster, group, head=None):
-        """Start a Ray node with the options and the token that KubeRay derives from a RayCluster spec."""
-        self.host.environment["RAY_AUTH_TOKEN"] = self._secret(cluster["authOptions"]["secretName"])["auth_token"]
-        self.host.environment["RAY_ADDRESS"] = address = f"{(head or self).host.address}:6379"
-        options = {"num-cpus": int(amount(self._container["resources"]["limits"]["cpu"])), **group["rayStartParams"]}
-        options["labels"] = f"ray.io/node-group={group.get('groupName', 'headgroup')}"
-        role = [f"--address={address}"] if head else ["--head", "--dashboard-host=0.0.0.0"]
-        start_node(
-            self.host, self.command("ray", "start", *role, *(f"--{name}={text}" for name, text in options.items()))
-        )
+    def start(self, container, log):
+        """Start one of the pod's containers, with its output appended to the file `log`."""
+        environment = self._environment(container)
+        uid = self._spec["securityContext"]["runAsUser"]
+        gid = uid if uid == dockerfile.user() else 0  # A UID that the image does not know gets the root group.
+        as_user = ["setpriv", f"--reuid={uid}", f"--regid={gid}", f"--groups={self._group}", "--no-new-privs"]
+        as_user += ["env", "-i", "-C", WORKDIR, *(f"{name}={text}" for name, text in environment.items())]
+        steps = []
+        for mount in container.get("volumeMounts", []):
+            source = f"{self._volumes[mount['name']]}/{mount.get('subPath', '')}"
+            if mount["mountPath"] != "/dev/shm":  # Every host has its own.
+                options = "ro" if mount.get("readOnly") else "rw"
+                steps.append(f"test -d {source} || install -d -m 2775 {source}")
+                steps.append(f"mount -n --bind -o {options},X-mount.mkdir {source} {mount['mountPath']}")
+        words = [_expand(word, environment) for word in container["command"] + container.get("args", [])]
+        steps.append(f"exec {shlex.join(as_user + words)}")
+        own_pids = [] if self._spec.get("shareProcessNamespace") else ["--pid", "--mount-proc"]
+        parent = self.host.popen(["unshare", "--mount", "--fork", *own_pids, "bash", "-ec", "\n".join(steps)], log)
+        return Container(parent, as_user)
 
 
-def write_volumes(folder, objects, secrets):
-    """Write the rendered ConfigMaps, and the data of these Secrets by name, for `LocalPod`."""
-    config_maps = {each["metadata"]["name"]: each["data"] for each in of_kind(objects, "ConfigMap")}
-    for name, files in (config_maps | secrets).items():
-        (folder / name).mkdir()
-        for key, text in files.items():
-            (folder / name / key).write_text(text)
+def _expand(text, environment):
+    """Replace each $(NAME) that names a variable, as Kubernetes does in commands and in later variables."""
+    return re.sub(r"\$\((\w+)\)", lambda found: environment.get(found[1], found[0]), text)
+
+
+class Container:
+    """A started container."""
+
+    def __init__(self, parent, as_user):
+        self._parent = parent
+        self._as_user = as_user
+        wait_for(lambda: self._first_process() or self.exit_code() is not None, 60, 0.05)
+
+    def _first_process(self):
+        with suppress(psutil.NoSuchProcess, ValueError):
+            (unshare,) = psutil.Process(self._parent.pid).children()
+            (first,) = unshare.children()
+            return first
+        return None
+
+    def exit_code(self):
+        """Return the exit code, or None while the container runs."""
+        code = self._parent.poll()
+        return 128 - code if code and code < 0 else code
+
+    def send_signal(self, number):
+        """Signal the container's first process. The kernel ends all others with it."""
+        with suppress(psutil.NoSuchProcess):
+            if first := self._first_process():
+                first.send_signal(number)
+
+    def execute(self, words, timeout_s):
+        """Run a program inside, like `kubectl exec`, and return its result. It fails if the container has ended."""
+        if not (first := self._first_process()):
+            return subprocess.CompletedProcess(words, 1, "", "the container has ended")
+        enter = ["nsenter", f"--target={first.pid}", "--net", "--mount", "--uts", "--ipc", "--pid"]
+        limit = ["timeout", f"--signal={signal.SIGKILL}", str(timeout_s)]
+        command = [*enter, *self._as_user, *limit, *words]
+        return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, start_new_session=True)

@@ -10,7 +10,7 @@ import pytest
 
 from magicid.version import VERSION
 from tests.cluster.chart.control_plane import control_plane
-from tests.cluster.chart.rendering import CHART, EXAMPLES, HelmError, install_options, pods, ray_clusters
+from tests.cluster.chart.rendering import HelmError, pods, ray_clusters
 from tests.cluster.manifests import CLUSTER
 
 pytestmark = [pytest.mark.kubernetes, pytest.mark.process_timing, pytest.mark.xdist_group("ray")]
@@ -53,12 +53,6 @@ def plane(tmp_path_factory):
         yield started
 
 
-def install(plane, example, namespace, *options, release="magicid"):
-    """Install or upgrade a release with the options of the runbook's command."""
-    arguments = [release, CHART, "-n", namespace, "-f", EXAMPLES[example], *install_options(), *options]
-    return plane.helm("upgrade", "--install", *arguments)
-
-
 def workloads(plane, namespace):
     return [
         each | {"kind": kind}
@@ -92,7 +86,7 @@ def test_a_team_uses_all_its_gpus_and_upgrades_and_keeps_its_data(plane, namespa
     example, nodes, workers = TEAMS[namespace]
     plane.add_namespace(namespace)
     replace_nodes(plane, nodes)
-    assert f"kubectl -n {namespace} " in install(plane, example, namespace)
+    assert f"kubectl -n {namespace} " in plane.install(example, namespace)
     plane.bind_claims(namespace)
     claims = claim_ids(plane, namespace)
     assert claims
@@ -112,9 +106,9 @@ def test_a_team_uses_all_its_gpus_and_upgrades_and_keeps_its_data(plane, namespa
 
     if clusters:
         autoscale(plane, namespace)
-        install(plane, example, namespace)
+        plane.install(example, namespace)
         assert ray_clusters(workloads(plane, namespace))["cluster"]["workerGroupSpecs"][0]["replicas"] == 1
-    install(plane, example, namespace, "--set=image.tag=next")
+    plane.install(example, namespace, "--set=image.tag=next")
     assert image_tags(plane, namespace) == {"next"}
     for name, pod in pods(workloads(plane, namespace)).items():
         if name in ("serve head", "serve door"):  # The second endpoint must fit beside the busy workers.
@@ -126,17 +120,17 @@ def test_a_team_uses_all_its_gpus_and_upgrades_and_keeps_its_data(plane, namespa
 
     plane.helm("uninstall", "magicid", "-n", namespace)
     assert (workloads(plane, namespace), claim_ids(plane, namespace)) == ([], claims)
-    install(plane, example, namespace)  # It stays, so that the later releases must avoid its cluster-wide objects.
+    plane.install(example, namespace)  # It stays, so that the later releases must avoid its cluster-wide objects.
     assert claim_ids(plane, namespace) == claims
 
 
 def test_releases_share_a_namespace_but_take_no_rayjob(plane):
     plane.add_namespace("shared")
     for release in ("first", "second"):
-        install(plane, "on-premises", "shared", release=release)
+        plane.install("on-premises", "shared", release=release)
     assert len(claim_ids(plane, "shared")) == 2
     with pytest.raises(HelmError, match=r"job\.name cannot be part of a release"):
-        install(plane, "on-premises", "shared", "--set=job.name=run-1,job.entrypoint=ls", release="first")
+        plane.install("on-premises", "shared", "--set=job.name=run-1,job.entrypoint=ls", release="first")
 
 
 def test_an_installation_from_the_plain_files_adopts_the_chart_and_keeps_its_volume(plane):
@@ -144,7 +138,7 @@ def test_an_installation_from_the_plain_files_adopts_the_chart_and_keeps_its_vol
     plane.bind_claims("magicid")
     claims = claim_ids(plane, "magicid")
     autoscale(plane, "magicid")
-    install(plane, "eks", "magicid", "--take-ownership", "--set=image.tag=next")
+    plane.install("eks", "magicid", "--take-ownership", "--set=image.tag=next")
     assert image_tags(plane, "magicid") == {"next"}
     plane.helm("uninstall", "magicid", "-n", "magicid")
     assert (workloads(plane, "magicid"), claim_ids(plane, "magicid")) == ([], claims)
@@ -155,7 +149,7 @@ def test_the_endpoints_head_can_be_evicted_only_once_a_new_revision_runs_on_anot
     budget = f"/apis/policy/v1/namespaces/{namespace}/poddisruptionbudgets/magicid-serve-head"
     plane.add_namespace(namespace)
     replace_nodes(plane, L40S_NODES)
-    install(plane, "on-premises", namespace)
+    plane.install("on-premises", namespace)
     plane.bind_claims(namespace)
 
     def start_head(number):
@@ -170,6 +164,6 @@ def test_the_endpoints_head_can_be_evicted_only_once_a_new_revision_runs_on_anot
     eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": old_head.rpartition("/")[2]}}
     assert plane.api.post(f"{old_head}/eviction", json=eviction).status_code == 429
     plane.host.run(f"kubectl cordon {old_node}")
-    install(plane, "on-premises", namespace, "--set=endpointRevision=1")
+    plane.install("on-premises", namespace, "--set=endpointRevision=1")
     assert plane.get(start_head(2))["spec"]["nodeName"] != old_node
     plane.post(f"{old_head}/eviction", eviction)

@@ -1,14 +1,16 @@
-"""On a real Ray node, health checks need no token, and the preStop hook of cluster/kuberay drains the node."""
+"""On a real Ray node, health checks need no token, and a pod of cluster/kuberay drains and ends on SIGTERM."""
 
 from __future__ import annotations
 
 import time
 
+import psutil
 import pytest
 import ray
 
-from tests.cluster.manifests import container, ray_clusters
+from tests.cluster.manifests import DRAIN_VARIABLE, drain_s, ray_clusters
 from tests.hosts import wait_for
+from tests.hosts.ray_nodes import SMALL_NODE
 
 pytestmark = [pytest.mark.process_timing, pytest.mark.distributed, pytest.mark.xdist_group("ray")]
 
@@ -40,30 +42,35 @@ def finish_work():
     return result
 
 
+def is_draining():
+    return bool(ray._private.state.state.get_draining_nodes())
+
+
 def live_hosts():
     return [node["NodeManagerHostname"] for node in ray.nodes() if node["Alive"]]
 
 
 def test_stopping_pod_finishes_its_work_accepts_no_new_work_and_exits(cluster, driver, tmp_path):
     (group,) = (g for g in ray_clusters()["serve"]["workerGroupSpecs"] if g["groupName"] == "gpu-spot")
-    cluster.grow_to(1)
-    pod = cluster.workers[0]
+    cluster.grow_to(0)
+    pod = cluster.network.add("pod")
+    pod.environment[DRAIN_VARIABLE] = str(drain_s(group["template"]["spec"]))
     end = tmp_path / "end"
-    log = tmp_path / "hook.log"
+    log = tmp_path / "ray.log"
+    options = f"--address={cluster.head.address}:6379 --node-ip-address={pod.address} --num-cpus=2 --labels=host=pod"
+    parent = pod.popen(f"ray start --block {options} {SMALL_NODE}".split(), log)  # KubeRay runs this command.
     for route in ("local_raylet_healthz", "healthz"):
-        probe = f"curl -s --retry 30 --retry-delay 1 --retry-all-errors --fail http://127.0.0.1:52365/api/{route}"
+        probe = f"curl -s --retry 120 --retry-delay 1 --retry-all-errors --fail http://127.0.0.1:52365/api/{route}"
         assert "success" in pod.run(probe).stdout
 
     driver.call(start_work, host=pod.name, end=end)
     assert pod.name in driver.call(live_hosts)
-    pod.environment["RAY_ADDRESS"] = cluster.head.environment["RAY_ADDRESS"]  # KubeRay sets it in every pod.
-    hook = pod.popen(container(group["template"])["lifecycle"]["preStop"]["exec"]["command"], log)
-    has_sent_request = wait_for(lambda: any(line.startswith("sleep") for line in pod.processes().values()), 60)
-    assert has_sent_request, log.read_text()
+    (container,) = psutil.Process(parent.pid).children()
+    container.terminate()
+    assert wait_for(lambda: driver.call(is_draining), 60), log.read_text()
     assert not driver.call(accepts_work, host=pod.name)
-    assert hook.poll() is None
+    assert parent.poll() is None
     end.touch()
     assert driver.call(finish_work) == "finished"
-    assert wait_for(lambda: pod.name not in driver.call(live_hosts), 60), log.read_text()
-    cluster.kill_worker(0)
-    hook.wait()
+    assert wait_for(lambda: parent.poll() is not None, 60), log.read_text()
+    assert wait_for(lambda: pod.name not in driver.call(live_hosts), 60)
