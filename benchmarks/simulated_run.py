@@ -1,7 +1,7 @@
 """Simulates a run, with the durations of `simulated_times.py` and with `simulated_cluster.py` in place of Ray.
 
-The job's own code starts the waves and evaluations (`scheduling/waves.py`), lends them idle GPUs (`spreading.py`), and
-chooses each pass's phases and pool sizes (`clips/layout.py`). As in the job, a pass waits for trainers that asked
+The job's own code starts the waves and evaluations (`scheduling/backlog.py`), lends them idle GPUs (`spreading.py`),
+and chooses each pass's phases and pool sizes (`clips/layout.py`). As in the job, a pass waits for trainers that asked
 earlier. CPUs are unlimited, a generator does not overlap its clips, processes that share a GPU do not slow each other
 down, and Ray's overhead is constant per stage.
 """
@@ -12,8 +12,8 @@ import asyncio
 import math
 import random
 from collections import deque
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
@@ -35,7 +35,8 @@ from ray_jobs.clips.stored_prompts import GenerateFromStoredPrompts
 from ray_jobs.people import captioning
 from ray_jobs.runtime.placement import PLACEMENT_S, RELEASE_S
 from ray_jobs.scheduling import spreading
-from ray_jobs.scheduling.waves import evaluation_limit, next_wave, room, take_turns, wave_size, waves_at_once
+from ray_jobs.scheduling.backlog import Backlog, must_restart
+from ray_jobs.scheduling.waves import take_turns, waves_at_once
 from ray_jobs.training.token_groups import UNUSED_S
 from ray_jobs.training.turns import slots_with_room
 
@@ -52,7 +53,7 @@ class Outcome:
         between: mean hours between the starts of two waves.
         busy: the fraction of the GPUs' time in which they computed.
         adapters: the number of people who were published and evaluated.
-        to_adapter: each person's hours from arrival to publication.
+        to_adapter, to_verdict: each person's hours from arrival to publication, and to the end of their evaluation.
     """
 
     hours: float
@@ -61,6 +62,7 @@ class Outcome:
     busy: float
     adapters: int
     to_adapter: list[float]
+    to_verdict: list[float]
 
 
 @dataclass
@@ -76,10 +78,31 @@ class Groups:
             self.trainings.set_result(trainings)
 
 
-class Simulation:
-    """A simulated run on `gpus` GPUs, of people who arrive at the given times (seconds, ascending)."""
+@dataclass
+class Evaluation:
+    """The running evaluation, if any, of the people from either the ordinary or the large waves."""
 
-    def __init__(self, settings: Recipe, arrivals: Sequence[float], gpus: int, seed: int, nodes: Nodes) -> None:
+    of_backlog: bool
+    task: asyncio.Task[None] | None = None
+    limit: int | None = None
+    pause: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+class Simulation:
+    """A simulated run on `gpus` GPUs, of people who arrive at the given times (seconds, ascending).
+
+    `columns` has the manifest columns, such as `owner` or `priority`, of the people with the given positions.
+    """
+
+    def __init__(
+        self,
+        settings: Recipe,
+        arrivals: Sequence[float],
+        gpus: int,
+        seed: int,
+        nodes: Nodes,
+        columns: Mapping[int, Mapping[str, Any]],
+    ) -> None:
         self.times = Times(settings, nodes)
         self.nodes = nodes
         self.gpus = gpus
@@ -88,13 +111,14 @@ class Simulation:
         self.cluster = Gpus(gpus, nodes.gpus, self.times.hashing())
         self.waiting_trainers: list[asyncio.Event] = []
         self.has_stored_prompts = False
-        self.rows = [ManifestRow(f"p{number}", []) for number in range(len(arrivals))]
+        self.rows = [ManifestRow(f"p{number}", [], **columns.get(number, {})) for number in range(len(arrivals))]
         self.records = {row.id: Record(row.id, row.owner, arrived=when) for row, when in zip(self.rows, arrivals)}
         self.worked = 0.0
         self.begun: list[float] = []
         self.published: dict[str, float] = {}
         self.unmeasured: dict[str | None, int] = {None: settings.evaluation.clips}  # evaluation clips by person
-        self.pause = asyncio.Event()
+        self.backlog = Backlog(self.recipe)
+        self.shared_clips = asyncio.Lock()
 
     async def run(self, spot_s: float = 0.0) -> Outcome:
         """Run until the last person is done. A machine is lost after `spot_s` on average; 0 means never."""
@@ -114,35 +138,30 @@ class Simulation:
             between=between / 3600,
             busy=self.worked / self.gpus / end,
             adapters=sum(record.state == ledger.DONE for record in self.records.values()),
-            to_adapter=[(when - self.records[name].arrived) / 3600 for name, when in self.published.items()],
+            to_adapter=[(self.published[name] - record.arrived) / 3600 for name, record in self.records.items()],
+            to_verdict=[((record.ended or end) - record.arrived) / 3600 for record in self.records.values()],
         )
 
     async def _run_waves(self) -> None:
         """Simulate `wave_loop.py`. The driver notices a new person after `fleet.manifest_s` at the latest."""
-        waves: dict[asyncio.Task[None], int] = {}
-        evaluation: asyncio.Task[None] | None = None
-        has_limit = False
+        waves: dict[asyncio.Task[None], list[str]] = {}
+        evaluations = [Evaluation(of_backlog=False), Evaluation(of_backlog=True)]
         while True:
             here = [row for row in self.rows if self.records[row.id].arrived <= _now()]
             unevaluated = [name for name in self.published if self.records[name].state == ledger.RUNNING]
             has_newcomer = any(self.records[row.id].arrived and self.records[row.id].began is None for row in here)
             is_evaluations_turn = unevaluated and take_turns(self.recipe, self.gpus) and not has_newcomer
-            while not is_evaluations_turn and (size := room(self.recipe, self.gpus, list(waves.values()))):
-                if not (rows := next_wave(here, self.records, self.recipe.fleet, size, _now())):
-                    break
-                self._update([row.id for row in rows], state=ledger.RUNNING, began=_now())
-                waves[asyncio.create_task(self._wave(rows, first=not self.begun))] = len(rows)
+            while not is_evaluations_turn and (
+                rows := self.backlog.next_wave(here, self.records, _now(), gpus=self.gpus, running=[*waves.values()])
+            ):
+                names = [row.id for row in rows]
+                self._update(names, state=ledger.RUNNING, began=_now())
+                waves[asyncio.create_task(self._wave(names, first=not self.begun))] = names
                 self.begun.append(_now())
-            limit = evaluation_limit(self.recipe, self.gpus, list(waves.values()))
-            if evaluation and limit is not None and not has_limit:
-                self.pause.set()
-            if not evaluation and unevaluated and limit != 0:
-                self.pause.clear()
-                has_limit = limit is not None
-                evaluation = asyncio.create_task(
-                    self._evaluate(unevaluated[: wave_size(self.recipe, self.gpus)], limit)
-                )
-            tasks = {*waves, evaluation} if evaluation else {*waves}
+            for evaluation in evaluations:
+                names = [name for name in unevaluated if (name in self.backlog) == evaluation.of_backlog]
+                self._start_or_pause(evaluation, names, is_beside_a_wave=bool(waves))
+            tasks = {*waves, *(evaluation.task for evaluation in evaluations if evaluation.task)}
             if len(here) < len(self.rows):
                 arrives = self.records[self.rows[len(here)].id].arrived
                 tasks.add(asyncio.create_task(asyncio.sleep(arrives - _now() + self.recipe.fleet.manifest_s)))
@@ -152,30 +171,48 @@ class Simulation:
             for task in finished:
                 task.result()
                 waves.pop(task, None)
-            if evaluation in finished:
-                evaluation = None
+            for evaluation in evaluations:
+                if evaluation.task in finished:
+                    evaluation.task = None
+
+    def _start_or_pause(self, evaluation: Evaluation, names: list[str], *, is_beside_a_wave: bool) -> None:
+        """Simulate `evaluations.py` for the people of one queue."""
+        is_large = evaluation.of_backlog
+        records = self.records.values()
+        limit = self.backlog.evaluation_limit(names, self.gpus, records, is_beside_a_wave=is_beside_a_wave)
+        if evaluation.task:
+            if must_restart(evaluation.limit, limit, self.gpus, of_backlog=is_large):
+                evaluation.pause.set()
+        elif names and limit != 0:
+            evaluation.pause.clear()
+            evaluation.limit = limit
+            size = self.backlog.evaluation_size(self.gpus, of_backlog=is_large)
+            evaluation.task = asyncio.create_task(self._evaluate(names[:size], limit, evaluation.pause))
+
+    def _gpu_limit(self, names: list[str]) -> int | None:
+        return self.backlog.gpu_limit(names, self.gpus, self.records.values())
 
     def _update(self, names: list[str], **changes: Any) -> None:
         for name in names:
             self.records[name] = replace(self.records[name], **changes)
 
-    async def _wave(self, rows: list[ManifestRow], first: bool) -> None:
+    async def _wave(self, names: list[str], first: bool) -> None:
         """Simulate `customize` of `ray_jobs/method.py`, with one HPO round."""
-        people = len(rows)
+        people = len(names)
         settings = self.recipe
         base = clips(BASE_CLIP, settings.repository.base_clips * needs_base_clips(settings) * first)  # one class word
         await self._check_photos(people)
-        await self._make_and_train(clips(STATIC_CLIP, people * plan.PHOTOS), "sft", people, base)
+        await self._make_and_train(clips(STATIC_CLIP, people * plan.PHOTOS), "sft", names, base)
         await self._make_and_train(
-            clips(TRAINED_CLIP, people * settings.repository.trained_clips) + base, "hpo", people, []
+            clips(TRAINED_CLIP, people * settings.repository.trained_clips) + base, "hpo", names, []
         )
         candidates = math.ceil(settings.hpo.steps / settings.hpo.validate_every) * settings.hpo.validation_clips
-        await self._spread_pass(clips(CANDIDATE_CLIP, people * candidates), people)
-        for row in rows:
-            self.published[row.id] = _now()
+        await self._spread_pass(clips(CANDIDATE_CLIP, people * candidates), names)
+        for name in names:
+            self.published[name] = _now()
             measures_sft = len(self.published) <= (settings.evaluation.sft_identities or math.inf)
-            self.unmeasured[row.id] = (1 + measures_sft) * settings.evaluation.clips
-        self._update([row.id for row in rows], stage="evaluation")
+            self.unmeasured[name] = (1 + measures_sft) * settings.evaluation.clips
+        self._update(names, stage="evaluation", published_revision=1)
 
     async def _check_photos(self, people: int) -> None:
         """Simulate the masks and captions of `ray_jobs/people/checks.py`, for photos that have neither."""
@@ -190,25 +227,30 @@ class Simulation:
             await self.cluster.run(Pool(share, self.times.load_captioner(), size, work, self._work))
             await asyncio.sleep(STAGE_S)
 
-    async def _make_and_train(self, wanted: list[Clip], stage: str, people: int, ahead: list[Clip]) -> None:
+    async def _make_and_train(self, wanted: list[Clip], stage: str, names: list[str], ahead: list[Clip]) -> None:
         """Generate clips and train on them. If spare GPUs generate `ahead` meanwhile, that list is emptied."""
-        prepared = await self._prepare(stage, people, wanted)
-        await self._spread_pass(wanted, people)
-        if unfinished := await self._train_in_groups(stage, people, prepared, ahead):
-            await asyncio.gather(self._train(stage, unfinished), self._make_ahead(ahead, len(unfinished), 1))
+        prepared = await self._prepare(stage, len(names), wanted)
+        await self._spread_pass(wanted, names)
+        if unfinished := await self._train_in_groups(stage, len(names), prepared, ahead):
+            training = self._train(stage, unfinished, self._gpu_limit(names))
+            await asyncio.gather(training, self._make_ahead(ahead, len(unfinished), 1))
 
-    async def _evaluate(self, names: list[str], limit: int | None) -> None:
+    async def _evaluate(self, names: list[str], limit: int | None, pause: asyncio.Event) -> None:
         """Simulate `evaluate` of `ray_jobs/method.py`. After a pause, the missing clips remain in `unmeasured`."""
-        for owners, identity_id in (([None], None), (names, "person")):
-            missing = sum(self.unmeasured[owner] for owner in owners)
-            made = await self._pass(clips(EVALUATION_CLIP, missing, identity_id), limit, self.pause)
-            for owner in owners:
-                own = min(made, self.unmeasured[owner])
-                self.unmeasured[owner] -= own
-                made -= own
-            if any(self.unmeasured[owner] for owner in owners):
-                return
-        self._update(names, state=ledger.DONE, ended=_now())
+        async with self.shared_clips:
+            has_shared_clips = await self._measure([None], limit, pause)
+        if has_shared_clips and await self._measure(names, limit, pause):
+            self._update(names, state=ledger.DONE, ended=_now())
+
+    async def _measure(self, owners: Sequence[str | None], limit: int | None, pause: asyncio.Event) -> bool:
+        """Generate the missing evaluation clips of these people, and return whether none is left."""
+        missing = sum(self.unmeasured[owner] for owner in owners)
+        made = await self._pass(clips(EVALUATION_CLIP, missing, owners[0] and "person"), limit, pause)
+        for owner in owners:
+            own = min(made, self.unmeasured[owner])
+            self.unmeasured[owner] -= own
+            made -= own
+        return not any(self.unmeasured[owner] for owner in owners)
 
     # The next methods simulate `ray_jobs/scheduling/idle_gpus.py`.
 
@@ -224,9 +266,10 @@ class Simulation:
     def _group_sizes(self, stage: str, people: int) -> list[int]:
         return group_sizes(self.recipe, stage, min(self.nodes.gpus, self._allowance(people) // people))
 
-    async def _spread_pass(self, wanted: list[Clip], people: int) -> None:
+    async def _spread_pass(self, wanted: list[Clip], names: list[str]) -> None:
         useful = spreading.max_generators(self.recipe, len(wanted))
-        await self._pass(wanted, idle_gpus=await self._free(min(useful, self._allowance(people))))
+        idle_gpus = await self._free(min(useful, self._allowance(len(names))))
+        await self._pass(wanted, self._gpu_limit(names), idle_gpus=idle_gpus)
 
     async def _prepare(self, stage: str, people: int, wanted: list[Clip]) -> Groups | None:
         if not (options := self._group_sizes(stage, people)):
@@ -311,9 +354,9 @@ class Simulation:
             await self._work(seconds[-1], STORED_S)
             seconds.pop()
 
-    async def _train(self, stage: str, trainings: list[list[int]]) -> None:
+    async def _train(self, stage: str, trainings: list[list[int]], max_gpus: int | None) -> None:
         """Train each person in a trainer of their own, where there is room. A lost one resumes from its checkpoint."""
-        people = len(trainings)
+        slots = min(len(trainings), max_gpus or len(trainings))
         left = deque(trainings)
         placed = asyncio.Event()
 
@@ -323,10 +366,10 @@ class Simulation:
             await self._steps(stage, person)
 
         def on_start() -> None:
-            if pool.running >= slots_with_room(self.recipe.resources, people, len(self.cluster.free)):
+            if pool.running >= slots_with_room(self.recipe.resources, slots, len(self.cluster.free)):
                 placed.set()
 
-        pool = Pool(1.0, self.times.load_trainer(), people, left, train, trains=True, on_start=on_start)
+        pool = Pool(1.0, self.times.load_trainer(), slots, left, train, trains=True, on_start=on_start)
         self.waiting_trainers.append(placed)
         trained = asyncio.create_task(self.cluster.run(pool))
         await placed.wait()
@@ -375,7 +418,8 @@ def simulate_arrivals(
     spot_s: float = 0.0,
     seed: int = 0,
     nodes: Nodes = SHIPPED_NODES,
+    columns: Mapping[int, Mapping[str, Any]] | None = None,
 ) -> Outcome:
     """Simulate a run on its own clock. `Simulation` documents the arguments."""
     with asyncio.Runner(loop_factory=Clock) as runner:
-        return runner.run(Simulation(settings, arrivals, gpus, seed, nodes).run(spot_s))
+        return runner.run(Simulation(settings, arrivals, gpus, seed, nodes, columns or {}).run(spot_s))

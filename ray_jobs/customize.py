@@ -235,7 +235,7 @@ def _report_disk_room(arrivals: Arrivals) -> None:
     if not waiting:
         return
     gpus = ray.cluster_resources().get("GPU", 0.0)
-    at_once = waves.waves_at_once(gpus) * waves.wave_size(accounts.recipe, gpus)
+    at_once = waves.most_in_training(accounts.recipe, gpus)
     if room := disk_room(accounts.recipe, accounts.run.location, at_once, waiting):
         accounts.display.say(room.line(), "" if room.level == "ok" else "yellow")
 

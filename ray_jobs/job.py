@@ -15,6 +15,8 @@ from queue import SimpleQueue
 from threading import Lock
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
+import ray
+
 from magicid.adapters import WEIGHTS_NAME
 from magicid.errors import LeaseError, MagicIDError, TrainingError, cause
 from magicid.models.out_of_memory import training_stage
@@ -36,6 +38,7 @@ from ray_jobs.runtime.ray_data import retry_until_done
 from ray_jobs.runtime.tasks import run_task
 from ray_jobs.scheduling import spreading
 from ray_jobs.scheduling.arrivals import Arrivals
+from ray_jobs.scheduling.backlog import Backlog
 from ray_jobs.scheduling.idle_gpus import IdleGpus
 from ray_jobs.scheduling.wave_member import WaveMember
 from ray_jobs.scheduling.wave_progress import ClipProgress, TrainingProgress
@@ -63,6 +66,7 @@ class Job:
 
     Attributes:
         fallback: enables further memory settings after a GPU has run out of memory.
+        backlog: forms the waves, and limits the GPUs of large ones.
         idle_gpus: lends a wave the GPUs that no other work needs.
         dropped: receives the id of each person who drops out between two stages, when no worker has work for them.
     """
@@ -90,6 +94,7 @@ class Job:
         self.arrivals = arrivals
         self.fallback = MemoryFallback(run, lambda line: accounts.display.say(line, "yellow"), explicit)
         self.trainers = JobTrainers(recipe, run, arrivals.is_wanted, self.fallback.apply)
+        self.backlog = Backlog(recipe)
         self.idle_gpus = IdleGpus(recipe, run, accounts, arrivals.is_wanted, self.fallback.apply)
         self.dropped: SimpleQueue[str] = SimpleQueue()
         self._shared_clips_locks = {stage: Lock() for stage in ledger.STAGES}
@@ -97,6 +102,10 @@ class Job:
     def log(self, text: str, style: str = "") -> None:
         """Print a message above the progress bars, in a Rich style such as "yellow"."""
         self.accounts.display.say(text, style)
+
+    def prompts_of(self, person: WaveMember) -> list[Prompt]:
+        """Return a person's training prompts, which their overrides may reduce to the first of the run's."""
+        return self.prompts[: person.recipe.prompts.training]
 
     def check_photos(self, rows: Sequence[ManifestRow]) -> list[WaveMember]:
         """Check the photos that have not been checked yet, and return the people whose photos are usable."""
@@ -160,7 +169,7 @@ class Job:
                     missing,
                     partial(progress.on_stored, bar),
                     partial(progress.on_generated, bar),
-                    max_processes=max_processes,
+                    max_processes=max_processes or self._gpu_limit(clips_by_person),
                     is_wanted=self.arrivals.is_wanted,
                     idle_gpus=self.idle_gpus.for_clips(len(people), len(missing)) if delays_publication else 0,
                     fallback=self.fallback,
@@ -173,6 +182,11 @@ class Job:
             own_results = [results[key] for key in keys if key in results]
             person.clips_by_stage[stage] = [clip for clip in own_results if clip.error is None]
         return people
+
+    def _gpu_limit(self, identity_ids: Collection[str]) -> int | None:
+        """Return the most GPUs that the next stage of these people may take, or None for no limit."""
+        records = list(self.accounts.ledger.records.values())
+        return self.backlog.gpu_limit(identity_ids, ray.cluster_resources().get("GPU", 0.0), records)
 
     def _preload_trainers(self, stage: str, people: list[WaveMember], missing_clips: list[Clip]) -> None:
         """Let a training stage load its model on the idle GPUs that the missing clips leave free."""
@@ -265,7 +279,8 @@ class Job:
 
         for training in trainings:
             progress.bars.requeue(training.identity_id)
-        self.trainers.train(trainings, progress.on_progress, end_or_retry)
+        max_gpus = self._gpu_limit([training.identity_id for training in trainings])
+        self.trainers.train(trainings, progress.on_progress, end_or_retry, max_gpus)
 
     def _generate_ahead(
         self, people: list[WaveMember], wanted: Callable[[Job, WaveMember], Sequence[Clip]], spare_gpus: int

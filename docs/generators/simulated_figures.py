@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from pathlib import Path
+from statistics import median
 
 from benchmarks.bench_fleet import ARRIVAL_CASES, BATCHES, saved_waits
 from benchmarks.simulated_run import simulate, simulate_arrivals
@@ -77,7 +78,7 @@ def _batches(recipe: Recipe) -> str:
             losses += f"\nIf nodes last {lost_after_h:g} hours on average, {people} people take {added:.0%} longer.\n"
         else:
             total = budget(plan.plan(recipe), people, gpus)
-            hours = [f"{value:.1f} h" for value in (total.hours, total.first_adapter_hours, run.between)]
+            hours = [f"{value:.1f} h" for value in (total.hours, total.first_adapter_hours, median(run.to_adapter))]
             rows.append([str(people), str(gpus), *hours, f"{run.busy:.0%}"])
-    heads = ["People", "GPUs", "Duration", "First adapters", "A wave starts every", "GPUs busy"]
+    heads = ["People", "GPUs", "Duration", "First adapters", "Half of the adapters", "GPUs busy"]
     return markdown.table(heads, rows, 0) + losses

@@ -23,8 +23,8 @@ from magicid.models.inspection.loaders import check_model, check_raft_file
 from magicid.models.locations import is_only_remote, is_remote, require, resolve
 from magicid.operations import run_prompts
 from magicid.operations.planning import _memory, _requirements
-from magicid.operations.planning._budget import SMALLEST_WAVE
 from magicid.operations.planning._disk_room import disk_room
+from magicid.operations.planning._large_waves import SMALLEST_WAVE
 from magicid.operations.planning.findings import Finding, Level
 from magicid.operations.planning.needed_models import OPTIONAL_FEATURES, model_locations, optional_locations
 from magicid.operations.planning.sizes import published_sizes

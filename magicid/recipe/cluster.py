@@ -93,7 +93,8 @@ class Fleet(Section):
     window: int = Field(
         0,
         ge=0,
-        description="Maximum number of identities in training across all waves. 0 derives it from the number of GPUs.",
+        description="Maximum number of identities in training across all waves. 0 derives it from the number of GPUs, "
+        "and lets the waves grow with the backlog.",
     )
     spread: Annotated[bool, NotHashed()] = Field(
         True,

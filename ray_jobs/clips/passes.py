@@ -154,8 +154,8 @@ class _PhaseRunner:
         unfinished = [clip for clip in clips if result_key(clip) not in results]
         if not self._generates(phase):  # A clip that has been generated is always scored.
             return unfinished
-        if _is_evaluation(clips) and Pause(self.run, self.job).is_requested():
-            return []
+        if _is_evaluation(clips):
+            unfinished = Pause(self.run, self.job).without_theirs(unfinished)
         return [clip for clip in unfinished if self.is_needed(clip)]
 
     def _attempt_phase(self, phase: layout.Phase, clips: Sequence[Clip], results: dict[Key, Any]) -> None:

@@ -1,8 +1,9 @@
-"""Runs a function as a Ray task that checks its node first. The type checker can compare each call's arguments."""
+"""Runs a function as a Ray task that checks its node first, or in a thread. The type checker sees its arguments."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from typing import Any, ParamSpec, TypeVar
 
@@ -41,3 +42,8 @@ def run_task(
     """Start a task as `start_task` does, and wait for it as `result_of` does."""
     result: T = result_of(start_task(options, check, function, *arguments, **keywords))
     return result
+
+
+def in_thread(function: Callable[P, T], /, *arguments: P.args, **keywords: P.kwargs) -> Future[T]:
+    """Call the function in a new thread of the driver. A shared pool would limit the number of waves to its size."""
+    return ThreadPoolExecutor(1).submit(function, *arguments, **keywords)

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 
@@ -23,7 +23,7 @@ from magicid.operations.deletion.traces import migrate_tables
 from magicid.people import enrolment_queue
 from magicid.people.manifests import ManifestRow
 from magicid.people.privacy import permission
-from magicid.runs import deletions
+from magicid.runs import deletions, ledger
 from magicid.utils import ids
 from ray_jobs.monitoring.accounts import Accounts
 from ray_jobs.scheduling.pending_commands import PendingCommands
@@ -120,13 +120,21 @@ class Arrivals:
     # ---- waves --------------------------------------------------------------------------------------------------
 
     def start_wave(self, size: int) -> list[ManifestRow]:
-        """Choose up to `size` people to process together next, mark them as running, and return their manifest rows.
+        """Start up to `size` people as an ordinary wave, as `start_chosen` does."""
+        fleet = self.accounts.recipe.fleet
+        return self.start_chosen(lambda rows, records, now: next_wave(rows, records, fleet, size, now))
 
-        The list is empty if no one may start now.
+    def start_chosen(
+        self, choose: Callable[[list[ManifestRow], Mapping[str, ledger.Record], float], list[ManifestRow]]
+    ) -> list[ManifestRow]:
+        """Mark the people whom `choose` returns as running, and return their manifest rows, which may be none.
+
+        Args:
+            choose: receives the rows of the people who are in no wave, the ledger's records and the current time.
         """
         with self._lock:  # the threads of other waves change the same state
             candidates = [row for name, row in self.rows.items() if name not in self._roster.in_flight]
-            wave = next_wave(candidates, self.ledger.records, self.accounts.recipe.fleet, size, self.accounts.clock())
+            wave = choose(candidates, self.ledger.records, self.accounts.clock())
             for row in wave:
                 self._roster.in_flight.add(row.id)
                 self.accounts.begin(row)

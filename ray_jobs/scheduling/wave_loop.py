@@ -1,25 +1,22 @@
-"""The driver's main loop, which starts a wave whenever `waves.py` finds room, and evaluates the published people.
+"""The driver's main loop, which starts a wave whenever there is room, and has the published people evaluated.
 
 A wave is a group of people who are trained together. A person is *published* once their finished LoRA adapter is stored
 in the run. The evaluation then measures that adapter on prompts that training did not use.
 
-    waiting ─▶ a wave, in its own thread ─▶ published ─▶ the evaluation, in its own thread ─▶ done
+    waiting ─▶ a wave, in its own thread ─▶ published ─▶ an evaluation, in its own thread ─▶ done
 
-A wave ends with its publications, so no new arrival waits for an evaluation. One evaluation runs at a time, for the
-people of any waves. It is paused when it must give up GPUs or one of its people, and later resumes with the missing
-clips. A person who is cancelled, fails or is deleted leaves their wave when its current stage ends.
+A wave ends with its publications, so no new arrival waits for an evaluation. The people of ordinary waves and those of
+a backlog's large waves each have their own queue of evaluations. A person who is cancelled, fails or is deleted leaves
+their wave when its current stage ends.
 """
 
 from __future__ import annotations
 
-import math
 import time
-from collections.abc import Callable
-from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
+from concurrent.futures import FIRST_COMPLETED, Future, wait
 from contextlib import suppress
-from dataclasses import dataclass
+from functools import partial
 from queue import SimpleQueue
-from typing import Any
 
 import ray
 
@@ -28,23 +25,16 @@ from magicid.people.manifests import ManifestRow
 from magicid.runs import handover, ledger
 from magicid.utils import ids
 from ray_jobs import method
-from ray_jobs.clips.pause import Pause, PausedError, StoppedPeople
+from ray_jobs.clips.pause import Pause, StoppedPeople
 from ray_jobs.job import Job
 from ray_jobs.runtime.cluster import runs_ray_serve
+from ray_jobs.runtime.tasks import in_thread
 from ray_jobs.scheduling import waves
+from ray_jobs.scheduling.evaluations import EvaluationQueue
 from ray_jobs.scheduling.wave_member import WaveMember
 from ray_jobs.steps import measuring
 
 POLL_S = 5.0  # how often the driver checks its waves, and looks for cancellations and deletions
-
-
-@dataclass
-class _Evaluation:
-    """A running evaluation. `limit` is the most processes that it may use in a pool; None means no limit."""
-
-    future: Future[None]
-    people: list[WaveMember]
-    limit: int | None
 
 
 class WaveLoop:
@@ -60,8 +50,9 @@ class WaveLoop:
         self._batch = {name for name in job.arrivals.rows if not ids.is_enrolled(name)}  # the manifest at the start
         self._waves: dict[Future[None], list[ManifestRow]] = {}  # each with the people who are still in it
         self._published: SimpleQueue[WaveMember] = SimpleQueue()  # filled by the waves' threads
-        self._unevaluated: list[WaveMember] = []
-        self._evaluation: _Evaluation | None = None
+        self._ordinary_queue = EvaluationQueue(job, of_backlog=False)
+        self._backlog_queue = EvaluationQueue(job, of_backlog=True)
+        self._queues = (self._ordinary_queue, self._backlog_queue)
 
     def run(self) -> None:
         """Return when no work is left. An error of a wave or of an evaluation is raised."""
@@ -83,27 +74,33 @@ class WaveLoop:
             else:
                 job.arrivals.poll()
             gpus = ray.cluster_resources().get("GPU", 0.0)
-            self._release_unevaluated()
+            for queue in self._queues:
+                queue.release_unneeded()
             with suppress(StorageError):  # the next round tries again
                 self._stop_unwanted_clips()  # first, so that a person who starts again is no longer stopped
             self._start_waves(gpus)
             with suppress(StorageError):
-                self._start_or_pause_evaluation(gpus)
-            running = [*self._waves, self._evaluation.future] if self._evaluation else [*self._waves]
-            if running:
-                wait(running, min(POLL_S, manifest_s), FIRST_COMPLETED)
-            elif self._unevaluated:
+                self._start_or_pause_evaluations(gpus)
+            if threads := self._threads():
+                wait(threads, min(POLL_S, manifest_s), FIRST_COMPLETED)
+            elif self._has_unevaluated():
                 time.sleep(POLL_S)
             else:
                 return
             self._collect()
-            if not (self._waves or self._evaluation):  # the job may end now, and commands may have waited for this
+            if not self._threads():  # the job may end now, and commands may have waited for this
                 job.arrivals.refresh()
             job.accounts.report()
 
-    def _in_training(self) -> list[int]:
-        """Return how many people each running wave is still training."""
-        return [sum(self._job.arrivals.is_wanted(row.id) for row in rows) for rows in self._waves.values()]
+    def _threads(self) -> list[Future[None]]:
+        return [*self._waves, *(queue.running.future for queue in self._queues if queue.running)]
+
+    def _has_unevaluated(self) -> bool:
+        return any(queue.running or queue.waiting for queue in self._queues)
+
+    def _in_training(self) -> list[list[str]]:
+        """Return the ids of the people whom each running wave is still training."""
+        return [[row.id for row in rows if self._job.arrivals.is_wanted(row.id)] for rows in self._waves.values()]
 
     def _stop_unwanted_clips(self) -> None:
         is_wanted = self._job.arrivals.is_wanted
@@ -115,7 +112,7 @@ class WaveLoop:
         It never waits if it would hold up an enrolled person, a row that was added later or a further version.
         """
         job = self._job
-        if not (self._batch and (self._evaluation or self._unevaluated) and waves.take_turns(job.recipe, gpus)):
+        if not (self._batch and self._has_unevaluated() and waves.take_turns(job.recipe, gpus)):
             return False
         records = filter(None, map(job.accounts.ledger.records.get, list(job.arrivals.rows)))
         waiting = [record for record in records if record.state == ledger.WAITING]
@@ -128,18 +125,17 @@ class WaveLoop:
             return
         if self._is_evaluations_turn(gpus):
             return
-        while size := waves.room(job.recipe, gpus, self._in_training()):
-            if not (rows := job.arrivals.start_wave(size)):
-                return
-            self._waves[_in_thread(method.customize, job, rows, self._published.put)] = rows
+        while rows := job.arrivals.start_chosen(partial(job.backlog.next_wave, gpus=gpus, running=self._in_training())):
+            self._waves[in_thread(method.customize, job, rows, self._published.put)] = rows
 
     def _collect(self) -> None:
         """Take over the published people, and release those who dropped out or whose wave or evaluation has ended."""
         # These come first, so that everything that the ended threads have reported is in the queues below.
         ended = [wave for wave in self._waves if wave.done()]
-        evaluation = self._evaluation if self._evaluation and self._evaluation.future.done() else None
+        evaluated = [(queue, queue.running) for queue in self._queues if queue.running and queue.running.future.done()]
         while not self._published.empty():
-            self._unevaluated.append(person := self._published.get())
+            person = self._published.get()
+            (self._backlog_queue if person.id in self._job.backlog else self._ordinary_queue).waiting.append(person)
             self._take_out(person.id)
         dropped = []
         while not self._job.dropped.empty():
@@ -149,63 +145,38 @@ class WaveLoop:
         for wave in ended:
             self._job.arrivals.finish_wave(self._waves.pop(wave))
             wave.result()
-        if evaluation:
-            self._end_evaluation(evaluation)
+        for queue, evaluation in evaluated:
+            queue.end(evaluation)
 
     def _take_out(self, identity_id: str) -> list[ManifestRow]:
         """Remove a person from their wave or evaluation, and return their row. The threads keep their own lists."""
-        rows = [row for rows in self._waves.values() for row in rows]
+        rows = [row for rows in self._waves.values() for row in rows if row.id == identity_id]
         self._waves = {wave: [row for row in rows if row.id != identity_id] for wave, rows in self._waves.items()}
-        if evaluation := self._evaluation:
-            rows += [person.row for person in evaluation.people]
-            evaluation.people = [person for person in evaluation.people if person.id != identity_id]
-        return [row for row in rows if row.id == identity_id]
+        return rows + [row for queue in self._queues for row in queue.take_out(identity_id)]
 
-    def _needs_evaluation(self, person: WaveMember) -> bool:
-        arrivals = self._job.arrivals
-        if not arrivals.is_wanted(person.id):
-            return False
-        return not arrivals.awaits_further_version(person.id) or measuring.is_awaited_by_reviewers(self._job)
+    def _start_or_pause_evaluations(self, gpus: float) -> None:
+        paused: list[str | None] = []
+        starting: dict[EvaluationQueue, int | None] = {}
+        for queue in filter(EvaluationQueue.people, self._queues):
+            limit = self._limit(queue, gpus)
+            if queue.running:
+                paused += queue.people_to_pause(limit, gpus)
+                continue
+            if limit and runs_ray_serve():  # its replicas may never release their GPUs, so only the free ones count
+                limit = self._limit(queue, ray.available_resources().get("GPU", 0.0))
+            if limit != 0:
+                starting[queue] = limit
+        if paused and not starting and all(queue.running.is_pausing for queue in self._queues if queue.running):
+            paused.append(None)  # No evaluation needs the base model's clips now.
+        self._pause.replace(paused)
+        for queue, limit in starting.items():
+            queue.start(limit, gpus)
 
-    def _release_unevaluated(self) -> None:
-        """Release the queued people who have ended, and those whose further version must not wait."""
-        released = {person.id: person.row for person in self._unevaluated if not self._needs_evaluation(person)}
-        if not released:
-            return
-        for name in filter(self._job.arrivals.is_wanted, released):
-            self._job.accounts.done(name)  # this version stays without metrics
-        self._unevaluated = [person for person in self._unevaluated if person.id not in released]
-        self._job.arrivals.finish_wave(released.values())
-        self._job.arrivals.refresh()  # a `retrain` command may have waited for this
-
-    def _start_or_pause_evaluation(self, gpus: float) -> None:
-        if not (self._evaluation or self._unevaluated):
-            return
+    def _limit(self, queue: EvaluationQueue, gpus: float) -> int | None:
+        """Return the most processes that a queue's evaluation may use in a pool: 0 if it must wait, None for any."""
         job = self._job
-        limit = waves.evaluation_limit(job.recipe, gpus, self._in_training()) if measuring.is_enabled(job) else None
-        if running := self._evaluation:
-            holds_gpus = limit is not None and limit < (running.limit or math.inf)
-            if holds_gpus or not all(map(self._needs_evaluation, running.people)):
-                self._pause.request()
-            return
-        if limit and runs_ray_serve():  # its replicas may never release their GPUs, so only the free ones count
-            limit = waves.evaluation_limit(job.recipe, ray.available_resources().get("GPU", 0.0), self._in_training())
-        if limit != 0:
-            self._pause.withdraw()
-            size = waves.wave_size(job.recipe, gpus)
-            people = self._unevaluated[:size]
-            del self._unevaluated[:size]
-            self._evaluation = _Evaluation(_in_thread(method.evaluate, job, people, limit), people, limit)
-
-    def _end_evaluation(self, evaluation: _Evaluation) -> None:
-        self._evaluation = None
-        if isinstance(evaluation.future.exception(), PausedError):
-            self._unevaluated[:0] = evaluation.people
-            return
-        self._job.arrivals.finish_wave([person.row for person in evaluation.people])
-        evaluation.future.result()
-
-
-def _in_thread(function: Callable[..., None], *arguments: Any) -> Future[None]:
-    """Call the function in a new thread. A shared pool would limit the number of waves to its size."""
-    return ThreadPoolExecutor(1).submit(function, *arguments)
+        if not measuring.is_enabled(job):
+            return None
+        records = list(job.accounts.ledger.records.values())
+        names = [person.id for person in queue.people()]
+        return job.backlog.evaluation_limit(names, gpus, records, is_beside_a_wave=bool(self._waves))

@@ -14,6 +14,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from statistics import fmean
 
+from magicid.operations.planning import _large_waves as large_waves
 from magicid.people.manifests import ManifestRow
 from magicid.recipe import Fleet, Recipe
 from magicid.runs import ledger
@@ -28,7 +29,7 @@ def is_training(record: Record) -> bool:
 
 
 def room(recipe: Recipe, gpus: float, waves: Sequence[int]) -> int:
-    """Return how many waiting people may start now, as one new wave.
+    """Return how many waiting people may start now, as one new ordinary wave.
 
     Beyond `waves_at_once`, a further wave starts as long as everyone in training has a slot. Its people may find none.
     Their pending requests then make an autoscaler add GPUs, which makes room for the next wave. On a full cluster,
@@ -36,10 +37,10 @@ def room(recipe: Recipe, gpus: float, waves: Sequence[int]) -> int:
 
     Args:
         gpus: the GPUs that the cluster has now, busy or not.
-        waves: for each running wave, how many of its people are still in training.
+        waves: for each running ordinary wave, how many of its people are still in training.
     """
     people = sum(waves)
-    if len(waves) >= waves_at_once(gpus) and not (gpus and people <= _slots(recipe, gpus)):
+    if len(waves) >= waves_at_once(gpus) and not (gpus and people <= slots(recipe, gpus)):
         return 0
     size = wave_size(recipe, gpus)
     window = recipe.fleet.window
@@ -55,31 +56,33 @@ def waves_at_once(gpus: float) -> int:
 
 
 def wave_size(recipe: Recipe, gpus: float) -> int:
-    """Return the largest number of people in a wave.
+    """Return the largest number of people in an ordinary wave. `backlog.py` forms larger ones.
 
     With GPUs, this is as many as the cluster can train at once, but at least four. Smaller waves would load the models
     too often, and larger waves would deliver their adapters late. Without GPUs, the size is fixed. If `fleet.window`
     limits the number of identities in training, that limit is divided by `waves_at_once` instead.
     """
-    size = max(4, _slots(recipe, gpus)) if gpus else CPU_WAVE_SIZE
+    size = max(large_waves.SMALLEST_WAVE, slots(recipe, gpus)) if gpus else CPU_WAVE_SIZE
     return math.ceil(recipe.fleet.window / waves_at_once(gpus)) or size
 
 
-def evaluation_limit(recipe: Recipe, gpus: float, waves: Sequence[int]) -> int | None:
-    """Return the most processes that an evaluation may use in a pool: 0 if it must wait, and None for no limit.
-
-    While a wave runs, the evaluation leaves it at least half of the GPUs, and enough to train one person. The arguments
-    are those of `room`.
-    """
-    return max(0, int(min(gpus / 2, gpus - _slot_gpus(recipe)))) if waves else None
+def gpus_beside_a_wave(recipe: Recipe, gpus: float) -> int:
+    """Return the GPUs that an evaluation may use beside a wave, which keeps half, and enough to train one person."""
+    return max(0, int(min(gpus / 2, gpus - _slot_gpus(recipe))))
 
 
 def take_turns(recipe: Recipe, gpus: float) -> bool:
     """Return whether the cluster is too small to run an evaluation beside a wave."""
-    return evaluation_limit(recipe, gpus, [1]) == 0
+    return gpus_beside_a_wave(recipe, gpus) == 0
 
 
-def _slots(recipe: Recipe, gpus: float) -> int:
+def most_in_training(recipe: Recipe, gpus: float) -> int:
+    """Return how many people of one manifest are in training at most, on a cluster that does not grow."""
+    is_large = large_waves.may_form(recipe.fleet, slots(recipe, gpus))
+    return waves_at_once(gpus) * wave_size(recipe, gpus) * (large_waves.PEOPLE_PER_SLOT if is_large else 1)
+
+
+def slots(recipe: Recipe, gpus: float) -> int:
     """Return how many people can train at once on this many GPUs."""
     return int(gpus / _slot_gpus(recipe))
 

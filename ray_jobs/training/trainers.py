@@ -179,14 +179,20 @@ class JobTrainers:
             with self._resident_lock:
                 self._ensure_resident(people)
 
-    def train(self, trainings: Sequence[Training], on_progress: OnProgress, on_end: OnEnd) -> None:
-        """Run the trainings and block until they have ended. The function `train` documents the callbacks."""
+    def train(
+        self, trainings: Sequence[Training], on_progress: OnProgress, on_end: OnEnd, max_gpus: int | None = None
+    ) -> None:
+        """Run the trainings on at most `max_gpus`, and block until they have ended. See `train` for the callbacks."""
         with self._resident_lock:
             resident = self._ensure_resident(len(trainings))
             if resident:
                 resident.train(trainings, on_progress, on_end, self._is_wanted)
                 return
-        train(self._adjust(self._recipe), self._run, trainings, on_progress, on_end, self._is_wanted)
+        recipe = self._adjust(self._recipe)
+        if max_gpus:
+            slots = slots_with_room(recipe.resources, recipe.resources.slots or len(trainings), max_gpus)
+            recipe = recipe.with_overrides({"resources.slots": slots})
+        train(recipe, self._run, trainings, on_progress, on_end, self._is_wanted)
 
     def _ensure_resident(self, people: int) -> SingleTrainer | None:
         """Start or replace the resident trainer as these people need, and return it, or None if none may stay."""

@@ -25,7 +25,8 @@ from magicid.people.manifests import ManifestRow
 from magicid.recipe import Fleet
 from magicid.runs import ledger
 from magicid.runs.ledger import Record
-from ray_jobs.scheduling.waves import evaluation_limit, next_wave, room, wave_size, waves_at_once
+from ray_jobs.scheduling.backlog import Backlog
+from ray_jobs.scheduling.waves import gpus_beside_a_wave, next_wave, room, wave_size, waves_at_once
 
 HOUR = 3600.0
 
@@ -215,14 +216,14 @@ def test_the_room_follows_the_window_and_the_workers_of_a_slot() -> None:
 
 
 def test_an_evaluation_takes_every_gpu_only_while_no_wave_runs() -> None:
-    settings = recipe.load("wan-480p")
-    assert [evaluation_limit(settings, gpus, [1]) for gpus in (0, 1, 2, 64)] == [0, 0, 1, 32]
-    assert [evaluation_limit(settings, gpus, []) for gpus in (0, 64)] == [None, None]
+    limit = Backlog(recipe.load("wan-480p")).evaluation_limit
+    assert [limit([], gpus, [], is_beside_a_wave=True) for gpus in (0, 1, 2, 64)] == [0, 0, 1, 32]
+    assert [limit([], gpus, [], is_beside_a_wave=False) for gpus in (0, 64)] == [None, None]
 
 
 def test_an_evaluation_leaves_enough_gpus_to_train_one_person() -> None:
     sharded = recipe.load("wan-480p", {"resources.workers_per_slot": 6})
-    assert [evaluation_limit(sharded, gpus, [1]) for gpus in (4, 6, 8, 16)] == [0, 0, 2, 8]
+    assert [gpus_beside_a_wave(sharded, gpus) for gpus in (4, 6, 8, 16)] == [0, 0, 2, 8]
 
 
 @pytest.mark.slow

@@ -17,6 +17,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
 from magicid import schema
+from magicid.operations.planning import _large_waves as large_waves
 from magicid.operations.planning import _overheads as overheads
 from magicid.operations.planning._estimate import Plan
 from magicid.operations.planning._memory import reward_memory
@@ -26,7 +27,6 @@ from magicid.operations.planning.sizes import sizes
 from magicid.recipe import Recipe
 from magicid.rewards import registry
 
-SMALLEST_WAVE = 4  # people
 _CLIPS_PER_BLOCK = 4  # A process takes one block at a time, unless the clips are spread over idle GPUs.
 _BLOCKS_PER_SCORER = 4
 _PHOTOS_PER_CAPTIONER = 25
@@ -149,9 +149,13 @@ class _Run:
         self._slots = max(1, gpus // workers)
         self._gpus_beside_a_wave = max(0, min(gpus // 2, gpus - workers))
         self._waves_at_once = min(2, gpus)
-        self._wave_size = math.ceil(self._recipe.fleet.window / self._waves_at_once) or max(SMALLEST_WAVE, self._slots)
+        ordinary_size = max(large_waves.SMALLEST_WAVE, self._slots)
+        self._wave_size = math.ceil(self._recipe.fleet.window / self._waves_at_once) or ordinary_size
+        self._has_backlog = large_waves.may_form(self._recipe.fleet, self._slots) and large_waves.is_backlog(
+            people, self._slots, has_running_waves=False
+        )
         self._started = self._published = self._evaluated = 0  # people
-        self._running_waves = 0
+        self._running_waves: list[int] = []  # their sizes
         self._is_evaluating = False
         totals = planned.totals_with_early_stop(people)
         self._skipped_hours = totals["most"] - totals["typical"] if stops_early else 0.0
@@ -164,26 +168,53 @@ class _Run:
         """Yield the waves and the evaluation that start now. On a small cluster, they take turns."""
         unevaluated = range(self._evaluated, self._published)
         may_train = self._gpus_beside_a_wave or not unevaluated
-        while may_train and self._started < self._people and self._running_waves < self._waves_at_once:
-            wave = range(self._started, self._people)[: self._wave_size]
+        while may_train and self._started < self._people and len(self._running_waves) < self._waves_at_once:
+            wave = range(self._started, self._people)[: self._next_wave_size()]
             self._started = wave.stop
-            self._running_waves += 1
+            self._running_waves.append(len(wave))
             yield self._wave(wave)
         gpus = self._gpus_beside_a_wave if self._running_waves else self._gpus
-        if unevaluated and gpus and not self._is_evaluating:
+        # After the last wave, the job restarts a backlog's evaluation on all GPUs. A phase cannot be interrupted here,
+        # so one that would outlast the waves waits for them instead.
+        is_long = self._has_backlog and len(unevaluated) > large_waves.SMALLEST_WAVE
+        is_deferred = is_long and self._running_waves and self._started == self._people
+        if unevaluated and gpus and not (self._is_evaluating or is_deferred):
             self._is_evaluating = True
-            yield self._evaluation(unevaluated[: self._wave_size], gpus)
+            size = large_waves.evaluation_size(self._wave_size) if self._has_backlog else self._wave_size
+            yield self._evaluation(unevaluated[:size], gpus)
+
+    def _next_wave_size(self) -> int:
+        waiting = self._people - self._started
+        may_grow = self._published or self._slots >= large_waves.FEWEST_SLOTS_AT_THE_START
+        is_backlog = large_waves.is_backlog(waiting, self._slots, has_running_waves=bool(self._running_waves))
+        if not (self._has_backlog and may_grow and is_backlog):
+            return self._wave_size
+        return large_waves.wave_size(waiting, self._slots) if self._running_waves else large_waves.SMALLEST_WAVE
 
     def _wave(self, people: range) -> Iterator[_Phase]:
+        for phase in self._stages(people):
+            yield self._within_limit(phase) if self._has_backlog and len(people) > self._wave_size else phase
+        self.first_adapter_s = min(self.first_adapter_s, self.now_s)
+        self._published += len(people)
+        self._running_waves.remove(len(people))
+
+    def _stages(self, people: range) -> Iterator[_Phase]:
         yield from self._photos(len(people))
         awaited = (stage for stage in self._planned.stages if stage.before_publication)
         for busy, group in itertools.groupby(awaited, key=lambda stage: stage.busy):
             stages = list(group)
             yield from self._pass(stages, people) if busy == CLIPS else [self._trainers(stages, len(people))]
             self.preview_s = min(self.preview_s, self.now_s)  # SFT is the first stage.
-        self.first_adapter_s = min(self.first_adapter_s, self.now_s)
-        self._published += len(people)
-        self._running_waves -= 1
+
+    def _within_limit(self, phase: _Phase) -> _Phase:
+        """Return a large wave's phase with only as many processes as the ordinary waves leave it."""
+        ordinary = [size for size in self._running_waves if size <= self._wave_size]
+        limit = large_waves.gpu_limit(self._gpus, len(self._running_waves) - len(ordinary), sum(ordinary))
+        return (
+            replace(phase, processes=min(phase.processes, max(1, limit // phase.gpus)))
+            if limit and phase.gpus
+            else phase
+        )
 
     def _evaluation(self, people: range, gpus: int) -> Iterator[_Phase]:
         for per in (CLASS_WORD, EVALUATION):

@@ -54,7 +54,7 @@ def test_a_pause_ends_the_pass_after_the_current_clip(pools, tmp_path, monkeypat
     def generate(stage, block):
         generated.extend(block)
         if len(generated) == 6:
-            pause.request()
+            pause.replace(["ada"])
         return probes.Probe.process(stage, block)
 
     monkeypatch.setattr(probes.Generate, "process", generate)
@@ -63,7 +63,7 @@ def test_a_pause_ends_the_pass_after_the_current_clip(pools, tmp_path, monkeypat
     assert [clip.clip_id for clip in finished] == [clip.clip_id for clip in wanted[:6]]
     assert all({"Generate", "Identity"} <= set(clip.seconds) for clip in finished), "they are scored and charged"
 
-    pause.withdraw()
+    pause.replace([])
     assert len(passes.generate_and_score(settings, run, "job", wanted[6:], finished.extend)) == 6
     assert generated == wanted
 
@@ -96,12 +96,11 @@ def test_a_stopped_person_gets_no_clip_after_the_current_one(pools, tmp_path, mo
     assert stopped.without_theirs(ada) == ada
 
 
-def test_a_pause_leaves_other_passes_alone(pools, tmp_path):
+@pytest.mark.parametrize("others", [clips(TRAINED_CLIP), clips(EVALUATION_CLIP, "bo")])
+def test_a_pause_leaves_other_passes_alone(pools, tmp_path, others):
     run = Run(str(tmp_path))
-    Pause(run, "job").request()
-    assert (
-        len(passes.generate_and_score(recipe.load("wan-480p"), run, "job", clips(TRAINED_CLIP), lambda _: None)) == 12
-    )
+    Pause(run, "job").replace(["ada"])
+    assert len(passes.generate_and_score(recipe.load("wan-480p"), run, "job", others, lambda _: None)) == 12
 
 
 @pytest.mark.parametrize(("limit", "generators"), [(None, 3), (2, 2)])

@@ -1,0 +1,59 @@
+"""Sizes the large waves in which a run trains a backlog. The job's scheduler and the plan's budget share these rules.
+
+A wave is a group of people who are trained together, and a slot is the group of workers that trains one of them at a
+time. Each stage of a wave loads its models on every GPU that it uses. An ordinary wave has one person for each slot,
+so a wave with several people for each slot divides that cost among them.
+"""
+
+from __future__ import annotations
+
+import math
+
+from magicid.recipe import Fleet
+
+SMALLEST_WAVE = 4  # people
+PEOPLE_PER_SLOT = 4  # at most, in a large wave
+AT_ONCE = 2  # large waves, so that one computes while the other changes its stage
+FEWEST_SLOTS_AT_THE_START = 16
+"""With fewer slots, large waves begin after the first publication. Until then, ordinary ones let an autoscaler grow."""
+
+_FEWEST_SLOTS = 8  # Fewer cannot be divided between large waves, ordinary waves and their evaluations.
+_GPUS_PER_OTHER_PERSON = 2
+
+
+def may_form(fleet: Fleet, slots: int) -> bool:
+    """Return whether a run with this many slots forms large waves. Explicit windows and weights need ordinary ones."""
+    return slots >= _FEWEST_SLOTS and not (fleet.window or fleet.weights)
+
+
+def is_backlog(waiting: int, slots: int, *, has_running_waves: bool) -> bool:
+    """Return whether this many people fill more than an ordinary wave, after the small one with which a run begins."""
+    return waiting - (0 if has_running_waves else SMALLEST_WAVE) > slots
+
+
+def wave_size(backlog: int, slots: int) -> int:
+    """Return the size of the next large wave, which is an equal part of the `backlog` people who are waiting."""
+    return math.ceil(backlog / math.ceil(backlog / (PEOPLE_PER_SLOT * slots)))
+
+
+def evaluation_size(slots: int) -> int:
+    """Return the most people of large waves who are evaluated together."""
+    return AT_ONCE * PEOPLE_PER_SLOT * slots
+
+
+def gpu_limit(gpus: int, sharers: int, other_people: int, owners: int = 1) -> int | None:
+    """Return the most GPUs that a stage of a large wave or of its evaluation may take, or None for no limit.
+
+    A stage is never preempted. Without a limit, the people of ordinary waves would wait for it before each of theirs.
+
+    Args:
+        sharers: the number of running large waves, plus one if some of their people await the evaluation.
+        other_people: the people who are in an ordinary wave, or who await its evaluation.
+        owners: the number of tenants to whom all these people belong.
+    """
+    if not other_people:
+        return None
+    # With powers of two, most arrivals leave the limit as it is, and interrupt no evaluation.
+    wanted: int = _GPUS_PER_OTHER_PERSON * 2 ** math.ceil(math.log2(other_people))
+    set_aside = min(wanted, gpus - gpus // max(2, owners))
+    return max(1, (gpus - set_aside) // sharers)

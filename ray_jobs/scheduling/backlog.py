@@ -1,0 +1,142 @@
+"""Trains a backlog in large waves, which load the models less often, and everyone else in ordinary waves beside them.
+
+A *backlog* is one tenant's waiting people with the same priority and deadline, if they fill more than an ordinary wave
+and everyone else fills at most half of one. A large wave publishes late, so urgent people, enrolled people and other
+tenants never join one, and it leaves them some of the GPUs.
+
+Nothing here uses Ray, so the job (`wave_loop.py`) and its simulation (`benchmarks/simulated_run.py`) share it.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping, Sequence
+
+from magicid.operations.planning import _large_waves as large_waves
+from magicid.people.manifests import ManifestRow
+from magicid.recipe import Fleet, Recipe
+from magicid.runs import ledger
+from magicid.runs.ledger import Record
+from magicid.utils import ids
+from ray_jobs.scheduling import waves
+
+_WORTH_A_RESTART = 1.5  # the factor of further GPUs for which a large evaluation loads its models again
+
+
+class Backlog:
+    """Chooses the members of each wave, and remembers which of them came from a backlog.
+
+    The argument `gpus` is always the number of GPUs that the cluster has now, busy or not, and `records` has the ledger
+    records of the whole run.
+    """
+
+    def __init__(self, recipe: Recipe) -> None:
+        self._recipe = recipe
+        self._large_waves = 0
+        self._wave_numbers: dict[str, int] = {}  # by identity id; 0 stands for an ordinary wave
+
+    def __contains__(self, identity_id: str) -> bool:
+        """Return whether a person belonged to a backlog when they were last started."""
+        return identity_id in self._wave_numbers
+
+    def next_wave(
+        self,
+        rows: Iterable[ManifestRow],
+        records: Mapping[str, Record],
+        now: float,
+        *,
+        gpus: float,
+        running: Sequence[Collection[str]],
+    ) -> list[ManifestRow]:
+        """Return the people who start now as one wave, who must then be marked as running; empty if none may start.
+
+        Args:
+            now: the current time in Unix seconds.
+            running: for each running wave, the ids of its people who are still in training.
+        """
+        recipe = self._recipe
+        waiting = [row for row in rows if records[row.id].state == ledger.WAITING]
+        ordinary = [len(names) for names in running if not any(map(self._wave_numbers.get, names))]
+        room = waves.room(recipe, gpus, ordinary)
+        wave = waves.next_wave(waiting, records, recipe.fleet, room, now) if waiting and room else []
+
+        slots = waves.slots(recipe, gpus)
+        backlog = _find_backlog(waiting, records, recipe.fleet, slots)
+        if not large_waves.is_backlog(len(backlog), slots, has_running_waves=bool(running)):
+            backlog = {}
+        has_published = any(record.has_published for record in records.values())
+        number = 0
+        if backlog and (has_published or slots >= large_waves.FEWEST_SLOTS_AT_THE_START):
+            # The first adapters should arrive early. After them, ordinary waves take only the other people.
+            wave = [row for row in wave if row.id not in backlog] if running else wave[: large_waves.SMALLEST_WAVE]
+            if not wave and len(running) - len(ordinary) + bool(ordinary) < large_waves.AT_ONCE:
+                size = large_waves.wave_size(len(backlog), slots)
+                wave = waves.next_wave(backlog.values(), records, recipe.fleet, size, now)
+                number = self._large_waves = self._large_waves + 1
+        for row in wave:
+            self._wave_numbers.pop(row.id, None)
+        self._wave_numbers |= {row.id: number for row in wave if row.id in backlog}
+        return wave
+
+    def gpu_limit(self, identity_ids: Iterable[str], gpus: float, records: Iterable[Record]) -> int | None:
+        """Return the most GPUs that the next stage of these people may take, or None for no limit."""
+        started = {record.identity_id: record for record in records if record.state == ledger.RUNNING}
+        shares = {name: self._share(record) for name, record in started.items()}
+        if not any(map(shares.get, identity_ids)):
+            return None
+        counts = Counter(shares.values())
+        others = counts.pop(None, 0)
+        owners = len({record.owner for record in started.values()})
+        return large_waves.gpu_limit(int(gpus), len(counts), others, owners)
+
+    def _share(self, record: Record) -> int | str | None:
+        """Return the number of the large wave whose GPUs a started person uses, "evaluation", or None for neither."""
+        if record.identity_id in self and not waves.is_training(record):
+            return "evaluation"
+        return self._wave_numbers.get(record.identity_id) or None
+
+    def evaluation_limit(
+        self, identity_ids: Iterable[str], gpus: float, records: Iterable[Record], *, is_beside_a_wave: bool
+    ) -> int | None:
+        """Return the most processes that the evaluation of these people may use: 0 if it must wait, None for any."""
+        limits = (
+            waves.gpus_beside_a_wave(self._recipe, gpus) if is_beside_a_wave else None,
+            self.gpu_limit(identity_ids, gpus, records),
+        )
+        return min((limit for limit in limits if limit is not None), default=None)
+
+    def evaluation_size(self, gpus: float, *, of_backlog: bool) -> int:
+        """Return the most people who are evaluated together."""
+        size = waves.wave_size(self._recipe, gpus)
+        return large_waves.evaluation_size(size) if of_backlog else size
+
+
+def must_restart(current: int | None, allowed: int | None, gpus: float, *, of_backlog: bool) -> bool:
+    """Return whether an evaluation must pause, because its limit of processes has changed. None means no limit."""
+    if allowed is not None and (current is None or allowed < current):
+        return True
+    return of_backlog and current is not None and (allowed or gpus) >= _WORTH_A_RESTART * current
+
+
+def _find_backlog(
+    waiting: Sequence[ManifestRow], records: Mapping[str, Record], fleet: Fleet, slots: int
+) -> dict[str, ManifestRow]:
+    """Return the possible backlog by id, including its tenant's less urgent people, who must not overtake it."""
+    candidates = [row for row in waiting if not (ids.is_enrolled(row.id) or row.owner in fleet.quotas)]
+    groups = Counter(map(_group, candidates))
+    if not (groups and large_waves.may_form(fleet, slots)):
+        return {}
+    [(group, count)] = groups.most_common(1)
+    others_in_training = sum(waves.is_training(record) and _group(record) != group for record in records.values())
+    if len(waiting) - count + others_in_training > slots // 2:
+        return {}
+    owner, priority, deadline = group
+    return {
+        row.id: row
+        for row in candidates
+        if row.owner == owner and row.priority <= priority and row.deadline in (deadline, None)
+    }
+
+
+def _group(person: ManifestRow | Record) -> tuple[str, float, float | None]:
+    return person.owner, person.priority, person.deadline

@@ -1,0 +1,221 @@
+"""A backlog trains in large waves, which save GPU-hours and delay nobody else.
+
+A wave is a group of people who are trained together. An ordinary wave has one person for each GPU. A backlog is one
+tenant's equally urgent people, if they fill more than such a wave. With `fleet.window` at twice the GPUs, a run forms
+only ordinary waves, so that setting is the baseline here.
+"""
+
+from dataclasses import replace
+from statistics import fmean
+from threading import Event
+from unittest import mock
+
+import pytest
+
+from benchmarks.simulated_run import simulate, simulate_arrivals
+from magicid import recipe
+from magicid.operations.planning import _large_waves as large_waves
+from magicid.operations.planning import cards, plan
+from magicid.operations.planning._budget import budget
+from magicid.people.manifests import ManifestRow
+from magicid.runs import ledger
+from magicid.runs.ledger import Record
+from magicid.schema import STATIC_CLIP, TRAINED_CLIP
+from ray_jobs import method
+from ray_jobs.clips import passes
+from ray_jobs.scheduling.backlog import Backlog, must_restart
+from ray_jobs.training import trainers
+from tests.ray_jobs import instant
+
+HOUR = 3600.0
+ENROLLED = f"enrolled-{0:016x}"
+
+
+class Scheduler:
+    """A manifest and its ledger, in which waves start as they do in the job's loop."""
+
+    def __init__(self, gpus=64, **overrides):
+        settings = recipe.load("wan-480p", {f"fleet.{key}": value for key, value in overrides.items()})
+        self.backlog = Backlog(settings)
+        self.gpus = gpus
+        self.rows = []
+        self.records = {}
+        self.running = []
+
+    def add(self, count, owner="a", name=None, **columns):
+        names = [name or f"p{len(self.rows) + number}" for number in range(count)]
+        for each in names:
+            self.rows.append(ManifestRow(each, [], owner, **columns))
+            self.records[each] = Record(each, owner, arrived=len(self.rows) * 1e-3, **columns)
+        return names
+
+    def start(self):
+        """Start all waves that may start, and return their sizes."""
+        before = len(self.running)
+        while rows := self.backlog.next_wave(self.rows, self.records, 1.0, gpus=self.gpus, running=self.running):
+            self.running.append([row.id for row in rows])
+            self._update(self.running[-1], state=ledger.RUNNING, began=1.0)
+        return [len(wave) for wave in self.running[before:]]
+
+    def publish_oldest(self):
+        self._update(self.running.pop(0), stage="evaluation", published_revision=1)
+
+    def limit(self, names):
+        return self.backlog.gpu_limit(names, self.gpus, self.records.values())
+
+    def _update(self, names, **changes):
+        self.records |= {name: replace(self.records[name], **changes) for name in names}
+
+
+@pytest.mark.parametrize(
+    ("people", "gpus", "first", "next_waves"),
+    [
+        (500, 64, [4, 248], [248]),
+        (100, 64, [4, 96], []),
+        (68, 64, [64, 4], []),
+        (100, 8, [8, 8], [28]),
+        (100, 4, [4, 4], [4]),
+    ],
+)
+def test_waves_grow_with_the_backlog_on_a_cluster_of_eight_or_more_gpus(people, gpus, first, next_waves):
+    run = Scheduler(gpus)
+    run.add(people)
+    assert run.start() == first
+    run.publish_oldest()
+    assert run.start() == next_waves
+
+
+@pytest.mark.parametrize(
+    ("fleet", "sizes"),
+    [
+        ({"window": 128}, [64, 64]),
+        ({"window": 20}, [10, 10]),
+        ({"weights": {"a": 2}}, [64, 64]),
+        ({"quotas": {"a": 99}}, [64, 35]),
+    ],
+)
+def test_a_window_a_weight_and_a_quota_keep_ordinary_waves(fleet, sizes):
+    run = Scheduler(**fleet)
+    run.add(500)
+    assert run.start() == sizes
+    assert run.limit(run.running[1]) is None
+
+
+@pytest.mark.parametrize("others", [{"owner": "b"}, {"priority": 1}, {"deadline": 0.0}])
+def test_many_competing_people_keep_ordinary_waves(others):
+    run = Scheduler()
+    run.add(500)
+    run.add(100, **others)
+    assert run.start() == [64, 64]
+
+
+@pytest.mark.parametrize(
+    "other", [{"owner": "b"}, {"priority": 1}, {"deadline": 0.0}, {"owner": "b", "name": ENROLLED}]
+)
+def test_a_newcomer_starts_at_once_and_large_waves_leave_gpus_for_them(other):
+    run = Scheduler()
+    run.add(1000)
+    run.start()
+    assert run.limit(run.running[1]) == 64 - 2 * 4
+    run.publish_oldest()
+    run.start()
+    assert run.limit(run.running[0]) is None
+
+    newcomer = run.add(1, **other)
+    assert (run.start(), run.running[-1], run.limit(newcomer)) == ([1], newcomer, None)
+    assert run.limit(run.running[0]) == (64 - 2) // 3, "two large waves and their evaluation share the rest"
+
+
+def test_less_urgent_people_do_not_overtake_the_backlog():
+    run = Scheduler()
+    last = run.add(3, priority=-1)
+    first = run.add(200)
+    run.start()
+    assert [name for wave in run.running for name in wave] == first + last
+
+
+@pytest.mark.parametrize(("owners", "left"), [(1, 32), (2, 32), (4, 16)])
+def test_other_people_get_at_most_their_tenants_equal_share(owners, left):
+    assert large_waves.gpu_limit(64, sharers=1, other_people=100, owners=owners) == left
+
+
+def test_only_the_evaluation_of_a_backlog_restarts_for_more_gpus():
+    changes = [(None, 32), (32, 31), (32, 32), (32, 47), (32, None), (62, None), (None, None)]
+    assert [must_restart(*change, 64, of_backlog=True) for change in changes] == [1, 1, 0, 0, 1, 0, 0]
+    assert [must_restart(*change, 64, of_backlog=False) for change in changes] == [1, 1, 0, 0, 0, 0, 0]
+
+
+@pytest.mark.slow
+@pytest.mark.process_timing
+def test_the_job_limits_a_large_waves_stages_and_evaluates_an_urgent_person_beside_the_backlog(tmp_path):
+    rows = [instant.person(f"p{number:02}") for number in range(22)]
+    people = instant.manifest(tmp_path, rows)
+    large_wave_has_clips = Event()
+    urgent_is_evaluated = Event()
+    limits = {}
+    evaluate = method.evaluate
+    generate_and_score = passes.generate_and_score
+    train = trainers.JobTrainers.train
+
+    def record_pass(settings, run, job, clips, *arguments, max_processes=None, **options):
+        if clips:
+            limits[len({clip.identity_id for clip in clips} - {None}), clips[0].kind] = max_processes
+        return generate_and_score(settings, run, job, clips, *arguments, max_processes=max_processes, **options)
+
+    def record_training(self, trainings, *arguments):
+        limits[len(trainings), trainings[0].stage] = arguments[-1]
+        train(self, trainings, *arguments)
+
+    def hold_the_backlogs_evaluation(job, evaluated, limit):
+        if evaluated[0].id != "urgent":
+            instant.manifest(tmp_path, [*rows, instant.person("urgent", priority=1)])
+            assert urgent_is_evaluated.wait(60)
+        evaluate(job, evaluated, limit)
+        urgent_is_evaluated.set()
+
+    at = {"p00/pairs": lambda *_: large_wave_has_clips.wait(60), "p21/pairs": lambda *_: large_wave_has_clips.set()}
+    with (
+        mock.patch.object(passes, "generate_and_score", record_pass),
+        mock.patch.object(trainers.JobTrainers, "train", record_training),
+        mock.patch.object(method, "evaluate", hold_the_backlogs_evaluation),
+    ):
+        outcome = instant.start(people, tmp_path / "run", at=at, gpus=16)
+    assert list(outcome.states().values()) == [ledger.DONE] * 23
+    assert [limits[18, stage] for stage in (STATIC_CLIP, "sft", TRAINED_CLIP)] == [8, 8, 8]
+    assert [limits[4, stage] for stage in (STATIC_CLIP, "sft", TRAINED_CLIP)] == [None, None, None]
+
+
+@pytest.mark.parametrize(("slots", "max_gpus", "expected"), [(0, None, 0), (0, 8, 4), (3, 8, 3), (0, 1, 1)])
+def test_a_limit_of_gpus_becomes_a_limit_of_slots(slots, max_gpus, expected):
+    settings = recipe.load("wan-480p", {"resources.slots": slots, "resources.workers_per_slot": 2})
+    with mock.patch.object(trainers, "train") as train, mock.patch("ray.cluster_resources", dict):
+        trainers.JobTrainers(settings, None).train([None] * 20, print, print, max_gpus)
+    assert train.call_args.args[0].resources.slots == expected
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["wan-480p", "wan-480p-fast"])
+def test_500_people_on_64_h100s_cost_little_overhead_and_the_first_adapter_is_early(name):
+    planned = plan.plan(recipe.load(name), cards.get("h100"), share=None)
+    total = budget(planned, 500, 64)
+    assert (total.gpu_hours - total.uses["computing"]) / 500 <= 0.25
+    assert total.first_adapter_hours <= 1.5
+
+    simulated = simulate(planned.recipe, 500, 64)
+    in_full = budget(planned, 500, 64, stops_early=False).uses  # The simulation has neither early stops nor storage.
+    assert (64 * simulated.hours + in_full["storage"] - in_full["computing"]) / 500 <= 0.25
+    assert simulated.first <= 1.5
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("count", "columns"), [(1, {"priority": 100}), (1, {"owner": "b"}), (8, {"owner": "b"})])
+@pytest.mark.parametrize("arrival_hours", [0, 3, 8])
+def test_other_people_wait_no_longer_than_with_ordinary_waves(arrival_hours, count, columns):
+    arrivals = [0.0] * 100 + [arrival_hours * HOUR] * count
+    theirs = dict.fromkeys(range(100, len(arrivals)), columns)
+    with_large, ordinary = (
+        simulate_arrivals(recipe.load("wan-480p", {"fleet.window": window}), arrivals, 16, columns=theirs)
+        for window in (0, 32)
+    )
+    assert fmean(with_large.to_adapter[100:]) <= fmean(ordinary.to_adapter[100:])
+    assert fmean(with_large.to_verdict[100:]) <= fmean(ordinary.to_verdict[100:])
