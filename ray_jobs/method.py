@@ -121,7 +121,8 @@ def clips_for_pairs(job: Job, person: WaveMember) -> list[Clip]:
     """
     if person.skips_hpo:
         return []
-    return wanted.round_clips(person.recipe, job.base_sha256, job.prompts, person.identity, person.adapter, job.recipe)
+    prompts = job.prompts_of(person)
+    return wanted.round_clips(person.recipe, job.base_sha256, prompts, person.identity, person.adapter, job.recipe)
 
 
 def choose_pairs(job: Job, person: WaveMember) -> None:
@@ -166,9 +167,10 @@ def collect_candidates(job: Job, person: WaveMember) -> None:
     saved = job.run_task(short_tasks.kept_adapters, person.id, hpo_folder(person.hpo_round), hpo.validate_every)
     adapters_by_step = {**saved, hpo.steps: person.trained["hpo"]}
     recipe = person.validation_recipe(decides_promotion=bool(person.revision.continues))
+    prompts = job.prompts_of(person)
     for step, adapter in adapters_by_step.items():
         total_steps = person.steps + step
-        clips = wanted.candidate_clips(recipe, job.base_sha256, job.prompts, person.identity, adapter, total_steps)
+        clips = wanted.candidate_clips(recipe, job.base_sha256, prompts, person.identity, adapter, total_steps)
         person.candidates[step] = Checkpoint(adapter, clips)
 
 

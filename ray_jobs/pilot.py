@@ -126,7 +126,10 @@ def main(
     ),
     variant: Annotated[
         list[str] | None,
-        typer.Option(help="`NAME:KEY=VALUE,...` with sft, hpo or selection keys. Repeat it for each variant."),
+        typer.Option(
+            help="`NAME:KEY=VALUE,...` with sft, hpo or selection keys, or the numbers of training clips and prompts. "
+            "Repeat it for each variant."
+        ),
     ] = None,
     margin: Annotated[list[str] | None, typer.Option(help=MARGIN_HELP)] = None,
     fast_mode: bool | None = typer.Option(

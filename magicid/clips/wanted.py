@@ -91,11 +91,13 @@ def round_clips(
 
     Args:
         recipe: the recipe with the person's overrides.
-        run_recipe: the recipe without them, if it differs. It decides the base model's clips, which people share.
+        run_recipe: the recipe without them, if it differs. It decides the base model's clips, which people share,
+            and of which `recipe` may use fewer.
     """
     clips = trained_clips(recipe, base_sha256, prompts, identity, adapter)
     if needs_base_clips(recipe):
-        clips += base_clips(run_recipe or recipe, base_sha256, prompts, identity.class_word)
+        shared = base_clips(run_recipe or recipe, base_sha256, prompts, identity.class_word)
+        clips += shared[: recipe.repository.base_clips]
     return clips
 
 

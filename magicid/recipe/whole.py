@@ -15,6 +15,7 @@ from pydantic import BaseModel, Field
 
 from magicid import video_models
 from magicid.errors import RecipeError
+from magicid.recipe import _personal_keys as personal_keys
 from magicid.recipe.clips import Prompts, Repository, Rewards, Selection
 from magicid.recipe.cluster import Fleet, Resources
 from magicid.recipe.evaluation import Evaluation
@@ -31,7 +32,7 @@ from magicid.storage import sha256_json
 from magicid.video_models.base import VideoModel
 
 # The sections that a manifest row may override. They need no other model, pool or trainer.
-IDENTITY_SECTIONS = ("sft", "hpo", "selection")
+IDENTITY_SECTIONS = personal_keys.SECTIONS
 
 S = TypeVar("S", bound=Section)
 
@@ -286,14 +287,15 @@ class Recipe(Section):
         """Return a copy of the recipe with one person's overrides from the manifest applied.
 
         `overrides` maps dotted keys to values in TOML syntax. A key outside the sections `sft`, `hpo` and `selection`
-        raises RecipeError, and so do changing `sft.segmenter` and turning on `hpo.prompt_contrast`.
+        raises RecipeError, unless it counts the training clips or their prompts. So do changing `sft.segmenter`,
+        turning on `hpo.prompt_contrast`, and asking for more prompts or base clips than the run has.
         """
         parsed = {}
         for key, text in overrides.items():
-            if key.split(".")[0] not in IDENTITY_SECTIONS:
+            if not personal_keys.may_differ(key):
                 raise RecipeError(
                     f"an identity cannot override {key!r}",
-                    f"only {', '.join(IDENTITY_SECTIONS)} differ between identities; change the run's recipe",
+                    f"only {personal_keys.NAMES} differ between identities; change the run's recipe",
                 )
             parsed[key] = parse_value(text)
         own = self.with_overrides(parsed)
@@ -305,6 +307,12 @@ class Recipe(Section):
             raise RecipeError(
                 "an identity cannot turn on 'hpo.prompt_contrast' in a run without it", "set it in a new run's recipe"
             )
+        for section, key in (("prompts", "training"), ("repository", "base_clips")):  # Everyone shares these.
+            most = getattr(getattr(self, section), key)
+            if getattr(getattr(own, section), key) > most:
+                raise RecipeError(
+                    f"an identity cannot raise '{section}.{key}' above the run's {most}", "set it in a new run's recipe"
+                )
         return own
 
 

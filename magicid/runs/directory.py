@@ -20,6 +20,7 @@ from magicid.models.fingerprint import is_same_model
 from magicid.models.locations import resolve_tokenizers
 from magicid.models.tokenizers import class_reads_otherwise
 from magicid.recipe import NO_CONTENT, Recipe
+from magicid.recipe import _personal_keys as personal_keys
 from magicid.runs import _links, layout, reward_models
 from magicid.schema import Clip, Identity, Retention
 from magicid.version import commit
@@ -216,7 +217,7 @@ class Run:
 def _recipe_change_action(changes: Sequence[str]) -> str:
     """Return the advice for the lines of `Recipe.changes`, with the override column for a key that may have one."""
     keys = (change.partition(" ")[0] for change in changes)
-    personal = (key for key in keys if key.partition(".")[0] in recipes.IDENTITY_SECTIONS and key != "sft.segmenter")
+    personal = (key for key in keys if personal_keys.may_differ(key) and key != "sft.segmenter")
     return (
         "keep one run per video model: use the run's recipe.toml, and set sft, hpo and selection keys per person in "
         f"manifest columns such as recipe.{next(personal, 'sft.steps')}; for other keys, give another --out, "

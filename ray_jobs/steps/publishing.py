@@ -72,7 +72,7 @@ def plan_comparison(job: Job, person: WaveMember) -> None:
         return
     recipe = person.validation_recipe(decides_promotion=True)
     old, new = (
-        wanted.candidate_clips(recipe, job.base_sha256, job.prompts, person.identity, adapter, 0)
+        wanted.candidate_clips(recipe, job.base_sha256, job.prompts_of(person), person.identity, adapter, 0)
         for adapter in (served, person.adapter)
     )
     person.comparison = (old, new)

@@ -42,6 +42,7 @@ def estimate(run: Run, recipe: Recipe, rows: Sequence[ManifestRow], variants: Se
     costs = [Cost(variant) for variant in variants]
     plans: dict[str, plan.Plan | None] = {}
     sft_folders: set[str] = set()
+    clip_sets: set[tuple[str, int, int]] = set()
     has_base_clips = bool(storage.list_names(run.path("clips")))
     class_words: set[str] = set()
     for cost in costs:
@@ -54,16 +55,21 @@ def estimate(run: Run, recipe: Recipe, rows: Sequence[ManifestRow], variants: Se
                 own = own.with_overrides(_FINAL_ADAPTER_ONLY)
             folder = reuse.workspace(run, recipe, row).sft_folder
             has_sft = folder in sft_folders or run.has(f"{folder}/{adapters.WEIGHTS_NAME}")
+            clip_set = _clip_set(folder, own)
+            has_clips = clip_set in clip_sets or (has_sft and clip_set == _clip_set(folder, recipe))
             cost.trained += 1
             cost.sft_steps += 0 if has_sft else own.sft.steps
             cost.hpo_steps += own.hpo.steps
             if own.sha256 not in plans:
                 plans[own.sha256] = plan.of_run(own)
             if planned := plans[own.sha256]:
-                stages = [stage for stage in planned.stages if _is_needed(stage, cost, has_sft=has_sft)]
+                stages = [
+                    stage for stage in planned.stages if _is_needed(stage, cost, has_sft=has_sft, has_clips=has_clips)
+                ]
                 cost.hours += sum(stage.hours(planned.speed) for stage in stages)
                 cost.hours += 0 if has_base_clips or row.class_word in class_words else planned.hours(plan.CLASS_WORD)
             sft_folders.add(folder)
+            clip_sets.add(clip_set)
             class_words.add(row.class_word)
     return costs
 
@@ -85,11 +91,17 @@ def of_missing_mode(run: Run, recipe: Recipe, rows: Sequence[ManifestRow]) -> Co
     return cost
 
 
-def _is_needed(stage: plan.Stage, cost: Cost, *, has_sft: bool) -> bool:
+def _clip_set(sft_folder: str, recipe: Recipe) -> tuple[str, int, int]:
+    """Return what decides an SFT adapter's training clips. Another set counts in full, even if it overlaps."""
+    return sft_folder, recipe.prompts.training, recipe.repository.trained_clips
+
+
+def _is_needed(stage: plan.Stage, cost: Cost, *, has_sft: bool, has_clips: bool) -> bool:
     """Return whether a stage runs for the person whom `cost` has just counted."""
     if stage.max_people:
         return cost.variant == DEFAULT and cost.trained <= stage.max_people
-    return stage.per != plan.CLASS_WORD and not (has_sft and comes_with_sft(stage))
+    is_stored = has_clips if stage.busy == plan.CLIPS else has_sft
+    return stage.per != plan.CLASS_WORD and not (is_stored and comes_with_sft(stage))
 
 
 def comes_with_sft(stage: plan.Stage) -> bool:

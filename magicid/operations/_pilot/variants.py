@@ -10,7 +10,8 @@ from dataclasses import dataclass, field, replace
 from magicid.errors import RecipeError
 from magicid.people.manifests import ManifestRow
 from magicid.recipe import Recipe, Sft
-from magicid.recipe.whole import IDENTITY_SECTIONS, parse_value
+from magicid.recipe import _personal_keys as personal_keys
+from magicid.recipe.whole import parse_value
 from magicid.rewards.registry import clip_kinds_by_reward
 from magicid.runs.directory import Run, identity_uri
 
@@ -113,8 +114,8 @@ def check(run: Run, recipe: Recipe, rows: Sequence[ManifestRow], variants: Seque
 def _check_keys(recipe: Recipe, variant: Variant) -> None:
     changed = recipe.with_overrides({key: parse_value(text) for key, text in variant.overrides.items()})
     for key in variant.overrides:
-        if key.partition(".")[0] not in IDENTITY_SECTIONS:
-            raise RecipeError(f"{key} cannot vary within a run; only {', '.join(IDENTITY_SECTIONS)} can", _SECOND_RUN)
+        if not personal_keys.may_differ(key):
+            raise RecipeError(f"{key} cannot vary within a run; only {personal_keys.NAMES} can", _SECOND_RUN)
         if key == "sft.tokens" or key in changed.without_effect():
             raise RecipeError(f"a run does not use {key}", "remove it")
 

@@ -68,6 +68,9 @@ def test_the_standard_variants_apply_to_every_recipe(run, people, name):
         ("a:hpo.beta=-1", {}, "variant a: .*not possible"),
         ("a:lora.rank=4", {}, "lora.rank cannot vary.*magicid compare"),
         ("a:evaluation.seed=4", {}, "evaluation.seed cannot vary"),
+        ("a:repository.frames=5", {}, "repository.frames cannot vary"),
+        ("a:prompts.training=21", {}, "cannot raise 'prompts.training' above the run's 20"),
+        ("a:repository.base_clips=5", {}, "cannot raise 'repository.base_clips' above the run's 4"),
         ("a:sft.tokens=4", {}, "does not use sft.tokens"),
         ("a:sft.moving=4", {}, "does not use sft.moving"),
         ("a:sft.masked=true", {}, "other masks"),
@@ -96,6 +99,16 @@ def test_the_estimate_counts_shared_work_once(run, people):
     )
     assert b.hours - a.hours == pytest.approx(hours["SFT"] + hours[plan.STILLS] + hours["clips of the SFT model"])
     assert [each.sft_steps for each in (default, a, b, c)] == [2 * settings.sft.steps, 0] * 2
+
+
+def test_the_estimate_counts_other_training_clips_of_a_shared_sft_adapter(run, people):
+    settings = recipe.load("wan-480p")
+    texts = ["a:hpo.seed=1", "b:repository.trained_clips=10", "c:repository.trained_clips=10,hpo.seed=1"]
+    _, a, b, c = cost.estimate(run, settings, read_manifest(people)[0], [variants.DEFAULT, *map(variants.parse, texts)])
+    planned = plan.of_run(settings)
+    (twenty_clips,) = (stage for stage in planned.stages if stage.name == "clips of the SFT model")
+    assert (b.sft_steps, c.hours) == (0, pytest.approx(a.hours))
+    assert b.hours - a.hours == pytest.approx(2 * twenty_clips.hours(planned.speed) / 2)
 
 
 def test_a_dry_run_prints_the_cost_and_writes_nothing(run, people, tmp_path, monkeypatch):

@@ -21,7 +21,8 @@ from magicid.operations._pilot import variants
 from magicid.operations.deletion import sweep
 from magicid.runs import commands, deletions, ledger
 from magicid.runs.directory import Run
-from magicid.schema import CANDIDATE_CLIP, EVALUATION_CLIP, MetricRow
+from magicid.schema import BASE_CLIP, CANDIDATE_CLIP, EVALUATION_CLIP, TRAINED_CLIP, MetricRow
+from ray_jobs.clips import passes
 from ray_jobs.monitoring.accounts import Accounts
 from ray_jobs.steps import short_tasks
 from ray_jobs.variants import comparing, training
@@ -97,6 +98,24 @@ def test_a_new_run_shares_sft_and_clips_and_repeats_no_work(tmp_path):
 
     work, again = try_variants(out, *texts)
     assert (work.events, again) == ([], sides)
+
+
+def test_a_variant_trains_and_validates_on_its_own_numbers_of_clips_and_prompts(tmp_path, monkeypatch):
+    requested = []
+    generate_and_score = passes.generate_and_score
+
+    def record(recipe, run, job, clips, *arguments, **options):
+        requested.extend(clips)
+        return generate_and_score(recipe, run, job, clips, *arguments, **options)
+
+    monkeypatch.setattr(passes, "generate_and_score", record)
+    out = tmp_path / "run"
+    train(out)
+    first_prompt = requested[1].prompt
+    requested.clear()
+    try_variants(out, "few:sft.seed=1,prompts.training=1,repository.trained_clips=3,repository.base_clips=1")
+    for kind, count in ((TRAINED_CLIP, 3), (CANDIDATE_CLIP, 3), (BASE_CLIP, 0)):
+        assert [clip.prompt for clip in requested if clip.kind == kind] == [first_prompt] * count
 
 
 def test_an_existing_run_keeps_its_files_and_its_pending_retraining(out):
