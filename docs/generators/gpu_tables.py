@@ -32,7 +32,6 @@ def blocks() -> dict[str, str]:
         "streamed": streamed(),
         "gpu-models": gpu_models(),
         "published-timings": published_timings.comparison(),
-        "cost-of-a-person": cost_of_a_person(),
         "plan-answer": plan_answer(),
         "budgets": budgets(),
         "full-length": full_length(),
@@ -66,22 +65,14 @@ def gpu_summary() -> str:
             job, _ = _smallest_fit(recipe)
             streaming = _fitting.fit_job_and_endpoint(recipe, published_sizes(recipe), min(GPU_SIZES))
             smallest = GPU_SIZES[min(GPU_SIZES) if all(fit.fits for fit in streaming) else job.gpu_gib]
-            hours = budget(plan.plan(recipe), **SMALL_RUN).gpu_hours / SMALL_RUN["people"]
+            hours = budget(plan.plan(recipe), **LARGE_RUN).gpu_hours / LARGE_RUN["people"]
             rows.append([f"`{recipe.name}`", smallest, GPU_SIZES[job.gpu_gib], plan.format_hours(hours)])
     heads = ["Recipe", "[One GPU with](docs/gpus.md)", "Without [streamed weights](docs/gpus.md#streamed-weights)"]
-    return table([*heads, "H100-hours per person, for 20 people on 4 GPUs"], rows, left=3)
+    return table([*heads, "H100-hours per person, for 500 people on 64 GPUs"], rows, left=3)
 
 
 def _recipe(name: str) -> recipes.Recipe:
     return next(recipe for recipe in gpu_recipes() if recipe.name == name)
-
-
-def cost_of_a_person() -> str:
-    hours = budget(plan.plan(_recipe("wan-480p")), **LARGE_RUN).gpu_hours / LARGE_RUN["people"]
-    return (
-        f"**Plan with {hours:.1f} H100-hours per person** for hundreds of people with `wan-480p`, including loading, "
-        "scoring and idle GPUs.\n"
-    )
 
 
 def plan_answer() -> str:
@@ -94,6 +85,7 @@ def budgets() -> str:
     runs = [{"people": 1, "gpus": 1}, SMALL_RUN, LARGE_RUN]
     cases = [(recipe, "h100") for recipe in gpu_recipes() if recipe.name not in ("wan-trial", "hunyuan-paper")]
     cases += [(_recipe("wan-480p"), gpu) for gpu in ("a100", "l40s", "rtx5090", "rtx4090")]
+    cases.append((_recipe("wan-480p-fast"), "rtx4090"))
     rows = []
     for recipe, gpu in cases:
         planned = plan.plan(recipe, cards.get(gpu), share=None)

@@ -24,7 +24,12 @@ SAME_PERSON = recognisers.SAME_PERSON
 class Evaluation(Section):
     """Evaluation on held-out prompts, with networks that no reward uses. An empty folder leaves its metrics null."""
 
-    clips: int = Field(40, ge=0, description="Held-out clips per identity and training stage. 0 skips the evaluation.")
+    clips: int = Field(
+        40,
+        ge=0,
+        description="Held-out clips per identity and training stage. 0 skips the evaluation, so that no adapter gets a "
+        "verdict or clips to review. That choice is final for the run.",
+    )
     sft_identities: Annotated[int, AddedLater(), NotHashed(Hash.STUDY)] = Field(
         0,
         ge=0,

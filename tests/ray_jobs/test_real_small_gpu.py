@@ -1,14 +1,10 @@
 """A user's first run on one 24 GB GPU: fetch the models of `wan22-5b`, submit the job, and serve its adapter.
 
-The photographs, the face models and the segmenter are real. The other models have narrow layers and random weights, in
-their published layout, and the GPU is one of Ray's logical GPUs. small_gpu/ holds the stand-ins that this requires.
+small_gpu_run.py says which parts are real.
 """
 
 from __future__ import annotations
 
-import json
-import os
-import shutil
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
@@ -17,85 +13,43 @@ import pytest
 
 from magicid import adapters, recipe, storage
 from magicid.clips.mp4 import decode_mp4
-from magicid.operations.planning.needed_models import model_locations
 from magicid.people.segmentation.masks import read_mask
 from magicid.runs import stills
 from magicid.runs.directory import Run, candidates_uri, pairs_uri, training_uri
 from magicid.schema import CANDIDATE_CLIP, STILL_CLIP, TRAINED_CLIP, Candidate, MetricRow, Pair, ScoredClip
-from tests import real_segmenter
-from tests.distillation import write_stand_in
-from tests.hub_server import hub_server
-from tests.models.download.fetch_command import magicid
-from tests.models.download.layouts import publish
-from tests.ray_jobs import job, nodes
-from tests.real_faces import PHOTOS
+from tests.ray_jobs import job
+from tests.ray_jobs.small_gpu_run import FRAMES, HEIGHT, SHORT_JOB, WIDTH, fetch_models, running_head, train_alex
 from tests.serve.deployed import deployed
 
 pytestmark = pytest.mark.soak  # test_recipes_run.py and test_pools.py cover its stages and its placement
 
-STAND_INS = Path(__file__).with_name("small_gpu")
-FRAMES, HEIGHT, WIDTH = 5, 160, 288  # The autoencoder uses tiles only for frames with a side of more than 256 pixels.
 SHIPPED = recipe.load("wan22-5b")
-# These sizes and step counts make the job short. The method, the memory settings and the placement stay as shipped.
-SHORT_JOB = {
-    "sampling.frames": FRAMES, "sampling.height": HEIGHT, "sampling.width": WIDTH, "sampling.steps": 2,
-    "identities.min_photos": 2, "rewards.semantics_frames": 2, "repository.base_clips": 2,
-    "repository.trained_clips": SHIPPED.hpo.validation_clips, "repository.sampling_steps": 0, "stills.steps": 2,
-    "stills.count": 1, "sft.steps": 2, "hpo.steps": 2, "trainer.log_every": 1, "evaluation.clips": 1,
-    "stills.baseline": False, "identities.outlier_similarity": 0.3,  # Two steps gain nothing, and SFace stands in.
+OVERRIDES = {
+    "repository.base_clips": 2,
+    "repository.trained_clips": SHIPPED.hpo.validation_clips,
+    "evaluation.clips": 1,
+    "evaluation.quality": "both",  # This adds evaluation clips, and leaves the training as it is.
     "hpo.head_colour": 80,  # The recipe offers this loss, but leaves it off.
-}  # fmt: skip
-FAST_CLIPS = {"evaluation.quality": "both"}  # This adds evaluation clips, and leaves the training as it is.
+}
 
 
 @pytest.fixture(scope="module")
 def home(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return the user's working directory, with the recipe's models fetched into `models/`."""
     folder = tmp_path_factory.mktemp("home")
-    publishers = tmp_path_factory.mktemp("publishers")
-    raft = publish(publishers)
-    shutil.copytree(real_segmenter.segmenter_folder(), publishers / real_segmenter.MODEL, dirs_exist_ok=True)
-    with hub_server(publishers) as server:
-        fetched = magicid(server, raft, folder, "models", "fetch", "--recipe", "wan22-5b", "--yes")
-    assert fetched.returncode == 0, fetched
-    # The test hub has no real AuraFace, so the real SFace takes its place.
-    shutil.rmtree(folder / "models" / "auraface")
-    shutil.copytree(folder / "models" / "sface", folder / "models" / "auraface")
-    # Nor does it have the distillation LoRA.
-    write_stand_in(
-        SHIPPED.with_overrides({"backbone.path": str(folder / SHIPPED.backbone.path)}), folder / SHIPPED.fast.lora
-    )
-    (folder / "events").mkdir()
+    fetch_models("wan22-5b", folder, tmp_path_factory.mktemp("publishers"))
     return folder
 
 
 @pytest.fixture(scope="module")
 def head(home: Path) -> Iterator[dict[str, str]]:
-    """Start a Ray head with one logical GPU, which `nvidia-smi` reports as an L4."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.chdir(home)
-        patch.setenv("PATH", str(STAND_INS), prepend=os.pathsep)
-        patch.setenv("PYTHONPATH", os.pathsep.join([str(STAND_INS), str(job.ROOT)]))
-        patch.setenv("MAGICID_TEST_EVENTS", str(home / "events"))
-        patch.setenv("COLUMNS", "300")
-        with nodes.alone(home, "--num-cpus=8", "--num-gpus=1") as environment:
-            patch.undo()
-            yield environment
+    with running_head(home) as environment:
+        yield environment
 
 
 @pytest.fixture(scope="module")
 def job_output(head: dict[str, str], home: Path) -> str:
-    """Run the job into `home/run`, and return what it printed."""
-    photos = [str(PHOTOS / "a1.jpg"), str(PHOTOS / "a2.jpg")]
-    row = {"id": "alex", "owner": "team-a", "consent": "form-1", "class_word": "man", "photos": photos}
-    (home / "people.jsonl").write_text(json.dumps(row) + "\n")
-    arguments = ["--recipe", "wan22-5b", "--identities", str(home / "people.jsonl"), "--out", str(home / "run")]
-    # The job runs in Ray's copy of the checkout, so it needs absolute paths to the models.
-    models = {key: str(home / path) for key, path in model_locations(recipe.load("wan22-5b", FAST_CLIPS)).items()}
-    arguments += [f"--{key}={json.dumps(value)}" for key, value in (SHORT_JOB | FAST_CLIPS | models).items()]
-    submitted = job.submit(["python", "-m", "ray_jobs.customize", *arguments], head)
-    assert submitted.returncode == 0, submitted.stdout[-4000:] + submitted.stderr[-2000:]
-    return submitted.stdout
+    return train_alex("wan22-5b", OVERRIDES, head, home)
 
 
 def processes(home: Path, event: str) -> set[str]:

@@ -25,8 +25,8 @@ def test_a_shipped_recipe_survives_a_round_trip(name: str, tmp_path: Path) -> No
 
 
 def test_the_expected_recipes_are_shipped() -> None:
-    shipped = ["demo", "face-world", "hunyuan-480p", "hunyuan-paper", "wan-480p", "wan-trial", "wan22-480p", "wan22-5b"]
-    assert recipe.shipped() == shipped
+    wan = ["wan-480p", "wan-480p-fast", "wan-trial", "wan22-480p", "wan22-5b"]
+    assert recipe.shipped() == ["demo", "face-world", "hunyuan-480p", "hunyuan-paper", *wan]
 
 
 def test_the_paper_recipe_holds_the_papers_numbers() -> None:

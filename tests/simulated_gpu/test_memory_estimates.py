@@ -27,6 +27,7 @@ CASES = {  # recipe, usable GiB of the GPU, overrides
     "hunyuan-480p on 44 GiB": ("hunyuan-480p", 44, {}),
     "wan22-480p on 79 GiB": ("wan22-480p", 79, {}),
     "wan-480p on 22 GiB, streamed": ("wan-480p", 22, {}),
+    "wan-480p-fast on 22 GiB, streamed": ("wan-480p-fast", 22, {}),
     "hunyuan-480p on 22 GiB, streamed": ("hunyuan-480p", 22, {}),
     "wan22-480p on 22 GiB, streamed": ("wan22-480p", 22, {}),
     "hunyuan-paper on 44 GiB": ("hunyuan-paper", 44, {}),
@@ -55,7 +56,7 @@ def check_estimate(process, need, counted):
 @pytest.mark.usefixtures("deepspeed_on_device")
 def test_each_estimate_is_at_most_a_quarter_above_the_count(folders, scorers, case):
     name, gpu_gib, overrides = CASES[case]
-    recipe = recipes.load(name, {"backbone.path": str(folders[name]), **overrides})
+    recipe = recipes.load(name, {"backbone.path": str(folders[name.removesuffix("-fast")]), **overrides})
     job, endpoint = _fitting.fit_job_and_endpoint(recipe, published_sizes(recipe), gpu_gib)
     assert job.fits
     assert endpoint.fits

@@ -41,7 +41,14 @@ def shipped_plan(name, gpu):
     ("people", "gpus"), [(1, 1), (1, 8), (20, 1), (20, 4), (20, 8), (20, 16), (500, 64), *SMALL_LAST_WAVES]
 )
 @pytest.mark.parametrize(
-    ("name", "gpu"), [("wan-480p", "h100"), ("hunyuan-480p", "h100"), ("wan22-480p", "h100"), ("wan-480p", "rtx4090")]
+    ("name", "gpu"),
+    [
+        ("wan-480p", "h100"),
+        ("wan-480p-fast", "h100"),
+        ("hunyuan-480p", "h100"),
+        ("wan22-480p", "h100"),
+        ("wan-480p", "rtx4090"),
+    ],
 )
 def test_the_budget_is_within_15_percent_of_the_simulation(name, gpu, people, gpus):
     estimate = shipped_plan(name, gpu)

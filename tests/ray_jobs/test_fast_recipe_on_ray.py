@@ -1,0 +1,59 @@
+"""`wan-480p-fast` on one 24 GB GPU, from photos through a review to a served video.
+
+small_gpu_run.py says which parts are real. The numbers of clips and prompts are the shipped ones.
+"""
+
+import pytest
+from typer.testing import CliRunner
+
+from magicid import adapters
+from magicid.cli import app
+from magicid.clips.mp4 import decode_mp4
+from magicid.runs.directory import Run, pairs_uri
+from magicid.schema import STILL_CLIP, TRAINED_CLIP, MetricRow, Pair, ScoredClip
+from tests.ray_jobs import job
+from tests.ray_jobs.small_gpu_run import FRAMES, HEIGHT, WIDTH, fetch_models, running_head, train_alex
+from tests.reviews import require_approval
+from tests.serve.deployed import deployed
+
+pytestmark = pytest.mark.soak  # test_recipes_run.py covers its stages
+
+NAME = "wan-480p-fast"
+# The recipe streams its weights on this GPU, for which the full-size model needs more host memory than the tests have.
+OVERRIDES = {"memory.host_gib": 128}
+
+
+def magicid(*arguments):
+    result = CliRunner().invoke(app, list(map(str, arguments)))
+    assert result.exit_code == 0, result.output
+    return result.output
+
+
+def test_photos_become_a_reviewed_adapter_that_serves_fast_videos(tmp_path, tmp_path_factory):
+    home = tmp_path
+    run = Run(str(home / "run"))
+    fetch_models(NAME, home, tmp_path_factory.mktemp("publishers"))
+    with running_head(home) as head:
+        output = train_alex(NAME, OVERRIDES, head, home)
+        assert "memory.stream_for_generation" in output
+
+        clips = [clip for clip in run.read_parts("scored", ScoredClip) if clip.kind == TRAINED_CLIP]
+        assert (len(clips), len({clip.prompt for clip in clips})) == (10, 5)
+        assert all(None not in (clip.embeddings, clip.motion_reward, clip.semantics_reward) for clip in clips)
+        assert any(pair.loser_kind == STILL_CLIP for pair in run.read(pairs_uri("alex"), Pair))
+        assert job.adapter_sha256(home / "run", "alex") != job.sft_sha256(run, "alex")
+        evaluated = run.read_parts("evaluation/alex", MetricRow)
+        assert sum(row.method == "hpo" and row.error is None for row in evaluated) == 12
+        assert "fast" in magicid("verdicts", run.location)
+
+        require_approval(run.location)
+        (published,) = adapters.list_versions(run.location, "alex")
+        request = {"model": f"{NAME}:alex", "prompt": "a man walks", "size": f"{WIDTH}x{HEIGHT}", "num_frames": FRAMES}
+        settings = {"recipe": run.path("recipe.toml"), "adapters": run.location}
+        with deployed(head, home / "head.log", tmp_path_factory.mktemp("endpoint"), "team-a", **settings) as endpoint:
+            assert endpoint.client.post("/v1/videos", json=request).is_client_error
+            magicid("adapters", "approve", run.location, "alex")
+            endpoint.get(f"/v1/models/{NAME}:alex")
+            video, content = endpoint.generate(**request)
+    assert (video["lora_version"], video["quality"], video["num_inference_steps"]) == (published.version, "fast", 4)
+    assert decode_mp4(content)[0].shape == (FRAMES, HEIGHT, WIDTH, 3)
