@@ -50,7 +50,7 @@ VIDEO_ERRORS: dict[str, str] = {
     PHOTO_REJECTED: "After cropping, the photo in `input_reference` shows another face, or not the person's face.",
     SOURCE_UNAVAILABLE: "The photo to animate or the video to continue was deleted, was replaced or has expired.",
     FAST_UNAVAILABLE: "The video's `quality` is `fast`, but the replica could not load the distillation LoRA.",
-    "storage_failed": "The finished video could not be stored. Only videos from earlier versions have this code; "
+    "storage_failed": "The finished video could not be stored. Only videos from earlier releases have this code; "
     "such a video is now retried.",
 }
 """The meaning of each error code of a failed video."""

@@ -20,7 +20,7 @@ import ray_jobs.submit
 import serve.admin
 import serve.local
 import serve.review
-from docs.generators import formatting, generate, settings_reference
+from docs.generators import generate, settings_reference
 from magicid import moved, recipe
 from magicid.runs.layout import RUN_FILES
 from serve.api.errors import ERROR_CODES
@@ -162,14 +162,17 @@ def test_the_recipe_reference_describes_every_key_beside_its_shipped_values() ->
     assert f"| `sft.steps` | `1000` | `{wan}` | `{demo}` |" in page
 
 
-def test_the_request_fields_are_described_once() -> None:
-    page = PAGES["docs/reference/http-api.md"]
-    assert page.count("A description of the video.") == 1
-    extension = page.partition("### ExtendVideo\n")[2].partition("###")[0]
-    assert "as in [CreateVideo](#createvideo)" in extension
-    assert "`prompt`" in extension
+def section(page: str, heading: str) -> str:
+    return PAGES[f"docs/reference/{page}.md"].partition(f"# {heading}\n")[2].partition("\n##")[0]
+
+
+def test_each_route_and_object_describes_its_own_parameters_and_fields() -> None:
+    assert "\n- `idempotency-key` (header; " in section("http-api", "POST /v1/videos")
+    assert "\n- `video_id` (path; " in section("http-api", "GET /v1/videos/{video_id}")
+    extension = section("http-api", "ExtendVideo")
+    assert "\n| `prompt` | string | A description of the video." in extension
     assert "\n| `video` |" in extension
-    assert "`input_reference`" not in extension
+    assert "\n| `input_reference` |" not in extension
 
 
 def test_the_reference_lists_every_error_code() -> None:
@@ -177,9 +180,12 @@ def test_the_reference_lists_every_error_code() -> None:
     assert [code for code in ERROR_CODES if f"| `{code}` |" not in page] == []
 
 
-def test_a_shared_argument_has_one_meaning() -> None:
-    rows = [("--out", "a file")] * 2 + [("--out", "a run")] * 3 + [("--seed", "the seed")]
-    assert formatting.shared_rows(rows) == [("--out", "a run")]
+def test_each_option_is_described_beside_its_command() -> None:
+    usages = re.findall(r"^#+ (magicid .*)\n(?:(?!#).*\n)*?Usage: `\1 (.*)`", PAGES["docs/reference/cli.md"], re.M)
+    assert "[--max-open VALUE]" in dict(usages)["magicid admin add"]
+    for command, usage in usages:
+        names = [word.strip("[]") for word in usage.replace(" VALUE", "").split()]
+        assert re.findall(r"^- `(.+?)`", section("cli", command), re.M) == names, command
 
 
 def test_every_page_that_the_source_names_exists() -> None:

@@ -9,13 +9,13 @@ from typing import Any, NamedTuple
 
 import typer
 
-from docs.generators.formatting import definitions, page, prose, shared_rows, table
+from docs.generators.formatting import code_list, definitions, page, prose, table
 
 _OVERRIDES_HELP = re.compile(r"\s*Override any recipe key with --section.key=value\.".replace(" ", r"\s+"))
 
 
 class Command(NamedTuple):
-    """A command's help. `usage` lists its arguments, and `rows` holds the name and the meaning of each."""
+    """A command's help. `usage` lists its arguments, and `rows` holds each one's name, details and meaning."""
 
     name: str
     description: str
@@ -35,22 +35,18 @@ def cli_page() -> str:
         commands += _commands(f"magicid {name}", command)
     jobs = {name: module for name, (module, _) in programs.PROGRAMS.items() if name in ("run", "pilot", "batch")}
     job_rows = [[f"`python -m {module}`", f"[`magicid {name}`](#magicid-{name})"] for name, module in jobs.items()]
-    shared = shared_rows(row for command in commands for row in command.rows)
     blocks = [
-        "Optional arguments are in brackets, with their defaults. `--section.key=value` overrides any "
-        "[recipe key](recipe.md).",
+        "Each command's usage line shows its optional arguments in brackets. `magicid COMMAND --help` prints the same "
+        "descriptions.",
         "## Jobs for ray job submit",
         table(["After `ray job submit --`", "Takes the arguments of"], job_rows),
         "## Exit codes",
         table(["Code", "Meaning"], EXIT_CODES.items()),
-        "## Common arguments",
-        "These descriptions apply unless a command has its own.",
-        definitions(shared),
     ]
     for name, description, usage, rows in commands:
-        own_rows = [row for row in rows if row not in shared]
-        blocks += [f"{'#' * len(name.split())} {name}", f"Arguments: `{' '.join(usage)}`" if usage else ""]
-        blocks += [description, definitions(own_rows)]
+        blocks += [f"{'#' * len(name.split())} {name}", description]
+        if usage:
+            blocks += [f"Usage: `{name} {' '.join(usage)}`", definitions(rows)]
     return page("Command line", *blocks)
 
 
@@ -62,16 +58,24 @@ def _commands(name: str, command: Any) -> Iterator[Command]:
         is_argument = parameter.param_type_name == "argument"
         names = parameter.name.upper() if is_argument else "/".join([*parameter.opts, *parameter.secondary_opts])
         if not getattr(parameter, "hidden", False) and "completion" not in names:
-            own.usage.append(names if parameter.required else _optional(names, parameter.default))
-            own.rows.append((f"`{names}`", prose(parameter.help)))
+            shown = names if is_argument or parameter.is_flag else f"{names} VALUE"
+            own.usage.append(shown if parameter.required else f"[{shown}]")
+            own.rows.append((f"`{names}`", *_details(parameter), prose(parameter.help)))
     if takes_overrides:
         own.usage.append("[--section.key=value]")
+        own.rows.append(("`--section.key=value`", "Override any [recipe key](recipe.md). May be repeated."))
     yield own
     for child_name, child in sorted(getattr(command, "commands", {}).items()):
         yield from _commands(f"{name} {child_name}", child)
 
 
-def _optional(names: str, default: object) -> str:
-    if default is True:
-        return f"[{names} (on by default)]"
-    return f"[{names}]" if default is False or default in (None, "", [], ()) else f"[{names}={default}]"
+def _details(parameter: Any) -> Iterator[str]:
+    """Yield whether a parameter is required, its choices and its default, as far as it has them."""
+    if parameter.required:
+        yield "required"
+    if choices := parameter.type_descriptor.choices:
+        yield f"one of {code_list(choices)}"
+    if parameter.default is True:
+        yield "on by default"
+    elif parameter.default is not False and parameter.default not in (None, "", [], ()):
+        yield f"default: `{parameter.default}`"

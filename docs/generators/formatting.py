@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Any
 
@@ -40,15 +39,6 @@ def prose(text: str | None) -> str:
 
 def page(title: str, *blocks: str) -> str:
     return "\n\n".join(block.strip() for block in (f"# {title}", NOTICE, *blocks) if block) + "\n"
-
-
-def shared_rows(rows: Iterable[tuple[str, ...]]) -> list[tuple[str, ...]]:
-    """Return the rows that several tables have. Of those with the same first cell, only the most frequent counts."""
-    by_name: dict[str, tuple[str, ...]] = {}
-    for row, count in Counter(rows).most_common():
-        if count > 1:
-            by_name.setdefault(row[0], row)
-    return sorted(by_name.values())
 
 
 def code_list(values: Any) -> str:

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 from unittest import mock
 
-from docs.generators.formatting import code_list, definitions, page, prose, shared_rows, table
+from docs.generators.formatting import code_list, definitions, page, prose, table
 
 _READINESS_PREFIX = "From `/readyz` only: "
 _NODE_PREFIX = "a node takes no work, because "
@@ -62,16 +62,10 @@ def _code_table(heading: str, meanings: Mapping[str, str]) -> str:
 
 def _routes(paths: Mapping[str, Any]) -> Iterator[str]:
     routes = {f"{method.upper()} {path}": route for path, own in paths.items() for method, route in own.items()}
-    shared = shared_rows(row for route in routes.values() for row in _parameters(route))
-    yield from ("## Common parameters", "These descriptions apply unless a route has its own.", definitions(shared))
     yield "## Routes"
     for title, route in routes.items():
-        rows = _parameters(route)
         yield from (f"### {title}", prose(route.get("description")), _bodies(route))
-        yield definitions(row for row in rows if row not in shared)
-        # The title already names the parameters in the path.
-        if names := [row[0] for row in rows if row in shared and row[1] != "path"]:
-            yield f"[Common parameters](#common-parameters): {', '.join(names)}."
+        yield definitions(_parameters(route))
 
 
 def _parameters(route: Mapping[str, Any]) -> list[tuple[str, ...]]:
@@ -82,20 +76,14 @@ def _parameters(route: Mapping[str, Any]) -> list[tuple[str, ...]]:
 
 
 def _objects(schemas: Mapping[str, Any]) -> Iterator[str]:
-    """Describe each object, and refer to an earlier one for the fields that both have."""
+    """Describe each object with all of its fields."""
     yield "## Objects"
-    earlier: dict[str, dict[str, Any]] = {}
     for name, schema in sorted(schemas.items()):
         yield from (f"### {name}", prose(schema.get("description")))
-        if name.removesuffix("Form") in earlier:  # A form's description names the object whose fields it has.
+        if name.endswith("Form") and name.removesuffix("Form") in schemas:
+            # A form's description names the object whose fields it has.
             continue
         fields = dict(schema.get("properties", {}))
-        for other, other_fields in earlier.items():
-            same = [key for key in fields if fields[key] == other_fields.get(key) and "const" not in fields[key]]
-            if len(same) > 1:
-                yield f"These fields are as in [{other}](#{other.lower()}): {code_list(same)}."
-                fields = {key: field for key, field in fields.items() if key not in same}
-        earlier[name] = fields
         for key, field in list(fields.items()):
             # The row of such a field would give its value twice, as its type and as its meaning.
             if "const" in field and (key == "object" or field.get("description", "").startswith("Always ")):

@@ -9,7 +9,7 @@ from typing import Annotated, Any, Literal, Union, get_args, get_origin
 from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 
-from docs.generators.formatting import code_list, page, prose, table
+from docs.generators.formatting import code_list, definitions, page, prose, table
 from magicid import recipe as recipes
 from magicid.cli.recipes import keys
 from magicid.operations.planning.sizes import published_sizes
@@ -68,8 +68,6 @@ def _recipe_rows() -> dict[str, list[str]]:
         meaning = prose(field.description)
         if values_note := _values_beyond_the_default(field, default):
             meaning += f" Values: {values_note}."
-        if len(default) > LONGEST_VALUE:
-            default = "a long value"
         rows[key] = [f"`{key}`", *(_with_duration(key, cell) for cell in (default, *values)), meaning]
     return _with_merged_pools(rows)
 
@@ -97,9 +95,8 @@ def _values_beyond_the_default(field: FieldInfo, default: str) -> str:
 
 def _shipped_value(as_json: str, default: str) -> str:
     cell = "not given" if as_json == "null" else f"`{as_json}`"
-    if default in (cell, f"`{as_json}.0`"):  # Pydantic leaves a float key's default of 1 an integer.
-        return ""
-    return "a long value" if len(as_json) > LONGEST_VALUE else cell
+    # Pydantic leaves a float key's default of 1 an integer.
+    return "" if default in (cell, f"`{as_json}.0`") else cell
 
 
 def _with_merged_pools(rows: dict[str, list[str]]) -> dict[str, list[str]]:
@@ -113,21 +110,32 @@ def _with_merged_pools(rows: dict[str, list[str]]) -> dict[str, list[str]]:
     return merged
 
 
+def _section_table(rows: list[list[str]]) -> tuple[str, str]:
+    """Return a section's table, and a list of the values that are too long for its cells."""
+    shortened = []
+    long_values = []
+    for key, *values, meaning in rows:
+        for source, value in zip(("by default", *(f"in `{name}`" for name in SHOWN_RECIPES)), values):
+            if len(value) > LONGEST_VALUE:
+                long_values.append((f"{key} {source}", value))
+        shortened.append([key, *("see below" if len(value) > LONGEST_VALUE else value for value in values), meaning])
+    return table(["Key", "Default", *SHOWN_RECIPES, "Meaning"], shortened), definitions(long_values)
+
+
 def recipe_page() -> str:
     rows = _recipe_rows()
-    heads = ["Key", "Default", *SHOWN_RECIPES, "Meaning"]
     common = [[f"[`{key}`](#{key.partition('.')[0]})", purpose] for key, purpose in COMMON_KEYS.items()]
     blocks = ["## Common keys", table(["Key", "Sets"], common)]
     for section, field in recipes.Recipe.model_fields.items():
         if _is_model(field.annotation):
             own_rows = [row for key, row in rows.items() if key.startswith(f"{section}.")]
-            blocks += [f"## {section}", prose(field.annotation.__doc__), table(heads, own_rows)]
+            blocks += [f"## {section}", prose(field.annotation.__doc__), *_section_table(own_rows)]
             if section == "resources":
                 blocks.append(f"`POOL` is one of {code_list(POOLS)}. The shipped values are listed in that order.")
     introduction = (
         "A default applies only if neither your recipe nor one that it extends sets the key, so the tables also show "
         "where two [shipped recipes](../recipes.md) differ from it. `magicid recipes wan22-5b` prints any recipe's "
-        "values, including long ones. At the top level, `name` names the recipe in messages and results, and `extends` "
+        "values. At the top level, `name` names the recipe in messages and results, and `extends` "
         "names a shipped recipe to start from."
     )
     return page("Recipe keys", introduction, NUMBER_RULES, *blocks)

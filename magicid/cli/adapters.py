@@ -303,6 +303,9 @@ def delete_adapters(
 
     Queued videos that use a deleted adapter fail. Either wait until the endpoint's queue is empty before deleting, or
     request those videos again afterwards.
+
+    The exit code is 2, and nothing is deleted, if an alias points to the named version, or if that version is in use in
+    place of a pending or rejected one.
     """
     from magicid import adapters
     from magicid.runs import _links

@@ -64,7 +64,7 @@ def restore(
     folder: Annotated[str, typer.Argument(help="One backup, or a folder of backups to restore the newest from.")],
     settings: Settings = None,
     dump: str | None = typer.Option(
-        None, help="The `pg_dump` file of a backup that an earlier version's commands made."
+        None, help="The `pg_dump` file of a backup that an earlier release's commands made."
     ),
     same_run: bool = typer.Option(
         False, "--same-run", help="Confirm that `adapters` is the run that was backed up, although it has moved."
