@@ -181,7 +181,7 @@ def test_the_reference_lists_every_error_code() -> None:
 
 
 def test_each_option_is_described_beside_its_command() -> None:
-    usages = re.findall(r"^#+ (magicid .*)\n(?:(?!#).*\n)*?Usage: `\1 (.*)`", PAGES["docs/reference/cli.md"], re.M)
+    usages = re.findall(r"^#+ (magicid .*)\n(?:(?!#).*\n)*?Arguments: `(.*)`", PAGES["docs/reference/cli.md"], re.M)
     assert "[--max-open VALUE]" in dict(usages)["magicid admin add"]
     for command, usage in usages:
         names = [word.strip("[]") for word in usage.replace(" VALUE", "").split()]

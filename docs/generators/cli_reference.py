@@ -36,8 +36,7 @@ def cli_page() -> str:
     jobs = {name: module for name, (module, _) in programs.PROGRAMS.items() if name in ("run", "pilot", "batch")}
     job_rows = [[f"`python -m {module}`", f"[`magicid {name}`](#magicid-{name})"] for name, module in jobs.items()]
     blocks = [
-        "Each command's usage line shows its optional arguments in brackets. `magicid COMMAND --help` prints the same "
-        "descriptions.",
+        "Optional arguments are in brackets. `magicid COMMAND --help` prints the same descriptions.",
         "## Jobs for ray job submit",
         table(["After `ray job submit --`", "Takes the arguments of"], job_rows),
         "## Exit codes",
@@ -46,7 +45,7 @@ def cli_page() -> str:
     for name, description, usage, rows in commands:
         blocks += [f"{'#' * len(name.split())} {name}", description]
         if usage:
-            blocks += [f"Usage: `{name} {' '.join(usage)}`", definitions(rows)]
+            blocks += [f"Arguments: `{' '.join(usage)}`", definitions(rows)]
     return page("Command line", *blocks)
 
 
