@@ -35,7 +35,8 @@ _MIN_INTACT = 0.25  # If a smaller fraction of the samples is intact, the damage
 _MAX_SHORTFALL_S = 1.0  # A declared duration may be an estimate.
 _MAX_GAP = 10  # as a multiple of the usual time between frames
 _ACTION = "give a video that a player can show, such as an MP4, MOV, WebM, MKV, AVI or MTS file"
-_log = logging.getLogger(__name__)
+# The logger keeps its released name, because it is the default of an argument of `sample_frames`.
+_log = logging.getLogger("magicid.people.video_stills.video_files")
 
 
 class NoVideoStream(MagicIDError):
