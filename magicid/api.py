@@ -128,7 +128,7 @@ def generate(
     seed: int = 0,
     overrides: Mapping[str, Any] | None = None,
     device: str = "auto",
-    quality: Literal["standard", "fast"] = "standard",
+    quality: Literal["standard", "fast"] | None = None,
     photo: str | None = None,
     continue_video: Location | None = None,
     people: Sequence[str | None] | None = None,
@@ -143,7 +143,8 @@ def generate(
         overrides: recipe values by dotted key, such as `{"sampling.steps": 20}`, or `backbone.path` if the model is in
             another folder on this machine.
         device: a torch device. `auto` uses a GPU if there is one.
-        quality: `fast` samples in a few steps with the distillation LoRA of the recipe's `fast` section.
+        quality: `fast` samples in a few steps with the distillation LoRA of the recipe's `fast` section. None is
+            `standard`, unless the recipe sets `fast.by_default` and `overrides` have no key that fast mode ignores.
         photo: the accepted photo with which the video begins, by its name in the run, such as `photo-1.png`. The video
             has the photo's aspect ratio, unless `overrides` set a size.
         continue_video: an MP4 that the person's adapter generated. `out` is that video followed by the new clip.

@@ -25,6 +25,7 @@ STILL_CLIP = "V_still"  # a V_t clip's first frame repeated; not in the paper, a
 EVALUATION_CLIP = "evaluation"  # from a held-out prompt, for the results table
 CURVE_CLIP = "curve"  # from the same prompts and an intermediate adapter, for training curves
 CANDIDATE_CLIP = "candidate"  # from an HPO checkpoint with V_t's prompts and seeds, to choose the one to publish
+MODE_CLIP = "mode"  # from the base model with V_s's prompts and seeds, to compare fast and standard mode
 VALIDATION_CLIP = "validation"  # only in older runs: latents that a trainer wrote
 REWARDED = (BASE_CLIP, TRAINED_CLIP, STATIC_CLIP)  # the kinds that are scored and compared in pair selection
 

@@ -41,6 +41,7 @@ from magicid.videos._delivery.destination import CSV, GALLERY, Destination
 from magicid.videos._delivery.inventory import Inventory
 from magicid.videos._delivery.results import Result
 from magicid.videos._generation.checker import RequestChecker
+from magicid.videos._generation.defaults import with_video_overrides
 from magicid.videos._generation.safeguards import Safeguards, signer_from
 from ray_jobs.customize import exiting_on_error
 from ray_jobs.monitoring.progress import Display
@@ -77,7 +78,7 @@ def generate(
     _links.reject_standby(run)
     destination = Destination(run_location(out))
     overrides = dict(overrides or {})
-    recipe = Run(run).recipe().without_extra_rewards().with_overrides(overrides)
+    recipe = with_video_overrides(Run(run).recipe().without_extra_rewards(), overrides)
     safeguards = Safeguards(signer_from(certificate, private_key), moderation, visible_label)
     settings = FixedSettings.from_options(overrides, safeguards, has_certificate=bool(certificate))
     opening.check_destination(run, destination)

@@ -81,13 +81,17 @@ def evaluate(job: Job, people: list[WaveMember], max_processes: int | None) -> N
     """
     people = job.generate_and_score("evaluation", people, measuring.shared_clips, max_processes)
     people = job.for_each_person("evaluation", people, measuring.choose_clip_count)
+    mode_clips = measuring.missing_mode_clips(job, people)
+    measured_clips = partial(measuring.measured_clips, mode_clips=mode_clips)
     measured: list[WaveMember] = []
     while people:  # Each pass loads the model, so everyone who needs further clips shares one.
         requested = {person.id: person.held_out_clips for person in people}
-        people = job.generate_and_score("evaluation", people, measuring.measured_clips, max_processes)
+        people = job.generate_and_score("evaluation", people, measured_clips, max_processes)
         people = job.for_each_person("evaluation", people, measuring.choose_clip_count)
         measured += [person for person in people if person.held_out_clips <= requested[person.id]]
         people = [person for person in people if person.held_out_clips > requested[person.id]]
+    if mode_clips:
+        measuring.log_base_motion(job)
     # This comes last, because the driver pauses an evaluation once one of its people is done.
     job.for_each_person("evaluation", measured, measuring.add_metrics)
 

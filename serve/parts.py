@@ -19,6 +19,7 @@ from serve import served_run, webhooks
 from serve.api.call import Parts
 from serve.api.limits import Limits
 from serve.api.links import Links
+from serve.api.quality import warn_if_default_is_not_judged
 from serve.catalog import Catalog
 from serve.catalog.models import REFRESH_S
 from serve.database import Database
@@ -41,6 +42,7 @@ def check(settings: ServeSettings) -> None:
     loaded_recipe = recipe.load(settings.recipe)
     locations.require(loaded_recipe.backbone.path)
     Limits(loaded_recipe, settings)
+    warn_if_default_is_not_judged(settings, loaded_recipe)
     check_writable(settings.clips_location)
     if settings.enrolment:
         check_writable(settings.adapters)
@@ -165,6 +167,8 @@ def open_parts(
     """
     database = open_database(settings.database_url)
     loaded_recipe = recipe.load(settings.recipe)
+    if has_video_model:
+        warn_if_default_is_not_judged(settings, loaded_recipe)
     enrolments, photos = open_enrolments(settings, loaded_recipe)
     moderation = open_moderation(settings, content_checks)
     tenants = TenantStore(database)

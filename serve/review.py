@@ -77,7 +77,7 @@ def create_review_app(
     _links.reject_standby(run)
     storage.check_writable(run)
     recipe_file = folder / "recipe.toml"
-    without_models = Run(run).recipe().without_extra_rewards().with_overrides({"fast.lora": ""})
+    without_models = Run(run).recipe().without_extra_rewards().without_fast_mode()
     recipe_file.write_text(without_models.to_toml())
     values = {"adapters": run, "recipe": str(recipe_file), "data": str(folder / "data")}
     settings = load(values | {"moderation": moderation, "visible_label": str(visible_label)})

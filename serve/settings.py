@@ -59,10 +59,10 @@ class ServeSettings(BaseModel):
         "", description="Local path or fsspec URL for finished videos. If empty, the folder `clips` in `data` is used."
     )
 
-    default_quality: Literal["standard", "fast"] = Field(
-        "standard",
-        description="The `quality` of a request that names none. With `fast`, the server does not start unless the "
-        "recipe's distillation LoRA is there.",
+    default_quality: Literal["standard", "fast"] | None = Field(
+        None,
+        description="The `quality` of a request that names none. If it is not set, it is `standard`, unless the recipe "
+        "sets `fast.by_default`. With `fast`, the server does not start without the distillation LoRA.",
     )
     max_batch: int = Field(
         4, ge=1, description="Maximum number of videos that one replica denoises together. The default is 1 on a GPU."

@@ -16,6 +16,10 @@ from magicid.recipe import Recipe
 # The face world and HunyuanVideo have no published settings. These are FastHunyuan's six steps.
 SIX_STEPS = {"fast.noise_levels": [1 - n / 6 for n in range(6)], "fast.shift": 17, "fast.guidance_scale": 6}
 
+# Sizes of a stand-in for `demo`'s model. The first changes almost nothing, and the second removes most of the motion.
+FAITHFUL_SIZE = 1e-4
+MOTION_LOSING_SIZE = 0.15
+
 # For each kind of model: the noise level of each step as its authors list it, and whether noise is added again.
 PUBLISHED = {
     "wan": ([1, 0.9375, 5 / 6, 0.625], False),

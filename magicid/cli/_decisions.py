@@ -106,6 +106,8 @@ def _describe_consequences(run: str, people: list[Standing]) -> None:
         evaluation = Run(run).recipe().evaluation
         if not (evaluation.clips and evaluation.identity):
             typer.echo("warning reviewers get no test clips without evaluation.clips and evaluation.identity", err=True)
+        elif evaluation.judged_quality == "fast":
+            typer.echo("reviewers see test clips in fast mode, but their decisions also apply to standard videos")
 
 
 def _decide(run: str, names: list[str], state: State, reviewer: str, reason: str) -> list[AdapterRef]:
@@ -143,10 +145,17 @@ def _current_version(run: str, name: str) -> AdapterRef:
 
 
 def _print_outcomes(run: str, versions: list[AdapterRef], state: State) -> None:
+    from magicid.evaluation import _modes
+    from magicid.runs.directory import Run
     from magicid.utils._threads import in_parallel
 
-    for adapter, use in zip(versions, in_parallel(lambda adapter: describe_use(run, adapter.identity_id), versions)):
-        typer.echo(f"{adapter.identity_id}@{adapter.version} is {state}; {use}")
+    mode = _modes.label(_modes.judged_quality(Run(run)))
+
+    def describe(adapter: AdapterRef) -> str:
+        return f"{adapter.identity_id}@{adapter.version} is {state}{mode}; {describe_use(run, adapter.identity_id)}"
+
+    for line in in_parallel(describe, versions):
+        typer.echo(line)
 
 
 def list_history(run: str, standing: Standing) -> list[dict[str, object]]:

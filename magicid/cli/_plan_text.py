@@ -123,7 +123,8 @@ def _show_stages(question: Question, answer: Answer) -> None:
     rows = []
     for stage in planned.stages:
         people = f"the first {stage.max_people} people" if stage.max_people else "each person"
-        runs_for = "each class word" if stage.per == CLASS_WORD else people
+        shared = "the run" if stage.max_people else "each class word"
+        runs_for = shared if stage.per == CLASS_WORD else people
         rows.append([stage.name, stage.amount, runs_for, format_hours(stage.hours(planned.speed))])
     show(["stage", "amount", "runs for", "GPU-hours"], rows)
     uses = ", ".join(f"{use} {format_hours(hours)}" for use, hours in answer.total.uses.items() if hours)

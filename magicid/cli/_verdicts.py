@@ -18,11 +18,13 @@ def verdicts(
 ) -> None:
     """Print everyone's verdict, held-out metrics and review decision as CSV, including the people who failed.
 
-    Evaluations that stopped early have fewer clips, so use `magicid results` for means over people.
+    Evaluations that stopped early have fewer clips, so use `magicid results` for means over people. The column
+    `quality` is the mode of the judged clips. If a run has fast test clips, `base_motion_kept` is the share of the base
+    model's motion that fast mode keeps, and a clear loss prints a warning.
     """
     from magicid import storage
     from magicid.errors import StorageError
-    from magicid.evaluation import _all_verdicts
+    from magicid.evaluation import _all_verdicts, _modes
     from magicid.runs.directory import Run
 
     directory = Run(run)
@@ -30,3 +32,5 @@ def verdicts(
         raise StorageError(f"{storage.public_name(run)} is not a run directory", "give the --out of a run")
     entries = _all_verdicts.export(directory, all_versions=all_versions)
     typer.echo(json.dumps(entries, indent=2) if as_json else _all_verdicts.to_csv(entries), nl=as_json)
+    if (base_motion := _modes.read_base_motion(directory)) and base_motion.is_clear_loss:
+        typer.echo(base_motion.line(), err=True)

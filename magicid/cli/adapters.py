@@ -56,6 +56,8 @@ def list_adapters(run: str = RUN) -> None:
     that the endpoint serves to requests that name no version. If the run has reviews, a column shows their decisions.
     """
     from magicid.adapters import _standing, release_of
+    from magicid.evaluation import _modes
+    from magicid.runs.directory import Run
 
     versions = list_adapter_folders(run)
     identities = {adapter.identity_id for adapter in versions}
@@ -76,7 +78,8 @@ def list_adapters(run: str = RUN) -> None:
     columns = dict(zip(["identity", "version", "created", "release", "default", "base", "aliases"], zip(*rows)))
     decisions = {name: standing.decisions for name, standing in standings.items()}
     if any(map(_standing.is_reviewed, decisions.values())):
-        columns["decision"] = tuple(decisions[adapter.identity_id].state_of(adapter.version) for adapter in versions)
+        heading = "decision" + _modes.label(_modes.judged_quality(Run(run)))
+        columns[heading] = tuple(decisions[adapter.identity_id].state_of(adapter.version) for adapter in versions)
     _show_fitting(columns)
 
 
@@ -101,10 +104,13 @@ def show_adapter(run: str = RUN, adapter: str = _ADAPTER) -> None:
     """Print an adapter's manifest as JSON. If no version is given, the newest is shown.
 
     The key `served_by_default` holds the version that the endpoint serves to requests that name no version.
-    `history` lists the decisions about all of the person's versions, including deleted ones.
+    `history` lists the decisions about all of the person's versions, including deleted ones. If the run's test
+    clips are fast, `test_clip_quality` says so.
     """
     from magicid.adapters import _standing, release_of
     from magicid.errors import AdapterError
+    from magicid.evaluation import _modes
+    from magicid.runs.directory import Run
     from magicid.utils import ids
 
     identity_id, _, version = adapter.partition("@")
@@ -129,6 +135,8 @@ def show_adapter(run: str = RUN, adapter: str = _ADAPTER) -> None:
         "next_action": standing.action(run) or None,
         "history": list_history(run, standing),
     }
+    if (quality := _modes.judged_quality(Run(run))) == "fast":
+        details["test_clip_quality"] = quality
     if shown.manifest:  # Manifests from earlier releases of magicid lack this key.
         details["release"] = release_of(shown.manifest)
     typer.echo(json.dumps(shown.manifest | details, indent=2, sort_keys=True))

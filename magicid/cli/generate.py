@@ -27,8 +27,10 @@ def generate(
     out: str = typer.Option(..., help="The MP4 file to write, as a path or an fsspec URL."),
     seed: int = typer.Option(0, help="Seed of the noise. The same seed gives the same video."),
     device: str = typer.Option("auto", help="A torch device, such as cpu or cuda. `auto` uses a GPU if there is one."),
-    quality: Literal["standard", "fast"] = typer.Option(
-        "standard", help="`fast` samples in a few steps with the recipe's distillation LoRA, which can reduce motion."
+    quality: Literal["standard", "fast"] | None = typer.Option(
+        None,
+        help="`fast` samples in a few steps with the recipe's distillation LoRA, which can reduce motion. The default "
+        "is `standard`, unless the run's recipe sets fast.by_default.",
     ),
     photo: Annotated[
         str | None,

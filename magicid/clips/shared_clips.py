@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 
 from magicid import storage
+from magicid.clips.wanted import BASE_METHODS
 from magicid.errors import StorageError
 from magicid.runs.directory import Run, clip_uri
 from magicid.schema import Clip
@@ -59,7 +60,7 @@ class SharedClips:
         return storage.join(self.location, clip_uri(clip.clip_id, _SUFFIXES[-1]))
 
     def _is_shared(self, clip: Clip) -> bool:
-        return bool(self.location) and clip.method == "base" and clip.adapter_uri is None
+        return bool(self.location) and clip.method in BASE_METHODS.values() and clip.adapter_uri is None
 
     @staticmethod
     def _copy(clip: Clip, source: str, target: str) -> None:

@@ -26,7 +26,12 @@ from magicid.storage import sha256_json
 FAST_SUFFIX = "_fast"
 """Ends the method of a clip that repeats an evaluation clip in fast mode, as in "hpo_fast"."""
 
+BASE_METHODS = {STANDARD: "base", FAST: "base" + FAST_SUFFIX}
+"""The methods of `mode_clips`, by mode."""
+
+_FEWEST_MODE_CLIPS = 4  # With fewer, the variation between clips could hide a large loss of motion.
 _COMPARED = (schema.BASE_CLIP, schema.TRAINED_CLIP, schema.CANDIDATE_CLIP)  # They decide pairs and checkpoints.
+_SHORT = (*_COMPARED, schema.MODE_CLIP)  # They have the length and the standard steps of the section `repository`.
 
 
 @dataclass(frozen=True)
@@ -51,6 +56,30 @@ def base_clips(recipe: Recipe, base_sha256: str, prompts: Sequence[Prompt], clas
         None,
         recipe.repository.seed,
     )
+
+
+def count_mode_clips(recipe: Recipe) -> int:
+    """Return the number of `mode_clips` in each mode. It is 0 unless the run measures the motion of fast test clips."""
+    evaluation = recipe.evaluation
+    if evaluation.quality == STANDARD or not (evaluation.clips and evaluation.identity and evaluation.motion):
+        return 0
+    return max(recipe.repository.base_clips, _FEWEST_MODE_CLIPS)
+
+
+def mode_clips(recipe: Recipe, base_sha256: str, prompts: Sequence[Prompt], class_word: str) -> list[Clip]:
+    """Return the requests for the base model's clips in both modes, which show whether fast mode loses motion.
+
+    Those in the mode of `repository.quality` have the ids of `base_clips`, so they are not generated again.
+    """
+    count = count_mode_clips(recipe)
+    seed = recipe.repository.seed
+    return [
+        clip
+        for method in (BASE_METHODS.values() if count else ())
+        for clip in _sampled(
+            recipe, base_sha256, schema.MODE_CLIP, method, prompts, class_word, count, None, None, seed
+        )
+    ]
 
 
 def trained_clips(
@@ -200,6 +229,8 @@ def quality_of(recipe: Recipe, kind: str, method: str = "") -> Quality:
     """Return the mode in which a run samples its clips of this kind and method."""
     if kind in _COMPARED:
         return recipe.repository.quality
+    if kind == schema.MODE_CLIP:
+        return FAST if method == BASE_METHODS[FAST] else STANDARD
     if not recipe.makes_fast_clips:
         return STANDARD
     return FAST if method.endswith(FAST_SUFFIX) or recipe.evaluation.quality == FAST else STANDARD
@@ -207,17 +238,17 @@ def quality_of(recipe: Recipe, kind: str, method: str = "") -> Quality:
 
 def frames_of(recipe: Recipe, kind: str) -> int:
     """Return the number of frames of a kind of clip. A photo's clip is as long as the clips that it is paired with."""
-    return recipe.training_frames if kind in (*_COMPARED, schema.STATIC_CLIP) else recipe.sampling.frames
+    return recipe.training_frames if kind in (*_SHORT, schema.STATIC_CLIP) else recipe.sampling.frames
 
 
 def sampling_steps(recipe: Recipe, kind: str, quality: Quality | None = None) -> int:
     """Return the number of sampling steps for a kind of clip. If `quality` is None, the recipe decides the mode.
 
-    Standard clips for choosing pairs or checkpoints use `repository.sampling_steps` if it is set. Other standard clips
-    use `sampling.steps`.
+    Standard clips for choosing pairs or checkpoints, or for comparing the modes, use `repository.sampling_steps` if it
+    is set. Other standard clips use `sampling.steps`.
     """
     quality = quality or quality_of(recipe, kind)
-    override = recipe.repository.sampling_steps if kind in _COMPARED and quality == STANDARD else 0
+    override = recipe.repository.sampling_steps if kind in _SHORT and quality == STANDARD else 0
     return override or recipe.sampling_for(quality).steps
 
 

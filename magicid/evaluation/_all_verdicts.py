@@ -45,6 +45,8 @@ _COLUMNS = (
     "reason",
     "in_use",
     "awaiting",
+    "quality",
+    "base_motion_kept",
 )
 
 
@@ -64,6 +66,7 @@ def export(run: Run, *, all_versions: bool = False) -> list[dict[str, Any]]:
     """
     refusals = permission.read(run.location)
     assessor = Assessor(run, ledger.read(run), refusals)
+    base_motion = assessor.base_motion.motion if assessor.base_motion else None
     published = set(adapters.list_identities(run.location))
 
     def entries_of(last: Verdict) -> list[dict[str, Any]]:
@@ -75,6 +78,7 @@ def export(run: Run, *, all_versions: bool = False) -> list[dict[str, Any]]:
         return [
             _entry(each, manifests.get(each.version, unpublished), standing)
             | _decision_cells(run, each, standing.decisions)
+            | {"quality": each.quality, "base_motion_kept": base_motion.share if base_motion else None}
             for each in (*others, last)
         ]
 

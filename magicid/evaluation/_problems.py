@@ -74,7 +74,7 @@ class Problem:
 class Hint:
     """A reason to look at the clips, which does not change the state.
 
-    `code` is `skin_light`, `hair_light`, `wrong_traits` or `one_video`.
+    `code` is `skin_light`, `hair_light`, `wrong_traits`, `one_video` or `fast_motion`.
     """
 
     code: str

@@ -14,10 +14,11 @@ from typing import Any
 from magicid import adapters, storage
 from magicid.adapters.versions import FINAL, HELD
 from magicid.errors import StorageError
-from magicid.evaluation import results, verified
+from magicid.evaluation import _modes, results, verified
 from magicid.evaluation._result_rows import combine_rows, label_row, split_name, without_checkpoints
 from magicid.evaluation._row_selection import seeds_after_a_stop
 from magicid.people.privacy import permission
+from magicid.recipe import FAST
 from magicid.runs import ledger
 from magicid.runs.directory import Run
 from magicid.schema import MetricRow, Rejected
@@ -128,6 +129,8 @@ def _of_run(run: Run) -> RowsWithNotes:
     missing = missing_people(run, {name for name, person in people.items() if person.published})
     denied = set(filter(permission.read(run.location).denial_reason, missing))
     notes = [f"{name} is not counted ({reason})." for name, reason in missing.items() if name not in denied]
+    if _modes.judged_quality(run) == FAST:
+        notes.append("all clips, including the base model's, were generated in fast mode.")
     if denied:
         notes.append(f"people without consent are not named here; {len(denied)} of them had no result.")
     # Omitting the people for whom HPO did not beat its start would flatter HPO.

@@ -19,14 +19,14 @@ from typing import Any
 from magicid import adapters
 from magicid.adapters import _decisions, _standing, refusals, revisions
 from magicid.errors import MagicIDError
-from magicid.evaluation import _criteria, verified
+from magicid.evaluation import _criteria, _modes, verified
 from magicid.evaluation._problems import PROBLEM_STATES, Hint, Problem, State, state_of
 from magicid.evaluation.colour_check import PartColours
 from magicid.evaluation.verified import VerifiedShare
 from magicid.people.enrolment_queue import is_enrolled
 from magicid.people.privacy import permission
 from magicid.people.video_stills._one_video import ONE_VIDEO, has_one_video
-from magicid.recipe import Evaluation
+from magicid.recipe import FAST, Evaluation, Quality
 from magicid.runs import ledger
 from magicid.runs.directory import Run, identity_uri
 from magicid.runs.ledger import Record
@@ -50,6 +50,7 @@ class Verdict:
             world measures them, and they do not change the state.
         prompt_reward: The share of the base model's prompt reward. Training used that reward, so it is no metric.
         standing: Which of the person's versions is in use. It is None if their adapters were not read.
+        quality: The mode of the held-out clips, or None if the version has none.
     """
 
     identity_id: str
@@ -65,6 +66,7 @@ class Verdict:
     trait_colours: float | None = None
     prompt_reward: float | None = None
     standing: _standing.StoredStanding | None = field(default=None, compare=False, repr=False)
+    quality: Quality | None = None
 
     @property
     def state(self) -> State:
@@ -91,6 +93,11 @@ class Verdict:
         if self.state == State.READY and self.standing and not self.standing.is_usable(self.version):
             return "awaiting approval"
         return self.state.label
+
+    @property
+    def mode_label(self) -> str:
+        """The text that follows `outcome` for readers, such as " (fast mode)". It is empty for standard clips."""
+        return _modes.label(self.quality)
 
     @property
     def is_ready(self) -> bool:
@@ -122,6 +129,7 @@ class Assessor:
     Attributes:
         settings: The run's evaluation settings. If its recipe is unreadable, they have no threshold.
         rejected: The rows of `rejected.parquet`, by name.
+        base_motion: The comparison of the base model's two modes, or None if the run needs none.
     """
 
     def __init__(self, run: Run, records: Mapping[str, Record], permissions: permission.Refusals | None = None) -> None:
@@ -129,8 +137,11 @@ class Assessor:
         self.records = records
         self._permissions = permissions
         self.settings = Evaluation.model_validate({})
+        self.base_motion: _modes.BaseMotion | None = None
         with suppress(MagicIDError):  # For example, another release wrote the recipe.
-            self.settings = run.recipe().evaluation
+            recipe = run.recipe()
+            self.settings = recipe.evaluation
+            self.base_motion = _modes.read_base_motion(run, recipe)
         self.rejected: dict[str, list[Rejected]] = {}
         self._rejected_error: MagicIDError | None = None
         try:
@@ -190,6 +201,10 @@ class Assessor:
         problems += self._consent_problems(name, manifest)
         if not requested:
             problems += _serving_problems(standing, version, revision)
+        quality = self.settings.judged_quality if own else None
+        hints = found.hints + (self._reference_hints(name) if is_last else [])
+        if quality == FAST and found.motion and self.base_motion:
+            hints = self.base_motion.hints(found.motion.share) + hints
         return Verdict(
             name,
             sorted(problems, key=lambda problem: problem.state),
@@ -198,11 +213,12 @@ class Assessor:
             colours=found.colours,
             motion=found.motion.share if found.motion else None,
             prompt=found.prompt.share if found.prompt else None,
-            hints=found.hints + (self._reference_hints(name) if is_last else []),
+            hints=hints,
             traits=found.traits,
             trait_colours=found.trait_colours,
             prompt_reward=(manifest.get("retention") or {}).get(f"{method}_prompt"),
             clip_uri=next((clip.video_uri for clip in own if clip.video_uri), None),
+            quality=quality,
         )
 
     def _training_problems(self, name: str, *, has_adapter: bool) -> list[Problem]:

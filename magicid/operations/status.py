@@ -323,7 +323,8 @@ def to_json(status: Status) -> dict[str, Any]:
                       finished last; share is null and the counts are 0 if not measured; omitted if empty
     verdicts          [{identity, version, state, problems: [{code, problem, action}]}] of the same identities; state:
                       ready, flagged, not_measured or unfinished; any hints have the form of problems; omitted if empty.
-                      People who have or need a review also get decision, which outranks state, and in_use
+                      People who have or need a review also get decision, which outranks state, and in_use. A verdict
+                      on fast clips also gets quality
     """
     driver = status.driver
     not_consented = [
@@ -343,6 +344,7 @@ def to_json(status: Status) -> dict[str, Any]:
         {"identity": name, "version": v.version, "state": v.state.code, "problems": [asdict(p) for p in v.problems]}
         | ({"hints": [asdict(hint) for hint in v.hints]} if v.hints else {})
         | ({"decision": v.decision, "in_use": v.standing.in_use} if v.standing and v.decision else {})
+        | ({"quality": v.quality} if v.mode_label else {})
         for name, v in status.verdicts.items()
     ]
     return {

@@ -147,7 +147,7 @@ def render_verdicts(verdicts: Iterable[Verdict], limit: int | None = None) -> Ta
     rows: list[list[str | Text]] = [
         [
             verdict.identity_id,
-            Text(verdict.outcome, style="green" if verdict.is_ready else "yellow"),
+            Text(verdict.outcome + verdict.mode_label, style="green" if verdict.is_ready else "yellow"),
             f"{verdict.verified.share:.0%} ({verdict.verified.counts})" if verdict.verified else DASH,
             "; ".join(_reasons(verdict)),
         ]

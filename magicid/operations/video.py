@@ -19,6 +19,7 @@ from magicid.recipe import FAST, STANDARD, Quality, Recipe
 from magicid.runs.directory import Run
 from magicid.utils.devices import device_name
 from magicid.videos._generation.class_words import ClassWords, fill_in
+from magicid.videos._generation.defaults import with_video_overrides
 from magicid.videos._generation.request import GenerationResult, PinnedAdapter, PinnedVideo, Source, VideoRequest
 from magicid.videos._generation.safeguards import Safeguards
 from magicid.videos.prompt_hints import unknown_words, vocabulary_warning
@@ -34,7 +35,7 @@ def generate_video(
     seed: int,
     overrides: dict[str, Any],
     device: str,
-    quality: Quality = STANDARD,
+    quality: Quality | None = None,
     photo: str | None = None,
     continue_video: str | None = None,
     people: Sequence[str | None] | None = None,
@@ -46,7 +47,7 @@ def generate_video(
         raise MagicIDError(f"the output {storage.public_name(out)} is not an MP4 file", "give a name that ends in .mp4")
     if not 0 <= seed < 2**63:
         raise MagicIDError(f"the seed {seed} is out of range", "give a seed from 0 to 2**63 - 1")
-    if quality not in (STANDARD, FAST):
+    if quality not in (None, STANDARD, FAST):
         raise MagicIDError(f"there is no quality {quality!r}", f"give {STANDARD} or {FAST}")
     if people is not None:
         _check_people(people, identity, photo, continue_video)
@@ -55,7 +56,8 @@ def generate_video(
     for adapter in named:
         refusals.check(adapter.location)
     storage.check_writable(posixpath.dirname(out) or ".")
-    recipe = Run(run).recipe().with_overrides(overrides)
+    recipe = with_video_overrides(Run(run).recipe(), overrides)
+    quality = quality or recipe.default_quality
     device = device_name(device)
     start = _start(recipe, Run(run), named[0].identity_id, overrides, photo, continue_video)
     if start:

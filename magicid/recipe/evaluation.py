@@ -15,6 +15,7 @@ from pydantic import Field
 
 from magicid.recipe import recognisers
 from magicid.recipe._early_stops import EARLY_STOPS
+from magicid.recipe.fast import FAST, STANDARD, Quality
 from magicid.recipe.hashing import AddedLater, Hash, NotHashed, StoredIfUsed
 from magicid.recipe.section import Section
 
@@ -46,7 +47,8 @@ class Evaluation(Section):
     quality: Annotated[Literal["standard", "fast", "both"], AddedLater(), NotHashed(Hash.STUDY)] = Field(
         "standard",
         description="The mode in which held-out clips are generated. `both` also evaluates each adapter in fast mode, "
-        "and the report compares the two modes.",
+        "and the report compares the two modes. With `fast` or `both`, a run also measures once how much of the base "
+        "model's motion fast mode keeps.",
     )
     identity: str = Field(
         "",
@@ -118,6 +120,11 @@ class Evaluation(Section):
     def stops(self) -> list[int]:
         """The numbers of clips, in ascending order, at which a person's evaluation can stop early."""
         return [count for count in EARLY_STOPS if self.stop_early_after and count < self.clips]
+
+    @property
+    def judged_quality(self) -> Quality:
+        """The mode of the clips that verdicts and reviewers judge. With `both`, these are the standard clips."""
+        return FAST if self.quality == FAST else STANDARD
 
     @property
     def same_person(self) -> float | None:

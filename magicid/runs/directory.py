@@ -28,6 +28,7 @@ from magicid.version import commit
 SENT_LIST = "sent.jsonl"
 SENT_PHOTOS = "sent"
 PERSONAL_CLIPS = "personal"
+MODE_TABLE = "modes"  # the metrics of the clips of the kind MODE_CLIP
 STILL_SUFFIX = "-still.safetensors"
 CAPTION_SUFFIX = "-text.safetensors"
 MASK_SUFFIX = "-masklabel.png"  # as in OneTrainer
@@ -249,6 +250,8 @@ def rows_folder(clip: Clip) -> str:
     """Return the table, for `Run.append` and `Run.read_parts`, that stores this clip's metadata and scores."""
     if clip.kind == schema.BASE_CLIP:
         return "scored/_shared"
+    if clip.kind == schema.MODE_CLIP:
+        return MODE_TABLE
     if clip.kind == schema.CURVE_CLIP:
         return f"curve/{clip.identity_id}"
     if clip.kind == schema.EVALUATION_CLIP:

@@ -189,6 +189,8 @@ RUN_FILES = (
     StoredFile("scored/_shared/*.parquet", Deletion.KEEP, transfer=_transfer.WORK),
     StoredFile("scored/{person}/*.parquet", Deletion.FILE, hashes=_CLIP_HASHES, transfer=_transfer.WORK),
     StoredFile("made/*.parquet", Deletion.ROWS, people=_IDENTITY_ID, transfer=_transfer.WORK),
+    # The base model's motion in fast and standard mode, which an endpoint's verdicts need.
+    StoredFile("modes/*.parquet", Deletion.KEEP, transfer=_transfer.SERVED),
     StoredFile("rewards/{person}.parquet", Deletion.FILE, transfer=_transfer.WORK),
     StoredFile("pairs/{person}.parquet", Deletion.FILE, hashes=("pair_id",), transfer=_transfer.WORK),
     StoredFile("pairs/{person}.rejected.parquet", Deletion.FILE, transfer=_transfer.WORK),

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 from magicid import schema
 from magicid.runs.directory import Run, rows_folder
-from magicid.schema import CURVE_CLIP, EVALUATION_CLIP, Clip, ClipSummary, MetricRow, ScoredClip, to_row
+from magicid.schema import CURVE_CLIP, EVALUATION_CLIP, MODE_CLIP, Clip, ClipSummary, MetricRow, ScoredClip, to_row
 from magicid.storage import sha256_json
 
 Row = TypeVar("Row", bound=ScoredClip | MetricRow)
@@ -29,8 +29,8 @@ class MeasuredClip(ScoredClip):
 
 
 def is_measured(clip: Clip) -> bool:
-    """Return whether this is an evaluation clip whose metrics are to be computed for a specific person."""
-    return clip.kind in (EVALUATION_CLIP, CURVE_CLIP) and clip.identity_id is not None
+    """Return whether this clip gets metrics, either for a specific person or to compare the base model's modes."""
+    return clip.kind == MODE_CLIP or (clip.kind in (EVALUATION_CLIP, CURVE_CLIP) and clip.identity_id is not None)
 
 
 def failure(row: ScoredClip | MetricRow) -> str | None:
@@ -88,5 +88,5 @@ def _metrics(clip: ScoredClip) -> MetricRow:
 
 def metric_row(clip: Clip, values: dict[str, Any]) -> MetricRow:
     """Build a clip's `MetricRow` from `values`. Metrics that `values` lacks are null."""
-    made_by = {"adapter_sha256": clip.adapter_sha256 or ""}
+    made_by = {"adapter_sha256": clip.adapter_sha256 or "", "identity_id": clip.identity_id or ""}
     return schema.from_row(MetricRow, {**_NULL_METRICS, **_ZERO_SIZE, **to_row(clip), **made_by, **values})

@@ -368,8 +368,10 @@ class MeasureClips(Scorer):
         return is_measured(clip)
 
     def score(self, clip: ScoredClip, frames: np.ndarray, fps: int) -> MeasuredClip:
+        if clip.identity_id is None:
+            return self._with_metrics(clip, self.metrics.only_motion().measure(frames, fps, clip.prompt))
         with reading_input():
-            new_sample = self.person(str(clip.identity_id))
+            new_sample = self.person(clip.identity_id)
         (values,) = self.metrics.measure_many([new_sample(frames, fps, clip.prompt)])
         return self._with_metrics(clip, values)
 

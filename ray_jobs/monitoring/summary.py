@@ -97,6 +97,8 @@ def summarise(accounts: Accounts, manifest: str, report: str) -> int:
     if shown:
         assessor = Assessor(accounts.run, accounts.ledger.records)
         console.print("", render_verdicts(assessor.assess(record.identity_id) for record in shown))
+        if base_motion := assessor.base_motion:
+            console.print(base_motion.line(), style="yellow" if base_motion.is_clear_loss else "", highlight=False)
         console.print()
     for record in shown:
         if not record.adapter:  # older runs measured extended tokens without publishing an adapter

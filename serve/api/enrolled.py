@@ -208,6 +208,7 @@ def _describe(
         photos_changed=enrolment.trained_photos not in (None, digest(photos)),
         versions=versions,
         standing=describe_standing(person.standing),
+        test_clip_quality=call.context.parts.catalog.verdicts.test_clip_quality(),
     )
 
 

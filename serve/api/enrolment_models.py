@@ -12,6 +12,7 @@ from serve.api.models import ModerationDetails
 from serve.api.models.fields import DeletedVideos, ShownIn
 from serve.api.standing import VersionStanding
 from serve.api.texts import Name, PlainText, Text
+from serve.catalog.verdicts import TestClipQuality
 from serve.enrolment.verification import Status
 
 Reference = Annotated[PlainText, Field(max_length=LONGEST_TEXT)]
@@ -201,6 +202,7 @@ class Identity(BaseModel):
     )
     versions: list[IdentityVersion] = Field(description="The published versions, oldest first.")
     standing: VersionStanding = Field(description="Which version is in use, or why none is.")
+    test_clip_quality: TestClipQuality = "standard"
     pushed_to: list[str] | None = Field(
         None, description="In the response to a withdrawal, the locations of pushed adapters, which stay usable."
     )

@@ -28,6 +28,7 @@ from serve.api.held_out_files import signed_clip
 from serve.api.model_photos import ModelName, authorize_photos, training_photo_paths
 from serve.api.models.fields import constant
 from serve.api.thumbnails import JPEG_RESPONSE
+from serve.catalog.verdicts import TestClipQuality
 from serve.records.enrolment_photos import digest
 from serve.records.enrolment_rows import Enrolment, UnknownPhoto
 from serve.schema import Target
@@ -76,6 +77,7 @@ class HeldOutClipList(BaseModel):
     object: Literal["list"] = constant("list")
     model: str = Field(description="The model name with the exact version, which a decision needs.")
     data: list[HeldOutClip] = Field(description="The clips so far. A preview and an imported adapter have none.")
+    quality: TestClipQuality = "standard"
     photo_urls: list[str] = Field(description="The paths of the person's photos, as JPEG. They need the API key.")
     photo_face_boxes: dict[str, list[list[float]]] = Field(description="Each photo's faces by its path, if known.")
 
@@ -109,7 +111,10 @@ def list_test_clips(call: AuthorizedForReview, model: ModelName) -> HeldOutClipL
     photo_urls = list(uris)
     if enrolment and not photo_urls:
         photo_urls = [photo.thumbnail_url for photo in enrolled.describe_photos(call, enrolment) if photo.thumbnail_url]
-    return HeldOutClipList(model=target.model, data=clips, photo_urls=photo_urls, photo_face_boxes=boxes)
+    quality = call.context.parts.catalog.verdicts.test_clip_quality()
+    return HeldOutClipList(
+        model=target.model, data=clips, quality=quality, photo_urls=photo_urls, photo_face_boxes=boxes
+    )
 
 
 @router.get("/v1/models/{model}/test-clips/{clip_id}", **_MP4_RESPONSE)

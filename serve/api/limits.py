@@ -39,7 +39,7 @@ class Limits:
         steps = [recipe.sampling_for(quality).steps for quality in self._qualities.available]
         max_steps = max(settings.max_steps, *steps)
         try:
-            self._rules = RequestRules(recipe, settings.max_frames, max_steps, settings.default_quality)
+            self._rules = RequestRules(recipe, settings.max_frames, max_steps, self._qualities.default)
         except RecipeError as error:
             raise RecipeError(f"endpoint setting {error.problem}", error.action) from None
 

@@ -27,6 +27,7 @@ from serve.api.texts import PlainText
 from serve.catalog import Refused
 from serve.catalog.models import unix_seconds
 from serve.catalog.published import PublishedIdentity, Version
+from serve.catalog.verdicts import TestClipQuality
 from serve.records.audit import DECISION
 
 ExactModelName = Annotated[
@@ -76,6 +77,7 @@ class Review(BaseModel):
     )
     versions: list[ReviewedVersion] = Field(description="The versions that this key may review, oldest first.")
     standing: VersionStanding = Field(description="Which version is in use, or why none is.")
+    test_clip_quality: TestClipQuality = "standard"
     pushed_to: list[str] = Field(
         [], description="In the response to a rejection, where the version was pushed. Those copies stay usable."
     )
@@ -100,6 +102,7 @@ class ReviewSummary(BaseModel):
     approved: int = Field(description="The number of approved people.")
     rejected: int = Field(description="The number of rejected people.")
     owners: list[str] = Field(description="The owners of these people.")
+    test_clip_quality: TestClipQuality = "standard"
 
 
 class SetDecision(BaseModel):
@@ -159,6 +162,7 @@ def summarize_reviews(call: AuthorizedForReview) -> ReviewSummary:
         approved=counts[_decisions.APPROVED],
         rejected=counts[_decisions.REJECTED],
         owners=sorted({version.owner for _, version in people}),
+        test_clip_quality=catalog.verdicts.test_clip_quality(),
     )
 
 
@@ -258,6 +262,7 @@ def describe_person(call: Call, person: PublishedIdentity, to_review: Version) -
         owner=to_review.owner,
         version=to_review.version,
         standing=describe_standing(person.standing),
+        test_clip_quality=call.context.parts.catalog.verdicts.test_clip_quality(),
         versions=[
             _describe_version(call, person, each) for each in person.versions if may_see_photos(call, each.owner)
         ],

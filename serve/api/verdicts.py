@@ -12,6 +12,7 @@ from pydantic import BaseModel, Field
 from magicid import adapters
 from magicid.adapters._decisions import State
 from magicid.evaluation.verdict import PROBLEM_STATES
+from magicid.recipe import Quality
 from serve.api import own_ids
 from serve.api.call import AuthorizedForReview, Call
 from serve.api.errors import ApiError
@@ -38,7 +39,9 @@ class VerdictProblem(BaseModel):
 class VerdictHint(BaseModel):
     """A reason to look at a version's videos."""
 
-    code: str = Field(description="`skin_light`, `hair_light`, `wrong_traits` or `one_video`. More may be added.")
+    code: str = Field(
+        description="`skin_light`, `hair_light`, `wrong_traits`, `one_video` or `fast_motion`. More may be added."
+    )
     message: str = Field(description="What was noticed.")
     action: str = Field(description="What to check.")
 
@@ -52,7 +55,8 @@ class ModelVerdict(BaseModel):
     problems: list[VerdictProblem] = Field(description="Why the version is not ready, worst first.")
     hints: list[VerdictHint] = Field([], description="Findings that do not change the state.")
     clips: int = Field(description="The number of held-out clips on which the version was measured.")
-    verified: int = Field(description="How many of those clips passed face verification.")
+    quality: Quality | None = Field(None, description="The mode of those clips, or null if the version has none.")
+    verified: int = Field(description="How many of the clips passed face verification.")
     decision: State | None = Field(description="The reviewers' decision about the version, which outranks `state`.")
     standing: VersionStanding = Field(description="Which of the person's versions is in use, or why none is.")
 
@@ -93,6 +97,7 @@ def _read(call: Call, target: Target, *, is_pinned: bool) -> ModelVerdict:
         problems=[VerdictProblem(code=code, message=message, action=action) for code, message, action in problems],
         hints=[VerdictHint(code=hint.code, message=hint.problem, action=hint.action) for hint in verdict.hints],
         clips=verdict.verified.clips if verdict.verified else 0,
+        quality=verdict.quality,
         verified=verdict.verified.verified if verdict.verified else 0,
         decision=standing.decisions.state_of(verdict.version) if verdict.version else None,
         standing=describe_standing(standing),

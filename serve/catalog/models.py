@@ -21,7 +21,7 @@ from magicid.people.privacy import permission
 from magicid.videos._generation.class_words import CLASS_WORD, ClassWords
 from serve.catalog.near_names import nearest
 from serve.catalog.published import PublishedAdapters, PublishedIdentity, Version
-from serve.catalog.verdicts import Verdicts
+from serve.catalog.verdicts import TestClipQuality, Verdicts
 from serve.records.enrolment_rows import IdentityBlocked
 from serve.records.tenants import Tenant
 from serve.schema import Target
@@ -65,6 +65,7 @@ class Model(BaseModel):
         "settings).",
     )
     decisions: dict[str, State] = Field({}, description="The reviewers' decision about each version.")
+    test_clip_quality: TestClipQuality = "standard"
     default_version: str | None = Field(
         None,
         description="The version that the model name selects without `@`: that of the alias `prod`, ignoring its "
@@ -152,6 +153,7 @@ class Catalog:
                     class_word=class_words[person.identity_id],
                     versions=[version.version for version in person.versions],
                     releases={version.version: version.release for version in person.versions},
+                    test_clip_quality=self.verdicts.test_clip_quality(),
                     decisions={each.version: person.decisions.state_of(each.version) for each in person.versions},
                     default_version=default.version if default else None,
                     aliases=_offered_aliases(person),

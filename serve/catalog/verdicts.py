@@ -8,11 +8,20 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Mapping
+from typing import Annotated
+
+from pydantic import Field
 
 from magicid import storage
+from magicid.evaluation._modes import judged_quality
 from magicid.evaluation.verdict import Assessor, Verdict
+from magicid.recipe import STANDARD, Quality
 from magicid.runs import ledger
 from magicid.runs.directory import Run
+
+TestClipQuality = Annotated[
+    Quality, Field(description="The mode of the run's test clips, on which verdicts and reviewers' decisions rest.")
+]
 
 
 class Verdicts:
@@ -27,6 +36,15 @@ class Verdicts:
         self._read_at = 0.0
         self._ledger_files: Mapping[str, str] | None = None
         self._records: Mapping[str, ledger.Record] = {}
+        self._quality: Quality | None = None
+        self._quality_retry_at = clock()
+
+    def test_clip_quality(self) -> Quality:
+        """Return the mode of the run's test clips. It never changes once the run has a recipe."""
+        if self._quality is None and self._clock() >= self._quality_retry_at:
+            self._quality = judged_quality(self._run)
+            self._quality_retry_at = self._clock() + self._refresh_s
+        return self._quality or STANDARD
 
     def of(self, identity_id: str, version: str = "") -> Verdict:
         """Return the result of `Assessor.assess` for an id from the catalogue. Raises StorageError."""

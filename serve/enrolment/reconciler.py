@@ -21,12 +21,13 @@ from typing import Any
 from magicid import storage
 from magicid.adapters import _decisions
 from magicid.errors import MagicIDError
-from magicid.evaluation import _test_clips
+from magicid.evaluation import _modes, _test_clips
 from magicid.operations._node_check import last_failure
 from magicid.operations.deletion import sweep
 from magicid.people import enrolment_queue
 from magicid.people.lists.consent import GRANTED, declared_status
 from magicid.people.privacy import permission
+from magicid.recipe import STANDARD
 from magicid.runs import charges, commands, deletions, handover, lease, ledger, lifecycle
 from magicid.runs.directory import Run
 from magicid.runs.ledger import Record
@@ -192,7 +193,8 @@ class Reconciler:
         if not _decisions.read_policy(self._run.location).required:
             return
         if clips := _test_clips.read(self._run, enrolment.identity_id, record.adapter):
-            self._store.announce_test_clips(enrolment, record.adapter, len(clips))
+            quality = _modes.judged_quality(self._run) or STANDARD
+            self._store.announce_test_clips(enrolment, record.adapter, len(clips), quality)
 
     def _has_command(self, identity_id: str) -> bool:
         return any(command.identity_id == identity_id for command in commands.pending(self._run))

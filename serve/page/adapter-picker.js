@@ -127,7 +127,7 @@ function showSelectedVerdict() {
   const model = selectedModel()?.identity ? withVersion(selectedModel(), $("version").value) : undefined;
   const problem = verdictOf(model)?.problems[0] ?? verdictOf(model)?.hints[0];
   $("verdict").hidden = !model;
-  showStatus($("verdict-state"), verdictStatus(model));
+  showStatus($("verdict-state"), verdictStatus(model), model);
   $("verdict-reason").textContent = problem ? asSentence(problem.message) : "";
   refreshVerdict($("verdict"), model);
 }

@@ -2,7 +2,7 @@
 
 import { callJson, errorMessage, list, session } from "./api.js";
 import { showBudget } from "./budget.js";
-import { avatarPath, isWithheld, loadCatalog, rememberEnrolled, unenrolledModels } from "./catalog.js";
+import { avatarPath, isWithheld, loadCatalog, modelOf, rememberEnrolled, unenrolledModels } from "./catalog.js";
 import { $, button, clear, element, replaceIfChanged, scrollToIfStacked, show } from "./dom.js";
 import { on } from "./events.js";
 import { showIdentity } from "./identity-panel.js";
@@ -97,7 +97,7 @@ function render() {
   replaceIfChanged($("identities"), key, () => shown.map(listItem));
   // Verdicts arrive one by one, so the tags change in place and no click is lost.
   for (const [index, tag] of $("identities").querySelectorAll(".tag").entries()) {
-    showStatus(tag, shown[index].status);
+    showStatus(tag, shown[index].status, modelOf(shown[index].id));
     refreshVerdict(tag, shown[index].model);
   }
   if (hadFocus && !$("identities").contains(document.activeElement))

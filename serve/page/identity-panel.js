@@ -38,7 +38,7 @@ export function showIdentity(identity, limits) {
   if (identity) showBlock($("identity"), limits.admin ? identity : null);
   if (!identity) return;
   $("identity-name").textContent = identity.id;
-  showStatus($("identity-state"), displayStatus(identity));
+  showStatus($("identity-state"), displayStatus(identity), trainedModel(identity));
   $("identity-note").textContent = statusNote(identity, limits.min_photos, limits.video_enabled);
   show($("identity-error"), identity.status === "failed" && identity.error && asSentence(identity.error.message));
   $("identity-progress").hidden = !isBusy(identity);

@@ -2,7 +2,7 @@
 
 import { asSentence } from "./api.js";
 import { isWithdrawn, isWithheld, modelOf, refusalOf } from "./catalog.js";
-import { verdictStatus } from "./verdicts.js";
+import { verdictOf, verdictStatus } from "./verdicts.js";
 
 const STATUS_LABELS = {
   created: "Needs training",
@@ -53,9 +53,11 @@ export function displayStatus(identity) {
   return refusalOf(identity.identity) ?? verdictStatus(trainedModel(identity));
 }
 
-export function showStatus(tag, status) {
+// Show a status in a tag. One that judges the test clips of `model` also names their mode, unless that is standard.
+export function showStatus(tag, status, model) {
+  const quality = ["ready", "flagged"].includes(status) ? verdictOf(model)?.quality : status === "rejected" && model?.test_clip_quality;
   tag.className = `tag ${status}`;
-  tag.textContent = STATUS_LABELS[status];
+  tag.textContent = STATUS_LABELS[status] + (quality === "fast" ? " (fast mode)" : "");
 }
 
 // Say what is happening to an identity, or what the user should do next.

@@ -44,6 +44,7 @@ function showTag(tag, state) {
 export function showPerson(person, version, media) {
   $("name").textContent = person.name;
   showTag($("decision"), version.decision);
+  $("mode-tag").hidden = person.test_clip_quality !== "fast";
   const facts = [person.owner, version.in_use ? "in use" : "not in use", ...version.history.map(describeDecision).reverse()];
   $("about").textContent = facts.filter(Boolean).join(" · ");
   const label = (each) => [each.version, each.release !== "final" && each.release, each.decision].filter(Boolean);

@@ -29,7 +29,7 @@ export function showUnenrolled(model, isAdmin) {
   const usable = model?.available ? model : undefined;
   $("unenrolled").hidden = !model;
   showModelPhotos($("unenrolled-photos"), usable);
-  showStatus($("unenrolled-state"), unenrolledStatus(model));
+  showStatus($("unenrolled-state"), unenrolledStatus(model), model);
   showVerdict($("unenrolled-verdict"), usable);
   if (!model) return clear($("unenrolled-name"), $("unenrolled-face"));
   $("unenrolled-name").textContent = model.identity;

@@ -84,10 +84,11 @@ export function showVerdict(target, model) {
   replaceIfChanged(target, verdict, () => (verdict ? paragraphs(verdict) : []));
 }
 
-function paragraphs({ version, decision, standing, clips, verified, problems, hints, notes = [] }) {
+function paragraphs({ version, decision, standing, clips, quality, verified, problems, hints, notes = [] }) {
   const paragraph = (className, text) => element("p", { className }, text);
   const advice = ({ message, action }) => `${asSentence(message)} ${asSentence(action)}`;
-  const share = clips ? ` ${verified} of its ${clips} test clips were verified as this person.` : "";
+  const kind = quality === "fast" ? "test clips in fast mode" : "test clips";
+  const share = clips ? ` ${verified} of its ${clips} ${kind} were verified as this person.` : "";
   const notInUse = decision === "rejected" ? "A reviewer has rejected" : "These results are for";
   const lead = version === standing.in_use ? "Videos use" : notInUse;
   return [

@@ -14,6 +14,7 @@ import sqlalchemy as sa
 
 from magicid.people.lists.consent import GRANTED, WITHDRAWN
 from magicid.people.privacy import blocks
+from magicid.recipe import STANDARD
 from magicid.utils import ids
 from serve.database import Database
 from serve.records import budget, enrolment_hashes, events, final_charges
@@ -298,13 +299,14 @@ class EnrolmentStore:
             events.enqueue(connection, ended.webhook_url, ended.identity_id, f"identity.{status}", data, now)
         return ended
 
-    def announce_test_clips(self, enrolment: Enrolment, version: str, clips: int) -> None:
+    def announce_test_clips(self, enrolment: Enrolment, version: str, clips: int, quality: str = STANDARD) -> None:
         """Queue the webhook about a version's test clips. The enrolment leaves the queue, so that it is sent once."""
         with self.locked(enrolment.identity_id) as (connection, current):
             if current.revision == enrolment.revision and current.in_queue and current.webhook_url:
                 rows.update(connection, current, in_queue=False)
                 data = {"id": current.name, "identity": current.identity_id, "revision": current.revision}
                 data |= {"model": f"{self.model_name(current)}@{version}", "clips": clips}
+                data |= {} if quality == STANDARD else {"quality": quality}
                 kind = "identity.test_clips_ready"
                 events.enqueue(connection, current.webhook_url, current.identity_id, kind, data, self.clock())
 

@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import shutil
 from dataclasses import replace
+from unittest.mock import MagicMock
 
 import pytest
 import torch
 from typer.testing import CliRunner
 
-from magicid import adapters, recipe, schema, storage
+from magicid import adapters, api, recipe, schema, storage
 from magicid.cli import app
 from magicid.clips import distillation, wanted
 from magicid.clips.generation import Generator
@@ -28,6 +29,7 @@ from magicid.operations.planning.needed_models import model_locations
 from magicid.operations.planning.sizes import published_sizes, sizes
 from magicid.runs.directory import Run
 from tests.clips.stored_recipe import STORED_RECIPE
+from tests.commands import magicid
 from tests.distillation import reference_latents, with_fast, write_stand_in
 from tests.models.backbones.random_loras import published_lora
 from tests.tiny_models import tiny_folder, tiny_recipe
@@ -202,3 +204,31 @@ def test_generate_makes_a_fast_video_with_an_existing_adapter(wan, tmp_path):
     expected = decode_mp4(encode_mp4(frames, 16))[0]
     actual = decode_mp4(storage.read_bytes(out))[0]
     assert abs(expected.astype(int) - actual).mean() < 0.5
+
+
+@pytest.mark.parametrize(
+    ("by_default", "options", "quality"),
+    [
+        (False, {}, "standard"),
+        (True, {}, "fast"),
+        (True, {"quality": "standard"}, "standard"),
+        (True, {"sampling.steps": 3}, "standard"),
+        (True, {"sampling.steps": 3, "quality": "fast"}, "fast"),
+    ],
+)
+def test_generate_defaults_to_the_recipes_mode(wan, tmp_path, monkeypatch, by_default, options, quality):
+    run = Run(str(tmp_path / "run"))
+    run.open(wan.with_overrides({"evaluation.quality": "fast", "fast.by_default": by_default}), base_sha256(wan))
+    manifest = adapters.AdapterManifest(base_sha256(wan), "", 4, 8, owner="t", consent="form")
+    adapters.publish(run.location, "ada", adapters.to_bytes(published_lora(wan), 4, 8), manifest)
+    maker = MagicMock()
+    maker.return_value.make.return_value.mp4 = b"video"
+    monkeypatch.setattr("magicid.videos._generation.maker.VideoMaker", maker)
+
+    out = tmp_path / "ada.mp4"
+    flags = [f"--{key}={value}" for key, value in options.items()]
+    magicid("generate", run.location, "ada", "a man jumps", "--out", out, "--device", "cpu", *flags)
+    arguments = {"overrides": {key: value for key, value in options.items() if key != "quality"}}
+    arguments |= {key: value for key, value in options.items() if key == "quality"}
+    api.generate(run.location, "ada", "a man jumps", out, device="cpu", **arguments)
+    assert [call.args[0].request.quality for call in maker.return_value.make.call_args_list] == [quality, quality]

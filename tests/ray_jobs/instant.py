@@ -104,6 +104,7 @@ def start(
     report: Callable[[Accounts], str] = lambda _: "",
     serve_gpus: int | None = None,
     drive: Callable[[customize.Driver], object] = customize._drive,
+    motion: Callable[[Clip], float | None] = lambda _: None,
 ) -> Outcome:
     """Start or resume a run.
 
@@ -115,6 +116,7 @@ def start(
         report: writes the final report.
         serve_gpus: how many of the GPUs Ray Serve holds. None means that it does not run.
         drive: the job to run.
+        motion: gives the motion metric of a clip.
     """
     run_recipe = run_recipe or settings()
     run = Run(str(out))
@@ -164,7 +166,7 @@ def start(
 
     def measured(clip: Clip) -> MeasuredClip:
         face = [likeness(clip), (1 - likeness(clip) ** 2) ** 0.5]
-        metrics = metric_row(clip, {"face_sim": likeness(clip)})
+        metrics = metric_row(clip, {"face_sim": likeness(clip), "dynamic_magnitude": motion(clip)})
         return MeasuredClip(**vars(clip), embeddings=[face], motion_reward=1.0, metrics=metrics)
 
     def train(

@@ -14,6 +14,7 @@ from magicid.evaluation import results
 from magicid.evaluation._comparison.measures import COLOUR_ERROR, value_of
 from magicid.evaluation._comparison.sides import Side
 from magicid.evaluation._comparison.statistics import ENOUGH_PEOPLE
+from magicid.recipe import FAST, STANDARD
 from magicid.schema import MetricRow, face_definition
 
 _NAMED = 10  # A note names at most this many people. The JSON output has everyone.
@@ -62,6 +63,8 @@ def failed_people(baseline: Side, side: Side) -> set[str]:
 def notes_on(side: Side) -> Iterator[str]:
     """Yield the notes that concern one side alone."""
     yield from side.notes
+    if side.base_motion and side.base_motion.is_clear_loss:
+        yield side.base_motion.describe()
     if side.missing:
         yield f"no result for {_listed(side.missing, side.missing)}"
     if failed := [row.identity_id for row in side.rows if row.error and row.face_detect_rate is None]:
@@ -88,6 +91,8 @@ def notes_between(baseline: Side, side: Side) -> Iterator[str]:
         yield f"with fewer than {ENOUGH_PEOPLE} people, even a large difference may go undetected"
     if same := [name for name, version in side.versions.items() if baseline.versions.get(name) == version]:
         yield f"both sides have the same version of {_listed(same)}"
+    if side.run is not baseline.run and {side.quality, baseline.quality} == {STANDARD, FAST}:
+        yield f"its clips were generated in {side.quality} mode, and the baseline's in {baseline.quality} mode"
     if _differ(baseline, side, "base_sha256"):
         yield "it has another base model"
     if _differ(baseline, side, "width", "height", "fps", "frames"):

@@ -88,6 +88,7 @@ def _side_to_json(comparison: Comparison, side: Side) -> dict[str, Any]:
         "versions": side.versions,
         "missing": side.missing,
         "ready": None if side.ready is None else sorted(side.ready),
+        "quality": side.quality,
         "gpu_hours": side.hours if side.uses_gpus else 0.0,
         "cpu_worker_hours": None if side.uses_gpus else side.hours,
         "measures": {name: _difference_to_json(found) for name, found in differences.items()},

@@ -14,10 +14,11 @@ from magicid import adapters, storage
 from magicid.adapters import revisions
 from magicid.adapters.versions import folder_of
 from magicid.errors import AdapterError, MagicIDError, StorageError
-from magicid.evaluation import _published, _setup, results, verified
+from magicid.evaluation import _modes, _published, _setup, results, verified
 from magicid.evaluation._result_rows import split_name
 from magicid.evaluation._setup import Setup
 from magicid.evaluation.verdict import Assessor, State, Verdict
+from magicid.recipe import FAST, Quality
 from magicid.runs import ledger
 from magicid.runs.directory import Run
 from magicid.schema import MetricRow
@@ -53,6 +54,8 @@ class Side:
         photos: The hashes of the photos against which each person was scored, where they are known.
         changes, cost: A pilot variant's overrides as `key=value`, and its cost in a full run.
         problems: The first problem in the verdict of each person who is not ready.
+        quality: The mode of its clips, or None if that is unknown.
+        base_motion: The share of the base model's motion that fast mode keeps, if its clips are fast.
     """
 
     name: str
@@ -70,6 +73,8 @@ class Side:
     changes: list[str] = field(default_factory=list)
     cost: PersonCost | None = None
     problems: dict[str, str] = field(default_factory=dict)
+    quality: Quality | None = None
+    base_motion: _modes.BaseMotion | None = None
 
     @property
     def people(self) -> set[str]:
@@ -90,6 +95,7 @@ class Side:
     def summary(self) -> str:
         """The ready people and the cost as text, such as "4 of 5 ready, 9.80 GPU-hours"."""
         ready = "no verdicts" if self.ready is None else f"{len(self.ready)} of {len(self.people)} ready"
+        ready += _modes.label(self.quality)
         if self.cost:
             return f"{ready}, an estimated {self.cost} of computation per person"
         unit = self.hours_unit
@@ -145,6 +151,8 @@ def of_versions(
     with suppress(MagicIDError):  # For example, another release wrote the recipe.
         recipe = run.recipe()
         side = replace(side, uses_gpus=bool(recipe.resources.worker_gpus), setup=Setup.of(recipe.evaluation))
+        quality = recipe.evaluation.judged_quality
+        side = replace(side, quality=quality, base_motion=assessor.base_motion if quality == FAST else None)
     return side
 
 

@@ -101,6 +101,10 @@ class Metrics:
             parts.append(TraitMetrics(_load_world_network("trait reader", TraitReader, settings.traits, device)))
         return cls([*parts, *_load_embedding_metrics(settings, device)], faces, recipe)
 
+    def only_motion(self) -> Metrics:
+        """Return the motion metrics alone, for clips that are compared with no person."""
+        return Metrics([part for part in self.parts if isinstance(part, MotionMetrics)], recipe=self._recipe)
+
     @property
     def looks_at_photos(self) -> bool:
         """Whether any configured metric needs the reference photos themselves, and not only their face embeddings."""

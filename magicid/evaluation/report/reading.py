@@ -14,6 +14,7 @@ from magicid.adapters import revisions
 from magicid.errors import IdentityError, MagicIDError
 from magicid.evaluation import verified
 from magicid.evaluation._all_verdicts import assess_everyone
+from magicid.evaluation._modes import BaseMotion
 from magicid.evaluation.report import losses
 from magicid.evaluation.report.losses import Losses
 from magicid.evaluation.verdict import Assessor, State, Verdict
@@ -93,6 +94,7 @@ class Contents:
     losses: dict[str, Losses] = field(default_factory=dict)  # Everyone's, by id.
     ready_share: float | None = None  # The recipe's `evaluation.ready_share`.
     first_photos: dict[str, str | None] = field(default_factory=dict)  # Everyone's, by id.
+    base_motion: BaseMotion | None = None  # The comparison of the base model's two modes, if the run needs one.
 
     @property
     def bases(self) -> list[str]:
@@ -211,6 +213,7 @@ def read(run: Run, limit: int, details: Collection[str] = ()) -> Contents:
         ready_share=assessor.settings.ready_share,
         first_photos=first_photos,
         losses=used_losses,
+        base_motion=assessor.base_motion,
     )
 
 

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from magicid.adapters import _measurements
-from magicid.evaluation import _criteria, verified
+from magicid.evaluation import _criteria, _modes, verified
 from magicid.evaluation._comparison.compared import Advice, Comparison
 from magicid.evaluation._comparison.differences import WORSE
 from magicid.evaluation._comparison.sides import Side
@@ -18,6 +18,7 @@ from magicid.operations._pilot.variants import DEFAULT
 from magicid.operations.planning import plan
 from magicid.recipe import FAST, STANDARD, Quality, Recipe
 from magicid.runs.directory import Run
+from magicid.schema import MetricRow
 
 _SETTINGS = {
     "evaluation": ("For the evaluation, add to the run's command", f"--evaluation.quality={FAST}"),
@@ -50,13 +51,17 @@ def read_side(run: Run, recipe: Recipe, default: Side, mode: Quality, failed: Ma
     rows = []
     ready = set()
     problems = {}
+    base_rows: dict[Quality, list[MetricRow]] = {STANDARD: [], FAST: []}
     for person, version in default.versions.items():
         if person in missing:
             continue
-        if is_added:
-            stored = _measurements.read_mode(run, person, version, mode)
-        else:
-            stored = verified.read_held_out(run, person, version)
+        by_mode = {
+            recipe.evaluation.judged_quality: verified.read_held_out(run, person, version),
+            missing_mode(recipe): _measurements.read_mode(run, person, version, missing_mode(recipe)),
+        }
+        for each_mode, its_rows in by_mode.items():
+            base_rows[each_mode] += [row for row in its_rows if row.method == "base"]
+        stored = by_mode[mode]
         own = verified.of_version(stored, version)
         rows += [replace(row, video_uri=row.video_uri and run.path(row.video_uri)) for row in own]
         measured = _criteria.measure(recipe.evaluation, own, [row for row in stored if row.method == "base"])
@@ -75,6 +80,8 @@ def read_side(run: Run, recipe: Recipe, default: Side, mode: Quality, failed: Ma
         notes=notes,
         photos=default.photos,
         problems=problems,
+        quality=mode,
+        base_motion=_modes.BaseMotion.of(base_rows[FAST], base_rows[STANDARD]) if mode == FAST else None,
     )
 
 

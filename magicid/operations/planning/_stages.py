@@ -5,12 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from magicid import schema, video_models
-from magicid.clips.wanted import frames_of, quality_of, sampling_steps
+from magicid.clips.wanted import count_mode_clips, frames_of, quality_of, sampling_steps
 from magicid.method.rounds import checkpoint_steps
 from magicid.operations.planning._streaming_time import COPY_GB_S, ForwardPasses, streamed_gb
 from magicid.operations.planning.costs import Costs
 from magicid.operations.planning.scaling import group_sizes, speedup
-from magicid.recipe import STANDARD, Quality, Recipe
+from magicid.recipe import FAST, STANDARD, Quality, Recipe
 from magicid.recipe.needed import needs_base_clips, needs_still
 
 SINGLE_FRAME_SPEED = 0.5  # the assumed speed on one frame, whose few tokens do not fill a GPU, relative to a clip
@@ -182,6 +182,11 @@ def _counted_stages(recipe: Recipe, costs: Costs) -> list[Stage]:
         work += clips("evaluation of the adapters", (adapters + intermediate) * evaluation.clips, EVALUATION)
         work += clips("evaluation in fast mode", adapters * fast_clips, EVALUATION, quality="fast")
         work += [replace(stage, max_people=evaluation.sft_identities) for stage in sample]
+        for mode in (STANDARD, FAST):
+            is_reused = hpo.steps and needs_base_clips(recipe) and mode == recipe.repository.quality
+            count = max(0, count_mode_clips(recipe) - (recipe.repository.base_clips if is_reused else 0))
+            added = clips(f"base model's motion in {mode} mode", count, CLASS_WORD, schema.BASE_CLIP, mode)
+            work += [replace(stage, before_publication=False, max_people=1) for stage in added]
         work += clips("evaluation of the base model", evaluation.clips, CLASS_WORD)
     return work
 

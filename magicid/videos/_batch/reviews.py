@@ -40,6 +40,7 @@ class VersionReviews:
                 result,
                 verdicts=[self._verdicts[version].state.code for version in _versions_of(result)],
                 decisions=[decisions[person].state_of(version) for person, version in _versions_of(result)],
+                test_clip_quality=self._test_clip_quality(result),
             )
             for result in results
         ]
@@ -57,12 +58,17 @@ class VersionReviews:
             verdict = self._verdicts[person, version]
             if decision == _decisions.REJECTED:
                 warnings.append(
-                    f"{person}@{version} was rejected: its delivered videos stay, and the results mark them"
+                    f"{person}@{version} was rejected{verdict.mode_label}: "
+                    "its delivered videos stay, and the results mark them"
                 )
             elif decision == _decisions.PENDING and verdict.state != State.READY:
-                problem = f"{person} is {verdict.state.label}: {verdict.problems[0].problem}"
+                problem = f"{person} is {verdict.state.label}{verdict.mode_label}: {verdict.problems[0].problem}"
                 warnings.append(f"{problem} — look at the person's videos before you use them")
         return warnings
+
+    def _test_clip_quality(self, result: Result) -> str | None:
+        """Return the mode of a row's verdicts. All versions of a run that have test clips share it."""
+        return next(filter(None, (self._verdicts[version].quality for version in _versions_of(result))), None)
 
     def _assess(self, versions: Iterable[_Version]) -> None:
         """Read the verdicts that are unknown, or that a running training may have changed."""

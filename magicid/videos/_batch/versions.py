@@ -113,4 +113,4 @@ def _is_rejected(run: str, person: str, version: str) -> bool:
 
 def _readiness_problem(assessor: Assessor, person: str, version: str) -> str:
     verdict = assessor.assess(person, version)
-    return verdict.problems[0].problem if verdict.problems and not verdict.is_ready else ""
+    return verdict.problems[0].problem + verdict.mode_label if verdict.problems and not verdict.is_ready else ""

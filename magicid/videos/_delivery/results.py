@@ -36,10 +36,11 @@ _COLUMNS_OF_0_7 = _FIRST_COLUMNS | {  # The tables of 0.6.0 lack these.
     "video_seconds": pa.float64(),
     "compute_seconds": pa.float64(),
 }
-_COLUMNS = _COLUMNS_OF_0_7 | {  # The tables of 0.7.0 lack these.
+_COLUMNS_OF_0_8 = _COLUMNS_OF_0_7 | {  # The tables of 0.7.0 lack these.
     "adapter_verdict": pa.string(),
     "adapter_decision": pa.string(),
 }
+_COLUMNS = _COLUMNS_OF_0_8 | {"test_clip_quality": pa.string()}  # The tables up to 0.9.0 lack it.
 _RENAMED = "input_"
 
 
@@ -101,6 +102,7 @@ class Result:
         requested_file: The row's own file name, which identifies it even if it has no video.
         video_seconds: The video's length.
         verdicts, decisions: The verdict's state and the reviewer's decision for each of `versions`.
+        test_clip_quality: The mode of the test clips behind them, or None if no version has any.
     """
 
     line: int
@@ -116,6 +118,7 @@ class Result:
     video_seconds: float | None = None
     verdicts: Sequence[str] = ()
     decisions: Sequence[str] = ()
+    test_clip_quality: str | None = None
 
 
 def to_rows(results: Sequence[Result]) -> list[Row]:
@@ -138,6 +141,7 @@ def _to_row(result: Result, headings: Mapping[str, str]) -> Row:
     row |= {"video_seconds": result.video_seconds, "compute_seconds": row["seconds"]}
     row["adapter_verdict"] = PEOPLE_SEPARATOR.join(result.verdicts)
     row["adapter_decision"] = PEOPLE_SEPARATOR.join(result.decisions)
+    row["test_clip_quality"] = result.test_clip_quality
     for name, heading in headings.items():
         value = result.columns.get(name)
         row[heading] = None if value is None else str(value)
@@ -161,7 +165,8 @@ def copied_cells(row: Row) -> dict[str, str]:
 
 
 def _own_columns(row: Row) -> dict[str, pa.DataType]:
-    return next((columns for columns in (_COLUMNS, _COLUMNS_OF_0_7) if columns.keys() <= row.keys()), _FIRST_COLUMNS)
+    formats = (_COLUMNS, _COLUMNS_OF_0_8, _COLUMNS_OF_0_7)
+    return next((columns for columns in formats if columns.keys() <= row.keys()), _FIRST_COLUMNS)
 
 
 def schema_of(rows: Sequence[Row]) -> pa.Schema:

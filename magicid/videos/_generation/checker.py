@@ -43,7 +43,7 @@ class RequestChecker:
         self._run = run
         self._recipe = recipe
         self._base_sha256 = base_sha256(recipe)
-        rules = RequestRules(recipe, max_frames, max(MAX_STEPS, recipe.sampling.steps))
+        rules = RequestRules(recipe, max_frames, max(MAX_STEPS, recipe.sampling.steps), recipe.default_quality)
         self._request = lru_cache(_CACHED_REQUESTS)(rules.request)
         self._class_words = ClassWords(run)
         self._ids = {ids.key(name): name for name in adapters.list_folders(run)}
@@ -75,8 +75,8 @@ class RequestChecker:
         named = tuple(adapter for adapter in places if adapter)
         _check_prompt(prompt)
         parsed = _parse(options)
-        if parsed.quality == FAST and (error := self._fast_mode_error):
-            raise InvalidRequest("quality", f"quality `fast` is unavailable: {error.action}")
+        if parsed.quality == FAST:  # Without a fast mode in the recipe, the rules could not complete the request.
+            self._check_fast_mode()
         if parsed.require_verified:
             self._check_verifiable(named)
         words = self._class_words.of_places(places)
@@ -87,6 +87,8 @@ class RequestChecker:
             len(named) if len(places) > 1 else 0,
             tuple(place for place, adapter in enumerate(places) if adapter is None),
         )
+        if request.is_fast:
+            self._check_fast_mode()
         return PinnedVideo(replace(request, seed=parsed.seed or 0), named)
 
     def _places(self, people: Sequence[str | None], is_delivered: bool) -> list[PinnedAdapter | None]:
@@ -137,6 +139,10 @@ class RequestChecker:
         else:
             found = adapters.served_version(self._run, identity_id)
         return found or resolve_unchecked(self._run, name)
+
+    def _check_fast_mode(self) -> None:
+        if error := self._fast_mode_error:
+            raise InvalidRequest("quality", f"quality `fast` is unavailable: {error.action}")
 
     @cached_property
     def _fast_mode_error(self) -> MagicIDError | None:

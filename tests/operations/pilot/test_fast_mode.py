@@ -32,7 +32,7 @@ def run_pilot(tmp_path, monkeypatch):
     people = manifest(tmp_path, [person("ada"), person("bob")])
     with_lora = with_fast(settings(evaluation__clips=2), tmp_path / "lora")
 
-    def run(quality="standard", *, compares_modes=True, likeness=0.9):
+    def run(quality="standard", *, compares_modes=True, likeness=0.9, motion=None):
         recipe = pin_lora_hash(with_lora.with_overrides({"evaluation.quality": quality}))
         tried = [variants.DEFAULT, variants.parse("short:hpo.steps=60")]
         design = comparing.Design(recipe, tried, compares_modes=compares_modes)
@@ -41,6 +41,7 @@ def run_pilot(tmp_path, monkeypatch):
             tmp_path / "run",
             recipe,
             likeness=lambda _: likeness,
+            motion=lambda _: motion,
             drive=lambda driver: comparing.train_and_compare(driver, design),
         )
         return work, json.loads((tmp_path / "run" / "comparison.json").read_text())
@@ -64,6 +65,15 @@ def test_only_the_missing_mode_is_generated(run_pilot, tmp_path, quality, likene
     assert sorted(named) == (["batch", "endpoint", "evaluation"] if result == "no worse" else [])
     assert after | {"fast_mode": None} == before
     assert adapters.list_manifests(str(tmp_path / "run"), "ada") == manifests
+
+
+def test_the_base_models_test_clips_show_that_fast_mode_loses_motion(run_pilot):
+    run_pilot(compares_modes=False, motion=4.0)
+    work, result = run_pilot(motion=1.0)
+    assert set(work.events) == {EVALUATION_CLIP}, "the comparison needs no clips of its own"
+    assert [side["quality"] for side in result["fast_mode"]["sides"]] == ["standard", "fast"]
+    warning = "fast mode keeps only 25% of the base model's standard motion (2 pairs of clips)"
+    assert sum(warning in note for note in result["fast_mode"]["notes"]) == 1
 
 
 def test_fast_clips_are_kept_until_their_version_is_deleted(run_pilot, tmp_path):

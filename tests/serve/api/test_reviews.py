@@ -270,8 +270,11 @@ def test_the_first_page_reads_only_its_own_people_and_a_long_search_finds_the_re
     assert listed(bench.root, decision="rejected") == ["person-5"]
 
 
-@pytest.mark.parametrize("is_required", [False, True])
-def test_a_webhook_announces_the_test_clips_once_if_approval_is_required(bench, is_required):
+@pytest.mark.parametrize(("is_required", "mode"), [(False, {}), (True, {}), (True, {"quality": "fast"})])
+def test_a_webhook_announces_the_test_clips_once_if_approval_is_required(bench, is_required, mode):
+    if mode:
+        fast = recipe.load(BASE, {"fast.lora": "lora", "evaluation.quality": "fast"})
+        storage.write_bytes(bench.run.path("recipe.toml"), fast.to_toml().encode())
     if is_required:
         require_approval(bench.run.location)
     identity = bench.enrol(bench.a, webhook_url=HOOK)
@@ -282,7 +285,7 @@ def test_a_webhook_announces_the_test_clips_once_if_approval_is_required(bench, 
     bench.restart_dispatcher()
     bench.reconcile(after_s=60)
     data = {"id": "42", "identity": identity, "revision": 1, "model": f"{BASE}:{identity}@{version}", "clips": 3}
-    expected = [("identity.test_clips_ready", data)] if is_required else []
+    expected = [("identity.test_clips_ready", data | mode)] if is_required else []
     assert [(event["type"], event["data"]) for event in bench.events()[1:]] == expected
 
 

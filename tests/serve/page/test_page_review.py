@@ -10,13 +10,13 @@ import numpy as np
 import pytest
 from playwright.sync_api import expect
 
-from magicid import storage
+from magicid import recipe, storage
 from magicid.adapters import _decisions
 from magicid.adapters.versions import PUSHED_NAME
 from magicid.people.privacy import permission
 from tests.reviews import decide, require_approval, state_of, store_test_clips
 from tests.serve.browser import browser, open_page, screenshot, sign_in
-from tests.serve.endpoint import Endpoint, publish, store_identity
+from tests.serve.endpoint import BASE, Endpoint, publish, store_identity
 
 __all__ = ["browser"]
 
@@ -45,6 +45,25 @@ def wait_for_person(page, name):
     expect(page.get_by_role("button", name="Approve")).to_be_enabled()
 
 
+def test_both_pages_name_the_mode_of_fast_test_clips(browser, endpoint, server):
+    fast = recipe.load(BASE, {"fast.lora": "lora", "evaluation.quality": "fast"})
+    storage.write_bytes(storage.join(endpoint.run, "recipe.toml"), fast.to_toml().encode())
+    decide(endpoint.run, endpoint.ada, "approved")
+    with open_page(browser, server.address) as page:
+        sign_in(page, endpoint.keys["root"])
+        page.get_by_role("radio", name="ada").check()
+        expect(page.locator("#verdict-state")).to_have_text("Ready (fast mode)")
+        screenshot(page, "fast-verdict")
+        page.get_by_role("link", name="People").click()
+        page.locator("#identities").get_by_text("Ready (fast mode)").click()
+        expect(page.locator("#unenrolled-verdict")).to_contain_text("2 of its 3 test clips in fast mode were verified")
+        screenshot(page, "fast-people")
+        page.get_by_role("link", name="Review", exact=True).first.click()
+        wait_for_person(page, "bruno")
+        expect(page.get_by_text("Clips in fast mode")).to_be_visible()
+        screenshot(page, "fast-review")
+
+
 def test_one_key_decides_and_moves_on_and_one_undoes_that(browser, endpoint, server):
     with open_page(browser, server.address) as page:
         sign_in(page, endpoint.keys["root"])
@@ -55,6 +74,7 @@ def test_one_key_decides_and_moves_on_and_one_undoes_that(browser, endpoint, ser
         expect(page.locator("#clips li").first).to_contain_text("The face is not verified as the person.")
         expect(page.locator("#clips li").last).to_contain_text("a person <b>nods</b> 0")
         expect(page.locator("#left")).to_have_text("2 of 2 left")
+        expect(page.get_by_text("Clips in fast mode")).to_be_hidden()
         screenshot(page, "review")
 
         # Only the second clip has face positions. Its face has a fifth of the frame's width.

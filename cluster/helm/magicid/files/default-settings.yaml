@@ -10,7 +10,7 @@ compiler: ''
 data: runs/serve
 database: ''
 dedupe_s: 60
-default_quality: standard
+default_quality: null
 drain_s: 60
 enrolment: false
 enrolment_overrides: {}

@@ -1,0 +1,104 @@
+"""Names the mode of a run's test clips, and compares the base model's motion in the two modes.
+
+A verdict on fast clips measures the motion against the base model's fast clips. A distillation LoRA that loses motion
+lowers both, so the verdict cannot show that loss. A job therefore measures `wanted.mode_clips` once per run.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+
+from magicid.clips import wanted
+from magicid.errors import MagicIDError
+from magicid.evaluation import results
+from magicid.evaluation._kept import KeptShare, kept
+from magicid.evaluation._problems import Hint
+from magicid.method.retention import LOW_MOTION
+from magicid.recipe import FAST, STANDARD, Quality, Recipe
+from magicid.runs.directory import MODE_TABLE, Run
+from magicid.schema import MetricRow
+
+_MOTION = "dynamic_magnitude"
+
+
+def label(quality: str | None) -> str:
+    """Return the text that follows a verdict or a decision about clips of this mode. It is empty for standard clips."""
+    return f" ({quality} mode)" if quality not in (None, STANDARD) else ""
+
+
+def judged_quality(run: Run) -> Quality | None:
+    """Return the mode of the clips that a run's verdicts and reviewers judge, or None if its recipe is unreadable."""
+    with suppress(MagicIDError):  # A run of imported adapters has no recipe.
+        return run.recipe().evaluation.judged_quality
+    return None
+
+
+@dataclass(frozen=True)
+class BaseMotion:
+    """The share of the base model's motion that fast mode keeps, over `pairs` clips in each mode.
+
+    `motion` is None if no pair was measured, or if the standard clips do not move.
+    """
+
+    motion: KeptShare | None = None
+    pairs: int = 0
+
+    @classmethod
+    def of(cls, fast: Sequence[MetricRow], standard: Sequence[MetricRow]) -> BaseMotion:
+        """Compare the base model's clips that have the same prompts and seeds in both modes."""
+        fast, standard = _each_clip_once(fast), _each_clip_once(standard)
+        return cls(kept(fast, standard, _MOTION), len(results.match_clips([fast, standard], [_MOTION])))
+
+    @property
+    def is_clear_loss(self) -> bool:
+        """Whether fast mode loses so much motion that an adapter with this loss would be flagged."""
+        return bool(self.motion and self.motion.is_below(LOW_MOTION))
+
+    def describe(self) -> str:
+        """Return the result as text, with the next action if the loss is clear."""
+        if self.motion is None:
+            return "the base model's motion in fast and standard mode has not been compared"
+        share = f"{self.motion.share:.0%} of the base model's standard motion ({self.pairs} pairs of clips)"
+        if not self.is_clear_loss:
+            return f"fast mode keeps {share}"
+        return f"fast mode keeps only {share} — use standard mode, or start a run with another fast.lora"
+
+    def line(self) -> str:
+        """Return `describe` for a terminal, where a clear loss is marked as a warning."""
+        return f"warning {self.describe()}" if self.is_clear_loss else self.describe()
+
+    def hints(self, adapter_share: float) -> list[Hint]:
+        """Return the hint for a verdict whose fast clips keep `adapter_share` of the fast base model's motion."""
+        if not (self.motion and self.is_clear_loss):
+            return []
+        share = adapter_share * self.motion.share
+        problem = f"in fast mode, the clips keep only about {share:.0%} of the base model's standard motion"
+        return [Hint("fast_motion", problem, "compare a fast and a standard video of the person")]
+
+
+def read_base_motion(run: Run, recipe: Recipe | None = None) -> BaseMotion | None:
+    """Read the comparison of a run, or return None if its recipe needs none. Unreadable files count as not measured.
+
+    Args:
+        recipe: The run's recipe, if the caller has read it.
+    """
+
+    try:
+        recipe = recipe or run.recipe()
+    except MagicIDError:
+        return None
+    if not wanted.count_mode_clips(recipe):
+        return None
+    rows: list[MetricRow] = []
+    with suppress(MagicIDError):
+        rows = run.read_parts(MODE_TABLE, MetricRow)
+    fast, standard = ([row for row in rows if row.method == wanted.BASE_METHODS[mode]] for mode in (FAST, STANDARD))
+    return BaseMotion.of(fast, standard)
+
+
+def _each_clip_once(rows: Sequence[MetricRow]) -> list[MetricRow]:
+    """Keep one measured row of each clip, which may have been retried, or measured for several people."""
+    measured = {row.clip_id: row for row in rows if row.dynamic_magnitude is not None}
+    return [replace(row, identity_id="") for row in measured.values()]
