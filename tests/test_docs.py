@@ -235,10 +235,11 @@ def test_the_map_of_the_code_lists_every_package() -> None:
     assert set(re.findall(r"`(\w+)/`", first_cells)) == packages
 
 
-def test_the_cost_to_plan_with_is_the_same_in_the_readme_and_in_the_table_of_budgets() -> None:
-    (hours,) = re.findall(r"Plan with ([\d.]+) H100-hours per person", PAGES["README.md"])
-    (row,) = re.findall(r"^\| `wan-480p` \| H100 \|.*", PAGES["docs/benchmarks.md"], re.M)
-    assert row.endswith(f"| {hours} |")
+def test_the_readmes_costs_are_those_of_the_largest_run_in_the_table_of_budgets() -> None:
+    costs = dict(re.findall(r"^\| `(\S+)` \| \d+ GB \| \d+ GB \| ([\d.]+) \|$", PAGES["README.md"], re.M))
+    budgets = dict(re.findall(r"^\| `(\S+)` \| H100 \|.* ([\d.]+) \|$", PAGES["docs/benchmarks.md"], re.M))
+    assert "wan-480p-fast" in budgets
+    assert budgets.items() <= costs.items()
 
 
 def test_every_shipped_recipe_is_listed_with_its_clip_size() -> None:

@@ -151,9 +151,8 @@ class _Run:
         self._waves_at_once = min(2, gpus)
         ordinary_size = max(large_waves.SMALLEST_WAVE, self._slots)
         self._wave_size = math.ceil(self._recipe.fleet.window / self._waves_at_once) or ordinary_size
-        self._has_backlog = large_waves.may_form(self._recipe.fleet, self._slots) and large_waves.is_backlog(
-            people, self._slots, has_running_waves=False
-        )
+        is_backlog = large_waves.is_backlog(people, self._slots, has_running_waves=False)
+        self._has_backlog = is_backlog and large_waves.may_form(self._recipe.fleet, self._slots)
         self._started = self._published = self._evaluated = 0  # people
         self._running_waves: list[int] = []  # their sizes
         self._is_evaluating = False
@@ -210,11 +209,9 @@ class _Run:
         """Return a large wave's phase with only as many processes as the ordinary waves leave it."""
         ordinary = [size for size in self._running_waves if size <= self._wave_size]
         limit = large_waves.gpu_limit(self._gpus, len(self._running_waves) - len(ordinary), sum(ordinary))
-        return (
-            replace(phase, processes=min(phase.processes, max(1, limit // phase.gpus)))
-            if limit and phase.gpus
-            else phase
-        )
+        if not (limit and phase.gpus):
+            return phase
+        return replace(phase, processes=min(phase.processes, max(1, limit // phase.gpus)))
 
     def _evaluation(self, people: range, gpus: int) -> Iterator[_Phase]:
         for per in (CLASS_WORD, EVALUATION):

@@ -49,7 +49,8 @@ def test_the_pod_template_is_added_to_every_pod_and_removes_nothing(example, cha
     for before, after in zip(templates(render(example, change)), templates(objects), strict=True):
         assert after["metadata"]["labels"] == before["metadata"]["labels"] | {"cost-centre": "42"}
         assert after["metadata"]["annotations"]["team"] == "video"
-        old, new = before["spec"], after["spec"]
+        old = before["spec"]
+        new = after["spec"]
         assert (new["priorityClassName"], new["affinity"]) == ("batch", added["affinity"])
         assert new["securityContext"] == old["securityContext"] | added["securityContext"]
         for key in ("tolerations", "volumes"):
