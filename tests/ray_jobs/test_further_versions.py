@@ -158,6 +158,10 @@ def test_a_version_that_validates_worse_is_kept_but_not_promoted(out: Path, tmp_
     assert start(people, out).events == [], "a held version may be deleted"
 
 
+def suffixes_of_shared_clips(out: Path) -> list[str]:
+    return [path.suffix for path in out.glob("clips/*/*")]
+
+
 @pytest.mark.parametrize("interrupted", [None, "check", "photo clips", "hpo", "publish", "evaluation"])
 def test_new_photos_restart_the_training_and_replace_what_the_old_ones_left(
     out: Path, tmp_path: Path, interrupted: str | None
@@ -178,7 +182,7 @@ def test_new_photos_restart_the_training_and_replace_what_the_old_ones_left(
     assert (outcome.states(), outcome.rejected) == ({"ada": ledger.DONE}, [])
     assert [ref.version for ref in adapters.list_versions(str(out), "ada")] == [first, served(out)]
     assert sorted(path.name for path in (out / "training/ada").iterdir()) == ["hpo", "revision.json", "sft"]
-    assert list(out.glob("clips/*/*")) == []
+    assert suffixes_of_shared_clips(out) == [".safetensors"] * 4, "only the base model's latents stay"
     assert adapters.rollback(str(out), "ada", "prod").version == first
 
 
@@ -273,7 +277,7 @@ def test_deletion_finds_the_clips_of_every_round_and_version(out: Path, tmp_path
     for folder in ("scored", "evaluation"):  # as if the workers had died before they recorded their clips
         storage.remove(str(out / folder / "ada"))
     sweep.delete(str(out), "ada")
-    assert list(out.glob("clips/*/*")) == []
+    assert suffixes_of_shared_clips(out) == [".safetensors"] * 4, "only the base model's latents stay"
 
 
 @pytest.mark.parametrize("command", ["retrain", "retry"])
