@@ -98,7 +98,7 @@ def _clip_set(sft_folder: str, recipe: Recipe) -> tuple[str, int, int]:
 
 def _is_needed(stage: plan.Stage, cost: Cost, *, has_sft: bool, has_clips: bool) -> bool:
     """Return whether a stage runs for the person whom `cost` has just counted."""
-    if stage.max_people:
+    if stage.max_people and stage.per != plan.CLASS_WORD:
         return cost.variant == DEFAULT and cost.trained <= stage.max_people
     is_stored = has_clips if stage.busy == plan.CLIPS else has_sft
     return stage.per != plan.CLASS_WORD and not (is_stored and comes_with_sft(stage))
