@@ -21,6 +21,13 @@ from magicid.operations.planning._savings import savings
 
 FAST = recipe.load("wan-480p-fast")
 FULL = recipe.load("wan-480p")
+UNTRIED = {  # The recipe's changes that affect no adapter.
+    "name": "wan-480p-fast",
+    "stills.times": 1,
+    "evaluation.quality": "fast",
+    "evaluation.stop_early_after": 0,
+    "fast.by_default": True,
+}
 
 
 def test_it_runs_the_whole_method_on_standard_clips():
@@ -49,8 +56,7 @@ def test_the_documented_pilot_tries_every_change_that_affects_an_adapter():
     page = (Path(__file__).parents[2] / "docs" / "pilot.md").read_text()
     (text,) = re.findall(r"--variant (wan-480p-fast:\S+)", page)
     tried = FULL.for_identity(dict(variants.parse(text).overrides))
-    untried = {change.split()[0] for change in FAST.changes(tried)}
-    assert untried <= {"name", "stills.times", "evaluation.quality", "evaluation.stop_early_after", "fast.by_default"}
+    assert tried.with_overrides(UNTRIED).to_toml() == FAST.to_toml()
 
 
 @pytest.mark.parametrize("name", ["wan-480p", "wan-480p-fast", "hunyuan-480p"])

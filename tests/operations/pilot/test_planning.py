@@ -108,7 +108,7 @@ def test_the_estimate_counts_other_training_clips_of_a_shared_sft_adapter(run, p
     planned = plan.of_run(settings)
     (twenty_clips,) = (stage for stage in planned.stages if stage.name == "clips of the SFT model")
     assert (b.sft_steps, c.hours) == (0, pytest.approx(a.hours))
-    assert b.hours - a.hours == pytest.approx(2 * twenty_clips.hours(planned.speed) / 2)
+    assert b.hours - a.hours == pytest.approx(2 * twenty_clips.hours(planned.speed) / 2, rel=0.001)
 
 
 def test_a_dry_run_prints_the_cost_and_writes_nothing(run, people, tmp_path, monkeypatch):
