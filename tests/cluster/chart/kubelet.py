@@ -80,7 +80,7 @@ class Kubelet:
         metadata = stored["metadata"]
         worker = self.pods.get(metadata["name"])
         if not worker and "deletionTimestamp" not in metadata:
-            if "nodeName" in stored["spec"] and not self.is_held(stored):
+            if "nodeName" in stored["spec"] and not self.is_held(stored) and not self._must_queue(stored):
                 self.pods[metadata["name"]] = worker = PodWorker(self, stored)
                 self._write_hosts_files()
                 self.spawn(worker.run)
@@ -93,6 +93,10 @@ class Kubelet:
             worker.report()
         if has_ended and "deletionTimestamp" in metadata:
             self.plane.api.delete(_path(stored), params={"gracePeriodSeconds": 0})
+
+    def _must_queue(self, stored):
+        """Start one Ray head at a time, because two would miss Ray's fixed start-up limits on a busy machine."""
+        return _is_head(stored) and any(_is_head(pod.stored) and pod.is_starting() for pod in self.pods.values())
 
     def _write_hosts_files(self):
         """Resolve each Service to its ready pods, as DNS does for the headless Services of Ray's heads."""
@@ -107,6 +111,10 @@ class Kubelet:
                     file.seek(0)
                     file.write(text)
                     file.truncate()
+
+
+def _is_head(stored):
+    return stored["metadata"].get("labels", {}).get("ray.io/node-type") == "head"
 
 
 def _path(stored):
@@ -129,7 +137,7 @@ class PodWorker:
         self.grace_s = None
         self.is_lost = False
         self._kubelet = kubelet
-        self._stored = stored
+        self.stored = stored
         self._spec = stored["spec"]
         self._statuses = {
             each["name"]: {"name": each["name"], "ready": False, "restartCount": 0, "state": {"waiting": {}}}
@@ -140,13 +148,20 @@ class PodWorker:
     def log(self, container):
         return self._kubelet.logs / f"{self.name}.{container}.log"
 
+    def is_starting(self):
+        has_ended = self.phase in ("Succeeded", "Failed")
+        return not (has_ended or self._must_stop() or self._is_ready())
+
+    def _is_ready(self):
+        return all(self._statuses[each["name"]]["ready"] for each in self._spec["containers"])
+
     def lose(self):
         """End the pod as its node's failure would: its peers get no response, and its status stays as it is."""
         self.is_lost = True
         self._kubelet.plane.network.cut(self.host)
 
     def run(self):
-        pod = LocalPod(self._kubelet.plane, self.host, self._stored)
+        pod = LocalPod(self._kubelet.plane, self.host, self.stored)
         has_succeeded = all(self._supervise(pod, each, is_init=True) for each in self._spec.get("initContainers", []))
         if has_succeeded:
             self.phase = "Running"
@@ -162,11 +177,10 @@ class PodWorker:
             key: [dict(self._statuses[each["name"]]) for each in self._spec.get(kind, [])]
             for key, kind in (("initContainerStatuses", "initContainers"), ("containerStatuses", "containers"))
         }
-        is_ready = all(each["ready"] for each in statuses["containerStatuses"])
-        conditions = [{"type": "Ready", "status": str(is_ready)}]
+        conditions = [{"type": "Ready", "status": str(self._is_ready())}]
         status = {"phase": phase, "podIP": self.host.address, "conditions": conditions, **statuses}
         if status != self._reported:
-            self._kubelet.plane.patch(f"{_path(self._stored)}/status", {"status": status}, "strategic-merge")
+            self._kubelet.plane.patch(f"{_path(self.stored)}/status", {"status": status}, "strategic-merge")
             self._reported = status
 
     def _must_stop(self):

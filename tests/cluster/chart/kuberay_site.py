@@ -123,10 +123,12 @@ class Site:
     def require_release(self):
         """Install the release with its model, unless an earlier scenario has."""
         if not self.is_installed:
-            self.kubelet.is_held = lambda stored: True
             self.install()
             self.copy_model()
-            self.kubelet.is_held = lambda stored: False
+
+    def hold(self, *components):
+        """Keep the new pods of only these components from starting."""
+        self.kubelet.is_held = lambda stored: stored["metadata"]["labels"]["app.kubernetes.io/component"] in components
 
     def pods(self, component="", group=""):
         """Return the names of the stored pods, or of those of a component and a Ray group."""
@@ -182,7 +184,7 @@ def _values(people, proxy_url):
             "adapters": "/opt/magicid/runs/people",
             "enrolment": True,
             "api_replicas": 1,
-            "replica_cpus": 2,  # This is too much for the door, as a GPU would be.
+            "replica_cpus": 2.5,  # This is too much for the door, as a GPU would be.
             "max_steps": LONG_STEPS,
         },
         "env": {

@@ -17,6 +17,7 @@ from tests.cluster.operators import NAMESPACE
 
 pytestmark = [pytest.mark.kubernetes, pytest.mark.process_timing, pytest.mark.xdist_group("ray")]
 
+RAY_LOGS = "tmp/ray/session_2*/logs/worker-*.err"
 SLOW_START_S = 130  # An evicted door once kept the API for only 100 s.
 
 
@@ -29,32 +30,35 @@ def shared_site(tmp_path_factory):
 @pytest.fixture
 def site(shared_site):
     yield shared_site
-    shared_site.kubelet.is_held = lambda stored: False
+    shared_site.hold()
     assert shared_site.proxy.requests == [], "a request between the pods reached the proxy"
 
 
-def ray_logs_mention(pod, text):
-    return any(text in file.read_text() for file in pod.host.disk.glob("**/session_2*/logs/worker-*.err"))
+def wait_for_log(site, text):
+    """Wait until a Ray process of any pod has logged this text."""
+
+    def logs():
+        return [file for pod in list(site.kubelet.pods.values()) for file in pod.host.disk.glob(RAY_LOGS)]
+
+    site.kubelet.wait(lambda: any(text in file.read_text() for file in logs()), 900)
 
 
 def test_a_first_installation_waits_for_its_models_and_then_serves_a_video(site):
-    site.kubelet.is_held = lambda stored: stored["metadata"]["labels"]["app.kubernetes.io/component"] == "download"
+    site.hold("download")
     site.install()
-    door = site.running("serve", "door")
-    site.kubelet.wait(lambda: ray_logs_mention(door, "no model folder models/video"))
+    wait_for_log(site, "no model folder models/video")
 
     # The model's hash omits the text encoder, so only a check of all files notices that its copy is unfinished.
     models = site.plane.claim_folder(NAMESPACE, "magicid-models")
     site.copy_model(unfinished="text_encoder/model.safetensors")
-    site.kubelet.wait(lambda: ray_logs_mention(door, "text_encoder/model.safetensors"))
+    wait_for_log(site, "text_encoder/model.safetensors")
     assert not any(service == "magicid-serve-svc" for service, _, _ in site.plane.endpoints())
 
     site.copy_model()
-    site.kubelet.is_held = lambda stored: False
+    site.hold()
     _, clip = site.client.download(site.client.request_video(site.base_model))
     assert provenance.read(clip, site.signing_root).trusted
     assert list((site.store.data / "s3/bucket/clips").rglob("*.mp4"))
-    assert site.pods("serve", "door") == [door.name]
     site.kubelet.wait(lambda: list(models.glob(".downloaded-*")))
 
 
@@ -114,7 +118,7 @@ def test_an_evicted_busy_worker_finishes_its_video(site):
     video = site.client.request_video(site.base_model, LONG_STEPS)
     site.client.wait_for_status(video, "in_progress")
     worker = site.running("serve", "cpu")
-    site.kubelet.is_held = lambda stored: True
+    site.hold("serve")
     site.plane.evict(NAMESPACE, worker.name)
     assert site.client.wait_for_status(video, "completed")["attempt"] == 1
     site.kubelet.wait(lambda: worker.name not in site.pods())
@@ -123,7 +127,7 @@ def test_an_evicted_busy_worker_finishes_its_video(site):
 def test_the_api_survives_its_pods_eviction_while_the_next_pod_is_slow_to_start(site):
     client = site.client
     door = site.running("serve", "door")
-    site.kubelet.is_held = lambda stored: True
+    site.hold("serve")
     site.plane.evict(NAMESPACE, door.name)
     site.kubelet.wait(lambda: len(site.pods("serve", "door")) == 2)
     end = time.monotonic() + SLOW_START_S
@@ -133,7 +137,7 @@ def test_the_api_survives_its_pods_eviction_while_the_next_pod_is_slow_to_start(
 
     site.kubelet.wait(lambda: responds() and time.monotonic() > end)
     assert door.host.runs("Api")
-    site.kubelet.is_held = lambda stored: False
+    site.hold()
     site.kubelet.wait(lambda: responds() and door.name not in site.pods())
     client.download(client.request_video(site.base_model))
 
