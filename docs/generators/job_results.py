@@ -20,10 +20,10 @@ app = typer.Typer(help=__doc__, add_completion=False)
 
 
 @app.command("people")
-def write_people(folder: Path) -> None:
-    """Write the photos of the eight test people, and their manifest people.jsonl."""
+def write_people(folder: Path, development: bool = False) -> None:
+    """Write the photos of the eight test people or the four development people, and their manifest people.jsonl."""
     rows = []
-    for person in people("third", 8):
+    for person in people("dev", 4) if development else people("third", 8):
         (folder / person.name).mkdir(parents=True, exist_ok=True)
         photos = [f"{person.name}/{number:02d}.png" for number in range(1, len(person.photos) + 1)]
         for name, pixels in zip(photos, person.photos, strict=True):
