@@ -24,7 +24,7 @@ def hook(module: str, name: str):
 # ---- Stand-ins
 
 
-@hook("magicid.operations.planning._fit", "_needs")
+@hook("magicid.operations.planning._fit", "estimate_needs")
 def estimate_at_full_size(needs, instance, args, kwargs):
     """Estimate memory for the published models and the shipped clip size. Scaled-down models need no savings."""
     from magicid import recipe as recipes
