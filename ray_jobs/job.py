@@ -185,6 +185,8 @@ class Job:
 
     def _gpu_limit(self, identity_ids: Collection[str]) -> int | None:
         """Return the most GPUs that the next stage of these people may take, or None for no limit."""
+        if not any(name in self.backlog for name in identity_ids):
+            return None
         records = list(self.accounts.ledger.records.values())
         return self.backlog.gpu_limit(identity_ids, ray.cluster_resources().get("GPU", 0.0), records)
 

@@ -20,8 +20,8 @@ ORDER = {
         world training people adapters evaluation videos compat moved operations laboratory
     """,
     "ray_jobs": """
-        runtime people clips steps.short_tasks monitoring training scheduling job steps method scheduling.wave_loop
-        customize variants pilot evaluate video_pool generate check submitting submit
+        runtime people clips steps.short_tasks monitoring training scheduling job steps method scheduling.evaluations
+        scheduling.wave_loop customize variants pilot evaluate video_pool generate check submitting submit
     """,
     "serve": """
         tables foreign_tables postgres database schema logs slow_work clips records middleware settings served_run

@@ -48,7 +48,8 @@ class BaseMotion:
     @classmethod
     def of(cls, fast: Sequence[MetricRow], standard: Sequence[MetricRow]) -> BaseMotion:
         """Compare the base model's clips that have the same prompts and seeds in both modes."""
-        fast, standard = _each_clip_once(fast), _each_clip_once(standard)
+        fast = _each_clip_once(fast)
+        standard = _each_clip_once(standard)
         return cls(kept(fast, standard, _MOTION), len(results.match_clips([fast, standard], [_MOTION])))
 
     @property

@@ -41,7 +41,7 @@ def test_a_manifests_withdrawal_names_the_copy_in_the_upload_and_in_the_job(run,
     lines = []
     monkeypatch.setattr(Display, "say", lambda self, text, *_: lines.append(text))
     people = instant.manifest(tmp_path, [instant.person("ada", consent_status="withdrawn")])
-    instant.start(upload_people(people, run, instant.settings(), lines.append), run)
+    instant.start(upload_people(people, run, instant.settings(), lines.append).location, run)
     assert sum(f"was pushed to {hub}" in line for line in lines) == 2
 
 

@@ -131,9 +131,10 @@ def test_a_checkpoint_is_exported(tmp_path, monkeypatch):
 
 
 def test_a_pipeline_is_measured_with_a_given_classifier(tmp_path, monkeypatch):
-    monkeypatch.setattr(train_video, "HunyuanVideoPipeline", mock.Mock())
+    monkeypatch.setattr("magicid.world.training._video_metrics.HunyuanVideoPipeline", mock.Mock())
     monkeypatch.setattr(train_vae, "measure", lambda vae: {})
-    with mock.patch.object(train_video, "sample_clips", return_value=np.zeros((1, 13, 64, 64, 3), np.uint8)) as sample:
+    clips = np.zeros((1, 13, 64, 64, 3), np.uint8)
+    with mock.patch("magicid.world.training._video_metrics.sample_clips", return_value=clips) as sample:
         assert set(train_video.measure(tmp_path, None, 1)) == {"motion"}
         assert "action" in train_video.measure(tmp_path, build.WEIGHTS / "classifier", 1, guidance_scale=2)
     assert sample.call_args.kwargs["guidance_scale"] == 2

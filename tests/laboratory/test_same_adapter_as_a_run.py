@@ -75,7 +75,7 @@ class JobWithoutRay(Job):
     def run_task(self, function, *arguments, **keywords):
         return function(self.run, *arguments, **keywords)
 
-    def train_here(self, trainings, on_progress, on_end):
+    def train_here(self, trainings, on_progress, on_end, max_gpus):
         for training in trainings:
             self.worker.train(training, lambda step, metrics: None)
             on_end(training.identity_id, TrainingOutcome("", 1, 0.0))

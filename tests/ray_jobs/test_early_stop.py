@@ -73,10 +73,10 @@ def test_only_unclear_verdicts_get_further_clips_in_shared_passes(tmp_path, inte
         assert Assessor(run, records).assess(name).state.code == state
 
 
-def test_the_gpu_recipes_stop_except_the_papers():
+def test_the_gpu_recipes_stop_except_the_papers_and_the_one_with_cheap_clips():
     for name in recipe.shipped():
         settings = recipe.load(name)
-        stops = settings.resources.worker_gpus and name != "hunyuan-paper"
+        stops = settings.resources.worker_gpus and name not in ("hunyuan-paper", "wan-480p-fast")
         assert settings.evaluation.stop_early_after == (10 if stops else 0)
 
 

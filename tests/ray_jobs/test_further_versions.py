@@ -265,7 +265,8 @@ def test_a_restart_during_the_evaluation_does_not_undo_a_rollback(out: Path) -> 
 
 def test_a_further_version_cannot_change_the_owner(out: Path, tmp_path: Path) -> None:
     outcome = start(manifest(tmp_path, [person("ada", "other", training_revision=2)]), out)
-    assert (outcome.trained, outcome.records["ada"].problem) == ([], "ada belongs to 'a', not 'other'")
+    assert (outcome.trained, outcome.records["ada"].owner, outcome.states()) == ([], "a", {"ada": ledger.DONE})
+    assert [row.name for row in outcome.rejected if "owner" in row.problem + row.action] == ["ada"]
 
 
 def test_deletion_finds_the_clips_of_every_round_and_version(out: Path, tmp_path: Path) -> None:

@@ -168,6 +168,8 @@ def test_a_failure_costs_only_its_clip_which_a_resumed_run_scores_again(run, set
     for summary in rows.keep(run, scored)[:-1]:
         assert f"the reward {NAME} {problems[summary.clip_id]}" in summary.again
     assert scored[-1].reward(NAME) == pytest.approx(100, abs=2), "the shared frames were not overwritten"
+    for uri in filter(None, (clips[-1].latents_uri, clips[-1].text_uri)):  # A training clip needs its tensors.
+        storage.write_bytes(run.path(uri), b"")
     assert list(passes.read_stored_results(run, clips)) == [("ann", "p")]
 
 

@@ -40,6 +40,8 @@ class Studio(Site):
         with self.endpoint.database.session() as connection:
             for column in ("lineage", "body_sha256"):
                 connection.exec_driver_sql(f"alter table jobs drop column {column}")
+            for table in ("deletion_requests", "deferred_take_downs"):
+                connection.exec_driver_sql(f"alter table {table} drop column signed_on_user")
             connection.exec_driver_sql("update alembic_version set version_num = '0018'")
         self.endpoint.database.migrate()
 

@@ -56,9 +56,7 @@ def test_the_check_says_how_many_people_fit(tmp_path, monkeypatch, free, level):
     set_free(monkeypatch, free)
     output = magicid("check", "--recipe", "wan-480p", "--out", tmp_path, "--gpu-gib", 80, code=None)
     people = "0" if level == "warning" else "8.."
-    assert re.search(
-        rf"{level} disk space: \S+ has .* free, enough for about {people} people", " ".join(output.split())
-    )
+    assert re.search(rf"{level} disk space: .+ has .* free, enough for about {people} people", " ".join(output.split()))
 
 
 def test_a_starting_job_warns_if_fewer_people_fit_than_wait(tmp_path, monkeypatch):

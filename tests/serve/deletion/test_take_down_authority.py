@@ -96,6 +96,7 @@ def test_only_an_admin_lifts_an_admins_take_down(tmp_path, database_url):
     ok(site.a.put(others[0], content="photo 1"))
     with site.endpoint.database.session() as connection:  # The migration finds the lifts of 0.4.0 by their uploads.
         connection.exec_driver_sql("alter table take_downs drop column lifted")
+        connection.exec_driver_sql("alter table deletion_requests drop column signed_on_user")
         connection.exec_driver_sql("drop table deferred_take_downs")
         connection.exec_driver_sql("update alembic_version set version_num = '0020'")
     site.endpoint.database.migrate()
