@@ -81,28 +81,31 @@ class Backlog:
     def gpu_limit(self, identity_ids: Iterable[str], gpus: float, records: Iterable[Record]) -> int | None:
         """Return the most GPUs that the next stage of these people may take, or None for no limit."""
         started = {record.identity_id: record for record in records if record.state == ledger.RUNNING}
-        shares = {name: self._share(record) for name, record in started.items()}
-        if not any(map(shares.get, identity_ids)):
+        consumers = {name: self._gpu_consumer(record) for name, record in started.items()}
+        if not any(map(consumers.get, identity_ids)):
             return None
-        counts = Counter(shares.values())
+        counts = Counter(consumers.values())
         others = counts.pop(None, 0)
         owners = len({record.owner for record in started.values()})
-        return large_waves.gpu_limit(int(gpus), len(counts), others, owners)
+        return large_waves.gpu_limit(int(gpus), waves.slot_gpus(self._recipe), len(counts), others, owners)
 
-    def _share(self, record: Record) -> int | str | None:
+    def _gpu_consumer(self, record: Record) -> int | str | None:
         """Return the number of the large wave whose GPUs a started person uses, "evaluation", or None for neither."""
         if record.identity_id in self and not waves.is_training(record):
             return "evaluation"
         return self._wave_numbers.get(record.identity_id) or None
 
     def evaluation_limit(
-        self, identity_ids: Iterable[str], gpus: float, records: Iterable[Record], *, is_beside_a_wave: bool
+        self, identity_ids: Collection[str], gpus: float, records: Collection[Record], *, is_beside_a_wave: bool
     ) -> int | None:
         """Return the most processes that the evaluation of these people may use: 0 if it must wait, None for any."""
-        limits = (
-            waves.gpus_beside_a_wave(self._recipe, gpus) if is_beside_a_wave else None,
-            self.gpu_limit(identity_ids, gpus, records),
-        )
+        limits = [self.gpu_limit(identity_ids, gpus, records)]
+        if is_beside_a_wave:
+            limits.append(waves.gpus_beside_a_wave(self._recipe, gpus))
+            has_backlog = any(record.state == ledger.RUNNING and record.identity_id in self for record in records)
+            if has_backlog and not any(name in self for name in identity_ids):
+                # The rest of the GPUs that the backlog leaves are reserved for the people in training.
+                limits.append(len(identity_ids) * large_waves.gpus_per_other_person(waves.slot_gpus(self._recipe)))
         return min((limit for limit in limits if limit is not None), default=None)
 
     def evaluation_size(self, gpus: float, *, of_backlog: bool) -> int:

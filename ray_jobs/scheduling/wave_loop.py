@@ -159,7 +159,9 @@ class WaveLoop:
         starting: dict[EvaluationQueue, int | None] = {}
         for queue in filter(EvaluationQueue.people, self._queues):
             limit = self._limit(queue, gpus)
-            if queue.running:
+            if running := queue.running:
+                if limit and running.limit and limit > running.limit and runs_ray_serve():
+                    limit = running.limit  # A restart would again get only the GPUs that are free.
                 paused += queue.people_to_pause(limit, gpus)
                 continue
             if limit and runs_ray_serve():  # its replicas may never release their GPUs, so only the free ones count

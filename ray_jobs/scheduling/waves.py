@@ -68,7 +68,7 @@ def wave_size(recipe: Recipe, gpus: float) -> int:
 
 def gpus_beside_a_wave(recipe: Recipe, gpus: float) -> int:
     """Return the GPUs that an evaluation may use beside a wave, which keeps half, and enough to train one person."""
-    return max(0, int(min(gpus / 2, gpus - _slot_gpus(recipe))))
+    return max(0, int(min(gpus / 2, gpus - slot_gpus(recipe))))
 
 
 def take_turns(recipe: Recipe, gpus: float) -> bool:
@@ -77,17 +77,18 @@ def take_turns(recipe: Recipe, gpus: float) -> bool:
 
 
 def most_in_training(recipe: Recipe, gpus: float) -> int:
-    """Return how many people of one manifest are in training at most, on a cluster that does not grow."""
+    """Return how many equally urgent people of one tenant train at once, on a cluster that does not grow."""
     is_large = large_waves.may_form(recipe.fleet, slots(recipe, gpus))
     return waves_at_once(gpus) * wave_size(recipe, gpus) * (large_waves.PEOPLE_PER_SLOT if is_large else 1)
 
 
 def slots(recipe: Recipe, gpus: float) -> int:
     """Return how many people can train at once on this many GPUs."""
-    return int(gpus / _slot_gpus(recipe))
+    return int(gpus / slot_gpus(recipe))
 
 
-def _slot_gpus(recipe: Recipe) -> float:
+def slot_gpus(recipe: Recipe) -> float:
+    """Return the GPUs that one person's training takes."""
     return recipe.resources.workers_per_slot * (recipe.resources.worker_gpus or 1.0)
 
 

@@ -23,6 +23,7 @@ from magicid.runs.ledger import Record
 from magicid.schema import STATIC_CLIP, TRAINED_CLIP
 from ray_jobs import method
 from ray_jobs.clips import passes
+from ray_jobs.clips.pause import Pause
 from ray_jobs.scheduling.backlog import Backlog, must_restart
 from ray_jobs.training import trainers
 from tests.ray_jobs import instant
@@ -136,7 +137,57 @@ def test_less_urgent_people_do_not_overtake_the_backlog():
 
 @pytest.mark.parametrize(("owners", "left"), [(1, 32), (2, 32), (4, 16)])
 def test_other_people_get_at_most_their_tenants_equal_share(owners, left):
-    assert large_waves.gpu_limit(64, sharers=1, other_people=100, owners=owners) == left
+    assert large_waves.gpu_limit(64, slot_gpus=1, consumers=1, other_people=100, owners=owners) == left
+
+
+def test_another_person_is_left_a_whole_slot():
+    assert large_waves.gpu_limit(64, slot_gpus=4, consumers=1, other_people=1) == 60
+
+
+def test_the_two_evaluations_leave_gpus_for_a_person_in_training():
+    run = Scheduler(gpus=16)
+    backlog = run.add(30)
+    run.start()
+    evaluated = run.add(3, owner="b")
+    run.start()
+    while run.running:
+        run.publish_oldest()
+    run.add(1, owner="b")
+    assert run.start() == [1]
+    records = run.records.values()
+    limits = [run.backlog.evaluation_limit(names, 16, records, is_beside_a_wave=True) for names in (backlog, evaluated)]
+    assert limits == [8, 6]
+
+
+@pytest.mark.slow
+@pytest.mark.process_timing
+def test_beside_ray_serve_a_backlogs_evaluation_does_not_restart_for_gpus_that_it_cannot_get(tmp_path):
+    people = instant.manifest(tmp_path, [instant.person(f"p{number:02}") for number in range(22)])
+    is_evaluating = Event()
+    has_polled = Event()
+    pauses = []
+    evaluate = method.evaluate
+    replace_paused = Pause.replace
+
+    def record_pause(pause, names):
+        if is_evaluating.is_set() and not has_polled.is_set():
+            pauses.append(list(names))
+        if len(pauses) == 3:
+            has_polled.set()
+        replace_paused(pause, names)
+
+    def evaluate_after_three_polls(*arguments):
+        is_evaluating.set()
+        assert has_polled.wait(60)
+        evaluate(*arguments)
+
+    at = {"p21/sft": lambda *_: has_polled.wait(60)}
+    with (
+        mock.patch.object(Pause, "replace", record_pause),
+        mock.patch.object(method, "evaluate", evaluate_after_three_polls),
+    ):
+        instant.start(people, tmp_path / "run", at=at, gpus=16, serve_gpus=12)
+    assert pauses == [[], [], []]
 
 
 def test_only_the_evaluation_of_a_backlog_restarts_for_more_gpus():

@@ -208,7 +208,8 @@ class _Run:
     def _within_limit(self, phase: _Phase) -> _Phase:
         """Return a large wave's phase with only as many processes as the ordinary waves leave it."""
         ordinary = [size for size in self._running_waves if size <= self._wave_size]
-        limit = large_waves.gpu_limit(self._gpus, len(self._running_waves) - len(ordinary), sum(ordinary))
+        large = len(self._running_waves) - len(ordinary)
+        limit = large_waves.gpu_limit(self._gpus, gpus_of_one_training(self._recipe), large, sum(ordinary))
         if not (limit and phase.gpus):
             return phase
         return replace(phase, processes=min(phase.processes, max(1, limit // phase.gpus)))
