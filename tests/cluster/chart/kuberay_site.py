@@ -193,7 +193,7 @@ def _values(people, proxy_url):
             "NO_PROXY": "localhost,127.0.0.1,.svc,.cluster.local",
         },
         "workers": [{"name": "cpu", "size": {"cpu": 3, "memory": "8Gi"}, "training": 1, "serving": 1}],
-        "workerIdleSeconds": 45,
+        "workerIdleSeconds": 120,  # On a busy machine, a shorter time removes a worker whose first actor is starting.
         "runs": {"size": "1Gi"},
         "podTemplate": {"spec": {"securityContext": {"runAsUser": _UID, "fsGroup": _UID}}},
     }
