@@ -19,8 +19,9 @@ from tests.serve.deployed import deployed
 pytestmark = pytest.mark.soak  # test_recipes_run.py covers its stages
 
 NAME = "wan-480p-fast"
-# The recipe streams its weights on this GPU, for which the full-size model needs more host memory than the tests have.
-OVERRIDES = {"memory.host_gib": 128}
+# On this GPU, the recipe streams its weights. The job cannot derive the shares from a scaled-down model, and the
+# full-size estimates need more host memory than the tests have.
+OVERRIDES = {"memory.host_gib": 128, "memory.stream_for_training": 1, "memory.stream_for_generation": 1}
 
 
 def magicid(*arguments):
@@ -34,8 +35,7 @@ def test_photos_become_a_reviewed_adapter_that_serves_fast_videos(tmp_path, tmp_
     run = Run(str(home / "run"))
     fetch_models(NAME, home, tmp_path_factory.mktemp("publishers"))
     with running_head(home) as head:
-        output = train_alex(NAME, OVERRIDES, head, home)
-        assert "memory.stream_for_generation" in output
+        train_alex(NAME, OVERRIDES, head, home)
 
         clips = [clip for clip in run.read_parts("scored", ScoredClip) if clip.kind == TRAINED_CLIP]
         assert (len(clips), len({clip.prompt for clip in clips})) == (10, 5)
@@ -49,7 +49,8 @@ def test_photos_become_a_reviewed_adapter_that_serves_fast_videos(tmp_path, tmp_
         require_approval(run.location)
         (published,) = adapters.list_versions(run.location, "alex")
         request = {"model": f"{NAME}:alex", "prompt": "a man walks", "size": f"{WIDTH}x{HEIGHT}", "num_frames": FRAMES}
-        settings = {"recipe": run.path("recipe.toml"), "adapters": run.location}
+        (home / "endpoint.toml").write_text(run.recipe().with_overrides(OVERRIDES).to_toml())
+        settings = {"recipe": str(home / "endpoint.toml"), "adapters": run.location}
         with deployed(head, home / "head.log", tmp_path_factory.mktemp("endpoint"), "team-a", **settings) as endpoint:
             assert endpoint.client.post("/v1/videos", json=request).is_client_error
             magicid("adapters", "approve", run.location, "alex")
