@@ -271,7 +271,8 @@ def test_files_are_read_once(run: str, monkeypatch: pytest.MonkeyPatch) -> None:
     real = storage.read_bytes
 
     def read_and_count(location: str) -> bytes:
-        if not location.endswith("/approval.json"):  # The run's policy is read once per refresh.
+        # The run's policy is read once per refresh, and so is its recipe until it exists.
+        if not location.endswith(("/approval.json", "/recipe.toml")):
             reads.append(location)
         return real(location)
 
