@@ -177,16 +177,16 @@ class Simulation:
 
     def _start_or_pause(self, evaluation: Evaluation, names: list[str], *, is_beside_a_wave: bool) -> None:
         """Simulate `evaluations.py` for the people of one queue."""
-        is_large = evaluation.of_backlog
+        of_backlog = evaluation.of_backlog
         records = self.records.values()
         limit = self.backlog.evaluation_limit(names, self.gpus, records, is_beside_a_wave=is_beside_a_wave)
         if evaluation.task:
-            if must_restart(evaluation.limit, limit, self.gpus, of_backlog=is_large):
+            if must_restart(evaluation.limit, limit, self.gpus, of_backlog=of_backlog):
                 evaluation.pause.set()
         elif names and limit != 0:
             evaluation.pause.clear()
             evaluation.limit = limit
-            size = self.backlog.evaluation_size(self.gpus, of_backlog=is_large)
+            size = self.backlog.evaluation_size(self.gpus, of_backlog=of_backlog)
             evaluation.task = asyncio.create_task(self._evaluate(names[:size], limit, evaluation.pause))
 
     def _gpu_limit(self, names: list[str]) -> int | None:

@@ -52,7 +52,7 @@ def draw_all(rows: Sequence[MetricRow]) -> dict[str, Pictures]:
     Returns:
         A dict that maps each figure's name to {"svg": bytes, "png": bytes}.
     """
-    with matplotlib.rc_context(STYLE):  # type: ignore[arg-type]
+    with matplotlib.rc_context(STYLE):  # type: ignore[arg-type]  # The stubs want literal keys.
         return {name: render_figure(figure) for name, figure in _figures(rows)}
 
 

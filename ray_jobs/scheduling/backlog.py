@@ -20,7 +20,7 @@ from magicid.runs.ledger import Record
 from magicid.utils import ids
 from ray_jobs.scheduling import waves
 
-_WORTH_A_RESTART = 1.5  # the factor of further GPUs for which a large evaluation loads its models again
+_WORTH_A_RESTART = 1.5  # A backlog's evaluation restarts if it can get this many times its GPUs.
 
 
 class Backlog:

@@ -281,8 +281,9 @@ def test_the_simulation_gives_a_free_gpu_to_an_actor_before_a_trainer_as_ray_doe
     assert order == ["running", "generator", "trainer"]
 
 
-def test_lost_machines_cost_their_time_and_no_adapter() -> None:
-    run_recipe = recipe.load("hunyuan-480p")
+@pytest.mark.parametrize(("window", "least_factor"), [(32, 1.1), (0, 1.05)], ids=["ordinary waves", "large waves"])
+def test_lost_machines_cost_their_time_and_no_adapter(window: int, least_factor: float) -> None:
+    run_recipe = recipe.load("hunyuan-480p", {"fleet.window": window})
     outcome, calm = (simulate(run_recipe, 40, 16, spot_s) for spot_s in (2 * HOUR, 0.0))
     assert outcome.adapters == 40
-    assert 1.05 * calm.hours < outcome.hours < 3 * calm.hours
+    assert least_factor * calm.hours < outcome.hours < 3 * calm.hours
