@@ -53,7 +53,7 @@ properties:
           properties: {training: *count, serving: *count, job: *count}
         priority: *count
   workerStartSeconds: {type: integer, minimum: 60}
-  workerIdleSeconds: {type: integer, minimum: 1}
+  workerIdleSeconds: {type: integer, minimum: 60}  # A worker counts as idle until its first process has started.
   head: {$ref: '#/definitions/pod'}
   door: {$ref: '#/definitions/pod'}
   machine: {$ref: '#/definitions/pod'}

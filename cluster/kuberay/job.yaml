@@ -42,9 +42,11 @@ spec:
         livenessProbe:
           exec:
             command:
+            - timeout
+            - "8"
             - bash
             - -c
-            - wget --no-proxy -q -t 1 -T 8 -O- "http://$RAY_DASHBOARD_ADDRESS/api/gcs_healthz"
+            - ': <"/dev/tcp/${RAY_DASHBOARD_ADDRESS/://}"'
           failureThreshold: 6
           periodSeconds: 10
           terminationGracePeriodSeconds: 1

@@ -184,7 +184,8 @@ def _values(people, proxy_url):
             "adapters": "/opt/magicid/runs/people",
             "enrolment": True,
             "api_replicas": 1,
-            "replica_cpus": 2.5,  # This is too much for the door, as a GPU would be.
+            "replica_cpus": 1,  # Such a replica would also fit on the door.
+            "max_replicas": 1,
             "max_steps": LONG_STEPS,
         },
         "env": {
@@ -193,7 +194,7 @@ def _values(people, proxy_url):
             "NO_PROXY": "localhost,127.0.0.1,.svc,.cluster.local",
         },
         "workers": [{"name": "cpu", "size": {"cpu": 3, "memory": "8Gi"}, "training": 1, "serving": 1}],
-        "workerIdleSeconds": 120,  # On a busy machine, a shorter time removes a worker whose first actor is starting.
+        "workerIdleSeconds": 60,
         "runs": {"size": "1Gi"},
         "podTemplate": {"spec": {"securityContext": {"runAsUser": _UID, "fsGroup": _UID}}},
     }

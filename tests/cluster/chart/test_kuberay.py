@@ -110,6 +110,8 @@ def test_an_upgrade_and_a_rollback_during_requests_lose_no_video(site):
 def test_an_evicted_idle_worker_ends_within_a_minute(site):
     site.client.download(site.client.request_video(site.base_model))
     worker = site.running("serve", "cpu")
+    assert worker.host.runs("Engine")
+    assert len(site.pods("serve", "door")) == 1
     site.plane.evict(NAMESPACE, worker.name)
     site.kubelet.wait(lambda: worker.name not in site.pods(), 60)
 

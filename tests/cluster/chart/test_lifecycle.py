@@ -4,11 +4,21 @@ from __future__ import annotations
 
 import os
 import signal
+import socket
 import subprocess
 
 import pytest
+from ray.serve.schema import ServeDeploySchema
 
-from tests.cluster.chart.rendering import only, operator_environment, pods, ray_clusters, render, serve_settings
+from tests.cluster.chart.rendering import (
+    only,
+    operator_environment,
+    pods,
+    ray_clusters,
+    render,
+    serve_config,
+    serve_settings,
+)
 from tests.cluster.manifests import container, drain_s
 from tests.cluster.operators import Pod, is_allowed
 from tests.hosts import wait_for
@@ -34,6 +44,14 @@ def test_only_the_door_waits_for_its_successor(start_s):
     shutdown_s = serve_settings(objects)["shutdown_s"]
     assert drain_s(pods(objects)["serve door"].spec) - shutdown_s > start_s
     assert drain_s(pods(objects)["serve gpu"].spec) == shutdown_s
+
+
+def test_a_replica_without_a_gpu_keeps_its_cpus_and_stays_off_the_door():
+    (application,) = ServeDeploySchema.model_validate(serve_config(render("cpu-only"))).applications
+    (engine,) = application.deployments
+    assert engine.name == "Engine"
+    assert engine.ray_actor_options.num_cpus == 0.5
+    assert engine.ray_actor_options.label_selector == {"ray.io/node-group": "!in(door,headgroup)"}
 
 
 def test_the_autoscaler_is_started_again_after_a_failure_and_ends_on_sigterm(tmp_path):
@@ -73,3 +91,12 @@ def test_a_rayjob_fails_its_submission_before_kuberay_gives_up_on_a_silent_head(
     # The submitter may have died together with the head, and its successor may need a new node.
     documented_s = int(operator_environment()["RAYJOB_STATUS_CHECK_TIMEOUT_SECONDS"])
     assert DEAD_NODE_EVICTION_S + 720 + all_submitters_s < documented_s
+
+
+def test_the_submitters_probe_accepts_a_busy_head_but_not_a_missing_one():
+    job = only(render("jobs-only", job={"name": "run-1", "entrypoint": "ls"}), "RayJob")["spec"]
+    command = container(job["submitterPodTemplate"])["livenessProbe"]["exec"]["command"]
+    with socket.create_server(("127.0.0.1", 0)) as silent_head:
+        environment = os.environ | {"RAY_DASHBOARD_ADDRESS": f"localhost:{silent_head.getsockname()[1]}"}
+        assert subprocess.run(command, env=environment).returncode == 0
+    assert subprocess.run(command, env=environment).returncode != 0

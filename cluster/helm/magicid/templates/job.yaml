@@ -1,6 +1,7 @@
 {{- /*
 If the head's node dies, the submitter waits forever for its log, and KubeRay finally fails the RayJob without a retry.
 The probe ends each of the three submitters after a minute without a head, and KubeRay does retry a failed submission.
+It only opens a connection, which the kernel accepts even while the head's processes are too busy to respond.
 */}}
 {{- define "magicid.submitterPod" -}}
 metadata:
@@ -13,7 +14,7 @@ spec:
       {{- include "magicid.container" . | nindent 6 }}
       livenessProbe:
         exec:
-          command: [bash, -c, 'wget --no-proxy -q -t 1 -T 8 -O- "http://$RAY_DASHBOARD_ADDRESS/api/gcs_healthz"']
+          command: [timeout, "8", bash, -c, ': <"/dev/tcp/${RAY_DASHBOARD_ADDRESS/://}"']
         timeoutSeconds: 10
         periodSeconds: 10
         failureThreshold: 6

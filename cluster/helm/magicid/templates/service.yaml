@@ -1,7 +1,13 @@
 {{- if eq .Values.mode "cluster" }}
 {{- $configText := .Files.Get "files/serve-config.yaml" }}
 {{- $config := fromYaml $configText }}
-{{- $_ := set (first $config.applications) "args" (include "magicid.settings" . | fromYaml) }}
+{{- $settings := include "magicid.settings" . | fromYaml }}
+{{- $_ := set (first $config.applications) "args" $settings }}
+{{- if not $settings.replica_gpus }}
+  {{- /* A replica without a GPU could run on a door, and use up the spare pod that an evicted door needs. */}}
+  {{- $actor := dict "num_cpus" $settings.replica_cpus "label_selector" (dict "ray.io/node-group" "!in(door,headgroup)") }}
+  {{- $_ := set (first $config.applications) "deployments" (list (dict "name" "Engine" "ray_actor_options" $actor)) }}
+{{- end }}
 {{- /* An unchanged configuration keeps its comments. */}}
 {{- if not (deepEqual $config (fromYaml $configText)) }}{{ $configText = toYaml $config }}{{ end }}
 # The endpoint. Changing only serveConfigV2 updates it in place. Changing rayClusterConfig starts a second cluster, and
