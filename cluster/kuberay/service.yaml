@@ -178,6 +178,7 @@ spec:
               secretName: magicid-signing
     workerGroupSpecs:
       - groupName: door
+        labels: {ray.io/node-group: door}  # without this, the autoscaler learns the label only after it has started a pod
         priority: 0
         replicas: 1
         minReplicas: 1

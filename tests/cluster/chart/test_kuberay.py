@@ -56,6 +56,8 @@ def test_a_first_installation_waits_for_its_models_and_then_serves_a_video(site)
 
     site.copy_model()
     site.hold()
+    site.wait_until_ready()
+    assert sorted(site.pods("serve")) == sorted(site.pods("serve", "headgroup") + site.pods("serve", "door")[:1])
     _, clip = site.client.download(site.client.request_video(site.base_model))
     assert provenance.read(clip, site.signing_root).trusted
     assert list((site.store.data / "s3/bucket/clips").rglob("*.mp4"))

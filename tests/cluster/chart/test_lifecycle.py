@@ -54,6 +54,12 @@ def test_a_replica_without_a_gpu_keeps_its_cpus_and_stays_off_the_door():
     assert engine.ray_actor_options.label_selector == {"ray.io/node-group": "!in(door,headgroup)"}
 
 
+def test_the_autoscaler_knows_the_doors_label_before_it_starts_one():
+    groups = ray_clusters(render("cpu-only"))["serve"]["workerGroupSpecs"]
+    labels = {group["groupName"]: group.get("labels") for group in groups}
+    assert labels == {"door": {"ray.io/node-group": "door"}, "serving": None}
+
+
 def test_the_autoscaler_is_started_again_after_a_failure_and_ends_on_sigterm(tmp_path):
     (script,) = ray_clusters(render("jobs-only"))["cluster"]["autoscalerOptions"]["args"]
     programs = {"autoscaler": "echo >>starts; exit 1", "sleep": "exec /bin/sleep 0.05"}

@@ -37,6 +37,9 @@ workerGroupSpecs:
   {{- range $groups }}
   {{- if hasKey . $maximumKey }}
   - groupName: {{ .name }}
+    {{- if eq .name "door" }}
+    labels: {ray.io/node-group: door}  # without this, the autoscaler learns the label only after it has started a pod
+    {{- end }}
     priority: {{ int .priority }}
     replicas: {{ dig "minimum" $minimumKey 0 . }}
     minReplicas: {{ dig "minimum" $minimumKey 0 . }}

@@ -5,7 +5,9 @@
 {{- $_ := set (first $config.applications) "args" $settings }}
 {{- if not $settings.replica_gpus }}
   {{- /* A replica without a GPU could run on a door, and use up the spare pod that an evicted door needs. */}}
-  {{- $actor := dict "num_cpus" $settings.replica_cpus "label_selector" (dict "ray.io/node-group" "!in(door,headgroup)") }}
+  {{- $onWorker := dict "label_selector" (dict "ray.io/node-group" "!in(door,headgroup)") }}
+  {{- /* Without a fallback, Ray Serve would start a worker only to import the application. */}}
+  {{- $actor := merge (dict "num_cpus" $settings.replica_cpus "fallback_strategy" (list $onWorker)) $onWorker }}
   {{- $_ := set (first $config.applications) "deployments" (list (dict "name" "Engine" "ray_actor_options" $actor)) }}
 {{- end }}
 {{- /* An unchanged configuration keeps its comments. */}}
