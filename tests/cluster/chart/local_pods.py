@@ -110,6 +110,8 @@ class LocalPod:
         return environment
 
     def _field(self, path):
+        if path == "status.podIP":
+            return self.host.address
         if label := re.fullmatch(r"metadata\.labels\['(.+)'\]", path):
             return self._metadata["labels"][label[1]]
         return self._metadata[path.removeprefix("metadata.")]

@@ -98,6 +98,16 @@ def test_requests_between_the_pods_bypass_a_proxy(spelling, bypass):
             assert proxy_bypass_environment(host, {"no": environment["no_proxy"]})
 
 
+def test_rays_requests_to_its_own_dashboard_bypass_a_proxy():
+    """Ray Train asks the dashboard for an actor's state by the head's IP address, which no usual NO_PROXY has."""
+    head = pods(render("jobs-only", env={"NO_PROXY": ".svc"}))["cluster head"].spec["containers"][0]
+    # Kubernetes expands only the variables that stand earlier in the list.
+    address, *later = head["env"]
+    assert address["valueFrom"] == {"fieldRef": {"fieldPath": "status.podIP"}}
+    bypass = next(each["value"] for each in later if each["name"] == "no_proxy")
+    assert f"$({address['name']})" in bypass.split(",")
+
+
 def test_the_ingress_keeps_every_controller_off_plain_http_unless_the_values_say_otherwise():
     expected = {
         "traefik.ingress.kubernetes.io/router.tls": "true",

@@ -31,7 +31,9 @@ def shared_site(tmp_path_factory):
 def site(shared_site):
     yield shared_site
     shared_site.hold()
-    assert shared_site.proxy.requests == [], "a request between the pods reached the proxy"
+    requests = set(shared_site.proxy.requests)
+    shared_site.proxy.requests.clear()
+    assert not requests, "a request between the pods reached the proxy"
 
 
 def wait_for_log(site, text):

@@ -126,8 +126,10 @@ image: {{ .root.Values.image.repository }}:{{ .root.Values.image.tag | default .
   {{- if not $isOneMachine }}{{ $_ := set $variables "CUDA_VISIBLE_DEVICES" "" }}{{ end }}
 {{- end }}
 {{- /* Programs differ in the spelling that they read. KubeRay's probes use wget, which reads only `no_proxy`. */}}
-{{- with pick $variables "NO_PROXY" "no_proxy" | values | sortAlpha | join "," }}
-  {{- $hosts := concat (nospace . | splitList ",") (list "localhost" "127.0.0.1" ".svc" ".cluster.local") }}
+{{- $givenBypass := pick $variables "NO_PROXY" "no_proxy" | values | sortAlpha | join "," }}
+{{- with $givenBypass }}
+  {{- /* Ray's own processes on a head send the Ray token to the dashboard at the pod's address. */}}
+  {{- $hosts := concat (nospace . | splitList ",") (list "localhost" "127.0.0.1" ".svc" ".cluster.local" "$(POD_IP)") }}
   {{- $bypass := has "*" $hosts | ternary "*" ($hosts | compact | uniq | join ",") }}
   {{- $variables = merge (dict "NO_PROXY" $bypass "no_proxy" $bypass) $variables }}
 {{- end }}
@@ -135,6 +137,9 @@ image: {{ .root.Values.image.repository }}:{{ .root.Values.image.tag | default .
 envFrom:
   - secretRef: {name: {{ tpl $secrets.storage .root }}, optional: true}
 env:
+  {{- if $givenBypass }}
+  - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+  {{- end }}
   {{- if ne .component "download" }}
   - name: MAGICID_MODERATION_API_KEY
     valueFrom:
