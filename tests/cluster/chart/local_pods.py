@@ -162,6 +162,14 @@ class Container:
         code = self._parent.poll()
         return 128 - code if code and code < 0 else code
 
+    def runs(self, title):
+        """Return whether the command line of one of the container's processes contains this text."""
+        for process in psutil.Process(self._parent.pid).children(recursive=True):
+            with suppress(psutil.NoSuchProcess):
+                if title in " ".join(process.cmdline()):
+                    return True
+        return False
+
     def send_signal(self, number):
         """Signal the container's first process. The kernel ends all others with it."""
         with suppress(psutil.NoSuchProcess):
