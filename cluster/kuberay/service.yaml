@@ -119,6 +119,8 @@ spec:
                   key: secret
                   name: magicid-webhooks
                   optional: true
+            - name: MAGICID_DOOR_ONLY
+              value: "1"
             envFrom:
             - secretRef:
                 name: magicid-storage
@@ -213,6 +215,8 @@ spec:
                     key: secret
                     name: magicid-webhooks
                     optional: true
+              - name: MAGICID_DOOR_ONLY
+                value: "1"
               - name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S
                 value: "4620"
               envFrom:
@@ -300,6 +304,8 @@ spec:
                     key: secret
                     name: magicid-webhooks
                     optional: true
+              - name: MAGICID_DOOR_ONLY
+                value: "1"
               - name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S
                 value: "3600"
               envFrom:
@@ -393,6 +399,8 @@ spec:
                     key: secret
                     name: magicid-webhooks
                     optional: true
+              - name: MAGICID_DOOR_ONLY
+                value: "1"
               - name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S
                 value: "3600"
               envFrom:
@@ -486,6 +494,8 @@ spec:
                     key: secret
                     name: magicid-webhooks
                     optional: true
+              - name: MAGICID_DOOR_ONLY
+                value: "1"
               - name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S
                 value: "3600"
               envFrom:

@@ -148,6 +148,10 @@ class PodWorker:
     def log(self, container):
         return self._kubelet.logs / f"{self.name}.{container}.log"
 
+    def runs(self, deployment):
+        """Return whether one of the pod's containers runs a replica of this Ray Serve deployment."""
+        return any(each.runs(f"ServeReplica:magicid:{deployment}") for each in list(self.containers.values()))
+
     def is_starting(self):
         has_ended = self.phase in ("Succeeded", "Failed")
         return not (has_ended or self._must_stop() or self._is_ready())

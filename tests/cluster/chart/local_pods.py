@@ -164,7 +164,8 @@ class Container:
 
     def runs(self, title):
         """Return whether the command line of one of the container's processes contains this text."""
-        for process in psutil.Process(self._parent.pid).children(recursive=True):
+        first = self._first_process()
+        for process in first.children(recursive=True) if first else ():
             with suppress(psutil.NoSuchProcess):
                 if title in " ".join(process.cmdline()):
                     return True

@@ -8,18 +8,9 @@ import socket
 import subprocess
 
 import pytest
-from ray.serve.schema import ServeDeploySchema
 
-from tests.cluster.chart.rendering import (
-    only,
-    operator_environment,
-    pods,
-    ray_clusters,
-    render,
-    serve_config,
-    serve_settings,
-)
-from tests.cluster.manifests import container, drain_s
+from tests.cluster.chart.rendering import only, operator_environment, pods, ray_clusters, render, serve_settings
+from tests.cluster.manifests import container, drain_s, variables
 from tests.cluster.operators import Pod, is_allowed
 from tests.hosts import wait_for
 
@@ -46,12 +37,10 @@ def test_only_the_door_waits_for_its_successor(start_s):
     assert drain_s(pods(objects)["serve gpu"].spec) == shutdown_s
 
 
-def test_a_replica_without_a_gpu_keeps_its_cpus_and_stays_off_the_door():
-    (application,) = ServeDeploySchema.model_validate(serve_config(render("cpu-only"))).applications
-    (engine,) = application.deployments
-    assert engine.name == "Engine"
-    assert engine.ray_actor_options.num_cpus == 0.5
-    assert engine.ray_actor_options.label_selector == {"ray.io/node-group": "!in(door,headgroup)"}
+def test_every_pod_of_the_endpoint_reserves_the_door_for_the_api():
+    """Ray Serve may build the application on any of them."""
+    for name, pod in pods(render("on-premises")).items():
+        assert variables(pod.spec).get("MAGICID_DOOR_ONLY") == ("1" if name.startswith("serve") else None)
 
 
 def test_the_autoscaler_knows_the_doors_label_before_it_starts_one():

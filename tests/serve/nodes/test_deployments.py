@@ -15,6 +15,8 @@ from magicid.version import VERSION
 from serve.app import app
 from serve.nodes import deployments, placement
 from serve.nodes.roles import ROLES
+from serve.replica.ranks.placement import replica_resources
+from serve.settings import ServeSettings
 from tests.ray_jobs.job import ROOT
 
 
@@ -89,3 +91,12 @@ def test_the_pickled_api_class_checks_its_node_before_it_starts(built, monkeypat
     api = object.__new__(cloudpickle.loads(cloudpickle.dumps(built["Api"].func_or_class)))
     asyncio.run(api.__init__({"recipe": "demo"}, None))
     assert (calls, api.settings.recipe) == ([("Api", False)], "demo")
+
+
+def test_with_reserved_doors_the_api_waits_for_one_and_a_cpu_replica_avoids_them(monkeypatch):
+    monkeypatch.setenv("MAGICID_DOOR_ONLY", "1")
+    monkeypatch.setattr(placement, "_nodes", lambda: [{"Resources": {"CPU": 2}}] * 2)
+    on_door = {"num_cpus": 0.2, "label_selector": {"ray.io/node-group": "door"}}
+    assert placement.spread_over_cpu_nodes(0.2, 2) == {"num_replicas": 2, "ray_actor_options": on_door}
+    replica = replica_resources(ServeSettings(replica_cpus=0.5))["ray_actor_options"]
+    assert replica == {"num_cpus": 0.5, "num_gpus": 0, "label_selector": {"ray.io/node-group": "!door"}}

@@ -67,7 +67,9 @@ The endpoint's workers therefore only finish their videos, whereas the door keep
   {{- $drainSeconds = include "magicid.shutdownSeconds" .root | int }}
   {{- if eq (toString .pod.name) "door" }}{{ $drainSeconds = add $drainSeconds .root.Values.workerStartSeconds 300 }}{{ end }}
 {{- end }}
-{{- $variables := .isHead | default false | ternary dict (dict "RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S" $drainSeconds) -}}
+{{- $variables := .isHead | default false | ternary dict (dict "RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S" $drainSeconds) }}
+{{- /* While a door is being replaced, the API would otherwise move to a worker, and keep its GPU rented. */}}
+{{- if eq .component "serve" }}{{ $_ := set $variables "MAGICID_DOOR_ONLY" "1" }}{{ end -}}
 metadata:
   {{- include "magicid.podMetadata" . | nindent 2 }}
 spec:

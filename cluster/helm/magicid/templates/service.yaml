@@ -1,15 +1,7 @@
 {{- if eq .Values.mode "cluster" }}
 {{- $configText := .Files.Get "files/serve-config.yaml" }}
 {{- $config := fromYaml $configText }}
-{{- $settings := include "magicid.settings" . | fromYaml }}
-{{- $_ := set (first $config.applications) "args" $settings }}
-{{- if not $settings.replica_gpus }}
-  {{- /* A replica without a GPU could run on a door, and use up the spare pod that an evicted door needs. */}}
-  {{- $onWorker := dict "label_selector" (dict "ray.io/node-group" "!in(door,headgroup)") }}
-  {{- /* Without a fallback, Ray Serve would start a worker only to import the application. */}}
-  {{- $actor := merge (dict "num_cpus" $settings.replica_cpus "fallback_strategy" (list $onWorker)) $onWorker }}
-  {{- $_ := set (first $config.applications) "deployments" (list (dict "name" "Engine" "ray_actor_options" $actor)) }}
-{{- end }}
+{{- $_ := set (first $config.applications) "args" (include "magicid.settings" . | fromYaml) }}
 {{- /* An unchanged configuration keeps its comments. */}}
 {{- if not (deepEqual $config (fromYaml $configText)) }}{{ $configText = toYaml $config }}{{ end }}
 # The endpoint. Changing only serveConfigV2 updates it in place. Changing rayClusterConfig starts a second cluster, and
