@@ -161,8 +161,8 @@ class PodWorker:
 
     def lose(self):
         """End the pod as its node's failure would: its peers get no response, and its status stays as it is."""
+        self._kubelet.plane.network.cut(self.host)  # First, or its peers would see the connections close.
         self.is_lost = True
-        self._kubelet.plane.network.cut(self.host)
 
     def run(self):
         pod = LocalPod(self._kubelet.plane, self.host, self.stored)
