@@ -38,6 +38,7 @@ from magicid.errors import (
     error_message,
 )
 from magicid.storage import errors as storage_errors
+from magicid.utils._causes import causes
 from magicid.utils._memory_errors import find_out_of_memory_cause
 
 T = TypeVar("T")
@@ -92,13 +93,13 @@ class GivenUp(GenerationError):
 def fault_of(error: BaseException) -> Fault:
     """Return whose fault an error is. Call this in the process that raised it, whose GPU it may test."""
     if isinstance(error, ModerationUnavailable):
-        is_lasting = any(getattr(cause, "code", "") == MODERATION_MISCONFIGURED for cause in _causes(error))
+        is_lasting = any(getattr(cause, "code", "") == MODERATION_MISCONFIGURED for cause in causes(error))
         return Fault.SETUP if is_lasting else Fault.OUTAGE
     if isinstance(error, StorageError) and storage_errors.outage(error):
         return Fault.OUTAGE if storage_errors.transient(error) else Fault.SETUP
     if isinstance(error, EveryItemFails) or find_out_of_memory_cause(error) is not None:
         return Fault.SETUP
-    if any(map(_is_device_error, _causes(error))) or not device_works():
+    if any(map(_is_device_error, causes(error))) or not device_works():
         return Fault.PROCESS
     return Fault.ITEM
 
@@ -116,7 +117,7 @@ def may_be_gpus_fault(error: BaseException) -> bool:
 
 def is_gpu_error(error: BaseException) -> bool:
     """Return whether this process's own GPU reported the error, because it is broken or full."""
-    return any(map(_is_device_error, _causes(error))) or find_out_of_memory_cause(error) is not None
+    return any(map(_is_device_error, causes(error))) or find_out_of_memory_cause(error) is not None
 
 
 def is_unreadable_input(error: BaseException) -> bool:
@@ -126,8 +127,8 @@ def is_unreadable_input(error: BaseException) -> bool:
 
 def device_problem(error: BaseException) -> str:
     """Return the first line of the error with which a GPU broke, without the errors that wrap it."""
-    causes = [cause for cause in _causes(error) if not isinstance(cause, BrokenProcess)] or [error]
-    return error_message(next(filter(_is_device_error, causes), causes[0])).splitlines()[0]
+    errors = [cause for cause in causes(error) if not isinstance(cause, BrokenProcess)] or [error]
+    return error_message(next(filter(_is_device_error, errors), errors[0])).splitlines()[0]
 
 
 def quarantine_seconds(earlier: int) -> float:
@@ -163,12 +164,6 @@ def _is_device_error(error: BaseException) -> bool:
             return True
     # Versions without AcceleratorError raise the same message as a plain RuntimeError.
     return isinstance(error, BrokenProcess) or (type(error) is RuntimeError and str(error).startswith("CUDA error: "))
-
-
-def _causes(error: BaseException | None) -> Iterator[BaseException]:
-    while error is not None:
-        yield error
-        error = error.__cause__
 
 
 def retry_outages(call: Callable[[], T], is_wanted: Callable[[], bool] = lambda: True) -> T:
@@ -232,10 +227,10 @@ class Failure:
         is_personal = (
             isinstance(error, AdapterError | GenerationError | TrainingError)
             or (isinstance(error, StorageError) and storage.is_missing(error))
-            or all(isinstance(cause, RewardError) for cause in _causes(error))  # A reward cannot rate these pixels.
+            or all(isinstance(cause, RewardError) for cause in causes(error))  # A reward cannot rate these pixels.
             or _has_note(error, _INPUT_NOTE)
         )
-        *_, original = _causes(error)
+        *_, original = causes(error)
         return cls(
             type(original).__name__, error_message(error), frozenset(filter(None, people) if is_personal else ())
         )

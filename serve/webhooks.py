@@ -29,6 +29,7 @@ from standardwebhooks.webhooks import Webhook
 
 import magicid
 from magicid.errors import MagicIDError, RecipeError, StorageError
+from magicid.utils._causes import causes
 from serve.database import Database
 from serve.name_lookup import NameLookup
 from serve.settings import ServeSettings
@@ -259,12 +260,8 @@ class WebhookSender:
 
 def _describe(error: BaseException) -> str:
     """Name a network error and its root cause, such as a refused connection or an invalid certificate."""
-    causes: list[BaseException] = []
-    cause = error.__cause__ or error.__context__
-    while cause and cause not in causes:
-        causes.append(cause)
-        cause = cause.__cause__ or cause.__context__
-    roots = [type(cause).__name__ for cause in causes if isinstance(cause, OSError)]
+    _, *earlier = causes(error, with_context=True)
+    roots = [type(cause).__name__ for cause in earlier if isinstance(cause, OSError)]
     return type(error).__name__ + (f" ({roots[-1]})" if roots else "")
 
 

@@ -2,16 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from magicid.utils._causes import causes
 
 ARCHIVED = "InvalidObjectState"
-
-
-def chain(error: BaseException | None) -> Iterator[BaseException]:
-    """Yield the error and its chain of causes."""
-    while error is not None:
-        yield error
-        error = error.__cause__
 
 
 def response_code(error: BaseException) -> tuple[str, int]:
@@ -27,7 +20,7 @@ def response_code(error: BaseException) -> tuple[str, int]:
 
 def code(error: BaseException) -> str:
     """Return the error code of an S3 server, such as `SlowDown`, or "" if there is none."""
-    return next((server_code for cause in chain(error) if (server_code := response_code(cause)[0])), "")
+    return next((server_code for cause in causes(error) if (server_code := response_code(cause)[0])), "")
 
 
 def is_archived(error: BaseException) -> bool:

@@ -15,6 +15,7 @@ from typing import TypeVar
 from urllib.parse import unquote, urlsplit
 
 from magicid.errors import StorageError
+from magicid.utils._causes import causes
 
 SILENCE_S = 15.0  # The longest time in which a request may transfer nothing.
 ATTEMPTS = 4
@@ -64,8 +65,7 @@ def limit_sending(connection: socket.socket) -> None:
 
 
 def _is_timeout(error: BaseException | None) -> bool:
-    if error is None:
-        return False
-    if isinstance(error, TimeoutError) or getattr(error, "errno", None) == errno.ETIMEDOUT:
-        return True
-    return _is_timeout(error.__cause__ or error.__context__)
+    return any(
+        isinstance(cause, TimeoutError) or getattr(cause, "errno", None) == errno.ETIMEDOUT
+        for cause in causes(error, with_context=True)
+    )

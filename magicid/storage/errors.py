@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import errno
 
-from magicid.storage._error_codes import ARCHIVED, chain, is_archived, response_code
+from magicid.storage._error_codes import ARCHIVED, is_archived, response_code
 from magicid.storage._error_codes import code as code
+from magicid.utils._causes import causes
 from magicid.utils._tls import certificate_advice
 
 _TRANSIENT_STATUS = frozenset({408, 429, 500, 502, 503, 504})
@@ -99,7 +100,7 @@ def _types(error: BaseException) -> set[str]:
 
 def transient(error: BaseException) -> bool:
     """Return whether a retry may succeed: after throttling, a 5xx response, a broken connection or a timeout."""
-    for cause in chain(error):
+    for cause in causes(error):
         types = _types(cause)
         if types & _PERMANENT_TYPES:
             return False
@@ -125,7 +126,7 @@ def next_action(error: BaseException, otherwise: str) -> str:
     """Return advice for a storage error, or `otherwise` if the error is not recognised."""
     if advice := certificate_advice(error):
         return advice
-    for cause in chain(error):
+    for cause in causes(error):
         name, status = response_code(cause)
         for key in (name, *(cls.__name__ for cls in type(cause).__mro__)):
             if key in _ACTION_OF:

@@ -7,6 +7,7 @@ import sys
 from types import ModuleType
 
 from magicid.errors import GpuMemoryError, MagicIDError
+from magicid.utils._causes import causes
 
 # An allocation that CUDA or one of its libraries makes itself fails with that library's own error.
 _LIBRARY_ERROR = re.compile(r"(?i:\bCUDA\b.{0,20}out of memory)|_STATUS_ALLOC_FAILED|DEVICE_ALLOCATION_FAILED")
@@ -22,14 +23,13 @@ _FULL_BELOW_BYTES = 4 << 30  # an assumed upper limit for the workspace that a l
 def find_out_of_memory_cause(error: BaseException | None) -> BaseException | None:
     """Return the out-of-memory error in an exception's chain of causes, or None if there is none."""
     torch = sys.modules.get("torch")  # a process without torch cannot raise its errors
-    while error is not None:
-        if isinstance(error, GpuMemoryError) or (torch and isinstance(error, torch.OutOfMemoryError)):
-            return error
+    for cause in causes(error):
+        if isinstance(cause, GpuMemoryError) or (torch and isinstance(cause, torch.OutOfMemoryError)):
+            return cause
         # The other errors of magicid may quote a user's text, such as a prompt.
-        message = "" if isinstance(error, MagicIDError) else str(error)
+        message = "" if isinstance(cause, MagicIDError) else str(cause)
         if _LIBRARY_ERROR.search(message) or (torch and _AMBIGUOUS_ERROR.search(message) and _is_gpu_full(torch)):
-            return error
-        error = error.__cause__
+            return cause
     return None
 
 

@@ -14,6 +14,7 @@ from filelock import Timeout
 
 from magicid.errors import BackboneError, StorageError
 from magicid.models.download._progress import watching_download
+from magicid.utils._causes import causes
 from magicid.utils._file_locks import file_lock
 
 _log = logging.getLogger(__name__)
@@ -55,12 +56,11 @@ def fill(folder: Path, what: str, is_whole: Callable[[], bool], make: Callable[[
 
 def lack_of_space(error: BaseException | None) -> str:
     """Return the system's message if a full disk or an exceeded quota caused an error, and otherwise ""."""
-    while error is not None:
+    for cause in causes(error):
         for code in (errno.ENOSPC, errno.EDQUOT):
             # The Hub's native downloader reports the system's error only as text.
-            if getattr(error, "errno", None) == code or os.strerror(code) in str(error):
+            if getattr(cause, "errno", None) == code or os.strerror(code) in str(cause):
                 return os.strerror(code)
-        error = error.__cause__
     return ""
 
 

@@ -19,6 +19,7 @@ from magicid.errors import BackboneError, StorageError
 from magicid.models.download.filling import lack_of_space
 from magicid.models.inspection.loaders import check_configuration, configuration_of
 from magicid.utils import _file_locks, _proxies
+from magicid.utils._causes import causes
 
 _LOADED_SUFFIXES = (".json", ".safetensors", ".txt", ".model", ".jinja")
 _OTHER_WEIGHTS = (".onnx", ".onnx_data", ".onnx.data", ".pth", ".pt", ".ckpt", ".bin", ".npz", ".npy", ".tflite")
@@ -203,10 +204,9 @@ def _http_status(error: BaseException | None) -> int | None:
 
     The causes must be searched because huggingface_hub wraps denied requests in connection errors.
     """
-    while error is not None:
-        if status := getattr(getattr(error, "response", None), "status_code", None):
+    for cause in causes(error):
+        if status := getattr(getattr(cause, "response", None), "status_code", None):
             return int(status)
-        error = error.__cause__
     return None
 
 
