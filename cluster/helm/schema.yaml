@@ -53,7 +53,8 @@ properties:
           properties: {training: *count, serving: *count, job: *count}
         priority: *count
   workerStartSeconds: {type: integer, minimum: 60}
-  workerIdleSeconds: {type: integer, minimum: 60}  # A worker counts as idle until its first process has started.
+  # A worker counts as idle until its first process runs, so a shorter time could remove it while it starts.
+  workerIdleSeconds: {type: integer, minimum: 60}
   head: {$ref: '#/definitions/pod'}
   door: {$ref: '#/definitions/pod'}
   machine: {$ref: '#/definitions/pod'}

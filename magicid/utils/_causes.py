@@ -6,10 +6,10 @@ from collections.abc import Iterator
 
 
 def causes(error: BaseException | None, *, with_context: bool = False) -> Iterator[BaseException]:
-    """Yield an error and then its causes. Each is yielded once, because raising an earlier error again makes a cycle.
+    """Yield an error and then its causes. Stop at a repeat, because re-raising an error can make the chain a cycle.
 
     Args:
-        with_context: Whether an error without a declared cause leads to the error that was being handled.
+        with_context: Whether to follow `__context__` when an error has no `__cause__`.
     """
     seen = set()
     while error is not None and id(error) not in seen:

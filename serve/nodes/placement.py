@@ -9,21 +9,21 @@ import ray
 from ray.util import accelerators
 
 CPU_GROUP = "door"  # KubeRay labels each node with the name of its worker group.
-_GROUP = "ray.io/node-group"
+_GROUP_LABEL = "ray.io/node-group"
 _ACCELERATOR = "ray.io/accelerator-type"
 # Ray's labels for the GPUs of `magicid plan` that its own list lacks.
 _GPU_TYPES_UNKNOWN_TO_RAY = ("GH200", "RTX-A6000", "GeForce-RTX-3090", "GeForce-RTX-4090", "GeForce-RTX-5090")
 _ANYWHERE: dict[str, Any] = {"label_selector": {}}
 
 
-def _has_reserved_cpu_nodes() -> bool:
-    """Return whether a lost node of `CPU_GROUP` is known to be replaced, and replicas to have other nodes."""
+def _is_door_only() -> bool:
+    """Return whether the nodes of `CPU_GROUP` are reserved for the API, the dispatcher and moderation."""
     return os.environ.get("MAGICID_DOOR_ONLY") == "1"
 
 
-def off_reserved_cpu_nodes() -> dict[str, Any]:
-    """Return actor options that keep a replica without a GPU from taking the node that the API's successor needs."""
-    return {"label_selector": {_GROUP: f"!{CPU_GROUP}"}} if _has_reserved_cpu_nodes() else {}
+def avoid_door_nodes() -> dict[str, Any]:
+    """Return actor options that keep a replica off the reserved nodes, which a replacement API process may need."""
+    return {"label_selector": {_GROUP_LABEL: f"!{CPU_GROUP}"}} if _is_door_only() else {}
 
 
 def on_cpu_node(cpus: float) -> dict[str, Any]:
@@ -31,8 +31,8 @@ def on_cpu_node(cpus: float) -> dict[str, Any]:
 
     Ray applies them at every restart. With MAGICID_DOOR_ONLY=1, the actor waits for a node of `CPU_GROUP` instead.
     """
-    options = {"num_cpus": cpus, "label_selector": {_GROUP: CPU_GROUP}}
-    if _has_reserved_cpu_nodes():
+    options = {"num_cpus": cpus, "label_selector": {_GROUP_LABEL: CPU_GROUP}}
+    if _is_door_only():
         return options
     # A selector cannot ask for the absence of a label, so it lists the GPU types and GPU nodes that are known now.
     gpu_nodes = [node for node in _nodes() if node["Resources"].get("GPU")]
@@ -53,7 +53,7 @@ def spread_over_cpu_nodes(cpus: float, replicas: int) -> dict[str, Any]:
     actor = on_cpu_node(cpus)
     options = {"num_replicas": replicas, "ray_actor_options": actor}
     cpu_nodes = sum(node["Resources"].get("CPU", 0) >= cpus and not node["Resources"].get("GPU") for node in _nodes())
-    if 1 < replicas <= cpu_nodes and not _has_reserved_cpu_nodes():
+    if 1 < replicas <= cpu_nodes and not _is_door_only():
         actor["fallback_strategy"].remove(_ANYWHERE)
         options["max_replicas_per_node"] = 1
     return options

@@ -39,8 +39,8 @@ workers: []
 # A worker pod that has not started after this time is replaced, if possible in another group. The time must cover a new
 # node's boot and image pull.
 workerStartSeconds: 720
-# A worker pod without work is removed after this time, which must be at least 60. Loading a model takes minutes, so the
-# time should outlast short pauses.
+# A worker pod without work is removed after this time, which must be at least 60 seconds. Loading a model takes
+# minutes, so the time should outlast short pauses.
 workerIdleSeconds: 600
 
 # The next three kinds of pods also take nodeSelector, tolerations and runtimeClassName.

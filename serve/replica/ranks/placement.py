@@ -7,7 +7,7 @@ from typing import Any
 from magicid import recipe
 from magicid.errors import RecipeError
 from magicid.operations.planning.splitting import why_not_split
-from serve.nodes.placement import off_reserved_cpu_nodes
+from serve.nodes.placement import avoid_door_nodes
 from serve.settings import ServeSettings
 
 
@@ -22,7 +22,7 @@ def replica_resources(settings: ServeSettings) -> dict[str, Any]:
     """Return the options of `serve.deployment` that reserve one replica's CPUs and GPUs, all on one node."""
     actor = {"ray_actor_options": {"num_cpus": settings.replica_cpus, "num_gpus": min(1, settings.replica_gpus)}}
     if not settings.replica_gpus:
-        actor["ray_actor_options"] |= off_reserved_cpu_nodes()
+        actor["ray_actor_options"] |= avoid_door_nodes()
     if settings.ranks == 1:
         return actor
     bundles = [{"CPU": settings.replica_cpus, "GPU": 1}, *({"GPU": 1} for _ in range(1, settings.ranks))]

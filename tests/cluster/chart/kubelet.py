@@ -148,7 +148,7 @@ class PodWorker:
     def log(self, container):
         return self._kubelet.logs / f"{self.name}.{container}.log"
 
-    def runs(self, deployment):
+    def runs_replica_of(self, deployment):
         """Return whether one of the pod's containers runs a replica of this Ray Serve deployment."""
         return any(each.runs(f"ServeReplica:magicid:{deployment}") for each in list(self.containers.values()))
 
@@ -161,7 +161,8 @@ class PodWorker:
 
     def lose(self):
         """End the pod as its node's failure would: its peers get no response, and its status stays as it is."""
-        self._kubelet.plane.network.cut(self.host)  # First, or its peers would see the connections close.
+        # The network is cut before the processes end, or the peers would see their connections close.
+        self._kubelet.plane.network.cut(self.host)
         self.is_lost = True
 
     def run(self):

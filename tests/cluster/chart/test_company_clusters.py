@@ -98,7 +98,7 @@ def test_requests_between_the_pods_bypass_a_proxy(spelling, bypass):
             assert proxy_bypass_environment(host, {"no": environment["no_proxy"]})
 
 
-def test_rays_requests_to_its_own_dashboard_bypass_a_proxy():
+def test_requests_from_ray_to_its_dashboard_bypass_a_proxy():
     """Ray Train asks the dashboard for an actor's state by the head's IP address, which no usual NO_PROXY has."""
     head = pods(render("jobs-only", env={"NO_PROXY": ".svc"}))["cluster head"].spec["containers"][0]
     # Kubernetes expands only the variables that stand earlier in the list.

@@ -114,7 +114,7 @@ def test_an_upgrade_and_a_rollback_during_requests_lose_no_video(site):
 def test_an_evicted_idle_worker_ends_within_a_minute(site):
     site.client.download(site.client.request_video(site.base_model))
     worker = site.running("serve", "cpu")
-    assert worker.runs("Engine")
+    assert worker.runs_replica_of("Engine")
     assert len(site.pods("serve", "door")) == 1
     site.plane.evict(NAMESPACE, worker.name)
     site.kubelet.wait(lambda: worker.name not in site.pods(), 60)
@@ -143,12 +143,12 @@ def test_the_api_survives_its_pods_eviction_while_the_next_pod_is_slow_to_start(
         return client.send("GET", "/healthz").raise_for_status()
 
     site.kubelet.wait(lambda: responds() and time.monotonic() > end)
-    assert door.runs("Api")
+    assert door.runs_replica_of("Api")
     site.hold()
     site.kubelet.wait(lambda: responds() and door.name not in site.pods())
     doors = [site.kubelet.pods.get(name) for name in site.pods("serve", "door")]
-    assert any(pod and pod.runs("Api") for pod in doors)
-    assert not site.running("serve", "cpu").runs("Api")
+    assert any(pod and pod.runs_replica_of("Api") for pod in doors)
+    assert not site.running("serve", "cpu").runs_replica_of("Api")
     client.download(client.request_video(site.base_model))
 
 

@@ -38,7 +38,7 @@ def test_only_the_door_waits_for_its_successor(start_s):
 
 
 def test_every_pod_of_the_endpoint_reserves_the_door_for_the_api():
-    """Ray Serve may build the application on any of them."""
+    """Ray Serve may build the application on any pod, and the build reads the variable."""
     for name, pod in pods(render("on-premises")).items():
         assert variables(pod.spec).get("MAGICID_DOOR_ONLY") == ("1" if name.startswith("serve") else None)
 

@@ -128,7 +128,7 @@ image: {{ .root.Values.image.repository }}:{{ .root.Values.image.tag | default .
 {{- /* Programs differ in the spelling that they read. KubeRay's probes use wget, which reads only `no_proxy`. */}}
 {{- $givenBypass := pick $variables "NO_PROXY" "no_proxy" | values | sortAlpha | join "," }}
 {{- with $givenBypass }}
-  {{- /* Ray's own processes on a head send the Ray token to the dashboard at the pod's address. */}}
+  {{- /* A head's processes reach the dashboard at the pod's address, and the proxy would get their Ray token. */}}
   {{- $hosts := concat (nospace . | splitList ",") (list "localhost" "127.0.0.1" ".svc" ".cluster.local" "$(POD_IP)") }}
   {{- $bypass := has "*" $hosts | ternary "*" ($hosts | compact | uniq | join ",") }}
   {{- $variables = merge (dict "NO_PROXY" $bypass "no_proxy" $bypass) $variables }}

@@ -35,7 +35,7 @@
 {{- range .Values.workers }}
   {{- $podCpus := toString .size.cpu }}
   {{- if hasSuffix "m" $podCpus }}{{ $podCpus = divf (trimSuffix "m" $podCpus) 1000 }}{{ end }}
-  {{- /* On a pod without a GPU, the replicas would otherwise leave no CPU for Ray's own processes. */}}
+  {{- /* A pod without a GPU counts with half a CPU less, as headroom for Ray's own processes. */}}
   {{- if not (int (include "magicid.gpus" .size)) }}{{ $podCpus = subf $podCpus 0.5 | maxf 0 }}{{ end }}
   {{- $perPod := divf $podCpus ($cpus | default 1) }}
   {{- if $gpus }}{{ $perPod = minf $perPod (divf (int (include "magicid.gpus" .size)) $gpus) }}{{ end }}

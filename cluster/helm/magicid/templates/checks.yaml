@@ -101,7 +101,7 @@
 {{- if eq $mode "cluster" }}
   {{- $capacity := int (include "magicid.replicas" . | fromYaml).max_replicas }}
   {{- if not $capacity }}
-    {{- fail (printf "no group of workers with `serving` fits settings.replica_gpus=%v and settings.replica_cpus=%v beside Ray's own processes: change them or the group's size, or set mode to jobs" $settings.replica_gpus $settings.replica_cpus) }}
+    {{- fail (printf "no group of workers with `serving` fits settings.replica_gpus=%v and settings.replica_cpus=%v with half a CPU to spare on a pod without a GPU: change them or the group's size, or set mode to jobs" $settings.replica_gpus $settings.replica_cpus) }}
   {{- else if gt (int $settings.max_replicas) $capacity }}
     {{- fail (printf "settings.max_replicas exceeds the %d replicas that fit on the workers: remove it, or raise their serving" $capacity) }}
   {{- else if and $isGpuRecipe (not $settings.replica_gpus) }}

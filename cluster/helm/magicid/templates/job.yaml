@@ -1,7 +1,7 @@
 {{- /*
 If the head's node dies, the submitter waits forever for its log, and KubeRay finally fails the RayJob without a retry.
 The probe ends each of the three submitters after a minute without a head, and KubeRay does retry a failed submission.
-It only opens a connection, which the kernel accepts even while the head's processes are too busy to respond.
+The probe only opens a TCP connection, which the kernel accepts even while the head's processes are too busy to respond.
 */}}
 {{- define "magicid.submitterPod" -}}
 metadata:
