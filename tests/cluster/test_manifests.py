@@ -225,7 +225,8 @@ def test_secrets_are_referenced_but_never_embedded() -> None:
         assert [s["secretRef"]["name"] for s in ray_container.get("envFrom", [])] == (
             [] if name == "submitter" else ["magicid-storage"]
         )
-        from_secrets = [v for v in ray_container.get("env", []) if v["name"] != DRAIN_VARIABLE]
+        plain_variables = (DRAIN_VARIABLE, "MAGICID_DOOR_ONLY")
+        from_secrets = [v for v in ray_container.get("env", []) if v["name"] not in plain_variables]
         database = {v["name"]: v["valueFrom"]["secretKeyRef"]["name"] for v in from_secrets}
         expected = {
             "PGPASSWORD": "magicid-database",
