@@ -239,16 +239,23 @@ PART = 5 << 20  # This is the smallest part that S3 accepts. The default of s3fs
 LARGE = 2 * PART  # s3fs writes an object in parts from this size.
 
 
-def test_a_multipart_upload_with_a_rejected_part_is_aborted(proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("parallel_parts", [1, 2])
+def test_a_multipart_upload_with_a_rejected_part_is_aborted(
+    proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch, parallel_parts: int
+) -> None:
+    name = f"large-{parallel_parts}"
     fs, _ = storage.open_fs(URL)  # fsspec caches it, so later calls get this instance
-    monkeypatch.setattr(fs, "pipe_file", partial(fs.pipe_file, chunksize=PART))
-    storage.write_bytes(f"{URL}/large", b"old")
+    monkeypatch.setattr(fs, "pipe_file", partial(fs.pipe_file, chunksize=PART, max_concurrency=parallel_parts))
+    storage.write_bytes(f"{URL}/{name}", b"old")
     proxy.first(1000, refusal(403, "AccessDenied"), "PUT", "partNumber=2")
     with pytest.raises(StorageError, match="let these credentials"):
-        storage.write_bytes(f"{URL}/large", bytes(LARGE))
+        storage.write_bytes(f"{URL}/{name}", bytes(LARGE))
+    assert proxy.count("DELETE", f"{name}?uploadId=") == 1
     proxy.first(0, None)
-    assert storage.read_bytes(f"{URL}/large") == b"old"
-    assert uploads("large") == []
+    assert storage.read_bytes(f"{URL}/{name}") == b"old"
+    # A parallel part can arrive after the abort. The store may keep it, until a lifecycle rule removes it.
+    if parallel_parts == 1:
+        assert uploads(name) == []
 
 
 def test_a_writer_killed_within_a_large_object_leaves_no_half_of_it(proxy: FaultProxy) -> None:
