@@ -239,13 +239,13 @@ PART = 5 << 20  # This is the smallest part that S3 accepts. The default of s3fs
 LARGE = 2 * PART  # s3fs writes an object in parts from this size.
 
 
-@pytest.mark.parametrize("parallel_parts", [1, 2])
+@pytest.mark.parametrize("max_concurrency", [1, 2])
 def test_a_multipart_upload_with_a_rejected_part_is_aborted(
-    proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch, parallel_parts: int
+    proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch, max_concurrency: int
 ) -> None:
-    name = f"large-{parallel_parts}"
+    name = f"large-{max_concurrency}"
     fs, _ = storage.open_fs(URL)  # fsspec caches it, so later calls get this instance
-    monkeypatch.setattr(fs, "pipe_file", partial(fs.pipe_file, chunksize=PART, max_concurrency=parallel_parts))
+    monkeypatch.setattr(fs, "pipe_file", partial(fs.pipe_file, chunksize=PART, max_concurrency=max_concurrency))
     storage.write_bytes(f"{URL}/{name}", b"old")
     proxy.first(1000, refusal(403, "AccessDenied"), "PUT", "partNumber=2")
     with pytest.raises(StorageError, match="let these credentials"):
@@ -253,8 +253,8 @@ def test_a_multipart_upload_with_a_rejected_part_is_aborted(
     assert proxy.count("DELETE", f"{name}?uploadId=") == 1
     proxy.first(0, None)
     assert storage.read_bytes(f"{URL}/{name}") == b"old"
-    # A parallel part can arrive after the abort. The store may keep it, until a lifecycle rule removes it.
-    if parallel_parts == 1:
+    # With concurrent parts, one can arrive after the abort. The store may keep it until a lifecycle rule removes it.
+    if max_concurrency == 1:
         assert uploads(name) == []
 
 

@@ -119,7 +119,7 @@ def test_a_whole_job_trains_on_both_gpus_survives_a_killed_rank_and_equals_one_p
         "evaluation.clips": 0,
         "resources.generator.max_size": 1,
         "sft.masked": False,  # Masked SFT has no clips to split.
-        "trainer.keep_files": True,  # The test compares HPO's last adapter, which a finished job would remove.
+        "trainer.keep_files": True,  # Keep the final HPO adapter, to compare it with the single-process run's.
     }
     people = job.write_people(tmp_path, "ada")
     model = tiny_folder("wan-480p", tmp_path / "video")
