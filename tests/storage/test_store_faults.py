@@ -241,7 +241,7 @@ LARGE = 2 * PART  # s3fs writes an object in parts from this size.
 
 @pytest.mark.parametrize("max_concurrency", [1, 2])
 def test_a_multipart_upload_with_a_rejected_part_is_aborted(
-    proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch, max_concurrency: int
+    proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest, max_concurrency: int
 ) -> None:
     name = f"large-{max_concurrency}"
     fs, _ = storage.open_fs(URL)  # fsspec caches it, so later calls get this instance
@@ -253,8 +253,8 @@ def test_a_multipart_upload_with_a_rejected_part_is_aborted(
     assert proxy.count("DELETE", f"{name}?uploadId=") == 1
     proxy.first(0, None)
     assert storage.read_bytes(f"{URL}/{name}") == b"old"
-    # With concurrent parts, one can arrive after the abort. The store may keep it until a lifecycle rule removes it.
-    if max_concurrency == 1:
+    # With concurrent parts, one can arrive after the abort. MinIO then keeps it, so only moto must be empty.
+    if max_concurrency == 1 or request.node.callspec.params["server"] == "moto":
         assert uploads(name) == []
 
 
