@@ -62,7 +62,7 @@ def outputs_of(out, monkeypatch):
         "verdicts": magicid("verdicts", out),
         "status": magicid("status", out),
         "status --json": magicid("status", out, "--json"),
-        "results": magicid("results", out),
+        "results": magicid("results", out, "--out", out / "results"),
         "compare": magicid("compare", f"{out}=a", f"{out}@latest=b"),
         "approval": magicid("adapters", "approval", out, "--require"),
         "approve": magicid("adapters", "approve", out, "ada"),
