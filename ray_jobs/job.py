@@ -8,7 +8,7 @@ stored results, and returns only the people who have not failed, been cancelled 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import nullcontext
 from functools import partial
 from queue import SimpleQueue
@@ -18,6 +18,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 import ray
 
 from magicid.adapters import WEIGHTS_NAME
+from magicid.clips.wanted import AdapterFile
 from magicid.errors import LeaseError, MagicIDError, TrainingError, cause
 from magicid.models.out_of_memory import training_stage
 from magicid.operations import _training_files
@@ -221,23 +222,37 @@ class Job:
         }
         missing = [training for training in trainings.values() if not self.run.has(training.uri())]
         use_spare_gpus = partial(self._generate_ahead, people, clips_ahead) if clips_ahead else None
-        outcomes = self._run_trainings(stage, missing, use_spare_gpus)
+        collected: dict[str, Future[AdapterFile]] = {}
+        threads = ThreadPoolExecutor(MAX_SHORT_TASKS)
+
+        def collect(identity_id: str) -> None:
+            collected[identity_id] = threads.submit(self._collect_adapter, trainings[identity_id])
 
         def attach_adapter(person: WaveMember) -> WaveMember:
-            training = trainings.get(person.id)
-            if training:
+            if person.id in collected:
+                person.trained[stage] = collected[person.id].result()
+            elif training := trainings.get(person.id):
                 if not self.run.has(training.uri()):
                     problem = f"{stage} failed: {outcomes[person.id].error}"
                     raise TrainingError(problem, "its last good checkpoint is kept; run again")
-                adapter = person.trained[stage] = self.run_task(short_tasks.adapter_file, training.uri())
-                self.clean_up(
-                    person, partial(_training_files.remove_checkpoints, self.run, adapter.uri, adapter.sha256)
-                )
+                person.trained[stage] = self._collect_adapter(training)
             return person
 
-        return self._map_isolating_failures(people, attach_adapter)
+        try:
+            # Each adapter is collected as soon as it exists, so that a large wave's checkpoints do not pile up.
+            outcomes = self._run_trainings(stage, missing, use_spare_gpus, on_success=collect)
+            return self._map_isolating_failures(people, attach_adapter)
+        finally:
+            threads.shutdown(cancel_futures=True)
 
-    def clean_up(self, person: WaveMember, remove: Callable[[], None]) -> None:
+    def _collect_adapter(self, training: Training) -> AdapterFile:
+        """Return the adapter of a finished training, and remove the checkpoints that it replaces."""
+        adapter = self.run_task(short_tasks.adapter_file, training.uri())
+        remove = partial(_training_files.remove_checkpoints, self.run, adapter.uri, adapter.sha256)
+        self.clean_up(training.identity_id, remove)
+        return adapter
+
+    def clean_up(self, identity_id: str, remove: Callable[[], None]) -> None:
         """Call `remove`, unless the recipe keeps all training files. A failure only leaves the files in place."""
         if self.recipe.trainer.keep_files:
             return
@@ -246,10 +261,14 @@ class Job:
             remove()
         except Exception as error:
             problem = error if isinstance(error, MagicIDError) else cause(error)
-            self.log(f"some training files of {person.id} stay until `magicid prune`: {problem}", "yellow")
+            self.log(f"some training files of {identity_id} stay until `magicid prune`: {problem}", "yellow")
 
     def _run_trainings(
-        self, stage: str, trainings: Sequence[Training], use_spare_gpus: Callable[[int], None] | None
+        self,
+        stage: str,
+        trainings: Sequence[Training],
+        use_spare_gpus: Callable[[int], None] | None,
+        on_success: Callable[[str], None],
     ) -> dict[str, TrainingOutcome]:
         """Run the trainings until each has succeeded or failed, and return their outcomes by identity id."""
         for training in trainings:
@@ -257,7 +276,7 @@ class Job:
         slot_gpus = self.recipe.resources.worker_gpus * self.recipe.resources.workers_per_slot
         totals = [(training.identity_id, training.hpo_round, training.steps) for training in trainings]
         with self.accounts.rows.trainings(stage, totals, slot_gpus) as bars:
-            progress = TrainingProgress(self.accounts, stage, trainings, bars)
+            progress = TrainingProgress(self.accounts, stage, trainings, bars, on_success)
             # If enough GPUs are idle, each training is first split across several of them.
             self.idle_gpus.train(stage, trainings, progress.on_progress, progress.on_end, use_spare_gpus)
             # Ordinary trainers run the rest, while the GPUs that they leave idle go to `use_spare_gpus`.

@@ -6,7 +6,7 @@ A wave is a group of people who are trained together. The ledger stores each per
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractContextManager
 
 from magicid.schema import Clip, ClipSummary
@@ -71,9 +71,22 @@ class ClipProgress:
 
 
 class TrainingProgress:
-    """Records the steps, device time and outcomes of a stage's trainings, and shows them on one bar per person."""
+    """Records the steps, device time and outcomes of a stage's trainings, and shows them on one bar per person.
 
-    def __init__(self, accounts: Accounts, stage: str, trainings: Sequence[Training], bars: TrainingRows) -> None:
+    Args:
+        on_success: receives the id of each person whose training has succeeded. It runs in the polling loop, so it
+            must return at once.
+    """
+
+    def __init__(
+        self,
+        accounts: Accounts,
+        stage: str,
+        trainings: Sequence[Training],
+        bars: TrainingRows,
+        on_success: Callable[[str], None] = lambda _: None,
+    ) -> None:
+        self._on_success = on_success
         self.bars = bars
         self.outcomes: dict[str, TrainingOutcome] = {}
         self._accounts = accounts
@@ -108,6 +121,7 @@ class TrainingProgress:
         self._accounts.add_training(identity_id, self._stage, outcome.tries, outcome.seconds)
         if not outcome.error:  # Show the completion now, because the rest of the wave may take long.
             self._accounts.progress(identity_id, self._stage, steps, steps)
+            self._on_success(identity_id)
 
 
 def _failure_reason(clip: Clip | ClipSummary) -> str:

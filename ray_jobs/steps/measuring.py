@@ -109,7 +109,7 @@ def add_metrics(job: Job, person: WaveMember) -> None:
             for change in job.run_task(short_tasks.reward_changes, person.id, clip_ids):
                 job.log(f"held-out clips of {person.id}: {change}")
     keep_snapshots = bool(job.recipe.evaluation.every)
-    job.clean_up(person, lambda: job.run_task(short_tasks.remove_unneeded_files, person.id, keep_snapshots))
+    job.clean_up(person.id, lambda: job.run_task(short_tasks.remove_unneeded_files, person.id, keep_snapshots))
     job.accounts.done(person.id)
 
 

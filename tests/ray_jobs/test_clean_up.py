@@ -6,6 +6,7 @@ person gets two HPO rounds. A run that keeps its files has the same files as one
 
 import itertools
 import shutil
+import threading
 from dataclasses import replace
 from pathlib import Path
 
@@ -14,10 +15,12 @@ import pytest
 from magicid import adapters, storage
 from magicid.adapters import WEIGHTS_NAME, revisions
 from magicid.errors import LeaseError, StorageError, TrainingError
+from magicid.operations import _training_files
 from magicid.runs import commands, ledger
 from magicid.runs.directory import Run, clip_uri
 from magicid.runs.lease import Lease
 from magicid.schema import STATIC_CLIP, TRAINED_CLIP, ScoredClip
+from ray_jobs.scheduling.wave_progress import TrainingProgress
 from tests.commands import magicid
 from tests.ray_jobs.further_versions import by_folder
 from tests.ray_jobs.instant import manifest, person, settings, start, stop
@@ -114,6 +117,31 @@ def test_hpos_adapters_stay_until_the_evaluation_has_ended(tmp_path):
     assert run_job(out).trained == []
     assert weights(out) == {SFT_ADAPTER}
     assert adapters.read_manifest(version(out).location)["metrics"]
+
+
+def test_a_wave_holds_the_checkpoints_of_one_training_at_a_time(tmp_path, monkeypatch):
+    out = tmp_path / "run"
+    on_end, remove_checkpoints = TrainingProgress.on_end, _training_files.remove_checkpoints
+    may_remove, removed = threading.Semaphore(0), threading.Semaphore(0)
+    holders, wave_sizes = [], []
+
+    def remove_when_allowed(*arguments):
+        assert may_remove.acquire(timeout=30), "the polling loop must not wait for the removal"
+        remove_checkpoints(*arguments)
+        removed.release()
+
+    def count_holders(progress, *arguments):
+        wave_sizes.append(len(progress.unfinished()))
+        on_end(progress, *arguments)
+        holders.append(len({file.parents[2] for file in out.glob("training/*/*/checkpoints/*.safetensors")}))
+        may_remove.release()
+        assert removed.acquire(timeout=30), "the removal must not wait for the rest of the wave"
+
+    monkeypatch.setattr(_training_files, "remove_checkpoints", remove_when_allowed)
+    monkeypatch.setattr(TrainingProgress, "on_end", count_holders)
+    start(manifest(tmp_path, [person(name) for name in ("ada", "bruno", "chidi")]), out)
+    assert max(wave_sizes) == 3
+    assert holders == [1] * 6
 
 
 class Killed(BaseException):
