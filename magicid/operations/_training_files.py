@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import posixpath
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from magicid import adapters, schema, storage
@@ -61,14 +61,19 @@ class UnneededFiles:
         """The bytes of all files."""
         return sum(self.checkpoints.values()) + sum(self.hpo_adapters.values())
 
-    def remove(self) -> None:
-        """Verify the replacements, and then remove the files. Nothing is removed if one is damaged."""
+    def remove(self, before_each: Callable[[], None] = lambda: None) -> None:
+        """Verify the replacements, and then remove the files. Nothing is removed if one is damaged.
+
+        Args:
+            before_each: Is called before each removal, and raises an error to stop them.
+        """
         for stage in sorted({name.rpartition("/checkpoints")[0] for name in self.checkpoints}):
             self._verify_adapter(stage)
         if self.hpo_adapters:
             self._verify_versions()
         # A round's last adapter marks it as complete, so it goes after the checkpoints and before the snapshots.
         for name in (*self.checkpoints, *sorted(self.hpo_adapters)):
+            before_each()
             storage.remove(self.run.path(name))
 
     def _verify_adapter(self, stage: str) -> None:
