@@ -27,6 +27,7 @@ from alembic.util import CommandError
 from sqlalchemy.dialects import postgresql, sqlite
 
 from magicid.errors import StorageError
+from magicid.storage._flushing import make_folder
 from serve import foreign_tables
 from serve.postgres.limits import KEEPALIVES, LIMITS, STATEMENT_LIMIT, TimeLimits
 from serve.postgres.transactions import limit_transactions
@@ -89,7 +90,7 @@ class Database:
         self.file = Path(parsed.database) if self.is_sqlite and parsed.database else None
         self._limits = limits
         if self.file:
-            self.file.parent.mkdir(parents=True, exist_ok=True)
+            make_folder(self.file.parent)
 
     def clock(self) -> float:
         """Return the current time in Unix seconds according to the database.

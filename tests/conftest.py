@@ -49,7 +49,7 @@ collect_ignore = ["simulated_gpu"]
 
 @pytest.fixture(scope="session", autouse=True)
 def without_fsync():
-    """Skip the wait for the disk, because no test cuts the power."""
+    """Skip the wait for the disk, because no test cuts the power. `test_power_loss.py` records the flushes."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(os, "fsync", lambda _: None)
         yield

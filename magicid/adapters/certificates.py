@@ -26,6 +26,7 @@ from cryptography.hazmat.primitives.serialization import (
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from magicid.errors import MagicIDError
+from magicid.storage._flushing import flush_parent, make_folder
 
 CERTIFICATE_NAME = "certificate.pem"
 KEY_NAME = "key.pem"
@@ -54,7 +55,7 @@ def make_files(folder: Path) -> None:
     if (folder / CERTIFICATE_NAME).exists():
         return
     try:
-        folder.parent.mkdir(parents=True, exist_ok=True)
+        make_folder(folder.parent)
         staging = Path(tempfile.mkdtemp(prefix=f".{folder.name}-", dir=folder.parent))
         try:
             for name, content in _generate_files().items():
@@ -62,12 +63,14 @@ def make_files(folder: Path) -> None:
                     file.write(content)
                     file.flush()
                     os.fsync(file.fileno())
+            flush_parent(staging / CERTIFICATE_NAME)
             staging.rename(folder)
         except OSError:
             if not (folder / CERTIFICATE_NAME).exists():  # If the file exists, another process won the race.
                 raise
         finally:
             shutil.rmtree(staging, ignore_errors=True)
+        flush_parent(folder)
     except OSError as error:
         raise ProvenanceError(
             f"cannot create a certificate in {folder}: {error.strerror or error}", "make the folder writable and empty"

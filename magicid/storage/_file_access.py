@@ -13,6 +13,7 @@ from contextlib import contextmanager
 import fsspec
 
 from magicid.storage import errors as storage_errors
+from magicid.storage._flushing import flush_parent, make_folder
 from magicid.storage.connection import S3, protocols_of
 from magicid.storage.guard import check_write
 
@@ -55,10 +56,13 @@ def naming_missing_bucket(fs: fsspec.AbstractFileSystem, path: str) -> Iterator[
 
 @contextmanager
 def temporary_file(path: str, blocks: Iterable[bytes], staging: str = "") -> Iterator[str]:
-    """Write the blocks to a temporary file in `staging` or else beside `path`, yield its name, and then remove it."""
+    """Write the blocks to a temporary file in `staging` or else beside `path`, yield its name, and then remove it.
+
+    The caller links or renames that file to `path`. Once the block has ended, `path` survives a power loss.
+    """
     folder = staging or os.path.dirname(path)
     for each in {folder, os.path.dirname(path)}:
-        os.makedirs(each, exist_ok=True)
+        make_folder(each)
     temporary = os.path.join(folder, f".{os.path.basename(path)}.{uuid.uuid4().hex[:8]}.partial")
     try:
         with open(temporary, "wb") as file:
@@ -69,6 +73,7 @@ def temporary_file(path: str, blocks: Iterable[bytes], staging: str = "") -> Ite
     finally:
         if os.path.exists(temporary):
             os.unlink(temporary)
+    flush_parent(path)
 
 
 def write_local(path: str, blocks: Iterable[bytes], staging: str = "") -> None:

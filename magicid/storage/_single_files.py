@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+from fsspec.implementations.local import LocalFileSystem
+
 from magicid import storage
 from magicid.errors import StorageError
 from magicid.storage._file_access import REMOVE_ACTION
+from magicid.storage._flushing import flush_parent
 from magicid.storage.connection import call_with_retries, open_fs
 
 
@@ -27,5 +30,7 @@ def remove_unconfirmed(location: str) -> None:
     def remove() -> None:
         with suppress(FileNotFoundError):
             fs.rm_file(path)
+            if isinstance(fs, LocalFileSystem):
+                flush_parent(path)
 
     call_with_retries("remove", location, REMOVE_ACTION, remove)

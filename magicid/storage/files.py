@@ -1,4 +1,4 @@
-"""Reads, writes and removes whole files. Every write is atomic."""
+"""Reads, writes and removes whole files. Every write is atomic, and a local change is flushed to the disk."""
 
 from __future__ import annotations
 

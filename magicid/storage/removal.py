@@ -10,6 +10,7 @@ from contextlib import suppress
 import fsspec
 from fsspec.implementations.local import LocalFileSystem
 
+from magicid.storage._flushing import flush_parent
 from magicid.storage.connection import S3, protocols_of
 from magicid.storage.listing import find_remote, is_present
 
@@ -24,7 +25,9 @@ def remove_and_confirm(fs: fsspec.AbstractFileSystem, path: str) -> None:
         OSError: the storage refused, or it still holds one of the files. Its client may raise other errors too.
     """
     if isinstance(fs, LocalFileSystem):  # The operating system reports every failure.
-        _remove_recursively(fs, path)
+        if is_present(fs, path, follow_symlinks=False):
+            _remove_recursively(fs, path)
+            flush_parent(path)
         return
     before = find_remote(fs, path)
     # s3fs ignores the refusals in the response to a bulk deletion, and some stores reject its bulk requests. fsspec's

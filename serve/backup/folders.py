@@ -18,7 +18,6 @@ import posixpath
 import re
 from dataclasses import dataclass
 from functools import cached_property
-from pathlib import Path
 from typing import Any
 
 from magicid import storage
@@ -26,6 +25,7 @@ from magicid.adapters.versions import WEIGHTS_NAME
 from magicid.errors import StorageError
 from magicid.storage import errors as storage_errors
 from magicid.storage import join, public_name
+from magicid.storage._flushing import make_folder
 
 INDEX = "backup.json"
 DATABASE = "database.sqlite"
@@ -182,7 +182,7 @@ def make_private(location: str) -> None:
     location = absolute(location)
     if "://" not in location:
         with storage.wrap_storage_errors("create", location, "check the write permission, or choose another folder"):
-            Path(location).mkdir(mode=0o700, parents=True, exist_ok=True)
+            make_folder(location, mode=0o700)
 
 
 def subfolders(folder: str) -> list[Backup]:

@@ -23,6 +23,7 @@ from magicid.errors import StorageError
 from magicid.runs.directory import Run
 from magicid.storage import errors as storage_errors
 from magicid.storage import join, public_name
+from magicid.storage._flushing import flush_parent
 from magicid.storage._streams import BUCKET_PROTOCOLS, Digest, HashMismatchError, copy_file, hash_file
 from serve.backup import files, folders
 from serve.backup.folders import Backup
@@ -212,6 +213,7 @@ def _link(source: str, target: str) -> bool:
         os.utime(source)  # Otherwise a script that removes old files would remove these weights from new backups.
         os.link(source, temporary)
         os.replace(temporary, target)
+        flush_parent(target)
     except OSError:
         return False
     finally:

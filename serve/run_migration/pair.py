@@ -14,6 +14,7 @@ from magicid.recipe import Recipe
 from magicid.runs import _links
 from magicid.runs._links import Links, Role
 from magicid.runs.directory import Run
+from magicid.storage._flushing import make_folder
 from serve.served_run import base_name
 from serve.settings import ServeSettings
 
@@ -153,7 +154,7 @@ def _copy_mode(old: str, new: str) -> None:
         old_mode = stat.S_IMODE(Path(old).stat().st_mode)
         folder = Path(new)
         if not folder.exists():
-            folder.mkdir(mode=0o700, parents=True)
+            make_folder(folder, mode=0o700)
             folder.chmod(old_mode | stat.S_IRWXU)
         mode = stat.S_IMODE(folder.stat().st_mode)
         if excess := sum(mode & users for users in (stat.S_IRWXG, stat.S_IRWXO) if not old_mode & users):

@@ -21,6 +21,7 @@ from magicid.runs._deletion_notes import note_old_versions
 from magicid.runs.directory import Run
 from magicid.runs.lock import hold_rewrite_lock
 from magicid.storage import errors as storage_errors
+from magicid.storage._flushing import flush_parent
 from magicid.storage._old_versions import keeps_old_versions
 from magicid.storage._single_files import read_if_present
 from magicid.utils import ids
@@ -238,6 +239,7 @@ def _remove_empty_folders(destination: Destination, inventory: Inventory, paths:
         if "://" not in location:
             with suppress(OSError):  # It is not empty.
                 os.rmdir(location)
+                flush_parent(location)
         elif f"{folder}/" in inventory.sizes and not storage.list_names(location):  # A bucket's console made it.
             storage.remove(location)
 
