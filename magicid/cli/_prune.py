@@ -24,14 +24,14 @@ def prune(
 
     A job removes these files itself, except those of releases up to 0.9.0 and those that `trainer.keep_files` kept.
     Published versions, SFT adapters, clips, logs and all files of unfinished people stay. A person's files are
-    removed only after the adapters that replace them have been verified.
+    removed only after the adapters that replace them have been verified. The command also works on a full disk.
     """
     from rich.filesize import decimal
 
     from magicid.errors import StorageError
     from magicid.runs import _links
+    from magicid.runs._cleanup_lease import CleanupLease
     from magicid.runs.directory import Run
-    from magicid.runs.lease import Lease
 
     directory = Run(run)
     if not directory.has("run.json"):
@@ -42,14 +42,13 @@ def prune(
     with ExitStack() as stack:
         if yes:
             _links.reject_standby(run)
-            lease = Lease.take(directory, recipe.fleet.lease_s, typer.echo)
+            lease = CleanupLease(directory, recipe.fleet.lease_s, typer.echo)
             stack.callback(lease.release)
         people = _find(directory, keep_snapshots=bool(recipe.evaluation.every))
         _show(people)
         for files in people if yes else ():
-            lease.check()
             try:
-                files.remove()
+                files.remove(before_each=lease.check)
                 freed += files.size
             except StorageError as error:
                 failures += 1

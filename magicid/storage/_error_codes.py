@@ -5,6 +5,7 @@ from __future__ import annotations
 from magicid.utils._causes import causes
 
 ARCHIVED = "InvalidObjectState"
+FREE_SPACE = "free some space or raise the quota, or choose another location"  # The advice for every full storage.
 
 
 def response_code(error: BaseException) -> tuple[str, int]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import errno
 
-from magicid.storage._error_codes import ARCHIVED, is_archived, response_code
+from magicid.storage._error_codes import ARCHIVED, FREE_SPACE, is_archived, response_code
 from magicid.storage._error_codes import code as code
 from magicid.utils._causes import causes
 from magicid.utils._tls import certificate_advice
@@ -53,7 +53,6 @@ _LOG_IN = (
     "account in GOOGLE_APPLICATION_CREDENTIALS; on every node"
 )
 _ALLOW = "let these credentials list, read, write and delete there, or use others"
-_FREE_SPACE = "free some space or raise the quota, or choose another location"
 _ACTIONS: dict[str, tuple[str, ...]] = {
     f"{_RENEW}, then run the same command again": (
         "ExpiredToken",
@@ -78,12 +77,12 @@ _ACTIONS: dict[str, tuple[str, ...]] = {
     _ALLOW: ("AccessDenied", "AllAccessDisabled", "AccountProblem", "InvalidSecurity"),
     "restore it from its archive storage class, then run the same command again": (ARCHIVED,),
     "make the bucket, or correct its name": ("NoSuchBucket", "InvalidBucketName"),
-    _FREE_SPACE: ("QuotaExceeded", "XMinioStorageFull", "XMinioAdminBucketQuotaExceeded", "ServiceQuotaExceeded"),
+    FREE_SPACE: ("QuotaExceeded", "XMinioStorageFull", "XMinioAdminBucketQuotaExceeded", "ServiceQuotaExceeded"),
 }
 _ACTION_OF = {name: action for action, names in _ACTIONS.items() for name in names}
 _ACTION_OF_ERRNO = {
-    errno.ENOSPC: _FREE_SPACE,
-    errno.EDQUOT: _FREE_SPACE,
+    errno.ENOSPC: FREE_SPACE,
+    errno.EDQUOT: FREE_SPACE,
     errno.EROFS: "it is mounted read-only: choose another location",
     errno.EACCES: "check who owns it and its permissions, or choose another location",
 }
@@ -133,7 +132,7 @@ def next_action(error: BaseException, otherwise: str) -> str:
                 return _ACTION_OF[key]
         text = str(cause)
         if "quota" in text.lower() and status != 429:
-            return _FREE_SPACE
+            return FREE_SPACE
         if "Anonymous caller" in text:  # GCS's response to a request without credentials
             return _LOG_IN
         if text.startswith("Forbidden:"):  # gcsfs keeps nothing else of a 403
