@@ -5,10 +5,12 @@ Each function takes the recorded location first, and raises StorageError if the 
 
 from __future__ import annotations
 
+import os
 import uuid
 from collections.abc import Collection
 from contextlib import ExitStack, suppress
 from dataclasses import replace
+from pathlib import Path
 
 from magicid import storage
 from magicid.errors import StorageError
@@ -28,8 +30,8 @@ def confirm_gone(gone: str, settings: ServeSettings) -> None:
     In that case, the endpoint and the run's job must be stopped.
     """
     run = Run(settings.adapters)
-    gone = _links.absolute(gone)
     links = _links.read(run.location)
+    gone = _find_recorded_name(gone, links.linked)
     if gone not in links.linked:
         linked = ", ".join(links.linked) or "no other run"
         action = f"give the removed run first, and then this one, which is linked to {linked}"
@@ -100,10 +102,22 @@ def _read_under_other_name(recorded: str, run: str) -> Links:
     links = _links.read_stored(run)
     if links is None or links.location == location:
         raise StorageError(f"{location} has no links under another name", "use it as it is, or correct NEW")
-    # A symbolic link may have taken the recorded location's place.
-    if links.location not in (recorded.removeprefix("file://").rstrip("/"), _links.absolute(recorded)):
+    if _find_recorded_name(recorded, [links.location]) != links.location:
         raise StorageError(f"{location} is recorded as {links.location}", "give that name as OLD")
     return links
+
+
+def _find_recorded_name(location: str, recorded: Collection[str]) -> str:
+    """Return the recorded name that a location stands for, or else its absolute form.
+
+    A symbolic link may have taken the place of a run or of a folder above it, so as few links as possible are followed.
+    """
+    if "://" not in location.removeprefix("file://"):
+        path = Path(os.path.abspath(os.path.expanduser(location.removeprefix("file://"))))
+        for parent in reversed(path.parents):
+            if (name := str(parent.resolve() / path.relative_to(parent))) in recorded:
+                return name
+    return _links.absolute(location)
 
 
 def _holds_run(location: str) -> bool:

@@ -58,6 +58,29 @@ def test_a_run_that_is_out_of_sight_keeps_a_deletion_pending(runs):
     assert personal_files(parked) == {}
 
 
+@pytest.mark.parametrize("replaced", ["run", "disk"])
+@pytest.mark.parametrize("spelling", ["first/run/", "alias/first/run"])
+def test_a_run_that_a_symbolic_link_has_replaced_can_be_unlinked(runs, tmp_path, monkeypatch, replaced, spelling):
+    old, new = map(Path, runs)
+    magicid("migrate", old, new, "--switch")
+    link, target = (old, new) if replaced == "run" else (old.parent, new.parent)
+    shutil.rmtree(link)
+    link.symlink_to(target)
+    assert f"migrate {old} {new} --confirm-gone" in magicid("identities", "withdraw", "ada", "--run", new, code=1)
+
+    (tmp_path / "alias").symlink_to(tmp_path)
+    monkeypatch.chdir(tmp_path)
+    magicid("migrate", spelling, new, "--confirm-gone")
+    assert deletes_completely(old, "ada")
+
+
+def test_a_symbolic_link_to_the_old_run_does_not_make_it_gone(runs):
+    old, new = runs
+    magicid("migrate", old, new, "--switch")
+    Path(old).symlink_to(shutil.move(old, f"{old}.keep"))
+    assert "still exists" in magicid("migrate", old, new, "--confirm-gone", code=2)
+
+
 def test_two_runs_can_be_renamed_together(runs):
     renamed = [shutil.move(run, f"{run}-2") for run in runs]
     assert "--linked-run" in magicid("migrate", runs[0], renamed[0], "--confirm-renamed", code=2)
