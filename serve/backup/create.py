@@ -12,16 +12,12 @@ import posixpath
 import tempfile
 import time
 from collections.abc import Callable, Iterable
-from contextlib import closing, suppress
+from contextlib import closing
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
-from typing import Any
-
-import sqlalchemy as sa
 
 from magicid import __version__, schema, storage
-from magicid.adapters.versions import MANIFEST_NAME
 from magicid.errors import StorageError
 from magicid.operations._node_check.folders import MARKERS
 from magicid.runs import _links, layout, ledger
@@ -32,6 +28,7 @@ from magicid.storage._streams import copy_file
 from magicid.storage.connection import call_with_retries
 from magicid.version import commit
 from serve.backup import (
+    checks,
     database_copy,
     decisions,
     deleted_people_archive,
@@ -41,18 +38,13 @@ from serve.backup import (
     take_down_archive,
     weights,
 )
-from serve.backup.folders import Backup
+from serve.backup.folders import Backup, Index
 from serve.database import Database
-from serve.records.enrolment_rows import READY
-from serve.schema import COMPLETED
 from serve.settings import ServeSettings
-from serve.tables import enrolment_photos, enrolments, jobs
 
 RUN_PARTS = sorted({kind.top for kind in layout.RUN_FILES if kind.transfer and kind.transfer.backup is Action.COPY})
 """The files and folders of a run that a backup has, besides the ledger, the take-downs and `denials.FOLDERS`."""
 LEDGER = "ledger/snapshot-00000000-00000000.parquet"  # Lease numbers start at 1, so every driver's files sort later.
-
-_Index = dict[str, dict[str, Any]]  # The size and the SHA-256 of each file, by its path in the backup.
 
 
 def back_up(
@@ -61,8 +53,8 @@ def back_up(
     """Write a new backup into a folder of backups, and return it. An interrupted backup is never restored.
 
     Args:
-        report: Receives a warning if some clips or adapters that the database refers to are missing, and for
-            each damaged file.
+        report: Receives a warning if some clips, a finished person's adapters or the previous backup's weights are
+            missing, and for each damaged file.
         share_weights: Whether to keep the adapters' weights in one folder for all backups, instead of in this backup.
 
     Raises:
@@ -76,24 +68,27 @@ def back_up(
         # The order matters. Files are written before the rows and the ledger records that refer to them.
         file = Path(temporary, folders.DATABASE)
         _snapshot(settings, file)
-        videos, ready = _expected(file)
-        photos = _photo_hashes(file)
+        videos, ready = checks.read_expected(file)
+        photos = checks.read_photo_hashes(file)
         header = {"run": public_name(run.location), "started": datetime.now(UTC).isoformat()}
         header |= {"magicid": __version__, "magicid_commit": commit()}
         location = _start(folder, header)
         index = _copy_files(temporary, [folders.DATABASE], location, "")
     if share_weights:
         folders.make_private(join(folder, folders.SHARED_WEIGHTS))
-    index |= _copy_ledger(run, location)
+    if previous:
+        weights.report_expired(previous, report)
+    records = list(ledger.read(run).values())
+    index |= _copy_ledger(records, location)
     certificate = join(settings.data, folders.CERTIFICATE)
     for source, part in ((settings.clips_location, folders.CLIPS), (certificate, folders.CERTIFICATE)):
         index |= _copy_files(source, _list(source, [""]), location, part)
     index |= _copy_run(run, location, weights.Saver(run, Backup(location), previous, share_weights, report))
-    if previous:
-        index |= _replace_damaged(index, photos, previous, location, report)
+    damaged = checks.find_damaged(index, photos, location)
+    index |= checks.replace_damaged(damaged, previous, location, report)
     index |= _copy_denials(run, location, previous.run_location if previous else None)
-    _check_clips(videos, index, settings.clips_location, report)
-    _check_adapters(ready, index, run, report)
+    checks.check_clips(videos, index, settings.clips_location, report)
+    checks.check_adapters(ready, records, index, run, report)
     storage.write_json(join(location, folders.INDEX), header | {"files": index})
     weights.remove_unused(folder, report)
     return Backup(location)
@@ -135,62 +130,6 @@ def _snapshot(settings: ServeSettings, file: Path) -> None:
         database_copy.snapshot(database, file)
 
 
-def _expected(file: Path) -> tuple[list[str], list[str]]:
-    """Return the clips of a snapshot's finished videos, and the ids of its ready people."""
-    videos = sa.select(jobs.c.video_uri).where(jobs.c.status == COMPLETED)
-    ready = sa.select(enrolments.c.identity_id).where(enrolments.c.status == READY)
-    with database_copy.open_file(file) as snapshot, snapshot.reading() as connection:
-        has_enrolments = sa.inspect(connection).has_table(enrolments.name)  # Earlier schemas lack the table.
-        return list(connection.scalars(videos)), list(connection.scalars(ready)) if has_enrolments else []
-
-
-def _photo_hashes(file: Path) -> dict[str, str]:
-    """Return the SHA-256 that a snapshot records for each uploaded photo, by its path in the backup."""
-    with database_copy.open_file(file) as snapshot, snapshot.reading() as connection:
-        if not sa.inspect(connection).has_table(enrolment_photos.name):
-            return {}
-        rows = connection.execute(sa.select(enrolment_photos.c.uri, enrolment_photos.c.sha256))
-        return {f"{folders.RUN}/{uri}": sha256 for uri, sha256 in rows}
-
-
-def _replace_damaged(
-    index: _Index, photos: dict[str, str], previous: Backup, location: str, report: Callable[[str], None]
-) -> _Index:
-    """Take the previous backup's copy of each upload or manifest that the run has damaged. Return the new entries."""
-    replaced = {}
-    for name, entry in index.items():
-        earlier = previous.sha256_of(name)
-        if earlier in ("", entry["sha256"]):
-            continue
-        target = join(location, name)
-        is_manifest = name.endswith(f"/{MANIFEST_NAME}")
-        if photos.get(name) == earlier or (is_manifest and not files.is_valid(name, storage.read_bytes(target))):
-            report(f"warning {name} is damaged: put an earlier backup's copy back into the run")
-            with suppress(StorageError):  # That copy may be damaged too, or in cold storage.
-                if digest := copy_file(previous.locate(name), target, earlier):
-                    replaced[name] = digest._asdict()
-    return replaced
-
-
-def _check_clips(videos: list[str], index: _Index, location: str, report: Callable[[str], None]) -> None:
-    """Warn about missing clips, which may just have expired. If all are missing, the setting is probably wrong."""
-    missing = sum(f"{folders.CLIPS}/{name}" not in index for name in videos)
-    problem = f"{public_name(location)} lacks the clips of {missing} of the {len(videos)} finished videos"
-    if videos and missing == len(videos):
-        raise StorageError(problem, "add the server's clips=FOLDER, or delete those videos if their clips are lost")
-    if missing:
-        report(f"warning {problem}")
-
-
-def _check_adapters(ready: list[str], index: _Index, run: Run, report: Callable[[str], None]) -> None:
-    if ready and not any(name.startswith(f"{folders.RUN}/") for name in index):
-        problem = f"the run {public_name(run.location)} is empty, although people are ready"
-        raise StorageError(problem, "mount its storage, or add the server's adapters=RUN")
-    saved = {name.split("/")[2] for name in index if name.startswith(f"{folders.RUN}/adapters/")}
-    for identity_id in sorted(set(ready) - saved):
-        report(f"warning {identity_id} is ready, but has no adapter in {public_name(run.location)}")
-
-
 def _start(folder: str, header: dict[str, str]) -> str:
     """Create the folder of a new backup, marked as incomplete, and return its location."""
     while True:
@@ -216,8 +155,7 @@ def write_ledger(copy: str, records: Iterable[ledger.Record]) -> None:
     storage.write_table(join(copy, LEDGER), map(schema.to_row, records), schema.arrow_schema(ledger.Record))
 
 
-def _copy_ledger(run: Run, location: str) -> _Index:
-    records = ledger.read(run).values()
+def _copy_ledger(records: list[ledger.Record], location: str) -> Index:
     if not records:
         return {}
     name = f"{folders.RUN}/{LEDGER}"
@@ -226,10 +164,10 @@ def _copy_ledger(run: Run, location: str) -> _Index:
     return {name: {"size": len(data), "sha256": storage.sha256_bytes(data)}}
 
 
-def _copy_denials(run: Run, location: str, earlier_copy: str | None, *, keep_removed: bool = False) -> _Index:
+def _copy_denials(run: Run, location: str, earlier_copy: str | None, *, keep_removed: bool = False) -> Index:
     """Copy the consent files, the tombstones and the take-downs. What deletions leave goes into two archives."""
 
-    def write(name: str, data: bytes | None) -> _Index:
+    def write(name: str, data: bytes | None) -> Index:
         path = f"{folders.RUN}/{name}"
         return {path: {"size": len(data), "sha256": storage.write_bytes(join(location, path), data)}} if data else {}
 
@@ -243,7 +181,7 @@ def _copy_denials(run: Run, location: str, earlier_copy: str | None, *, keep_rem
     return index | write(take_down_archive.NAME, take_down_archive.pack(run.location, earlier_copy))
 
 
-def _copy_run(run: Run, location: str, saver: weights.Saver) -> _Index:
+def _copy_run(run: Run, location: str, saver: weights.Saver) -> Index:
     names = _list(run.location, RUN_PARTS)
     all_weights = weights.of_manifests(names)
     index = _copy_files(run.location, sorted(set(names).difference(all_weights)), location, folders.RUN)
@@ -259,8 +197,8 @@ def _list(source: str, parts: Iterable[str]) -> list[str]:
     return [name for name in names if not name.startswith(MARKERS)]
 
 
-def _copy_files(source: str, names: Iterable[str], location: str, folder: str) -> _Index:
-    def copy(name: str) -> _Index:
+def _copy_files(source: str, names: Iterable[str], location: str, folder: str) -> Index:
+    def copy(name: str) -> Index:
         path = posixpath.join(folder, name)
         digest = copy_file(join(source, name), join(location, path))
         return {path: digest._asdict()} if digest else {}  # A file may have expired or been deleted since the listing.

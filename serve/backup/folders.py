@@ -40,6 +40,8 @@ _DATED = re.compile(r"\d{4}-\d\d-\d\d(-\d{6})?")
 
 Hashes = dict[str, str] | None
 """The SHA-256 of a folder's files by relative path, or None if they were not recorded."""
+Index = dict[str, dict[str, Any]]
+"""The size and the SHA-256 of each file, by its path in the backup."""
 
 
 @dataclass(frozen=True)

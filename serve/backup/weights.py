@@ -3,6 +3,7 @@
 A version's name is the start of its weights' SHA-256, so a file is *intact* if its hash matches its path. A backup
 reuses intact weights in one of two ways. On a disk, it makes a hard link to the previous backup's file, and is still
 whole. With `--share-weights`, all backups use one file in `shared-weights/`, and have a short note in its place.
+Weights that are not intact are left out, because the backup's index would give them a valid hash.
 """
 
 from __future__ import annotations
@@ -32,6 +33,8 @@ _MANIFEST = re.compile(rf"(adapters/[^/]+/{VERSION.pattern})/{re.escape(MANIFEST
 _SHARED_FOLDER = re.compile(rf".+\.{VERSION.pattern}")
 _NOTE = f"These weights are in the folder {folders.SHARED_WEIGHTS} beside this backup.\n".encode()
 
+_Entry = dict[str, Any]  # A file's size and SHA-256 in a backup's index, and the ETags under which it was verified.
+
 
 def of_manifests(names: Iterable[str]) -> list[str]:
     """Return the paths in a run of the weights that belong to the manifests among these paths."""
@@ -53,63 +56,97 @@ class Saver:
     is_sharing: bool
     report: Callable[[str], None]
 
-    def save(self, name: str) -> dict[str, Any] | None:
-        """Store the weights with this path in the run. Return their entry for the index, or None if there are none."""
+    def save(self, name: str) -> _Entry | None:
+        """Store the weights with this path in the run. Return their entry for the index, or None if none are intact."""
         own = join(self.backup.location, folders.RUN, name)
-        if self.is_sharing and (entry := self._share(name)):
+        if not self.is_sharing:
+            return self._link_or_copy(name, own)
+        if entry := self._share(name):
             storage.write_bytes(own, _NOTE)
-            return entry
-        digest = None if self.is_sharing else self._link_or_copy(name, own)
-        digest = digest or copy_file(self.run.path(name), own)  # Damaged weights are kept too, but never reused.
-        return digest._asdict() if digest else None
+        return entry
 
-    def _previous_entry(self, name: str) -> dict[str, Any]:
+    def _previous_entry(self, name: str) -> _Entry:
         """Return the previous backup's entry for these weights, or {} unless they were intact then."""
         entry = self.previous.index["files"].get(f"{folders.RUN}/{name}", {}) if self.previous else {}
         return entry if entry.get("sha256", "").startswith(_version(name)) else {}
 
-    def _share(self, name: str) -> dict[str, Any] | None:
+    def _share(self, name: str) -> _Entry | None:
         """Make sure that the shared weights are intact, and return their entry, or None if no intact copy exists."""
         target = self.backup.shared_location(name)
-        entry = self._previous_entry(name)
+        previous = self._previous_entry(name)
         file_version = _file_version(target)
-        # A bucket checks its own objects, and changes an object's ETag with its content. A disk does neither.
-        if target.partition("://")[0] in BUCKET_PROTOCOLS and entry.get("shared") == file_version:
-            return entry
-        digest = _digest_if_intact(target, name)
-        if digest is None and (digest := self._copy(name, target)) and file_version:
+        if _is_in_bucket(target) and previous.get("shared") == file_version:
+            return self._check_run(name, Digest(previous["size"], previous["sha256"])) | {"shared": file_version}
+        if digest := _digest_if_intact(target, name):
+            return self._check_run(name, digest) | {"shared": file_version}
+        if (entry := self._copy(name, target)) is None:
+            return None
+        if file_version:
             self.report(f"warning {public_name(target)} was damaged, and is replaced")
-        return digest._asdict() | {"shared": storage.file_version(target)} if digest else None
+        return entry | {"shared": storage.file_version(target)}
 
-    def _link_or_copy(self, name: str, target: str) -> Digest | None:
+    def _link_or_copy(self, name: str, target: str) -> _Entry | None:
         path = f"{folders.RUN}/{name}"
         if not (self.previous and self._previous_entry(name) and _link(self.previous.locate(path), target)):
             return self._copy(name, target)
         if digest := _digest_if_intact(target, name):
-            return digest
+            return self._check_run(name, digest)
         # The previous backup comes last, so that the next backup finds the damage again after an interruption.
         others = reversed(folders.subfolders(self.backup.folder))
         damaged = [file for other in others if _is_link(file := join(other.location, path), target)]
-        if digest := self._copy(name, target):
+        if entry := self._copy(name, target):
             for file in damaged:
                 outcome = "is replaced" if _link(target, file) else "cannot be replaced"
                 self.report(f"warning {file} was damaged, and {outcome}")
-        return digest
+        return entry
 
-    def _copy(self, name: str, target: str) -> Digest | None:
+    def _check_run(self, name: str, reused: Digest) -> _Entry:
+        """Warn if the run's file is not intact, although the backup has reused a copy. Return that copy's entry."""
+        source = self.run.path(name)
+        stamp = _stamp(source)
+        is_unchanged = bool(stamp) and stamp.items() <= self._previous_entry(name).items()
+        if is_unchanged or _digest_if_intact(source, name):
+            return reused._asdict() | stamp
+        if self._is_published(name):
+            self._report_damage(name, has_copy=True)
+        return reused._asdict()
+
+    def _copy(self, name: str, target: str) -> _Entry | None:
         """Copy intact weights from the run, or else from an earlier backup. Return None if there are none."""
         source = self.run.path(name)
+        stamp = _stamp(source)
         if digest := _copy_if_intact(source, target, name):
-            return digest
-        if not self.run.has(f"{posixpath.dirname(name)}/{MANIFEST_NAME}"):  # The version has just been deleted.
+            return digest._asdict() | stamp
+        if not self._is_published(name):
             return None
-        problem = f"warning {public_name(source)} is missing or damaged"
         copies = [join(other.location, folders.RUN) for other in folders.subfolders(self.backup.folder)]
-        if digest := _copy_from_others(self.backup, copies, target, name):
-            self.report(f"{problem}, so this backup has an earlier backup's copy: put that copy back into the run")
+        digest = _copy_from_others(self.backup, copies, target, name)
+        self._report_damage(name, has_copy=digest is not None)
+        return digest._asdict() if digest else None
+
+    def _is_published(self, name: str) -> bool:
+        """Return False if the version has just been deleted."""
+        return self.run.has(f"{posixpath.dirname(name)}/{MANIFEST_NAME}")
+
+    def _report_damage(self, name: str, *, has_copy: bool) -> None:
+        problem = f"warning {public_name(self.run.path(name))} is missing or damaged"
+        if has_copy:
+            action = "put that copy back into the run, or run `magicid restore`"
+            self.report(f"{problem}, so this backup has an earlier backup's copy: {action}")
         else:
-            self.report(f"{problem}, and no backup has an intact copy: train or import that adapter again")
-        return digest
+            action = "delete that version, and run `magicid retrain` or import it again"
+            self.report(f"{problem}, and no backup has an intact copy: {action}")
+
+
+def report_expired(previous: Backup, report: Callable[[str], None]) -> None:
+    """Warn if the previous backup has lost weights. Call this before a new backup copies shared ones again."""
+    names = [name for name in previous.index["files"] if name.endswith(f"/{WEIGHTS_NAME}")]
+    if missing := sum(not previous.sizes.get(name) for name in names):
+        report(
+            f"warning the weights of {missing} of the {len(names)} adapters in {public_name(previous.location)} "
+            f"have expired or were removed: keep {folders.SHARED_WEIGHTS} out of expiry rules, "
+            "and remove old backups only as whole subfolders"
+        )
 
 
 def remove_unused(folder: str, report: Callable[[str], None]) -> None:
@@ -168,6 +205,16 @@ def _version(name: str) -> str:
     return name.split("/")[-2]
 
 
+def _is_in_bucket(location: str) -> bool:
+    """Return whether the storage checks its own files, and changes a file's ETag with its content. No disk does."""
+    return location.partition("://")[0] in BUCKET_PROTOCOLS
+
+
+def _stamp(source: str) -> _Entry:
+    """Return the field by which the next backup recognises that a run's file is unchanged, or {} if it cannot."""
+    return {"source": _file_version(source)} if _is_in_bucket(source) else {}
+
+
 def _file_version(location: str) -> str:
     """Return `storage.file_version`, or "" if the file does not exist."""
     try:
@@ -210,7 +257,6 @@ def _link(source: str, target: str) -> bool:
     source = storage.open_fs(source)[1]
     temporary = f"{target}.{os.getpid()}.partial"
     try:
-        os.utime(source)  # Otherwise a script that removes old files would remove these weights from new backups.
         os.link(source, temporary)
         os.replace(temporary, target)
         flush_parent(target)

@@ -10,7 +10,6 @@ import errno
 import os
 import re
 import shutil
-import time
 from collections import Counter
 from pathlib import Path
 
@@ -72,7 +71,7 @@ def test_an_unchanged_backup_to_a_bucket_moves_no_weights(site: Site) -> None:
             of_weights = [request for request in requests if request.key.endswith(WEIGHTS_NAME)]
             moved.append(sum(request.size for request in of_weights) - 2 * len(weights._NOTE))
         assert moved == [2 * size, 0]
-        assert Counter(request.method for request in of_weights) == {"head_object": 2, "put_object": 2}
+        assert Counter(request.method for request in of_weights) == {"head_object": 4, "put_object": 2}
 
         key = next(key for key in bucket.objects if key.startswith(f"backup/{folders.SHARED_WEIGHTS}/"))
         intact = bucket.objects[key]
@@ -81,7 +80,12 @@ def test_an_unchanged_backup_to_a_bucket_moves_no_weights(site: Site) -> None:
         assert bucket.objects[key] == intact
 
         storage.remove(f"{bucket.url}/{key}")  # A lifecycle rule has expired it.
-        magicid(*arguments)
+        assert "1 of the 2 adapters" in magicid(*arguments)
+
+        source = next(key for key in bucket.objects if key.endswith(WEIGHTS_NAME) and not key.startswith("backup/"))
+        bucket.put(source, intact[::-1])
+        for _ in range(2):
+            assert f"{source} is missing or damaged" in magicid(*arguments)
         site.lose("run")
         magicid("restore", f"{bucket.url}/backup", *site.settings, "--yes")
     adapters.verify(site.endpoint.ada.location)
@@ -118,10 +122,34 @@ def test_a_backup_that_is_copied_elsewhere_is_whole_unless_it_shares(site: Site,
     assert adapters.verify(adapters.served_version(f"{tmp_path}/new", "ada").location)
 
 
-def test_removing_old_files_by_age_leaves_the_weights_of_a_new_backup(site: Site) -> None:
-    for file in site.back_up().rglob("*"):
-        os.utime(file, (0, 0))
-    assert all(file.stat().st_mtime > time.time() - 3600 for file in site.back_up().rglob("*"))
+def test_a_backup_changes_nothing_in_earlier_backups(site: Site, options) -> None:
+    site.back_up(*options)
+    site.back_up(*options)
+    earlier = {path: path.is_file() and path.read_bytes() for path in (site.folder / "backup").rglob("*")}
+    for path in earlier:
+        os.utime(path, (1, 1))
+    assert "warning" not in back_up(site, *options)
+    for path, content in earlier.items():
+        assert (path.stat().st_mtime, path.is_file() and path.read_bytes()) == (1, content), path
+
+
+def test_expired_weights_are_reported_even_if_the_run_no_longer_has_them(site: Site, options) -> None:
+    site.back_up(*options)
+    for adapter in (site.endpoint.ada, site.endpoint.bruno):
+        copies(site, adapter)[0].unlink()
+    adapters.delete(site.run.location, "bruno")
+    assert "the weights of 2 of the 2 adapters" in back_up(site, *options)
+    assert "warning" not in back_up(site, *options)
+
+
+@pytest.mark.parametrize("record", [{"state": "done"}, {"state": "failed", "revision": 2, "published_revision": 1}])
+def test_a_trained_person_without_an_adapter_is_reported(site: Site, record) -> None:
+    for name in ("ada", "bruno"):
+        site.record(name, **record)
+    site.record("chidi", state="running")
+    magicid("adapters", "approve", site.run.location, "bruno")  # The decision stays in the person's folder.
+    shutil.rmtree(site.endpoint.bruno.location)
+    assert re.findall(r"warning (\w+) is ready, but has no adapter", back_up(site)) == ["bruno"]
 
 
 def test_a_disk_without_hard_links_gets_copies(site: Site, monkeypatch) -> None:
@@ -158,7 +186,7 @@ def test_damage_in_the_run_does_not_displace_the_intact_copy(site: Site, kind: s
         output = back_up(site, *options)
         shutil.rmtree(earlier)
         earlier = output.split()[-1]
-    assert ("has an earlier backup's copy" in output) == (kind == "copies")
+        assert output.count("has an earlier backup's copy") == 1
     check_restores(site)
 
 
@@ -175,12 +203,24 @@ def test_a_damaged_manifest_or_upload_does_not_displace_its_intact_copy(site: Si
     assert adapters.read_manifest(site.endpoint.bruno.location)["metrics"] == {"identity": 0.5}
 
 
+def test_a_manifest_with_another_hash_is_damaged(site: Site) -> None:
+    manifest = Path(site.endpoint.ada.location, "manifest.json")
+    intact = manifest.read_text()
+    damaged = intact.replace(site.endpoint.ada.sha256, site.endpoint.ada.sha256[:-1] + "x")
+    for content, warnings in ((damaged, 1), (intact, 0), (damaged, 1)):
+        manifest.write_text(content)
+        assert back_up(site).count("manifest.json is damaged") == warnings
+    check_restores(site)
+
+
 def test_weights_that_were_never_intact_are_reported_and_replace_no_intact_ones(site: Site, options) -> None:
     ada = site.endpoint.ada
     intact = Path(ada.weights).read_bytes()
     damage(ada.weights)
     output = back_up(site, *options)
     assert "no backup has an intact copy" in output
+    assert storage.sha256_stream(ada.weights) not in Path(output.split()[-1], folders.INDEX).read_text()
+    assert copies(site, ada) == []
     Path(ada.weights).write_bytes(intact)
     site.restore()
     adapters.verify(ada.location)
