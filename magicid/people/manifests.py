@@ -19,7 +19,16 @@ from magicid.errors import ManifestError, StorageError
 from magicid.people.images.photo_formats import PHOTO_ENDINGS, has_ending
 from magicid.people.lists import folders
 from magicid.people.lists._sidecars import is_metadata
-from magicid.people.lists.columns import COLUMNS, CONSENT_COLUMNS, HELP, OVERRIDE_PREFIX, STROKE, STRUCK_ROW, UNSEEN
+from magicid.people.lists.columns import (
+    COLUMNS,
+    CONSENT_COLUMNS,
+    HELP,
+    OVERRIDE_PREFIX,
+    STROKE,
+    STRUCK_ROW,
+    UNSEEN,
+    Columns,
+)
 from magicid.people.lists.consent import WITHDRAWN
 from magicid.people.lists.mask_files import is_mask, warn_of_unused_masks
 from magicid.people.lists.photo_paths import short
@@ -30,7 +39,7 @@ from magicid.schema import Rejected
 from magicid.storage import file_version, public_name, public_text, sha256_json
 from magicid.utils import ids
 
-__all__ = ["COLUMNS", "OVERRIDE_PREFIX", "ManifestRow", "fingerprint", "read_manifest"]
+__all__ = ["COLUMNS", "OVERRIDE_PREFIX", "ManifestRow", "fingerprint", "read_manifest", "read_with_columns"]
 
 # These take precedence over other manifests in a folder.
 _PREFERRED_NAMES = ("manifest.jsonl", "manifest.csv", "manifest.parquet")
@@ -61,8 +70,18 @@ def read_manifest(location: str) -> tuple[list[ManifestRow], list[Rejected]]:
         ManifestError: The manifest is missing, truncated, unreadable, too large or in an unsupported format, or a
             column is missing or misspelt. For a misspelling, the error suggests the correct name.
     """
+    rows, rejected, _ = read_with_columns(location)
+    return rows, rejected
+
+
+def read_with_columns(location: str) -> tuple[list[ManifestRow], list[Rejected], set[str]]:
+    """Read a manifest as `read_manifest` does, and also return the known columns that all of its files have.
+
+    A JSON file has a column if any of its rows has that key. A folder of photo folders has no columns.
+    """
     location = str(location)
     collector = _RowCollector()
+    headers: list[Columns] = []
     display_name = public_name(location)
     try:
         is_file = _is_file(location)
@@ -71,8 +90,9 @@ def read_manifest(location: str) -> tuple[list[ManifestRow], list[Rejected]]:
         for file in tables:
             base = posixpath.dirname(re.split(r"[?#]", file)[0] if "://" in file else file)
             partition = "" if is_file else posixpath.dirname(*folders.relative(location, [file]))
+            headers.append(Columns(public_name(file)))
             collector.add_records(
-                read_table(file, part=partition),
+                read_table(file, lambda _: headers[-1], partition),
                 public_name(file),
                 base.removesuffix(f"/{partition}" if partition else ""),
             )
@@ -86,7 +106,7 @@ def read_manifest(location: str) -> tuple[list[ManifestRow], list[Rejected]]:
     if tables and files:
         _warn_of_unlisted_folders(location, files, rows)
     _warn_of_similar_class_words({row.class_word for row in rows}, display_name)
-    return rows, collector.rejected
+    return rows, collector.rejected, {name for name in COLUMNS if headers and all(each._has(name) for each in headers)}
 
 
 def fingerprint(location: str) -> str:

@@ -20,14 +20,13 @@ from itertools import zip_longest
 
 from magicid import storage
 from magicid.errors import ManifestError, StorageError
-from magicid.people import _owners, _sent_manifests
+from magicid.people import _consent_columns, _owners, _sent_manifests
 from magicid.people._sent_manifests import Lines, Origin, SentManifest, uploaded_photos
 from magicid.people.captioning._unused_captions import unused_caption_warning
 from magicid.people.lists import photo_files
 from magicid.people.lists.consent import GRANTED
 from magicid.people.lists.mask_files import mask_location
 from magicid.people.lists.rows import ManifestRow, record
-from magicid.people.manifests import read_manifest
 from magicid.people.privacy import permission
 from magicid.people.video_stills._listed_videos import is_video
 from magicid.people.video_stills._row_stills import replace_files
@@ -88,8 +87,9 @@ def send(people: str, run: str, limits: Identities, recipe: Recipe | None = None
         upload_as: A name for the upload, which then replaces the earlier upload of that name.
 
     Raises:
-        ManifestError: The manifest is unreadable or empty, all of its ids belong to other owners, or its local photos
-            total more than `MOST_GB` gigabytes. Or it was uploaded, but one of its withdrawals could not be applied.
+        ManifestError: The manifest is unreadable or empty, it lacks a required consent column, all of its ids belong to
+            other owners, or its local photos total more than `MOST_GB` gigabytes. Or it was uploaded, but one of its
+            withdrawals could not be applied.
         StorageError: This machine cannot write to the run.
     """
     sent = upload(people, run, limits, recipe, upload_as)
@@ -101,9 +101,8 @@ def send(people: str, run: str, limits: Identities, recipe: Recipe | None = None
 def upload(people: str, run: str, limits: Identities, recipe: Recipe | None = None, upload_as: str = "") -> Sent:
     """Do the same as `send`, for a caller that reports the withdrawals in the result's `rejected` rows itself."""
     name = _sent_manifests.file_name_of(upload_as) if upload_as else ""
-    rows, unreadable = read_manifest(people)
     try:
-        return _send_rows(_Manifest(people, name, rows, unreadable), Run(run), limits, recipe)
+        return _send(people, name, Run(run), limits, recipe)
     except StorageError as error:
         raise StorageError(
             f"{people} cannot be sent: {error.problem}", f"{error.action}; {_ALTERNATIVE_ACTION}"
@@ -129,16 +128,16 @@ class _Manifest:
         )
 
 
-def _send_rows(manifest: _Manifest, run: Run, limits: Identities, recipe: Recipe | None) -> Sent:
-    people = manifest.location
+def _send(people: str, upload_name: str, run: Run, limits: Identities, recipe: Recipe | None) -> Sent:
     uploads = _sent_manifests.read_all(run)
     known = {name: line for earlier in uploads for name, line in earlier.lines.items()}
-    manifest = replace(manifest, rows=permission.read(run.location).resolve_rows(manifest.rows, known))
-    replaced = manifest.find_replaced(uploads)
-    known |= {name: line for earlier in replaced for name, line in earlier.lines.items()}
     # A command with a stricter `require_consent` than the run's must not record empty cells as withdrawals.
     stored_recipe = read_stored_recipe(run.location)
     recorded_limits = stored_recipe.identities if stored_recipe else limits
+    rows, unreadable = _consent_columns.read_rows(people, permission.read(run.location), known, recorded_limits)
+    manifest = _Manifest(people, upload_name, rows, unreadable)
+    replaced = manifest.find_replaced(uploads)
+    known |= {name: line for earlier in replaced for name, line in earlier.lines.items()}
     keys = " ".join(manifest_key(run, run.path(earlier.name)) for earlier in replaced)
     rows, skipped = _owners.admit(run, manifest.rows, keys, ledger.read(run))
     if skipped and not rows:
@@ -162,8 +161,9 @@ def _send_rows(manifest: _Manifest, run: Run, limits: Identities, recipe: Recipe
         uploaded = pool.map(
             lambda row: _upload_row(row, run.location, uploaded_sizes, stills, row.id in held_back), active_rows
         )
-        # The column photos is required, even if all rows are withdrawals without any.
-        lines = {row.id: record(row) | {"photos": row.photos} for row in uploaded}
+        # The job needs these columns, even if all rows are withdrawals without any photos or references.
+        required = {"consent": None} if recorded_limits.require_consent else {}
+        lines = {row.id: {"id": row.id} | required | record(row) | {"photos": row.photos} for row in uploaded}
     for name in known.keys() & lines.keys() - held_back:
         # If a local photo has gone missing or cannot be read, keep the row that was uploaded before.
         unsent = {photo for photo in lines[name]["photos"] if not is_video(photo)}

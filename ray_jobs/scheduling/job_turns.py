@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from magicid.adapters import _copies
 from magicid.errors import LeaseError, ManifestError, StorageError
-from magicid.people import _owners, manifests
+from magicid.people import _consent_columns, _owners, manifests
 from magicid.people.privacy import permission
 from magicid.recipe import Recipe
 from magicid.runs import handover, lease, ledger
@@ -71,7 +71,7 @@ def take_lease(run: Run, settings: Recipe, people: str, submission: str, report:
 def _record_denials(run: Run, settings: Recipe, people: str, report: Callable[[str], None]) -> None:
     """Record the manifest's withdrawals now, because the other job may run for days."""
     records = ledger.read(run)
-    rows = permission.read(run.location).resolve_rows(manifests.read_manifest(people)[0], records)
+    rows, _ = _consent_columns.read_rows(people, permission.read(run.location), records, settings.identities)
     rows, skipped = _owners.admit(run, rows, manifest_key(run, people), records)
     if error := _owners.withdrawal_error(run, skipped):
         report(str(error))

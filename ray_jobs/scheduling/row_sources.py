@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from magicid.adapters import _copies
 from magicid.errors import MagicIDError
-from magicid.people import _owners, enrolment_queue, manifests
+from magicid.people import _consent_columns, _owners, enrolment_queue, manifests
 from magicid.people.manifests import ManifestRow
 from magicid.people.privacy import permission, same_photos
 from magicid.runs import deletions, lifecycle
@@ -38,13 +38,14 @@ class ManifestSource:
         fingerprint = manifests.fingerprint(self._people) if self._people else ""
         if fingerprint == self._fingerprint:
             return
-        rows, unreadable = manifests.read_manifest(self._people)
-        rows = permission.read(self._run.location, self._roster.refusals).resolve_rows(rows, list(self._ledger.records))
+        refusals = permission.read(self._run.location, self._roster.refusals)
+        limits = self._accounts.recipe.identities
+        rows, unreadable = _consent_columns.read_rows(self._people, refusals, list(self._ledger.records), limits)
         rows, skipped = _owners.admit(self._run, rows, self._roster.manifest_key, dict(self._ledger.records))
         for row in skipped:  # Unlike `reject_rows`, this logs every row, so that no withdrawal is overlooked.
             if row not in self._accounts.rejected:
                 self._accounts.reject(row.kind, row.name, MagicIDError(row.problem, row.action))
-        self._roster.refusals = permission.note(self._run.location, rows, self._accounts.recipe.identities)
+        self._roster.refusals = permission.note(self._run.location, rows, limits)
         self._accounts.reject_rows([row for row in unreadable if not self._roster.refusals.is_deleted(row.name)])
         new = [row for row in rows if self._roster.rows.get(row.id) != row]
         # Distinct arrival times preserve the manifest's order among rows that are read together.

@@ -15,7 +15,7 @@ from magicid.errors import BackboneError, MagicIDError, ManifestError, RecipeErr
 from magicid.models.locations import is_remote
 from magicid.operations import run_prompts
 from magicid.operations.planning.needed_models import model_folders
-from magicid.people import _owners, manifests, sending
+from magicid.people import _consent_columns, _owners, sending
 from magicid.people.privacy import permission
 from magicid.recipe import Recipe
 from magicid.recipe._files import STORED_NAME, is_recipe_file, is_trusted, read_recipe_file
@@ -146,7 +146,7 @@ def check_owners(people: str, out: str, settings: Recipe, report: Report) -> lis
         The rows that the job will skip, because their ids belong to other owners.
 
     Raises:
-        ManifestError: the job would skip all rows.
+        ManifestError: the job would skip all rows, or reject the manifest for its missing consent column.
         StorageError: the manifest's withdrawals could not be recorded, or the run is a migration's standby copy.
     """
     if not _sees_files(out):
@@ -154,14 +154,17 @@ def check_owners(people: str, out: str, settings: Recipe, report: Report) -> lis
     run = Run(out)
     try:
         records = ledger.read(run)
-        rows = permission.read(out).resolve_rows(manifests.read_manifest(people)[0], records)
+        limits = (read_stored_recipe(out) or settings).identities
+        rows, _ = _consent_columns.read_rows(people, permission.read(out), records, limits)
+    except _consent_columns.MissingConsentColumn:
+        raise
     except (ManifestError, StorageError):
         return []
     rows, skipped = _owners.admit(run, rows, manifest_key(run, people), records)
     if skipped and not rows:
         raise _owners.withdrawal_error(run, skipped) or _owners.skipped_error(skipped)
     if skipped:  # The command may end with an error, which must not leave the other withdrawals in doubt.
-        _owners.record_denials(run, rows, (read_stored_recipe(out) or settings).identities)
+        _owners.record_denials(run, rows, limits)
     _links.reject_standby(out)
     _report_skipped(people, skipped, report)
     return skipped

@@ -119,7 +119,7 @@ class Columns:
     def check(self) -> None:
         """Raise MissingColumn if a required column has not appeared in any row so far."""
         for column in self.needed:
-            if self._header_names and column not in self._header_names.values():
+            if self._header_names and not self._has(column):
                 problem = f"{self.shown} has no column {column!r}"
                 raise MissingColumn(problem, f"it has {_join_names(map(repr, self._header_names))}; {self.help}")
 
@@ -134,6 +134,10 @@ class Columns:
             _log.warning("%s: ignored columns: %s; %s", self.shown, _join_names(map(repr, unused)), self.help)
         if self._ignored_cells:
             _log.warning("%s: ignored values: %s", self.shown, _join_names(self._ignored_cells))
+
+    def _has(self, column: str) -> bool:
+        """Return whether a known column has appeared in the header or in any row so far."""
+        return column in self._header_names.values()
 
     def _resolve_header(self, given: str) -> str | None:
         """Resolve and cache a header that is seen for the first time. Return None if the column is ignored."""

@@ -86,7 +86,7 @@ def has_people(location: str) -> bool:
         return False
 
 
-def read_table(location: str, kind: type[Columns] = Columns, part: str = "") -> Iterator[Record]:
+def read_table(location: str, kind: Callable[[str], Columns] = Columns, part: str = "") -> Iterator[Record]:
     """Yield (row number, record) for each row of a table. Blank rows are skipped, but they count in the numbering.
 
     Args:
