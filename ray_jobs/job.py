@@ -21,7 +21,7 @@ from magicid.adapters import WEIGHTS_NAME
 from magicid.clips.wanted import AdapterFile
 from magicid.errors import LeaseError, MagicIDError, TrainingError, cause
 from magicid.models.out_of_memory import training_stage
-from magicid.operations import _training_files
+from magicid.operations import _lost_versions, _training_files
 from magicid.operations._node_check import NodeError
 from magicid.people.manifests import ManifestRow
 from magicid.recipe import Recipe
@@ -114,7 +114,8 @@ class Job:
         check.check_missing(rows)
         people = self._map_isolating_failures(rows, check.admit)
 
-        needing_sft = [person for person in people if not (person.revision.continues or self._has_sft(person))]
+        from_sft = [person for person in people if not (person.revision.continues or person.revision.published)]
+        needing_sft = [person for person in from_sft if not self._has_sft(person)]
         self.trainers.prepare(len(needing_sft))
         return people
 
@@ -177,11 +178,18 @@ class Job:
 
         # Report the clips that a resumed job must retry (`again` holds the reason), and give each person their clips.
         self.accounts.reject_clips(clip for clip in results.values() if clip.again is not None)
-        for person in people:
+
+        def attach_clips(person: WaveMember) -> WaveMember:
             keys = map(passes.result_key, clips_by_person[person.id])
-            own_results = [results[key] for key in keys if key in results]
-            person.clips_by_stage[stage] = [clip for clip in own_results if clip.error is None]
-        return people
+            own_results = {key: results[key] for key in keys if key in results}
+            failed = [all_clips[key] for key, clip in own_results.items() if clip.error is not None]
+            # If a damaged adapter is the cause, the person must not continue with the remaining clips.
+            for uri, sha256 in {clip.adapter_uri: clip.adapter_sha256 for clip in failed if clip.adapter_uri}.items():
+                self.run_task(short_tasks.adapter_file, uri, sha256)
+            person.clips_by_stage[stage] = [clip for clip in own_results.values() if clip.error is None]
+            return person
+
+        return self._map_isolating_failures(people, attach_clips)
 
     def _gpu_limit(self, identity_ids: Collection[str]) -> int | None:
         """Return the most GPUs that the next stage of these people may take, or None for no limit."""
@@ -206,8 +214,10 @@ class Job:
     ) -> list[WaveMember]:
         """Run the training stage "sft" or "hpo" for these people, and return those who continue to the next stage.
 
-        Training is skipped for a person whose adapter for this stage already exists, or who does not need it.
-        It stops after the current step if the person is cancelled or deleted, and the time until then is charged.
+        Training is skipped for a person whose adapter for this stage already exists, or who does not need it. A
+        revision that has published its version is never trained again.
+
+        Training stops after the current step if the person is cancelled or deleted, and the time until then is charged.
         After running out of GPU memory, it resumes from its checkpoint with the next lossless setting, if there is one.
 
         Args:
@@ -220,7 +230,8 @@ class Job:
             for person in people
             if self._needs_adapter(person, stage)
         }
-        missing = [training for training in trainings.values() if not self.run.has(training.uri())]
+        unpublished = {person.id for person in people if not person.revision.published}
+        missing = [each for name, each in trainings.items() if name in unpublished and not self.run.has(each.uri())]
         use_spare_gpus = partial(self._generate_ahead, people, clips_ahead) if clips_ahead else None
         collected: dict[str, Future[AdapterFile]] = {}
         threads = ThreadPoolExecutor(MAX_SHORT_TASKS)
@@ -233,6 +244,8 @@ class Job:
                 person.trained[stage] = collected[person.id].result()
             elif training := trainings.get(person.id):
                 if not self.run.has(training.uri()):
+                    if person.id not in unpublished:
+                        raise _lost_versions.missing_version(person.id, person.revision.published)
                     problem = f"{stage} failed: {outcomes[person.id].error}"
                     raise TrainingError(problem, "its last good checkpoint is kept; run again")
                 person.trained[stage] = self._collect_adapter(training)
@@ -246,7 +259,7 @@ class Job:
             threads.shutdown(cancel_futures=True)
 
     def _collect_adapter(self, training: Training) -> AdapterFile:
-        """Return the adapter of a finished training, and remove the checkpoints that it replaces."""
+        """Return the verified adapter of a finished training, and remove the checkpoints that it replaces."""
         adapter = self.run_task(short_tasks.adapter_file, training.uri())
         remove = partial(_training_files.remove_checkpoints, self.run, adapter.uri, adapter.sha256)
         self.clean_up(training.identity_id, remove)

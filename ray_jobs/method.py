@@ -36,7 +36,7 @@ def customize(job: Job, rows: Sequence[ManifestRow], on_published: Callable[[Wav
     """Run all stages for one group of people, from checking photos to publishing. People who fail drop out."""
     people = job.check_photos(rows)
     people = job.generate_and_score(
-        "photo clips", people, photo_clips, prepare=publishing.resume_if_published, next_training="sft"
+        "photo clips", people, photo_clips, prepare=publishing.choose_start, next_training="sft"
     )
     people = job.train("sft", people, partial(photo_examples, job), clips_ahead=base_clips)
     people = job.for_each_person("sft", people, stop_if_not_learned)

@@ -14,6 +14,7 @@ import json
 import re
 import time
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
 from typing import Literal, cast
@@ -30,7 +31,7 @@ from magicid.adapters.versions import (
     read_manifest,
     release_of,
 )
-from magicid.errors import AdapterError, IdentityError
+from magicid.errors import AdapterError, IdentityError, StorageError
 from magicid.people.privacy import _linked_denials, permission
 from magicid.runs import _links
 from magicid.storage._quoting import as_argument
@@ -292,8 +293,11 @@ def decide(
         sequence = max(sequence, time.time_ns() // 10**6)
     decision = Decision(adapter.version, sequence, state, by_owner)
     is_written = write(run, adapter.identity_id, decision, DecisionDetails(reviewer, _now(), reason))
-    if permission.is_deleted(run, adapter.identity_id):  # The deletion may have missed the new file.
+    if state == REJECTED:
+        _mark_training_files(run, adapter)
+    if permission.is_deleted(run, adapter.identity_id):  # The deletion may have missed the new files.
         storage.remove(location_of(run, adapter.identity_id, decision))
+        storage.remove(storage.join(run, "training", adapter.identity_id))
         raise IdentityError(f"{adapter.identity_id} was deleted", "review another person")
     if state == REJECTED:
         _linked_denials.share_or_warn(run, adapter.identity_id)
@@ -302,6 +306,24 @@ def decide(
     if in_force != state or (seen is not None and not is_written):
         raise DecisionChanged.to(in_force)
     return decision
+
+
+def restore_lost_rejection(run: str, identity_id: str, version: str) -> None:
+    """Reject a version that is about to return, if its rejection was removed with the person's whole adapter folder."""
+    if storage.exists(_marker_of(run, identity_id, version)) and version not in read(run, identity_id).latest:
+        details = DecisionDetails("magicid", _now(), "the files of an earlier rejection were removed")
+        write(run, identity_id, Decision(version, time.time_ns() // 10**6, REJECTED, by_owner=False), details)
+
+
+def _mark_training_files(run: str, adapter: AdapterRef) -> None:
+    """Note a rejection in the person's training folder too, from which a job could publish the same weights again."""
+    with suppress(StorageError):  # The rejection itself is already in force.
+        if storage.list_names(storage.join(run, "training", adapter.identity_id)):
+            storage.write_bytes(_marker_of(run, adapter.identity_id, adapter.version), b"")
+
+
+def _marker_of(run: str, identity_id: str, version: str) -> str:
+    return storage.join(run, "training", identity_id, f"{version}.rejected")
 
 
 def write(run: str, identity_id: str, decision: Decision, details: DecisionDetails) -> bool:

@@ -10,6 +10,7 @@ from typing import Any
 
 from magicid import storage
 from magicid.errors import AdapterError, StorageError
+from magicid.runs._adapter_files import REPAIR_VERSION
 from magicid.storage import join, public_name, read_bytes
 
 WEIGHTS_NAME = "pytorch_lora_weights.safetensors"  # what `load_lora_weights` looks for in a folder
@@ -52,7 +53,10 @@ def read_manifest(location: str) -> dict[str, Any]:
         AdapterError: The manifest is missing, is not JSON or lacks required keys.
         StorageError: The storage is unavailable. The adapter itself may be intact.
     """
-    return parse_manifest(read_adapter_file(location, MANIFEST_NAME), location)
+    try:
+        return parse_manifest(read_adapter_file(location, MANIFEST_NAME), location)
+    except AdapterError as error:  # The parser's advice is for a pushed copy, whose source still exists.
+        raise AdapterError(error.problem, REPAIR_VERSION) from error
 
 
 def read_adapter_file(location: str, name: str) -> bytes:
@@ -61,7 +65,7 @@ def read_adapter_file(location: str, name: str) -> bytes:
     except StorageError as error:
         if not storage.is_missing(error):
             raise
-        raise AdapterError(f"adapter {location} is incomplete: {error.problem}", "publish it again") from error
+        raise AdapterError(f"adapter {location} is incomplete: {error.problem}", REPAIR_VERSION) from error
 
 
 def parse_manifest(data: bytes, location: str) -> dict[str, Any]:

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import logging
+import posixpath
 from collections.abc import Sequence
+from contextlib import suppress
 
 from magicid import adapters, storage
 from magicid.adapters import AdapterManifest, AdapterRef, _rejected_imports
+from magicid.errors import AdapterError, StorageError
 from magicid.models import lora_formats
 from magicid.models.backbones import base_sha256
 from magicid.recipe import Recipe
@@ -31,6 +34,8 @@ def add(run: str, name: str, files: Sequence[str], recipe: Recipe, *, owner: str
         BackboneError, StorageError: The base model or a file cannot be read.
     """
     name = adapters.check_import_allowed(run, name, owner, consent)
+    for file in filter(_is_published_version, files):  # Otherwise its damage would get a valid hash.
+        adapters.verify(posixpath.dirname(file) or ".")
     lora = lora_formats.read(files, recipe)
     for sentence in lora.left_out:
         _log.warning("%s", sentence)
@@ -39,3 +44,11 @@ def add(run: str, name: str, files: Sequence[str], recipe: Recipe, *, owner: str
     sha256 = storage.sha256_bytes(weights)
     _rejected_imports.check(run, name, sha256, source_files=files)
     return adapters.publish(run, name, weights, manifest, sha256=sha256)
+
+
+def _is_published_version(file: str) -> bool:
+    """Return whether a file is the weights of a version, or of its pushed copy, with a readable manifest beside it."""
+    folder, name = posixpath.split(file)
+    with suppress(AdapterError, StorageError):
+        return name == adapters.WEIGHTS_NAME and bool(adapters.read_manifest(folder or "."))
+    return False

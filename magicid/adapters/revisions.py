@@ -88,7 +88,7 @@ def plan_next(run: Run, recipe: Recipe, identity_id: str, owner: str, number: in
 
     If the photos or settings have changed, it restarts. Otherwise it finishes the previous revision if that never
     published a version, and else continues the served adapter. An unfinished continuation of a version that is no
-    longer served is abandoned.
+    longer served is abandoned. If the published version is gone and none is served, the revision restarts too.
 
     Args:
         recipe: The run's recipe with the identity's overrides.
@@ -108,7 +108,7 @@ def plan_next(run: Run, recipe: Recipe, identity_id: str, owner: str, number: in
     standing = _standing.read(run.location, identity_id)
     served = standing.ref_of(standing.training_base)  # It may still be waiting for its approval.
     if served is None or not has_finished_version(run, identity_id):
-        return Revision(number, restarting=previous.restarting)
+        return Revision(number, restarting=previous.restarting or bool(previous.published))
     if previous.number > 1 and not previous.published and previous.continues in ("", served.sha256):
         return replace(previous, number=number)
     manifest = adapters.read_manifest(served.location)

@@ -29,6 +29,7 @@ from magicid.adapters._version_files import (
 from magicid.adapters._version_files import parse_manifest as parse_manifest
 from magicid.errors import AdapterError
 from magicid.models.fingerprint import is_same_model
+from magicid.runs._adapter_files import REPAIR_VERSION
 from magicid.storage import join, sha256_bytes, write_bytes, write_json
 from magicid.utils import ids
 from magicid.version import commit
@@ -203,7 +204,7 @@ def read_verified(location: str, base_sha256: str | None = None) -> VerifiedAdap
     data = read_adapter_file(location, WEIGHTS_NAME)
     if sha256_bytes(data) != manifest["sha256"]:
         raise AdapterError(
-            f"{weights} is truncated or corrupt: its SHA-256 differs from the manifest's", "publish it again"
+            f"{weights} is truncated or corrupt: its SHA-256 differs from the manifest's", REPAIR_VERSION
         )
     tensors = parse_weights(data, weights)
     if base_sha256 is not None and not is_same_model(manifest["base_sha256"], base_sha256):

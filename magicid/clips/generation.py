@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
 import numpy as np
+import safetensors.torch
 import torch
 from numpy.typing import NDArray
 from PIL import Image
@@ -35,6 +36,7 @@ from magicid.models.backbones import PARTS, load_backbone
 from magicid.models.backbones.base import TextEmbeddings
 from magicid.models.out_of_memory import explain_out_of_memory
 from magicid.recipe import Recipe
+from magicid.runs import _adapter_files
 from magicid.runs._referee import Ruling, referee
 from magicid.runs.attempts import Attempts
 from magicid.runs.directory import CAPTION_SUFFIX, Run, clip_file, clip_uri, text_uri
@@ -258,7 +260,11 @@ class Generator:
     def _use_adapter(self, clip: Clip) -> None:
         if clip.adapter_sha256 == self._adapter:
             return
-        self.backbone.load_adapter(None if clip.adapter_uri is None else self._read_tensors(clip.adapter_uri))
+        tensors = None
+        if clip.adapter_uri is not None:
+            weights, _ = _adapter_files.read(self.run, clip.adapter_uri, clip.adapter_sha256)
+            tensors = safetensors.torch.load(weights)
+        self.backbone.load_adapter(tensors)
         self._adapter = clip.adapter_sha256
 
     def _read_tensors(self, uri: str) -> dict[str, torch.Tensor]:

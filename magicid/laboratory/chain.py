@@ -97,7 +97,7 @@ def measure(run: Run, device: str = "cpu") -> list[Chain]:
         adapter = adapters.resolve_usable_version(run.location, identity_id)
         refusals.check(adapter.location)
         starts = FirstFrameLoader(recipe, run, identity_id)
-        state = adapters.load(adapter.weights)
+        state = adapters.read_verified(adapter.location).tensors
         person = run.identity(identity_id)
         steer = partial(steerer.clip, [person.references], recipe.sampling.steering)
         for name, caption in zip_longest(starts.photos, person.captions, fillvalue=""):

@@ -4,8 +4,8 @@ A stage's adapter replaces its checkpoints, and a published version replaces the
 removed only after its replacement has been read back and verified. The SFT adapter, the clips with their latents, and
 all logs and tables stay, because retraining, pilots and reports read them.
 
-A job removes files only from stages that have a receipt, which holds the hash of the stage's adapter. Releases up to
-0.9.0 wrote none, so only `magicid prune` removes their files.
+A job removes files only from stages that have a `receipt.json`, which holds the hash of the stage's adapter. Releases
+up to 0.9.0 wrote none, so only `magicid prune` removes their files.
 """
 
 from __future__ import annotations
@@ -18,9 +18,10 @@ from dataclasses import dataclass
 from magicid import adapters, schema, storage
 from magicid.adapters import WEIGHTS_NAME, revisions
 from magicid.errors import StorageError
+from magicid.runs import _adapter_files
+from magicid.runs._adapter_files import RECEIPT
 from magicid.runs.directory import PERSONAL_CLIPS, Run
 
-RECEIPT = "receipt.json"
 # Both patterns also match the temporary files of interrupted writes.
 _CHECKPOINT = re.compile(r"(?P<stage>.*/(sft|hpo(-\d+)?))/checkpoints(-\d+)?/[^/]+\.(safetensors|partial)")
 _HPO_ADAPTER = re.compile(
@@ -30,10 +31,8 @@ _HPO_ADAPTER = re.compile(
 
 
 def store_adapter(run: Run, uri: str, weights: bytes, *, keep_files: bool = False) -> None:
-    """Write the adapter that completes a stage, and its receipt unless the stage's files are to be kept."""
-    sha256 = storage.write_bytes(run.path(uri), weights)
-    if not keep_files:
-        storage.write_json(run.path(posixpath.dirname(uri), RECEIPT), {"sha256": sha256})
+    """Write the adapter that completes a stage. With `keep_files`, its receipt lets no job remove the stage's files."""
+    _adapter_files.write(run, uri, weights, allows_clean_up=not keep_files)
 
 
 def remove_checkpoints(run: Run, uri: str, sha256: str) -> None:
@@ -42,7 +41,8 @@ def remove_checkpoints(run: Run, uri: str, sha256: str) -> None:
     files = _list(run, stage)
     checkpoints = [name for name in files if _CHECKPOINT.fullmatch(name)]
     if checkpoints and f"{stage}/{RECEIPT}" in files:
-        _check_receipt(run, stage, sha256)
+        if _adapter_files.known_hash(run, uri) != sha256:
+            raise _damaged(run, uri)
         for name in checkpoints:
             storage.remove(run.path(name))
 
@@ -77,11 +77,12 @@ class UnneededFiles:
             storage.remove(self.run.path(name))
 
     def _verify_adapter(self, stage: str) -> None:
-        location = self.run.path(stage, WEIGHTS_NAME)
-        if self.run.has(f"{stage}/{RECEIPT}"):
-            _check_receipt(self.run, stage, storage.sha256_stream(location))
-        else:
-            storage.read_arrays(location)  # Without a hash, this at least finds a truncated file.
+        uri = f"{stage}/{WEIGHTS_NAME}"
+        sha256 = _adapter_files.known_hash(self.run, uri)
+        if sha256 is None:
+            storage.read_arrays(self.run.path(uri))  # Without a hash, this at least finds a truncated file.
+        elif sha256 != storage.sha256_stream(self.run.path(uri)):
+            raise _damaged(self.run, uri)
 
     def _verify_versions(self) -> None:
         """Verify the versions that the trainings with these adapters have published."""
@@ -92,10 +93,7 @@ class UnneededFiles:
             is_own = adapters.release_of(manifest) not in revisions.PROVISIONAL
             is_replacement = ref.version in published or (includes_own and is_own)
             if is_replacement and storage.sha256_stream(ref.weights) != ref.sha256:
-                raise StorageError(
-                    f"{storage.public_name(ref.weights)} differs from the hash in its manifest",
-                    "restore that version from a backup or from the person's training folder",
-                )
+                raise _damaged(self.run, revisions.published_file(self.identity_id, ref.sha256).uri)
 
 
 def find(run: Run, identity_id: str, *, keep_snapshots: bool, only_with_receipt: bool) -> UnneededFiles:
@@ -126,15 +124,11 @@ def find(run: Run, identity_id: str, *, keep_snapshots: bool, only_with_receipt:
     )
 
 
-def can_resume_from_version(revision: revisions.Revision) -> bool:
-    """Return whether a revision has published its version, and recorded all that a job reports about it."""
-    return bool(revision.published) and revision.warnings is not None
-
-
 def _has_published(run: Run, identity_id: str, folder: str) -> bool:
-    """Return whether the training in this folder has a version from which a job would resume it."""
+    """Return whether the training in this folder has published a version that still exists, and its warnings."""
     revision = _read_revision(run, folder)
-    versions = adapters.list_versions(run.location, identity_id) if can_resume_from_version(revision) else []
+    is_recorded = revision.published and revision.warnings is not None
+    versions = adapters.list_versions(run.location, identity_id) if is_recorded else []
     return any(ref.version == revision.published for ref in versions)
 
 
@@ -153,12 +147,9 @@ def _read_revision(run: Run, folder: str) -> revisions.Revision:
     return schema.from_row(revisions.Revision, storage.read_json(run.path(uri)) if run.has(uri) else {})
 
 
-def _check_receipt(run: Run, stage: str, sha256: str) -> None:
-    if storage.read_json(run.path(stage, RECEIPT)) != {"sha256": sha256}:
-        raise StorageError(
-            f"{stage}/{WEIGHTS_NAME} differs from the adapter that its training wrote",
-            "if it is damaged, remove it, and the training resumes from its last checkpoint",
-        )
+def _damaged(run: Run, uri: str) -> StorageError:
+    error = _adapter_files.damaged(run, uri)
+    return StorageError(error.problem, error.action)
 
 
 def _list(run: Run, folder: str) -> dict[str, int]:

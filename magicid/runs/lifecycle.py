@@ -94,7 +94,7 @@ class Listed(Event):
 
 @dataclass(frozen=True)
 class Requeued(Event):
-    """The person's work has to be resumed: it was interrupted, its row was read again, or its adapter is gone."""
+    """The person's work has to be resumed: it was interrupted, its row was read again, or a version can return."""
 
     def applied(self, record: Record) -> Record:
         return _without_outcome(record)

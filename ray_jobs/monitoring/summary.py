@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from magicid import storage
+from magicid import adapters, storage
 from magicid.adapters import _standing, revisions
 from magicid.errors import MagicIDError, cause
 from magicid.evaluation import retention, table, verified
@@ -24,7 +24,8 @@ if TYPE_CHECKING:
 
 def is_published(run: Run, identity_id: str, version: str | None) -> bool:
     """Return whether this version of the identity's adapter exists in the run directory."""
-    return version is not None and run.has(f"adapters/{identity_id}/{version}/manifest.json")
+    names = (adapters.MANIFEST_NAME, adapters.WEIGHTS_NAME)
+    return version is not None and all(run.has(f"adapters/{identity_id}/{version}/{name}") for name in names)
 
 
 def write_report(accounts: Accounts, *, with_page: bool = True) -> str:
@@ -101,7 +102,7 @@ def summarise(accounts: Accounts, manifest: str, report: str) -> int:
             console.print(base_motion.line(), style="yellow" if base_motion.is_clear_loss else "", highlight=False)
         console.print()
     for record in shown:
-        if not record.adapter:  # older runs measured extended tokens without publishing an adapter
+        if not is_published(accounts.run, record.identity_id, record.adapter):
             continue
         location = accounts.run.path("adapters", record.identity_id, str(record.adapter))
         console.print(f"adapter  {storage.public_name(location)}", soft_wrap=True, highlight=False)

@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from magicid.adapters import _earlier_warnings, revisions
 from magicid.adapters.revisions import Revision
 from magicid.errors import MagicIDError
-from magicid.operations import sft_reuse
+from magicid.operations import _lost_versions, sft_reuse
 from magicid.operations.deletion import sweep
 from magicid.people import originals
 from magicid.people.lists.zipped_photos import expand_archives
@@ -64,7 +64,8 @@ def before_check(recipe: Recipe, run: Run, ledger: Ledger, row: ManifestRow) -> 
     Raises:
         MagicIDError: the row has changed without a new revision, or the revision cannot start.
     """
-    revision = previous = revisions.read(run, row.id)
+    stored = revisions.read(run, row.id)
+    revision = previous = _lost_versions.with_known_version(run, recipe, ledger.records[row.id], stored)
     number = ledger.records[row.id].revision
     was_checked = run.has(identity_uri(row.id))
     changed = was_checked and not is_as_begun(row, run, ledger)
@@ -81,7 +82,7 @@ def before_check(recipe: Recipe, run: Run, ledger: Ledger, row: ManifestRow) -> 
     if revision.restarting:  # This is decided at every start, because the row may have changed again.
         keeps_sft = was_checked and not previous.has_outdated_sft and _may_keep_sft(recipe, run, ledger, row)
         revision = replace(revision, keeps_sft=keeps_sft)
-    if revision != previous:
+    if revision != stored:
         revisions.write(run, row.id, revision)
     ledger.apply(row.id, lifecycle.Planned(revision.number))
     if revision.restarting and revision.keeps_sft:
@@ -138,6 +139,8 @@ def after_check(run: Run, ledger: Ledger, row: ManifestRow, start: Start, proble
     if start.stamp_to_check:
         ledger.apply(row.id, lifecycle.PhotosChecked(content_sha256(row), start.stamp_to_check))
     if not start.revision.restarting:
+        if start.stamp_to_check:  # From now on, a missing plan shows that the person's training files were lost.
+            revisions.write(run, row.id, start.revision)
         return start.revision
     sweep.remove_training_data(run.location, row.id)
     revision = replace(start.revision, restarting=False)

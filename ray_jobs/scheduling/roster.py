@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from magicid import adapters, storage
+from magicid import storage
+from magicid.adapters import revisions
 from magicid.adapters.refusals import errors
 from magicid.errors import StorageError
+from magicid.operations import _lost_versions
 from magicid.people.manifests import ManifestRow
 from magicid.people.privacy import permission
 from magicid.runs import ledger, lifecycle
@@ -100,22 +102,27 @@ class Roster:
         return lifecycle.Listed(owner, row.priority, row.deadline, row.training_revision, now, key)
 
     def _stays_done(self, row: ManifestRow, record: ledger.Record) -> bool:
-        """Return whether a finished identity can be left as it is, instead of being trained again.
+        """Return whether a finished identity is left as it is.
 
-        The result is False only if the person still consents and no adapter is left. Missing consent, or
-        a manifest row that has changed since training, is reported to the user.
+        The result is False only if the person still consents, and their missing version can be published again from
+        its stored weights. Missing consent, any other missing version, and a row that has changed since training are
+        reported to the user.
         """
         row = with_retrain_overrides(row, self.run, record.revision)
         if (reason := self.refusals.denial_reason(row.id)) is not None:
             self.accounts.reject("identity", row.id, errors(self.run.location, {row.id: reason})[row.id])
         elif not self._has_adapter(record):
-            return False
+            if record.adapter and _lost_versions.find_source(self.run, row.id, record.adapter):
+                # Early releases recorded the publication only as the state, which is about to change.
+                published = lifecycle.Published(record.adapter, record.revision, record.promoted, record.sft_fallback)
+                self.ledger.apply(row.id, published)
+                return False
+            self.accounts.reject("identity", row.id, _lost_versions.missing_version(row.id, record.adapter))
         elif not (is_as_begun(row, self.run, self.ledger) or may_ignore_additions(row, self.run, self.ledger)):
             self.accounts.reject("identity", row.id, another_row(row, "its adapter was made"))
         return True
 
     def _has_adapter(self, record: ledger.Record) -> bool:
-        """Return whether the version that was published last exists. After retraining, an earlier one also counts."""
-        if is_published(self.run, record.identity_id, record.adapter):
-            return True
-        return record.revision > 1 and bool(adapters.list_versions(self.run.location, record.identity_id))
+        """Return whether the version that was published last exists, or else any other finished one."""
+        name = record.identity_id
+        return is_published(self.run, name, record.adapter) or revisions.has_finished_version(self.run, name)

@@ -16,39 +16,66 @@ from __future__ import annotations
 from dataclasses import replace
 
 from magicid import adapters
-from magicid.adapters import revisions
+from magicid.adapters import _earlier_warnings, revisions
 from magicid.adapters.versions import VERSION_LENGTH
 from magicid.clips import wanted
 from magicid.errors import MagicIDError
 from magicid.method import retention
 from magicid.method._warnings import adapter_warnings
-from magicid.operations._training_files import can_resume_from_version
+from magicid.operations import _lost_versions
+from magicid.runs import lifecycle
+from magicid.runs.directory import training_uri
 from magicid.schema import Clip, Retention
 from ray_jobs.job import Job
 from ray_jobs.scheduling.wave_member import WaveMember
 from ray_jobs.steps import short_tasks
 
 
-def resume_if_published(job: Job, person: WaveMember) -> None:
-    """Skip the training of a revision that has published its version, because HPO's adapters may have been removed.
+def choose_start(job: Job, person: WaveMember) -> None:
+    """Skip the training of a revision that has published its version, and verify the version that another continues.
 
-    Only the evaluation then remains. If an operator has deleted that version and kept another, the person is done.
+    Raises:
+        AdapterError: the continued version is missing or damaged.
     """
-    if not can_resume_from_version(person.revision):
+    if person.has_version:  # A pilot reuses it.
         return
+    if person.revision.published:
+        _resume_after_publication(job, person)
+    elif continued := person.revision.continued_adapter(person.id):
+        job.run_task(short_tasks.adapter_file, continued.uri, continued.sha256)
+
+
+def _resume_after_publication(job: Job, person: WaveMember) -> None:
+    """Leave only the evaluation, or the publication of a missing version's stored weights, or else end the person."""
+    revision = person.revision
+    record = job.accounts.ledger.records[person.id]
+    if revision.warnings is None:  # The plan was lost, or an earlier release wrote it.
+        _earlier_warnings.keep(job.run, person.id, revision)
     manifests = adapters.list_manifests(job.run.location, person.id)
     finished = {ref.version: each for ref, each in manifests if adapters.release_of(each) not in revisions.PROVISIONAL}
-    if person.revision.published in finished:
-        person.resume_from_version(finished[person.revision.published])
-    elif finished:
-        person.has_version = True
-        _report_version(job, person, person.revision)
-        job.accounts.done(person.id)
+    if manifest := finished.get(revision.published):
+        if revision.warnings is None:
+            person.revision = replace(revision, warnings=manifest.get("warnings"))
+        person.resume_from_version(manifest)
+        return
+    if finished:  # An operator has deleted this version and kept another.
+        _report_version(job, person, revision)
+    elif source := job.run_task(_lost_versions.find_source, person.id, revision.published):
+        if source == training_uri(person.id, "sft", adapters.WEIGHTS_NAME):
+            person.skips_hpo = True
+            person.sft_fallback = record.sft_fallback
+        return  # The stages find their stored results. `Job.train` and `publish` allow no others.
+    else:
+        published = lifecycle.Published(revision.published, revision.number, revision.promoted, record.sft_fallback)
+        job.accounts.ledger.apply(person.id, published)
+        job.accounts.reject("identity", person.id, _lost_versions.missing_version(person.id, revision.published))
+    person.has_version = True
+    job.accounts.done(person.id)
 
 
 def publish_preview(job: Job, person: WaveMember) -> None:
     """Publish the SFT adapter as a preview if the recipe asks for one and the person has no finished version."""
-    if person.recipe.sft.preview and not person.skips_hpo:
+    if person.recipe.sft.preview and not (person.skips_hpo or person.revision.published):
         manifest = _manifest(job, person, adapters.PREVIEW)
         if version := job.run_task(short_tasks.publish_preview, person.id, person.adapter, manifest):
             job.accounts.previewed(person.id, version)
@@ -92,6 +119,8 @@ def publish(job: Job, person: WaveMember) -> None:
         if not person.variant:  # A pilot has already reported the version that it reuses.
             _report_version(job, person, person.revision)
         return
+    if not person.adapter.sha256.startswith(person.revision.published):  # A revision publishes only one version.
+        raise _lost_versions.missing_version(person.id, person.revision.published)
     release = adapters.HELD if _is_worse(job, person) else adapters.FINAL
     manifest = _manifest(job, person, adapters.PILOT if person.variant else release)
     manifest = replace(manifest, retention=_retention(job, person))

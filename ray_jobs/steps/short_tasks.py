@@ -17,7 +17,7 @@ from dataclasses import replace
 from functools import partial
 
 from magicid import adapters, storage
-from magicid.adapters import AdapterManifest, _standing, revisions
+from magicid.adapters import AdapterManifest, _decisions, _standing, revisions
 from magicid.adapters.revisions import Revision
 from magicid.adapters.versions import VERSION_LENGTH, folder_of
 from magicid.clips.wanted import AdapterFile
@@ -32,6 +32,7 @@ from magicid.operations import _training_files
 from magicid.recipe import Recipe
 from magicid.rewards import registry
 from magicid.rewards.person import with_person_rewards
+from magicid.runs import _adapter_files
 from magicid.runs.directory import (
     Run,
     candidates_uri,
@@ -179,7 +180,14 @@ def publish_preview(run: Run, identity_id: str, adapter: AdapterFile, manifest: 
     """Publish a preview and return its version. If the identity has a finished version, return None instead."""
     if revisions.has_finished_version(run, identity_id):
         return None
-    return adapters.publish(run.location, identity_id, storage.read_bytes(run.path(adapter.uri)), manifest).version
+    return _store_version(run, identity_id, adapter, manifest)
+
+
+def _store_version(run: Run, identity_id: str, adapter: AdapterFile, manifest: AdapterManifest) -> str:
+    """Publish an adapter's file and return its version. Raises AdapterError if the file differs from its hash."""
+    weights, sha256 = _adapter_files.read(run, adapter.uri, adapter.sha256)
+    _decisions.restore_lost_rejection(run.location, identity_id, sha256[:VERSION_LENGTH])
+    return adapters.publish(run.location, identity_id, weights, manifest, sha256=sha256).version
 
 
 def publish(
@@ -215,10 +223,9 @@ def publish(
         serve(served.sha256[:VERSION_LENGTH])
     earlier = _release(run, identity_id, version)
     if earlier is None or (earlier in revisions.PROVISIONAL and not is_variant):
-        weights = storage.read_bytes(run.path(adapter.uri))
         manifest = replace(manifest, pairs_sha256=storage.sha256_json(pairs))
         manifest = replace(manifest, warnings=list(warnings.values()), warning_codes=list(warnings))
-        adapters.publish(run.location, identity_id, weights, manifest)
+        _store_version(run, identity_id, adapter, manifest)
     promoted = manifest.release == adapters.FINAL
     alias_names_preview = has_alias and not served
     if promoted and (alias_names_preview or (served and revision.number > 1)):
@@ -259,9 +266,13 @@ def _metric_rows(run: Run, identity_id: str, clip_ids: list[str]) -> list[Metric
     return [rows[clip_id] for clip_id in clip_ids if clip_id in rows]
 
 
-def adapter_file(run: Run, uri: str) -> AdapterFile:
-    """Return an adapter's URI together with its SHA-256. Raises StorageError."""
-    return AdapterFile(run.stored_name(uri), storage.sha256_bytes(storage.read_bytes(run.path(uri))))
+def adapter_file(run: Run, uri: str, sha256: str | None = None) -> AdapterFile:
+    """Return an adapter's URI with its SHA-256, which must equal `sha256` or else the one in the adapter's receipt.
+
+    Raises AdapterError or StorageError.
+    """
+    _, actual = _adapter_files.read(run, uri, sha256)
+    return AdapterFile(run.stored_name(uri), actual)
 
 
 def remove_unneeded_files(run: Run, identity_id: str, keep_snapshots: bool) -> None:
@@ -270,7 +281,7 @@ def remove_unneeded_files(run: Run, identity_id: str, keep_snapshots: bool) -> N
 
 
 def kept_adapters(run: Run, identity_id: str, stage: str, every: int) -> dict[int, AdapterFile]:
-    """Return the adapters that a stage saved at multiples of `every` steps, by step. Raises StorageError."""
+    """Return the adapters that a stage saved at multiples of `every` steps, by step. Raises like `adapter_file`."""
     folder = training_uri(identity_id, stage, "steps")
     kept = {}
     for file in storage.list_files(run.path(folder), ".safetensors"):

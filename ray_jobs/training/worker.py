@@ -30,6 +30,7 @@ from magicid.recipe import Fleet, Recipe
 from magicid.rewards.identity import IdentityReward
 from magicid.rewards.likeness import Likeness
 from magicid.rewards.recogniser import Recogniser
+from magicid.runs import _adapter_files
 from magicid.runs.directory import Run, faces_uri, pairs_uri, training_uri
 from magicid.schema import FaceClip, Pair
 from magicid.training._round_data import round_data
@@ -248,7 +249,8 @@ class TrainingWorker:
         """Return the LoRA of one expert transformer from which HPO starts, under PEFT's key names."""
         uri = task.reference_uri or training_uri(task.identity_id, "sft", WEIGHTS_FILE)
         prefix = f"{self.backbone.model.experts[expert]}."
-        tensors = adapters.load(self.run.path(uri))
+        weights, _ = _adapter_files.read(self.run, uri)
+        tensors = adapters.parse_weights(weights, uri)
         return {name.removeprefix(prefix): tensor for name, tensor in tensors.items() if name.startswith(prefix)}
 
     def _write(self, task: Training, results: list[TrainingResult]) -> None:
@@ -282,8 +284,8 @@ class TrainingWorker:
             if step in checkpoint_steps(task.steps, every):
                 state = self.engine.lora_state()
                 if self.engine.rank == 0:
-                    place = self._path(task, f"steps/step-{step:06d}.safetensors")
-                    storage.write_bytes(place, self._exported([state]))
+                    uri = task.uri(f"steps/step-{step:06d}.safetensors")
+                    _adapter_files.write(self.run, uri, self._exported([state]))
 
         return keep
 

@@ -11,9 +11,10 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from magicid.adapters import _measurements, revisions
+from magicid.adapters import _measurements, _standing, revisions
 from magicid.adapters.revisions import Revision
 from magicid.adapters.versions import VERSION_LENGTH
+from magicid.errors import AdapterError
 from magicid.operations import sft_reuse
 from magicid.operations._pilot import reuse
 from magicid.people.manifests import ManifestRow
@@ -56,12 +57,20 @@ class VariantJob(Job):
         revision = Revision(revisions.read(run, row.id).number, promoted=False)
         if manifest := self._existing_version(row):
             return self._reusing(WaveMember(row, identity, recipe, revision, variant=self._variant), manifest)
+        self._check_not_rejected(row.id)
         revision = replace(
             revision, keeps_sft=sft_reuse.trains_same_sft(self.recipe.for_identity(as_checked.overrides), recipe)
         )
         revisions.write(self.run, row.id, revision)
         sft_reuse.remove_incomplete_scores(run, recipe, row.id)
         return WaveMember(row, identity, recipe, revision, variant=self._variant)
+
+    def _check_not_rejected(self, identity_id: str) -> None:
+        """Raise AdapterError if this variant's deleted version was rejected, because it would return renamed."""
+        version = revisions.read(self.run, identity_id).published
+        if version and _standing.read(self.run.location, identity_id).is_rejected(version):
+            problem = f"a reviewer has rejected {identity_id}@{version}, which had the settings of {self._variant}"
+            raise AdapterError(problem, "give the variant other settings")
 
     def _existing_version(self, row: ManifestRow) -> dict[str, Any] | None:
         return reuse.existing_version(self._plain_run, self.recipe, row)

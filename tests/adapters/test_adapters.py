@@ -196,7 +196,7 @@ def test_damage_is_refused_and_publishing_repairs_it(tmp_path: Path, published: 
         manifest.write_text("{")
     else:
         manifest.write_text("[]")
-    with pytest.raises(AdapterError, match="publish it again"):
+    with pytest.raises(AdapterError, match=r"magicid restore.*magicid retrain"):
         verify(published.location)
     publish(str(tmp_path), "anna", trained_weights(), MANIFEST)
     verify(published.location, "b" * 64)

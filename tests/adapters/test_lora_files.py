@@ -24,6 +24,7 @@ from magicid.videos._generation.sampler import BatchSampler
 from serve.catalog import Catalog
 from serve.records.tenants import Tenant
 from serve.schema import VideoRequest
+from tests.damage import damage
 from tests.models.backbones.plain_diffusers import PROMPTS, SEEDS, plain_call, plain_pipeline
 from tests.models.backbones.random_loras import published_lora
 from tests.serve.sampler_steps import finish
@@ -231,3 +232,12 @@ def test_invalid_requests_are_rejected_and_nothing_is_published(folders: dict[st
     sweep.delete(run, "style")
     with pytest.raises(AdapterError, match="style was deleted from"):
         lora_files.add(run, "style", [good], recipe, owner="team-a")
+
+
+def test_a_damaged_version_cannot_be_imported_under_a_new_hash(folders, tmp_path):
+    recipe = tiny_recipe("wan-480p", folders["wan-480p"])
+    run = str(tmp_path / "run")
+    version = lora_files.add(run, "style", [write(tmp_path / "good.safetensors", published_lora(recipe))], recipe)
+    damage(version.weights)
+    with pytest.raises(AdapterError, match="differs from the manifest"):
+        lora_files.add(run, "copy", [version.weights], recipe)

@@ -13,7 +13,7 @@ import pytest
 import torch
 from PIL import Image
 
-from magicid import storage
+from magicid import adapters, storage
 from magicid.clips import wanted
 from magicid.clips.generation import Generator
 from magicid.clips.mp4 import read_clip
@@ -21,6 +21,8 @@ from magicid.clips.wanted import base_clips
 from magicid.errors import GpuMemoryError
 from magicid.runs.directory import Run
 from magicid.schema import Identity, Prompt
+from tests.damage import damage
+from tests.models.backbones.random_loras import published_lora
 from tests.tiny_models import tiny_folder, tiny_recipe
 
 
@@ -90,3 +92,21 @@ def test_a_clip_has_the_recipes_frame_rate(tmp_path) -> None:
     requests = base_clips(recipe, "base", [Prompt("p", "a person nods", "training")], "person")
     (clip,) = Generator(recipe, run, job="1").make(requests)
     assert read_clip(run.path(clip.video_uri))[1] == 11
+
+
+def test_an_adapter_is_read_once_and_a_damaged_one_generates_no_clip(tmp_path) -> None:
+    recipe = tiny_recipe("wan-480p", tiny_folder("wan-480p", tmp_path / "model"), repository__base_clips=3)
+    run = Run(str(tmp_path / "run"))
+    generator = Generator(recipe, run, job="1")
+    uri = "training/ada/sft/adapter.safetensors"
+    weights = adapters.to_bytes(published_lora(recipe), recipe.lora.rank, recipe.lora.alpha)
+    sha256 = storage.write_bytes(run.path(uri), weights)
+    shared = base_clips(recipe, "base", [Prompt("p", "a person nods", "training")], "person")
+    clips = [replace(clip, identity_id="ada", adapter_uri=uri, adapter_sha256=sha256) for clip in shared]
+    damage(run.path(uri))
+    (failed,) = generator.make(clips[:1])
+    assert "differs from the adapter that its training wrote" in failed.error
+    storage.write_bytes(run.path(uri), weights)
+    with mock.patch.object(storage, "read_bytes", wraps=storage.read_bytes) as read:
+        assert [clip.error for clip in generator.make(clips[1:])] == [None, None]
+    assert read.call_args_list.count(mock.call(run.path(uri))) == 1

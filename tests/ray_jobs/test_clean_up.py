@@ -1,7 +1,7 @@
 """A finished person keeps only the SFT adapter and their versions, and `magicid prune` does the same for earlier runs.
 
 `start` runs the real driver with stubs, whose trainings each write a checkpoint and an adapter. With `IMPROVING`, a
-person gets two HPO rounds. A run that keeps its files has the same files as one of release 0.9.0.
+person gets two HPO rounds. A run that keeps its files has the same weights as one of release 0.9.0.
 """
 
 import itertools
@@ -227,9 +227,7 @@ def test_retraining_rebuilds_removed_latents_but_a_finished_person_needs_none(cl
     assert outcome.events[:4] == [STATIC_CLIP, TRAINED_CLIP, TRAINED_CLIP, "hpo"]
 
 
-def test_a_deleted_version_is_trained_again_from_sft_only_if_no_other_remains(cleaned):
-    shutil.rmtree(version(cleaned).location)
-    assert run_job(cleaned).trained == ["ada/hpo", "ada/hpo-2"]
+def test_a_deleted_further_version_is_not_missed_if_another_remains(cleaned):
     first = version(cleaned)
     commands.put(Run(str(cleaned)), commands.RETRAIN, "ada")
     second = run_job(cleaned).records["ada"].adapter

@@ -104,7 +104,7 @@ def test_a_published_early_checkpoint_is_evaluated_and_left_out_of_the_curve(tmp
         assert {row.step - before for row in rows if row.method == "hpo"} == steps
 
 
-def test_a_resume_trains_only_new_rows_and_missing_adapters(tmp_path: Path) -> None:
+def test_a_resume_trains_only_new_rows(tmp_path: Path) -> None:
     out = tmp_path / "run"
     rows = [person(f"p{number}") for number in range(4)]
     pairwise = settings(fleet__window=2)  # The first three people need two waves.
@@ -112,7 +112,7 @@ def test_a_resume_trains_only_new_rows_and_missing_adapters(tmp_path: Path) -> N
     at = {"sft": lambda *_: manifest(tmp_path, [*rows, person("later")])}
     assert sorted(start(manifest(tmp_path, rows), out, pairwise, at).published) == ["later", "p3"]
     shutil.rmtree(out / "adapters" / "p1")
-    assert start(manifest(tmp_path, rows), out, pairwise).published == ["p1"], "its adapter is gone"
+    assert start(manifest(tmp_path, rows), out, pairwise).trained == [], "a missing adapter is no request"
 
 
 def test_an_identity_whose_overrides_train_no_adapter_fails_alone(tmp_path: Path) -> None:

@@ -16,6 +16,7 @@ from magicid import adapters
 from magicid.adapters import VerifiedAdapter
 from magicid.errors import AdapterError
 from magicid.models.backbones.mixed_lora import LoraWeights
+from magicid.runs._adapter_files import REPAIR_VERSION
 
 
 def load_adapter(location: str, base_sha256: str, transformer: nn.Module) -> LoraWeights:
@@ -73,7 +74,7 @@ class AdapterLoader:
         manifest, _, tensors = verified or adapters.read_verified(location, self._base_sha256)
         folder, version = posixpath.split(location.rstrip("/"))
         if [posixpath.basename(folder), version] != [manifest.get("identity_id"), manifest.get("version")]:
-            raise AdapterError(f"adapter {location} holds another identity's or version's files", "publish it again")
+            raise AdapterError(f"adapter {location} holds another identity's or version's files", REPAIR_VERSION)
         if not manifest["sha256"].startswith(version):
-            raise AdapterError(f"adapter {location} is not the version that its folder names", "publish it again")
+            raise AdapterError(f"adapter {location} is not the version that its folder names", REPAIR_VERSION)
         return LoraWeights.from_published(tensors, manifest["alpha"], self._transformer, on_host=True)

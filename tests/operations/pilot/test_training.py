@@ -27,6 +27,7 @@ from ray_jobs.monitoring.accounts import Accounts
 from ray_jobs.steps import short_tasks
 from ray_jobs.variants import comparing, training
 from serve.catalog.models import Catalog
+from tests.commands import magicid
 from tests.ray_jobs.instant import manifest, person, settings, start, stop
 from tests.serve.catalog_tenants import ADMIN
 
@@ -178,6 +179,16 @@ def test_only_its_version_and_its_name_select_a_variant(out):
     for name in ("ada", "ada@latest"):
         with pytest.raises(AdapterError, match="has no adapter"):
             adapters.resolve_usable_version(str(out), name)
+
+
+@pytest.mark.parametrize("is_rejected", [False, True])
+def test_a_deleted_variant_is_trained_again_unless_it_was_rejected(out, is_rejected):
+    both = [person("ada"), person("bob")]
+    variant = try_variants(out, SEED, rows=both)[1]["seed"]["versions"]["ada"]
+    if is_rejected:
+        magicid("adapters", "reject", out, f"ada@{variant}")
+    adapters.delete(str(out), "ada", variant)
+    assert try_variants(out, SEED, rows=both)[0].trained == ([] if is_rejected else ["ada/hpo"])
 
 
 def test_a_continued_version_is_not_the_default(out):

@@ -16,6 +16,7 @@ import torch
 from pyarrow import parquet
 
 from magicid import adapters, storage
+from magicid.errors import AdapterError
 from magicid.evaluation.report import curves
 from magicid.models.backbones import load_backbone
 from magicid.runs.directory import Run, pairs_uri
@@ -28,6 +29,7 @@ from ray_jobs.training import worker_loop
 from ray_jobs.training.recent_metrics import RecentMetrics
 from ray_jobs.training.turns import STOPPED, Training, Turns
 from ray_jobs.training.worker import TrainingWorker, log_schema
+from tests.damage import damage
 from tests.ray_jobs.training.local_actor import LocalActor
 from tests.tiny_models import tiny_hunyuan_folder, tiny_recipe
 
@@ -232,3 +234,17 @@ def test_columns_that_a_resumed_older_checkpoint_lacks_are_stored_and_charted(tm
         "saturated": "0.25",
         "other": "2",
     }
+
+
+@pytest.mark.slow
+def test_hpo_rejects_a_damaged_reference_and_its_snapshots_have_hashes(worker):
+    sft = Path(worker.run.path(SFT.uri()))
+    intact = sft.read_bytes()
+    damage(sft)
+    with pytest.raises(AdapterError, match="differs from the adapter that its training wrote"):
+        worker.train(HPO, ignore_progress)
+    sft.write_bytes(intact)
+    worker.train(HPO, ignore_progress)
+    damage(worker.run.path(HPO.uri("steps/step-000002.safetensors")))
+    with pytest.raises(AdapterError, match="step-000002"):
+        kept_adapters(worker.run, "ada", "hpo", 1)
