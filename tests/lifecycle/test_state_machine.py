@@ -1,4 +1,4 @@
-"""Random sequences of submit, withdraw, grant and delete, with killed processes, restarts and wrong clocks.
+"""Random sequences of submit, withdraw, grant and delete, with kills, restarts, wrong clocks and damaged files.
 
 No withdrawn or deleted person is trained or served, and other people's data does not change. The people's ids are the
 run's own column, folder and state names. The expected results come from a small model (`Person`), and a person's data
@@ -39,6 +39,7 @@ from magicid.utils import ids
 from serve.catalog import Catalog
 from serve.catalog.models import Refused, UnknownModel
 from serve.records.tenants import Tenant
+from tests.damage import damage
 from tests.lifecycle.driver import BASE_SHA256, PROMPTS, STAGES, Driver, weights
 from tests.lifecycle.faults import Faults, Killed
 from tests.lifecycle.ledger_rows import rows_of
@@ -80,7 +81,7 @@ class Person:
     Attributes:
         marker: The person's owner. It is in every photo, clip, weights file and row of theirs, and in no other data.
         is_gone: Whether a deletion has finished and no worker has written for the person since.
-        version: The adapter version that was published last; None if there is none, or a kill has left that open.
+        version: The adapter version that was published last; None if there is none, or a fault has left that open.
     """
 
     id: str
@@ -202,6 +203,20 @@ class Lifecycle(RuleBasedStateMachine):
         with self.unchanged_except(person):
             ref = adapters.publish(self.run.location, check(), weights(f"{person.marker} {self.imports}"), manifest)
         person.version = ref.version
+
+    @rule(number=ANYONE, pick=st.integers(0, 11), harm=st.sampled_from([damage, Path.unlink]))
+    def harm_an_adapters_file(self, number: int, pick: int, harm: Callable[[Path], None]) -> None:
+        """Damage or delete weights or a manifest. That must neither undo a denial nor hinder a deletion."""
+        person = self.people[number]
+        files = sorted(
+            file
+            for top in ("adapters", "training")
+            for file in Path(self.run.path(top)).glob("*/*/*")
+            if ids.key(file.parents[1].name) == ids.key(person.id)
+        )
+        if files:
+            harm(files[pick % len(files)])
+            person.version = None
 
     # ---- Processes and clocks ---------------------------------------------------------------------------------
 
