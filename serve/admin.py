@@ -31,6 +31,7 @@ from serve.records.audit import AuditLog
 from serve.records.enrolments import EnrolmentLimits, EnrolmentStore
 from serve.records.jobs import JobStore
 from serve.records.tenants import KEY_CACHE_S, TenantError, TenantStore
+from serve.records.webhook_secrets import DEFAULT_KEEP_DAYS, WebhookSecrets
 from serve.settings import ServeSettings, load
 
 app = typer.Typer(
@@ -88,8 +89,7 @@ def _open_stores(values: list[str] | None, *, may_create: bool = False) -> _Stor
             to a new file in the wrong place.
     """
     settings = _load_settings(values)
-    file = Path(settings.database_url.removeprefix("sqlite:///").partition("?")[0])
-    if settings.database_url.startswith("sqlite:///") and not file.exists():
+    if file := settings.missing_database_file:
         if not (may_create and (settings.database or "data" in settings.model_fields_set)):
             action = "run this where `magicid serve` runs, or add the server's data=FOLDER or database=URL"
             raise StorageError(f"there is no server database at {file}", action)
@@ -107,7 +107,7 @@ def _open_stores(values: list[str] | None, *, may_create: bool = False) -> _Stor
 @app.command()
 @exits_on_error
 def tenants(settings: Settings = None) -> None:
-    """List the tenants and their limits. Keys cannot be shown, because only their hashes are stored."""
+    """List the tenants and their limits. The list shows no API keys or webhook secrets."""
     rows = [
         [
             tenant.name,
@@ -200,16 +200,39 @@ def rotate(
     keep: str = typer.Option("0s", help="How long the old key stays valid, such as 12h or 7d."),
 ) -> None:
     """Replace a tenant's API key and print the new key. The old key stops working at once, unless --keep is given."""
-    duration = re.fullmatch(r"(\d{1,5})([smhd])", keep)
-    if not duration:
-        raise TenantError(f"--keep {keep} is not a duration", "give a number with s, m, h or d, such as 7d")
-    keep_s = int(duration[1]) * _UNITS_S[duration[2]]
+    keep_s = _parse_keep(keep)
     stores = _open_stores(settings)
     key = stores.tenants.rotate(name, keep_s=keep_s)
     until = datetime.fromtimestamp(stores.clock() + keep_s, UTC).isoformat(timespec="seconds")
     validity = f"works until {until}" if keep_s else "no longer works; --keep 7d would have kept it valid for a week"
     typer.echo(f"the old key of {name} {validity}", err=True)
     typer.echo(key)
+
+
+@app.command()
+@exits_on_error
+def rotate_webhook_secret(
+    name: TenantName,
+    settings: Settings = None,
+    keep: str = typer.Option(f"{DEFAULT_KEEP_DAYS}d", help="How long the earlier secrets still sign each event."),
+) -> None:
+    """Give a tenant a new webhook secret of its own, and print it. The secret cannot be shown again.
+
+    The previous secret, which at first is the shared `webhook_secret`, also signs each event until --keep has passed.
+    """
+    keep_s = _parse_keep(keep)
+    rotation = WebhookSecrets(_open_stores(settings).database).rotate(name, keep_s)
+    until = datetime.fromtimestamp(rotation.previous_until, UTC).isoformat(timespec="seconds")
+    typer.echo(f"give the receivers of {name} this secret before {until}, when any earlier one stops signing", err=True)
+    typer.echo(rotation.secret)
+
+
+def _parse_keep(keep: str) -> int:
+    """Convert the value of --keep to seconds. Raises TenantError."""
+    duration = re.fullmatch(r"(\d{1,5})([smhd])", keep)
+    if not duration:
+        raise TenantError(f"--keep {keep} is not a duration", "give a number with s, m, h or d, such as 7d")
+    return int(duration[1]) * _UNITS_S[duration[2]]
 
 
 @app.command()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import logging
 import secrets
 from collections.abc import Callable
 from pathlib import Path
@@ -34,6 +35,7 @@ from serve.records.enrolments import EnrolmentLimits, EnrolmentStore
 from serve.records.jobs import JobStore
 from serve.records.rejections import RejectionLog
 from serve.records.tenants import TenantStore
+from serve.records.webhook_secrets import WebhookSecrets
 from serve.settings import ServeSettings
 
 
@@ -115,15 +117,12 @@ def open_signer(settings: ServeSettings) -> Signer:
 
 
 def open_outbox(settings: ServeSettings) -> Callable[[], object]:
-    """Return a function that starts sending the webhooks that are due.
-
-    If no webhook secret is set, the returned function does nothing.
-    """
-    if not settings.webhook_secret:
-        return lambda: 0
+    """Return a function that starts sending the webhooks that are due. Warn if several tenants share their secret."""
     database = open_database(settings.database_url)
-    policy = webhooks.address_policy(settings)
-    return webhooks.WebhookSender(database, settings.webhook_secret, policy=policy).start_sending
+    sender = webhooks.WebhookSender(database, settings.webhook_secret or None, policy=webhooks.address_policy(settings))
+    if settings.webhook_secret and (warning := WebhookSecrets(database).sharing_warning()):
+        logging.getLogger("magicid.serve").warning("%s: %s", *warning)
+    return sender.start_sending
 
 
 def open_moderation(settings: ServeSettings, checks: ContentChecks | None = None) -> Moderation | None:

@@ -119,6 +119,13 @@ class ServeSettings(BaseModel):
         ge=1,
         description="Maximum number of queued and running videos of all tenants together. Further requests return 429.",
     )
+    link_requests_per_minute: int = Field(
+        3000,
+        ge=1,
+        description="Maximum number of requests per minute to one video's share links, on each API replica. All links "
+        "of a tenant together may get four times as many. A tenant's own `requests_per_minute` applies if it is "
+        "higher. These requests never count against the tenant's API key.",
+    )
     max_body_bytes: int = Field(
         64 << 10,
         ge=1 << 10,
@@ -231,8 +238,9 @@ class ServeSettings(BaseModel):
     )
     webhook_secret: str = Field(
         "",
-        description="Secret that signs webhooks: at least 24 bytes in base64, optionally prefixed with `whsec_`. "
-        f"Defaults to `${SECRET_VARIABLE}`. Without a secret, requests with `webhook_url` are rejected.",
+        description="Shared secret that signs the webhooks of all tenants without their own secret: at least 24 bytes "
+        f"in base64, optionally prefixed with `whsec_`. Defaults to `${SECRET_VARIABLE}`. Without any secret, a "
+        "tenant's requests with `webhook_url` are rejected.",
         repr=False,
     )
     webhooks_to_this_machine_for_development: bool = Field(
@@ -308,6 +316,12 @@ class ServeSettings(BaseModel):
     def database_url(self) -> str:
         """The `database` setting, or the URL of the default SQLite file in `data`."""
         return self.database or f"sqlite:///{Path(self.data).absolute() / 'records.sqlite'}"
+
+    @property
+    def missing_database_file(self) -> Path | None:
+        """The SQLite file of `database_url` if it does not exist yet, and otherwise None."""
+        file = Path(self.database_url.removeprefix("sqlite:///").partition("?")[0])
+        return file if self.database_url.startswith("sqlite:///") and not file.exists() else None
 
     @property
     def clips_location(self) -> str:

@@ -135,6 +135,17 @@ retired_keys = sa.Table(
     sa.Column("key_salt", sa.LargeBinary, nullable=False),
 )
 
+# The tenants' own webhook secrets. `ends_at` is null for the current one, and is when an earlier one stops signing.
+# A null `secret` stands for the endpoint's shared secret, which the tenant's first own secret has replaced.
+webhook_secrets = sa.Table(
+    "webhook_secrets",
+    metadata,
+    sa.Column("id", sa.String, primary_key=True),
+    sa.Column("tenant", sa.String, sa.ForeignKey("tenants.name", ondelete="CASCADE"), nullable=False, index=True),
+    sa.Column("secret", sa.LargeBinary),
+    sa.Column("ends_at", sa.Double),
+)
+
 # Recent attempts of POST /v1/videos that created nothing, so that their retries count as new requests.
 rejected_attempts = sa.Table(
     "rejected_attempts",

@@ -2,7 +2,7 @@
 
 Signatures follow the Standard Webhooks specification. Each message is written to the `outbox` table in the same
 transaction that ends its video or training (`serve.records.events`). A message may arrive more than once, always with
-the same `webhook-id`.
+the same `webhook-id`. Each attempt is signed with the secrets that its tenant has then.
 
 A client chooses the URL, so the sender guards against server-side request forgery. It resolves the host name itself,
 checks every address, and connects to a checked address, which defeats DNS rebinding. It ignores redirects and proxies.
@@ -32,6 +32,7 @@ from magicid.errors import MagicIDError, RecipeError, StorageError
 from magicid.utils._causes import causes
 from serve.database import Database
 from serve.name_lookup import NameLookup
+from serve.records.webhook_secrets import PREFIX, WebhookSecrets
 from serve.settings import ServeSettings
 from serve.tables import enrolments, jobs, outbox
 
@@ -115,7 +116,8 @@ class WebhookSender:
     """Sends the pending webhooks in the database's `outbox` table, and retries those that fail.
 
     Args:
-        secret: The signing secret: at least 24 bytes in base64, with or without the prefix `whsec_`.
+        secret: The shared secret, which signs for tenants without their own: at least 24 bytes in base64, with or
+            without the prefix `whsec_`. It is None if there is none.
         policy: Returns whether an address may be called.
         backoff_s: The seconds between attempts. Each must be longer than `attempt_s`.
         attempt_s: The timeout of a whole attempt, in seconds.
@@ -127,14 +129,15 @@ class WebhookSender:
     def __init__(
         self,
         database: Database,
-        secret: str,
+        secret: str | None,
         *,
         policy: AddressPolicy = is_public,
         backoff_s: Sequence[float] = BACKOFF_S,
         attempt_s: float = _ATTEMPT_S,
         clock: Callable[[], float] | None = None,
     ) -> None:
-        self._signer = Webhook(_secret_bytes(secret))
+        self._shared_key = None if secret is None else _secret_bytes(secret)
+        self._secrets = WebhookSecrets(database, clock)
         self._tls = httpx.create_ssl_context(trust_env=False)
         self._database = database
         self._policy = policy
@@ -150,7 +153,10 @@ class WebhookSender:
 
         Several processes may call this at once.
         """
-        return [asyncio.run_coroutine_threadsafe(self._deliver(message), self._loop) for message in self._claim_due()]
+        messages = self._claim_due()
+        keys = self._secrets.signing_keys({each.tenant for each in messages}, self._shared_key) if messages else {}
+        deliveries = (self._deliver(message, keys[message.tenant]) for message in messages)
+        return [asyncio.run_coroutine_threadsafe(delivery, self._loop) for delivery in deliveries]
 
     def deliver(self) -> int:
         """Send the webhooks that are due, and return how many were acknowledged. Blocks for up to about `attempt_s`."""
@@ -189,7 +195,7 @@ class WebhookSender:
                 messages.append(_Message(row.id, row.job_id, row.tenant, row.url, row.body, row.attempts + 1))
         return messages
 
-    async def _deliver(self, message: _Message) -> bool:
+    async def _deliver(self, message: _Message, keys: Sequence[bytes]) -> bool:
         """Send a webhook and return whether it was acknowledged.
 
         The webhook is removed from the `outbox` table unless it will be retried.
@@ -198,7 +204,7 @@ class WebhookSender:
         async with httpx.AsyncClient(
             verify=self._tls, follow_redirects=False, trust_env=False, timeout=self._attempt_s
         ) as client:
-            failure = await self._send(client, message)
+            failure = await self._send(client, message, keys)
         if failure:
             details = (message.job_id, message.attempts, failure.reason)
             if not failure.is_final and message.attempts <= len(self._backoff_s):
@@ -215,11 +221,13 @@ class WebhookSender:
         except (StorageError, SQLAlchemyError) as error:
             _log.warning("webhook of job %s may be sent again: %s", message.job_id, type(error).__name__)
 
-    async def _send(self, client: httpx.AsyncClient, message: _Message) -> _Failure | None:
+    async def _send(self, client: httpx.AsyncClient, message: _Message, keys: Sequence[bytes]) -> _Failure | None:
         """Try once to send a webhook. Return None if it was acknowledged, and otherwise why it failed."""
+        if not keys:
+            return _Failure("its tenant has no webhook secret, and the setting webhook_secret is empty")
         try:
             async with asyncio.timeout(self._attempt_s):
-                status = await self._post(client, message)
+                status = await self._post(client, message, keys)
         except WebhookError as error:
             return _Failure(error.problem, is_final=True)
         except (httpx.HTTPError, OSError, ValueError) as error:  # TimeoutError is an OSError
@@ -229,7 +237,7 @@ class WebhookSender:
         hint = ", and redirects are not followed: use the final URL" if httpx.codes.is_redirect(status) else ""
         return _Failure(f"the receiver returned status {status}{hint}", is_final=status == _GONE)
 
-    async def _post(self, client: httpx.AsyncClient, message: _Message) -> int:
+    async def _post(self, client: httpx.AsyncClient, message: _Message, keys: Sequence[bytes]) -> int:
         url = _parse(message.url)
         now = datetime.fromtimestamp(self._clock(), UTC)
         headers = {
@@ -238,7 +246,7 @@ class WebhookSender:
             "user-agent": f"magicid/{magicid.__version__}",
             "webhook-id": message.id,
             "webhook-timestamp": str(int(now.timestamp())),
-            "webhook-signature": self._signer.sign(message.id, now, message.body),
+            "webhook-signature": " ".join(Webhook(key).sign(message.id, now, message.body) for key in keys),
         }
         sni = {"sni_hostname": url.raw_host.decode("ascii")}  # TLS verifies the certificate against the name.
         addresses = await self._names.addresses(message.tenant, url.host)
@@ -289,7 +297,7 @@ def _check_addresses(addresses: Sequence[str], policy: AddressPolicy) -> None:
 
 
 def _secret_bytes(secret: str) -> bytes:
-    text = secret.removeprefix("whsec_")
+    text = secret.removeprefix(PREFIX)
     try:
         key = base64.b64decode(text + "=" * (-len(text) % 4), validate=True)
     except ValueError:

@@ -25,9 +25,9 @@ ORDER = {
     """,
     "serve": """
         tables foreign_tables postgres database schema logs slow_work clips records middleware settings served_run
-        video_trace admin catalog enrolment run_people deletion backup run_migration moderation previews page
-        name_lookup webhooks readiness metrics api parts nodes replica dispatcher app local_access local review
-        migrations
+        video_trace admin endpoint_check catalog enrolment run_people deletion backup run_migration moderation previews
+        page name_lookup webhooks readiness metrics api parts nodes replica dispatcher app local_access local
+        review migrations
     """,
 }
 """Each package's components, lowest layer first. `serve` may import `ray_jobs`, and both import `magicid`.

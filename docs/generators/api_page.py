@@ -24,6 +24,7 @@ _PAGE = """<!doctype html>
 <body>
 <nav aria-label="Routes">
 <a href="openapi.json">OpenAPI description (JSON)</a>
+<a href="#webhook-events">Webhook events</a>
 {links}
 </nav>
 <main>
@@ -37,5 +38,6 @@ def api_page(markdown: str) -> str:
     """Return the HTML of the reference, with a list of its routes. It has no script and loads nothing external."""
     text = _OTHER_PAGE_LINK.sub(r"\1", re.sub(r"<!--.*?-->\n", "", markdown))
     body = MarkdownIt("js-default").use(anchors_plugin, max_level=3).render(text)
+    body = body.replace("<table>", '<table tabindex="0">')  # A wide table scrolls, also with the keyboard.
     links = (f'<a href="#{anchor}">{route}</a>' for anchor, route in _ROUTE_HEADING.findall(body))
     return _PAGE.format(links="\n".join(links), body=body)

@@ -21,11 +21,13 @@ def http_page() -> str:
     with mock.patch("serve.api.Context"):  # the OpenAPI document needs no database or model
         document = create_api(ServeSettings(), mock.Mock()).openapi()
     blocks = [*_routes(document["paths"])]
+    blocks += _events(document["webhooks"])
     blocks += _error_codes()
     blocks += _objects(document["components"]["schemas"])
     introduction = (
         "Send the API key as `Authorization: Bearer KEY`. The endpoint serves the same description at `/openapi.json`. "
-        "[Serving](../serving.md) has examples."
+        "To get a video, [order it](#post-v1videos), [poll it](#get-v1videosvideo_id) or wait for "
+        "[its event](#webhook-events), and [download it](#get-v1videosvideo_idcontent)."
     )
     return page("HTTP API", introduction, *blocks)
 
@@ -66,6 +68,25 @@ def _routes(paths: Mapping[str, Any]) -> Iterator[str]:
     for title, route in routes.items():
         yield from (f"### {title}", prose(route.get("description")), _bodies(route))
         yield definitions(_parameters(route))
+
+
+def _events(webhooks: Mapping[str, Any]) -> Iterator[str]:
+    events = {name: own["post"] for name, own in webhooks.items()}
+    yield "## Webhook events"
+    yield (
+        "The endpoint sends these events as JSON in a POST to the `webhook_url` of a video or an identity. Respond "
+        "with a 2xx status. After any other result but 410, the event is sent again for about a day."
+    )
+    rows = [
+        [f"`{name}`", _schema_type(event["requestBody"]["content"]["application/json"]["schema"]), event["description"]]
+        for name, event in events.items()
+    ]
+    yield table(["Event", "Body", "Meaning"], rows)
+    yield (
+        "Each event is signed as Standard Webhooks describes. Verify these headers with a `standardwebhooks` package "
+        "or the `openai` client, and [your secret](#post-v1webhook-secretrotate):"
+    )
+    yield definitions(_parameters(next(iter(events.values()))))
 
 
 def _parameters(route: Mapping[str, Any]) -> list[tuple[str, ...]]:

@@ -19,6 +19,13 @@ if TYPE_CHECKING:
     from magicid.recipe import Recipe
     from magicid.recipe.section import Section
 
+_ENDPOINT = typer.Option(
+    None,
+    metavar="KEY=VALUE",
+    help="A server setting that locates the endpoint's database: data=FOLDER or database=URL. The default is the "
+    "database of `magicid serve`.",
+)
+
 
 def register(app: typer.Typer) -> None:
     """Add the `examples`, `recipes` and `check` commands to `app`."""
@@ -58,10 +65,13 @@ def check(
     gpu_gib: float | None = typer.Option(
         None, help="The usable memory of one GPU in GiB. The default is this machine's smallest GPU."
     ),
+    endpoint: list[str] | None = _ENDPOINT,
 ) -> None:
     """Check models, licences, memory, CPUs, prompts and storage before a run.
 
     Inside a Ray cluster, as with `ray job submit`, also check each live node's release, models and access to --out.
+
+    If an endpoint's database exists, also warn if several of its tenants share one webhook secret.
 
     The exit code is 1 if the run would fail. Override any recipe key with --section.key=value.
     """
@@ -74,6 +84,7 @@ def check(
     findings = run_checks(
         settings, out or None, cpus=cpus, gpu_gib=gpu_gib, explicit=explicit_keys(recipe_name, context)
     )
+    findings = [*findings, *_check_endpoint(endpoint or [])]
     if findings:
         show(["level", "finding"], [[finding.level, _format_finding(finding)] for finding in findings], styles=STATES)
     errors = sum(finding.level == "error" for finding in findings)
@@ -81,6 +92,12 @@ def check(
         typer.echo(f"{errors} {'error' if errors == 1 else 'errors'}: the run would fail")
         raise typer.Exit(1)
     typer.echo(f"recipe {settings.name} is ready to run")
+
+
+def _check_endpoint(assignments: list[str]) -> list[Finding]:
+    from serve.endpoint_check import check_endpoint
+
+    return check_endpoint(dict(assignment.partition("=")[::2] for assignment in assignments))
 
 
 def _format_finding(finding: Finding) -> list[str]:

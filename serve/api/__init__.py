@@ -34,6 +34,7 @@ from serve.api import (
     verdicts,
     verification,
     videos,
+    webhooks,
 )
 from serve.api.call import Context, Parts, authenticate
 from serve.api.guard import Guard
@@ -89,9 +90,12 @@ def create_api(settings: ServeSettings, parts: Parts) -> FastAPI:
     app.include_router(held_out_clips.router)
     app.include_router(usage.router)
     app.include_router(caller.router)
+    app.include_router(webhooks.router)
+    webhooks.describe_events(app.webhooks)
     app.include_router(page.router)
-    app.add_api_route("/healthz", _health, methods=["GET"], tags=["operation"])
-    app.add_api_route("/readyz", _ready, methods=["GET"], tags=["operation"])
+    for path, check in (("/healthz", _health), ("/readyz", _ready)):
+        app.add_api_route(path, check, methods=["GET"], tags=["operation"])
+        app.add_api_route(path, check, methods=["HEAD"], include_in_schema=False)
     app.add_api_route("/metrics", _metrics, methods=["GET"], tags=["operation"], response_class=Response)
     errors.install(app)
     app.add_middleware(
@@ -106,7 +110,7 @@ def create_api(settings: ServeSettings, parts: Parts) -> FastAPI:
 
 
 def _health(request: Request, response: Response) -> Health:
-    """Check that the API is running and can reach its database. Needs no API key.
+    """Check that the API is running and can reach its database. This needs no API key, and HEAD works too.
 
     The header `x-magicid-version` gives the endpoint's version and commit.
     """
@@ -118,7 +122,7 @@ def _health(request: Request, response: Response) -> Health:
 def _ready(request: Request) -> Ready:
     """Check that the endpoint can accept and generate videos. If it cannot, the response is 503 with the reason.
 
-    This route needs no API key.
+    This route needs no API key, and HEAD works too.
     """
     context: Context = request.app.state.context
     failures = context.parts.readiness.failures()

@@ -21,6 +21,7 @@ from serve import served_run
 from serve.api import sign_on
 from serve.api.errors import ApiError
 from serve.api.limits import Limits
+from serve.api.link_limits import TENANT_FACTOR, LinkLimits
 from serve.api.links import Links
 from serve.api.models import Video
 from serve.catalog import Catalog
@@ -37,6 +38,7 @@ from serve.records.enrolments import EnrolmentStore
 from serve.records.jobs import JobStore
 from serve.records.tenants import Tenant, TenantStore
 from serve.records.usage import TenantUsage
+from serve.records.webhook_secrets import WebhookSecrets
 from serve.schema import COMPLETED, QUEUED, Job, Target
 from serve.settings import ServeSettings
 from serve.slow_work import WorkQueues
@@ -88,6 +90,8 @@ class Context:
         self.clips = Clips(settings.clips_location)
         self.previews = Previews(settings.clips_location, parts.signer)
         self.queues = WorkQueues()
+        self.link_limits = LinkLimits()
+        self.webhook_secrets = WebhookSecrets(parts.tenants.database)
 
     def check_permission(self, targets: Iterable[Target]) -> None:
         """Raise the errors of `Catalog.check_permission` and `Deleter.check_allowed` if a person is denied."""
@@ -146,12 +150,16 @@ class Call:
         if self.tenant.verifier:
             raise ApiError(403, "verifier_only", "a verifier key may only call PUT /v1/identities/{id}/verification")
 
+    def has_webhooks(self) -> bool:
+        """Return whether the operator has set up webhooks, with the shared secret or one for this tenant."""
+        return bool(self.context.settings.webhook_secret) or self.context.webhook_secrets.has_own(self.tenant.name)
+
     def check_webhook(self, url: str | None) -> None:
         """Raise ApiError (400) if a `webhook_url` is given and this endpoint cannot or may not call it."""
         if url is None:
             return
-        if not self.context.settings.webhook_secret:
-            message = "webhook_url: webhooks are not set up on this server"
+        if not self.has_webhooks():
+            message = "webhook_url: webhooks are not set up on this server: ask the operator for a webhook secret"
             raise ApiError(400, "invalid_value", message, param="webhook_url")
         try:
             check_url(url, policy=address_policy(self.context.settings))
@@ -243,15 +251,30 @@ def enforce_rate_limit(request: Request, tenant: Tenant, *, is_free: bool = Fals
     request.state.tenant = tenant.name
     wait_s = 0.0 if is_free else context.parts.tenants.count_request(tenant)
     limit = tenant.requests_per_minute
-    remaining = context.parts.tenants.remaining(tenant)
+    _report_rate_limit(request, limit, context.parts.tenants.remaining(tenant))
+    if wait_s > 0:
+        message = f"this key exceeded its limit of {limit} requests per minute: retry later"
+        raise ApiError(429, "rate_limit_exceeded", message, retry_after_s=wait_s)
+
+
+def enforce_link_limit(request: Request, holder: Tenant, video_id: str) -> None:
+    """Do what `enforce_rate_limit` does, but with the limit of the signed links that `holder` has obtained."""
+    context: Context = request.app.state.context
+    request.state.tenant = holder.name
+    limit = max(context.settings.link_requests_per_minute, holder.requests_per_minute)
+    remaining, wait_s = context.link_limits.count_request(holder.name, video_id, limit)
+    _report_rate_limit(request, limit, remaining)
+    if wait_s > 0:
+        limits = f"{limit} requests per minute for one video, or {TENANT_FACTOR * limit} for all of a tenant's videos"
+        raise ApiError(429, "rate_limit_exceeded", f"share links exceeded {limits}: retry later", retry_after_s=wait_s)
+
+
+def _report_rate_limit(request: Request, limit: int, remaining: int) -> None:
     request.state.headers = {  # the same headers as OpenAI's API
         "x-ratelimit-limit-requests": f"{limit}",
         "x-ratelimit-remaining-requests": f"{remaining}",
         "x-ratelimit-reset-requests": f"{math.ceil(60 * (limit - remaining) / limit)}s",
     }
-    if wait_s > 0:
-        message = f"this key exceeded its limit of {limit} requests per minute: retry later"
-        raise ApiError(429, "rate_limit_exceeded", message, retry_after_s=wait_s)
 
 
 Authorized = Annotated[Call, Depends(authorize)]

@@ -8,7 +8,7 @@ from fastapi import APIRouter, Depends, Header, Query, Request, Response
 from fastapi.concurrency import run_in_threadpool
 from starlette.responses import StreamingResponse
 
-from serve.api.call import Bearer, Context, VideoId, authorize, enforce_rate_limit
+from serve.api.call import Bearer, Context, VideoId, authorize, enforce_link_limit
 from serve.api.errors import ApiError
 from serve.api.file_schemas import file_content
 from serve.clips import MEDIA_TYPES
@@ -36,6 +36,7 @@ def authorized_job(
     """Return the requested job if the API key or signed link grants access to it. Raises ApiError or NotFound."""
     if expires is None or signature is None:
         call = authorize(request, bearer)
+        request.state.preview_queue = call.tenant.name
         return call.jobs.get(video_id, call.scope)
     context: Context = request.app.state.context
     parts = context.parts
@@ -47,7 +48,9 @@ def authorized_job(
     if holder is None:
         message = "this link has expired, or its video or key no longer exists: get a new link from GET /v1/videos/{id}"
         raise ApiError(403, "invalid_link", message, param="signature")
-    enforce_rate_limit(request, holder)
+    enforce_link_limit(request, holder, job.id)
+    # The viewers must not fill the tenant's places in the queue either. No tenant's name has a control character.
+    request.state.preview_queue = f"{holder.name}\nlinks"
     return job
 
 
@@ -95,7 +98,8 @@ async def download_content(
     clips = context.clips
     uri = job.video_uri
     if variant != "video":  # two processes may each sign an image, so its bytes can vary and ranges cannot work
-        return Response(await _preview(context, request.state.tenant, job, variant), 200, headers, MEDIA_TYPES[variant])
+        image = await _preview(context, request.state.preview_queue, job, variant)
+        return Response(image, 200, headers, MEDIA_TYPES[variant])
     headers["Accept-Ranges"] = "bytes"
     size = await run_in_threadpool(clips.size, uri)
     start = 0
@@ -121,8 +125,8 @@ async def download_content(
     return StreamingResponse(chunks, status, headers, MEDIA_TYPES[variant])
 
 
-async def _preview(context: Context, tenant: str, job: Job, variant: str) -> bytes:
-    """Return a stored image at once, or render it in the tenant's turn."""
+async def _preview(context: Context, queue_name: str, job: Job, variant: str) -> bytes:
+    """Return a stored image at once, or render it in the turn of the tenant or of its links."""
     uri = str(job.video_uri)
     source = job.request.source
 
@@ -134,7 +138,7 @@ async def _preview(context: Context, tenant: str, job: Job, variant: str) -> byt
 
     if stored := await run_in_threadpool(context.previews.stored, uri, variant):
         return stored
-    return await context.queues.previews.run(tenant, render, IMAGE_DEADLINE_S)
+    return await context.queues.previews.run(queue_name, render, IMAGE_DEADLINE_S)
 
 
 def _parse_range(header: str, size: int) -> tuple[int, int] | None:

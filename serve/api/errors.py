@@ -40,6 +40,7 @@ ERROR_CODES: dict[str, tuple[int, str]] = {
     "invalid_api_key": (401, "The API key is missing, unknown or no longer valid."),
     "enrolment_disabled": (403, "The operator has not enabled the `enrolment` setting on this endpoint."),
     "video_enrolment_disabled": (403, "The operator has switched the `video_enrolment` setting off."),
+    "webhooks_disabled": (403, "The operator has set up no webhook secret for this tenant or for the endpoint."),
     "identity_blocked": (403, "The operator has blocked the person, or a person with the same id or photo file."),
     "invalid_link": (403, "The signed link is wrong or has expired, or its video or API key no longer exists."),
     "not_a_verifier": (403, "Only a verifier key may attest a person."),
@@ -94,7 +95,8 @@ ERROR_CODES: dict[str, tuple[int, str]] = {
     "quota_exceeded": (429, "The request would exceed the tenant's `max_open`, `max_identities` or `max_trainings`."),
     "rate_limit_exceeded": (
         429,
-        "The tenant exceeded its requests per minute, or has too many uploads, checks or new previews at once.",
+        "The tenant or a signed link exceeded its requests per minute, or has too many uploads, checks or new previews "
+        "at once.",
     ),
     "headers_too_large": (431, "The request has more than 100 headers, or more than 64 KiB of headers."),
     "internal_error": (500, "The endpoint failed unexpectedly. Search its log for the response's `x-request-id`."),

@@ -29,7 +29,7 @@ def complete(document: Schema) -> Schema:
     for schema in schemas.values():
         _name_nullable_types(schema)
         _remove_null_defaults(schema)
-    for path in document["paths"].values():
+    for path in (*document["paths"].values(), *document["webhooks"].values()):
         for operation in path.values():
             operation["responses"].pop("422", None)  # This API reports validation errors as 400.
             _limit_media_types(operation)

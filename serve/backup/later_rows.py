@@ -18,6 +18,7 @@ from serve.records.deletion.record import TakeDown
 from serve.records.deletion.take_downs import SELECT, update_row
 from serve.records.enrolment_rows import OPEN
 from serve.records.tenants import rename_former_tenant
+from serve.records.webhook_secrets import ROTATION
 from serve.tables import (
     attestations,
     audit,
@@ -33,6 +34,7 @@ from serve.tables import (
     retired_keys,
     take_downs,
     tenants,
+    webhook_secrets,
 )
 
 _ACCESS_CHANGES = ("tenant.grant", "tenant.revoke", "tenant.set")
@@ -58,6 +60,8 @@ def carry_over(replaced: sa.Connection, restored: sa.Connection, now: float) -> 
     _remove_tenants(restored, removed)
     up_to_date = removed | _add_tenants(replaced, restored, now)
     _keep_rotations(replaced, restored)
+    rotated = {entry.subject for entry in later_log if entry.action == ROTATION}
+    _keep_webhook_secrets(replaced, restored, up_to_date | rotated)
     return [entry for entry in later_log if entry.action in _ACCESS_CHANGES and entry.subject not in up_to_date]
 
 
@@ -158,6 +162,13 @@ def _keep_rotations(replaced: sa.Connection, restored: sa.Connection) -> None:
             is_tenants = former_keys.c.tenant == name
             restored.execute(sa.delete(former_keys).where(is_tenants))
             _insert(former_keys, replaced.execute(sa.select(former_keys).where(is_tenants)).mappings().all(), restored)
+
+
+def _keep_webhook_secrets(replaced: sa.Connection, restored: sa.Connection, names: Collection[str]) -> None:
+    """Give these tenants their current webhook secrets, because their receivers may accept no other."""
+    is_named = webhook_secrets.c.tenant.in_(names)
+    restored.execute(sa.delete(webhook_secrets).where(is_named))
+    _insert(webhook_secrets, replaced.execute(sa.select(webhook_secrets).where(is_named)).mappings().all(), restored)
 
 
 def _add_enrolments(replaced: sa.Connection, restored: sa.Connection) -> None:

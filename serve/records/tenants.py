@@ -100,7 +100,7 @@ class TenantStore:
     """Stores the tenants. Each change is one transaction that includes its entry in the audit log."""
 
     def __init__(self, database: Database, clock: Callable[[], float] | None = None) -> None:
-        self._database = database
+        self.database = database
         self._clock = clock or database.clock
         self._log = AuditLog(database, clock)
         self.free_polls = FreePolls(self._clock)
@@ -150,7 +150,7 @@ class TenantStore:
         values = {"name": name, "admin": admin, "tokens": float(requests_per_minute), "tokens_at": now}
         values |= {"verifier": verifier, "requires_verification": requires_verification}
         try:
-            with self._database.session() as connection:
+            with self.database.session() as connection:
                 connection.execute(sa.insert(tenants).values(values | limits | key_columns))
                 rename_former_tenant(connection, name, now)
                 for identity_id in set(grants):
@@ -176,8 +176,8 @@ class TenantStore:
         now = self._clock()
         is_tenant = former_keys.c.tenant == name
         ends_at = now + keep_s
-        with self._database.session() as connection:
-            key, key_columns = _prepare_key(name, key, reviewer=keys.is_reviewer(_lock_tenant(connection, name)))
+        with self.database.session() as connection:
+            key, key_columns = _prepare_key(name, key, reviewer=keys.is_reviewer(lock_tenant(connection, name)))
             keys.retire(connection, name)
             columns = ["tenant", *key_columns, "ends_at"]
             current = sa.select(tenants.c.name, *(tenants.c[column] for column in key_columns), sa.literal(ends_at))
@@ -198,8 +198,8 @@ class TenantStore:
         Raises:
             TenantError: The tenant does not exist, or the key is invalid.
         """
-        with self._database.session() as connection:
-            _, key_columns = _prepare_key(name, key, reviewer=keys.is_reviewer(_lock_tenant(connection, name)))
+        with self.database.session() as connection:
+            _, key_columns = _prepare_key(name, key, reviewer=keys.is_reviewer(lock_tenant(connection, name)))
             connection.execute(sa.insert(former_keys).values(tenant=name, ends_at=math.inf, **key_columns))
             self._log.write("tenant.admit", subject=name, connection=connection)
         self._clear_key_cache()
@@ -235,8 +235,8 @@ class TenantStore:
             values["requires_verification"] = requires_verification
         if not values:
             raise TenantError(f"no change was given for tenant {name!r}", "give a value, such as weight")
-        with self._database.session() as connection:
-            row = _lock_tenant(connection, name)
+        with self.database.session() as connection:
+            row = lock_tenant(connection, name)
             _check_one_role(name, admin=bool(admin), verifier=row["verifier"], reviewer=keys.is_reviewer(row))
             connection.execute(sa.update(tenants).where(tenants.c.name == name).values(values))
             self._log.write("tenant.set", subject=name, detail=values, connection=connection)
@@ -252,7 +252,7 @@ class TenantStore:
         until, cached = self._key_cache.get(digest, (0.0, None))
         if cached is not None and now < until:
             return cached
-        with self._database.reading() as connection:
+        with self.database.reading() as connection:
             query = sa.select(_BY_KEY).where(_BY_KEY.c.key_prefix.in_(keys.prefixes(key)))
             for row in connection.execute(query, {"now": self._clock()}).mappings().all():
                 if keys.matches(key, row):
@@ -265,8 +265,8 @@ class TenantStore:
 
     def grant(self, name: str, identity_id: str) -> None:
         """Allow a tenant to use another tenant's identity. Raises TenantError if the tenant does not exist."""
-        with self._database.session() as connection:
-            _lock_tenant(connection, name)
+        with self.database.session() as connection:
+            lock_tenant(connection, name)
             if identity_id not in _read_grants(connection, name):
                 _grant(connection, name, identity_id)
                 detail = {"identity": identity_id}
@@ -275,8 +275,8 @@ class TenantStore:
 
     def revoke(self, name: str, identity_id: str) -> bool:
         """Revoke a grant, and return whether it existed. Raises TenantError if the tenant does not exist."""
-        with self._database.session() as connection:
-            _lock_tenant(connection, name)
+        with self.database.session() as connection:
+            lock_tenant(connection, name)
             where = (grants.c.tenant == name, sa.func.lower(grants.c.identity_id) == ids.key(identity_id))
             existed = bool(connection.execute(sa.delete(grants).where(*where)).rowcount)
             if existed:
@@ -291,8 +291,8 @@ class TenantStore:
         Args:
             queue: What the operator chose to do with its queued videos. It is only recorded in the audit log.
         """
-        with self._database.session() as connection:
-            _lock_tenant(connection, name)
+        with self.database.session() as connection:
+            lock_tenant(connection, name)
             keys.retire(connection, name)
             connection.execute(sa.delete(tenants).where(tenants.c.name == name))
             detail = ({"queue": queue} if queue else {}) | _KEYS_RETIRED
@@ -301,14 +301,14 @@ class TenantStore:
 
     def is_retired(self, key: str) -> bool:
         """Return whether an operator has rotated this key or removed its tenant."""
-        with self._database.reading() as connection:
+        with self.database.reading() as connection:
             return _is_printable_ascii(key) and keys.is_retired(connection, key)
 
     def revocations(self, name: str) -> Revocations:
         """Return what operators have revoked from the tenant with this name, according to the audit log."""
         actions = ("tenant.rotate", "tenant.remove", "tenant.revoke")
         query = sa.select(audit.c.action, audit.c.detail).where(audit.c.subject == name, audit.c.action.in_(actions))
-        with self._database.reading() as connection:
+        with self.database.reading() as connection:
             entries = connection.execute(query).all()
         revoked = [detail["identity"] for action, detail in entries if action == "tenant.revoke"]
         key_changes = [detail for action, detail in entries if action != "tenant.revoke"]
@@ -324,7 +324,7 @@ class TenantStore:
 
     def list(self) -> list[Tenant]:
         """Return all tenants, sorted by name."""
-        with self._database.reading() as connection:
+        with self.database.reading() as connection:
             rows = connection.execute(sa.select(tenants).order_by(tenants.c.name)).mappings().all()
             return [_to_tenant(row, _read_grants(connection, row["name"])) for row in rows]
 
@@ -334,7 +334,7 @@ class TenantStore:
         A tenant with several valid API keys appears once for each key.
         """
         query = sa.select(_BY_KEY).where(sa.or_(_BY_KEY.c.name == name, _BY_KEY.c.admin))
-        with self._database.reading() as connection:
+        with self.database.reading() as connection:
             matched = connection.execute(query, {"now": self._clock()}).mappings().all()
             return [_to_tenant(row, frozenset()) for row in matched]
 
@@ -347,7 +347,7 @@ class TenantStore:
         query = query.where(tenants.c.gpu_seconds_per_month.is_not(None))
         if name is not None:
             query = query.where(tenants.c.name == name)
-        with self._database.reading() as connection:
+        with self.database.reading() as connection:
             return [budget.read_budget(connection, *row, self._clock()) for row in connection.execute(query).all()]
 
     def count_request(self, tenant: Tenant) -> float:
@@ -364,7 +364,7 @@ class TenantStore:
                 self._prepaid[tenant.name] -= 1
                 return 0.0
         rate = tenant.requests_per_minute / 60
-        with self._database.session() as connection:
+        with self.database.session() as connection:
             query = sa.select(tenants.c.tokens, tenants.c.tokens_at).where(tenants.c.name == tenant.name)
             row = connection.execute(query.with_for_update()).first()
             if row is None:
@@ -437,7 +437,7 @@ def _is_printable_ascii(key: str) -> bool:
     return key.isascii() and key.isprintable()
 
 
-def _lock_tenant(connection: sa.Connection, name: str) -> sa.RowMapping:
+def lock_tenant(connection: sa.Connection, name: str) -> sa.RowMapping:
     """Return a tenant's row, and keep the tenant from being removed until the transaction ends."""
     row = connection.execute(sa.select(tenants).where(tenants.c.name == name).with_for_update()).mappings().first()
     if row is None:

@@ -12,10 +12,8 @@ import json
 import socket
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent import futures
-from contextlib import contextmanager
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
 import pytest
@@ -28,9 +26,11 @@ from serve.database import Database
 from serve.records.jobs import JobStore
 from serve.schema import Target, VideoRequest
 from serve.tables import outbox
-from serve.webhooks import Address, WebhookError, WebhookSender, check_url, is_public
+from serve.webhooks import WebhookError, WebhookSender, check_url, is_public
+from tests.serve.webhook_receiver import SECRET, Receiver, allow_loopback, receiver, serving
 
-SECRET = "whsec_" + base64.b64encode(bytes(range(32))).decode()
+__all__ = ["receiver"]
+
 REQUEST = VideoRequest(prompt="p", frames=5, height=64, width=64, fps=8, steps=10, guidance_scale=1.0, seed=1)
 
 
@@ -42,54 +42,6 @@ class Clock:
 
     def __call__(self) -> float:
         return self.now
-
-
-class Receiver:
-    """A client's server that records requests. It responds with each of `statuses` in turn, and then with 200."""
-
-    def __init__(self, port: int) -> None:
-        self.url = f"http://127.0.0.1:{port}/hook?room=7"
-        self.statuses: list[int] = []
-        self.requests: list[tuple[str, dict[str, str], bytes]] = []
-        self.hold = threading.Event()
-        self.hold.set()
-
-
-@contextmanager
-def serving() -> Iterator[Receiver]:
-    class Handler(BaseHTTPRequestHandler):
-        def do_POST(self) -> None:
-            body = self.rfile.read(int(self.headers["content-length"]))
-            headers = {name.lower(): value for name, value in self.headers.items()}
-            receiver.requests.append((self.path, headers, body))
-            receiver.hold.wait(30)
-            status = receiver.statuses.pop(0) if receiver.statuses else 200
-            self.send_response(status)
-            if status in (301, 307):
-                self.send_header("location", "/elsewhere")
-            self.send_header("content-length", "0")
-            self.end_headers()
-
-        def log_message(self, *_: Any) -> None:
-            pass
-
-    server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
-    receiver = Receiver(server.server_address[1])
-    thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01})
-    thread.start()
-    try:
-        yield receiver
-    finally:
-        receiver.hold.set()
-        server.shutdown()
-        thread.join()
-        server.server_close()
-
-
-@pytest.fixture
-def receiver() -> Iterator[Receiver]:
-    with serving() as receiver:
-        yield receiver
 
 
 @pytest.fixture
@@ -110,10 +62,6 @@ def finish(database: Database, clock: Clock) -> Callable[[str], str]:
         return job.id
 
     return complete_job
-
-
-def allow_loopback(address: Address) -> bool:
-    return address.is_loopback
 
 
 def open_sender(database: Database, clock: Clock, **options: Any) -> WebhookSender:

@@ -169,7 +169,8 @@ class Video(BaseModel):
         None,
         description="A signed link to the completed video, for players that cannot send an API key, such as "
         "`<video src>`. Anyone with the link can download the video for 30 to 60 minutes. Retrieve the video again "
-        "for a new link. Append `&variant=thumbnail` to get an image.",
+        "for a new link. Append `&variant=thumbnail` to get an image. Viewers have their own rate limit, by "
+        "default 3,000 requests per minute for each video, and never use up that of the API key.",
     )
     tenant: str | None = Field(None, description="The tenant that owns the video. Null except for admin keys.")
     user: str | None = Field(None, description="The request's `user`, if it had one.")

@@ -82,6 +82,7 @@ TABLES: dict[str, TablePeople] = {
     "tenants": NO_PEOPLE,
     "former_keys": NO_PEOPLE,
     "retired_keys": NO_PEOPLE,
+    "webhook_secrets": NO_PEOPLE,
     "rejected_attempts": NO_PEOPLE,
     "replica_gpus": NO_PEOPLE,
     "shares": NO_PEOPLE,

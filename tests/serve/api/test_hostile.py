@@ -32,6 +32,7 @@ OPERATIONS = [
     ("GET", "/v1/limits"),
     ("POST", "/v1/prompts/length"),
     ("GET", "/v1/caller"),
+    ("POST", "/v1/webhook-secret/rotate"),
     ("GET", "/v1/usage"),
     ("GET", "/v1/usage.csv"),
     ("GET", "/v1/models"),

@@ -5,8 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 
 import httpx
+import pytest
 
+from serve.api.link_limits import LinkLimits
 from serve.api.links import Links
+from serve.slow_work import WorkQueue
 from tests.serve.calls import as_tenant, error_of, finished_job, post
 from tests.serve.endpoint import BASE, Endpoint, Server
 
@@ -81,6 +84,50 @@ def test_link_stops_working_with_its_video_or_key(endpoint: Endpoint, server: Se
         assert player.get(url).status_code == 403, "the tenant has another key"
         endpoint.tenants.remove("root")
         assert player.get(admin_url).status_code == 403
+
+
+@pytest.mark.parametrize(("setting", "limit"), [(30, 30), (1, 10)])
+def test_viewers_have_their_own_limit_and_leave_that_of_the_key(tmp_path: Path, setting: int, limit: int) -> None:
+    endpoint = Endpoint(tmp_path, link_requests_per_minute=setting)
+    endpoint.tenants.change("team-a", requests_per_minute=10)
+    endpoint.app.state.context.link_limits = LinkLimits(clock=lambda: 0.0)
+    with Server(endpoint.app) as server, as_tenant(server, endpoint, "team-a") as client:
+        popular, other = (link(client, finished_job(endpoint, client).id) for _ in range(2))
+        with httpx.Client(trust_env=False, headers={"Range": "bytes=0-9"}) as player:
+            views = [player.get(popular) for _ in range(limit + 1)]
+            assert player.get(other).status_code == 206
+        assert [view.status_code for view in views] == [206] * limit + [429]
+        assert [views[0].headers[f"x-ratelimit-{name}-requests"] for name in ("limit", "remaining")] == [
+            str(limit),
+            str(limit - 1),
+        ]
+        assert f"{limit} requests per minute" in error_of(views[-1], 429)["message"]
+        assert "retry-after" in views[-1].headers
+        assert [client.get("/v1/models").status_code for _ in range(5)] == [200] * 5
+
+
+def test_a_tenants_links_are_bounded_together_and_recover() -> None:
+    now = [0.0]
+    limits = LinkLimits(clock=lambda: now[0])
+    waits = [limits.count_request("team-a", f"video-{number}", 2)[1] for number in range(9)]
+    assert waits == [0.0] * 8 + [7.5]
+    assert limits.count_request("team-b", "video-b", 2) == (1, 0.0)
+    now[0] = 7.5
+    assert [limits.count_request("team-a", "video-8", 2) for _ in range(2)] == [(0, 0.0), (0, 7.5)]
+    now[0] = 61.0  # The buckets that were used in the last minute are not forgotten.
+    assert [limits.count_request("team-a", f"video-{number}", 2)[1] > 0 for number in range(8)] == [False] * 7 + [True]
+
+
+def test_viewers_do_not_take_the_tenants_places_in_the_queue_of_previews(
+    endpoint: Endpoint, client: httpx.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    names = []
+    run = WorkQueue.run
+    monkeypatch.setattr(WorkQueue, "run", lambda queue, name, *rest: names.append(name) or run(queue, name, *rest))
+    job = finished_job(endpoint, client)
+    client.get(f"{link(client, job.id)}&variant=thumbnail").raise_for_status()
+    client.get(f"/v1/videos/{job.id}/content?variant=spritesheet").raise_for_status()
+    assert [name == "team-a" for name in names] == [False, True]
 
 
 def test_trailing_slash_is_served_without_a_redirect(client: httpx.Client) -> None:
