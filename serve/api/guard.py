@@ -7,9 +7,11 @@ import time
 import uuid
 
 from starlette.datastructures import Headers, MutableHeaders
+from starlette.responses import RedirectResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from serve.api.errors import ApiError, from_exception, report
+from serve.page import PAGES
 
 _log = logging.getLogger("magicid.serve")
 
@@ -46,7 +48,7 @@ class Guard:
         state["request_id"] = request_id
         started = time.monotonic()
         status = 0
-        scope["path"] = scope["path"].rstrip("/") or "/"  # a redirect might use the wrong scheme behind a TLS proxy
+        redirect = _normalize_path(scope)
 
         async def send_with_headers(message: Message) -> None:
             nonlocal status
@@ -64,7 +66,7 @@ class Guard:
 
         try:
             _check_headers(scope)
-            await self._app(scope, receive, send_with_headers)
+            await (redirect or self._app)(scope, receive, send_with_headers)
         except Exception as error:
             api_error = from_exception(error)
             if api_error.status >= 500:
@@ -78,6 +80,28 @@ class Guard:
             log_fields = {"method": scope["method"], "route": route, "status": status, "ms": round(took_ms, 1)}
             log_fields |= {"tenant": state.get("tenant", "-"), "request_id": request_id}
             _log.info("%s %s %d %.0f ms tenant=%s %s", *log_fields.values(), extra=log_fields)
+
+
+def _normalize_path(scope: Scope) -> RedirectResponse | None:
+    """Remove the path's trailing slashes. Return a redirect if the browser must change its address too.
+
+    A page loads its files by relative paths, so its address must be exact. The redirect is relative, because a proxy
+    may have changed the scheme, the host and the path's prefix.
+    """
+    prefix = scope.get("root_path", "").rstrip("/")
+    if not f"{scope['path']}/".startswith(f"{prefix}/"):  # Some servers remove the prefix from the path.
+        prefix = ""
+    requested = scope["path"].removeprefix(prefix)
+    path = requested.rstrip("/") or "/"
+    scope["path"] = prefix + path
+    if path == requested or path not in PAGES or scope["method"] not in ("GET", "HEAD"):
+        return None
+    if requested:
+        location = "../" * (len(requested) - len(path)) + path.removeprefix("/")
+    else:
+        location = f"./{prefix.rpartition('/')[2]}/"
+    query = scope["query_string"].decode("latin-1")
+    return RedirectResponse(f"{location}?{query}" if query else location)
 
 
 def _check_headers(scope: Scope) -> None:

@@ -25,11 +25,11 @@ def _add_static_route(path: str, name: str, media_type: str) -> None:
     async def serve_file() -> Response:
         return Response(data, media_type=media_type, headers=_HEADERS)
 
-    router.add_api_route(path, serve_file, methods=["GET"])
+    router.add_api_route(path, serve_file, methods=["GET", "HEAD"])
 
 
-_PAGES = {"/": "index.html", "/review": "review.html", "/docs": "api.html", "/signed-in": "signed-in.html"}
-for _path, _name in _PAGES.items():
+PAGES = {"/": "index.html", "/review": "review.html", "/docs": "api.html", "/signed-in": "signed-in.html"}
+for _path, _name in PAGES.items():
     _add_static_route(_path, _name, "text/html; charset=utf-8")
 # Each file gets its own route, so no path from a request reaches the file system.
 for _file in resources.files(__name__).iterdir():
