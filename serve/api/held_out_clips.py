@@ -19,17 +19,17 @@ from magicid.people.images.photos import read_image
 from magicid.runs.directory import Run
 from magicid.schema import MetricRow
 from magicid.videos._review_copies import ReviewCopies
-from serve.api import enrolled, own_ids
+from serve.api import own_ids
 from serve.api.call import AuthorizedForReview, Call
 from serve.api.enrolled import StoredName
 from serve.api.errors import ApiError
 from serve.api.file_schemas import file_content
 from serve.api.held_out_files import signed_clip
-from serve.api.model_photos import ModelName, authorize_photos, training_photo_paths
+from serve.api.model_photos import ModelName, authorize_photos
 from serve.api.models.fields import constant
+from serve.api.review_photos import list_review_photos, visible_copies
 from serve.api.thumbnails import JPEG_RESPONSE
 from serve.catalog.verdicts import TestClipQuality
-from serve.records.enrolment_photos import digest
 from serve.records.enrolment_rows import Enrolment, UnknownPhoto
 from serve.schema import Target
 from serve.slow_work import IMAGE_DEADLINE_S
@@ -78,8 +78,17 @@ class HeldOutClipList(BaseModel):
     model: str = Field(description="The model name with the exact version, which a decision needs.")
     data: list[HeldOutClip] = Field(description="The clips so far. A preview and an imported adapter have none.")
     quality: TestClipQuality = "standard"
-    photo_urls: list[str] = Field(description="The paths of the person's photos, as JPEG. They need the API key.")
+    photo_urls: list[str] = Field(
+        description="The paths of the photos of the person's last training, as JPEG. They need the API key. Photos "
+        "that were deleted or replaced since then are left out."
+    )
     photo_face_boxes: dict[str, list[list[float]]] = Field(description="Each photo's faces by its path, if known.")
+    photos_changed: bool = Field(
+        False,
+        description="Whether photos were added, changed or deleted since this version's training, or a later training "
+        "may have replaced them.",
+    )
+    photos_notice: str | None = Field(None, description="A sentence that explains `photos_changed`, or else null.")
 
 
 @router.get("/v1/models/{model}/test-clips")
@@ -105,15 +114,15 @@ def list_test_clips(call: AuthorizedForReview, model: ModelName) -> HeldOutClipL
         )
         for row in _read_rows(call, target)
     ]
-    uris = {f"{folder}/training-photos/{name}": uri for name, uri in _photo_paths(call, target, enrolment).items()}
-    stored_boxes = Run(call.context.settings.adapters).identity(str(target.identity_id)).face_boxes if uris else {}
-    boxes = {url: stored_boxes[uri] for url, uri in uris.items() if uri in stored_boxes}
-    photo_urls = list(uris)
-    if enrolment and not photo_urls:
-        photo_urls = [photo.thumbnail_url for photo in enrolled.describe_photos(call, enrolment) if photo.thumbnail_url]
-    quality = call.context.parts.catalog.verdicts.test_clip_quality()
+    photos = list_review_photos(call, target, enrolment)
     return HeldOutClipList(
-        model=target.model, data=clips, quality=quality, photo_urls=photo_urls, photo_face_boxes=boxes
+        model=target.model,
+        data=clips,
+        quality=call.context.parts.catalog.verdicts.test_clip_quality(),
+        photo_urls=photos.urls,
+        photo_face_boxes=photos.face_boxes,
+        photos_changed=photos.notice is not None,
+        photos_notice=photos.notice,
     )
 
 
@@ -135,7 +144,7 @@ async def download_training_photo(call: AuthorizedForReview, model: ModelName, n
 
     def shrink() -> bytes:
         run = Run(call.context.settings.adapters)
-        uri = _photo_paths(call, *_authorize(call, model)).get(name)
+        uri = visible_copies(call, *_authorize(call, model)).get(name)
         if uri is None or not run.has(uri):
             raise UnknownPhoto("the person has no such photo", "list the test clips again")
         photo = Image.fromarray(read_image(run.path(uri)))  # The job wrote this PNG, so the API may decode it.
@@ -178,10 +187,3 @@ def _look_up_clip(call: Call, target: Target, clip_id: str) -> tuple[ReviewCopie
     base_sha256 = listed[clip_id] if clip_id in listed else _read_row(call, target, clip_id).base_sha256
     copies = ReviewCopies(call.context.settings.adapters, str(target.identity_id), str(target.version), clip_id)
     return copies, base_sha256 or call.context.parts.catalog.base_sha256
-
-
-def _photo_paths(call: Call, target: Target, enrolment: Enrolment | None) -> dict[str, str]:
-    """Return the job's copies of the photos, unless they may include one that an enrolled person has deleted."""
-    if enrolment and enrolment.trained_photos != digest(call.context.parts.photos.of(enrolment.identity_id)):
-        return {}
-    return training_photo_paths(call, target)

@@ -16,6 +16,7 @@ from pydantic import BaseModel, Field
 
 from magicid import storage
 from magicid.adapters._decisions import REJECTED, NotApproved, State
+from magicid.adapters.versions import PREVIEW
 from magicid.errors import MagicIDError
 from magicid.people.privacy import permission
 from magicid.videos._generation.class_words import CLASS_WORD, ClassWords
@@ -85,6 +86,11 @@ class Model(BaseModel):
         "consent, is blocked or was deleted, or if that version was rejected or lacks a required approval.",
     )
     unavailable_because: Unavailability | None = Field(None, description="Why `available` is false, or else null.")
+    unavailable_message: str | None = Field(
+        None,
+        description="That reason as a sentence for the user, or else null. Delivered videos stay available unless the "
+        "reason is `blocked` or `not_consented`.",
+    )
     can_animate: bool = Field(
         False,
         description="Whether this key may send `input_reference`. That needs `can_extend`, and the owner's key or an "
@@ -143,7 +149,7 @@ class Catalog:
         for person in people:
             newest = person.versions[-1]
             default = person.choose(None, draw=1.0)
-            unavailability = _unavailability(person, default or newest, refusals)
+            unavailability, message = _unavailability(person, default or newest, refusals)
             models.append(
                 Model(
                     id=f"{self._base}:{person.identity_id}",
@@ -159,6 +165,7 @@ class Catalog:
                     aliases=_offered_aliases(person),
                     available=unavailability is None,
                     unavailable_because=unavailability,
+                    unavailable_message=message,
                     warning=self._warning(person, refusals),
                 )
             )
@@ -258,12 +265,25 @@ class Catalog:
 
 def _unavailability(
     person: PublishedIdentity, version: Version, refusals: permission.Refusals
-) -> Unavailability | None:
+) -> tuple[Unavailability | None, str | None]:
+    """Return why a version may not be used, as a code and as a sentence. Both are None if it may be used."""
     if not refusals.may_be_served(person.identity_id, version.consent or ""):
-        return "blocked" if refusals.denial_reason(person.identity_id) == permission.BLOCKED else "not_consented"
-    if not person.is_usable(version):
-        return "rejected" if person.decisions.state_of(version.version) == REJECTED else "not_approved"
-    return None
+        reason = refusals.denial_reason(person.identity_id)
+        if reason == permission.BLOCKED:
+            return "blocked", "The operator has blocked this person."
+        if reason == permission.DELETED:
+            return "not_consented", "This person was deleted."
+        return "not_consented", "This person has not consented, or has withdrawn consent."
+    if person.is_usable(version):
+        return None, None
+    if person.decisions.state_of(version.version) == REJECTED:
+        if person.standing.awaiting:
+            return "rejected", "A reviewer has rejected this person's version, and a newer one awaits approval."
+        advice = "Try other photos, because the same ones may give the same result."
+        return "rejected", f"A reviewer has rejected this person's version. {advice}"
+    if version.release == PREVIEW:
+        return "not_approved", "Only a preview exists. Videos need a finished version that a reviewer has approved."
+    return "not_approved", "Videos can be generated once a reviewer has approved the test clips."
 
 
 def _denial_message(identity_id: str, reason: str) -> tuple[str, str]:

@@ -289,6 +289,28 @@ def test_a_webhook_announces_the_test_clips_once_if_approval_is_required(bench, 
     assert [(event["type"], event["data"]) for event in bench.events()[1:]] == expected
 
 
+def test_each_reason_for_an_unavailable_model_has_its_own_sentence(bench):
+    def message(name="ada"):
+        models = ok(bench.a.get("/v1/models"))["data"]
+        return next(model["unavailable_message"] for model in models if model["identity"] == name)
+
+    run = bench.run.location
+    assert message() is None
+    require_approval(run)
+    assert "once a reviewer has approved" in message()
+    publish(run, "chidi", "team-a", release=adapters.PREVIEW)
+    assert "Only a preview" in message("chidi")
+    adapters.set_alias(run, "ada", "prod", bench.endpoint.ada.version)
+    decide(run, bench.endpoint.ada, "rejected")
+    assert "has rejected this person's version. Try other photos" in message()
+    publish(run, "ada", "team-a", 2.0)
+    assert "a newer one awaits approval" in message()
+    consent.withdraw(run, "ada", "letter")
+    assert "has withdrawn consent" in message()
+    blocks.block(run, "ada", "ticket")
+    assert message() == "The operator has blocked this person."
+
+
 def test_the_review_command_needs_no_video_model_and_offers_nothing_else(bench, tmp_path):
     without_files = recipe.load("wan-480p").with_overrides({"backbone.path": str(tmp_path / "missing")})
     storage.write_bytes(bench.run.path("recipe.toml"), without_files.to_toml().encode())
