@@ -8,6 +8,7 @@ import { $, show } from "./dom.js";
 import { emit, on } from "./events.js";
 import { startFromPhoto, startFromText } from "./first-frame.js";
 import { startIdentities } from "./identity-list.js";
+import "./input-method.js";
 import { loadCaller } from "./sign-on.js";
 import { showLimits } from "./video-form.js";
 import { refreshVideos } from "./video-list.js";

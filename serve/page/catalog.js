@@ -3,6 +3,8 @@
 import { callJson, session } from "./api.js";
 import { emit, on } from "./events.js";
 
+const WITHHOLDING = ["not_consented", "blocked"]; // "not_consented" includes a deletion.
+
 // `listed` is the API's list. `models` omits the people of whom no videos may be generated.
 export const catalog = { listed: [], models: [], limits: null };
 // An enrolled identity's run-wide id, which is random -> {id: the id that its tenant chose, avatarPath, isWithheld}.
@@ -39,20 +41,25 @@ function updateModels() {
 
 export const modelOf = (identity) => catalog.models.find((model) => model.identity === identity);
 
-// Return whether a person has a model that may not be used, because of their consent, a block or a review.
-export const isModelWithheld = (identity) =>
-  catalog.listed.some((model) => model.identity === identity && !isUsable(model));
+const listedModel = (identity) => catalog.listed.find((model) => model.identity === identity);
 
-// Return "not_approved" or "rejected" if that keeps a person's model from being used.
+// Return whether a person's delivered videos are hidden. Only their consent, a block or their deletion does that.
+export const isModelWithheld = (identity) =>
+  Boolean(enrolled.get(identity)?.isWithheld) || WITHHOLDING.includes(listedModel(identity)?.unavailable_because);
+
+// Return the API's code if another reason, such as a review, keeps a person's model from being used.
 export function refusalOf(identity) {
-  const reason = catalog.listed.find((model) => model.identity === identity)?.unavailable_because;
-  return ["not_approved", "rejected"].includes(reason) ? reason : undefined;
+  const reason = listedModel(identity)?.unavailable_because;
+  return reason && !WITHHOLDING.includes(reason) ? reason : undefined;
 }
+
+// Return the API's sentence about why a person's model may not be used, if there is one.
+export const unavailableMessage = (identity) => listedModel(identity)?.unavailable_message;
 
 // Return the models of the people who were trained by a batch run, or whom another tenant shares with the key.
 // An admin also sees the blocked ones, in order to lift a block.
 export function unenrolledModels(isAdmin) {
-  const hidden = isAdmin ? ["not_consented"] : ["not_consented", "blocked"];
+  const hidden = isAdmin ? ["not_consented"] : WITHHOLDING;
   return catalog.listed.filter(
     (model) => model.identity && !enrolled.has(model.identity) && !hidden.includes(model.unavailable_because),
   );

@@ -1,7 +1,7 @@
 // The state of an enrolled identity, and the words that describe it in the list and in its panel.
 
 import { asSentence } from "./api.js";
-import { isWithdrawn, isWithheld, modelOf, refusalOf } from "./catalog.js";
+import { isWithdrawn, isWithheld, modelOf, refusalOf, unavailableMessage } from "./catalog.js";
 import { verdictOf, verdictStatus } from "./verdicts.js";
 
 const STATUS_LABELS = {
@@ -69,9 +69,7 @@ export function statusNote(identity, minPhotos, takesVideo) {
   const missing = minPhotos - identity.photos.length;
   const photos = `${missing}${identity.photos.length ? " more" : ""} ${missing > 1 ? "photos" : "photo"}`;
   if (missing > 0) return `Add ${takesVideo ? "a selfie video or " : ""}${photos} to start training.`;
-  if (refusalOf(identity.identity) === "rejected" && !identity.standing.awaiting)
-    return "A reviewer has rejected this version. Try other photos, because the same ones may give the same result.";
-  if (refusalOf(identity.identity)) return "Videos can be generated once a reviewer has approved the test clips.";
+  if (refusalOf(identity.identity)) return unavailableMessage(identity.identity);
   if (identity.status === "created")
     return "There are enough photos to start training. More photos can improve the likeness.";
   if (identity.status !== "ready")

@@ -4,6 +4,7 @@ import { asSentence, errorMessage } from "./api.js";
 import { $, ago, element, option, show } from "./dom.js";
 import { emit } from "./events.js";
 import { faceTile } from "./review-faces.js";
+import { isPlaybackBlocked, joinPlayback, resetPlayback } from "./review-playback.js";
 
 const LABELS = {
   pending: "Pending",
@@ -31,7 +32,9 @@ const DECODING_MS = 20000; // Some browsers report no error for a clip that they
 let shown = { media: null, isListed: false, loading: new Set(), unseen: new Set() };
 
 // Whether the reviewer has every photo and clip before them, or has agreed to decide without the others.
-export const isSeen = () => shown.isListed && !shown.loading.size && (!shown.unseen.size || $("accept-unseen").checked);
+// A clip that the browser has not started shows only its first frame.
+export const isSeen = () =>
+  shown.isListed && !shown.loading.size && !isPlaybackBlocked() && (!shown.unseen.size || $("accept-unseen").checked);
 
 const describeDecision = ({ decision, reviewer, decided_at, reason }) =>
   `${LABELS[decision]} by ${reviewer ?? "an unknown reviewer"}${decided_at ? `, ${ago(decided_at)}` : ""}${reason ? `: ${reason}` : ""}`;
@@ -66,6 +69,9 @@ export function clearEvidence(media = null) {
   }
   showTag($("verdict-tag"));
   for (const id of ["remarks", "photos", "clips"]) $(id).replaceChildren();
+  show($("photos-notice"));
+  $("play").hidden = true;
+  resetPlayback();
   showUnseen();
 }
 
@@ -84,6 +90,8 @@ async function showEvidence(version, view) {
   const photoItems = list.photo_urls.map((path, index) => photoItem(view, index + 1, path, list.photo_face_boxes[path]));
   $("photos").replaceChildren(...photoItems);
   $("clips").replaceChildren(...list.data.map((clip, index) => clipItem(view, index + 1, clip)));
+  show($("photos-notice"), list.photos_notice);
+  $("play").hidden = !list.data.some(({ url }) => url);
   view.isListed = true;
   showUnseen();
   if (!list.data.length) remark("This version has no test clips. If its training has just ended, they will follow.");
@@ -122,6 +130,7 @@ function loadTile(view, name, picture, path, frames) {
       if (view !== shown) return;
       timer = setTimeout(reportUnplayable, DECODING_MS);
       picture.src = src;
+      if (picture.matches("video")) joinPlayback(picture);
     },
     (error) => settle(errorMessage(error)),
   );
@@ -143,7 +152,7 @@ function swatches(photoSkin, skin) {
 }
 
 function clipItem(view, number, { prompt, likeness, findings, url, face_boxes, skin, photo_skin }) {
-  const video = element("video", { muted: true, loop: true, autoplay: true, playsInline: true, ariaLabel: prompt });
+  const video = element("video", { muted: true, loop: true, preload: "auto", playsInline: true, ariaLabel: prompt });
   const tile = loadTile(view, `clip ${number}`, video, url, face_boxes);
   const caption = likeness === null ? prompt : `${prompt} · likeness ${likeness.toFixed(2)}`;
   const messages = findings.map(({ message }) => asSentence(message));
@@ -159,12 +168,6 @@ function clipItem(view, number, { prompt, likeness, findings, url, face_boxes, s
   tile.append(swatches(photo_skin, skin));
   tile.addEventListener("click", () => item.classList.toggle("enlarged") && item.scrollIntoView({ block: "center" }));
   return item;
-}
-
-export function togglePlaying() {
-  const videos = [...$("clips").querySelectorAll("video")];
-  const isPlaying = videos.some((video) => !video.paused);
-  for (const video of videos) isPlaying ? video.pause() : video.play().catch(() => {}); // Its tile names a failure.
 }
 
 $("accept-unseen").addEventListener("change", showUnseen);

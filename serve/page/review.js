@@ -3,7 +3,8 @@
 import { KEY_STORAGE, RETRY_MS, SIGN_ON_EXPIRED, errorMessage, pause, session } from "./api.js";
 import { $, show } from "./dom.js";
 import { on } from "./events.js";
-import { togglePlaying } from "./review-person.js";
+import "./input-method.js";
+import { togglePlaying } from "./review-playback.js";
 import { chooseVersion, decide, move, restoreDraft, showingErrors, startQueue, undo } from "./review-queue.js";
 import { loadCaller } from "./sign-on.js";
 

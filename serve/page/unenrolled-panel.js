@@ -30,6 +30,7 @@ export function showUnenrolled(model, isAdmin) {
   $("unenrolled").hidden = !model;
   showModelPhotos($("unenrolled-photos"), usable);
   showStatus($("unenrolled-state"), unenrolledStatus(model), model);
+  show($("unenrolled-note"), model?.unavailable_message);
   showVerdict($("unenrolled-verdict"), usable);
   if (!model) return clear($("unenrolled-name"), $("unenrolled-face"));
   $("unenrolled-name").textContent = model.identity;

@@ -5,7 +5,16 @@ import { catalog, identityOf, modelOf } from "./catalog.js";
 import { $, button, clear, element, replaceIfChanged, show } from "./dom.js";
 import { emit, on } from "./events.js";
 import { takeDown } from "./takedown.js";
-import { WITHHELD_NOTE, facts, isOpen, isRefusal, showStatus, showsWithheldPerson, statusNote } from "./video-text.js";
+import {
+  WITHHELD_NOTE,
+  facts,
+  isOpen,
+  isRefusal,
+  showStatus,
+  showsWithheldPerson,
+  statusNote,
+  unavailableNote,
+} from "./video-text.js";
 
 let clip = { id: null, url: null }; // The downloaded video. The player cannot send the API key itself.
 
@@ -25,6 +34,7 @@ export function showStage(video, delayReason, refresh) {
   );
   const waitingNote = video.status === "queued" ? delayReason : "";
   const isWithheld = showsWithheldPerson(video);
+  show($("unavailable-note"), !isWithheld && unavailableNote(video));
   if (clip.id !== video.id || isWithheld) releaseClip();
   replaceIfChanged($("screen"), [video.id, video.status, waitingNote, isWithheld], () => [
     isWithheld ? element("p", {}, WITHHELD_NOTE) : screenContent(video, waitingNote, refresh),
@@ -64,14 +74,14 @@ function showActions(video, refresh) {
   const download = () => element("a", { href: clip.url, download: `${video.id}.mp4` }).click();
   const remove = () => confirm("Delete this video permanently?") && takeDown("video", path).catch(showError);
   const isDownloaded = clip.id === video.id;
-  const isWithheld = showsWithheldPerson(video);
+  const canRepeat = !showsWithheldPerson(video) && !unavailableNote(video);
   const canExtend = video.lora.some(({ name }) => modelOf(identityOf(name))?.can_extend);
-  replaceIfChanged($("acts"), [video.id, video.status, isDownloaded, isWithheld, canExtend], () =>
+  replaceIfChanged($("acts"), [video.id, video.status, isDownloaded, canRepeat, canExtend], () =>
     [
       isDownloaded && button("Download", download),
-      video.status === "completed" && canExtend && !isWithheld && continueButton(video),
+      video.status === "completed" && canExtend && canRepeat && continueButton(video),
       isOpen(video) && button("Cancel", cancel),
-      !isWithheld && button("Use again", () => emit("use-again", video)),
+      canRepeat && button("Use again", () => emit("use-again", video)),
       !isOpen(video) && button("Delete", remove, { className: "danger" }),
     ].filter(Boolean),
   );
@@ -93,7 +103,7 @@ function releaseClip() {
 function clearStage() {
   releaseClip();
   $("stage").hidden = true;
-  clear($("screen"), $("acts"), $("facts"), $("words"), $("words-warning"));
+  clear($("screen"), $("acts"), $("facts"), $("words"), $("words-warning"), $("unavailable-note"));
 }
 
 on("signed-out", clearStage);

@@ -1,7 +1,7 @@
 // The words that describe a video, in its card and on the stage.
 
 import { asSentence } from "./api.js";
-import { catalog, displayName, identityOf, isModelWithheld } from "./catalog.js";
+import { catalog, displayName, identityOf, isModelWithheld, refusalOf, unavailableMessage } from "./catalog.js";
 
 const STATUS_LABELS = {
   queued: "Queued",
@@ -24,6 +24,12 @@ export const WITHHELD_NOTE = "A person in this video has withdrawn consent, or w
 export const isRefusal = (error) => error.code === "not_consented" || error.code === "identity_blocked";
 
 export const showsWithheldPerson = (video) => (video.lora ?? []).some(({ name }) => isModelWithheld(identityOf(name)));
+
+// Return why no new videos of a video's people can be generated, although this one stays, or "" if they can.
+export function unavailableNote(video) {
+  const refused = (video.lora ?? []).map(({ name }) => identityOf(name)).filter(refusalOf);
+  return refused.map((name) => `The model of ${displayName(name)} is unavailable. ${unavailableMessage(name)}`).join(" ");
+}
 
 export const isOpen = (video) => video.status === "queued" || video.status === "in_progress";
 

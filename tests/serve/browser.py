@@ -36,6 +36,16 @@ QUICK_TIMERS = """{
     const realTimeout = setTimeout;
     window.setTimeout = (call, ms) => realTimeout(call, ms <= 1000 ? ms / 5 : ms);
 }"""
+# Chromium always plays muted clips, so this imitates a browser that needs a touch first.
+BLOCK_AUTOPLAY = """{
+    Object.defineProperty(HTMLMediaElement.prototype, "autoplay", { set() {} });
+    let isTouched = false;
+    addEventListener("pointerdown", () => (isTouched = true), true);
+    const { play } = HTMLMediaElement.prototype;
+    HTMLMediaElement.prototype.play = function () {
+        return isTouched ? play.call(this) : Promise.reject(new DOMException("blocked", "NotAllowedError"));
+    };
+}"""
 
 TIMEOUT_MS = 90_000  # A Ray cluster that starts beside the browser can starve it.
 

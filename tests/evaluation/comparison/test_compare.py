@@ -25,6 +25,7 @@ from magicid.operations.deletion import sweep
 from magicid.operations.sft_reuse import remove_hpo_results
 from magicid.runs import layout, ledger
 from magicid.runs.directory import Run
+from tests.accessibility import assert_accessible
 from tests.evaluation.published_runs import clips_of, new_run, publish, record
 from tests.evaluation.report.fake_run import _mp4, _png
 from tests.serve.browser import browser
@@ -217,4 +218,6 @@ def test_the_clips_play_and_fit_a_phone(run, browser):
         tab.evaluate(f"scrollTo({{top: document.querySelector('.group').offsetTop + {offset}, behavior: 'instant'}})")
         photos, player, clips = (tab.locator(name).first.bounding_box() for name in (".photos", ".controls", ".takes"))
         assert photos["y"] + photos["height"] <= player["y"] <= clips["y"] - player["height"]
+    tab.evaluate("document.querySelectorAll('details').forEach(details => { details.open = true; })")
+    assert_accessible(tab)
     assert errors == []

@@ -32,6 +32,7 @@ from magicid.evaluation.report.scale import Scale
 from magicid.method.candidates import not_learnt
 from magicid.runs.directory import Run, candidates_uri, identity_uri
 from magicid.schema import Candidate, Identity, MetricRow, Pair, Rejected, RewardRow
+from tests.accessibility import assert_accessible
 from tests.evaluation.report.fake_run import fill
 from tests.evaluation.report.fast_mode_rows import evaluate_fast_mode
 from tests.serve.browser import launch_browser
@@ -191,6 +192,19 @@ def test_every_metric_fits_the_screen_and_the_main_table_has_the_prompt_score(tm
         for width in (1280, 930, 390):
             tab.set_viewport_size({"width": width, "height": 800})
             assert tab.locator(".estimates :is(th, td)").evaluate_all(overflowing) == [], width
+
+
+@pytest.mark.slow
+@pytest.mark.process_timing
+def test_the_report_is_accessible_with_every_section_open(page: str) -> None:
+    with launch_browser() as chromium:
+        tab = chromium.new_page(reduced_motion="reduce")
+        tab.set_content(page)
+        tab.get_by_text("Clips and training of ada").click()
+        tab.locator("#person-0").wait_for()
+        tab.evaluate("document.querySelectorAll('details:not(.row > *)').forEach(details => { details.open = true; })")
+        tab.locator(".slow:visible").first.click()
+        assert_accessible(tab)
 
 
 def test_the_curve_names_the_chosen_adapter(page: str) -> None:

@@ -29,8 +29,9 @@ from magicid.evaluation.user_study import build as study
 from magicid.evaluation.user_study import score as scoring
 from magicid.evaluation.user_study.score import Answer, bradley_terry
 from magicid.runs.directory import Run
+from tests.accessibility import assert_accessible
 from tests.evaluation.report.fake_run import fill
-from tests.serve.browser import browser, open_page
+from tests.serve.browser import BLOCK_AUTOPLAY, browser, open_page
 
 __all__ = ["browser"]
 
@@ -216,6 +217,7 @@ def test_a_participant_answers_and_the_saved_file_can_be_scored(study_dir: Path,
     page.get_by_role("button", name="Next").click()
     expect(page.locator("#problem")).to_have_text("Please answer all four questions.")
     assert page.locator(".question.missing").count() == 4
+    assert_accessible(page)
     choose(page, "B")
     page.get_by_role("button", name="Next").click()
     expect(page.locator("#where")).to_have_text("Set 2 of 3")
@@ -251,3 +253,15 @@ def test_each_participant_gets_a_different_order(page: Page) -> None:
 
     first = new_participants_order()
     assert any(new_participants_order() != first for _ in range(5))
+
+
+@pytest.mark.slow
+@pytest.mark.process_timing
+def test_a_participant_learns_that_autoplay_is_blocked(page: Page) -> None:
+    page.get_by_role("button", name="Start").click()
+    expect(page.locator("#blocked")).to_be_hidden()
+    page.add_init_script(BLOCK_AUTOPLAY)
+    page.reload()
+    expect(page.locator("#blocked")).to_be_visible()
+    page.get_by_role("button", name="Play again").click()
+    expect(page.locator("#blocked")).to_be_hidden()

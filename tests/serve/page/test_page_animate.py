@@ -98,7 +98,7 @@ def test_continuing_twice_gives_a_longer_video_and_remove_forgets_its_size(bench
     second, third = (submit(bench, page, "Continue video") for _ in range(2))
     assert (third.request.source.id, third.request.total_frames, third.request.size) == (second.id, 37, "64x32")
     screenshot(page, "continued-twice")
-    button(page, "Start from text alone").click()
+    button(page, "Remove, and start from text alone").click()
     request = submit(bench, page, "Generate video").request
     assert (request.source, request.size, request.fps) == (None, "48x48", 8)
 
@@ -151,7 +151,7 @@ def test_a_continuation_offers_no_other_people_or_adapters(bench, page):
         expect(control).to_be_hidden()
     expect(page.get_by_label("Strength of ink")).to_be_visible()
     screenshot(page, "fixed-adapters")
-    button(page, "Start from text alone").click()
+    button(page, "Remove, and start from text alone").click()
     for control in controls:
         expect(control).to_be_visible()
 

@@ -8,6 +8,7 @@ import pytest
 
 from magicid.videos._delivery import gallery
 from magicid.videos._delivery.results import Receipt, Result, to_rows
+from tests.accessibility import assert_accessible
 from tests.serve.browser import launch_browser
 
 
@@ -27,6 +28,7 @@ def test_the_search_finds_copied_cells_and_duplicate_faces():
     with launch_browser() as browser:
         page = browser.new_page()
         page.set_content(gallery.render(to_rows(results)))
+        assert_accessible(page)
         assert (search("ZOE ada"), search("duplicate"), search("order-18")) == (["Zoë <b>"], ["Bo"], ["Cy"])
         assert search("customer") == []
         assert page.get_by_role("status").is_visible()

@@ -74,6 +74,7 @@ function draw(number) {
   find("back").disabled = state.at === 0;
   find("next").textContent = state.at + 1 === STUDY.sets.length ? "Finish" : "Next";
   window.scrollTo(0, 0);
+  replay();
 }
 
 function corner() {
@@ -114,9 +115,12 @@ function choice(question, clip, name, chosen) {
 }
 
 function replay() {
+  find("blocked").hidden = true;
   for (const video of document.querySelectorAll("video")) {
     video.currentTime = 0;
-    video.play().catch(() => {});
+    video.play().catch((error) => {
+      if (error.name === "NotAllowedError") find("blocked").hidden = false;
+    });
   }
 }
 
