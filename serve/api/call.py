@@ -225,7 +225,7 @@ def open_call(request: Request, tenant: Tenant, *, is_review: bool = False) -> C
     """
     context: Context = request.app.state.context
     request.state.tenant = tenant.name
-    sign_on.reject_other_sites(request.headers, context.settings)
+    sign_on.reject_other_sites(request.method, request.headers, context.settings)
     if tenant.reviewer and not is_review:
         raise ApiError(403, "reviewer_only", "a reviewer key may only review people: open /review, or use another key")
     address = context.settings.public_url or str(request.base_url)

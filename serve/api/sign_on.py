@@ -21,14 +21,17 @@ def read_user(headers: Headers, settings: ServeSettings) -> str | None:
     return escape_controls(user.strip())[:_MAX_USER_LENGTH] or None
 
 
-def reject_other_sites(headers: Headers, settings: ServeSettings) -> None:
+def reject_other_sites(method: str, headers: Headers, settings: ServeSettings) -> None:
     """Raise ApiError (403) if another site's request may have got its API key through the user's cookie.
 
     Programs name no site, and a page that sends its own key sends no cookie, so both pass. A cookie counts even without
-    `user_header`, because a proxy can add the key without naming its user.
+    `user_header`, because a proxy can add the key without naming its user. Without a user, GET and HEAD pass, because
+    they change nothing, and an app that relays its pages' `<video>` requests passes its own cookie on.
     """
     has_cookie = "cookie" in headers
     has_user = read_user(headers, settings) is not None
+    if method in ("GET", "HEAD") and not has_user:
+        return
     if headers.get("origin") in settings.allowed_origins.split(","):
         uses_sign_on = has_cookie and has_user  # The operator trusts this site, but it may not act as the user.
     else:

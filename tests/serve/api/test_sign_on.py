@@ -114,8 +114,10 @@ def test_another_site_cannot_use_the_cookie(bench):
         responses = [
             bench.a.post("/v1/videos", files={"prompt": (None, "a person nods")}, headers=headers),
             bench.a.put("/v1/identities/42/photos/new.jpg", content="photo", headers=headers),
-            bench.a.get("/v1/reviews", headers=headers),
+            bench.a.delete("/v1/identities/42", headers=headers),
         ]
+        if USER_HEADER in headers:
+            responses.append(bench.a.get("/v1/reviews", headers=headers))
         assert {error_of(response, 403)["code"] for response in responses} == {"cross_site_request"}, headers
     assert ok(bench.a.get("/v1/videos"))["data"] == []
     assert bench.a.get("/review", headers=cross_site | SIGNED_ON).status_code == 200  # A link to the page works.
@@ -133,6 +135,17 @@ def test_programs_the_page_and_cross_origin_clients_pass(bench):
         {"Sec-Fetch-Site": "cross-site", "Origin": OTHER},  # A gateway handles CORS, and the page sends its own key.
     ):
         assert bench.a.post("/v1/videos", json={"prompt": "a person nods"}, headers=headers).status_code == 200, headers
+
+
+@pytest.mark.parametrize("method", ["GET", "HEAD"])
+@pytest.mark.parametrize("site", ["same-site", "cross-site"])
+def test_an_app_relays_a_video_with_its_own_cookie(bench, method, site):
+    video = ok(bench.a.post("/v1/videos", json={"prompt": "a person nods"}))["id"]
+    bench.endpoint.finish(bench.endpoint.claim())
+    path = f"/v1/videos/{video}/content"
+    relayed = {"Sec-Fetch-Site": site, "Cookie": "app_session=1"}  # A <video> or a link sends no Origin.
+    assert bench.a.request(method, path, headers=relayed).status_code == 200
+    assert bench.a.request(method, path, headers=relayed | {USER_HEADER: USER}).status_code == 403
 
 
 def test_a_share_link_plays_on_another_site(bench):
