@@ -48,6 +48,7 @@ function onKey(event) {
     if (event.key === "Enter" || event.key === "Escape") event.target.blur();
     return;
   }
+  if (event.target === $("photos") && event.key.startsWith("Arrow")) return; // The keys scroll the photos.
   if (event.key === "Enter" && event.repeat) return event.preventDefault(); // It would click a button again.
   const button = $(BUTTON_KEYS[keyOf(event)]);
   if (button && !event.repeat) button.click(); // A key that is held down must not decide about everyone.
@@ -77,7 +78,7 @@ $("door-form").addEventListener("submit", (event) => {
 let isUsingPointer = false;
 addEventListener("pointerdown", () => (isUsingPointer = true));
 addEventListener("change", ({ target }) => isUsingPointer && target.matches("select") && target.blur());
-addEventListener("click", ({ target }) => isUsingPointer && target.closest("button, summary, [type=checkbox]")?.blur());
+addEventListener("click", ({ target }) => isUsingPointer && target.closest("button, summary, [type=checkbox], #photos")?.blur());
 addEventListener("keydown", (event) => {
   isUsingPointer = false;
   onKey(event);

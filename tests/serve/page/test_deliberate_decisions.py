@@ -114,6 +114,9 @@ def test_the_review_says_that_a_training_photo_was_deleted(browser, endpoint, se
         expect(page.locator("#photos-notice")).to_contain_text("1 of the 3 training photos is hidden")
         expect(page.locator("#photos img")).to_have_count(2)
         assert_accessible(page)
+        page.locator("#photos").press("ArrowRight")  # With the keyboard's focus on the photos, this only scrolls.
+        page.locator("#photos li").first.click()
+        expect(page.get_by_role("heading", name="ada")).to_be_visible()
         page.keyboard.press("ArrowRight")
         expect(page.get_by_role("heading", name="bruno")).to_be_visible()
         expect(page.locator("#photos-notice")).to_be_hidden()
