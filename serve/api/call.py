@@ -91,7 +91,11 @@ class Context:
         self.previews = Previews(settings.clips_location, parts.signer)
         self.queues = WorkQueues()
         self.link_limits = LinkLimits()
-        self.webhook_secrets = WebhookSecrets(parts.tenants.database)
+
+    @property
+    def webhook_secrets(self) -> WebhookSecrets:
+        """The store of the tenants' own webhook secrets."""
+        return WebhookSecrets(self.parts.tenants.database)
 
     def check_permission(self, targets: Iterable[Target]) -> None:
         """Raise the errors of `Catalog.check_permission` and `Deleter.check_allowed` if a person is denied."""
