@@ -1,4 +1,4 @@
-"""Classifies a worker's error by its cause, and retries calls during an outage of the storage or of moderation.
+"""Classifies a worker's error by its cause, and retries calls during an outage of the storage or of another service.
 
 Generators, scorers, trainers, batch actors and replicas all use this. An item is one unit of their work: a clip, a
 video or a training.
@@ -24,6 +24,7 @@ import tenacity
 
 from magicid import storage
 from magicid.errors import (
+    CERTIFICATE_EXPIRED,
     MODERATION_MISCONFIGURED,
     AdapterError,
     BackboneError,
@@ -33,6 +34,7 @@ from magicid.errors import (
     ModerationUnavailable,
     RecipeError,
     RewardError,
+    SigningUnavailable,
     StorageError,
     TrainingError,
     error_message,
@@ -95,6 +97,8 @@ def fault_of(error: BaseException) -> Fault:
     if isinstance(error, ModerationUnavailable):
         is_lasting = any(getattr(cause, "code", "") == MODERATION_MISCONFIGURED for cause in causes(error))
         return Fault.SETUP if is_lasting else Fault.OUTAGE
+    if isinstance(error, SigningUnavailable):
+        return Fault.SETUP if error.code == CERTIFICATE_EXPIRED else Fault.OUTAGE
     if isinstance(error, StorageError) and storage_errors.outage(error):
         return Fault.OUTAGE if storage_errors.transient(error) else Fault.SETUP
     if isinstance(error, EveryItemFails) or find_out_of_memory_cause(error) is not None:
@@ -108,11 +112,9 @@ def may_be_gpus_fault(error: BaseException) -> bool:
     """Return whether another GPU might not raise this error. Only rejections, inputs and outages are ruled out."""
     if is_gpu_error(error):
         return True
-    has_other_cause = isinstance(
-        error,
-        Rejection | GivenUp | EveryItemFails | StorageError | ModerationUnavailable | RecipeError | MemoryError,
-    )
-    return not (has_other_cause or is_unreadable_input(error))
+    is_outage = isinstance(error, StorageError | ModerationUnavailable | SigningUnavailable)
+    has_other_cause = isinstance(error, Rejection | GivenUp | EveryItemFails | RecipeError | MemoryError)
+    return not (is_outage or has_other_cause or is_unreadable_input(error))
 
 
 def is_gpu_error(error: BaseException) -> bool:

@@ -132,6 +132,7 @@ def generate(
     photo: str | None = None,
     continue_video: Location | None = None,
     people: Sequence[str | None] | None = None,
+    timestamp_url: str = "",
 ) -> str:
     """Generate one video of a person in this process, write it to `out` as MP4, and return that location.
 
@@ -151,6 +152,7 @@ def generate(
         people: everyone in the video from left to right, including `identity`, as in `["ada", None]`. None is a
             stranger, whom the base model draws. `photo` excludes it, and `continue_video` allows only strangers
             beside `identity`.
+        timestamp_url: an RFC 3161 authority that stamps the video's signature. By default, none is contacted.
 
     Raises:
         AdapterError: the adapter does not exist, is damaged, or belongs to another base model.
@@ -158,6 +160,7 @@ def generate(
         MagicIDError: the model or fast mode's LoRA cannot be loaded, the GPU is too small, or `out` cannot be written.
             Also raised if the model cannot start from a frame, the photo or video fails face verification, or the
             clip shows fewer faces than `people` has entries.
+        SigningUnavailable: the time-stamp authority has failed for five minutes.
     """
     from magicid.operations.video import generate_video
 
@@ -174,6 +177,7 @@ def generate(
         photo,
         source,
         people,
+        timestamp_url,
     )
     return os.fspath(out)
 
@@ -192,6 +196,9 @@ def generate_batch(
     certificate: Location = "",
     private_key: Location = "",
     replace_rejected: bool = False,
+    timestamp_url: str = "",
+    watermark: bool = False,
+    watermarker: str = "",
 ) -> BatchResult:
     """Generate many videos into the folder `out`, on Ray as `train` does. The same call resumes an interrupted batch.
 
@@ -202,6 +209,7 @@ def generate_batch(
         overrides: recipe values by dotted key.
         max_frames, moderation, visible_label, certificate, private_key: as in the endpoint's settings.
         replace_rejected: whether to replace the videos of rejected versions, using the versions that are now in use.
+        timestamp_url, watermark, watermarker: as in the endpoint's settings.
 
     Raises:
         MagicIDError: the batch cannot start or continue. A row that fails is reported in the result instead.
@@ -221,4 +229,7 @@ def generate_batch(
         certificate=os.fspath(certificate),
         private_key=os.fspath(private_key),
         replace_rejected=replace_rejected,
+        timestamp_url=timestamp_url,
+        watermark=watermark,
+        watermarker=watermarker,
     )

@@ -103,6 +103,13 @@ class ModerationUnavailable(MagicIDError):
 MODERATION_MISCONFIGURED = "moderation_misconfigured"  # The code of a `ModerationUnavailable` that waiting cannot end.
 
 
+class SigningUnavailable(MagicIDError):
+    """A file cannot be signed at present, because the time-stamp authority fails or the certificate has expired."""
+
+
+CERTIFICATE_EXPIRED = "certificate_expired"  # The code of a `SigningUnavailable` that only a renewal ends.
+
+
 class SelectionError(MagicIDError):
     """The generated clips yield no preference pairs."""
 

@@ -17,6 +17,8 @@ import ray
 import typer
 
 from magicid import storage
+from magicid._faults import retry_outages
+from magicid.adapters._certificate_chain import expiry_warning
 from magicid.errors import MagicIDError, ManifestError, cause
 from magicid.operations import _batch_summary as summary
 from magicid.recipe import Recipe, parse_overrides
@@ -43,6 +45,7 @@ from magicid.videos._delivery.results import Result
 from magicid.videos._generation.checker import RequestChecker
 from magicid.videos._generation.defaults import with_video_overrides
 from magicid.videos._generation.safeguards import Safeguards, signer_from
+from magicid.videos._watermarks import marking_from
 from ray_jobs.customize import exiting_on_error
 from ray_jobs.monitoring.progress import Display
 from ray_jobs.runtime.cluster import run_location, submission
@@ -67,6 +70,9 @@ def generate(
     certificate: str = "",
     private_key: str = "",
     replace_rejected: bool = False,
+    timestamp_url: str = "",
+    watermark: bool = False,
+    watermarker: str = "",
     maker: MakerFactory = load_maker,
 ) -> BatchResult:
     """Run the whole job. `magicid.api.generate_batch` documents the arguments and errors.
@@ -79,7 +85,8 @@ def generate(
     destination = Destination(run_location(out))
     overrides = dict(overrides or {})
     recipe = with_video_overrides(Run(run).recipe().without_extra_rewards(), overrides)
-    safeguards = Safeguards(signer_from(certificate, private_key), moderation, visible_label)
+    signer = signer_from(certificate, private_key, timestamp_url)
+    safeguards = Safeguards(signer, moderation, visible_label, marking_from(watermark, watermarker))
     settings = FixedSettings.from_options(overrides, safeguards, has_certificate=bool(certificate))
     opening.check_destination(run, destination)
 
@@ -87,6 +94,9 @@ def generate(
 
         def warn(lines: list[str]) -> None:
             _print_lines(display, lines if dry_run else summary.truncate_lines(lines, "--dry-run"), "yellow")
+
+        if warning := expiry_warning(signer.expires_at):
+            warn([f"Warning: {warning}."])
 
         # Read the table, and look up the adapter versions that its names stand for.
         rows = _read_rows(Run(run), destination, requests, prompts, warn)
@@ -134,6 +144,7 @@ def generate(
             reporter = Reporter(run, destination, batch, inventory, lease, reviews)
             results = reporter.write_initial_results()
             if batch.pending_tasks():
+                retry_outages(signer.probe)  # A wrong URL of the time-stamp authority must not cost GPU time.
                 pool = VideoPool(run, destination, safeguards, explicit=set(overrides), maker=maker)
                 results = _generate_pending(batch, pool, recipe, display, lease, reporter)
             rejected_files = rejected.list_files(reporter.latest_inventory)
@@ -209,8 +220,11 @@ def main(
     max_frames: int = typer.Option(0, min=0, help="The most frames of a video. 0 uses the recipe's length."),
     moderation: str = typer.Option("", help="A moderation policy for the prompts and frames."),
     visible_label: bool = typer.Option(False, "--visible-label", help='Draw "AI" in a corner of every frame.'),
+    watermark: bool = typer.Option(False, "--watermark", help="Embed the adapter's version invisibly in every frame."),
+    watermarker: str = typer.Option("", help="Your own watermarker for --watermark, as package.module:ATTRIBUTE."),
     certificate: str = typer.Option("", help="A PEM certificate chain for signing. The default is self-signed."),
     private_key: str = typer.Option("", help="The PEM file with the certificate's private key."),
+    timestamp_url: str = typer.Option("", help="An RFC 3161 authority that time-stamps every signature."),
 ) -> None:
     """Generate a table's videos, on this machine or on the Ray cluster that runs this command.
 
@@ -231,6 +245,9 @@ def main(
             certificate=certificate,
             private_key=private_key,
             replace_rejected=replace_rejected,
+            timestamp_url=timestamp_url,
+            watermark=watermark,
+            watermarker=watermarker,
         )
     succeeded = [video.status in ("completed", "pending") for video in result.videos]
     if not any(succeeded):

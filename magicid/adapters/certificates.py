@@ -25,6 +25,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from magicid.adapters._certificate_chain import find_chain_problem
 from magicid.errors import MagicIDError
 from magicid.storage._flushing import flush_parent, make_folder
 
@@ -33,7 +34,7 @@ KEY_NAME = "key.pem"
 ROOT_NAME = "root.pem"
 DEFAULT_SIGNER = "magicid"
 _ROOT_SUBJECT = "magicid, self-made root"
-_VALIDITY_YEARS = 10  # Clips carry no trusted timestamp, so a signature is valid only as long as its certificate.
+_VALIDITY_YEARS = 10  # Without a time stamp, a signature is valid only as long as its certificate.
 _CLOCK_SKEW = datetime.timedelta(hours=1)
 _C2PA_CLAIM_SIGNING = x509.ObjectIdentifier("1.3.6.1.4.1.62558.2.1")
 _CURVES = {"secp256r1": "es256", "secp384r1": "es384", "secp521r1": "es512"}
@@ -84,8 +85,8 @@ def load_files(certificate: Path, key: Path) -> tuple[str, bytes, bytes]:
         The C2PA algorithm name (such as `es256`), the chain as PEM, and the secret key as PKCS #8 PEM.
 
     Raises:
-        ProvenanceError: A file is missing or not PEM, the certificate is not currently valid, or the key is
-            password-protected, belongs to another certificate or has a type that C2PA does not support.
+        ProvenanceError: A file is missing or not PEM, a certificate is not currently valid or was not issued by the
+            next one, or the key is password-protected, belongs to another certificate or has an unsupported type.
     """
     try:
         chain = x509.load_pem_x509_certificates(certificate.read_bytes())
@@ -106,13 +107,9 @@ def load_files(certificate: Path, key: Path) -> tuple[str, bytes, bytes]:
             f"the private key {key} does not match the certificate {certificate}",
             "use a matching key and chain, with the signer's certificate first in the chain",
         )
-    now = datetime.datetime.now(datetime.UTC)
-    if not leaf.not_valid_before_utc <= now <= leaf.not_valid_after_utc:
-        raise ProvenanceError(
-            f"the certificate {certificate} is valid from {leaf.not_valid_before_utc:%Y-%m-%d} "
-            f"to {leaf.not_valid_after_utc:%Y-%m-%d} only",
-            "replace it and its key; if magicid generated it, remove its folder",
-        )
+    if found := find_chain_problem(chain):
+        problem, action = found
+        raise ProvenanceError(f"in the certificate chain {certificate}, {problem}", action)
     match private:
         case ec.EllipticCurvePrivateKey() if private.curve.name in _CURVES:
             algorithm = _CURVES[private.curve.name]

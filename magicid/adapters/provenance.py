@@ -4,23 +4,28 @@ A manifest names the generator, the base model, the adapter's version, which is 
 the video. It names no person, owner or prompt, because it travels with the clip and the person has not agreed to be
 named. The operator can look these up from the version and the id.
 
-This module never uses the network: it contacts no timestamp authority, checks no revocation and fetches no remote
-manifest.
+This module contacts only the time-stamp authority that a signer names, if any. It checks no revocation and fetches no
+remote manifest.
 """
 
 from __future__ import annotations
 
 import io
 import json
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 import c2pa
 from PIL import Image
 
 import magicid
+from magicid.adapters._certificate_chain import RENEW, earliest_expiry
 from magicid.adapters.certificates import CERTIFICATE_NAME, KEY_NAME, ProvenanceError, load_files, make_files
+from magicid.errors import CERTIFICATE_EXPIRED, SigningUnavailable
+from magicid.storage import public_text
 
 VALID = "valid"
 INVALID = "invalid"
@@ -36,11 +41,20 @@ _SOURCE_KIND = "magicid.source_kind"
 _SOURCE_SHA256 = "magicid.source_sha256"
 _PARTS = "magicid.parts"
 _UNTRUSTED = "signingCredential.untrusted"
-_SETTINGS = {
+_EXPIRED = "signingCredential.expired"
+_CHECK_AUTHORITY = "check the authority's URL, and that every node can reach it"
+# C2PA's certificate policy allows claim signing together with e-mail protection or with document signing.
+_KEY_USAGES = ("1.3.6.1.4.1.62558.2.1", "1.3.6.1.5.5.7.3.4", "1.3.6.1.5.5.7.3.36")
+_SETTINGS: dict[str, Any] = {
     "builder": {"thumbnail": {"enabled": False}},
     "core": {"allowed_network_hosts": [], "decode_identity_assertions": False},
+    "trust": {"trust_config": "\n".join(_KEY_USAGES)},
     "verify": {"remote_manifest_fetch": False, "ocsp_fetch": False, "verify_after_sign": True},
 }
+
+
+class _CertificateExpired(SigningUnavailable, ProvenanceError):
+    code = CERTIFICATE_EXPIRED
 
 
 @dataclass(frozen=True)
@@ -100,6 +114,9 @@ class Provenance:
             it only if `state` is `valid`.
         signed_by: The names in the signer's certificate.
         problems: Why the manifest is invalid, or where a remote manifest is stored.
+        stamped_at: The time of the signature's time stamp in ISO 8601, or None if it has no readable one.
+        is_only_expired: Whether the manifest is invalid only because its certificate has expired. The file is then
+            unchanged, but no stamp of a trusted authority shows that it was signed in time.
     """
 
     state: str
@@ -108,6 +125,8 @@ class Provenance:
     claim: Claim | None = None
     signed_by: str = ""
     problems: tuple[str, ...] = ()
+    stamped_at: str | None = None
+    is_only_expired: bool = False
 
 
 @dataclass(frozen=True)
@@ -118,31 +137,58 @@ class Signer:
         algorithm: The C2PA name of the signing algorithm, such as `es256`.
         chain: The PEM certificate chain, starting with the signer's certificate.
         key: The signer's private key as PKCS #8 PEM.
+        timestamp_url: The RFC 3161 authority that stamps every signature, which then stays verifiable after the
+            certificate has expired. If it is empty, no authority is contacted.
     """
 
     algorithm: str
     chain: bytes
     key: bytes = field(repr=False)
+    timestamp_url: str = field(default="", repr=False)  # It may contain a password.
 
-    @classmethod
-    def from_files(cls, certificate: str | Path, key: str | Path) -> Signer:
-        """Load a signer from two PEM files, and test it by signing an image.
+    @property
+    def expires_at(self) -> datetime:
+        """The time at which the first of the chain's certificates expires."""
+        return earliest_expiry(self.chain)
 
-        Raises:
-            ProvenanceError: A file is unreadable, the key does not match the certificate, or C2PA rejects them.
-        """
-        signer = cls(*load_files(Path(certificate), Path(key)))
+    @property
+    def has_expired(self) -> bool:
+        """Whether a certificate of the chain has expired."""
+        return datetime.now(UTC) > self.expires_at
+
+    def check_expiry(self) -> None:
+        """Raise SigningUnavailable, with the code `certificate_expired`, if the chain has expired."""
+        if self.has_expired:
+            problem = f"the signing certificate's chain expired on {self.expires_at:%Y-%m-%d at %H:%M} UTC"
+            raise _CertificateExpired(problem, RENEW)
+
+    def probe(self) -> None:
+        """Sign a small image, with a time stamp if an authority is set. Raises the errors of `sign`."""
         pixel = io.BytesIO()
         Image.new("L", (1, 1)).save(pixel, "PNG")
+        sign(pixel.getvalue(), Claim("", "", None, "1970-01-01T00:00:00+00:00"), self)
+
+    @classmethod
+    def from_files(cls, certificate: str | Path, key: str | Path, timestamp_url: str = "") -> Signer:
+        """Load a signer from two PEM files, and test it by signing an image. This does not contact the authority.
+
+        Raises:
+            ProvenanceError: A file is unreadable, the key does not match the certificate, a certificate of the chain
+                is out of date or has another issuer than the next one, C2PA rejects them, or the URL is invalid.
+        """
+        if timestamp_url and not _is_http_url(timestamp_url):
+            action = "give its RFC 3161 address, such as https://timestamp.example.com"
+            raise ProvenanceError("the time-stamp authority's URL is not an HTTP or HTTPS URL", action)
+        signer = cls(*load_files(Path(certificate), Path(key)))
         try:
-            sign(pixel.getvalue(), Claim("", "", None, "1970-01-01T00:00:00+00:00"), signer)
+            signer.probe()
         except ProvenanceError as error:
             action = "see C2PA's certificate profile: it must not be a CA or self-signed, and needs a listed key usage"
             raise ProvenanceError(f"the certificate {certificate} cannot sign: {error.problem}", action) from error
-        return signer
+        return replace(signer, timestamp_url=timestamp_url)
 
     @classmethod
-    def self_made(cls, folder: str | Path) -> Signer:
+    def self_made(cls, folder: str | Path, timestamp_url: str = "") -> Signer:
         """Load a signer with a self-generated certificate from `folder`, creating the files on first use.
 
         The folder holds `certificate.pem`, `key.pem` (mode 0600) and `root.pem`. To verify a signed file, pass the
@@ -152,7 +198,7 @@ class Signer:
             ProvenanceError: The folder cannot be written or read.
         """
         make_files(Path(folder))
-        return cls.from_files(Path(folder) / CERTIFICATE_NAME, Path(folder) / KEY_NAME)
+        return cls.from_files(Path(folder) / CERTIFICATE_NAME, Path(folder) / KEY_NAME, timestamp_url)
 
 
 def sign(data: bytes, claim: Claim, signer: Signer) -> bytes:
@@ -160,7 +206,24 @@ def sign(data: bytes, claim: Claim, signer: Signer) -> bytes:
 
     Raises:
         ProvenanceError: The file is damaged or in another format, or C2PA rejects the certificate.
+        SigningUnavailable: The certificate has expired, or the signer's time-stamp authority returned no valid stamp.
+            A silent authority is given up after 30 seconds.
     """
+    signer.check_expiry()
+    manifest = _manifest(claim)
+    try:
+        return _embed(data, manifest, signer)
+    except ProvenanceError as error:
+        signer.check_expiry()
+        if not signer.timestamp_url:
+            raise
+        # c2pa has no exception class for an authority's failure. This call raises if the cause is another one.
+        _embed(data, manifest, replace(signer, timestamp_url=""))
+        problem = f"the time-stamp authority did not stamp the signature: {error.__cause__}"
+        raise SigningUnavailable(public_text(problem), _CHECK_AUTHORITY) from None
+
+
+def _manifest(claim: Claim) -> dict[str, Any]:
     name, _, version = (claim.generator or f"{_GENERATOR}/{magicid.__version__}").partition("/")
     parameters = {
         _BASE_SHA256: claim.base_sha256,
@@ -177,14 +240,20 @@ def sign(data: bytes, claim: Claim, signer: Signer) -> bytes:
         "softwareAgent": {"name": claim.base},
         "parameters": {key: value for key, value in parameters.items() if value is not None},
     }
-    manifest = {
+    actions = {"actions": [action], "allActionsIncluded": True}
+    return {
         "claim_generator_info": [{"name": name, "version": version}],
-        "assertions": [{"label": "c2pa.actions.v2", "data": {"actions": [action]}}],
+        # C2PA attributes only a created assertion to the signer. By default, an assertion is merely gathered.
+        "assertions": [{"label": "c2pa.actions.v2", "created": True, "data": actions}],
     }
+
+
+def _embed(data: bytes, manifest: dict[str, Any], signer: Signer) -> bytes:
     kind = _media_type(data)
     signed = io.BytesIO()
     try:
-        credentials = c2pa.Signer.from_info(c2pa.C2paSignerInfo(signer.algorithm, signer.chain, signer.key, None))
+        info = c2pa.C2paSignerInfo(signer.algorithm, signer.chain, signer.key, signer.timestamp_url or None)
+        credentials = c2pa.Signer.from_info(info)
         with (
             c2pa.Context.from_dict(_SETTINGS, signer=credentials) as context,
             c2pa.Builder.from_json(manifest, context=context) as builder,
@@ -201,13 +270,13 @@ def read(data: bytes, root: bytes | None = None) -> Provenance:
     Args:
         data: An MP4, PNG, JPEG or any other file that C2PA supports.
         root: PEM root certificates. The result is `trusted` only if the signer's certificate chains to one of them.
+            After that certificate has expired, they must also include the root of the time-stamp authority.
 
     Raises:
         ProvenanceError: `root` is not PEM.
     """
-    settings: dict[str, Any] = (
-        _SETTINGS if root is None else _SETTINGS | {"trust": {"user_anchors": _root_pem_text(root)}}
-    )
+    anchors = {} if root is None else {"user_anchors": _root_pem_text(root)}
+    settings = _SETTINGS | {"trust": _SETTINGS["trust"] | anchors}
     try:
         with (
             c2pa.Context.from_dict(settings) as context,
@@ -222,16 +291,16 @@ def read(data: bytes, root: bytes | None = None) -> Provenance:
         return Provenance(NONE if absent or is_remote else INVALID, problems=problems)
     manifest = store.get("manifests", {}).get(store.get("active_manifest"), {})
     signature = manifest.get("signature_info", {})
-    statuses = store.get("validation_status", [])
+    failures = [status for status in store.get("validation_status", []) if status["code"] != _UNTRUSTED]
     return Provenance(
         state=VALID if state in ("Valid", "Trusted") else INVALID,
         trusted=state == "Trusted",
         ai_generated=any(action.get("digitalSourceType") in _AI_SOURCES for action in _actions(manifest)),
         claim=_claim(manifest),
         signed_by=", ".join(dict.fromkeys(filter(None, (signature.get("issuer"), signature.get("common_name"))))),
-        problems=tuple(
-            str(status.get("explanation") or status["code"]) for status in statuses if status["code"] != _UNTRUSTED
-        ),
+        problems=tuple(str(status.get("explanation") or status["code"]) for status in failures),
+        stamped_at=signature.get("time"),
+        is_only_expired={status["code"] for status in failures} == {_EXPIRED},
     )
 
 
@@ -282,6 +351,14 @@ def _media_type(data: bytes) -> str:
     if data[:4] == b"RIFF" and data[8:12] == b"WEBP":
         return "image/webp"
     raise ProvenanceError("this is neither an MP4 nor a PNG, JPEG or WebP", "sign one of these")
+
+
+def _is_http_url(url: str) -> bool:
+    try:
+        parts = urlsplit(url)
+        return parts.scheme in ("http", "https") and bool(parts.hostname) and parts.port != 0 and " " not in url
+    except ValueError:
+        return False
 
 
 def _root_pem_text(root: bytes) -> str:

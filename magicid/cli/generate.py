@@ -39,6 +39,7 @@ def generate(
     continue_video: Annotated[
         str | None, typer.Option(help="Continue this generated MP4 of the person. The output is the joined video.")
     ] = None,
+    timestamp_url: Annotated[str, typer.Option(help="An RFC 3161 authority that time-stamps the signature.")] = "",
 ) -> None:
     """Generate one video of a person on this machine.
 
@@ -58,5 +59,6 @@ def generate(
         quality=quality,
         photo=photo,
         continue_video=continue_video,
+        timestamp_url=timestamp_url,
     )
     typer.echo(storage.public_name(location))

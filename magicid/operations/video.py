@@ -8,6 +8,7 @@ from collections.abc import Collection, Sequence
 from typing import Any
 
 from magicid import adapters, storage
+from magicid._faults import retry_outages
 from magicid.adapters import AdapterRef, refusals
 from magicid.clips import distillation
 from magicid.errors import MagicIDError
@@ -21,7 +22,7 @@ from magicid.utils.devices import device_name
 from magicid.videos._generation.class_words import ClassWords, fill_in
 from magicid.videos._generation.defaults import with_video_overrides
 from magicid.videos._generation.request import GenerationResult, PinnedAdapter, PinnedVideo, Source, VideoRequest
-from magicid.videos._generation.safeguards import Safeguards
+from magicid.videos._generation.safeguards import Safeguards, signer_from
 from magicid.videos.prompt_hints import unknown_words, vocabulary_warning
 
 _log = logging.getLogger(__name__)
@@ -39,6 +40,7 @@ def generate_video(
     photo: str | None = None,
     continue_video: str | None = None,
     people: Sequence[str | None] | None = None,
+    timestamp_url: str = "",
 ) -> None:
     """Generate a video and write it to `out`. `magicid.api.generate` documents the arguments and errors."""
     if not prompt.strip():
@@ -51,6 +53,7 @@ def generate_video(
         raise MagicIDError(f"there is no quality {quality!r}", f"give {STANDARD} or {FAST}")
     if people is not None:
         _check_people(people, identity, photo, continue_video)
+    signer = signer_from(timestamp_url=timestamp_url)
     places = [None if name is None else adapters.resolve_usable_version(run, name) for name in people or [identity]]
     named = [adapter for adapter in places if adapter]
     for adapter in named:
@@ -73,10 +76,11 @@ def generate_video(
     video = _pinned_video(run, recipe, places, prompt, seed, quality, start)
     if device.startswith("cuda"):
         recipe = _fit_to_gpu(recipe, int(device.partition(":")[2] or 0), overrides, KnownVideos.of([video.request]))
+    retry_outages(signer.probe)  # A wrong URL must not cost a video.
 
     from magicid.videos._generation.maker import VideoMaker  # Importing the model's libraries takes seconds.
 
-    maker = VideoMaker(run, recipe, device, Safeguards(), step_cache=recipe.backbone.cache)
+    maker = VideoMaker(run, recipe, device, Safeguards(signer), step_cache=recipe.backbone.cache)
     with maker.prefetching(video, verified):
         made = maker.make(video, start.frame, start.video) if start else maker.make(video)
     video.check_permission(run)  # The person may have withdrawn during the generation.

@@ -25,6 +25,7 @@ from magicid.rewards.identity import references_of
 from magicid.rewards.verification import RATED_FRAMES, evaluation_recogniser, rate_each
 from magicid.runs.directory import Run
 from magicid.videos import joining
+from magicid.videos._watermarks import Marking
 
 
 @dataclass(frozen=True)
@@ -101,7 +102,8 @@ class FirstFrameLoader:
     def from_video(self, location: str) -> VideoStart:
         """Start from the last frame of an MP4 that one of the person's adapters generated.
 
-        Any signer is accepted, so this check only prevents mistakes. The caller holds the weights anyway.
+        Any signer is accepted, even after its certificate has expired, so this check only prevents mistakes. The caller
+        holds the weights anyway.
 
         Raises:
             StorageError: the file cannot be read.
@@ -110,7 +112,8 @@ class FirstFrameLoader:
         video = storage.read_bytes(location)
         name = storage.public_name(location)
         marked = provenance.read(video)
-        version = marked.claim.adapter_version if marked.claim and marked.state == provenance.VALID else None
+        is_unchanged = marked.state == provenance.VALID or marked.is_only_expired
+        version = marked.claim.adapter_version if marked.claim and is_unchanged else None
         manifests = adapters.list_manifests(self._run.location, self._identity_id)
         releases = {adapter.version: adapters.release_of(manifest) for adapter, manifest in manifests}
         if version is None or version not in releases:
@@ -130,7 +133,8 @@ class FirstFrameLoader:
                 f"the end of {name} does not pass face verification: {likeness:.2f} is below {self.same_person:.2f}",
                 "generate it again with another seed",
             )
-        return VideoStart(without_label(tail.last_frame), tail.fps, storage.sha256_bytes(video), video)
+        frame = without_label(Marking().remove(tail.last_frame))
+        return VideoStart(frame, tail.fps, storage.sha256_bytes(video), video)
 
     def likeness(self, frames: Frames) -> float:
         """Return the cosine similarity of RGB frames (F, H, W, 3) to the person's photos, as the endpoint rates it."""

@@ -1,14 +1,15 @@
 """Keeps compact copies of a version's test clips, so that no review encodes or moderates a clip again.
 
 A run's own clips are nearly lossless, and too large to download by the dozen. The job stores a copy when it measures a
-clip. A server adds any copy that is truncated or missing, such as one with a visible label. Copies are unsigned,
-because each server has its own certificate. All methods can raise StorageError.
+clip. A server adds any copy that is truncated or missing, such as one with a label or a watermark. Copies are
+unsigned, because each server has its own certificate. All methods can raise StorageError.
 """
 
 from __future__ import annotations
 
 import json
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 import av
 import numpy as np
@@ -18,11 +19,16 @@ from magicid.adapters._measurements import REVIEW_COPIES
 from magicid.adapters.versions import MANIFEST_NAME, PREVIEW, VERSION_LENGTH, folder_of, read_manifest, release_of
 from magicid.clips._h264 import transcode_compact
 from magicid.clips.label import label_layout
+from magicid.clips.mp4 import decode_mp4, encode_mp4
 from magicid.people.privacy import permission
 from magicid.runs.directory import Run
 from magicid.schema import EVALUATION_CLIP, Clip
 from magicid.storage._single_files import read_if_present
 from magicid.videos._mp4_index import with_index_first
+
+if TYPE_CHECKING:
+    from magicid.adapters.provenance import Claim
+    from magicid.videos._watermarks import Marking
 
 MAX_CLIP_BYTES = 700_000  # Twelve clips and the photos then stay below 10 MB.
 _BOX_HEADER_BYTES = 8
@@ -38,14 +44,14 @@ class ReviewCopies:
     version: str
     clip_id: str
 
-    def read_video(self, *, labelled: bool) -> bytes | None:
-        """Return the stored MP4 with or without the visible label, or None if it is missing or truncated."""
-        video = read_if_present(self._video_file(labelled))
+    def read_video(self, *, labelled: bool, marking: Marking | None = None) -> bytes | None:
+        """Return the stored MP4 with this label and watermark, or None if it is missing or truncated."""
+        video = read_if_present(self._video_file(labelled, marking))
         return video if video and _is_complete(video) else None
 
-    def store_video(self, video: bytes, *, labelled: bool) -> None:
+    def store_video(self, video: bytes, *, labelled: bool, marking: Marking | None = None) -> None:
         """Store a result of `encode_copy`."""
-        self._store(self._video_file(labelled), video)
+        self._store(self._video_file(labelled, marking), video)
 
     def read_category(self, check_sha256: str) -> str | None:
         """Return the category for which a moderation check blocked the clip, "" if it passed, or None if unknown."""
@@ -62,8 +68,10 @@ class ReviewCopies:
     def _person_folder(self) -> str:
         return storage.join(self.run, REVIEW_COPIES, self.identity_id)
 
-    def _video_file(self, labelled: bool) -> str:
+    def _video_file(self, labelled: bool, marking: Marking | None) -> str:
         suffix = "-labelled" if labelled else ""
+        if marking:
+            suffix += f"-marked-{storage.sha256_json(marking.path)[:16]}"
         return storage.join(self._person_folder, self.version, f"{self.clip_id}{suffix}.mp4")
 
     def _category_file(self, check_sha256: str) -> str:
@@ -94,6 +102,12 @@ def _is_complete(video: bytes) -> bool:
 def encode_copy(stored: bytes, *, labelled: bool) -> bytes:
     """Transcode a run's clip into a compact MP4 of the same frame size. Raises StorageError if it is damaged."""
     return with_index_first(*transcode_compact(stored, MAX_CLIP_BYTES, _label_picture if labelled else None))
+
+
+def with_watermark(stored: bytes, marking: Marking, claim: Claim) -> bytes:
+    """Return a run's clip with a watermark, as input for `encode_copy`. Raises StorageError if it is damaged."""
+    frames, fps = decode_mp4(stored)
+    return encode_mp4(marking.apply(frames, claim), fps)
 
 
 def prepare(run: Run, clip: Clip) -> None:

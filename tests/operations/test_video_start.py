@@ -30,6 +30,7 @@ from magicid.people.images.photos import read_image
 from magicid.runs.directory import Run, identity_uri
 from magicid.schema import Identity
 from magicid.videos import joining
+from tests.adapters.authorities import timestamp_authority
 from tests.operations.photo_take_down import take_down
 from tests.serve.endpoint import store_identity
 from tests.videos.generation.signing import signed
@@ -100,6 +101,17 @@ def test_a_continuation_is_one_signed_video_without_a_repeated_frame(run):
     assert video.index(b"moov") < video.index(b"mdat")
     part = f"video {storage.sha256_file(Path(source))}, adapter {adapters.look_up_version(run.location, 'ada').version}"
     assert part in " ".join(CliRunner().invoke(app, ["provenance", "b.mp4"]).output.split())
+
+
+def test_a_video_of_an_expired_certificate_is_continued_and_stamped(run, tmp_path):
+    source = write_video(run, "a.mp4", still(ADA[0]))
+    expired = replace(provenance.read(Path(source).read_bytes()), state="invalid", is_only_expired=True)
+    with timestamp_authority(tmp_path / "authority") as authority:
+        options = ["--out", "b.mp4", "--continue-video", source, "--timestamp-url", authority.url]
+        with mock.patch.object(provenance, "read", return_value=expired):
+            result = CliRunner().invoke(app, ["generate", run.location, "ada", PROMPT, *options])
+    assert result.exit_code == 0, result.output
+    assert provenance.read(Path("b.mp4").read_bytes()).stamped_at
 
 
 def test_a_rejected_versions_video_is_not_continued(run):

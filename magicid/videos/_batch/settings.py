@@ -38,11 +38,13 @@ class FixedSettings:
         options: The command-line options that change every video.
         policy: A hash of the moderation policy's rules. It is empty without moderation.
         signer: The names in the certificate, which a renewal keeps. It is empty for a throwaway certificate.
+        is_stamped: Whether signatures get a time stamp. The authority may change.
     """
 
     options: list[str]
     policy: str
     signer: str
+    is_stamped: bool
 
     @classmethod
     def from_options(
@@ -50,11 +52,14 @@ class FixedSettings:
     ) -> FixedSettings:
         """Return a job's settings. Raises MagicIDError if its policy cannot be loaded."""
         switches = {"--moderation": safeguards.moderation, "--visible-label": safeguards.visible_label}
+        if marking := safeguards.marking:
+            switches |= {"--watermark": True, f"--watermarker={marking.path}": marking.path}
         sampling = [f"--{key}={value}" for key, value in overrides.items() if key.startswith(("sampling.", "fast."))]
         return cls(
             sorted([*map(storage.public_text, sampling), *(name for name, is_on in switches.items() if is_on)]),
             _policy_hash(safeguards.moderation) if safeguards.moderation else "",
             _certificate_names(safeguards.signer.chain) if has_certificate else "",
+            bool(safeguards.signer.timestamp_url),
         )
 
     def check(self, destination: Destination, inventory: Inventory) -> list[str]:
@@ -76,18 +81,24 @@ class FixedSettings:
             now = f"one of {self.signer}" if self.signer else "none"
             action = "give that certificate or its renewal as --certificate, or choose another --out"
             raise MagicIDError(f"{started} a certificate of {stored['signer']}, but this job has {now}", action)
+        if stored.get("is_stamped") and not self.is_stamped:
+            action = "give an authority as --timestamp-url, or choose another --out"
+            raise MagicIDError(f"{started} time stamps, but this job has none", action)
 
         warnings = []
         if self.policy and "policy" not in stored:
             warnings.append("The earlier videos' moderation policy was not recorded, and they are not checked again.")
         if self.signer and not stored["signer"]:
             warnings.append("The earlier videos keep their self-signed certificate. To sign all, choose another --out.")
+        if self.is_stamped and not stored.get("is_stamped"):
+            warnings.append("The earlier videos have no time stamp. To stamp all, choose another --out.")
         return warnings
 
     def store(self, destination: Destination) -> None:
         """Record the settings for `check`. Raises StorageError."""
         storage.write_json(destination.state.path(_OPTIONS_FILE), self.options)
-        storage.write_json(destination.state.path(_SAFEGUARDS_FILE), {"policy": self.policy, "signer": self.signer})
+        safeguards = {"policy": self.policy, "signer": self.signer, "is_stamped": self.is_stamped}
+        storage.write_json(destination.state.path(_SAFEGUARDS_FILE), safeguards)
 
 
 def _read_state(destination: Destination, name: str) -> Any:

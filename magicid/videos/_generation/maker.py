@@ -7,7 +7,7 @@ import threading
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 
 import numpy as np
 import torch
@@ -115,10 +115,12 @@ class VideoMaker:
             RewardError: A face model that the request needs is missing.
             GenerationError: No candidate could be sampled, or each shows too few people (`PeopleNotFound`).
             StorageError, ModerationUnavailable: An outage outlasted its retries, or access was denied.
+            SigningUnavailable: The time-stamp authority's outage outlasted its retries, or the certificate has expired.
             GpuMemoryError: An attempt with memory-saving settings may succeed.
         """
         request = video.request
         safeguards = self._safeguards
+        safeguards.signer.check_expiry()
         self._check_permission(video)
         if self._policy:
             require_allowed_prompt(self._policy, request.prompt)
@@ -135,7 +137,8 @@ class VideoMaker:
         claim = new_claim(self._recipe.name, self._backbone.base_sha256, versions, request.source)
         claim = with_earlier_parts(claim, earlier)
         has_label = safeguards.visible_label
-        mp4 = signed_mp4(frames, request.fps, claim, safeguards.signer, visible_label=has_label, earlier=earlier)
+        encode = partial(signed_mp4, visible_label=has_label, marking=safeguards.marking, earlier=earlier)
+        mp4 = retry_outages(lambda: encode(frames, request.fps, claim, safeguards.signer))
         if self._policy:  # A throttled moderation service can take minutes.
             self._check_permission(video)
         return MadeVideo(mp4, replace(result, moderated=self._policy is not None, labelled=has_label))

@@ -1,4 +1,4 @@
-"""Moderates, labels, encodes and signs a finished clip."""
+"""Moderates, watermarks, labels, encodes and signs a finished clip."""
 
 from __future__ import annotations
 
@@ -16,21 +16,22 @@ from magicid.clips.label import with_label
 from magicid.rewards.frames import evenly_spaced
 from magicid.videos._generation.defaults import MODERATION_FRAMES
 from magicid.videos._generation.request import Source
+from magicid.videos._watermarks import Marking
 from magicid.videos.encoding import encode_for_delivery
 
 
-def signer_from(certificate: str = "", private_key: str = "") -> Signer:
+def signer_from(certificate: str = "", private_key: str = "", timestamp_url: str = "") -> Signer:
     """Load a signer from two PEM files. Without them, make a throwaway certificate, which verifiers will not trust.
 
     Raises:
-        ProvenanceError: Only one file is given, or the files cannot sign.
+        ProvenanceError: Only one file is given, the files cannot sign, or the authority's URL is invalid.
     """
     if bool(certificate) != bool(private_key):
         raise ProvenanceError("signing needs a certificate and its private key", "give both files, or neither")
     if certificate:
-        return Signer.from_files(certificate, private_key)
+        return Signer.from_files(certificate, private_key, timestamp_url)
     with tempfile.TemporaryDirectory() as folder:
-        return Signer.self_made(f"{folder}/certificate")
+        return Signer.self_made(f"{folder}/certificate", timestamp_url)
 
 
 @dataclass(frozen=True)
@@ -40,11 +41,13 @@ class Safeguards:
     Attributes:
         moderation: The location of the policy that prompts and clips must pass. If it is empty, nothing is checked.
         visible_label: Whether to draw "AI" on every frame.
+        marking: The invisible watermark, or None if it is off.
     """
 
     signer: Signer = field(default_factory=signer_from)
     moderation: str = ""
     visible_label: bool = False
+    marking: Marking | None = None
 
 
 def moderate_clip(
@@ -78,8 +81,21 @@ def with_earlier_parts(claim: Claim, earlier: bytes) -> Claim:
 
 
 def signed_mp4(
-    frames: np.ndarray, fps: int, claim: Claim, signer: Signer, *, visible_label: bool = False, earlier: bytes = b""
+    frames: np.ndarray,
+    fps: int,
+    claim: Claim,
+    signer: Signer,
+    *,
+    visible_label: bool = False,
+    marking: Marking | None = None,
+    earlier: bytes = b"",
 ) -> bytes:
-    """Encode uint8 RGB frames (F, H, W, 3) after the MP4 `earlier`, and sign the file. Raises ProvenanceError."""
+    """Encode uint8 RGB frames (F, H, W, 3) after the MP4 `earlier`, and sign the file.
+
+    Raises:
+        MagicIDError: The errors of `Marking.apply` and `provenance.sign`.
+    """
+    if marking:
+        frames = marking.apply(frames, claim)
     video = encode_for_delivery(with_label(frames) if visible_label else frames, fps, after=earlier)
     return provenance.sign(video, claim, signer)

@@ -8,19 +8,22 @@ last job's generated prompts, `loaded` lists the recipe of each model load, and 
 
 import sys
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from typer.testing import CliRunner
 
 from magicid import adapters, api
-from magicid.errors import GpuMemoryError, MagicIDError, ModerationUnavailable
+from magicid.errors import GpuMemoryError, MagicIDError, ModerationUnavailable, SigningUnavailable
 from magicid.evaluation.verdict import Assessor, Verdict
 from magicid.people.privacy import consent
 from magicid.recipe import Pool
 from magicid.runs.attempts import Attempts
 from magicid.videos._delivery.destination import Destination
 from magicid.videos._generation.request import NOT_VERIFIED, VideoRejected
+from magicid.videos._watermarks import Marking
 from ray_jobs import generate, video_pool
+from tests.adapters.authorities import INTERMEDIATE, leaf, timestamp_authority
 from tests.serve import people
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "videos.csv"
@@ -133,6 +136,28 @@ def test_a_resumed_job_may_change_a_memory_setting_but_not_the_label(campaign):
     with pytest.raises(MagicIDError, match="default options, but this job has --visible-label"):
         campaign.generate("ada,nods", visible_label=True)
     assert len(campaign.files()) == 1
+
+
+def test_a_resumed_job_must_keep_its_watermark_and_its_time_stamps(campaign, tmp_path):
+    with timestamp_authority(tmp_path / "authority") as authority:
+        load = mock.Mock(wraps=campaign.load)
+        campaign.generate("ada,nods", watermark=True, timestamp_url=authority.url, maker=load)
+        safeguards = load.call_args.args[-1]
+        assert (safeguards.marking, safeguards.signer.timestamp_url) == (Marking(), authority.url)
+        with pytest.raises(MagicIDError, match="started with --watermark, but"):
+            campaign.generate("ada,nods", timestamp_url=authority.url)
+        with pytest.raises(MagicIDError, match="started with time stamps, but"):
+            campaign.generate("ada,nods", watermark=True)
+        authority.failure = "overloaded"
+        with pytest.raises(SigningUnavailable):
+            campaign.generate("ada,nods", "ada,talks", watermark=True, timestamp_url=authority.url)
+    assert (campaign.made, campaign.column("status")) == ([], ["completed", "pending"])
+
+
+def test_a_batch_warns_before_its_certificate_expires(campaign, tmp_path, capsys):
+    certificate, key = leaf(end=29).write(tmp_path / "signing", INTERMEDIATE)
+    campaign.generate("ada,nods", certificate=certificate, private_key=key, dry_run=True)
+    assert "chain expires on" in capsys.readouterr().out
 
 
 def test_an_interrupted_batch_resumes_with_its_versions(campaign):

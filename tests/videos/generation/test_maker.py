@@ -5,11 +5,13 @@ candidate whose likeness (face similarity) is above 0.5, and None means that the
 adapter of the woman cleo.
 """
 
+from dataclasses import replace
 from unittest import mock
 
 import numpy as np
 import pytest
 
+from magicid import _faults
 from magicid.adapters import provenance
 from magicid.clips.label import with_label
 from magicid.clips.mp4 import decode_mp4
@@ -19,6 +21,7 @@ from magicid.people.privacy import consent
 from magicid.videos._generation.checker import RequestChecker
 from magicid.videos._generation.maker import VideoMaker
 from magicid.videos._generation.safeguards import Safeguards
+from tests.adapters.authorities import company_signer, timestamp_authority
 from tests.serve import people
 from tests.serve.fake_judge import FakeJudge
 
@@ -51,6 +54,12 @@ def make(run, policy, monkeypatch):
         maker._judge = FakeJudge(*(each for each in candidates if not isinstance(each, Exception)))
         return maker.make(checker.check(["cleo"], "a {class_word} nods", {"candidates": len(candidates), **options}))
 
+    def use(**safeguards):
+        maker._safeguards = replace(maker._safeguards, **safeguards)
+
+    make.use = use
+    make.maker = maker
+    make.sampler = sampler
     return make
 
 
@@ -72,6 +81,28 @@ def test_the_first_verified_or_else_the_best_candidate_is_labelled_and_signed(ma
         assert (made.result.seed, made.result.candidates) == (seed, count)
         assert np.abs(decode_mp4(made.mp4)[0].astype(int) - with_label(grey(seed))).max() < 40
     assert (provenance.read(made.mp4).state, made.result.moderated, made.result.labelled) == ("valid", True, True)
+
+
+def test_a_video_waits_for_its_time_stamp_without_being_sampled_again(make, tmp_path, monkeypatch):
+    monkeypatch.setattr(_faults, "OUTAGE_S", 60)
+    with timestamp_authority(tmp_path / "authority") as authority:
+        authority.failure = "overloaded"
+        monkeypatch.setattr(_faults._log, "warning", lambda *_: setattr(authority, "failure", None))
+        make.use(signer=company_signer(authority.url))
+        assert provenance.read(make(0.9).mp4).stamped_at
+    assert (authority.requests, make.sampler.sample.call_count) == (2, 1)
+
+
+def test_nothing_is_sampled_after_the_certificate_has_expired(make):
+    make.use(signer=company_signer(start=-9, end=-1))
+    assert failure(make, BROKEN).code == "certificate_expired"
+
+
+def test_the_watermark_is_embedded_after_the_model_is_released(make):
+    lock = make.maker.model_lock
+    make.use(marking=mock.Mock(apply=lambda frames, claim: grey(200 if lock.held_seconds else 0)))
+    lock.acquire()
+    assert np.median(decode_mp4(make(0.9).mp4)[0]) == pytest.approx(200, abs=3)
 
 
 def test_a_failed_video_names_its_cause(make):

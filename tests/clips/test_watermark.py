@@ -1,0 +1,159 @@
+"""The watermark is faint, survives common edits, stays readable across releases, and can be replaced."""
+
+from __future__ import annotations
+
+import io
+from pathlib import Path
+
+import cv2
+import numpy as np
+import pytest
+from PIL import Image
+from typer.testing import CliRunner
+
+from magicid.adapters.provenance import Claim
+from magicid.cli import app
+from magicid.clips._tile_watermark import TileWatermarker
+from magicid.errors import MagicIDError
+from magicid.videos._watermarks import Marking, find_marks, marking_from
+from magicid.videos.encoding import encode_for_delivery
+from tests.clips.video_edits import COMMON_EDITS, FPS, FURTHER_EDITS, edited, scene
+
+DIGITS = "3f9a1c0b7d2e"
+NUMBER = int(DIGITS, 16)
+CLAIM = Claim("base", "b" * 64, "28ae72f7565f+0123456789ab", "", video_id=f"video_{DIGITS}{'7' * 20}")
+BUILT_IN = TileWatermarker()
+PINNED = Path(__file__).parent / "watermark_version_1.png"
+
+
+class CornerWatermarker:
+    """An operator's own watermarker, which writes the number into the first two pixels."""
+
+    def embed(self, frames, number):
+        marked = frames.copy()
+        marked[:, 0, :2] = np.frombuffer(number.to_bytes(6), np.uint8).reshape(2, 3)
+        return marked
+
+    def read(self, frames):
+        return int.from_bytes(frames[0, 0, :2].tobytes()) or None
+
+
+class ShorteningWatermarker(CornerWatermarker):
+    def embed(self, frames, number):
+        return frames[1:]
+
+
+CORNER = CornerWatermarker()
+SHORTENING = ShorteningWatermarker()
+
+
+def image_file(frame, image_format="png"):
+    file = io.BytesIO()
+    Image.fromarray(frame).save(file, image_format, quality=90)
+    return file.getvalue()
+
+
+@pytest.fixture(scope="module")
+def marked_video():
+    return encode_for_delivery(BUILT_IN.embed(scene(38), NUMBER), FPS)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("edit", [*COMMON_EDITS, "mirrored", "portrait with bars"])
+def test_the_mark_survives_an_edit(marked_video, edit):
+    assert find_marks(edited(marked_video, *(COMMON_EDITS | FURTHER_EDITS)[edit])) == [DIGITS]
+
+
+def test_version_1_of_the_pattern_stays_readable():
+    """Published videos carry this pattern. Never replace the file."""
+    assert find_marks(PINNED.read_bytes()) == [DIGITS]
+
+
+@pytest.mark.parametrize(("height", "width"), [(256, 256), (832, 480), (480, 1664), (704, 1280)])
+@pytest.mark.parametrize("number", [0, 2**48 - 1])
+def test_any_number_is_read_from_frames_of_any_size_and_from_their_mirror_image(height, width, number):
+    marked = BUILT_IN.embed(scene(1, height, width), number)
+    assert BUILT_IN.read(marked) == BUILT_IN.read(marked[:, :, ::-1]) == number
+
+
+def test_the_mark_keeps_the_brightness_and_is_faintest_on_plain_areas():
+    noise = np.random.default_rng(0).integers(20, 235, (1, 480, 832, 3), np.uint8)
+    noise[0] = cv2.resize(noise[0, :60, :104], (832, 480))
+    wall = np.full_like(noise, 150)
+    for frames, least_psnr in ((noise, 44), (scene(1), 44), (wall, 50)):
+        original = frames.copy()
+        marked = BUILT_IN.embed(frames, NUMBER)
+        np.testing.assert_array_equal(frames, original)
+        assert cv2.PSNR(frames[0], marked[0]) > least_psnr
+        assert ((marked.astype(float) - frames) @ (0.2126, 0.7152, 0.0722)).std() < 0.25
+
+
+def test_unmarked_small_and_unreadable_files_have_no_mark(tmp_path):
+    small = scene(1, 254, 832)
+    np.testing.assert_array_equal(BUILT_IN.embed(small, NUMBER), small)
+    frames = [scene(1)[0], small[0], np.zeros((480, 832, 3), np.uint8), np.zeros((8, 9000, 3), np.uint8)]
+    for data in (*map(image_file, frames), b"", b"text", encode_for_delivery(scene(2), FPS)[:900]):
+        assert find_marks(data) == []
+
+
+def test_a_playlist_does_not_lead_to_other_files(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("marked.png").write_bytes(PINNED.read_bytes())
+    assert find_marks(b"ffconcat version 1.0\nfile marked.png\n") == []
+
+
+@pytest.mark.parametrize("image_format", ["jpeg", "webp"])
+def test_a_compressed_image_keeps_the_mark(image_format):
+    assert find_marks(image_file(BUILT_IN.embed(scene(1), NUMBER)[0], image_format)) == [DIGITS]
+
+
+def test_a_joined_video_gives_each_parts_number_and_no_mixture():
+    frames = scene(9, 256, 448)
+    first = encode_for_delivery(BUILT_IN.embed(frames[:5], NUMBER), 4)
+    joined = encode_for_delivery(BUILT_IN.embed(frames[4:], 0xABCDEF012345), 4, after=first)
+    assert find_marks(edited(joined, [], 23)) == [DIGITS, "abcdef012345"]
+
+
+def test_a_mark_is_removed_from_the_frame_that_starts_a_continuation():
+    (frame,) = scene(1)
+    assert Marking().remove(frame) is frame
+    cleaned = Marking().remove(BUILT_IN.embed(frame[None], NUMBER)[0])
+    assert BUILT_IN.read(cleaned[None]) is None
+    assert cv2.PSNR(frame, cleaned) > 50
+
+
+def test_an_own_watermarker_gets_the_id_or_else_the_version_or_else_the_base_model():
+    marking = marking_from(True, f"{__name__}:CORNER")
+    black = np.zeros((1, 8, 8, 3), np.uint8)
+    without_id = Claim(CLAIM.base, CLAIM.base_sha256, CLAIM.adapter_version, "")
+    without_adapter = Claim(CLAIM.base, CLAIM.base_sha256, None, "")
+    for claim, digits in ((CLAIM, DIGITS), (without_id, "28ae72f7565f"), (without_adapter, "b" * 12)):
+        file = image_file(marking.apply(black, claim)[0])
+        assert (find_marks(file, marking.path), find_marks(file)) == ([digits], [])
+    assert DIGITS in find_marks(PINNED.read_bytes(), marking.path), "earlier videos have the built-in mark"
+
+
+def test_a_bad_watermarker_is_named():
+    assert marking_from(False, "") is None
+    for is_on, path, problem in (
+        (False, f"{__name__}:CORNER", "the watermark is off"),
+        (True, "marker.py", "not an import path"),
+        (True, "missing_package:MARKER", "cannot import"),
+        (True, f"{__name__}:CornerWatermarker", "not a watermarker"),
+        (True, f"{__name__}:DIGITS", "not a watermarker"),
+    ):
+        with pytest.raises(MagicIDError, match=problem):
+            marking_from(is_on, path)
+    with pytest.raises(MagicIDError, match="shape or dtype"):
+        Marking(f"{__name__}:SHORTENING").apply(scene(2), CLAIM)
+
+
+def test_the_provenance_command_shows_a_mark_as_a_hint(tmp_path):
+    result = CliRunner().invoke(app, ["provenance", str(PINNED)])
+    assert result.exit_code == 3
+    assert f"watermark {DIGITS}" in result.output
+    assert "a hint and no proof" in result.output
+    (tmp_path / "own.png").write_bytes(image_file(CORNER.embed(scene(1), NUMBER)[0]))
+    arguments = ["provenance", str(tmp_path / "own.png")]
+    assert CliRunner().invoke(app, arguments).output == "none\n"
+    assert DIGITS in CliRunner().invoke(app, [*arguments, "--watermarker", f"{__name__}:CORNER"]).output
