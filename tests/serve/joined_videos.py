@@ -42,6 +42,7 @@ class Studio(Site):
                 connection.exec_driver_sql(f"alter table jobs drop column {column}")
             for table in ("deletion_requests", "deferred_take_downs"):
                 connection.exec_driver_sql(f"alter table {table} drop column signed_on_user")
+            connection.exec_driver_sql("drop table webhook_secrets")
             connection.exec_driver_sql("update alembic_version set version_num = '0018'")
         self.endpoint.database.migrate()
 
