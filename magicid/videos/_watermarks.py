@@ -136,7 +136,7 @@ def _stacked(seconds: Iterable[Sequence[Frames]]) -> Frames:
 def _sampled_seconds(data: bytes) -> Iterator[Sequence[Frames]]:
     """Yield some RGB frames of each second, as far as the file can be decoded."""
     try:
-        with av.open(io.BytesIO(data), container_options=_FORMATS) as container:
+        with av.open(io.BytesIO(data), "r", container_options=_FORMATS) as container:
             for _, second in groupby(container.decode(video=0), lambda picture: int(picture.time or 0)):
                 intervals = groupby(second, lambda picture: int((picture.time or 0) * _SAMPLES_PER_SECOND))
                 yield list(to_rgb(next(pictures) for _, pictures in intervals))

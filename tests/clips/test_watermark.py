@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import io
 from pathlib import Path
 
 import cv2
 import numpy as np
 import pytest
-from PIL import Image
 from typer.testing import CliRunner
 
 from magicid.adapters.provenance import Claim
@@ -18,39 +16,14 @@ from magicid.errors import MagicIDError
 from magicid.videos._watermarks import Marking, find_marks, marking_from
 from magicid.videos.encoding import encode_for_delivery
 from tests.clips.video_edits import COMMON_EDITS, FPS, FURTHER_EDITS, edited, scene
+from tests.clips.watermarkers import CORNER, image_file
 
 DIGITS = "3f9a1c0b7d2e"
 NUMBER = int(DIGITS, 16)
 CLAIM = Claim("base", "b" * 64, "28ae72f7565f+0123456789ab", "", video_id=f"video_{DIGITS}{'7' * 20}")
+OWN = "tests.clips.watermarkers"
 BUILT_IN = TileWatermarker()
 PINNED = Path(__file__).parent / "watermark_version_1.png"
-
-
-class CornerWatermarker:
-    """An operator's own watermarker, which writes the number into the first two pixels."""
-
-    def embed(self, frames, number):
-        marked = frames.copy()
-        marked[:, 0, :2] = np.frombuffer(number.to_bytes(6), np.uint8).reshape(2, 3)
-        return marked
-
-    def read(self, frames):
-        return int.from_bytes(frames[0, 0, :2].tobytes()) or None
-
-
-class ShorteningWatermarker(CornerWatermarker):
-    def embed(self, frames, number):
-        return frames[1:]
-
-
-CORNER = CornerWatermarker()
-SHORTENING = ShorteningWatermarker()
-
-
-def image_file(frame, image_format="png"):
-    file = io.BytesIO()
-    Image.fromarray(frame).save(file, image_format, quality=90)
-    return file.getvalue()
 
 
 @pytest.fixture(scope="module")
@@ -123,7 +96,7 @@ def test_a_mark_is_removed_from_the_frame_that_starts_a_continuation():
 
 
 def test_an_own_watermarker_gets_the_id_or_else_the_version_or_else_the_base_model():
-    marking = marking_from(True, f"{__name__}:CORNER")
+    marking = marking_from(True, f"{OWN}:CORNER")
     black = np.zeros((1, 8, 8, 3), np.uint8)
     without_id = Claim(CLAIM.base, CLAIM.base_sha256, CLAIM.adapter_version, "")
     without_adapter = Claim(CLAIM.base, CLAIM.base_sha256, None, "")
@@ -136,16 +109,16 @@ def test_an_own_watermarker_gets_the_id_or_else_the_version_or_else_the_base_mod
 def test_a_bad_watermarker_is_named():
     assert marking_from(False, "") is None
     for is_on, path, problem in (
-        (False, f"{__name__}:CORNER", "the watermark is off"),
+        (False, f"{OWN}:CORNER", "the watermark is off"),
         (True, "marker.py", "not an import path"),
         (True, "missing_package:MARKER", "cannot import"),
-        (True, f"{__name__}:CornerWatermarker", "not a watermarker"),
-        (True, f"{__name__}:DIGITS", "not a watermarker"),
+        (True, f"{OWN}:CornerWatermarker", "not a watermarker"),
+        (True, f"{OWN}:image_file", "not a watermarker"),
     ):
         with pytest.raises(MagicIDError, match=problem):
             marking_from(is_on, path)
     with pytest.raises(MagicIDError, match="shape or dtype"):
-        Marking(f"{__name__}:SHORTENING").apply(scene(2), CLAIM)
+        Marking(f"{OWN}:SHORTENING").apply(scene(2), CLAIM)
 
 
 def test_the_provenance_command_shows_a_mark_as_a_hint(tmp_path):
@@ -156,4 +129,4 @@ def test_the_provenance_command_shows_a_mark_as_a_hint(tmp_path):
     (tmp_path / "own.png").write_bytes(image_file(CORNER.embed(scene(1), NUMBER)[0]))
     arguments = ["provenance", str(tmp_path / "own.png")]
     assert CliRunner().invoke(app, arguments).output == "none\n"
-    assert DIGITS in CliRunner().invoke(app, [*arguments, "--watermarker", f"{__name__}:CORNER"]).output
+    assert DIGITS in CliRunner().invoke(app, [*arguments, "--watermarker", f"{OWN}:CORNER"]).output
