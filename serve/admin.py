@@ -329,7 +329,8 @@ def trace(
 ) -> None:
     """Show the id, tenant, `user` and people of the video in a file, even if the video was deleted or has expired.
 
-    The output also lists a joined video's photo and earlier parts, and the stored videos that contain this one.
+    The output also lists a joined video's photo and earlier parts, and the stored videos that contain this one. A
+    file without magicid's C2PA manifest is traced by its watermarks, which are a hint and no proof.
 
     The exit code is 1 if the file cannot be traced. It is also 1 if the file is neither the stored video nor validly
     signed by this endpoint, because anyone can copy a video's id into a manifest of their own.
@@ -337,10 +338,13 @@ def trace(
     from magicid.adapters import certificates
     from serve.video_trace import trace_file
 
-    own_root = Path(_load_settings(settings).data, "certificate", certificates.ROOT_NAME)
+    server = _load_settings(settings)
+    own_root = Path(server.data, "certificate", certificates.ROOT_NAME)
     root = root or (str(own_root) if own_root.is_file() else None)
     data = storage.read_bytes(file)
-    found = trace_file(_open_stores(settings).database, data, storage.read_bytes(root) if root else None)
+    found = trace_file(
+        _open_stores(settings).database, data, storage.read_bytes(root) if root else None, server.watermarker
+    )
     for name, value in found.rows:
         typer.echo(escape_controls(f"{name:14}{value}"))
     if found.problem:

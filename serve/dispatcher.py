@@ -18,7 +18,7 @@ from magicid.errors import StorageError
 from magicid.evaluation.verified import LOW_VERIFIED_RATE
 from serve.database import UNAVAILABLE_ERRORS
 from serve.deletion.service import remove_expired
-from serve.readiness import CLIPS, MODERATION
+from serve.readiness import CLIPS, MODERATION, SIGNING_FAILURES
 from serve.records.jobs import JobStore
 from serve.records.queue_statistics import TenantQueue
 from serve.settings import ServeSettings
@@ -140,11 +140,11 @@ class Dispatcher:
             self.in_flight.add(asyncio.ensure_future(self.work()))
 
     def check_readiness(self) -> None:
-        """Pause dispatching while the video storage or moderation is unavailable, and resume it afterwards.
+        """Pause dispatching while the video storage, moderation or signing is unavailable, and resume it afterwards.
 
         Otherwise the replicas would spend GPU time on videos that cannot be saved.
         """
-        self.is_paused = not {CLIPS, MODERATION}.isdisjoint(self.readiness_failures())
+        self.is_paused = not {CLIPS, MODERATION, *SIGNING_FAILURES}.isdisjoint(self.readiness_failures())
 
     def update_job_duration(self) -> None:
         """Re-estimate how long an open video takes, from its cost and the most recently completed jobs."""

@@ -7,6 +7,7 @@ in Ray's export.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from datetime import datetime
 
 from prometheus_client import CollectorRegistry, Gauge, generate_latest
 
@@ -51,6 +52,15 @@ class TenantMetrics:
         for label, (waiting, oldest_s) in values.items():
             self.waiting.set(waiting, tags={"tenant": label})
             self.oldest_s.set(oldest_s, tags={"tenant": label})
+
+
+def certificate_metrics(expires_at: datetime) -> bytes:
+    """Return the expiry of the signing certificate's chain in Prometheus text format."""
+    registry = CollectorRegistry()
+    description = "Unix time at which the first certificate of the API's signing chain expires."
+    gauge = Gauge("magicid_certificate_expiry_timestamp_seconds", description, registry=registry)
+    gauge.set(expires_at.timestamp())
+    return generate_latest(registry)
 
 
 def queue_metrics(

@@ -9,12 +9,15 @@ from collections.abc import Callable
 from pathlib import Path
 
 from magicid import recipe
+from magicid.adapters._certificate_chain import RENEW, expiry_warning
+from magicid.adapters.certificates import ProvenanceError
 from magicid.adapters.provenance import Signer
 from magicid.errors import RecipeError, StorageError
 from magicid.models import backbones, locations
 from magicid.recipe import Recipe
 from magicid.storage import check_writable, sha256_json
 from magicid.videos._generation.policy_checks import PolicyChecks
+from magicid.videos._watermarks import marking_from
 from magicid.videos.moderation import labels, policy
 from serve import served_run, webhooks
 from serve.api.call import Parts
@@ -48,7 +51,9 @@ def check(settings: ServeSettings) -> None:
     check_writable(settings.clips_location)
     if settings.enrolment:
         check_writable(settings.adapters)
-    open_signer(settings)
+    if warning := expiry_warning(open_signer(settings).expires_at):
+        logging.getLogger("magicid.serve").warning("%s: %s", warning, RENEW)
+    marking_from(settings.watermark, settings.watermarker)
     open_outbox(settings)
     check_moderation(settings)
     served_run.check(open_database(settings.database_url), settings.adapters)
@@ -112,8 +117,8 @@ def open_signer(settings: ServeSettings) -> Signer:
     It uses the configured certificate if there is one, and otherwise a self-signed certificate in the `data` folder.
     """
     if settings.certificate:
-        return Signer.from_files(settings.certificate, settings.private_key)
-    return Signer.self_made(Path(settings.data) / "certificate")
+        return Signer.from_files(settings.certificate, settings.private_key, settings.timestamp_url)
+    return Signer.self_made(Path(settings.data) / "certificate", settings.timestamp_url)
 
 
 def open_outbox(settings: ServeSettings) -> Callable[[], object]:
@@ -140,11 +145,19 @@ def open_moderation(settings: ServeSettings, checks: ContentChecks | None = None
 def open_readiness_checks(
     settings: ServeSettings, engine: Callable[[], EngineStatus], moderation: Moderation | None = None
 ) -> ReadinessChecks:
-    """Return the readiness checks of the database, the clip storage, moderation and the engine replicas."""
+    """Return the readiness checks of the database, the clip storage, signing, moderation and the engine replicas."""
     database = open_database(settings.database_url)
     passed: set[str] = set()
+    try:
+        signer = open_signer(settings)
+    except ProvenanceError:  # The dispatcher's node needs no certificate. On other nodes, the node check reports this.
+        signer = None
     return ReadinessChecks(
-        database, settings.clips_location, engine, lambda: probe(moderation.checks, passed) if moderation else None
+        database,
+        settings.clips_location,
+        engine,
+        lambda: probe(moderation.checks, passed) if moderation else None,
+        signer,
     )
 
 

@@ -15,14 +15,17 @@ from concurrent.futures import Future, wait
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Generic, TypeVar
+from typing import TYPE_CHECKING, Generic, TypeVar
 
 from fsspec.implementations.local import LocalFileSystem
 
-from magicid.errors import ModerationUnavailable, StorageError
+from magicid.errors import CERTIFICATE_EXPIRED, ModerationUnavailable, SigningUnavailable, StorageError
 from magicid.storage import check_writable, open_fs
 from serve.database import UNAVAILABLE_ERRORS, Database, outage_reason
 from serve.records.queue_statistics import open_work
+
+if TYPE_CHECKING:
+    from magicid.adapters.provenance import Signer
 
 DATABASE = "database"
 CLIPS = "clips"
@@ -30,6 +33,7 @@ MACHINE = "machine"
 MODEL = "model"
 MODERATION = "moderation"
 MODERATION_BACKLOG = "moderation_backlog"
+TIMESTAMP_AUTHORITY = "timestamp_authority"
 CLUSTER = "cluster"
 NODE_RELEASE = "node_release"
 NODE_MODEL = "node_model"
@@ -45,6 +49,10 @@ NODE_FAILURES = {
     NODE_CLIPS: "a node takes no work, because it does not share the API's clip storage or cannot write there",
     NODE_RUN: "a node takes no work, because it does not share the API's run directory",
 }
+SIGNING_FAILURES = {
+    CERTIFICATE_EXPIRED: "videos stay queued until the expired signing certificate is renewed",
+    TIMESTAMP_AUTHORITY: "videos wait, because the time-stamp authority is unavailable",
+}
 FAILURE_DESCRIPTIONS = {  # These texts are public. The exact cause may name folders and hosts, so it is only logged.
     DATABASE: "videos cannot be accepted: the database is unavailable or its disk is full",
     CLIPS: "finished videos cannot be stored: their storage is unavailable or full",
@@ -53,6 +61,7 @@ FAILURE_DESCRIPTIONS = {  # These texts are public. The exact cause may name fol
     MODERATION: "videos cannot be accepted or delivered: moderation is unavailable",
     MODERATION_BACKLOG: "videos are delayed: a finished clip has waited more than a minute for moderation",
     CLUSTER: "the state of the replicas is unknown: Ray Serve does not respond",
+    **SIGNING_FAILURES,
     **NODE_FAILURES,
 }
 TIME_LIMIT_S = 20.0  # A check that has not finished after this time counts as failed.
@@ -63,7 +72,7 @@ _CLIP_FREE_BYTES = 64 << 20
 # Seconds for which a result is cached. Object stores charge for each request.
 _LOCAL_S = 5.0
 _REMOTE_S = 60.0
-# Seconds between probes of moderation, normally and after a failure. A service counts them against its quota.
+# Seconds between probes of moderation or time stamps, normally and after a failure. They count against a quota.
 _PROBE_S = 300.0
 _PROBE_AFTER_FAILURE_S = 30.0
 _BACKLOG_S = 60.0
@@ -143,12 +152,13 @@ def refresh(*checks: BackgroundCheck[_Result]) -> None:
 
 
 class ReadinessChecks:
-    """Checks the database, clip storage, moderation and replicas on demand, and caches the results. Thread-safe.
+    """Checks the database, clip storage, signing, moderation and replicas, and caches the results. Thread-safe.
 
     Args:
         clips: The location where videos are stored.
         engine: Returns the status of the engine replicas.
         probe_moderation: Raises ModerationUnavailable during an outage of moderation.
+        signer: The signer whose certificate and time-stamp authority are checked, if any.
     """
 
     def __init__(
@@ -157,6 +167,7 @@ class ReadinessChecks:
         clips: str,
         engine: Callable[[], EngineStatus],
         probe_moderation: Callable[[], object] = lambda: None,
+        signer: Signer | None = None,
     ) -> None:
         fs, path = open_fs(clips)
         is_local = isinstance(fs, LocalFileSystem)
@@ -166,6 +177,8 @@ class ReadinessChecks:
         self._checks = {
             DATABASE: _in_background(lambda: _check_database(database), _LOCAL_S, TIME_LIMIT_S),
             CLIPS: _in_background(lambda: _check_clips(clips, folder), clips_s, TIME_LIMIT_S),
+            CERTIFICATE_EXPIRED: _in_background(signer.check_expiry if signer else lambda: None, _LOCAL_S, math.inf),
+            TIMESTAMP_AUTHORITY: _in_background(lambda: self._check_authority(signer), _PROBE_S, _PROBE_LIMIT_S),
             MODERATION: _in_background(self._check_moderation, _PROBE_S, _PROBE_LIMIT_S),
             # If this query hangs, the database's check reports that.
             MODERATION_BACKLOG: _in_background(lambda: _check_backlog(database), _LOCAL_S, math.inf),
@@ -202,6 +215,12 @@ class ReadinessChecks:
         self._probe_moderation()
         self._checks[MODERATION].interval_s = _PROBE_S
 
+    def _check_authority(self, signer: Signer | None) -> None:
+        if signer and signer.timestamp_url and not signer.has_expired:
+            self._checks[TIMESTAMP_AUTHORITY].interval_s = _PROBE_AFTER_FAILURE_S  # This stays if the probe fails.
+            signer.probe()
+            self._checks[TIMESTAMP_AUTHORITY].interval_s = _PROBE_S
+
 
 def _in_background(check: Callable[[], object], interval_s: float, limit_s: float) -> BackgroundCheck[str]:
     overdue = f"the check got no response within {limit_s:g} s"
@@ -214,7 +233,7 @@ def _run_check(check: Callable[[], object]) -> str:
         check()
     except StorageError as error:
         return error.problem
-    except ModerationUnavailable as error:
+    except (ModerationUnavailable, SigningUnavailable) as error:
         return str(error)
     except UNAVAILABLE_ERRORS as error:
         return outage_reason(error)

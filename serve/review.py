@@ -23,6 +23,7 @@ from magicid.runs.directory import Run
 from magicid.utils import _help
 from magicid.utils._user import current_user_name
 from magicid.utils.terminal import exits_on_error
+from magicid.videos._watermarks import marking_from
 from serve import page
 from serve.api import caller, errors, held_out_clips, review_sessions, reviews, verdicts
 from serve.api.call import Context
@@ -45,12 +46,21 @@ def main(
     reviewer: str = typer.Option("", help="The name that decisions record. The default is your user name."),
     moderation: str = typer.Option("", help="A moderation policy for the clips."),
     visible_label: bool = typer.Option(False, "--visible-label", help='Draw "AI" in a corner of every frame.'),
+    watermark: bool = typer.Option(False, "--watermark", help="Embed the adapter's version invisibly in every frame."),
+    watermarker: str = typer.Option("", help="Your own watermarker for --watermark, as package.module:ATTRIBUTE."),
 ) -> None:
     """Run `magicid review`."""
     key = secrets.token_urlsafe(32)
     with tempfile.TemporaryDirectory() as folder:
         application = create_review_app(
-            run, Path(folder), reviewer or current_user_name(), key, moderation=moderation, visible_label=visible_label
+            run,
+            Path(folder),
+            reviewer or current_user_name(),
+            key,
+            moderation=moderation,
+            visible_label=visible_label,
+            watermark=watermark,
+            watermarker=watermarker,
         )
         with _listen(host, port) as listener:
             typer.echo(
@@ -61,7 +71,15 @@ def main(
 
 
 def create_review_app(
-    run: str, folder: Path, reviewer: str, key: str, *, moderation: str = "", visible_label: bool = False
+    run: str,
+    folder: Path,
+    reviewer: str,
+    key: str,
+    *,
+    moderation: str = "",
+    visible_label: bool = False,
+    watermark: bool = False,
+    watermarker: str = "",
 ) -> FastAPI:
     """Build an app with only the review page and its routes, for one admin key.
 
@@ -69,7 +87,7 @@ def create_review_app(
         folder: An empty folder for the app's database and certificate, which hold nothing that must last.
 
     Raises:
-        MagicIDError: The run lacks a recipe or adapters, is a standby or not writable, or the policy is invalid.
+        MagicIDError: The run lacks a recipe or adapters, is a standby or not writable, or an option is invalid.
     """
     if not (Run(run).has("recipe.toml") and adapters.list_folders(run)):
         problem = f"{storage.public_name(run)} has no trained adapter to review"
@@ -80,7 +98,9 @@ def create_review_app(
     without_models = Run(run).recipe().without_extra_rewards().without_fast_mode()
     recipe_file.write_text(without_models.to_toml())
     values = {"adapters": run, "recipe": str(recipe_file), "data": str(folder / "data")}
-    settings = load(values | {"moderation": moderation, "visible_label": str(visible_label)})
+    marks = {"visible_label": visible_label, "watermark": watermark, "watermarker": watermarker}
+    settings = load({**values, **marks, "moderation": moderation})
+    marking_from(watermark, watermarker)
     check_moderation(settings)
     parts = open_parts(settings, has_video_model=False)
     parts.tenants.add(reviewer, key=key, admin=True, requests_per_minute=_REQUESTS_PER_MINUTE)

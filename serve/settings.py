@@ -215,6 +215,14 @@ class ServeSettings(BaseModel):
         "it is the recipe's `identities.outlier_similarity`. A change applies to later attestations.",
     )
     visible_label: bool = Field(False, description='Draw "AI" in the bottom right corner of every frame.')
+    watermark: bool = Field(
+        False,
+        description="Embed the start of the video's id invisibly in every frame, so that `magicid admin trace` can "
+        "find a re-encoded copy. The built-in watermarker skips frames with a side below 256 pixels.",
+    )
+    watermarker: str = Field(
+        "", description="Your own watermarker for `watermark`, as `package.module:ATTRIBUTE`. Every node imports it."
+    )
     allowed_origins: str = Field(
         "",
         description="Comma-separated origins that may call the API from a browser (CORS), such as "
@@ -254,6 +262,11 @@ class ServeSettings(BaseModel):
         "self-signed certificate is created in `data`.",
     )
     private_key: str = Field("", description="PEM file with the private key of `certificate`.")
+    timestamp_url: str = Field(
+        "",
+        description="URL of an RFC 3161 authority that time-stamps every signature, which then stays verifiable after "
+        "the certificate has expired. Videos wait while it is unavailable. If empty, no authority is contacted.",
+    )
     log_level: Literal["DEBUG", "INFO", "WARNING", "ERROR"] = Field(
         "INFO", description="Lowest level of the messages that the server logs."
     )

@@ -1,7 +1,7 @@
 """Traces a file to the requests that created its parts, for `magicid admin trace`.
 
-The file is identified by the video id in its signed C2PA metadata (the claim), or else by its hash. Its *parts* are the
-earlier videos that it continues.
+The file is identified by the video id in its signed C2PA metadata (the claim), or else by its hash or its watermarks.
+Its *parts* are the earlier videos that it continues.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from datetime import UTC, datetime
 
 from magicid import storage
 from magicid.adapters import provenance
+from magicid.videos._watermarks import CAVEAT, find_marks
 from serve.database import Database
 from serve.records import origins
 from serve.records.deletion import cascade
@@ -28,8 +29,12 @@ class Trace:
     problem: str | None = None
 
 
-def trace_file(database: Database, data: bytes, root: bytes | None) -> Trace:
-    """Trace a video or its preview image. Raises ProvenanceError if the endpoint's `root` certificate is not PEM."""
+def trace_file(database: Database, data: bytes, root: bytes | None, watermarker: str = "") -> Trace:
+    """Trace a video or its preview image.
+
+    Raises:
+        MagicIDError: The endpoint's `root` certificate is not PEM, or its `watermarker` cannot be loaded.
+    """
     record = provenance.read(data, root)
     claim = record.claim
     if origin := origins.find(database, storage.sha256_bytes(data), claim.video_id if claim else None):
@@ -38,9 +43,14 @@ def trace_file(database: Database, data: bytes, root: bytes | None) -> Trace:
         if record.state == provenance.VALID and record.trusted:
             return Trace(_describe(database, origin, "yes: the endpoint signed the file"))
         problem = "the file was changed, or its signer is unknown: give the endpoint's certificate as --root"
+        if record.is_only_expired:
+            problem = "the signer's certificate has expired"
+            problem += (
+                ": add the time-stamp authority's root to --root" if record.stamped_at else " without a time stamp"
+            )
         return Trace(_describe(database, origin, "not proven"), problem)
     if claim is None:
-        return Trace([], "the file has no C2PA manifest of magicid: another program made it, or it was re-encoded")
+        return _trace_watermarks(database, find_marks(data, watermarker))
     if claim.video_id:
         return Trace([], f"this database has no video {claim.video_id}: another endpoint may have made it")
     for part in reversed(claim.known_parts):
@@ -53,6 +63,21 @@ def trace_file(database: Database, data: bytes, root: bytes | None) -> Trace:
             return Trace([*_describe(database, origin, "not proven"), continued], problem)
     problem = "the file names no video of this endpoint, so `magicid generate` or an earlier version made it"
     return Trace([], f"{problem}: `magicid provenance` shows its adapter")
+
+
+def _trace_watermarks(database: Database, marks: list[str]) -> Trace:
+    """Describe each marked video. A joined video's parts carry their own marks, and are listed in their order."""
+    if not marks:
+        problem = "the file has neither a C2PA manifest of magicid nor a readable watermark"
+        return Trace([], f"{problem}: another program made it, or it was re-encoded")
+    rows: Rows = []
+    for digits in marks:
+        found = origins.find_by_prefix(database, digits)
+        unknown = ": no video of this endpoint; a batch's or test clip's mark is its adapter's version"
+        rows.append(("watermark", digits if found else digits + unknown))
+        for origin in found:
+            rows += _describe(database, origin, "not proven")
+    return Trace(rows, f"the file has no C2PA manifest of magicid, and {CAVEAT}")
 
 
 def _describe(database: Database, origin: Origin, authentic: str) -> Rows:

@@ -52,7 +52,7 @@ def find_system_program(name: str) -> str | None:
 if __name__ == "__main__":
     found = {"chromium-headless-shell": find_browser(), "postgresql": find_postgres(), "minio-server": find_minio()}
     found["kubernetes-helm"] = find_helm()
-    found |= {name: shutil.which(name) for name in ("curl", "g++", "jq", "npm", "promtool")}
+    found |= {name: shutil.which(name) for name in ("curl", "g++", "jq", "npm", "openssl", "promtool")}
     system_programs = {"iproute2": "ip", "nftables": "nft", "pgbouncer": "pgbouncer"}
     found |= {package: find_system_program(name) for package, name in system_programs.items()}
     print(*(package for package, path in found.items() if path is None))

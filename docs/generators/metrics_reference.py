@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from datetime import UTC, datetime
 from importlib import import_module
 from typing import Any
 from unittest import mock
@@ -13,9 +14,10 @@ from docs.generators.formatting import code_list, page, table
 def metrics_page() -> str:
     from prometheus_client.parser import text_string_to_metric_families
 
-    from serve.metrics import queue_metrics
+    from serve.metrics import certificate_metrics, queue_metrics
 
     exposed = queue_metrics(mock.MagicMock(), 0, (), {"record": 0}).decode()
+    exposed += certificate_metrics(datetime.now(UTC)).decode()
     queue = [
         [f"`{family.name}`", family.type, code_list(family.samples[0].labels), family.documentation]
         for family in text_string_to_metric_families(exposed)

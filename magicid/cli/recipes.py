@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 _ENDPOINT = typer.Option(
     None,
     metavar="KEY=VALUE",
-    help="A server setting that locates the endpoint's database: data=FOLDER or database=URL. The default is the "
-    "database of `magicid serve`.",
+    help="A server setting that locates the endpoint's database or certificate: data=FOLDER, database=URL or "
+    "certificate=FILE. The defaults are those of `magicid serve`.",
 )
 
 
@@ -71,7 +71,8 @@ def check(
 
     Inside a Ray cluster, as with `ray job submit`, also check each live node's release, models and access to --out.
 
-    If an endpoint's database exists, also warn if several of its tenants share one webhook secret.
+    If an endpoint's database exists, also warn if several of its tenants share one webhook secret. Warn too if
+    its signing certificate's chain is broken or expires within 30 days.
 
     The exit code is 1 if the run would fail. Override any recipe key with --section.key=value.
     """

@@ -41,7 +41,7 @@ from serve.api.guard import Guard
 from serve.api.models import ErrorBody, Health, Ready
 from serve.api.request_warnings import check_query
 from serve.api.uploads import allow_upload
-from serve.metrics import queue_metrics
+from serve.metrics import certificate_metrics, queue_metrics
 from serve.middleware import body_bounds, cross_origin
 from serve.middleware.uploads import ApiBodyBounds
 from serve.readiness import DATABASE, FAILURE_DESCRIPTIONS, MACHINE
@@ -152,7 +152,7 @@ async def _guard_metrics(request: Request) -> None:
 
 
 def _metrics(request: Request, _: Annotated[None, Depends(_guard_metrics)]) -> Response:
-    """Return Prometheus metrics for the queue, the replicas and readiness failures.
+    """Return Prometheus metrics for the queue, the replicas, readiness failures and the certificate's expiry.
 
     This route needs no API key, except through a reverse proxy if the setting `public_metrics` is false.
     """
@@ -160,4 +160,5 @@ def _metrics(request: Request, _: Annotated[None, Depends(_guard_metrics)]) -> R
     failures = parts.readiness.failures()
     work = None if DATABASE in failures else parts.jobs.open_work()
     take_downs = {} if DATABASE in failures else parts.deleter.count_unfinished()
-    return Response(queue_metrics(work, parts.engine().alive, failures, take_downs), media_type=_PROMETHEUS_MEDIA_TYPE)
+    queue = queue_metrics(work, parts.engine().alive, failures, take_downs)
+    return Response(queue + certificate_metrics(parts.signer.expires_at), media_type=_PROMETHEUS_MEDIA_TYPE)

@@ -17,13 +17,13 @@ from starlette.exceptions import HTTPException
 from starlette.responses import JSONResponse
 
 from magicid.adapters._decisions import DecisionRefused, NotApproved
-from magicid.errors import StorageError
+from magicid.errors import SigningUnavailable, StorageError
 from serve.api.lora import FORMS
 from serve.catalog import Refused, UnknownModel
 from serve.database import UNAVAILABLE_ERRORS
 from serve.enrolment.photo_check import PhotoCheckUnavailable
 from serve.logs import describe
-from serve.readiness import NODE_FAILURES
+from serve.readiness import NODE_FAILURES, SIGNING_FAILURES
 from serve.records.enrolment_rows import EnrolmentError
 from serve.records.job_limits import CapacityError
 from serve.records.job_lookup import NotFound
@@ -102,8 +102,8 @@ ERROR_CODES: dict[str, tuple[int, str]] = {
     "internal_error": (500, "The endpoint failed unexpectedly. Search its log for the response's `x-request-id`."),
     "unavailable": (
         503,
-        "The database, the storage, the photo check or moderation is unavailable, or the endpoint is overloaded. "
-        "Retry after `Retry-After` seconds.",
+        "The database, the storage, the photo check, moderation or signing is unavailable, or the endpoint is "
+        "overloaded. Retry after `Retry-After` seconds.",
     ),
     "starting": (503, "The endpoint is starting. Retry after `Retry-After` seconds."),
     "interrupted": (503, "The API stopped before it responded. Check whether the request took effect before retrying."),
@@ -114,7 +114,10 @@ ERROR_CODES: dict[str, tuple[int, str]] = {
     "moderation": (503, "From `/readyz` only: the moderation policy cannot be applied."),
     "moderation_backlog": (503, "From `/readyz` only: a finished clip has waited more than a minute for moderation."),
     "cluster": (503, "From `/readyz` only: Ray Serve does not report the state of the replicas."),
-    **{code: (503, f"From `/readyz` only: {description}.") for code, description in NODE_FAILURES.items()},
+    **{
+        code: (503, f"From `/readyz` only: {description}.")
+        for code, description in (SIGNING_FAILURES | NODE_FAILURES).items()
+    },
     "no_replica": (503, "From `/readyz` only: a replica is needed, but none is running yet."),
 }
 """The HTTP status and the meaning of each error code. `serve.schema.VIDEO_ERRORS` has the codes of failed videos."""
@@ -192,6 +195,10 @@ def from_exception(error: BaseException) -> ApiError:
             return ApiError(ERROR_CODES[error.code][0], error.code, str(error))
         case PhotoCheckUnavailable():
             return ApiError(503, "unavailable", str(error), retry_after_s=_BUSY_RETRY_S)
+        case SigningUnavailable():  # Its own message may name the operator's hosts.
+            cause = "the certificate has expired" if error.code else "the time-stamp authority is unavailable"
+            message = f"the file cannot be signed, because {cause}: retry later"
+            return ApiError(503, "unavailable", message, retry_after_s=_BUSY_RETRY_S)
         case Overloaded():
             code = "rate_limit_exceeded" if error.is_tenant_limit else "unavailable"
             return ApiError(ERROR_CODES[code][0], code, str(error), retry_after_s=error.retry_after_s)

@@ -20,7 +20,8 @@ from magicid.rewards.frames import evenly_spaced
 from magicid.schema import MetricRow
 from magicid.storage._single_files import read_if_present
 from magicid.videos._generation.safeguards import new_claim
-from magicid.videos._review_copies import ReviewCopies, encode_copy
+from magicid.videos._review_copies import ReviewCopies, encode_copy, with_watermark
+from magicid.videos._watermarks import Marking, marking_from
 from serve.api import moderation
 from serve.api.call import Call
 from serve.api.errors import ApiError
@@ -43,14 +44,16 @@ async def signed_clip(call: Call, copies: ReviewCopies, base_sha256: str, read_r
         Overloaded: Too many clips are waiting.
     """
     context = call.context
+    labelled = context.settings.visible_label
+    marking = marking_from(context.settings.watermark, context.settings.watermarker)
+    claim = new_claim(context.base, base_sha256, [copies.version])
     async with _alone_with(copies):
-        video = await run_in_threadpool(copies.read_video, labelled=context.settings.visible_label)
+        video = await run_in_threadpool(copies.read_video, labelled=labelled, marking=marking)
         if video is None:
-            encode = partial(_encode, copies, read_row, labelled=context.settings.visible_label)
+            encode = partial(_encode, copies, read_row, claim, labelled=labelled, marking=marking)
             video = await context.queues.test_clips.run(call.tenant.name, encode, IMAGE_DEADLINE_S)
         if context.parts.moderation:
             await _check_allowed(call, context.parts.moderation, copies, video)
-    claim = new_claim(context.base, base_sha256, [copies.version])
     sign = partial(provenance.sign, video, claim, context.parts.signer)
     return await context.queues.small_images.run(call.tenant.name, sign, IMAGE_DEADLINE_S)
 
@@ -68,12 +71,19 @@ async def _alone_with(copies: ReviewCopies) -> AsyncIterator[None]:
         finished.set_result(None)
 
 
-def _encode(copies: ReviewCopies, read_row: Callable[[], MetricRow], *, labelled: bool) -> bytes:
-    stored = read_if_present(storage.join(copies.run, str(read_row().video_uri)))
+def _encode(
+    copies: ReviewCopies,
+    read_row: Callable[[], MetricRow],
+    claim: provenance.Claim,
+    *,
+    labelled: bool,
+    marking: Marking | None,
+) -> bytes:
+    stored = read_if_present(storage.join(copies.run, str(read_row().video_uri))) or b""
     with _reporting_damage():
-        video = encode_copy(stored or b"", labelled=labelled)
+        video = encode_copy(with_watermark(stored, marking, claim) if marking else stored, labelled=labelled)
     with _tolerating_failed_write():
-        copies.store_video(video, labelled=labelled)
+        copies.store_video(video, labelled=labelled, marking=marking)
     return video
 
 

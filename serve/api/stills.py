@@ -18,6 +18,7 @@ from magicid.adapters import provenance
 from magicid.clips.label import with_label
 from magicid.runs import stills
 from magicid.runs.directory import Run
+from magicid.videos._watermarks import Marking
 from serve.api import enrolled, moderation
 from serve.api.call import Authorized, Call, Context
 from serve.api.enrolled import IdentityId
@@ -100,11 +101,15 @@ def _read(call: Call, requested_id: str, name: str) -> bytes:
 
 def _marked(context: Context, data: bytes) -> bytes:
     """Mark a still as generated. The job wrote this small JPEG, so the API may decode it."""
-    if context.settings.visible_label:
-        (pixels,) = with_label(np.asarray(Image.open(io.BytesIO(data)))[None])
+    settings = context.settings
+    now = datetime.now(UTC).isoformat(timespec="seconds")
+    claim = provenance.Claim(context.base, context.parts.catalog.base_sha256, None, now)
+    if settings.visible_label or settings.watermark:
+        frames = np.asarray(Image.open(io.BytesIO(data)))[None]
+        if settings.watermark:
+            frames = Marking(settings.watermarker).apply(frames, claim)
+        (pixels,) = with_label(frames) if settings.visible_label else frames
         file = io.BytesIO()
         Image.fromarray(pixels).save(file, "JPEG", quality=90)
         data = file.getvalue()
-    now = datetime.now(UTC).isoformat(timespec="seconds")
-    claim = provenance.Claim(context.base, context.parts.catalog.base_sha256, None, now)
     return provenance.sign(data, claim, context.parts.signer)

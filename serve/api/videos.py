@@ -144,6 +144,7 @@ def _queue(
 
     if call.context.parts.moderation:  # A person may have been taken down during the wait.
         call.context.check_permission(adapter.target for adapter in chosen)
+    settings = call.context.settings
     job, created = call.jobs.create(
         call.tenant.name,
         chosen[0].target,
@@ -157,7 +158,7 @@ def _queue(
         webhook_url=body.webhook_url,
         end_user=body.user,
         client_metadata=body.metadata,
-        needs_safeguards=bool(call.context.settings.moderation) or call.context.settings.visible_label,
+        needs_safeguards=bool(settings.moderation) or settings.visible_label or settings.watermark,
         priority=_PRIORITIES[body.priority or "normal"],
         limit=call.tenant.max_open,
         gpu_seconds_per_month=call.tenant.gpu_seconds_per_month,

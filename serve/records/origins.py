@@ -9,7 +9,9 @@ import sqlalchemy as sa
 from serve.database import Database
 from serve.records import lineages
 from serve.schema import Lineage
-from serve.tables import jobs
+from serve.tables import audit, jobs
+
+_ID_DIGITS = 32
 
 
 @dataclass(frozen=True)
@@ -38,6 +40,15 @@ class Origin:
     def identity_id(self) -> str | None:
         """The identity of the video's first adapter, or None for the base model."""
         return lineages.identity_in(self.models[0])
+
+
+def find_by_prefix(database: Database, digits: str) -> list[Origin]:
+    """Return the origins of the videos whose ids start with these hexadecimal digits, after `video_`."""
+    first, last = (f"video_{digits.ljust(_ID_DIGITS, filler)}" for filler in "0f")  # A range can use the index.
+    query = sa.select(audit.c.subject).where(audit.c.subject.between(first, last)).distinct()
+    with database.reading() as connection:
+        video_ids = sorted(connection.scalars(query))
+    return [origin for video_id in video_ids if (origin := find(database, "", video_id))]
 
 
 def find(database: Database, file_sha256: str, video_id: str | None) -> Origin | None:

@@ -123,6 +123,7 @@ class EngineReplica:
         from magicid.videos._generation.adapter_loading import AdapterLoader
         from magicid.videos._generation.likeness import Judge
         from magicid.videos._generation.sampler import BatchSampler
+        from magicid.videos._watermarks import marking_from
         from serve.catalog import absolute
         from serve.moderation.deployment import EngineChecks
         from serve.parts import open_jobs, open_moderation, open_signer
@@ -170,6 +171,7 @@ class EngineReplica:
                 backbone.base_sha256,
                 open_signer(self.settings),
                 visible_label=self.settings.visible_label,
+                marking=marking_from(self.settings.watermark, self.settings.watermarker),
             ),
             metrics,
             lease_s=self.settings.lease_s,
@@ -192,8 +194,8 @@ class EngineReplica:
         """Generate one queued video, if there is one.
 
         The call returns as soon as another video can take its place in the batch, which may be before the file is
-        stored. While only further candidates or moderation remain, the call stays open, so that Ray Serve does not stop
-        the replica as idle.
+        stored. While only further candidates, moderation or a time stamp remain, the call stays open, so that Ray Serve
+        does not stop the replica as idle.
         """
         ending = await asyncio.to_thread(self.worker.claim_next_job)
         if ending is not None:

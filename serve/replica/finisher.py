@@ -21,7 +21,7 @@ import numpy as np
 from torch import Tensor
 
 from magicid._faults import retry_outages
-from magicid.errors import MagicIDError, ModerationUnavailable, StorageError
+from magicid.errors import CERTIFICATE_EXPIRED, MagicIDError, ModerationUnavailable, SigningUnavailable, StorageError
 from magicid.models.backbones.people import PeopleNotFound
 from magicid.models.out_of_memory import is_out_of_memory
 from magicid.videos._generation.likeness import Judge, must_wait_for_rating
@@ -137,6 +137,18 @@ class Finisher:
 
     def _retry_outages(self, claim: Claim, call: Callable[[], T]) -> T:
         return retry_outages(call, lambda: self._claims.is_held(claim) and not self._is_stopping)
+
+    def _wait_for_timestamp(self, claim: Claim, write: Callable[[], T]) -> T:
+        """Retry the time-stamp authority's outage without a limit, because a new attempt would fail in the same way.
+
+        Later clips wait behind this one and keep their slots, so the replica soon claims no further videos.
+        """
+        while True:
+            try:
+                return self._retry_outages(claim, write)
+            except SigningUnavailable as error:
+                if error.code == CERTIFICATE_EXPIRED or self._is_stopping or not self._claims.is_held(claim):
+                    raise
 
     def _check_permission(self, claim: Claim) -> None:
         self._retry_outages(claim, lambda: self._adapters.check_permission(claim.job))
@@ -318,7 +330,8 @@ class Finisher:
     def _store(self, claim: Claim, frames: np.ndarray, made: GenerationResult) -> None:
         """Write the video file, mark the job as completed and close the claim.
 
-        If the job was deleted, cancelled or reassigned in the meantime, remove the file.
+        If the job was deleted, cancelled or reassigned in the meantime, remove the file. If the certificate has expired
+        or the replica stops before the video can be signed, return the job to the queue, which costs it no attempt.
         """
         job = claim.job
         source = claim.job.request.source
@@ -336,7 +349,14 @@ class Finisher:
             moderated=self._moderation is not None and (source is None or source.moderated),
             labelled=self._clips.visible_label and (source is None or source.labelled),
         )
-        uri, digest = self._retry_outages(claim, write)
+        try:
+            uri, digest = self._wait_for_timestamp(claim, write)
+        except SigningUnavailable as error:
+            if self._claims.is_held(claim):
+                _log.warning("job %s returns to the queue unsigned: %s", job.id, error, extra=claim.log_context(error))
+                self._gpu_time.waive(job)
+                self._claims.requeue(claim)
+            return
         self._gpu_time.save()  # a client that sees the completed video also sees its usage
         self._gpu.computed(job.id)
         claim.is_ending = True

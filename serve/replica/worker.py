@@ -182,7 +182,7 @@ class Worker:
 
         Returns:
             A future for the outcome of the attempt. None if the batch is full, if too many clips wait for moderation,
-            or if this replica cannot run any of the queued jobs now.
+            if the signing certificate has expired, or if this replica cannot run any of the queued jobs now.
         """
         claim = self._claim_from_queue()
         if claim is None:
@@ -237,11 +237,11 @@ class Worker:
         return self._gpu.standing.only is not None
 
     def wait_for_finishing_videos(self) -> None:
-        """Block until each video that may need another candidate or moderation is delivered, blocked or given up."""
+        """Block until each video that may need another candidate, moderation or a time stamp has ended."""
         wait(self._finishing_videos())
 
     def is_only_waiting(self) -> bool:
-        """Return whether videos may need another candidate or moderation, and this worker can start no other video.
+        """Return whether videos may need another candidate or an outside service, and no other video can start here.
 
         Such a replica looks idle to Ray Serve, but must not be stopped. An unreadable queue counts as empty.
         """
@@ -253,7 +253,7 @@ class Worker:
     def _claim_from_queue(self) -> Claim | None:
         """Claim a queued job that this worker has the room and the models for, if there is one."""
         with self._claim_lock:
-            if self._is_full() or self._stopping.is_set():
+            if self._is_full() or self._stopping.is_set() or self._clips.signer.has_expired:
                 return None
             # A model is retrying if it has failed to load. Jobs that need it are left for other replicas meanwhile.
             can_rate = not self._judge.is_retrying
@@ -275,11 +275,11 @@ class Worker:
 
     def _finishing_videos(self) -> list[ClaimOutcome]:
         """Return the outcomes of the videos that have given up their place in the batch, but may still take long."""
-        is_moderated = self._max_waiting_clips is not None
+        needs_service = self._max_waiting_clips is not None or self._clips.signer.timestamp_url
         return [
             claim.ending
             for claim in self._claims.held().values()
-            if claim.ending.slot_freed.done() and (is_moderated or claim.job.request.candidates > 1)
+            if claim.ending.slot_freed.done() and (needs_service or claim.job.request.candidates > 1)
         ]
 
     def _is_full(self) -> bool:

@@ -67,6 +67,14 @@ def test_a_long_wait_is_reported_unless_the_gpus_are_busy(tmp_path, waited_hours
     [
         ("MagicidVideosRefused", 'magicid_trouble{reason="database"}', "0+0", "1+0"),
         ("MagicidVideosRefused", 'magicid_trouble{reason="node_clips"}', "0+0", "1+0"),
+        ("MagicidVideosRefused", 'magicid_trouble{reason="certificate_expired"}', "0+0", "1+0"),
+        ("MagicidVideosRefused", 'magicid_trouble{reason="timestamp_authority"}', "0+0", "1+0"),
+        (
+            "MagicidCertificateExpires",
+            "magicid_certificate_expiry_timestamp_seconds",
+            f"{31 * 86400}+0",
+            f"{29 * 86400}+0",
+        ),
         ("MagicidNoMachine", 'magicid_trouble{reason="machine"}', "0+0", "1+0"),
         ("MagicidClipsWait", 'magicid_trouble{reason="moderation_backlog"}', "0+0", "1+0"),
         ("MagicidTakeDownsWait", 'magicid_unfinished_take_downs{step="removal"}', "0+0", "1+0"),

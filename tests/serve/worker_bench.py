@@ -78,6 +78,7 @@ class FakeClipWriter:
         self.gate.set()
 
     visible_label = False
+    signer = SimpleNamespace(has_expired=False, timestamp_url="")
 
     def write(self, job: Job, frames: np.ndarray) -> tuple[str, str]:
         self.gate.wait(20)

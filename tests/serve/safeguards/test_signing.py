@@ -1,0 +1,147 @@
+"""The endpoint stamps what it signs, waits for a failing authority, and keeps videos queued after the expiry."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from unittest import mock
+
+import pytest
+from typer.testing import CliRunner
+
+from magicid import _faults, storage
+from magicid.adapters import provenance
+from magicid.cli import app
+from magicid.errors import MagicIDError
+from serve import parts, readiness
+from serve.dispatcher import Dispatcher
+from serve.replica.clip_writer import ClipWriter
+from tests.adapters.authorities import INTERMEDIATE, ROOTS, company_signer, leaf, timestamp_authority
+from tests.serve import worker_bench
+from tests.serve.calls import error_of, finished_job
+from tests.serve.enrolment_bench import Bench
+from tests.serve.worker_bench import models, until
+
+__all__ = ["models"]
+
+EXPIRED = company_signer(start=-9, end=-1)
+
+
+@pytest.fixture
+def authority(tmp_path):
+    with timestamp_authority(tmp_path / "authority") as server:
+        yield server
+
+
+@pytest.fixture
+def replica(tmp_path, models, authority, monkeypatch):
+    """A worker that stamps its videos. A round of retries is short, so an outage outlasts several."""
+    monkeypatch.setattr(_faults, "OUTAGE_S", 0.02)
+    monkeypatch.setattr(_faults, "_FIRST_PAUSE_S", 0.02)
+    bench = worker_bench.Bench(tmp_path, models)
+    bench.clips = ClipWriter(str(tmp_path / "clips"), "b" * 64, company_signer(authority.url))
+    bench.worker = bench.new_worker("one", bench.jobs)
+    bench.worker.start()
+    yield bench
+    bench.worker.stop()
+    bench.sampler._lora.remove()
+    bench.database.close()
+
+
+def waiting_video(replica, authority):
+    authority.failure = "overloaded"
+    job = replica.create_job()
+    outcome = replica.take()
+    until(lambda: authority.requests > 6)
+    return job, outcome
+
+
+def test_a_video_waits_for_the_authority_without_being_generated_again(replica, authority, tmp_path):
+    job, outcome = waiting_video(replica, authority)
+    assert (replica.job_row(job).status, list(tmp_path.rglob("*.mp4"))) == ("in_progress", [])
+    assert replica.worker.is_only_waiting(), "Ray Serve must not stop the replica as idle"
+    authority.failure = None
+    assert outcome.result(30) == "completed"
+    row = replica.job_row(job)
+    assert (row.attempt, row.fence, len(replica.metrics.batches)) == (1, 1, job.request.steps)
+    record = provenance.read(storage.read_bytes(storage.join(replica.clips.location, row.video_uri)), ROOTS)
+    assert record.trusted
+    assert record.stamped_at
+
+
+@pytest.mark.parametrize("event", ["stop", "expiry"])
+def test_a_video_that_cannot_be_signed_any_more_returns_to_the_queue(replica, authority, event):
+    job, outcome = waiting_video(replica, authority)
+    if event == "stop":
+        replica.worker.stop()
+    else:
+        replica.clips.signer = EXPIRED
+    assert (outcome.result(30), replica.job_row(job).status) == ("lost", "queued")
+
+
+def test_no_video_is_generated_until_the_certificate_is_renewed(replica):
+    replica.clips.signer = EXPIRED
+    job = replica.create_job()
+    assert (replica.worker.claim_next_job(), replica.job_row(job).status) == (None, "queued")
+    replica.clips.signer = company_signer()
+    assert replica.take().result(30) == "completed"
+
+
+def company_endpoint(folder, **settings):
+    certificate = leaf()
+    files = dict(zip(("certificate", "private_key"), certificate.write(folder / "signing", INTERMEDIATE)))
+    return Bench(folder, **files, **settings), certificate
+
+
+def check_readiness(bench):
+    """Give the API new checks, whose results are not cached yet. Return whether they pause the dispatcher."""
+    endpoint = bench.endpoint
+    checks = parts.open_readiness_checks(endpoint.settings, lambda: endpoint.engine)
+    endpoint.app.state.context.parts = replace(endpoint.parts, readiness=checks)
+    dispatcher = mock.Mock(readiness_failures=checks.log_changes)
+    Dispatcher.check_readiness(dispatcher)
+    return dispatcher.is_paused
+
+
+def test_previews_are_stamped_and_an_outage_is_reported(tmp_path, authority, monkeypatch):
+    monkeypatch.setattr(readiness, "_BACKGROUND_WAIT_S", 30)
+    bench, _ = company_endpoint(tmp_path, timestamp_url=authority.url)
+    content = f"/v1/videos/{finished_job(bench.endpoint, bench.a).id}/content"
+    authority.failure = "overloaded"
+    response = bench.a.get(content, params={"variant": "thumbnail"})
+    assert (error_of(response, 503)["code"], "Retry-After" in response.headers) == ("unavailable", True)
+    assert check_readiness(bench)
+    assert error_of(bench.a.get("/readyz"), 503)["code"] == "timestamp_authority"
+    authority.failure = None
+    assert not check_readiness(bench)
+    for variant in ("thumbnail", "spritesheet"):
+        assert provenance.read(bench.a.get(content, params={"variant": variant}).content).stamped_at
+
+
+@pytest.mark.parametrize(("days", "warning"), [(31, None), (29, "chain expires on"), (-1, "is valid from")])
+def test_check_warns_from_30_days_before_the_expiry(tmp_path, days, warning):
+    certificate, _ = leaf(start=-9, end=days).write(tmp_path, INTERMEDIATE)
+    result = CliRunner().invoke(app, ["check", "--recipe", "demo", "--endpoint", f"certificate={certificate}"])
+    output = " ".join(result.output.split())
+    assert ("certificate:" in output, "database" in output) == (bool(warning), False)
+    assert (warning or "ready to run") in output
+
+
+def test_the_start_warns_of_the_expiry_and_rejects_a_bad_watermarker(tmp_path, caplog):
+    certificate, key = leaf(end=29).write(tmp_path, INTERMEDIATE)
+    bench = Bench(tmp_path, certificate=certificate, private_key=key, watermark=True, watermarker="none:NONE")
+    with pytest.raises(MagicIDError, match="cannot import the watermarker"):
+        parts.check(bench.endpoint.settings)
+    assert "chain expires on" in caplog.text
+
+
+def test_the_expiry_is_a_metric_and_then_a_readiness_failure(tmp_path, monkeypatch):
+    monkeypatch.setattr(readiness, "_BACKGROUND_WAIT_S", 30)
+    bench, certificate = company_endpoint(tmp_path)
+    (line,) = (line for line in bench.a.get("/metrics").text.splitlines() if line.startswith("magicid_certificate"))
+    assert float(line.split()[1]) == certificate.expires_at.timestamp()
+    assert not check_readiness(bench)
+    monkeypatch.setattr("serve.parts.open_signer", lambda settings: EXPIRED)
+    assert check_readiness(bench)
+    assert error_of(bench.a.get("/readyz"), 503)["code"] == "certificate_expired"
+    assert 'magicid_trouble{reason="certificate_expired"} 1.0' in bench.a.get("/metrics").text
+    assert bench.a.post("/v1/videos", json={"prompt": "a"}).json()["status"] == "queued"
