@@ -8,6 +8,7 @@ the emptiest machine, which leaves the least room for token groups.
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 import selectors
 from collections import defaultdict, deque
@@ -56,6 +57,7 @@ class Pool:
             replacement, while any actor of a pool repeats that of a lost actor.
         on_start: called whenever a process receives its GPU.
         gpus: the GPUs of each process, which are on one machine. More than one makes it a token group.
+        first_result_at: when the first piece of work was finished.
     """
 
     share: float
@@ -67,6 +69,7 @@ class Pool:
     on_start: Callable[[], None] = lambda: None
     gpus: int = 1
     running: int = 0
+    first_result_at: float = math.inf
     interrupted: deque[Any] = field(default_factory=deque)
     finished: asyncio.Event = field(default_factory=asyncio.Event)
 
@@ -76,12 +79,16 @@ class Gpus:
 
     Args:
         hashing_s: the seconds for each file that a machine's processes must hash between them before they load.
+
+    Attributes:
+        loads: the number of processes that have been started.
     """
 
     def __init__(self, gpus: int, per_machine: int = 8, hashing_s: Sequence[float] = ()) -> None:
         self._unhashed: defaultdict[int, list[float]] = defaultdict(lambda: list(hashing_s))
         self._hashed_at: defaultdict[int, float] = defaultdict(float)
         self.free: dict[Gpu, float] = {divmod(number, per_machine): 1.0 for number in range(gpus)}
+        self.loads = 0
         self._pools: list[Pool] = []
         self._on: dict[asyncio.Task[None], list[Gpu]] = {}
 
@@ -118,6 +125,7 @@ class Gpus:
                 for gpu in gpus:
                     self.free[gpu] -= pool.share
                 pool.running += 1
+                self.loads += len(gpus)
                 pool.on_start()
                 resumed = pool.interrupted.popleft() if pool.interrupted else None
                 self._on[asyncio.create_task(self._process(pool, gpus, resumed))] = gpus
@@ -129,6 +137,7 @@ class Gpus:
             while piece is not None or pool.todo:
                 piece = pool.todo.popleft() if piece is None else piece
                 await pool.work(piece)
+                pool.first_result_at = min(pool.first_result_at, asyncio.get_running_loop().time())
                 piece = None
         finally:
             if piece is not None:

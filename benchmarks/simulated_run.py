@@ -2,8 +2,8 @@
 
 The job's own code starts the waves and evaluations (`scheduling/backlog.py`), lends them idle GPUs (`spreading.py`),
 and chooses each pass's phases and pool sizes (`clips/layout.py`). As in the job, a pass waits for trainers that asked
-earlier. CPUs are unlimited, a generator does not overlap its clips, processes that share a GPU do not slow each other
-down, and Ray's overhead is constant per stage.
+earlier. `planning/_pools.py` sizes the pools, and CPU scorers never hold up a generator. A generator does not overlap
+its clips, processes that share a GPU do not slow each other down, and Ray's overhead is constant per stage.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from typing import Any
 
 from benchmarks.simulated_cluster import Clock, Gpus, Pool
 from benchmarks.simulated_times import CAPTION_S, SPREAD, Nodes, Times
-from magicid.operations.planning import plan
+from magicid.operations.planning import _pools, plan
 from magicid.operations.planning._overheads import STAGE_S, STORED_S
 from magicid.operations.planning.scaling import group_sizes
 from magicid.people.manifests import ManifestRow
@@ -32,13 +32,11 @@ from magicid.schema import BASE_CLIP, CANDIDATE_CLIP, EVALUATION_CLIP, STATIC_CL
 from ray_jobs.clips import layout, stages
 from ray_jobs.clips.layout import block_size
 from ray_jobs.clips.stored_prompts import GenerateFromStoredPrompts
-from ray_jobs.people import captioning
 from ray_jobs.runtime.placement import PLACEMENT_S, RELEASE_S
 from ray_jobs.scheduling import spreading
 from ray_jobs.scheduling.backlog import Backlog, must_restart
 from ray_jobs.scheduling.waves import take_turns, waves_at_once
 from ray_jobs.training.token_groups import UNUSED_S
-from ray_jobs.training.turns import slots_with_room
 
 SHIPPED_NODES = Nodes()
 STEPS_PER_PIECE = 100  # the training steps whose duration varies together
@@ -54,6 +52,7 @@ class Outcome:
         busy: the fraction of the GPUs' time in which they computed.
         adapters: the number of people who were published and evaluated.
         to_adapter, to_verdict: each person's hours from arrival to publication, and to the end of their evaluation.
+        loads: the number of processes that loaded models onto a GPU.
     """
 
     hours: float
@@ -63,6 +62,7 @@ class Outcome:
     adapters: int
     to_adapter: list[float]
     to_verdict: list[float]
+    loads: int
 
 
 @dataclass
@@ -140,6 +140,7 @@ class Simulation:
             adapters=sum(record.state == ledger.DONE for record in self.records.values()),
             to_adapter=[(self.published[name] - record.arrived) / 3600 for name, record in self.records.items()],
             to_verdict=[((record.ended or end) - record.arrived) / 3600 for record in self.records.values()],
+            loads=self.cluster.loads,
         )
 
     async def _run_waves(self) -> None:
@@ -216,14 +217,14 @@ class Simulation:
 
     async def _check_photos(self, people: int) -> None:
         """Simulate the masks and captions of `ray_jobs/people/checks.py`, for photos that have neither."""
-        if masks_s := self.times.masks(people):
+        if masks_s := self.times.masks(people, _pools.CPUS_PER_GPU * self.gpus):
             await asyncio.sleep(masks_s + STAGE_S)
         if self.recipe.sft.auto_caption and self.recipe.sft.captions:
             for placed in list(self.waiting_trainers):
                 await placed.wait()
-            share = captioning.gpu_share(self.recipe)
+            share = _pools.captioner_gpus(self.recipe)
             work = deque([plan.PHOTOS * CAPTION_S] * people)
-            size = captioning.pool_size(self.recipe, people * plan.PHOTOS)
+            size = _pools.captioners(self.recipe, people * plan.PHOTOS)
             await self.cluster.run(Pool(share, self.times.load_captioner(), size, work, self._work))
             await asyncio.sleep(STAGE_S)
 
@@ -245,7 +246,9 @@ class Simulation:
     async def _measure(self, owners: Sequence[str | None], limit: int | None, pause: asyncio.Event) -> bool:
         """Generate the missing evaluation clips of these people, and return whether none is left."""
         missing = sum(self.unmeasured[owner] for owner in owners)
-        made = await self._pass(clips(EVALUATION_CLIP, missing, owners[0] and "person"), limit, pause)
+        # The base model's clips are scored again for each person, against their photos.
+        stored = sum(min(self.unmeasured[owner], self.recipe.evaluation.clips) for owner in owners if owner)
+        made = await self._pass(clips(EVALUATION_CLIP, missing, owners[0] and "person"), limit, pause, stored=stored)
         for owner in owners:
             own = min(made, self.unmeasured[owner])
             self.unmeasured[owner] -= own
@@ -319,9 +322,18 @@ class Simulation:
             ahead.clear()
 
     async def _pass(
-        self, wanted: list[Clip], limit: int | None = None, pause: asyncio.Event | None = None, idle_gpus: int = 0
+        self,
+        wanted: list[Clip],
+        limit: int | None = None,
+        pause: asyncio.Event | None = None,
+        idle_gpus: int = 0,
+        stored: int = 0,
     ) -> int:
-        """Generate and score clips, phase after phase, and return their number. A pause stops only the generators."""
+        """Generate and score clips, phase after phase, and return their number. A pause stops only the generators.
+
+        Args:
+            stored: further clips that exist, and that only the CPU scorers work on.
+        """
         if not wanted or (pause and pause.is_set()):
             return 0
         needed = stages.with_work(self.recipe, wanted)
@@ -335,13 +347,18 @@ class Simulation:
             work = [seconds[clip] for clip in wanted if seconds[clip]]
             per_block = block_size(len(wanted), idle_gpus)
             blocks = [work[at : at + per_block] for at in range(0, len(work), per_block)]
+            todo = deque([*blocks, *([] for _ in range(0, stored, per_block))])
+            all_blocks = len(todo)
             for placed in list(self.waiting_trainers):
                 await placed.wait()
-            size = replace(phase, max_processes=limit, idle_gpus=idle_gpus).pool_size(process, len(blocks), per_block)
+            size = replace(phase, max_processes=limit, idle_gpus=idle_gpus).pool_size(process, all_blocks, per_block)
             do_block = partial(self._block, pause=pause if generates else None)
-            await self.cluster.run(Pool(process.gpus, self.times.load(process), size, deque(blocks), do_block))
-            last_block_s = per_block * sum(self.times.clip(scorers, wanted[-1]) for scorers in on_cpu)
-            await asyncio.sleep(last_block_s + STAGE_S)
+            pool = Pool(process.gpus, self.times.load(process), size, todo, do_block)
+            await self.cluster.run(pool)
+            block_s = per_block * sum(self.times.clip(scorers, wanted[-1]) for scorers in on_cpu)
+            unpaused_share = 1 - sum(map(len, blocks)) / max(1, len(work))
+            turns = unpaused_share * all_blocks / _pools.cpu_scorers(self.recipe, all_blocks, self.gpus, limit)
+            await asyncio.sleep(max(block_s, pool.first_result_at + turns * block_s - _now()) + STAGE_S)
             if not (wanted := wanted[sum(map(len, blocks)) :]):  # the blocks still hold the skipped clips
                 break
         if kinds & {BASE_CLIP, TRAINED_CLIP} and len(wanted) >= self.recipe.prompts.training:
@@ -356,7 +373,8 @@ class Simulation:
 
     async def _train(self, stage: str, trainings: list[list[int]], max_gpus: int | None) -> None:
         """Train each person in a trainer of their own, where there is room. A lost one resumes from its checkpoint."""
-        slots = min(len(trainings), max_gpus or len(trainings))
+        resources = self.recipe.resources
+        slots = _pools.trainers(resources, len(trainings), max_gpus or self.gpus)
         left = deque(trainings)
         placed = asyncio.Event()
 
@@ -366,7 +384,7 @@ class Simulation:
             await self._steps(stage, person)
 
         def on_start() -> None:
-            if pool.running >= slots_with_room(self.recipe.resources, slots, len(self.cluster.free)):
+            if pool.running >= _pools.trainers(resources, slots, len(self.cluster.free)):
                 placed.set()
 
         pool = Pool(1.0, self.times.load_trainer(), slots, left, train, trains=True, on_start=on_start)

@@ -10,7 +10,7 @@ import math
 from collections.abc import Collection
 from dataclasses import dataclass, replace
 
-from magicid.operations.planning import plan
+from magicid.operations.planning import _pools, plan
 from magicid.operations.planning._overheads import (
     CPU_SCORE_S,
     DECODED_S,
@@ -59,12 +59,15 @@ class Nodes:
         has_copy: whether `magicid models fetch` has prepared the 16-bit copy.
         has_hashes: whether the hashes that it recorded apply to the nodes' files, as they do with the volume and the
             bucket of `cluster/`. Otherwise each node's first processes compute them.
+        start_s, trainer_start_s: the seconds to start an actor, and a trainer with its workers.
     """
 
     gpu: str = "h100"
     gpus: int = 8
     has_copy: bool = True
     has_hashes: bool = True
+    start_s: float = START_S
+    trainer_start_s: float = START_S
 
 
 def transformer_plan(settings: Recipe, gpu: str = "h100") -> plan.Plan:
@@ -109,26 +112,30 @@ class Times:
     def load_trainer(self, gpus: int = 1) -> float:
         """Return the seconds to start a trainer. A token group shares the reading if no weight must be rounded."""
         gib = self.read_gib(["transformer"])
+        start_s = self._nodes.trainer_start_s
         if gpus > 1 and self._nodes.has_copy:
             shared = gib / len(self._sizes.model.experts)  # Each rank reads a second expert by itself.
-            return START_S + (gib - shared + shared / gpus) / READ_GIB_PER_S + shared / BROADCAST_GIB_PER_S
-        return START_S + gib / READ_GIB_PER_S
+            return start_s + (gib - shared + shared / gpus) / READ_GIB_PER_S + shared / BROADCAST_GIB_PER_S
+        return start_s + gib / READ_GIB_PER_S
 
     def load(self, process: layout.Process) -> float:
         """Return the seconds to start a process of a pass."""
         gib = self.read_gib(getattr(process.stages[0], "parts", ()))
-        return START_S + (gib + sum(SCORER_GIB.get(stage.name, 0.0) for stage in process.stages)) / READ_GIB_PER_S
+        return (
+            self._nodes.start_s
+            + (gib + sum(SCORER_GIB.get(stage.name, 0.0) for stage in process.stages)) / READ_GIB_PER_S
+        )
 
-    def masks(self, people: int) -> float:
+    def masks(self, people: int, cpus: float) -> float:
         """Return the seconds in which photo checkers start and mask a wave's photos. Each takes a person at a time."""
         if not (self.recipe.sft.masked and self.recipe.sft.segmenter):
             return 0.0
-        turns = math.ceil(people / (self.recipe.resources.identity.max_size or people))
-        return START_S + SEGMENTER_GIB / READ_GIB_PER_S + turns * plan.PHOTOS * MASK_S
+        turns = math.ceil(people / _pools.photo_checkers(self.recipe, people, cpus))
+        return self._nodes.start_s + SEGMENTER_GIB / READ_GIB_PER_S + turns * plan.PHOTOS * MASK_S
 
     def load_captioner(self) -> float:
         """Return the seconds to start the process that captions photos."""
-        return START_S + SCORER_GIB["ScoreSemantics"] / READ_GIB_PER_S
+        return self._nodes.start_s + SCORER_GIB["ScoreSemantics"] / READ_GIB_PER_S
 
     def clip(self, process: layout.Process, clip: Clip) -> float:
         """Return how long the stages of a process work on a clip."""

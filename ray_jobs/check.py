@@ -35,11 +35,12 @@ def check(
     cpus: float | None = None,
     gpu_gib: float | None = None,
     explicit: Collection[str] = (),
+    gpus: float | None = None,
 ) -> list[Finding]:
     """Return the findings of `magicid.operations.check.check`, and one for each node of the cluster at RAY_ADDRESS."""
 
     def local_findings(cluster_cpus: float | None) -> list[Finding]:
-        return local.check(recipe, out, cpus=cluster_cpus, gpu_gib=gpu_gib, explicit=explicit)
+        return local.check(recipe, out, cpus=cluster_cpus, gpu_gib=gpu_gib, explicit=explicit, gpus=gpus)
 
     if not cluster_address():
         return local_findings(cpus)
@@ -48,6 +49,8 @@ def check(
     except RayStartError as error:
         return [*local_findings(cpus), Finding("warning", "nodes", error.problem, error.action)]
     live_cpus = ray.cluster_resources().get("CPU", 0.0)
+    if gpus is None:
+        gpus = ray.cluster_resources().get("GPU", 0.0)
     findings = local_findings(live_cpus if cpus is None else cpus)
     if cpus is None:
         subjects = {finding.subject for finding in compare_cpus(recipe.without_extra_rewards(), live_cpus)}

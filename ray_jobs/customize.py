@@ -65,7 +65,7 @@ from ray_jobs.runtime.gpus import fit_to_cluster
 from ray_jobs.runtime.node_check import RELEASE_ONLY, CheckedRun, NodeCheck, check_for, checking_nodes
 from ray_jobs.runtime.stop_signals import interrupt_on_stop_signals
 from ray_jobs.runtime.tasks import run_task
-from ray_jobs.scheduling import allocation_size, job_turns, waves
+from ray_jobs.scheduling import allocation_size, job_turns
 from ray_jobs.scheduling.arrivals import READERS, Arrivals
 from ray_jobs.scheduling.wave_loop import WaveLoop
 from ray_jobs.training.orphaned_placement_groups import removing_orphaned_placement_groups
@@ -235,8 +235,7 @@ def _report_disk_room(arrivals: Arrivals) -> None:
     if not waiting:
         return
     gpus = ray.cluster_resources().get("GPU", 0.0)
-    at_once = waves.most_in_training(accounts.recipe, gpus)
-    if room := disk_room(accounts.recipe, accounts.run.location, at_once, waiting):
+    if room := disk_room(accounts.recipe, accounts.run.location, gpus, waiting):
         accounts.display.say(room.line(), "" if room.level == "ok" else "yellow")
 
 

@@ -20,6 +20,7 @@ from magicid.evaluation import folder, resumable
 from magicid.evaluation._foreign_clips import failed_row, measure_foreign_clip
 from magicid.evaluation.metrics import Metrics
 from magicid.operations._node_check import Requirements
+from magicid.operations.planning._pools import photo_checkers
 from magicid.recipe import Recipe
 from magicid.runs._referee import referee
 from magicid.schema import MetricRow
@@ -30,7 +31,7 @@ from ray_jobs.runtime import job_models
 from ray_jobs.runtime.cluster import connect, own_device
 from ray_jobs.runtime.node_check import NodeCheck, checking_nodes
 from ray_jobs.runtime.process_limits import limit_threads, time_limit
-from ray_jobs.runtime.ray_data import map_in_pool, pack_block, unpack_block
+from ray_jobs.runtime.ray_data import map_in_pool, pack_block, unpack_block, usable_cpus
 
 
 class MeasureForeign:
@@ -79,13 +80,14 @@ def evaluate(settings: Recipe, clips: str, identities: str, name: str, out: str)
     waiting, people = resumable.prepare(settings, metrics, clips, identities, out)
     if not waiting:
         return 0
-    pool = settings.resources.identity  # The metrics have no pool settings of their own.
+    pool = settings.resources.identity  # The metrics use the photo check's settings and size.
     gpus = MeasureClips.gpu_share(settings)
     # Each node must be able to load the metric networks. It needs no access to `out`, which only the driver writes.
     with checking_nodes(Requirements(settings, job_models.of_evaluation(settings))) as check:
         arguments = {"recipe": settings, "people": ray.put(people), "method": name, "check": check}
         blocks = list(resumable.parts(waiting))
-        for rows in map_in_pool(MeasureForeign, arguments, blocks, pool, gpus=gpus, check=check):
+        actors = photo_checkers(settings, len(blocks), usable_cpus(settings.fleet))
+        for rows in map_in_pool(MeasureForeign, arguments, blocks, pool, actors=actors, gpus=gpus, check=check):
             resumable.save(out, rows)
     return len(waiting)
 

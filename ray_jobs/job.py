@@ -23,6 +23,7 @@ from magicid.errors import LeaseError, MagicIDError, TrainingError, cause
 from magicid.models.out_of_memory import training_stage
 from magicid.operations import _lost_versions, _training_files
 from magicid.operations._node_check import NodeError
+from magicid.operations.planning import _pools
 from magicid.people.manifests import ManifestRow
 from magicid.recipe import Recipe
 from magicid.runs import ledger
@@ -31,7 +32,6 @@ from magicid.runs.lease import Lease
 from magicid.schema import Clip, Prompt
 from ray_jobs.clips import passes
 from ray_jobs.monitoring.accounts import Accounts
-from ray_jobs.people.wave_check import PhotoCheck
 from ray_jobs.runtime.memory_fallback import MemoryFallback
 from ray_jobs.runtime.node_check import check_for
 from ray_jobs.runtime.ray_data import retry_until_done
@@ -40,6 +40,7 @@ from ray_jobs.scheduling import spreading
 from ray_jobs.scheduling.arrivals import Arrivals
 from ray_jobs.scheduling.backlog import Backlog
 from ray_jobs.scheduling.idle_gpus import IdleGpus
+from ray_jobs.scheduling.wave_check import PhotoCheck
 from ray_jobs.scheduling.wave_member import WaveMember
 from ray_jobs.scheduling.wave_progress import ClipProgress, TrainingProgress
 from ray_jobs.steps import short_tasks
@@ -49,7 +50,6 @@ from ray_jobs.training.turns import Training, TrainingOutcome
 T = TypeVar("T")
 P = ParamSpec("P")
 MemberOrRow = TypeVar("MemberOrRow", WaveMember, ManifestRow)
-MAX_SHORT_TASKS = 32  # threads that do per-person work at the same time
 
 
 class Job:
@@ -109,7 +109,7 @@ class Job:
 
     def check_photos(self, rows: Sequence[ManifestRow]) -> list[WaveMember]:
         """Check the photos that have not been checked yet, and return the people whose photos are usable."""
-        check = PhotoCheck(self, rows)
+        check = PhotoCheck(self.recipe, self.run, self.name, self.accounts, self.fallback, rows)
         rows = self._map_isolating_failures(self._drop_inactive(rows), check.prepare)
         check.check_missing(rows)
         people = self._map_isolating_failures(rows, check.admit)
@@ -234,7 +234,7 @@ class Job:
         missing = [each for name, each in trainings.items() if name in unpublished and not self.run.has(each.uri())]
         use_spare_gpus = partial(self._generate_ahead, people, clips_ahead) if clips_ahead else None
         collected: dict[str, Future[AdapterFile]] = {}
-        threads = ThreadPoolExecutor(MAX_SHORT_TASKS)
+        threads = _threads_for_people()
 
         def collect(identity_id: str) -> None:
             collected[identity_id] = threads.submit(self._collect_adapter, trainings[identity_id])
@@ -409,8 +409,14 @@ class Job:
             self.dropped.put(person.id)
             return None
 
-        with ThreadPoolExecutor(MAX_SHORT_TASKS) as threads:
+        with _threads_for_people() as threads:
             return [result for result in threads.map(attempt, people) if result is not None]
+
+
+def _threads_for_people() -> ThreadPoolExecutor:
+    """Return the threads in which the driver does a step for several people at once."""
+    gpus = ray.cluster_resources().get("GPU", 0.0) if ray.is_initialized() else 0.0
+    return ThreadPoolExecutor(_pools.short_tasks(gpus))
 
 
 def _describe_training(

@@ -47,6 +47,7 @@ if TYPE_CHECKING:
 MakerFactory = Callable[[str, Recipe, str, Safeguards], "VideoMaker"]
 # Small blocks keep all actors busy until the end, but each block costs the driver some milliseconds.
 _WANTED_BLOCKS = 1000
+_WANTED_BLOCKS_PER_GPU = 16  # if that gives more
 _MAX_BLOCK_SIZE = 8
 # With fewer blocks per actor, a second block at one actor would delay the end by more than the overlap saves.
 _MIN_BLOCKS_TO_OVERLAP = 4
@@ -119,7 +120,7 @@ class VideoPool:
             tasks = sorted(tasks, key=lambda task: task.key in failed)
             current = fallback.apply(recipe)
             arguments = {"pool": self, "recipe": current, "attempts": attempts}
-            blocks = _split_into_blocks(tasks)
+            blocks = _split_into_blocks(tasks, ray.cluster_resources().get("GPU", 0.0))
             for outcomes in _process_in_pool(blocks, arguments, current.resources.generator, check, known):
                 batch.outcomes.update(outcomes)
                 lease.check()
@@ -187,6 +188,7 @@ def pool_sizes(pool: Pool, blocks: int) -> tuple[int, int]:
     return size, size
 
 
-def _split_into_blocks(tasks: Sequence[Task]) -> list[Sequence[Task]]:
-    size = min(math.ceil(len(tasks) / _WANTED_BLOCKS), _MAX_BLOCK_SIZE)
+def _split_into_blocks(tasks: Sequence[Task], gpus: float) -> list[Sequence[Task]]:
+    blocks = max(_WANTED_BLOCKS, _WANTED_BLOCKS_PER_GPU * gpus)
+    size = min(math.ceil(len(tasks) / blocks), _MAX_BLOCK_SIZE)
     return [tasks[first : first + size] for first in range(0, len(tasks), size)]

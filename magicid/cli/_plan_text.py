@@ -14,7 +14,7 @@ from magicid.errors import GpuMemoryError
 from magicid.operations.planning import _fitting, _memory
 from magicid.operations.planning._answer import Answer, Question
 from magicid.operations.planning._savings import savings
-from magicid.operations.planning._storage import adapter_seconds, model_bytes, run_bytes
+from magicid.operations.planning._storage import adapter_seconds, model_bytes, peak_bytes, run_bytes
 from magicid.operations.planning.plan import CLASS_WORD, SINGLE_FRAME_SPEED, Plan, format_hours
 from magicid.operations.planning.scaling import speedup
 from magicid.operations.planning.sizes import sizes
@@ -73,6 +73,10 @@ def _estimates(question: Question, answer: Answer, price: float | None) -> Itera
         each = f" ({format_hours(total.gpu_hours / people)} per person)" if people > 1 else ""
         cost = "pass the price per GPU-hour as --price" if price is None else f"{price * total.gpu_hours:,.2f}"
         yield f"  First adapter  {format_duration(total.first_adapter_hours)}"
+        if 0 < total.first_verdicts < people:
+            spent = f"{total.first_verdicts_hours / total.hours:.0%} of the GPU-hours"
+            when = format_duration(total.first_verdicts_hours)
+            yield f"  First verdicts {when}, for {total.first_verdicts} people, after {spent}"
         yield f"  Whole run      {format_duration(total.hours)}"
         yield f"  GPU-hours      {format_hours(total.gpu_hours)}{each}"
         yield f"  Price          {cost}"
@@ -80,8 +84,9 @@ def _estimates(question: Question, answer: Answer, price: float | None) -> Itera
         yield "  Time and price need this GPU's speed: run `magicid rehearse`, or give --gpu."
     models = decimal(int(sum(model_bytes(question.recipe))), precision=0)
     run = decimal(int(run_bytes(answer.planned, people)))
+    peak = decimal(int(peak_bytes(answer.planned, people, question.gpus)))
     yield f"  Host memory    {math.ceil(answer.job.host_gib)} GiB per GPU"
-    yield f"  Storage        {models} for the models, and {run} for the run"
+    yield f"  Storage        {models} for the models, and {run} for the run (peak: {peak})"
     if answer.knows_speed and (found := savings(answer.planned, people, question.gpus, question.explicit)):
         yield ""
         yield "The largest savings, each on its own:"

@@ -63,7 +63,7 @@ def plan(
     from magicid.cli._plan_text import show_answer, show_details
     from magicid.operations.planning import cards
     from magicid.operations.planning._answer import Question
-    from magicid.operations.planning._storage import model_bytes, run_bytes
+    from magicid.operations.planning._storage import model_bytes, peak_bytes, run_bytes
     from magicid.operations.planning.plan import to_json
 
     if price is not None and not math.isfinite(price):
@@ -92,7 +92,11 @@ def plan(
             "gpu_hours": total.gpu_hours,
             **asdict(total),
             "cost": None if price is None else price * total.gpu_hours,
-            "storage_bytes": {"models": int(sum(model_bytes(settings))), "run": int(run_bytes(answer.planned, people))},
+            "storage_bytes": {
+                "models": int(sum(model_bytes(settings))),
+                "run": int(run_bytes(answer.planned, people)),
+                "peak": int(peak_bytes(answer.planned, people, gpus)),
+            },
         }
         typer.echo(json.dumps({"budget": budget, **to_json(answer.planned, people, gpus)}, indent=2))
         return

@@ -6,7 +6,7 @@ import json
 import os
 from collections.abc import Iterator
 from importlib.util import find_spec
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -66,6 +66,14 @@ def check(
         None, help="The usable memory of one GPU in GiB. The default is this machine's smallest GPU."
     ),
     endpoint: list[str] | None = _ENDPOINT,
+    gpus: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            help="The number of GPUs in the whole cluster, which decides how many people fit the disk of --out. "
+            "The default is the live nodes', or else this machine's.",
+        ),
+    ] = None,
 ) -> None:
     """Check models, licences, memory, CPUs, prompts and storage before a run.
 
@@ -83,7 +91,7 @@ def check(
         from magicid.operations.check import check as run_checks
 
     findings = run_checks(
-        settings, out or None, cpus=cpus, gpu_gib=gpu_gib, explicit=explicit_keys(recipe_name, context)
+        settings, out or None, cpus=cpus, gpu_gib=gpu_gib, explicit=explicit_keys(recipe_name, context), gpus=gpus
     )
     findings = [*findings, *_check_endpoint(endpoint or [])]
     if findings:

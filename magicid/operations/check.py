@@ -24,7 +24,7 @@ from magicid.models.locations import is_only_remote, is_remote, require, resolve
 from magicid.operations import run_prompts
 from magicid.operations.planning import _memory, _requirements
 from magicid.operations.planning._disk_room import disk_room
-from magicid.operations.planning._large_waves import SMALLEST_WAVE
+from magicid.operations.planning._machine import Machine
 from magicid.operations.planning.findings import Finding, Level
 from magicid.operations.planning.needed_models import OPTIONAL_FEATURES, model_locations, optional_locations
 from magicid.operations.planning.sizes import published_sizes
@@ -47,6 +47,7 @@ def check(
     cpus: float | None = None,
     gpu_gib: float | None = None,
     explicit: Collection[str] = (),
+    gpus: float | None = None,
 ) -> list[Finding]:
     """Run all checks for a recipe and return their findings.
 
@@ -55,6 +56,7 @@ def check(
         cpus: the number of CPUs in the whole cluster. None uses this machine's.
         gpu_gib: usable memory of one GPU. None uses `memory.gpu_gib`, or else this machine's smallest GPU.
         explicit: dotted recipe keys that the user set, which are not changed to fit the GPU.
+        gpus: the number of GPUs in the whole cluster, for the disk space. None uses this machine's.
     """
     findings = []
     try:
@@ -75,7 +77,7 @@ def check(
     findings += _requirements.findings(recipe, explicit, cluster_cpus=cpus, cluster_gpu_gib=gpu_gib)
     findings += _prompts(recipe, out)
     if out is not None:
-        findings += _storage(recipe, out)
+        findings += _storage(recipe, out, len(Machine.local().gpus) if gpus is None else gpus)
     return findings
 
 
@@ -266,7 +268,7 @@ def _prompts(recipe: Recipe, out: str | None) -> Iterator[Finding]:
         yield Finding("error", "prompts", "evaluation.clips needs held-out prompts", "raise prompts.heldout")
 
 
-def _storage(recipe: Recipe, out: str) -> Iterator[Finding]:
+def _storage(recipe: Recipe, out: str, gpus: float) -> Iterator[Finding]:
     """Check that the run directory allows writing and deleting, and say how many people fit a local disk.
 
     The storage must also support exclusive file creation, which the driver uses to lock the run.
@@ -278,5 +280,5 @@ def _storage(recipe: Recipe, out: str) -> Iterator[Finding]:
         yield Finding("error", "storage", error.problem, error.action)
         return
     yield Finding("ok", "storage", f"{public_name(out)} is writable", "")
-    if room := disk_room(recipe, out, at_once=recipe.fleet.window or SMALLEST_WAVE):
+    if room := disk_room(recipe, out, gpus):
         yield room

@@ -15,13 +15,10 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+from magicid.operations.planning._pools import CLIPS_PER_BLOCK, clip_processes
 from magicid.recipe import Recipe
 from magicid.rewards import registry
 from ray_jobs.clips.stages import ClipStage
-
-CLIPS_PER_BLOCK = 4  # small, so that the pools overlap and a lost node loses little work
-
-BLOCKS_PER_SCORER = 4  # scoring a clip is several times faster than generating it
 
 
 @dataclass(frozen=True)
@@ -56,8 +53,7 @@ class Phase:
         # Smaller blocks may fill the idle GPUs, but must not ask an autoscaler for more than full blocks would.
         blocks = min(blocks, max(self.idle_gpus, math.ceil(blocks * block_size / CLIPS_PER_BLOCK)))
         generates = process.stages[0].pool == "generator"
-        wanted = blocks if generates else math.ceil(blocks / BLOCKS_PER_SCORER)
-        return max(1, min(wanted, self.recipe.resources.generator.max_size or wanted, self.max_processes or wanted))
+        return clip_processes(self.recipe, blocks, generates=generates, limit=self.max_processes)
 
     def regrouped(self, recipe: Recipe) -> list[Phase]:
         """Return the phases that do this phase's work under a recipe with other memory settings and GPU shares."""

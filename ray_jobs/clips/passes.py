@@ -21,6 +21,7 @@ from typing import Any
 import ray
 
 from magicid import storage
+from magicid.operations.planning._pools import CLIPS_PER_BLOCK, first_cpu_scorers
 from magicid.recipe import Recipe
 from magicid.runs._fault_rule import KnownFailures
 from magicid.runs.attempts import clip_key
@@ -40,7 +41,7 @@ from magicid.schema import (
     to_row,
 )
 from ray_jobs.clips import layout, stages, stored_prompts
-from ray_jobs.clips.layout import CLIPS_PER_BLOCK, block_size
+from ray_jobs.clips.layout import block_size
 from ray_jobs.clips.overlap import CLIPS_AT_ONCE, overlaps
 from ray_jobs.clips.pause import PausableGroup, Pause, PausedError, StoppableStageGroup
 from ray_jobs.clips.rows import deduplicate_rows, failure, is_measured
@@ -48,10 +49,9 @@ from ray_jobs.runtime.cluster import WAITING_TRAINERS
 from ray_jobs.runtime.memory_fallback import MemoryFallback
 from ray_jobs.runtime.node_check import check_for
 from ray_jobs.runtime.placement import wait_for_free_gpus
-from ray_jobs.runtime.ray_data import ActorPool, gpu_pool_sizes, process_blocks, retry_until_done
+from ray_jobs.runtime.ray_data import ActorPool, expected_gpus, gpu_pool_sizes, process_blocks, retry_until_done
 
 Key = tuple[str | None, str]  # the identity id, which is None for a shared clip, and the clip id
-EXPECTED_GPUS = 16  # the size to which an autoscaled cluster is assumed to grow, unless `fleet.window` implies more
 READERS = 16  # threads that read folders of rows
 CLIPS_PER_CPU_PROCESS = 12  # without a GPU, fewer clips do not repay loading the models in another process
 
@@ -234,11 +234,15 @@ def _describe_pool(
 
 def _pool_sizes(phase: layout.Phase, process: layout.Process, wanted: int, clips: int) -> tuple[int, int]:
     """Return the first and the largest size of a pool that could keep `wanted` actors busy."""
-    if process is not phase.processes[0]:  # Idle scorers must not take the CPUs that the main pool waits for.
-        return 1, wanted
+    main = phase.processes[0]
+    per_gpu = max(1, int(1 / main.gpus)) if main.gpus else 0
+    if process is not main:
+        cluster = ray.cluster_resources()
+        gpus = cluster.get("GPU", 0.0) if main.gpus else 0.0
+        spare_cpus = cluster.get("CPU", 0.0) - gpus * per_gpu * main.cpus
+        return first_cpu_scorers(wanted, gpus, spare_cpus, process.cpus), wanted
     if process.gpus:
-        expected_gpus = max(EXPECTED_GPUS, phase.recipe.fleet.window // 2)
-        return gpu_pool_sizes(wanted, max(1, int(1 / process.gpus)), expected_gpus)
+        return gpu_pool_sizes(wanted, per_gpu, expected_gpus(phase.recipe.fleet))
     cpus = max(1, int(ray.cluster_resources().get("CPU", 1.0)))
     size = min(wanted, math.ceil(clips / CLIPS_PER_CPU_PROCESS), cpus)
     return size, size

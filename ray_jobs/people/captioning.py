@@ -10,9 +10,9 @@ import pyarrow as pa
 from magicid._faults import Fault, fault_of
 from magicid.errors import BackboneError, GpuMemoryError, MagicIDError, RewardError
 from magicid.models import out_of_memory
+from magicid.operations.planning import _pools
 from magicid.people.captioning import captions
 from magicid.recipe import Recipe
-from magicid.rewards.registry import clip_kinds_by_reward
 from magicid.runs._referee import referee
 from magicid.runs.attempts import Attempts
 from magicid.runs.directory import Run
@@ -27,23 +27,6 @@ if TYPE_CHECKING:
     from magicid.rewards.semantics import SemanticsReward
 
 Outcome = Identity | MagicIDError
-_PHOTOS_PER_PROCESS = 25  # Captioning this many takes about as long as loading the model, by estimate.
-
-
-def gpu_share(recipe: Recipe) -> float:
-    """Return the fraction of a GPU that a captioning process requests, which is 0 if the recipe uses no GPU.
-
-    The model is the prompt scorer's, so that scorer's share fits it. Without such a share, the generator's is used.
-    """
-    resources = recipe.resources
-    scorer_gpus = resources.semantics.gpus if "semantics" in clip_kinds_by_reward(recipe) else 0.0
-    return scorer_gpus or resources.generator.gpus
-
-
-def pool_size(recipe: Recipe, photos: int) -> int:
-    """Return how many processes caption this many photos. On CPUs, one process holds the large model."""
-    wanted = max(1, photos // _PHOTOS_PER_PROCESS) if gpu_share(recipe) else 1
-    return min(wanted, recipe.resources.semantics.max_size or wanted)
 
 
 def caption(recipe: Recipe, run: Run, job: str, people: Sequence[Identity]) -> Iterator[tuple[str, Outcome]]:
@@ -52,15 +35,16 @@ def caption(recipe: Recipe, run: Run, job: str, people: Sequence[Identity]) -> I
     Args:
         job: the id of this driver process, under which attempts are counted.
     """
-    if gpus := gpu_share(recipe):
+    if gpus := _pools.captioner_gpus(recipe):
         worker_activity.expect_gpus(gpus)
         WAITING_TRAINERS.wait_for_earlier()
     photos = sum(not caption for person in people for caption in person.captions)
-    pool = recipe.resources.semantics.model_copy(update={"max_size": pool_size(recipe, photos)})
+    actors = _pools.captioners(recipe, photos)
     arguments = {"recipe": recipe, "run": run, "job": job}
     check = check_for(run, [job_models.CAPTION_MODEL])
     blocks = [[person] for person in people]
-    for outcomes in map_in_pool(PhotoCaptioner, arguments, blocks, pool, gpus=gpus, check=check):
+    pool = recipe.resources.semantics
+    for outcomes in map_in_pool(PhotoCaptioner, arguments, blocks, pool, actors=actors, gpus=gpus, check=check):
         yield from outcomes
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 
 import pyarrow as pa
 
@@ -11,7 +12,8 @@ from magicid import storage
 from magicid.errors import IdentityError, MagicIDError, RecipeError, StorageError, error_message
 from magicid.models.locations import resolve
 from magicid.operations._node_check import NodeError
-from magicid.people import identities
+from magicid.operations.planning import _pools
+from magicid.people import identities, originals
 from magicid.people.captioning._auto_caption import needs_captions
 from magicid.people.manifests import ManifestRow
 from magicid.people.privacy import permission
@@ -26,7 +28,7 @@ from ray_jobs.runtime import job_models, process_limits
 from ray_jobs.runtime.cluster import own_device
 from ray_jobs.runtime.imports import preload
 from ray_jobs.runtime.node_check import check_for, mentioning_node
-from ray_jobs.runtime.ray_data import map_in_pool, pack_block, unpack_block
+from ray_jobs.runtime.ray_data import map_in_pool, pack_block, unpack_block, usable_cpus
 
 Problem = MagicIDError | None
 _MASK_LIMIT_S = 60  # added to the time limit per photo; SAM 2.1 tiny needs about 8 s on one slow core
@@ -54,7 +56,7 @@ def check_photos(
 
     The checks request no GPU: a CPU needs only seconds per photo, and generators and trainers may hold every GPU.
     Captioning, for the people who need it, follows in another process. A stored `Identity` marks the check as done, so
-    it is stored only when it has its captions.
+    one that still needs captions is stored under another name, from which an interrupted job continues.
 
     Args:
         job: the id of this driver process, under which attempts are counted.
@@ -63,7 +65,9 @@ def check_photos(
     arguments = {"recipe": recipe, "run": run, "job": job}
     blocks = [[row] for row in rows]
     node_check = check_for(run, job_models.PHOTO_MODELS)
-    results = map_in_pool(PhotoChecker, arguments, blocks, recipe.resources.identity, gpus=0.0, check=node_check)
+    actors = _pools.photo_checkers(recipe, len(rows), usable_cpus(recipe.fleet))
+    pool = recipe.resources.identity
+    results = map_in_pool(PhotoChecker, arguments, blocks, pool, actors=actors, gpus=0.0, check=node_check)
 
     uncaptioned: list[Identity] = []
     for [(identity_id, outcome)] in results:
@@ -87,7 +91,27 @@ def _caption_and_store(recipe: Recipe, run: Run, job: str, people: list[Identity
 
 def _store_identity(run: Run, person: Identity) -> None:
     run.write(identity_uri(person.identity_id), [person], Identity)
+    storage.remove(run.path(_uncaptioned_uri(person.identity_id)))
     _remove_if_deleted(run, person.identity_id)
+
+
+def _uncaptioned_uri(identity_id: str) -> str:
+    return f"identities/{identity_id}/uncaptioned.parquet"
+
+
+def _take_uncaptioned(run: Run, row: ManifestRow) -> Identity | None:
+    """Return the result of an earlier check of the same row and photos that awaits its captions, or else remove it."""
+    uri = _uncaptioned_uri(row.id)
+    if not run.has(uri):
+        return None
+    with suppress(StorageError):  # The photos are then checked again.
+        (person,) = run.read(uri, Identity)
+        has_copies = all(run.has(copy) for copy in (*person.photos, *person.masks) if copy)
+        has_read_all = all(person.originals)  # A photo that was unreadable may have been repaired.
+        if has_copies and has_read_all and originals.is_same(row, person, unchanged=False):
+            return replace(person, consent=row.consent, priority=row.priority, overrides=dict(row.overrides))
+    storage.remove(run.path(uri))  # A new check overwrites the copies that it describes.
+    return None
 
 
 def _remove_if_deleted(run: Run, identity_id: str) -> None:
@@ -150,11 +174,14 @@ class PhotoChecker:
         return pack_block([(row.id, uncaptioned)])
 
     def check(self, row: ManifestRow) -> Identity | None:
-        """Check one person's photos, and store the resulting `Identity`. If it needs captions, return it instead.
+        """Check one person's photos, and store the resulting `Identity`. Return it if it still needs captions.
 
         Raises:
             MagicIDError: the person cannot be used; the message lists all reasons.
         """
+        if earlier := _take_uncaptioned(self.run, row):
+            permission.check_consent(row, self.recipe.for_identity(row.overrides).identities)
+            return earlier
         with suppress(RecipeError):  # `check_identity` reports invalid overrides.
             _load_segmenter(self.recipe.for_identity(row.overrides))
         limit = process_limits.time_limit(_time_limit_s(self.recipe))
@@ -166,6 +193,7 @@ class PhotoChecker:
                 row, self.recipe, self.faces, self.metric_faces, self.run.location, photos_in_use
             )
         if needs_captions(person, self.recipe):
+            self.run.write(_uncaptioned_uri(row.id), [person], Identity)
             _remove_if_deleted(self.run, row.id)
             return person
         _store_identity(self.run, person)

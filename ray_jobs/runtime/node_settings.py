@@ -25,6 +25,7 @@ JOB_ENVIRONMENT = {
     "MALLOC_MMAP_THRESHOLD_": str(1 << 25),
     "TOKENIZERS_PARALLELISM": "false",
     "RAY_CHDIR_TO_TRIAL_DIR": "0",  # Recipes name models relative to where Ray was started.
+    "RAY_TRAIN_ENABLE_PREEMPTION_WATCHER": "0",  # It adds a process per trainer, on any node, and nothing reads it.
     "RAY_BACKEND_LOG_LEVEL": "fatal",  # Ray's logs would break up the progress bars.
     "LOG_NAME_UPDATE_INTERVAL_S": "10",  # Worker logs are not streamed to the driver.
     "RAY_LOG_MONITOR_MANY_FILES_THRESHOLD": "0",  # Below this number of files, Ray ignores that interval.

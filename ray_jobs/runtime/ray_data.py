@@ -26,7 +26,8 @@ from ray.data import ActorPoolStrategy, DataContext, Dataset
 from magicid._faults import EveryItemFails
 from magicid.errors import GpuMemoryError, MagicIDError, cause
 from magicid.operations._node_check import NodeError
-from magicid.recipe import Pool
+from magicid.operations.planning._pools import CPUS_PER_GPU
+from magicid.recipe import Fleet, Pool
 from magicid.runs._fault_rule import KnownFailures
 from ray_jobs.runtime.capacity import is_slurm_allocation
 from ray_jobs.runtime.node_check import NodeCheck
@@ -39,8 +40,9 @@ T = TypeVar("T")
 Row = dict[str, Any]  # `pool_actor.py` describes the columns.
 
 
-DEFAULT_POOL_SIZE = 8  # processes of a pool for which the recipe sets no limit
-GROWTH_STEP = 8  # the most actors that a pool adds once all of its actors are busy
+DEFAULT_POOL_SIZE = 8  # the GPUs that a batch first requests on a smaller cluster that may grow
+EXPECTED_GPUS = 16  # the size to which a run assumes such a cluster to grow, unless `fleet.window` implies more
+GROWTH_STEP = 8  # the actors that a busy pool may add at once, or half of the cluster's GPUs if that is more
 _MAX_FAILED_STARTS = 100  # in a row. The supervisor stops a job far earlier, unless Ray cannot even create the actors.
 PAUSE_S = 5  # after the first failed pass, and longer after each further one, so that an outage can end
 MAX_FAILED_PASSES = 3  # consecutive passes that fail without a result before the run stops
@@ -121,13 +123,28 @@ class ActorPool:
     calls: int = 1
 
 
+def expected_gpus(fleet: Fleet) -> int:
+    """Return the number of GPUs to which a run assumes that an autoscaler will grow a smaller cluster."""
+    return max(EXPECTED_GPUS, fleet.window // 2)
+
+
+def usable_cpus(fleet: Fleet) -> float:
+    """Return the cluster's CPUs, or those that it is expected to have if it may grow and that is more."""
+    cpus = float(ray.cluster_resources().get("CPU", 0.0))
+    return cpus if _has_fixed_size() else max(cpus, CPUS_PER_GPU * expected_gpus(fleet))
+
+
+def _has_fixed_size() -> bool:
+    return is_own_instance() or is_slurm_allocation()
+
+
 def gpu_pool_sizes(wanted: int, per_gpu: int = 1, expected_gpus: int = 0) -> tuple[int, int]:
     """Return the first and the largest size of a pool that could keep `wanted` actors busy.
 
     The pool starts with the actors that fit on the present GPUs, or on those that an autoscaler is expected to add.
     """
     gpus = int(ray.cluster_resources().get("GPU", 0))
-    if is_own_instance() or is_slurm_allocation():
+    if _has_fixed_size():
         size = min(wanted, max(1, gpus) * per_gpu)
         return size, size
     return min(wanted, max(gpus, expected_gpus or DEFAULT_POOL_SIZE) * per_gpu), wanted
@@ -225,7 +242,8 @@ def _configure_ray_data() -> None:
     context.execution_no_progress_timeout_s = 10 * 365 * 86400
     # No task is queued at an actor, so the default threshold, which is above 1, would never be reached.
     context.autoscaling_config.actor_pool_util_upscaling_threshold = 1.0
-    context.autoscaling_config.actor_pool_max_upscaling_delta = GROWTH_STEP  # The default is one for each block.
+    growth_step = max(GROWTH_STEP, int(ray.cluster_resources().get("GPU", 0) / 2))
+    context.autoscaling_config.actor_pool_max_upscaling_delta = growth_step  # The default is one for each block.
     # Ray Data charges generators that still wait for a GPU to the pass's CPU budget, so scorers could not grow.
     context.op_resource_reservation_enabled = False
 
@@ -242,6 +260,7 @@ def map_in_pool(
     blocks: Sequence[Sequence[Any]],
     pool: Pool,
     *,
+    actors: int,
     gpus: float,
     check: NodeCheck,
 ) -> Iterator[Any]:
@@ -249,10 +268,10 @@ def map_in_pool(
 
     Args:
         arguments: keyword arguments of the actor's constructor.
-        pool: the recipe's settings for the maximum number of actors and for each actor's CPUs.
+        pool: the recipe's settings for each actor's CPUs.
+        actors: the size of the pool.
         gpus: the GPUs that each actor requests.
     """
-    actors = pool.max_size or DEFAULT_POOL_SIZE
     return process_blocks(blocks, [ActorPool(stage, arguments, check, actors, cpus=pool.cpus, gpus=gpus)])
 
 

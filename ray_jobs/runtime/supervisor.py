@@ -15,7 +15,7 @@ import logging
 import threading
 import time
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
@@ -34,6 +34,7 @@ from ray_jobs.runtime.ray_start import is_own_instance
 from ray_jobs.runtime.trials import Death, Process
 
 _PING_S = 0.5
+_MAX_PINGS_PER_S = 128  # A ping takes the actor about a millisecond, so more processes are pinged less often.
 _log = logging.getLogger(__name__)
 
 
@@ -74,7 +75,7 @@ class Supervisor(BlockRouting):
         self._update_reservations()
 
     async def _watch(self, process_id: str, actor: Any, gpu: GpuId, memory_kills: int) -> None:
-        error = await _wait_for_death(actor)
+        error = await _wait_for_death(actor, lambda: ping_interval_s(len(self._watchers)))
         death = Death.EXTERNAL
         if self._find(process_id):
             self._unexplained_deaths[process_id] = gpu
@@ -102,14 +103,19 @@ class Supervisor(BlockRouting):
             self._reservations[gpu] = asyncio.create_task(reserve(gpu))
 
 
-async def _wait_for_death(actor: Any) -> ray.exceptions.RayError:
+def ping_interval_s(processes: int) -> float:
+    """Return the seconds between two pings of one process, if the supervisor watches this many."""
+    return max(_PING_S, processes / _MAX_PINGS_PER_S)
+
+
+async def _wait_for_death(actor: Any, interval_s: Callable[[], float]) -> ray.exceptions.RayError:
     while True:
         try:
             with suppress(ray.exceptions.ActorUnavailableError):  # Ray has not yet decided whether it is dead.
                 await actor.__ray_ready__.options(max_task_retries=0).remote()
         except ray.exceptions.RayError as error:
             return error
-        await asyncio.sleep(_PING_S)
+        await asyncio.sleep(interval_s())
 
 
 _started: dict[tuple[str, str], Supervisor] = {}  # Ray ends an actor when its last handle is gone.

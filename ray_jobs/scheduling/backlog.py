@@ -2,7 +2,8 @@
 
 A *backlog* is one tenant's waiting people with the same priority and deadline, if they fill more than an ordinary wave
 and everyone else fills at most half of one. A large wave publishes late, so urgent people, enrolled people and other
-tenants never join one, and it leaves them some of the GPUs.
+tenants never join one, and it leaves them some of the GPUs. A backlog begins with a small *first wave*, which keeps
+its GPUs until its people have their verdicts.
 
 Nothing here uses Ray, so the job (`wave_loop.py`) and its simulation (`benchmarks/simulated_run.py`) share it.
 """
@@ -34,6 +35,7 @@ class Backlog:
         self._recipe = recipe
         self._large_waves = 0
         self._wave_numbers: dict[str, int] = {}  # by identity id; 0 stands for an ordinary wave
+        self._first_wave: set[str] = set()
 
     def __contains__(self, identity_id: str) -> bool:
         """Return whether a person belonged to a backlog when they were last started."""
@@ -68,10 +70,16 @@ class Backlog:
         number = 0
         if backlog and (has_published or slots >= large_waves.FEWEST_SLOTS_AT_THE_START):
             # The first adapters should arrive early. After them, ordinary waves take only the other people.
-            wave = [row for row in wave if row.id not in backlog] if running else wave[: large_waves.SMALLEST_WAVE]
-            if not wave and len(running) - len(ordinary) + bool(ordinary) < large_waves.AT_ONCE:
+            if running:
+                wave = [row for row in wave if row.id not in backlog]
+            else:
+                wave = wave[: large_waves.first_wave_size(slots)]
+                self._first_wave = {row.id for row in wave}
+            awaits_verdicts = any(records[name].state == ledger.RUNNING for name in self._first_wave & records.keys())
+            if not wave and len(running) - len(ordinary) + (bool(ordinary) or awaits_verdicts) < large_waves.AT_ONCE:
                 size = large_waves.wave_size(len(backlog), slots)
                 wave = waves.next_wave(backlog.values(), records, recipe.fleet, size, now)
+                self._first_wave -= {row.id for row in wave}
                 number = self._large_waves = self._large_waves + 1
         for row in wave:
             self._wave_numbers.pop(row.id, None)
@@ -91,6 +99,8 @@ class Backlog:
 
     def _gpu_consumer(self, record: Record) -> int | str | None:
         """Return the number of the large wave whose GPUs a started person uses, "evaluation", or None for neither."""
+        if record.identity_id in self._first_wave:
+            return None
         if record.identity_id in self and not waves.is_training(record):
             return "evaluation"
         return self._wave_numbers.get(record.identity_id) or None

@@ -8,10 +8,10 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 
+from magicid.operations.planning._pools import CLIPS_PER_BLOCK
 from magicid.recipe import Recipe
 from magicid.runs import ledger
 from magicid.schema import STATIC_CLIP, Clip
-from ray_jobs.clips.layout import CLIPS_PER_BLOCK
 from ray_jobs.scheduling.waves import is_training
 
 

@@ -76,12 +76,6 @@ def take_turns(recipe: Recipe, gpus: float) -> bool:
     return gpus_beside_a_wave(recipe, gpus) == 0
 
 
-def most_in_training(recipe: Recipe, gpus: float) -> int:
-    """Return how many equally urgent people of one tenant train at once, on a cluster that does not grow."""
-    is_large = large_waves.may_form(recipe.fleet, slots(recipe, gpus))
-    return waves_at_once(gpus) * wave_size(recipe, gpus) * (large_waves.PEOPLE_PER_SLOT if is_large else 1)
-
-
 def slots(recipe: Recipe, gpus: float) -> int:
     """Return how many people can train at once on this many GPUs."""
     return int(gpus / slot_gpus(recipe))

@@ -22,6 +22,17 @@ _log = logging.getLogger(__name__)
 _CONTROLLER_CLASS = "TrainController"
 
 
+def omit_placement_group_cleaner(trainer: Any) -> None:
+    """Keep a Ray Train trainer from starting its own clean-up, which is one further process on the head node."""
+    with using_private_names("ray", otherwise="each trainer keeps a process on the head node"):
+        from ray.train.v2._internal.callbacks.placement_group_callback import PlacementGroupCleanerCallback
+
+        create_callbacks = trainer._create_default_callbacks
+        trainer._create_default_callbacks = lambda: [
+            callback for callback in create_callbacks() if not isinstance(callback, PlacementGroupCleanerCallback)
+        ]
+
+
 @contextmanager
 def removing_orphaned_placement_groups(interval_s: float = 10.0) -> Iterator[None]:
     """Remove dead controllers' placement groups every `interval_s` seconds, until the context ends.

@@ -1,8 +1,9 @@
 """Starts the Ray Train trainers of a training stage, and follows their progress from the driver.
 
 A slot is the group of workers that trains one identity. With GPUs, or with several workers per slot, each slot has its
-own Ray Train trainer, whose processes run on worker nodes. Losing a node therefore costs only the latest steps of one
-identity. Otherwise, all workers belong to a single trainer. `JobTrainers` keeps that trainer between stages.
+own Ray Train trainer, whose processes run on worker nodes. Losing a node therefore costs only the latest steps of the
+identities whose workers or controllers it held. Otherwise, all workers belong to a single trainer. `JobTrainers` keeps
+that trainer between stages.
 
 Workers take their trainings from a queue, the actor `Turns`, and report their steps to it. A `Turn` is a training that
 a worker has taken. The driver polls a `View` of that queue, in which `held` has the running trainings.
@@ -18,12 +19,12 @@ from collections.abc import Callable, Sequence
 from concurrent import futures
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack
+from functools import partial
 from threading import Lock
 from types import TracebackType
 from typing import Any, Self
 
 import ray
-from ray.util.placement_group import PlacementGroup, placement_group, remove_placement_group
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from magicid.errors import MagicIDError, TrainingError, cause
@@ -40,8 +41,10 @@ from ray_jobs.runtime.releases import original_error
 from ray_jobs.runtime.supervisor import find_supervisor, log_faults, start_supervisor, supervised_workload
 from ray_jobs.runtime.tasks import start_task
 from ray_jobs.training.backend import arrow_storage, torch_config
+from ray_jobs.training.orphaned_placement_groups import omit_placement_group_cleaner
+from ray_jobs.training.slot_trainers import SlotTrainers
 from ray_jobs.training.slots import at_once, can_stay, has_trainer_per_slot, per_worker
-from ray_jobs.training.turns import Training, TrainingOutcome, Turn, Turns, View, slots_with_room
+from ray_jobs.training.turns import Training, TrainingOutcome, Turn, Turns, View
 from ray_jobs.training.worker_loop import PROGRESS_INTERVAL_S, TrainerConfig, take_turns
 
 CONTROLLER_BYTES = 900 << 20  # memory of a Ray Train controller, in addition to its workers
@@ -109,6 +112,7 @@ def fit(recipe: Recipe, run: Run, turns: Turns, name: str, workers: int, workloa
             ),
         ),
     )
+    omit_placement_group_cleaner(trainer)
     try:
         trainer.fit()
     except ControllerError as error:
@@ -123,7 +127,9 @@ def remote_fit(recipe: Recipe, run: Run, turns: Turns, name: str, workers: int, 
     if recipe.resources.worker_gpus:
         start_supervisor()
     # The caller's signal handler keeps the controller alive, so `max_calls=1` ends the calling process after each call.
-    options = {"num_cpus": 0.1, "memory": CONTROLLER_BYTES, "max_retries": -1, "max_calls": 1}
+    options: dict[str, Any] = {"num_cpus": 0.1, "memory": CONTROLLER_BYTES, "max_retries": -1, "max_calls": 1}
+    # By default, Ray would put all controllers on one node, whose loss would then interrupt every training.
+    options["scheduling_strategy"] = "SPREAD"
     return start_task(options, check_for(run), fit, recipe, run, turns, name, workers, workload)
 
 
@@ -182,17 +188,13 @@ class JobTrainers:
     def train(
         self, trainings: Sequence[Training], on_progress: OnProgress, on_end: OnEnd, max_gpus: int | None = None
     ) -> None:
-        """Run the trainings on at most `max_gpus`, and block until they have ended. See `train` for the callbacks."""
+        """Run the trainings, and block until they have ended. The function `train` documents the arguments."""
         with self._resident_lock:
             resident = self._ensure_resident(len(trainings))
             if resident:
                 resident.train(trainings, on_progress, on_end, self._is_wanted)
                 return
-        recipe = self._adjust(self._recipe)
-        if max_gpus:
-            slots = slots_with_room(recipe.resources, recipe.resources.slots or len(trainings), max_gpus)
-            recipe = recipe.with_overrides({"resources.slots": slots})
-        train(recipe, self._run, trainings, on_progress, on_end, self._is_wanted)
+        train(self._adjust(self._recipe), self._run, trainings, on_progress, on_end, self._is_wanted, max_gpus)
 
     def _ensure_resident(self, people: int) -> SingleTrainer | None:
         """Start or replace the resident trainer as these people need, and return it, or None if none may stay."""
@@ -224,6 +226,7 @@ def train(
     on_progress: OnProgress,
     on_end: OnEnd,
     is_wanted: IsWanted = lambda _: True,
+    max_gpus: int | None = None,
 ) -> None:
     """Run the trainings of one stage on new Ray Train workers, and block until all of them have ended.
 
@@ -232,17 +235,18 @@ def train(
         on_end: called once for each identity id, with the outcome of its training.
         is_wanted: called every second with each unfinished identity id. If it returns False, that training ends with
             an error after its current step, or never starts.
+        max_gpus: the most GPUs that the stage may take, besides those that join the cluster while it runs.
 
     Raises:
         TrainingError: the trainers failed before all identities were trained.
         EveryItemFails: a worker failed several people in a row.
     """
     recipe = recipe._for_stage(trainings[0].stage) if trainings else recipe
-    slots = at_once(recipe.resources, len(trainings), ray.cluster_resources().get("CPU", 1.0))
     if has_trainer_per_slot(recipe.resources):
-        _train_in_slots(recipe, run, trainings, slots, on_progress, on_end, is_wanted)
+        _train_in_slots(recipe, run, trainings, max_gpus, on_progress, on_end, is_wanted)
         return
-    trainer = SingleTrainer(recipe, run, slots)
+    workers = at_once(recipe.resources, len(trainings), ray.cluster_resources().get("CPU", 1.0))
+    trainer = SingleTrainer(recipe, run, workers)
     trainer.train(trainings, on_progress, on_end, is_wanted)
     trainer.join()
 
@@ -295,12 +299,12 @@ def _train_in_slots(
     recipe: Recipe,
     run: Run,
     trainings: Sequence[Training],
-    slots: int,
+    max_gpus: int | None,
     on_progress: OnProgress,
     on_end: OnEnd,
     is_wanted: IsWanted,
 ) -> None:
-    """Run the trainings on up to `slots` trainers, each of which starts once Ray has room for its workers."""
+    """Run the trainings on one trainer per slot, each of which starts once Ray has room for its workers."""
     resources = recipe.resources
     known = KnownFailures(run.location)
     failed = known.among(training.uri() for training in trainings)
@@ -308,82 +312,28 @@ def _train_in_slots(
     poll = make_poller(turns, trainings, on_progress, on_end, is_wanted)
     slot_gpus = math.ceil(resources.worker_gpus * resources.workers_per_slot)
 
+    def start(name: str) -> Future[Any]:
+        trainer: Future[Any] = remote_fit(recipe, run, turns, name, resources.workers_per_slot, workload).future()
+        return trainer
+
+    check_exit = partial(check_exited_trainer, turns=turns, trainings=trainings)
     with ExitStack() as cleanup, ExitStack() as gpu_priority:
         workload = cleanup.enter_context(supervised_workload(slot_gpus, known)) if slot_gpus else ""
-        slot_trainers = _SlotTrainers(recipe, run, turns, trainings, slots, workload)
-        cleanup.callback(slot_trainers.cancel_reservations)
+        slot_trainers = cleanup.enter_context(SlotTrainers(recipe, len(trainings), max_gpus, start, check_exit))
         if resources.worker_gpus:  # Later clip generators wait, or they would take the GPUs of starting trainers.
             gpu_priority.enter_context(WAITING_TRAINERS.waiting())
-        slot_trainers.reserve()
 
-        while slot_trainers.pending():
-            completed, _ = futures.wait(slot_trainers.pending(), PROGRESS_INTERVAL_S, futures.FIRST_COMPLETED)
-            view = poll()
-            gpus = ray.cluster_resources().get("GPU", 0.0)
-            if not view.waiting or view.started >= slots_with_room(resources, slots, gpus):
+        while slot_trainers.update(view := poll()):
+            if slot_trainers.is_placed(view):
                 gpu_priority.close()
-            for future in completed:
-                slot_trainers.on_completed(future)
-            if not view.waiting:
-                slot_trainers.cancel_reservations()
             if view.is_finished:  # A trainer that is still starting would wait for other waves and then find no work.
                 futures.wait(slot_trainers.running, EXIT_TIMEOUT_S)
                 break
+            slot_trainers.wait(PROGRESS_INTERVAL_S)
 
     view = poll()
     if not view.is_finished:
         raise _unfinished_error(view, slot_trainers.problem)
-
-
-class _SlotTrainers:
-    """Reserves the resources of each slot, and replaces each granted reservation with a trainer.
-
-    Attributes:
-        running: the trainers that have been started and have not exited.
-        problem: why the latest failed trainer failed, or "". The other trainers continue.
-    """
-
-    def __init__(
-        self, recipe: Recipe, run: Run, turns: Turns, trainings: Sequence[Training], slots: int, workload: str
-    ) -> None:
-        self.running: set[Future[Any]] = set()
-        self.problem = ""
-        self._recipe = recipe
-        self._run = run
-        self._turns = turns
-        self._trainings = trainings
-        self._slots = slots
-        self._workload = workload
-        self._workers = recipe.resources.workers_per_slot
-        self._reservations: dict[Future[Any], PlacementGroup] = {}
-
-    def reserve(self) -> None:
-        """Request a placement group per slot. An autoscaler sees it as demand, and no process has to wait for it."""
-        for _ in range(self._slots):
-            reservation = placement_group([per_worker(self._recipe)] * self._workers)
-            self._reservations[reservation.ready().future()] = reservation
-
-    def pending(self) -> set[Future[Any]]:
-        """Return the futures that complete when a reservation is granted or a trainer exits."""
-        return {*self._reservations, *self.running}
-
-    def on_completed(self, future: Future[Any]) -> None:
-        """Start the trainer of a granted reservation, or note why a trainer has exited."""
-        if future in self._reservations:
-            reservation = self._reservations.pop(future)
-            remove_placement_group(reservation)  # Ray Train requests the resources itself.
-            name = f"slot-{self._slots - len(self._reservations)}"
-            trainer = remote_fit(self._recipe, self._run, self._turns, name, self._workers, self._workload)
-            self.running.add(trainer.future())
-        else:
-            self.running.remove(future)
-            self.problem = check_exited_trainer(future, self._turns, self._trainings) or self.problem
-
-    def cancel_reservations(self) -> None:
-        """Withdraw the requests of the slots that have no trainer yet."""
-        while self._reservations:
-            _, reservation = self._reservations.popitem()
-            remove_placement_group(reservation)
 
 
 def start_queue(recipe: Recipe, trainings: Sequence[Training], *, is_open: bool) -> Turns:

@@ -13,7 +13,6 @@ from typing import Any
 
 from magicid._faults import EveryItemFails, Failure, FailureStreak
 from magicid.adapters import WEIGHTS_NAME
-from magicid.recipe import Resources
 from magicid.runs.directory import hpo_folder, training_uri
 from ray_jobs.runtime.actors import actor_method
 
@@ -280,14 +279,3 @@ class Turns:
         """Return a snapshot of the stage's state."""
         held = {turn.training.identity_id: turn for turn in self._held.values()}
         return View(held, self._ended, len(self._waiting), self._problem, len(self._starts), self._stop)
-
-
-def slots_with_room(resources: Resources, slots: int, gpus: float) -> int:
-    """Return how many trainers can run at once on `gpus` GPUs, as a number between 1 and `slots`.
-
-    Once that many trainers have started, clip generation is allowed to request GPUs again. It can use any GPUs that are
-    left over or are added later.
-    """
-    share = resources.worker_gpus or 1.0
-    workers = gpus * int(1 / share) if share < 1 else gpus / share  # a fraction never spans two GPUs
-    return max(1, min(slots, int(workers / resources.workers_per_slot)))

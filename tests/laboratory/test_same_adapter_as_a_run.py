@@ -101,6 +101,7 @@ def finished_run(settings, person, folder):
     with (
         mock.patch.object(passes, "_stream_through_pools", job.pass_here),
         mock.patch.object(checks, "map_in_pool", through_here),
+        mock.patch.object(checks, "usable_cpus", return_value=2),
         mock.patch.object(captioning, "map_in_pool", through_here),
     ):
         method.customize(

@@ -26,6 +26,7 @@ from ray_jobs.clips import passes
 from ray_jobs.clips.pause import Pause
 from ray_jobs.scheduling.backlog import Backlog, must_restart
 from ray_jobs.training import trainers
+from ray_jobs.training.turns import Training
 from tests.ray_jobs import instant
 
 HOUR = 3600.0
@@ -58,6 +59,9 @@ class Scheduler:
             self._update(self.running[-1], state=ledger.RUNNING, began=1.0)
         return [len(wave) for wave in self.running[before:]]
 
+    def finish_oldest(self):
+        self._update(self.running.pop(0), state=ledger.DONE, stage="evaluation", published_revision=1)
+
     def publish_oldest(self):
         self._update(self.running.pop(0), stage="evaluation", published_revision=1)
 
@@ -71,9 +75,11 @@ class Scheduler:
 @pytest.mark.parametrize(
     ("people", "gpus", "first", "next_waves"),
     [
-        (500, 64, [4, 248], [248]),
-        (100, 64, [4, 96], []),
-        (68, 64, [64, 4], []),
+        (500, 64, [16, 242], [242]),
+        (100, 64, [16, 84], []),
+        (5000, 640, [16, 2492], [2492]),
+        (100, 32, [8, 92], []),
+        (80, 64, [64, 16], []),
         (100, 8, [8, 8], [28]),
         (100, 4, [4, 4], [4]),
     ],
@@ -82,8 +88,19 @@ def test_waves_grow_with_the_backlog_on_a_cluster_of_eight_or_more_gpus(people, 
     run = Scheduler(gpus)
     run.add(people)
     assert run.start() == first
-    run.publish_oldest()
+    run.finish_oldest()
     assert run.start() == next_waves
+
+
+def test_the_first_wave_keeps_its_gpus_until_it_has_its_verdicts():
+    run = Scheduler()
+    run.add(500)
+    run.start()
+    first_wave = run.running[0]
+    run.publish_oldest()
+    assert (run.start(), run.limit(run.running[0]), run.limit(first_wave)) == ([], 64 - 2 * 16, None)
+    run._update(first_wave, state=ledger.DONE)
+    assert (run.start(), run.limit(run.running[0])) == ([242], None)
 
 
 @pytest.mark.parametrize(
@@ -117,7 +134,9 @@ def test_a_newcomer_starts_at_once_and_large_waves_leave_gpus_for_them(other):
     run = Scheduler()
     run.add(1000)
     run.start()
-    assert run.limit(run.running[1]) == 64 - 2 * 4
+    assert run.limit(run.running[1]) == 64 - 2 * 16
+    run.finish_oldest()
+    run.start()
     run.publish_oldest()
     run.start()
     assert run.limit(run.running[0]) is None
@@ -236,12 +255,11 @@ def test_the_job_limits_a_large_waves_stages_and_evaluates_an_urgent_person_besi
     assert [limits[4, stage] for stage in (STATIC_CLIP, "sft", TRAINED_CLIP)] == [None, None, None]
 
 
-@pytest.mark.parametrize(("slots", "max_gpus", "expected"), [(0, None, 0), (0, 8, 4), (3, 8, 3), (0, 1, 1)])
-def test_a_limit_of_gpus_becomes_a_limit_of_slots(slots, max_gpus, expected):
-    settings = recipe.load("wan-480p", {"resources.slots": slots, "resources.workers_per_slot": 2})
-    with mock.patch.object(trainers, "train") as train, mock.patch("ray.cluster_resources", dict):
-        trainers.JobTrainers(settings, None).train([None] * 20, print, print, max_gpus)
-    assert train.call_args.args[0].resources.slots == expected
+def test_a_limit_of_gpus_reaches_the_stages_trainers():
+    settings = recipe.load("wan-480p")
+    with mock.patch.object(trainers, "_train_in_slots") as train, mock.patch("ray.cluster_resources", dict):
+        trainers.JobTrainers(settings, None).train([Training("ada", "sft", 1)], print, print, 8)
+    assert train.call_args.args[3] == 8
 
 
 @pytest.mark.slow
@@ -249,12 +267,13 @@ def test_a_limit_of_gpus_becomes_a_limit_of_slots(slots, max_gpus, expected):
 def test_500_people_on_64_h100s_cost_little_overhead_and_the_first_adapter_is_early(name):
     planned = plan.plan(recipe.load(name), cards.get("h100"), share=None)
     total = budget(planned, 500, 64)
-    assert (total.gpu_hours - total.uses["computing"]) / 500 <= 0.25
+    most_overhead = 0.25 + 0.025 * total.gpu_hours / 500  # The early verdicts may use half of their 5%.
+    assert (total.gpu_hours - total.uses["computing"]) / 500 <= most_overhead
     assert total.first_adapter_hours <= 1.5
 
     simulated = simulate(planned.recipe, 500, 64)
     in_full = budget(planned, 500, 64, stops_early=False).uses  # The simulation has neither early stops nor storage.
-    assert (64 * simulated.hours + in_full["storage"] - in_full["computing"]) / 500 <= 0.25
+    assert (64 * simulated.hours + in_full["storage"] - in_full["computing"]) / 500 <= most_overhead
     assert simulated.first <= 1.5
 
 

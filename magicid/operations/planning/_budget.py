@@ -19,6 +19,7 @@ from dataclasses import dataclass, replace
 from magicid import schema
 from magicid.operations.planning import _large_waves as large_waves
 from magicid.operations.planning import _overheads as overheads
+from magicid.operations.planning import _pools
 from magicid.operations.planning._estimate import Plan
 from magicid.operations.planning._memory import reward_memory
 from magicid.operations.planning._stages import CLASS_WORD, CLIPS, EVALUATION, PHOTOS, Stage, captions_photos
@@ -26,10 +27,6 @@ from magicid.operations.planning._storage import adapter_seconds, training_wait_
 from magicid.operations.planning.sizes import sizes
 from magicid.recipe import Recipe
 from magicid.rewards import registry
-
-_CLIPS_PER_BLOCK = 4  # A process takes one block at a time, unless the clips are spread over idle GPUs.
-_BLOCKS_PER_SCORER = 4
-_PHOTOS_PER_CAPTIONER = 25
 
 
 @dataclass(frozen=True)
@@ -41,12 +38,16 @@ class Budget:
         uses: the rented GPU-hours by their use: computing, streaming, loading, scoring, storage and idle.
         first_adapter_hours: the time until the first wave's adapters are published.
         preview_hours: the time until that wave has finished SFT.
+        first_verdicts: the number of people in the first evaluation, or 0 if the recipe evaluates no one.
+        first_verdicts_hours: the time until they have their verdicts.
     """
 
     hours: float
     uses: dict[str, float]
     first_adapter_hours: float
     preview_hours: float
+    first_verdicts: int
+    first_verdicts_hours: float
 
     @property
     def gpu_hours(self) -> float:
@@ -63,6 +64,7 @@ class _Phase:
         gpus: the GPUs that each process holds.
         block: the number of items that a process takes at once.
         waiting_s: the seconds after the last item in which no GPU works.
+        cpu_scoring_s: the seconds that the CPU scorers need for all items, from the first block's arrival.
     """
 
     items: float
@@ -72,6 +74,7 @@ class _Phase:
     gpus: int = 1
     block: int = 1
     waiting_s: float = overheads.STAGE_S
+    cpu_scoring_s: float = 0.0
 
 
 def gpus_of_one_training(recipe: Recipe) -> int:
@@ -99,7 +102,8 @@ def budget(planned: Plan, people: int, gpus: int, *, stops_early: bool = True) -
     total_s = max(run.now_s, run.shortest_seconds())
     uses_s = {**cluster.busy_s, "idle": gpus * total_s - sum(cluster.busy_s.values())}
     uses = {use: seconds / 3600 for use, seconds in uses_s.items()}
-    return Budget(total_s / 3600, uses, run.first_adapter_s / 3600, run.preview_s / 3600)
+    first_hours = (run.first_adapter_s / 3600, run.preview_s / 3600)
+    return Budget(total_s / 3600, uses, *first_hours, run.first_verdicts, run.first_verdicts_s / 3600)
 
 
 class _Cluster:
@@ -117,19 +121,21 @@ class _Cluster:
     def run(self, phase: _Phase, start_s: float) -> float:
         """Give each block of items to the process that can start it first, and return when the next phase may start."""
         ready_at: list[float] = []  # a heap with one entry for each started process
+        scored_s = math.inf
         for first in range(0, math.ceil(phase.items), phase.block):
             may_start = len(ready_at) < phase.processes and len(self._free_at) >= phase.gpus
             if may_start and (not ready_at or self._free_at[0] < ready_at[0]):
                 placed_s = max([start_s, *(heapq.heappop(self._free_at) for _ in range(phase.gpus))])
                 heapq.heappush(ready_at, placed_s + phase.load_s)
             block_s = min(phase.block, phase.items - first) * sum(phase.item_s.values())
+            scored_s = min(scored_s, ready_at[0] + block_s + phase.cpu_scoring_s)
             heapq.heapreplace(ready_at, ready_at[0] + block_s)
         for end_s in ready_at * phase.gpus:
             heapq.heappush(self._free_at, end_s)
         self.busy_s["loading"] += phase.gpus * len(ready_at) * phase.load_s
         for use, seconds in phase.item_s.items():
             self.busy_s[use] += phase.gpus * phase.items * seconds
-        return max(ready_at) + phase.waiting_s
+        return max(*ready_at, scored_s) + phase.waiting_s
 
 
 class _Run:
@@ -139,12 +145,15 @@ class _Run:
         gpus = cluster.gpus
         self.now_s = 0.0
         self.first_adapter_s = self.preview_s = math.inf
+        self.first_verdicts = 0
+        self.first_verdicts_s = 0.0
         self._planned = planned
         self._recipe = planned._job.recipe
         self._sizes = sizes(planned.recipe)
         self._people = people
         self._cluster = cluster
         self._gpus = gpus
+        self._cpus = _pools.CPUS_PER_GPU * gpus
         workers = self._recipe.resources.workers_per_slot
         self._slots = max(1, gpus // workers)
         self._gpus_beside_a_wave = max(0, min(gpus // 2, gpus - workers))
@@ -167,7 +176,8 @@ class _Run:
         """Yield the waves and the evaluation that start now. On a small cluster, they take turns."""
         unevaluated = range(self._evaluated, self._published)
         may_train = self._gpus_beside_a_wave or not unevaluated
-        while may_train and self._started < self._people and len(self._running_waves) < self._waves_at_once:
+        waves_at_once = self._waves_at_once - bool(self._awaiting_first_verdicts())
+        while may_train and self._started < self._people and len(self._running_waves) < waves_at_once:
             wave = range(self._started, self._people)[: self._next_wave_size()]
             self._started = wave.stop
             self._running_waves.append(len(wave))
@@ -175,12 +185,17 @@ class _Run:
         gpus = self._gpus_beside_a_wave if self._running_waves else self._gpus
         # After the last wave, the job restarts a backlog's evaluation on all GPUs. A phase cannot be interrupted here,
         # so one that would outlast the waves waits for them instead.
-        is_long = self._has_backlog and len(unevaluated) > large_waves.SMALLEST_WAVE
+        is_long = self._has_backlog and len(unevaluated) > large_waves.first_wave_size(self._slots)
         is_deferred = is_long and self._running_waves and self._started == self._people
         if unevaluated and gpus and not (self._is_evaluating or is_deferred):
             self._is_evaluating = True
             size = large_waves.evaluation_size(self._wave_size) if self._has_backlog else self._wave_size
             yield self._evaluation(unevaluated[:size], gpus)
+
+    def _awaiting_first_verdicts(self) -> int:
+        """Return how many people of a backlog's first wave are published but not evaluated. They keep their GPUs."""
+        is_first_wave = self._has_backlog and self._published <= large_waves.first_wave_size(self._slots)
+        return self._published if is_first_wave and not self._evaluated else 0
 
     def _next_wave_size(self) -> int:
         waiting = self._people - self._started
@@ -188,7 +203,9 @@ class _Run:
         is_backlog = large_waves.is_backlog(waiting, self._slots, has_running_waves=bool(self._running_waves))
         if not (self._has_backlog and may_grow and is_backlog):
             return self._wave_size
-        return large_waves.wave_size(waiting, self._slots) if self._running_waves else large_waves.SMALLEST_WAVE
+        if self._running_waves:
+            return large_waves.wave_size(waiting, self._slots)
+        return large_waves.first_wave_size(self._slots)
 
     def _wave(self, people: range) -> Iterator[_Phase]:
         for phase in self._stages(people):
@@ -209,7 +226,8 @@ class _Run:
         """Return a large wave's phase with only as many processes as the ordinary waves leave it."""
         ordinary = [size for size in self._running_waves if size <= self._wave_size]
         large = len(self._running_waves) - len(ordinary)
-        limit = large_waves.gpu_limit(self._gpus, gpus_of_one_training(self._recipe), large, sum(ordinary))
+        others = sum(ordinary) + self._awaiting_first_verdicts()
+        limit = large_waves.gpu_limit(self._gpus, gpus_of_one_training(self._recipe), large, others)
         if not (limit and phase.gpus):
             return phase
         return replace(phase, processes=min(phase.processes, max(1, limit // phase.gpus)))
@@ -217,19 +235,32 @@ class _Run:
     def _evaluation(self, people: range, gpus: int) -> Iterator[_Phase]:
         for per in (CLASS_WORD, EVALUATION):
             stages = [stage for stage in self._planned._stages_per(per) if not stage.before_publication]
-            yield from (replace(phase, processes=min(phase.processes, gpus)) for phase in self._pass(stages, people))
+            # Each person's evaluation also scores the base model's clips against their own photos.
+            base_clips = len(people) * self._recipe.evaluation.clips if per == EVALUATION else 0
+            for phase in self._pass(stages, people, base_clips, gpus if gpus < self._gpus else None):
+                yield replace(phase, processes=min(phase.processes, gpus))
+        if not self._evaluated and self._planned._stages_per(EVALUATION):
+            self.first_verdicts = len(people)
+            self.first_verdicts_s = self.now_s
         self._evaluated = people.stop
         self._is_evaluating = False
 
-    def _pass(self, stages: list[Stage], people: range) -> Iterator[_Phase]:
-        """Yield the phases in which one set of processes generates the stages' clips that these people add."""
+    def _pass(
+        self, stages: list[Stage], people: range, stored_clips: int = 0, limit: int | None = None
+    ) -> Iterator[_Phase]:
+        """Yield the phases in which one set of processes generates the stages' clips that these people add.
+
+        Args:
+            stored_clips: further clips that exist, and that only the CPU scorers work on.
+            limit: the most processes of a pool.
+        """
         needed = [
             (stage, repeats * self._generated_share(stage))
             for stage in stages
             if (repeats := stage.repeats(people.stop) - stage.repeats(people.start))
         ]
         if needed:
-            yield from self._clips(needed)
+            yield from self._clips(needed, stored_clips, limit)
 
     def _gpus_per_person(self) -> int:
         """Return the GPUs over which each unpublished person's work may spread."""
@@ -246,23 +277,25 @@ class _Run:
     def _load_s(self, *parts: str, other_gib: float = 0.0) -> float:
         return overheads.START_S + (overheads.weights_gib(self._sizes, parts) + other_gib) / overheads.READ_GIB_PER_S
 
-    def _pool(self, clips: float, item_s: dict[str, float], load_s: float, block: int, blocks_each: int = 1) -> _Phase:
-        """Return a phase with one process for every `blocks_each` blocks of clips, as far as there are GPUs."""
-        limit = self._recipe.resources.generator.max_size or self._gpus
-        processes = min(math.ceil(clips / block / blocks_each), self._gpus, limit)
+    def _pool(
+        self, clips: float, item_s: dict[str, float], load_s: float, block: int, *, generates: bool = True
+    ) -> _Phase:
+        """Return a phase of generators or scorers, with at most one process on each GPU."""
+        processes = _pools.clip_processes(self._recipe, math.ceil(clips / block), generates=generates, limit=self._gpus)
         return _Phase(clips, item_s, processes, load_s, block=block)
 
     def _photos(self, people: int) -> Iterator[_Phase]:
         recipe = self._recipe
         photos = people * PHOTOS
         if recipe.uses_segmenter:
-            yield _Phase(1, {"scoring": PHOTOS * overheads.MASK_S}, 1, overheads.START_S, gpus=0)
+            turns = math.ceil(people / _pools.photo_checkers(recipe, people, self._cpus))
+            yield _Phase(turns, {"scoring": PHOTOS * overheads.MASK_S}, 1, overheads.START_S, gpus=0)
         if captions_photos(recipe):
-            captioners = min(self._gpus, max(1, photos // _PHOTOS_PER_CAPTIONER))
+            captioners = min(self._gpus, _pools.captioners(recipe, photos))
             load_s = self._load_s(other_gib=overheads.SEMANTICS_GIB)
             yield _Phase(people, {"scoring": PHOTOS * overheads.GPU_SCORE_S}, captioners, load_s)
         item_s = {"computing": overheads.PHOTO_CLIP_S + overheads.STORED_S}
-        yield self._pool(photos, item_s, self._load_s("text", "vae"), _CLIPS_PER_BLOCK)
+        yield self._pool(photos, item_s, self._load_s("text", "vae"), _pools.CLIPS_PER_BLOCK)
 
     def _trainers(self, stages: list[Stage], people: int) -> _Phase:
         speed = self._planned.speed
@@ -275,12 +308,12 @@ class _Run:
             "streaming": sum(stage.copy_s / stage.gpus for stage in stages),
         }
         item_s["storage"] = training_wait_seconds(self._recipe, self._sizes, stages[0].busy, sum(item_s.values()))
-        trainers = min(people, self._slots, resources.slots or people)
+        trainers = _pools.trainers(resources, people, self._gpus)
         reading_s = self._load_s("transformer") - overheads.START_S
         load_s = overheads.START_S + reading_s / group  # A group reads together.
         return _Phase(people, item_s, trainers, load_s, gpus=min(self._gpus, group * resources.workers_per_slot))
 
-    def _clips(self, stages: list[tuple[Stage, float]]) -> Iterator[_Phase]:
+    def _clips(self, stages: list[tuple[Stage, float]], stored_clips: int, limit: int | None) -> Iterator[_Phase]:
         """Yield the phases of one pass, given its stages and how often each runs."""
         speed = self._planned.speed
         clips = sum(repeats * stage.gpus for stage, repeats in stages)  # `gpus` is the number of a stage's clips.
@@ -295,7 +328,7 @@ class _Run:
         }
         kind = stages[-1][0].clip_kind
         text = () if kind == schema.CANDIDATE_CLIP else ("text",)  # Those clips' prompts are stored.
-        block = 1 if kind != schema.EVALUATION_CLIP and self._gpus_per_person() > 1 else _CLIPS_PER_BLOCK
+        block = 1 if kind != schema.EVALUATION_CLIP and self._gpus_per_person() > 1 else _pools.CLIPS_PER_BLOCK
         phase = self._pool(clips, item_s, self._load_s("transformer", "vae", *text), block)
         used_share = self._recipe.resources.generator.gpus
         for share, gib in self._gpu_scorers(stages[-1][0]):
@@ -303,11 +336,15 @@ class _Run:
                 yield phase
                 used_share = 0
                 item_s = {"scoring": overheads.STORED_S}
-                phase = self._pool(clips, item_s, overheads.START_S, block, _BLOCKS_PER_SCORER)
+                phase = self._pool(clips, item_s, overheads.START_S, block, generates=False)
             used_share += share
             item_s = {**phase.item_s, "scoring": phase.item_s["scoring"] + overheads.GPU_SCORE_S}
             phase = replace(phase, item_s=item_s, load_s=phase.load_s + gib / overheads.READ_GIB_PER_S)
-        yield replace(phase, waiting_s=phase.waiting_s + block * overheads.CPU_SCORE_S)
+        blocks = math.ceil((clips + stored_clips) / block)
+        scorers = _pools.cpu_scorers(self._recipe, blocks, self._gpus, limit)
+        block_s = block * overheads.CPU_SCORE_S
+        # The last block is scored after the GPUs' work, unless the scorers have fallen behind.
+        yield replace(phase, waiting_s=phase.waiting_s + block_s, cpu_scoring_s=(blocks / scorers - 1) * block_s)
 
     def _gpu_scorers(self, stage: Stage) -> Iterator[tuple[float, float]]:
         """Yield the GPU share and the weights' GiB of each model that scores a stage's clips on a GPU."""

@@ -10,18 +10,18 @@ from rich.filesize import decimal
 
 from magicid.errors import MagicIDError
 from magicid.operations.planning import plan
-from magicid.operations.planning._storage import run_bytes, working_bytes
+from magicid.operations.planning._storage import peak_bytes, run_bytes
 from magicid.operations.planning.findings import Finding
 from magicid.recipe import Recipe
 
 _LOW_BYTES = 2**30  # Ray's logs and the run's tables also need space.
 
 
-def disk_room(recipe: Recipe, out: str, at_once: int, people: int = 1) -> Finding | None:
+def disk_room(recipe: Recipe, out: str, gpus: float, people: int = 1) -> Finding | None:
     """Say how many people fit into the free space, or return None if `out` is not a folder on this machine.
 
     Args:
-        at_once: the most people who are in training at the same time, and therefore have checkpoints.
+        gpus: the cluster's GPUs, which decide how many people have checkpoints at once. 0 counts as 1.
         people: the number of people who should fit. The finding is a warning if fewer do.
     """
     folder = Path(out.removeprefix("file://"))
@@ -35,18 +35,16 @@ def disk_room(recipe: Recipe, out: str, at_once: int, people: int = 1) -> Findin
     except MagicIDError:  # The check of the weights reports why the model's sizes cannot be read.
         pass
     else:
-        working = working_bytes(recipe)
-
-        def peak_bytes(count: int) -> float:
-            return run_bytes(planned, count) + min(count, at_once) * working
-
-        each = run_bytes(planned, 2) - run_bytes(planned, 1)
-        fitting = bisect.bisect_right(range(1, free // 1000), float(free), key=peak_bytes)
+        gpus = max(1, int(gpus))
+        fitting = bisect.bisect_right(range(1, free // 1000), free, key=lambda count: peak_bytes(planned, count, gpus))
         has_room = has_room and fitting >= people
+        counted = max(people, fitting)
+        finished = run_bytes(planned, counted)
         problem += (
             f", enough for about {fitting:,} {'person' if fitting == 1 else 'people'}"
-            f"{f' of {people:,}' if fitting < people and people > 1 else ''}: each keeps an estimated "
-            f"{decimal(int(each))}, and needs {decimal(int(working))} more while training"
+            f"{f' of {people:,}' if fitting < people and people > 1 else ''} on {gpus} GPU{'s' * (gpus > 1)}: "
+            f"each keeps an estimated {decimal(int(finished / counted))}, and the run needs up to "
+            f"{decimal(int(peak_bytes(planned, counted, gpus) - finished))} more while it trains"
         )
     if has_room:
         return Finding("ok", "disk space", problem, "")

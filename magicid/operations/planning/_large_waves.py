@@ -12,6 +12,7 @@ import math
 from magicid.recipe import Fleet
 
 SMALLEST_WAVE = 4  # people
+EARLY_VERDICTS = 16  # people; a setting that fails a quarter of all people passes so many in 1% of the runs
 PEOPLE_PER_SLOT = 4  # at most, in a large wave
 AT_ONCE = 2  # large waves, so that one computes while the other changes its stage
 FEWEST_SLOTS_AT_THE_START = 16
@@ -19,6 +20,7 @@ FEWEST_SLOTS_AT_THE_START = 16
 
 _FEWEST_SLOTS = 8  # Fewer cannot be divided between large waves, ordinary waves and their evaluations.
 _GPUS_PER_OTHER_PERSON = 2
+_SLOTS_PER_EARLY_PERSON = 4  # The GPUs that are reserved for the first wave are then at most half of the cluster.
 
 
 def may_form(fleet: Fleet, slots: int) -> bool:
@@ -26,14 +28,25 @@ def may_form(fleet: Fleet, slots: int) -> bool:
     return slots >= _FEWEST_SLOTS and not (fleet.window or fleet.weights)
 
 
+def first_wave_size(slots: int) -> int:
+    """Return the size of the ordinary wave that precedes a backlog's large ones, so that some verdicts come early."""
+    return min(EARLY_VERDICTS, max(SMALLEST_WAVE, slots // _SLOTS_PER_EARLY_PERSON))
+
+
 def is_backlog(waiting: int, slots: int, *, has_running_waves: bool) -> bool:
     """Return whether this many people fill more than an ordinary wave, after the small one with which a run begins."""
-    return waiting - (0 if has_running_waves else SMALLEST_WAVE) > slots
+    return waiting - (0 if has_running_waves else first_wave_size(slots)) > slots
 
 
 def wave_size(backlog: int, slots: int) -> int:
     """Return the size of the next large wave, which is an equal part of the `backlog` people who are waiting."""
     return math.ceil(backlog / math.ceil(backlog / (PEOPLE_PER_SLOT * slots)))
+
+
+def most_in_training(fleet: Fleet, slots: int) -> int:
+    """Return the most people who are in a wave at once: a backlog's large waves, and two ordinary ones of others."""
+    in_ordinary_waves = fleet.window or 2 * max(SMALLEST_WAVE, slots)
+    return in_ordinary_waves + AT_ONCE * PEOPLE_PER_SLOT * slots * may_form(fleet, slots)
 
 
 def evaluation_size(slots: int) -> int:

@@ -11,8 +11,10 @@ from magicid import schema
 from magicid.clips.wanted import frames_of
 from magicid.method.rounds import checkpoint_steps
 from magicid.operations.planning._estimate import Plan
+from magicid.operations.planning._large_waves import most_in_training
 from magicid.operations.planning._memory import GIB
 from magicid.operations.planning._overheads import ADAPTER_GB_PER_S, CHECKPOINT_GB_PER_S, FLOAT32_PARTS, weights_gib
+from magicid.operations.planning._pools import slots_on
 from magicid.operations.planning._stages import CLIPS, EVALUATION, PHOTOS, SFT, has_still_copy
 from magicid.operations.planning.needed_models import model_locations, optional_locations
 from magicid.operations.planning.sizes import Sizes, sizes
@@ -70,7 +72,7 @@ def _clip_bytes(recipe: Recipe, size: Sizes, kind: str, needs_latents: bool = Tr
     return copies * latents + _MP4_BYTES_PER_PIXEL * frames * pixels + _ROW_BYTES
 
 
-def _adapter_bytes(recipe: Recipe, size: Sizes) -> float:
+def adapter_bytes(recipe: Recipe, size: Sizes) -> float:
     """Return the bytes of one adapter file, with all experts."""
     return len(size.model.experts) * _FLOAT32 * _lora_parameters(recipe, size)
 
@@ -82,7 +84,7 @@ def _training_bytes(recipe: Recipe, size: Sizes) -> float:
     snapshots = _snapshots(recipe, size, recipe.sft.steps, 0)
     if recipe.evaluation.every:
         snapshots += _snapshots(recipe, size, recipe.hpo.steps, recipe.hpo.validate_every)
-    return (1 + _versions(recipe) + snapshots) * _adapter_bytes(recipe, size)
+    return (1 + _versions(recipe) + snapshots) * adapter_bytes(recipe, size)
 
 
 def _all_training_bytes(recipe: Recipe, size: Sizes) -> float:
@@ -93,7 +95,7 @@ def _all_training_bytes(recipe: Recipe, size: Sizes) -> float:
         adapters += (
             bool(steps) + _ADAPTERS_PER_CHECKPOINT * checkpoints + _snapshots(recipe, size, steps, validate_every)
         )
-    return adapters * _adapter_bytes(recipe, size)
+    return adapters * adapter_bytes(recipe, size)
 
 
 def _versions(recipe: Recipe) -> int:
@@ -106,24 +108,40 @@ def _snapshots(recipe: Recipe, size: Sizes, steps: int, validate_every: int) -> 
     return len(saved) if len(size.model.experts) == 1 else 0
 
 
-def working_bytes(recipe: Recipe) -> float:
-    """Return the most bytes that a person needs during their training, besides those that they keep."""
+def peak_bytes(planned: Plan, people: int, gpus: float) -> float:
+    """Return the most bytes that a run of `run_bytes` holds at once, if it trains on this many GPUs.
+
+    Only the people on a GPU have checkpoints, but everyone in a wave keeps HPO's adapters until their publication.
+    """
+    recipe = planned.recipe
+    slots = slots_on(recipe.resources, gpus)
+    in_waves = min(people, most_in_training(recipe.fleet, slots))
+    on_gpus = min(in_waves, slots)
+    return run_bytes(planned, people) + on_gpus * _checkpoint_bytes(recipe) + in_waves * _unpublished_bytes(recipe)
+
+
+def _checkpoint_bytes(recipe: Recipe) -> float:
+    """Return the bytes of a running training's checkpoints, besides those that the person keeps."""
     size = sizes(recipe)
-    adapter = _adapter_bytes(recipe, size)
-    being_written = (
-        _ADAPTERS_PER_CHECKPOINT * adapter / len(size.model.experts)
-    )  # The oldest one is removed afterwards.
+    checkpoint = _ADAPTERS_PER_CHECKPOINT * adapter_bytes(recipe, size)
+    being_written = checkpoint / len(size.model.experts)  # The oldest one is removed afterwards.
+    return being_written + (0 if recipe.trainer.keep_files else _KEPT_CHECKPOINTS * checkpoint)
+
+
+def _unpublished_bytes(recipe: Recipe) -> float:
+    """Return the bytes of the HPO adapters that a person keeps only until their publication."""
     if recipe.trainer.keep_files:
-        return being_written
-    # The last HPO round has no published version yet, so its own adapter takes that space.
+        return 0.0
+    size = sizes(recipe)
     hpo = recipe.hpo
-    hpo_adapters = hpo.rounds * (bool(hpo.steps) + _snapshots(recipe, size, hpo.steps, hpo.validate_every))
-    return being_written + (_KEPT_CHECKPOINTS * _ADAPTERS_PER_CHECKPOINT + max(0, hpo_adapters - 1)) * adapter
+    adapters = hpo.rounds * (bool(hpo.steps) + _snapshots(recipe, size, hpo.steps, hpo.validate_every))
+    # The last round has no published version yet, so its own adapter takes that space.
+    return max(0, adapters - 1) * adapter_bytes(recipe, size)
 
 
 def adapter_seconds(recipe: Recipe, size: Sizes) -> float:
     """Return the seconds for which a GPU waits while one adapter is read or written."""
-    return _adapter_bytes(recipe, size) / 1e9 / ADAPTER_GB_PER_S
+    return adapter_bytes(recipe, size) / 1e9 / ADAPTER_GB_PER_S
 
 
 def training_wait_seconds(recipe: Recipe, size: Sizes, stage: str, training_s: float) -> float:
@@ -132,7 +150,7 @@ def training_wait_seconds(recipe: Recipe, size: Sizes, stage: str, training_s: f
     steps, validate_every = (recipe.sft.steps, 0) if stage == SFT else (recipe.hpo.steps, recipe.hpo.validate_every)
     every = recipe.trainer.checkpoint_every
     checkpoints = experts * math.ceil(steps / every) if every else training_s // CHECKPOINT_INTERVAL_S
-    checkpoint_s = _ADAPTERS_PER_CHECKPOINT * _adapter_bytes(recipe, size) / experts / 1e9 / CHECKPOINT_GB_PER_S
+    checkpoint_s = _ADAPTERS_PER_CHECKPOINT * adapter_bytes(recipe, size) / experts / 1e9 / CHECKPOINT_GB_PER_S
     # The stage starts from an adapter, and each of its own is written and hashed. The last is published and verified.
     is_last = stage != SFT or not recipe.hpo.steps
     transfers = 1 + 2 * (1 + _snapshots(recipe, size, steps, validate_every)) + 2 * is_last

@@ -1,6 +1,7 @@
 """The size of a finished person at the published shapes, and how many people fit a disk."""
 
 import io
+import json
 import re
 from dataclasses import replace
 from types import SimpleNamespace
@@ -11,7 +12,7 @@ from rich.console import Console
 from magicid import recipe
 from magicid.operations.planning import plan
 from magicid.operations.planning._disk_room import disk_room
-from magicid.operations.planning._storage import run_bytes
+from magicid.operations.planning._storage import peak_bytes, run_bytes
 from ray_jobs import customize
 from ray_jobs.monitoring.progress import Display
 from tests.commands import magicid
@@ -37,14 +38,35 @@ def test_a_finished_persons_size(name, limit, with_all_files):
     assert first_people_bytes(kept) / 1e9 == pytest.approx(with_all_files, abs=0.1)
 
 
-def test_each_person_in_training_needs_room_for_checkpoints(tmp_path, monkeypatch):
-    def fitting(free_gb, at_once):
-        set_free(monkeypatch, free_gb * 1e9)
-        return int(re.search(r"about (\d+) pe", disk_room(WAN, str(tmp_path), at_once).problem)[1])
+def fitting(text):
+    return int(re.search(r"about ([\d,]+) pe", " ".join(text.split()))[1].replace(",", ""))
 
-    assert [fitting(free_gb, 4) for free_gb in (1.2, 4, 5)] == [0, 0, 1]
-    assert fitting(100, 4) - fitting(100, 8) in (10, 11, 12), "four people's 3.1 GB would hold that many finished ones"
-    assert fitting(213, 4) - fitting(100, 4) == pytest.approx(100, abs=3), "each further person keeps 1.13 GB"
+
+def test_each_person_on_a_gpu_needs_room_for_checkpoints(tmp_path, monkeypatch):
+    def people(free_gb, gpus):
+        set_free(monkeypatch, free_gb * 1e9)
+        return fitting(disk_room(WAN, str(tmp_path), gpus).problem)
+
+    assert [people(free_gb, 4) for free_gb in (1.2, 4, 5)] == [0, 0, 1]
+    assert people(100, 1) - people(100, 4) in (7, 8), "three people's 2.8 GB would hold that many finished ones"
+    assert people(213, 4) - people(100, 4) == pytest.approx(100, abs=3), "each further person keeps 1.13 GB"
+
+
+def test_the_peak_counts_two_large_waves_and_a_second_tenants_two_ordinary_ones():
+    planned = plan.plan(WAN)
+    adapters = (peak_bytes(planned, 5000, 64) - run_bytes(planned, 5000)) / 306.7e6
+    # A GPU's person has three checkpoints of three adapters each. Everyone in a wave has one of HPO's snapshots.
+    assert adapters == pytest.approx(64 * 9 + 2 * 256 + 2 * 64, abs=1)
+
+
+def test_plan_check_and_a_starting_job_agree_on_the_disk_for_500_people(tmp_path, monkeypatch):
+    options = ("--recipe", "wan-480p", "--gpus", 64)
+    sizes = json.loads(magicid("plan", *options, "--people", 500, "--json"))["budget"]["storage_bytes"]
+    assert sizes["run"] < sizes["peak"] <= 1.05e12
+    assert f"(peak: {sizes['peak'] / 1e9:.1f} GB)" in " ".join(magicid("plan", *options, "--people", 500).split())
+    set_free(monkeypatch, sizes["peak"] + 1000)
+    assert fitting(magicid("check", *options, "--out", tmp_path, "--gpu-gib", 80, code=None)) == 500
+    assert fitting(output_of_a_starting_job(tmp_path, gpus=64)) == 500
 
 
 def test_a_bucket_has_no_limit():
@@ -59,15 +81,20 @@ def test_the_check_says_how_many_people_fit(tmp_path, monkeypatch, free, level):
     assert re.search(rf"{level} disk space: .+ has .* free, enough for about {people} people", " ".join(output.split()))
 
 
-def test_a_starting_job_warns_if_fewer_people_fit_than_wait(tmp_path, monkeypatch):
-    set_free(monkeypatch, 5e9)
+def output_of_a_starting_job(folder, gpus=0):
     log = io.StringIO()
 
     def drive(driver):
         customize.disk_room = lambda _, *arguments: disk_room(WAN, *arguments)  # `start` restores it.
         customize._drive(replace(driver, display=Display(Console(file=log, width=400))))
 
-    outcome = start(manifest(tmp_path, [person("ada"), person("bo")]), tmp_path / "run", drive=drive)
-    assert "has 5.0 GB free, enough for about 1 person of 2" in log.getvalue()
-    assert "magicid prune" in log.getvalue()
+    outcome = start(manifest(folder, [person("ada"), person("bo")]), folder / "run", drive=drive, gpus=gpus)
     assert outcome.states() == {"ada": "done", "bo": "done"}
+    return log.getvalue()
+
+
+def test_a_starting_job_warns_if_fewer_people_fit_than_wait(tmp_path, monkeypatch):
+    set_free(monkeypatch, 5e9)
+    output = output_of_a_starting_job(tmp_path)
+    assert "has 5.0 GB free, enough for about 1 person of 2 on 1 GPU" in output
+    assert "magicid prune" in output

@@ -31,6 +31,7 @@ def pools(monkeypatch):
         return map(unpack_block, batches)
 
     monkeypatch.setattr(passes, "process_blocks", process_blocks)
+    monkeypatch.setattr("ray.cluster_resources", dict)
     monkeypatch.setattr(passes, "gpu_pool_sizes", lambda wanted, *_: (wanted, wanted))
     monkeypatch.setattr(stages, "STAGES", probes.STAGES)
     monkeypatch.setattr(stages, "own_device", lambda: "cpu")

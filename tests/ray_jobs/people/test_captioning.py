@@ -10,10 +10,12 @@ from __future__ import annotations
 import dataclasses
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
 from magicid import recipe
+from magicid.operations.planning import _pools
 from magicid.people import manifests, originals
 from magicid.runs.directory import Run, identity_uri
 from ray_jobs.people import captioning, checks
@@ -32,13 +34,14 @@ def pools(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, float]]:
     """Run each pool in this process, and record its actor's name and the GPUs that it requested."""
     started = []
 
-    def through(stage, arguments, parts, pool, *, gpus, check):
+    def through(stage, arguments, parts, pool, *, actors, gpus, check):
         started.append((stage.__name__, gpus))
         actor = stage(**arguments)
         return (unpack_block(actor(pack_block(part))) for part in parts)
 
     for module in (checks, captioning):
         monkeypatch.setattr(module, "map_in_pool", through)
+    monkeypatch.setattr(checks, "usable_cpus", lambda _: 2)
     return started
 
 
@@ -56,6 +59,41 @@ def test_only_missing_captions_of_people_who_ask_for_them_are_generated(tmp_path
     assert run.identity("ada").captions == ["mine: a {class_word}", *ADA.captions[1:]]
     assert run.identity("bruno").captions == [""] * 6
     assert originals.is_same(ENROLLED, run.identity("ada"), unchanged=False)
+
+
+@pytest.mark.parametrize(
+    ("change", "is_checked_again"),
+    [({}, False), ({"priority": 3}, False), ({"photos": ADA.photos[::-1]}, True), ({"class_word": "artist"}, True)],
+)
+def test_a_job_that_stops_before_the_captions_keeps_each_checked_person(
+    tmp_path: Path, pools: list, change, is_checked_again
+) -> None:
+    run = Run(str(tmp_path / "stopped"))
+    with pytest.raises(KeyboardInterrupt):
+        list(checks.check_photos(RECIPE, run, "job", [ENROLLED], mock.Mock(side_effect=KeyboardInterrupt)))
+    row = dataclasses.replace(ENROLLED, **change)
+    with mock.patch.object(checks.identities, "check_identity", wraps=checks.identities.check_identity) as check:
+        assert dict(checks.check_photos(RECIPE, run, "next job", [row])) == {"ada": None}
+    assert check.called == is_checked_again
+
+    undisturbed = Run(str(tmp_path / "undisturbed"))
+    list(checks.check_photos(RECIPE, undisturbed, "job", [row]))
+    assert run.identity("ada") == undisturbed.identity("ada")
+    assert [file.name for file in tmp_path.glob("stopped/identities/ada/*.parquet")] == ["identity.parquet"]
+
+
+@pytest.mark.parametrize("lost", ["photo-1.png", "uncaptioned.parquet"])
+def test_a_kept_check_whose_files_are_damaged_is_repeated(tmp_path: Path, pools: list, lost) -> None:
+    run = Run(str(tmp_path))
+    with pytest.raises(KeyboardInterrupt):
+        list(checks.check_photos(RECIPE, run, "job", [ENROLLED], mock.Mock(side_effect=KeyboardInterrupt)))
+    file = tmp_path / "identities/ada" / lost
+    if lost.endswith(".png"):
+        file.unlink()
+    else:
+        file.write_bytes(b"cut")
+    assert dict(checks.check_photos(RECIPE, run, "next job", [ENROLLED])) == {"ada": None}
+    assert all(map(run.has, run.identity("ada").photos))
 
 
 @pytest.mark.parametrize("correct", [True, False])
@@ -105,7 +143,7 @@ def test_new_photos_that_cannot_be_captioned_leave_the_earlier_copies_unchanged(
     ],
 )
 def test_the_model_gets_a_gpu_if_the_recipe_has_one(name: str, overrides: dict, share: float) -> None:
-    assert captioning.gpu_share(recipe.load(name).with_overrides(overrides)) == share
+    assert _pools.captioner_gpus(recipe.load(name).with_overrides(overrides)) == share
 
 
 def test_the_key_changes_a_recipes_hash_only_when_it_is_set() -> None:

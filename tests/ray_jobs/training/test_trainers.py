@@ -22,8 +22,8 @@ from magicid import recipe
 from magicid.errors import TrainingError
 from magicid.runs.directory import Run
 from ray_jobs.runtime.cluster import WaitingTrainers
-from ray_jobs.training import trainers
-from ray_jobs.training.turns import STOPPED, Training, TrainingOutcome, slots_with_room
+from ray_jobs.training import slot_trainers, trainers
+from ray_jobs.training.turns import STOPPED, Training, TrainingOutcome
 from tests.ray_jobs.training.local_actor import LocalActor
 
 
@@ -32,14 +32,6 @@ def test_a_cpu_trainer_has_no_more_workers_than_the_cpus_allow() -> None:
     laptop = recipe.load("face-world", {"resources.slots": 0}).resources
     assert [trainers.at_once(laptop, people, cpus=2.0) for people in (3, 16)] == [3, 10]
     assert trainers.at_once(recipe.load("hunyuan-480p").resources, 16, cpus=2.0) == 16, "others wait for their machines"
-
-
-@pytest.mark.parametrize(
-    ("share", "workers", "gpus", "expected"), [(1, 1, 0, 1), (1, 1, 6, 6), (1, 1, 64, 8), (1, 4, 6, 1), (0.4, 1, 3, 6)]
-)
-def test_a_pass_waits_only_for_the_trainers_that_the_cluster_has_room_for(share, workers, gpus, expected) -> None:
-    resources = recipe.Resources(worker_gpus=share, workers_per_slot=workers)
-    assert slots_with_room(resources, 8, gpus) == expected
 
 
 @pytest.fixture
@@ -208,8 +200,9 @@ def test_a_trainer_that_never_gets_resources_does_not_block_the_stage(
     def as_object_ref(function: Any, *arguments: Any) -> SimpleNamespace:
         return SimpleNamespace(future=lambda: threads.submit(function, *arguments))
 
-    monkeypatch.setattr(trainers, "placement_group", lambda _: SimpleNamespace(ready=lambda: as_object_ref(int)))
-    monkeypatch.setattr(trainers, "remove_placement_group", lambda _: None)
+    monkeypatch.setattr(slot_trainers, "placement_group", lambda _: SimpleNamespace(ready=lambda: as_object_ref(int)))
+    monkeypatch.setattr(slot_trainers, "remove_placement_group", lambda _: None)
+    monkeypatch.setattr("ray.cluster_resources", lambda: {"GPU": 2.0})
     monkeypatch.setattr(trainers, "remote_fit", lambda *arguments: as_object_ref(fit, *arguments))
     monkeypatch.setattr(trainers, "supervised_workload", lambda *_: nullcontext(""))
     monkeypatch.setattr(trainers, "EXIT_TIMEOUT_S", 0.1)
@@ -220,3 +213,14 @@ def test_a_trainer_that_never_gets_resources_does_not_block_the_stage(
     assert ended == ["ada", "bo"]
     room.set()
     threads.shutdown()
+
+
+def test_a_trainer_starts_no_process_on_the_head(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    from ray.train.torch import TorchTrainer
+
+    callbacks = []
+    monkeypatch.setattr(TorchTrainer, "fit", lambda trainer: callbacks.extend(trainer._create_default_callbacks()))
+    trainers.fit(recipe.load("face-world"), Run(str(tmp_path)), None, trainers.SINGLE_TRAINER, 1)
+    names = {type(callback).__name__ for callback in callbacks}
+    assert "BackendSetupCallback" in names
+    assert "PlacementGroupCleanerCallback" not in names

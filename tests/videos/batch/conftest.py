@@ -59,6 +59,7 @@ def campaign(tmp_path, monkeypatch):
     for name in ("connect", "fit_generator", "with_shared_gpus"):
         monkeypatch.setattr(video_pool, name, lambda settings, *_: settings)
     monkeypatch.setattr(video_pool, "checking_nodes", nullcontext)
+    monkeypatch.setattr("ray.cluster_resources", dict)
     monkeypatch.setattr(video_pool, "_process_in_pool", process)
     monkeypatch.setattr(ray_data, "PAUSE_S", 0)
     return Campaign(tmp_path)
