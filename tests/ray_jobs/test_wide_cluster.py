@@ -1,0 +1,28 @@
+"""Runs the job with sleeping models on several nodes of a real Ray cluster, and counts processes and repeated work."""
+
+import pytest
+
+from benchmarks import bench_real_ray
+from benchmarks.real_ray import job, results, sleeping_models
+from benchmarks.real_ray.cluster import running_cluster
+from benchmarks.real_ray.events import EventLog
+
+PEOPLE, GPUS, NODES, SPEED = 40, 16, 2, 100
+
+
+@pytest.mark.distributed
+@pytest.mark.process_timing
+@pytest.mark.xdist_group("ray")
+@pytest.mark.timeout(1500)
+def test_a_large_wave_has_one_trainer_per_gpu_and_survives_a_lost_node_and_a_killed_driver(tmp_path):
+    bench_real_ray.prepare(tmp_path, "wan-480p-fast", PEOPLE, SPEED)
+    with running_cluster(tmp_path, NODES, GPUS, SPEED, sleeping_models.__name__) as cluster:
+        job.run_job(cluster, GPUS, job.DISTURBANCES)
+    found = results.read(tmp_path, GPUS, SPEED)
+    assert (found.adapters, found.verdicts) == (PEOPLE + 3, PEOPLE + 3)
+    assert GPUS // 2 <= found.peaks["trainers"] <= GPUS
+    assert [found.repeated[kind] for kind in ("masks", "captions", "trained")] == [0, 0, 0]
+    assert found.repeated["clip"] <= 4 * GPUS, "only clips that were not yet stored are generated again"
+    samples = EventLog(tmp_path).of("sample")
+    while_training = max(samples, key=lambda sample: sample["trainers"])
+    assert while_training["head_processes"] < samples[0]["head_processes"] + while_training["trainers"]
