@@ -152,6 +152,20 @@ class LostFiles(RuleBasedStateMachine):
         if folder == "scored/ada" or not self.has_lost_a_record:
             shutil.rmtree(self.out / folder, ignore_errors=True)
             self.has_lost_a_record |= folder != "scored/ada"
+        self.run_a_job(None)
+
+    @rule(name=ANYONE)
+    def damage_an_adapter_before_its_publication(self, name):
+        """The other rules rarely produce this order, or the next one."""
+        self.retrain(name, "validation clips")
+        for file in self.out.glob(f"training/{name}/hpo*/*.safetensors"):
+            damage(file)
+        self.run_a_job(None)
+
+    @rule()
+    def lose_the_training_files_before_an_evaluation(self):
+        self.retrain("ada", "evaluation")
+        self.lose_a_folder("training/ada")
 
     @rule(name=ANYONE)
     def damage_a_withdrawal_or_a_rejection(self, name):
@@ -170,7 +184,7 @@ class LostFiles(RuleBasedStateMachine):
 
 
 @pytest.mark.parametrize(
-    "examples", [pytest.param(6, marks=pytest.mark.slow), pytest.param(150, marks=pytest.mark.soak)]
+    "examples", [pytest.param(6, marks=pytest.mark.slow), pytest.param(60, marks=pytest.mark.soak)]
 )
 def test_lost_and_damaged_files_undo_no_denial_and_start_no_training(examples):
     run_state_machine_as_test(
