@@ -45,6 +45,7 @@ workerIdleSeconds: 600
 
 # The next three kinds of pods also take nodeSelector, tolerations and runtimeClassName.
 # Each Ray cluster's head runs its drivers and keeps its history. Losing it ends the cluster, so avoid spot nodes.
+# A job on 64 GPUs needs about half of this memory. docs/fleet.md gives the rule for larger clusters.
 head:
   size: {cpu: 4, memory: 16Gi}
 # The endpoint's CPU pod runs the API, the dispatcher, the photo check, moderation and a video decoder of up to 3 GiB.
