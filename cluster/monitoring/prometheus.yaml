@@ -59,7 +59,7 @@ spec:
     - name: magicid
       rules:
         - alert: MagicidVideosRefused
-          expr: max by (reason) (magicid_trouble{reason=~"database|clips|model|moderation|cluster|node_.*"}) > 0
+          expr: max by (reason) (magicid_trouble{reason=~"database|clips|model|moderation|certificate_expired|timestamp_authority|cluster|node_.*"}) > 0
           for: 2m
           labels: {severity: critical}
           annotations:
@@ -88,6 +88,12 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: Finished clips are waiting for moderation. Check the service's rate limit and the replicas' log.
+        - alert: MagicidCertificateExpires
+          expr: min(magicid_certificate_expiry_timestamp_seconds) - time() < 30 * 86400
+          for: 10m  # longer than the old API runs during a renewal
+          labels: {severity: warning}
+          annotations:
+            summary: The signing certificate's chain expires within 30 days, and videos then stay queued. Renew it and restart the endpoint.
         - alert: MagicidTakeDownsWait
           expr: max by (step) (magicid_unfinished_take_downs) > 0
           for: 30m  # the dispatcher tries again every minute

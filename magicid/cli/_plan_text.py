@@ -86,7 +86,8 @@ def _estimates(question: Question, answer: Answer, price: float | None) -> Itera
     run = decimal(int(run_bytes(answer.planned, people)))
     peak = decimal(int(peak_bytes(answer.planned, people, question.gpus)))
     yield f"  Host memory    {math.ceil(answer.job.host_gib)} GiB per GPU"
-    yield f"  Storage        {models} for the models, and {run} for the run (peak: {peak})"
+    yield f"  Storage        {models} for the models, and {run} for the run"
+    yield f"                 The run peaks at {peak} while it trains."
     if answer.knows_speed and (found := savings(answer.planned, people, question.gpus, question.explicit)):
         yield ""
         yield "The largest savings, each on its own:"

@@ -74,7 +74,8 @@ class Backlog:
                 wave = [row for row in wave if row.id not in backlog]
             else:
                 wave = wave[: large_waves.first_wave_size(slots)]
-                self._first_wave = {row.id for row in wave}
+                if not self._large_waves:  # A later backlog of this job has no need for early verdicts.
+                    self._first_wave = {row.id for row in wave}
             awaits_verdicts = any(records[name].state == ledger.RUNNING for name in self._first_wave & records.keys())
             if not wave and len(running) - len(ordinary) + (bool(ordinary) or awaits_verdicts) < large_waves.AT_ONCE:
                 size = large_waves.wave_size(len(backlog), slots)

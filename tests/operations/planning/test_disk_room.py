@@ -63,7 +63,7 @@ def test_plan_check_and_a_starting_job_agree_on_the_disk_for_500_people(tmp_path
     options = ("--recipe", "wan-480p", "--gpus", 64)
     sizes = json.loads(magicid("plan", *options, "--people", 500, "--json"))["budget"]["storage_bytes"]
     assert sizes["run"] < sizes["peak"] <= 1.05e12
-    assert f"(peak: {sizes['peak'] / 1e9:.1f} GB)" in " ".join(magicid("plan", *options, "--people", 500).split())
+    assert f"peaks at {sizes['peak'] / 1e9:.1f} GB" in " ".join(magicid("plan", *options, "--people", 500).split())
     set_free(monkeypatch, sizes["peak"] + 1000)
     assert fitting(magicid("check", *options, "--out", tmp_path, "--gpu-gib", 80, code=None)) == 500
     assert fitting(output_of_a_starting_job(tmp_path, gpus=64)) == 500

@@ -16,6 +16,7 @@ enrolment: false
 enrolment_overrides: {}
 idle_s: 300
 lease_s: 30
+link_requests_per_minute: 3000
 log_level: INFO
 log_prompts: false
 max_attempts: 5
@@ -43,10 +44,13 @@ retention_s: 604800
 selfie_similarity: null
 shutdown_s: 3600
 threads: 1
+timestamp_url: ''
 training_attempts: 12
 user_header: ''
 video_disk_bytes: 8000000000
 video_enrolment: true
 visible_label: false
+watermark: false
+watermarker: ''
 webhook_secret: ''
 webhooks_to_this_machine_for_development: false

@@ -22,7 +22,6 @@ applications:
       # The certificate that signs all videos, in the folder where Ray was started on each node (docs/runbook.md).
       certificate: signing/certificate.pem
       private_key: signing/key.pem
-      timestamp_url: ""  # an RFC 3161 authority keeps videos verifiable after the expiry (docs/provenance.md)
       max_batch: 1  # one 25,000-token clip may saturate a GPU; measure with benchmarks/bench_mixed_batch.py
       api_replicas: 2  # one replica responds while the other restarts
       min_replicas: 0  # holds no GPU while the endpoint is idle
@@ -45,4 +44,3 @@ applications:
       # run `magicid models fetch --moderation models/moderation.toml`, and name that file here.
       moderation: ""  # models/moderation.toml
       visible_label: false  # true draws "AI" on every frame
-      watermark: false  # true embeds the video's id invisibly in every frame
