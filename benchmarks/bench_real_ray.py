@@ -56,7 +56,7 @@ def report(found: results.Results, options: argparse.Namespace) -> None:
     show(["", "Ray", "Simulation"], rows)
     planned_gb = peak_bytes(plan.plan(settings), options.people, options.gpus) / 1e9
     peaks = found.peaks
-    print(f"{found.adapters} adapters and {found.verdicts} verdicts; finished more than once: {found.repeated}")
+    print(f"{found.adapters} adapters and {found.ready_verdicts} ready verdicts; repeated: {found.repeated}")
     print(f"Peak processes: {peaks['processes']}, with {peaks['head_processes']} on the head")
     print(f"Peak trainers: {peaks['trainers']}")
     print(f"Peak memory: {peaks['head_mib']} MiB on the head, including the driver's {peaks['driver_mib']} MiB")

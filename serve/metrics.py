@@ -57,7 +57,7 @@ class TenantMetrics:
 def certificate_metrics(expires_at: datetime) -> bytes:
     """Return the expiry of the signing certificate's chain in Prometheus text format."""
     registry = CollectorRegistry()
-    description = "Unix time at which the first certificate of the API's signing chain expires."
+    description = "Earliest expiry of any certificate in the API's signing chain, in Unix seconds."
     gauge = Gauge("magicid_certificate_expiry_timestamp_seconds", description, registry=registry)
     gauge.set(expires_at.timestamp())
     return generate_latest(registry)

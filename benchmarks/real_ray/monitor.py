@@ -45,11 +45,11 @@ def sample(cluster: Cluster, driver_pid: int | None = None) -> None:
         head_processes=len(head),
         head_mib=sum(map(_memory_mib, head)),
         driver_mib=_memory_mib(driver_pid) if driver_pid else 0,
-        adapter_files=count_adapters(events.folder() / "run"),
+        adapter_files=size_in_adapters(events.folder() / "run"),
     )
 
 
-def count_adapters(run: Path) -> int:
+def size_in_adapters(run: Path) -> int:
     """Return the size of all weights and checkpoints in a run, as a multiple of one adapter's."""
     return sum(
         (_ADAPTERS_PER_CHECKPOINT if folder.endswith("checkpoints") else 1) * name.endswith(".safetensors")

@@ -42,7 +42,7 @@ class Results:
     cpu_share: float
     peak_disk_bytes: float
     adapters: int
-    verdicts: int
+    ready_verdicts: int
     repeated: dict[str, int]
 
 
@@ -67,7 +67,7 @@ def read(folder: Path, gpus: int, speed: float) -> Results:
         cpu_share=statistics.fmean(sample["cpu_share"] for sample in samples),
         peak_disk_bytes=_peak_disk_bytes(run, log, len(verdict_hours)),
         adapters=len({event["person"] for event in log.of("published")}),
-        verdicts=sum(state.startswith("ready") for state in states),
+        ready_verdicts=sum(state.startswith("ready") for state in states),
         repeated={kind: _count_repeated(log.of(kind)) for kind in ("masks", "captions", "trained", "clip")},
     )
 
@@ -87,7 +87,7 @@ def _peak_disk_bytes(run: Run, log: EventLog, people: int) -> float:
     """Give the counted weights their real size. All other files are assumed to grow with the number of clips."""
     planned = plan.plan(run.recipe())
     adapter_bytes = _storage.adapter_bytes(planned.recipe, sizes(planned.recipe))
-    other_bytes = _storage.run_bytes(planned, people) - adapter_bytes * monitor.count_adapters(Path(run.location))
+    other_bytes = _storage.run_bytes(planned, people) - adapter_bytes * monitor.size_in_adapters(Path(run.location))
     clips = [event["ended"] for event in log.of("clip")]
     return max(
         adapter_bytes * sample["adapter_files"] + other_bytes * sum(at < sample["ended"] for at in clips) / len(clips)

@@ -2,8 +2,8 @@
 
 A *backlog* is one tenant's waiting people with the same priority and deadline, if they fill more than an ordinary wave
 and everyone else fills at most half of one. A large wave publishes late, so urgent people, enrolled people and other
-tenants never join one, and it leaves them some of the GPUs. A backlog begins with a small *first wave*, which keeps
-its GPUs until its people have their verdicts.
+tenants never join one, and it leaves them some of the GPUs. If no wave is running, a backlog begins with a small
+*first wave*. Until the job's first such wave has its verdicts, large waves leave GPUs free for it.
 
 Nothing here uses Ray, so the job (`wave_loop.py`) and its simulation (`benchmarks/simulated_run.py`) share it.
 """

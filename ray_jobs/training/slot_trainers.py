@@ -61,7 +61,7 @@ class SlotTrainers:
         self._bundles = [per_worker(recipe)] * recipe.resources.workers_per_slot
         self._people = people
         self._max_gpus = max_gpus
-        self._first_gpus = _cluster_gpus()
+        self._gpus_at_start = _cluster_gpus()
         self._start = start
         self._check_exit = check_exit
         self._reservations: dict[Future[Any], PlacementGroup] = {}
@@ -117,7 +117,7 @@ class SlotTrainers:
         """Return the stage's own limit, which may exceed the cluster's slots."""
         if not self._max_gpus:
             return min(self._people, self._resources.slots or self._people)
-        joined_gpus = max(0.0, _cluster_gpus() - self._first_gpus)
+        joined_gpus = max(0.0, _cluster_gpus() - self._gpus_at_start)
         return _pools.trainers(self._resources, self._people, self._max_gpus + joined_gpus)
 
     def _is_handing_over(self) -> bool:
@@ -130,7 +130,7 @@ class SlotTrainers:
         return len(self._reservations) - len(pending)
 
     def _replace_reservations(self, count: int) -> None:
-        """Withdraw all reservations, and start this many trainers as far as the cluster has slots without one."""
+        """Withdraw all reservations, and start up to `count` trainers, at most one for each slot that has none."""
         self._reserve(0)
         job_trainers = sum(not trainer.done() for stage in _stages for trainer in stage.running)
         count = min(count, _cluster_slots(self._resources) - job_trainers)

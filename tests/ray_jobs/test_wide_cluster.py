@@ -19,7 +19,7 @@ def test_a_large_wave_has_one_trainer_per_gpu_and_survives_a_lost_node_and_a_kil
     with running_cluster(tmp_path, NODES, GPUS, SPEED, sleeping_models.__name__) as cluster:
         job.run_job(cluster, GPUS, job.DISTURBANCES)
     found = results.read(tmp_path, GPUS, SPEED)
-    assert (found.adapters, found.verdicts) == (PEOPLE + 3, PEOPLE + 3)
+    assert (found.adapters, found.ready_verdicts) == (PEOPLE + 3, PEOPLE + 3)
     assert GPUS // 2 <= found.peaks["trainers"] <= GPUS
     assert [found.repeated[kind] for kind in ("masks", "captions", "trained")] == [0, 0, 0]
     assert found.repeated["clip"] <= 4 * GPUS, "only clips that were not yet stored are generated again"

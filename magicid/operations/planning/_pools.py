@@ -1,7 +1,8 @@
 """Gives the size of each of a job's process pools. The job, the plan's budget and the simulation all call it.
 
 A slot is the group of workers that trains one person at a time. A pass generates and scores one set of clips, which
-its processes take in blocks. `gpus` and `cpus` are always the cluster's totals, busy or not.
+its processes take in blocks. `gpus` and `cpus` include busy ones. They are the cluster's totals, unless the caller
+limits a stage to fewer.
 """
 
 from __future__ import annotations
