@@ -16,7 +16,8 @@ def find_chain_problem(chain: list[x509.Certificate]) -> tuple[str, str] | None:
     """Return why verifiers would not trust a chain, as the end of a sentence, and the next action, or else None."""
     now = datetime.now(UTC)
     for link in chain:
-        start, end = link.not_valid_before_utc, link.not_valid_after_utc
+        start = link.not_valid_before_utc
+        end = link.not_valid_after_utc
         if not start <= now <= end:
             return f"{_name(link)} is valid from {start:%Y-%m-%d} to {end:%Y-%m-%d} only", RENEW
     for link, issuer in pairwise(chain):

@@ -93,7 +93,8 @@ def _random(name: str, count: int) -> Array:
 
 @functools.cache
 def _layout() -> _Layout:
-    highest, lowest = _TILE_PX / _SHORTEST_WAVE_PX, _TILE_PX / _LONGEST_WAVE_PX
+    highest = _TILE_PX / _SHORTEST_WAVE_PX
+    lowest = _TILE_PX / _LONGEST_WAVE_PX
     limit = int(highest)
     rows, columns = (axis.ravel() for axis in np.mgrid[-limit : limit + 1, 1 : limit + 1])
     radius = np.hypot(rows, columns)

@@ -66,9 +66,11 @@ def edited(mp4, filters, crf):
         stream.codec_context.thread_count = 1
         for index, picture in enumerate(_filtered(source, [*filters, "format=yuv420p"])):
             if index == 0:
-                stream.width, stream.height = picture.width, picture.height
+                stream.width = picture.width
+                stream.height = picture.height
                 stream.codec_context.colorspace = picture.colorspace
-            picture.pts, picture.time_base = index, 1 / Fraction(rate)
+            picture.pts = index
+            picture.time_base = 1 / Fraction(rate)
             picture.pict_type = av.video.frame.PictureType.NONE  # The encoder chooses its own keyframes.
             target.mux(stream.encode(picture))
         target.mux(stream.encode())

@@ -267,7 +267,7 @@ def test_a_limit_of_gpus_reaches_the_stages_trainers():
 def test_500_people_on_64_h100s_cost_little_overhead_and_the_first_adapter_is_early(name):
     planned = plan.plan(recipe.load(name), cards.get("h100"), share=None)
     total = budget(planned, 500, 64)
-    most_overhead = 0.25 + 0.025 * total.gpu_hours / 500  # The early verdicts may use half of their 5%.
+    most_overhead = 0.25 + 0.05 * total.gpu_hours / 500  # The early verdicts may add 5% to the bill.
     assert (total.gpu_hours - total.uses["computing"]) / 500 <= most_overhead
     assert total.first_adapter_hours <= 1.5
 

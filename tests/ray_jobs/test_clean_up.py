@@ -121,9 +121,12 @@ def test_hpos_adapters_stay_until_the_evaluation_has_ended(tmp_path):
 
 def test_a_wave_holds_the_checkpoints_of_one_training_at_a_time(tmp_path, monkeypatch):
     out = tmp_path / "run"
-    on_end, remove_checkpoints = TrainingProgress.on_end, _training_files.remove_checkpoints
-    may_remove, removed = threading.Semaphore(0), threading.Semaphore(0)
-    holders, wave_sizes = [], []
+    on_end = TrainingProgress.on_end
+    remove_checkpoints = _training_files.remove_checkpoints
+    may_remove = threading.Semaphore(0)
+    removed = threading.Semaphore(0)
+    holders = []
+    wave_sizes = []
 
     def remove_when_allowed(*arguments):
         assert may_remove.acquire(timeout=30), "the polling loop must not wait for the removal"

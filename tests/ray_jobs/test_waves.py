@@ -228,7 +228,7 @@ def test_an_evaluation_leaves_enough_gpus_to_train_one_person() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("gpus", "load", "busy", "with_lending"), [(64, 0.55, 0.55, (0.93, 1.01)), (8, 0.27, 0.31, (0.85, 1.02))]
+    ("gpus", "load", "busy", "with_lending"), [(64, 0.55, 0.55, (0.93, 0.95)), (8, 0.27, 0.31, (0.85, 0.95))]
 )
 def test_people_who_enrol_at_random_wait_little_longer_than_one_person_alone(gpus, load, busy, with_lending) -> None:
     """`load` is the planned share of the GPUs' time, and `busy` the simulated one.

@@ -106,7 +106,7 @@ def test_a_process_that_lost_the_lock_does_not_write_its_old_copy(tmp_path, monk
 
     monkeypatch.setattr(lock, "_acquire", acquire_and_stall)
     with pytest.raises(StorageError, match="has expired"):
-        rewrite(run, instant.manifest(tmp_path, [instant.person("cy")]))
+        rewrite(run, instant.manifest(tmp_path, [instant.person("cy", consent="form 1")]))
     assert storage.fingerprints(run.path(path)) == before
     storage.write_bytes(run.path("notes.txt"), b"Writes outside the lock are not checked.")
 

@@ -36,7 +36,8 @@ def disk_room(recipe: Recipe, out: str, gpus: float, people: int = 1) -> Finding
         pass
     else:
         gpus = max(1, int(gpus))
-        fitting = bisect.bisect_right(range(1, free // 1000), free, key=lambda count: peak_bytes(planned, count, gpus))
+        counts = range(1, free // 1000)
+        fitting = bisect.bisect_right(counts, float(free), key=lambda count: peak_bytes(planned, count, gpus))
         has_room = has_room and fitting >= people
         counted = max(people, fitting)
         finished = run_bytes(planned, counted)

@@ -13,6 +13,7 @@ from rich.console import Console
 from magicid import recipe
 from magicid.runs import ledger
 from magicid.runs.directory import Run
+from ray_jobs.monitoring import summary
 from ray_jobs.monitoring.summary import summarise
 
 
@@ -28,6 +29,7 @@ def test_results_are_printed_with_absolute_locations(tmp_path: Path, monkeypatch
     accounts: Any = SimpleNamespace(
         run=run, begun=set(), ledger=book, recipe=settings, display=SimpleNamespace(console=console)
     )
+    monkeypatch.setattr(summary, "is_published", lambda *_: True)
     assert summarise(accounts, "people.jsonl", run.path("report.html")) == 2
     verdicts, locations = console.file.getvalue().split("\n\n")
     assert "the run has no adapter of this training" in " ".join(verdicts.split())

@@ -98,6 +98,7 @@ def test_only_an_admin_lifts_an_admins_take_down(tmp_path, database_url):
         connection.exec_driver_sql("alter table take_downs drop column lifted")
         connection.exec_driver_sql("alter table deletion_requests drop column signed_on_user")
         connection.exec_driver_sql("drop table deferred_take_downs")
+        connection.exec_driver_sql("drop table webhook_secrets")
         connection.exec_driver_sql("update alembic_version set version_num = '0020'")
     site.endpoint.database.migrate()
     assert [each.photo_sha256 for each in site.endpoint.jobs.take_downs.find(lifted=False)] == [sha256("photo 2")]
