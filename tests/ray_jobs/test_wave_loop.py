@@ -286,7 +286,7 @@ def test_without_an_evaluation_people_are_done_while_later_waves_train(run, tmp_
 
 @pytest.mark.parametrize("is_deleted", [False, True], ids=["cancelled", "deleted"])
 def test_a_running_training_learns_that_it_must_stop_and_its_time_is_charged(run, tmp_path, monkeypatch, is_deleted):
-    def train_until_stopped(recipe, run, trainings, on_progress, on_end, is_wanted):
+    def train_until_stopped(recipe, run, trainings, on_progress, on_end, is_wanted, max_gpus):
         assert is_wanted("ada")
         if is_deleted:
             sweep.delete(run.location, "ada")
