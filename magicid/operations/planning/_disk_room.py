@@ -41,9 +41,10 @@ def disk_room(recipe: Recipe, out: str, gpus: float, people: int = 1) -> Finding
         has_room = has_room and fitting >= people
         counted = max(people, fitting)
         finished = run_bytes(planned, counted)
+        where = f" on {gpus} GPU{'s' * (gpus > 1)}" if recipe.resources.worker_gpus else ""
         problem += (
             f", enough for about {fitting:,} {'person' if fitting == 1 else 'people'}"
-            f"{f' of {people:,}' if fitting < people and people > 1 else ''} on {gpus} GPU{'s' * (gpus > 1)}: "
+            f"{f' of {people:,}' if fitting < people and people > 1 else ''}{where}: "
             f"each keeps an estimated {decimal(int(finished / counted))}, and the run needs up to "
             f"{decimal(int(peak_bytes(planned, counted, gpus) - finished))} more while it trains"
         )

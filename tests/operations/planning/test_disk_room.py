@@ -69,6 +69,10 @@ def test_plan_check_and_a_starting_job_agree_on_the_disk_for_500_people(tmp_path
     assert fitting(output_of_a_starting_job(tmp_path, gpus=64)) == 500
 
 
+def test_a_recipe_for_cpus_names_no_gpu(tmp_path):
+    assert "GPU" not in disk_room(recipe.load("demo"), str(tmp_path), 0).problem.removeprefix(str(tmp_path))
+
+
 def test_a_bucket_has_no_limit():
     assert disk_room(WAN, "memory://run", 4) is None
 
