@@ -106,12 +106,12 @@ def test_training_continues_with_the_same_adapters_or_fails_with_advice(folders,
     accounts = mock.MagicMock()
     accounts.ledger.records.get.return_value.state = ledger.RUNNING
 
-    def run_trainer(recipe, run, trainings, *callbacks):
+    def run_trainer(recipe, run, trainings, on_progress, on_end, is_wanted, max_gpus):
         turns = LocalActor(Turns(trainings, 1))
         alone = {"name": "slot", "distributed": False, "token_group": False}
         with card:
             worker_loop.take_turns({"recipe": recipe, "run": run, "turns": turns, **alone})
-        view = trainers.make_poller(turns, trainings, *callbacks)()
+        view = trainers.make_poller(turns, trainings, on_progress, on_end, is_wanted)()
         assert view.is_finished, view.problem
 
     def train(folder, *names):
@@ -120,7 +120,7 @@ def test_training_continues_with_the_same_adapters_or_fails_with_advice(folders,
             storage.write_arrays(run.path(name), arrays)
         job = Job(settings, run, "base", [], mock.Mock(), accounts, mock.Mock(still_wanted=set), "job")
         job.run_task = lambda function, uri: function(run, uri)
-        common = {"recipe": settings, "identity.overrides": {}, "revision.continues": False}
+        common = {"recipe": settings, "identity.overrides": {}, "revision.continues": False, "revision.published": ""}
         people = [mock.Mock(id=name, trained={}, **common) for name in names]
         examples = [{"clip_id": "photo", "latents_uri": "latents", "text_uri": "text"}]
         return [person.trained["sft"].sha256 for person in job.train("sft", people, lambda _: examples)]
