@@ -21,7 +21,7 @@ _SERIOUS_FINDINGS = """async () => {
 
 @functools.cache
 def _axe_source() -> str:
-    if shutil.which("npm") is None:
+    if shutil.which("npm") is None:  # axe-core comes from npm. In CI, this skip fails (see tests/strict_skips.py).
         pytest.skip("Node.js and npm are not installed")
     with tempfile.TemporaryDirectory() as folder:
         shutil.copytree(Path(__file__).with_name("axe"), folder, dirs_exist_ok=True)

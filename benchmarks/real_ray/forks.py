@@ -101,7 +101,7 @@ def _become_worker(link: socket.socket) -> None:
         threading.Thread(target=exit_with_placeholder, daemon=True).start()
         sys.argv = [words[first], *arguments]
         default_worker.initialize_default_worker(arguments)[1].main_loop()
-    except Exception:
+    except Exception:  # The error goes to workers.log, because a fork must never return into the server's loop.
         traceback.print_exc()
     finally:
         os._exit(0)

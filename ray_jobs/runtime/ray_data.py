@@ -40,7 +40,7 @@ T = TypeVar("T")
 Row = dict[str, Any]  # `pool_actor.py` describes the columns.
 
 
-DEFAULT_POOL_SIZE = 8  # the GPUs that a batch first requests on a smaller cluster that may grow
+BATCH_GPUS = 8  # the GPUs that a batch first requests on a smaller cluster that may grow
 EXPECTED_GPUS = 16  # the size to which a run assumes such a cluster to grow, unless `fleet.window` implies more
 GROWTH_STEP = 8  # the actors that a busy pool may add at once, or half of the cluster's GPUs if that is more
 _MAX_FAILED_STARTS = 100  # in a row. The supervisor stops a job far earlier, unless Ray cannot even create the actors.
@@ -138,7 +138,7 @@ def _has_fixed_size() -> bool:
     return is_own_instance() or is_slurm_allocation()
 
 
-def gpu_pool_sizes(wanted: int, per_gpu: int = 1, expected_gpus: int = 0) -> tuple[int, int]:
+def gpu_pool_sizes(wanted: int, per_gpu: int = 1, assumed_gpus: int = 0) -> tuple[int, int]:
     """Return the first and the largest size of a pool that could keep `wanted` actors busy.
 
     The pool starts with the actors that fit on the present GPUs, or on those that an autoscaler is expected to add.
@@ -147,7 +147,7 @@ def gpu_pool_sizes(wanted: int, per_gpu: int = 1, expected_gpus: int = 0) -> tup
     if _has_fixed_size():
         size = min(wanted, max(1, gpus) * per_gpu)
         return size, size
-    return min(wanted, max(gpus, expected_gpus or DEFAULT_POOL_SIZE) * per_gpu), wanted
+    return min(wanted, max(gpus, assumed_gpus or BATCH_GPUS) * per_gpu), wanted
 
 
 def process_blocks(

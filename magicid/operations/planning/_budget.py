@@ -102,8 +102,14 @@ def budget(planned: Plan, people: int, gpus: int, *, stops_early: bool = True) -
     total_s = max(run.now_s, run.shortest_seconds())
     uses_s = {**cluster.busy_s, "idle": gpus * total_s - sum(cluster.busy_s.values())}
     uses = {use: seconds / 3600 for use, seconds in uses_s.items()}
-    first_hours = (run.first_adapter_s / 3600, run.preview_s / 3600)
-    return Budget(total_s / 3600, uses, *first_hours, run.first_verdicts, run.first_verdicts_s / 3600)
+    return Budget(
+        hours=total_s / 3600,
+        uses=uses,
+        first_adapter_hours=run.first_adapter_s / 3600,
+        preview_hours=run.preview_s / 3600,
+        first_verdicts=run.first_verdicts,
+        first_verdicts_hours=run.first_verdicts_s / 3600,
+    )
 
 
 class _Cluster:

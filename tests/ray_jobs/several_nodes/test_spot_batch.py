@@ -38,7 +38,7 @@ def shrink_to(cluster, gpus):
 @in_driver
 def test_a_living_actor_takes_over_a_lost_nodes_rows_and_no_other_loads_the_model(cluster, tmp_path, monkeypatch):
     shrink_to(cluster, 2)
-    monkeypatch.setattr(ray_data, "DEFAULT_POOL_SIZE", 2)
+    monkeypatch.setattr(ray_data, "BATCH_GPUS", 2)
     monkeypatch.setattr(ray_data, "GROWTH_STEP", 1)
     maker = SleepingMaker(tmp_path, clip_s=0.2)
     (hold := tmp_path / "hold").touch()
