@@ -10,6 +10,7 @@ torch and Ray Train are imported inside the functions, so that the driver starts
 
 from __future__ import annotations
 
+import logging
 import time
 import uuid
 from collections.abc import Callable
@@ -38,6 +39,8 @@ if TYPE_CHECKING:
     from ray_jobs.training.worker import TrainingWorker
 
 T = TypeVar("T")
+
+_log = logging.getLogger(__name__)
 
 PROGRESS_INTERVAL_S = 1.0
 IDLE_POLL_S = 0.5  # how often a worker without a training asks an open queue for one
@@ -202,6 +205,8 @@ class _TrainingLoop:
         self._should_retry = False
         self._metrics = {}
         self._referee.settle(except_key=key)
+        # A worker trains many people, and a crash leaves no other sign of whose training it ended.
+        _log.info("training %s/%s starts", training.identity_id, training.folder)
         try:
             self._referee.begin(key)
             self._train(training)
@@ -210,6 +215,7 @@ class _TrainingLoop:
             if team.is_leader:
                 ray.get(self._turns.end.remote(team.name, training.identity_id, STOPPED))
         except Exception as error:
+            _log.exception("training %s/%s failed", training.identity_id, training.folder)
             ruling = self._judge_or_exit(training, error)
             self._should_retry = self._report_error(training, error, ruling)
             if team.is_distributed:  # The other ranks may be in the middle of a step.

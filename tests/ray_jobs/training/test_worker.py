@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import logging
 import math
+import re
 import statistics
 from collections.abc import Callable
 from dataclasses import replace
@@ -19,6 +21,7 @@ from magicid import adapters, storage
 from magicid.errors import AdapterError
 from magicid.evaluation.report import curves
 from magicid.models.backbones import load_backbone
+from magicid.recipe import load
 from magicid.runs.directory import Run, pairs_uri
 from magicid.schema import Pair
 from magicid.training.checkpoint import CheckpointStore, safetensors_metadata
@@ -176,6 +179,17 @@ def take_turns(worker, turns, monkeypatch):
     monkeypatch.setattr("ray_jobs.training.worker.TrainingWorker", lambda *_, **__: worker)
     alone = {"name": "1", "distributed": False, "token_group": False}
     worker_loop.take_turns({"recipe": worker.recipe, "run": worker.run, "turns": LocalActor(turns), **alone})
+
+
+def test_the_manuals_search_finds_a_failed_training_and_its_traceback(tmp_path, monkeypatch, caplog):
+    broken = SimpleNamespace(recipe=load("demo"), run=Run(str(tmp_path)), train=lambda *_: [][0])
+    with caplog.at_level(logging.INFO):
+        take_turns(broken, Turns([HPO], 1), monkeypatch)
+    page = (Path(__file__).parents[3] / "docs/troubleshooting.md").read_text()
+    searched = re.search(r'^grep -l "(.+)" ', page, re.M)[1]
+    found = [line for line in caplog.messages if searched in line]
+    assert found == ["training ada/hpo starts", "training ada/hpo failed"]
+    assert "IndexError: list index out of range" in caplog.text
 
 
 def test_progress_shows_a_recent_mean_and_never_one_batchs_accuracy():
