@@ -21,9 +21,9 @@ from magicid.videos._watermarks import marking_from
 from magicid.videos.moderation import labels, policy
 from serve import served_run, webhooks
 from serve.api.call import Parts
-from serve.api.limits import Limits
-from serve.api.links import Links
-from serve.api.quality import warn_if_default_is_not_judged
+from serve.api.videos.model_limits import Limits
+from serve.api.videos.quality import warn_if_default_is_not_judged
+from serve.api.videos.signed_links import Links
 from serve.catalog import Catalog
 from serve.catalog.models import REFRESH_S
 from serve.database import Database

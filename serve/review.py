@@ -25,9 +25,11 @@ from magicid.utils._user import current_user_name
 from magicid.utils.terminal import exits_on_error
 from magicid.videos._watermarks import marking_from
 from serve import page
-from serve.api import caller, errors, held_out_clips, review_sessions, reviews, verdicts
+from serve.api import current_key, errors
 from serve.api.call import Context
 from serve.api.guard import Guard
+from serve.api.people import verdicts
+from serve.api.reviews import held_out_clips, review_routes, sessions
 from serve.middleware import body_bounds
 from serve.parts import check_moderation, open_parts
 from serve.settings import load
@@ -108,7 +110,7 @@ def create_review_app(
     application = FastAPI(openapi_url=None)
     application.state.context = Context(settings, parts)
     application.add_api_route("/", lambda: RedirectResponse("review"))
-    for module in (caller, reviews, review_sessions, held_out_clips, verdicts, page):
+    for module in (current_key, review_routes, sessions, held_out_clips, verdicts, page):
         application.include_router(module.router)
     errors.install(application)
     application.add_middleware(body_bounds.BodyBounds, settings.max_body_bytes, body_bounds.BODY_S)

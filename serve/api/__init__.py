@@ -16,31 +16,16 @@ from starlette.responses import Response
 from magicid import __version__
 from magicid.version import commit, describe
 from serve import page
-from serve.api import (
-    blocks,
-    caller,
-    content,
-    enrolment,
-    errors,
-    held_out_clips,
-    identities,
-    openapi,
-    photos,
-    review_sessions,
-    reviews,
-    selfie_video,
-    stills,
-    usage,
-    verdicts,
-    verification,
-    videos,
-    webhooks,
-)
+from serve.api import current_key, errors, openapi, usage, webhooks
 from serve.api.call import Context, Parts, authenticate
 from serve.api.guard import Guard
-from serve.api.models import ErrorBody, Health, Ready
+from serve.api.people import blocks, enrolment_routes, identity_routes, training_stills, verdicts, verification
+from serve.api.photos import selfie_video, upload_routes
+from serve.api.photos.upload_admission import allow_upload
 from serve.api.request_warnings import check_query
-from serve.api.uploads import allow_upload
+from serve.api.reviews import held_out_clips, review_routes, sessions
+from serve.api.schemas import ErrorBody, Health, Ready
+from serve.api.videos import downloads, video_routes
 from serve.metrics import certificate_metrics, queue_metrics
 from serve.middleware import body_bounds, cross_origin
 from serve.middleware.uploads import ApiBodyBounds
@@ -75,21 +60,21 @@ def create_api(settings: ServeSettings, parts: Parts) -> FastAPI:
     )
     app.state.version = describe(__version__, commit())
     app.state.context = Context(settings, parts)
-    app.include_router(videos.router)
-    app.include_router(content.router)
-    app.include_router(identities.router)
+    app.include_router(video_routes.router)
+    app.include_router(downloads.router)
+    app.include_router(identity_routes.router)
     app.include_router(verdicts.router)
-    app.include_router(enrolment.router)
-    app.include_router(photos.router)
+    app.include_router(enrolment_routes.router)
+    app.include_router(upload_routes.router)
     app.include_router(selfie_video.router)
-    app.include_router(stills.router)
+    app.include_router(training_stills.router)
     app.include_router(blocks.router)
     app.include_router(verification.router)
-    app.include_router(reviews.router)
-    app.include_router(review_sessions.router)
+    app.include_router(review_routes.router)
+    app.include_router(sessions.router)
     app.include_router(held_out_clips.router)
     app.include_router(usage.router)
-    app.include_router(caller.router)
+    app.include_router(current_key.router)
     app.include_router(webhooks.router)
     webhooks.describe_events(app.webhooks)
     app.include_router(page.router)

@@ -20,10 +20,10 @@ from magicid.videos.prompt_hints import unknown_words
 from serve import served_run
 from serve.api import sign_on
 from serve.api.errors import ApiError
-from serve.api.limits import Limits
-from serve.api.link_limits import TENANT_FACTOR, LinkLimits
-from serve.api.links import Links
-from serve.api.models import Video
+from serve.api.schemas import Video
+from serve.api.videos.link_rate_limits import TENANT_FACTOR, LinkLimits
+from serve.api.videos.model_limits import Limits
+from serve.api.videos.signed_links import Links
 from serve.catalog import Catalog
 from serve.clips import Clips
 from serve.deletion.service import Deleter

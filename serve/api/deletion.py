@@ -15,10 +15,10 @@ from fastapi import APIRouter, Query
 from pydantic import BaseModel, Field
 
 from serve.api.call import Authorized, Call
-from serve.api.enrolled import IdentityId, StoredName
-from serve.api.enrolment_models import PhotoDeleted
 from serve.api.errors import ApiError
-from serve.api.models.fields import constant
+from serve.api.people.enrolment_lookup import IdentityId, StoredName
+from serve.api.schemas.enrolment import PhotoDeleted
+from serve.api.schemas.fields import constant
 from serve.deletion.service import Deleter, Postponed
 from serve.records.deletion.sender import AdminsTakeDown
 from serve.records.tenants import may_use

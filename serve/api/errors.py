@@ -18,7 +18,7 @@ from starlette.responses import JSONResponse
 
 from magicid.adapters._decisions import DecisionRefused, NotApproved
 from magicid.errors import SigningUnavailable, StorageError
-from serve.api.lora import FORMS
+from serve.api.schemas.lora import FORMS
 from serve.catalog import Refused, UnknownModel
 from serve.database import UNAVAILABLE_ERRORS
 from serve.enrolment.photo_check import PhotoCheckUnavailable

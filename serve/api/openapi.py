@@ -6,8 +6,8 @@ from typing import Any
 
 from fastapi.routing import APIRoute
 
-from serve.api.body import EXTENSIONS, JSON, MULTIPART
-from serve.api.models import CreateVideo, ExtendVideo
+from serve.api.schemas import CreateVideo, ExtendVideo
+from serve.api.videos.request_body import EXTENSIONS, JSON, MULTIPART
 
 Schema = dict[str, Any]
 

@@ -9,8 +9,8 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from serve.api.call import Authorized
 from serve.api.errors import ApiError
-from serve.api.models.events import EVENTS
-from serve.api.models.fields import constant
+from serve.api.schemas.events import EVENTS
+from serve.api.schemas.fields import constant
 from serve.records.webhook_secrets import DEFAULT_KEEP_DAYS, MAX_EARLIER_SECRETS, TooManySecrets
 
 _DAY_S = 86400

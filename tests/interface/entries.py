@@ -24,7 +24,7 @@ from ray_jobs import submit
 from serve import local
 from serve.api import create_api
 from serve.api.errors import ERROR_CODES
-from serve.api.verdicts import VerdictHint
+from serve.api.people.verdicts import VerdictHint
 from serve.schema import VIDEO_ERRORS
 from serve.settings import ServeSettings
 

@@ -26,7 +26,7 @@ from magicid.clips.mp4 import encode_mp4
 from magicid.runs.directory import Run, identity_uri
 from magicid.schema import Identity
 from serve.api import Parts, create_api
-from serve.api.links import Links
+from serve.api.videos.signed_links import Links
 from serve.catalog import Catalog
 from serve.deletion.service import Deleter
 from serve.enrolment.photo_check import InProcessPhotoChecks, PhotoChecks

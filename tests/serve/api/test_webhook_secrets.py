@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 
 from magicid.cli import app as magicid
 from serve import admin, parts
-from serve.api.models.events import EVENTS
+from serve.api.schemas.events import EVENTS
 from serve.records.webhook_secrets import MAX_EARLIER_SECRETS, WebhookSecrets
 from serve.schema import GenerationResult, Likeness
 from serve.webhooks import WebhookSender

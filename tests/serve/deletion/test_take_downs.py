@@ -28,7 +28,7 @@ from magicid.runs import deletions, layout
 from magicid.runs.directory import identity_uri
 from magicid.schema import Identity
 from magicid.videos._generation.photo_cache import PhotoCache
-from serve.api import videos
+from serve.api.videos import video_routes
 from serve.backup import files
 from serve.deletion import people, removal
 from serve.records.deletion import record, removals
@@ -195,8 +195,10 @@ def test_the_photo_of_a_manifests_person_is_denied_even_to_a_running_video(site)
 @pytest.mark.parametrize("kind", ["photo", "video"])
 def test_a_request_that_was_validated_before_a_take_down_is_denied(site, monkeypatch, kind):
     video = site.complete(animate(site.a))
-    queue = videos._queue
-    monkeypatch.setattr(videos, "_queue", lambda *call: ok(site.a.delete(f"{COPY}?cascade=true")) and queue(*call))
+    queue = video_routes._queue
+    monkeypatch.setattr(
+        video_routes, "_queue", lambda *call: ok(site.a.delete(f"{COPY}?cascade=true")) and queue(*call)
+    )
     assert error_of(animate(site.a) if kind == "photo" else extend(site.a, video), 404)["code"] == f"{kind}_not_found"
     assert site.stored() == []
 

@@ -26,7 +26,7 @@ from alembic.migration import MigrationContext
 
 from magicid.errors import StorageError
 from serve import migrations
-from serve.api.links import Links
+from serve.api.videos.signed_links import Links
 from serve.database import Database
 from serve.records import usage
 from serve.records.audit import AuditLog

@@ -1,0 +1,1 @@
+"""The routes that create, list and download videos, and the validation of their requests."""
