@@ -238,7 +238,6 @@ def test_a_successor_trains_each_person_from_their_whole_row_without_the_photos_
     assert moved == replace(enrolled, overrides={"sft.auto_caption": "true", "hpo.seed": "4"}, row_sha256=ANY)
 
 
-@pytest.mark.slow
 def test_a_queued_video_keeps_its_whole_row_and_gets_the_successors_adapters(site):
     site.prepare_successor()
     body = {"prompt": "two people nod", "user": "user-7", "metadata": {"order": "12"}}
