@@ -14,11 +14,13 @@ from pathlib import Path
 
 import pytest
 
+from magicid import recipe
 from magicid.method.candidates import judge_round
-from magicid.method.rounds import accept, choose
+from magicid.method.rounds import accept, choose, training_data
 from magicid.method.selection import with_identity_reward
 from magicid.recipe import Hpo
-from magicid.schema import CANDIDATE_CLIP, Candidate, ScoredClip
+from magicid.schema import CANDIDATE_CLIP, TRAINED_CLIP, Candidate, Identity, ScoredClip
+from tests.method.scored_clips import clip
 
 SFT = Candidate(0, 0.6, 4.0, semantics=9.0, clips=4)
 HPO = Hpo(steps=100, rounds=2)
@@ -73,6 +75,35 @@ def test_a_worse_continuation_of_an_imported_adapter_is_held_back() -> None:
     choice = choose([SFT, Candidate(50, 0.35, 0.4)], [])
     accepted = accept(choice, HPO, 1, continues_served=True)
     assert (accepted.step, accepted.is_held_back, choice.sft_fallback) == (50, True, "")
+
+
+@pytest.mark.parametrize(
+    ("likeness", "continues_served", "is_held_back", "needs_another_round"),
+    [
+        pytest.param(0.35, True, True, False, id="worse than the served version"),
+        pytest.param(0.35, False, False, True, id="worse, but no version is served"),
+        pytest.param(0.7, True, False, True, id="better, but below the target"),
+        pytest.param(0.85, True, False, False, id="above the target"),
+    ],
+)
+def test_a_version_below_the_target_gets_another_round_unless_it_is_held_back(
+    likeness, continues_served, is_held_back, needs_another_round
+) -> None:
+    choice = choose([SFT, replace(SFT, step=50, likeness=likeness)], [])
+    accepted = accept(choice, Hpo(steps=100, rounds=3, target_likeness=0.8), 1, continues_served=continues_served)
+    assert (accepted.is_held_back, accepted.needs_another_round) == (is_held_back, needs_another_round)
+
+
+@pytest.mark.parametrize(("height", "width"), [(480, 832), (832, 480)])
+def test_the_motion_that_beats_a_still_copy_follows_the_frames_shorter_side(height, width) -> None:
+    """The limit is 0.06 pixels per frame for a side of 480 pixels, and would be 0.104 for one of 832."""
+    settings = recipe.load("demo").with_overrides({"sampling.height": height, "sampling.width": width})
+    clips = [
+        clip(name, TRAINED_CLIP, motion=motion, prompt=name, still_uri="still", embeddings=[[1.0, 0.0]])
+        for name, motion in (("slow", 0.05), ("moving", 0.07))
+    ]
+    data = training_data(settings, Identity("ann", "owner", [], references=[[1.0, 0.0]]), clips)
+    assert [(pair.winner_id, pair.loser_id) for pair in data.selection.pairs] == [("moving", "moving-still")]
 
 
 @pytest.mark.parametrize("motion_error", [0.0, -0.12])

@@ -16,7 +16,7 @@ from magicid import adapters, storage
 from magicid.adapters import WEIGHTS_NAME, revisions
 from magicid.errors import LeaseError, StorageError, TrainingError
 from magicid.operations import _training_files
-from magicid.runs import commands, ledger
+from magicid.runs import _links, commands, ledger
 from magicid.runs.directory import Run, clip_uri
 from magicid.runs.lease import Lease
 from magicid.schema import STATIC_CLIP, TRAINED_CLIP, ScoredClip
@@ -272,6 +272,23 @@ def test_prune_covers_further_experts_pilots_and_interrupted_writes(kept):
     unfinished = {f"pilot/unfinished/{name}" for name in (SNAPSHOT, "hpo/checkpoints/hpo-00000001.safetensors")}
     assert weights(kept) == {SFT_ADAPTER, *unfinished}
     assert not any(file.exists() for file in partial)
+
+
+def test_prune_keeps_the_snapshots_of_learning_curves(tmp_path):
+    out = tmp_path / "run"
+    run_job(out, evaluation__every=60, trainer__keep_files=True)
+    assert weights(out) == ALL_FILES
+    magicid("prune", out, "--yes")
+    assert weights(out) == {SFT_ADAPTER, SNAPSHOT}
+
+
+@pytest.mark.parametrize("role", ["standby", "leaving"])
+def test_prune_only_reads_a_run_that_a_migration_has_made_inactive(kept, role):
+    _links.write(_links.Links(_links.absolute(str(kept)), role, {str(kept.with_name("active")): None}))
+    before = contents(kept, "")
+    assert "would free" in magicid("prune", kept)
+    assert "is not the active run" in magicid("prune", kept, "--yes", code=2)
+    assert contents(kept, "") == before
 
 
 def test_prune_leaves_a_failed_person_alone(tmp_path):

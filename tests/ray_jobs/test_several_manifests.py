@@ -102,6 +102,14 @@ def test_an_upload_keeps_the_rows_and_photos_of_another_manifest(submitted, out,
     assert (first.read_text(), uploaded(out)) == (rows, ["ada", "bo"])
 
 
+@pytest.mark.parametrize(("second_host", "photos"), [("laptop", ["bo"]), ("workstation", ["ada", "bo"])])
+def test_the_same_path_replaces_a_manifest_only_on_the_same_host(submitted, out, monkeypatch, second_host, photos):
+    for host, name in (("laptop", "ada"), (second_host, "bo")):
+        monkeypatch.setattr("socket.gethostname", lambda host=host: host)
+        submitted(write("people.jsonl", "a", name))
+    assert uploaded(out) == photos
+
+
 def test_a_manifest_with_some_of_anothers_people_drops_none_of_them(submitted, out):
     submitted(write("all.jsonl", "a", "ada", "bo", "cy"))
     submitted(write("urgent.jsonl", "a", "ada"))

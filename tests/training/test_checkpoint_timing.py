@@ -17,6 +17,7 @@ from magicid import recipe
 from magicid.errors import StorageError
 from magicid.training import _checkpoint_writer
 from magicid.training.checkpoint import CheckpointStore
+from magicid.training.engine import Engine
 from magicid.training.sft import train_sft
 
 WAIT_S = 60  # It only ends a test that would otherwise hang.
@@ -57,6 +58,19 @@ def test_an_explicit_interval_ignores_the_clock(train, saved_steps):
     assert saved_steps == 2 * [3, 6, 7]
 
 
+@pytest.mark.parametrize("own_step_s", [0, 1000])
+def test_a_rank_follows_the_clock_of_rank_0_instead_of_its_own(train, saved_steps, monkeypatch, own_step_s):
+    """Saving a checkpoint is a collective operation, so ranks that disagreed would wait for each other forever."""
+    is_due_on_rank_0 = (step in (2, 5) for step in itertools.count(1))
+
+    def receive_from_rank_0(engine, value):
+        return next(is_due_on_rank_0) if isinstance(value, bool) else value
+
+    monkeypatch.setattr(Engine, "broadcast_object", receive_from_rank_0)
+    train(CheckpointStore("unused", "sft"), 7, own_step_s)
+    assert saved_steps == [2, 5, 7]
+
+
 def test_the_gpu_recipes_use_the_clock_and_stay_readable_for_earlier_releases():
     for name in ("wan-480p", "wan22-480p", "hunyuan-480p"):
         settings = recipe.load(name)
@@ -69,7 +83,7 @@ def test_the_gpu_recipes_use_the_clock_and_stay_readable_for_earlier_releases():
 
 
 def test_a_stage_of_four_intervals_writes_three_checkpoints_and_reads_back_only_one(train):
-    """This is the length of SFT in `wan-480p`, for which release 0.9.0 wrote and read back twenty."""
+    """This is the length of SFT in `wan-480p`."""
     with memory_bucket() as bucket, recording_requests() as requests, recording_hashes() as hashed:
         train(CheckpointStore(f"{bucket.url}/checkpoints", "sft", saves_last_step=False), 12, 100)
         assert len(bucket.objects) == 2

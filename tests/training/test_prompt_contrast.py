@@ -72,6 +72,18 @@ def test_the_contrast_costs_one_pass_per_step_and_only_for_a_guided_person(motio
     assert equal(plain, contrasted) == (not motion_weight)
 
 
+@pytest.mark.parametrize(("neutral_prompt", "is_guided"), [("a person nods", False), ("a person", True)])
+def test_the_full_contrast_compares_only_the_references_two_predictions(neutral_prompt, is_guided):
+    """With equal prompts they are equal too, so the target is the reference, however far the base model is from it."""
+    engine, backbone, trainer = make_engine()
+    settings = hpo_settings(steps=1, motion_guidance=2, prompt_contrast=1)
+    context = TrainingContext(engine, backbone, settings, trainer, 6.0)
+    own = {name: replace(clip, text=tiny_text("a person nods")) for name, clip in followed().clips.items()}
+    data = RoundData(MemoryPairs(), own, 4, None, 1.5, tiny_text(neutral_prompt))
+    (row,) = optimize(context, build_objective(context, data), reference_of(engine)).history
+    assert (row["held"] > 1e-9) is is_guided
+
+
 def test_a_person_can_change_the_contrast_but_not_add_it_to_a_run():
     assert recipe.load("demo").for_identity({"hpo.prompt_contrast": "1"}).hpo.prompt_contrast == 1
     with pytest.raises(recipe.RecipeError, match="new run"):
