@@ -56,9 +56,12 @@ def test_the_summary_the_report_and_the_manifest_show_the_kept_motion(tmp_path, 
     expected = {"sft_motion": 0.5, "sft_prompt": 0.9, "hpo_motion": after_hpo, "hpo_prompt": 0.8 + 0.2 * after_hpo}
     assert published["retention"] == pytest.approx(expected)
     assert "the guidance weight is 2.00" in output[0]  # The summary also names the setting that restores motion.
-    for text in (output[0], (out / "report.html").read_text()):
+    page = (out / "report.html").read_text()
+    for text in (output[0], page):
         assert f"50% → {after_hpo:.0%}" in text  # the motion reward, after SFT and after HPO
-        assert f"75% → {0.5 + after_hpo / 2:.0%}" in text  # the evaluation's own motion metric
+    held_out = f"{0.5 + after_hpo / 2:.0%}"  # the evaluation's own motion metric
+    assert f"75% → {held_out}" in output[0]
+    assert f"motion kept</span> <b>{held_out}</b> <span>75% after SFT" in page
     # `rejected` lists all of a job's problems, including warnings.
     warnings = [row for row in outcome.rejected if "only 60%" in row.problem and "magicid retrain" in row.action]
     assert len(outcome.rejected) == len(warnings) == (1 if is_flagged else 0)

@@ -152,6 +152,10 @@ def build_report(run: Run, limit: int = 50, details: Collection[str] = ()) -> st
     rows = _row_views(contents, people, media)
     states = Counter(row.outcome for row in contents.readiness)
     headline, sentences = comparison.verdict(differences, contents.evaluation)
+    # The sections below the opening table leave out the problems that its rows state.
+    stated = {(row.identity_id, problem.problem) for row in contents.readiness for problem in row.problems}
+    reasons = _reasons([row for row in contents.rejected if (row.name, row.problem) not in stated])
+    stated_texts = tuple(problem for _, problem in stated)
     return TEMPLATES.get_template("report.html.jinja").render(
         contents=contents,
         rows=rows,
@@ -165,13 +169,14 @@ def build_report(run: Run, limit: int = 50, details: Collection[str] = ()) -> st
         planes_of=chart_identity,
         retention=retention,
         pareto=pareto,
-        retention_cells=_retention_cells(contents.people),
         metrics={name: Scale.over(values or [0.0], 0, 120, margin=0.04) for name, values in axes.items()},
         column_groups=comparison.column_groups(metrics),
         stage_names={"sft": "SFT", "hpo": "HPO"},
         pairs=sum(len(person.pairs or []) for person in contents.people),
         adapters=sum(len(person.manifests) for person in contents.people),
-        reasons=_reasons(contents.rejected),
+        reasons=reasons,
+        listed_by_name={reason.problem for reason in reasons if reason.count == 1},
+        unreadable=[error for error in contents.unreadable if not error.startswith(stated_texts)],
         left_out=media.left_out,
         people_left_out=contents.left_out,
         clips_json=json.dumps(media.clips),
@@ -190,15 +195,6 @@ def _row_views(contents: Contents, people: Sequence[PersonView], media: Media) -
     return shown
 
 
-def _retention_cells(people: Sequence[IdentityData]) -> dict[str, list[str]]:
-    """Return the shares of the base model's values that each person's newest adapter keeps, where they are known."""
-    return {
-        person.identity.identity_id: cells
-        for person in people
-        if (cells := retention.cells(person.retention, person.evaluation))
-    }
-
-
 def _person_view(
     person: IdentityData, index: int, media: Media, rows_shown: int, has_all_clips: bool = False
 ) -> PersonView:
@@ -208,8 +204,9 @@ def _person_view(
         takes = _comparison_rows(
             person.evaluation, methods, media, len(person.evaluation) if has_all_clips else rows_shown
         )
-    reasons = _reasons([row for row in person.dropped if row.kind != REWARD_WARNING])
     pairs = person.pairs or []
+    no_pairs = [row.problem for row in person.dropped if row.kind == "pair"] if not pairs else []
+    reasons = _reasons([row for row in person.dropped if row.kind != REWARD_WARNING and row.problem not in no_pairs])
     validation = [person.validation[k] for k in evenly_spaced(len(person.validation), CANDIDATES_SHOWN)]
     return PersonView(
         person=person,
@@ -230,7 +227,7 @@ def _person_view(
             for pair in pareto.choose_example_pairs(pairs, rows_shown)
         },
         lessons=pareto.lessons(person.clips, pairs),
-        no_pairs=[row.problem for row in person.dropped if row.kind == "pair"] if not pairs else [],
+        no_pairs=no_pairs,
         charts=curves.charts(person.logs) + curves.of_candidates(person.candidates),
         speeds={stage: curves.speed(rows) for stage, rows in person.logs.items()},
         steps={stage: int(person.logs[stage][-1]["step"]) for stage in STAGES if stage in person.logs},

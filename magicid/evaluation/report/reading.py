@@ -17,7 +17,7 @@ from magicid.evaluation._all_verdicts import assess_everyone
 from magicid.evaluation._modes import BaseMotion
 from magicid.evaluation.report import losses
 from magicid.evaluation.report.losses import Losses
-from magicid.evaluation.verdict import Assessor, State, Verdict
+from magicid.evaluation.verdict import Assessor, Verdict
 from magicid.people.privacy import permission
 from magicid.people.privacy.taken_down import allowed_copies
 from magicid.recipe import FAST, STANDARD
@@ -203,7 +203,7 @@ def read(run: Run, limit: int, details: Collection[str] = ()) -> Contents:
         evaluation=[row for name in sorted(names)[:limit] for row in held_out(name)],
         clips=len({clip.clip_id for data in people for clip in data.clips if clip.kind != STILL_CLIP})
         + len({row.clip_id for data in people for row in data.evaluation if row.error is None}),
-        rejected=list(dict.fromkeys([*rejected, *_failures(readiness)])),
+        rejected=list(dict.fromkeys(rejected)),
         unreadable=sorted(set(unreadable)),
         left_out=len(names) - len(people),
         quality=settings.evaluation.quality if settings else STANDARD,
@@ -215,16 +215,6 @@ def read(run: Run, limit: int, details: Collection[str] = ()) -> Contents:
         losses=used_losses,
         base_motion=assessor.base_motion,
     )
-
-
-def _failures(rows: list[Verdict]) -> list[Rejected]:
-    """Return the people who failed. `rejected.parquet` has them only once the job has ended."""
-    return [
-        Rejected("identity", row.identity_id, problem.problem, problem.action)
-        for row in rows
-        for problem in row.problems
-        if problem.state == State.FAILED
-    ]
 
 
 def _read_log(attempt: Callable[..., Any], run: Run, name: str) -> LogRows:

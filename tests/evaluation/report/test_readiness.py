@@ -8,7 +8,9 @@ job with stubs in place of Ray and the models.
 
 from __future__ import annotations
 
+import html
 import json
+import re
 import shutil
 from dataclasses import replace
 
@@ -26,7 +28,7 @@ from magicid.operations import status
 from magicid.people.video_stills._one_video import REMARK
 from magicid.runs import ledger
 from magicid.runs.directory import Run, identity_uri
-from magicid.schema import Identity, MetricRow, Rejected
+from magicid.schema import Identity, MetricRow, Pair, Rejected
 from ray_jobs.monitoring.summary import summarise
 from tests.evaluation.report.fake_run import fill
 from tests.ray_jobs import instant
@@ -192,10 +194,13 @@ def test_a_clip_without_a_face_counts_and_a_failed_one_does_not():
 
 
 def test_the_kept_shares_compare_the_published_adapter_with_the_base_model(run):
-    levels = {"base": (8.0, 0.8), "sft": (2.0, 0.2), "hpo": (6.0, 0.4)}
+    levels = {"base": (8.0, 0.8), "sft": (2.0, 0.32), "hpo": (6.0, 0.4)}
     change_metrics(run, lambda r: replace(r, dynamic_magnitude=levels[r.method][0], prompt_score=levels[r.method][1]))
     row = rows_of(run)["ada"]
     assert (row.motion, row.prompt) == (0.75, 0.5)
+    page = build_report(run)
+    assert "motion kept</span> <b>75%</b> <span>25% after SFT" in page
+    assert "prompt kept</span> <b>50%</b> <span>40% after SFT" in page
     assert [problem.code for problem in row.problems] == ["low_prompt_score"]
 
 
@@ -205,9 +210,10 @@ def test_a_ready_row_shows_its_hint_its_traits_and_the_prompt_following_by_clip(
     change_metrics(run, lambda row: replace(row, **dim, **photos, traits=row.seed % 2, trait_colours=1))
     change_metrics(run, lambda row: replace(row, clip_t=30 if row.method == "base" else 27))
     assert rows_of(run)["ada"].state == State.READY
-    page = build_report(run, 0)
+    page = build_report(run)
     assert "Hint: the skin looks darker" in page
-    assert "right in <b>50%</b> of the clips, and the colours in <b>100%</b>" in page
+    assert "differ from the photos in 50% of the clips" in page
+    assert "the skin and the hair match the photos in <b>100%</b>" in page
     assert "prompt kept</span> <b>90%</b>" in page
 
 
@@ -219,14 +225,37 @@ def test_references_from_one_video_give_a_hint_and_leave_the_person_ready(run, s
     assert (verdict.state, [hint.code for hint in verdict.hints]) == (State.READY, ["one_video"])
 
 
-def test_a_ready_person_with_wrong_traits_is_explained_and_comes_first(run):
-    change_metrics(run, lambda row: replace(row, traits=1))
+def test_each_persons_traits_take_one_sentence_and_the_ready_person_with_wrong_ones_comes_first(run):
+    change_metrics(run, lambda row: replace(row, traits=min(1, row.seed % 4)))
     change_metrics(run, lambda row: replace(row, face_sim=0.9, traits=row.seed % 2), "bruno")
     assert [name for name, row in rows_of(run).items() if row.state == State.READY] == ["bruno", "ada"]
     bruno, ada = build_report(run, 0).split('<div class="row"')[-2:]
-    for explanation in ("differ from the photos in 50% of the clips", "still ready, because traits do not count"):
-        assert explanation in bruno
-        assert explanation not in ada
+    ada, _, notes = ada.partition("The worst verdict comes first")
+    findings = [re.findall(r"hair, skin tone, beard \w+ glasses (.*?) of the clips", row) for row in (bruno, ada)]
+    assert findings == [["differ from the photos in 50%"], ["match the photos in <b>75%</b>"]]
+    assert notes.count("never changes a verdict") == 1
+
+
+def test_the_report_states_each_failure_warning_and_unreadable_file_once(run):
+    set_records(run, ["eve"], state=ledger.FAILED, problem="no photo has a face", action="add photos")
+    run.write(identity_uri("ada"), [replace(run.identity("ada"), warnings=["2.png is blurred", "all grey"])], Identity)
+    (warning,) = rows_of(run)["dana"].problems
+    skipped = [
+        Rejected("adapter", "dana", warning.problem, warning.action),
+        Rejected("identity", "eve", "no photo has a face", "add photos"),
+        Rejected("identity", "../gus", "the id is invalid", "rename it"),
+        Rejected("photo", "ada", "2.png is blurred", "replace it"),
+        Rejected("stage", "report", "the disk was full", "free some space"),
+    ]
+    run.write("rejected.parquet", skipped, Rejected)
+    run.write("pairs/ada.parquet", [], Pair)
+    run.write("pairs/ada.rejected.parquet", [Rejected("pair", "ada", "no clip moves", "relax it")], Rejected)
+    for file in ("evaluation/bruno/part-0.parquet", "pairs/chidi.parquet"):
+        storage.write_bytes(run.path(file), b"broken")
+
+    page = html.unescape(re.sub(r'<table class="manifest">.*</table>', "", build_report(run)))
+    findings = [row.problem for row in skipped] + ["all grey", "no clip moves", "bruno/part-0", "pairs/chidi.parquet"]
+    assert {finding: page.count(finding) for finding in findings} == dict.fromkeys(findings, 1)
 
 
 @pytest.mark.parametrize(
