@@ -22,6 +22,13 @@ GPU_SIZES = {cards.get(name).gib: size for name, size in {"l4": "24 GB", "l40s":
 RESIDENT = ["backbone.storage_dtype", *STREAMING]  # Keeping these keys unset leaves all weights on the GPU.
 SMALL_RUN = {"people": 20, "gpus": 4}
 LARGE_RUN = {"people": 500, "gpus": 64}
+PURPOSES = {  # The README omits wan-trial, which only checks a set-up, and the paper's slow settings.
+    "wan-480p-fast": "Fast videos",
+    "wan-480p": "Standard videos",
+    "wan22-5b": "Consumer GPUs",
+    "wan22-480p": "The largest model",
+    "hunyuan-480p": "The paper's model",
+}
 
 
 def blocks() -> dict[str, str]:
@@ -59,16 +66,22 @@ def _smallest_fit(recipe: recipes.Recipe) -> tuple[_fitting.Fit, _fitting.Fit]:
 
 
 def gpu_summary() -> str:
+    """Return the README's table of the recipes for real use, and the size of the GPU that all of them fit."""
     rows = []
-    for recipe in gpu_recipes():
-        if recipe.name != "hunyuan-paper":  # It reproduces the paper, and is too slow for a product.
-            job, _ = _smallest_fit(recipe)
-            streaming = _fitting.fit_job_and_endpoint(recipe, published_sizes(recipe), min(GPU_SIZES))
-            smallest = GPU_SIZES[min(GPU_SIZES) if all(fit.fits for fit in streaming) else job.gpu_gib]
-            hours = budget(plan.plan(recipe), **LARGE_RUN).gpu_hours / LARGE_RUN["people"]
-            rows.append([f"`{recipe.name}`", smallest, GPU_SIZES[job.gpu_gib], plan.format_hours(hours)])
-    heads = ["Recipe", "[One GPU with](docs/gpus.md)", "Without [streamed weights](docs/gpus.md#streamed-weights)"]
-    return table([*heads, "H100-hours per person, for 500 people on 64 GPUs"], rows, left=3)
+    smallest = min(GPU_SIZES)
+    for name, purpose in PURPOSES.items():
+        recipe = _recipe(name)
+        sizes = published_sizes(recipe)
+        if not all(fit.fits for fit in _fitting.fit_job_and_endpoint(recipe, sizes, smallest)):
+            raise ValueError(f"{name} no longer fits {GPU_SIZES[smallest]}, so change the README's sentence")
+        hours = budget(plan.plan(recipe), **LARGE_RUN).gpu_hours / LARGE_RUN["people"]
+        model = sizes.model.published_as(recipe.backbone.path).name
+        rows.append([f"`{name}`", model, purpose, plan.format_hours(hours)])
+    costs = table(["Recipe", "Video model", "Purpose", "H100-hours per person"], rows, left=3)
+    return (
+        f"{costs}\nEach recipe [fits one GPU with {GPU_SIZES[smallest]}](docs/gpus.md), "
+        "although the larger models then keep some weights in host memory, and run more slowly.\n"
+    )
 
 
 def _recipe(name: str) -> recipes.Recipe:

@@ -73,7 +73,8 @@ def _ready() -> str:
     verdicts = json.loads((DATA / "job.json").read_text(encoding="utf-8"))
     states = [verdict["state"] for verdict in verdicts.values()]
     ready = states.count("ready")
-    return f"**{ready} of the {len(states)} people {'is' if ready == 1 else 'are'} ready.**"
+    check = "[the automatic quality check](docs/reference/report.md) of face, colours, motion and prompt following"
+    return f"**{ready} of the {len(states)} people {'passes' if ready == 1 else 'pass'} {check}.**"
 
 
 def _table(rows: Mapping[str, Source], columns: Sequence[str], intervals_for: str = "") -> str:

@@ -76,8 +76,8 @@ def head(installed: Path, home: Path, metrics_port: int) -> Iterator[dict[str, s
 @pytest.fixture(scope="package")
 def finished(head: dict[str, str], home: Path) -> Path:
     """Complete one undisturbed run with the README's cluster commands, on a manifest with some bad rows."""
-    assert {"RAY_AUTH_MODE", "RAY_AUTH_TOKEN"} <= {*head} & {*re.findall(r"RAY_\w+", CLUSTER)}
-    commands = CLUSTER.replace("\\\n", "").replace("/shared/", "$PWD/").replace("runs/first", "runs/submitted")
+    assert {"RAY_AUTH_MODE", "RAY_ADDRESS"} == {*re.findall(r"export (\w+)", CLUSTER)} <= {*head}
+    commands = CLUSTER.replace("\\\n", "").replace("runs/examples", "people").replace("runs/first", "runs/submitted")
     draw, submit = re.findall(r"^(?:magicid examples|ray job submit) .*$", commands, re.M)
     sh(draw, home, head)
     spoil(home / "people" / "demo.jsonl")
