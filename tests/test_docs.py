@@ -235,11 +235,34 @@ def test_the_map_of_the_code_lists_every_package() -> None:
     assert set(re.findall(r"`(\w+)/`", first_cells)) == packages
 
 
-def test_the_readmes_costs_are_those_of_the_largest_run_in_the_table_of_budgets() -> None:
-    costs = dict(re.findall(r"^\| `(\S+)` \| \d+ GB \| \d+ GB \| ([\d.]+) \|$", PAGES["README.md"], re.M))
-    budgets = dict(re.findall(r"^\| `(\S+)` \| H100 \|.* ([\d.]+) \|$", PAGES["docs/benchmarks.md"], re.M))
-    assert "wan-480p-fast" in budgets
-    assert budgets.items() <= costs.items()
+def test_only_the_changelog_and_the_upgrade_notes_name_earlier_releases() -> None:
+    _, *earlier = re.findall(r"^## (\d[\d.]+)", PAGES["CHANGELOG.md"], re.M)
+    release = re.compile(rf"(?<![\d.])({'|'.join(map(re.escape, earlier))})(?!\d)")
+    pages = {name for name, page in PAGES.items() if release.search(page.replace("[Upgrading from 0.1.0]", ""))}
+    assert pages == {"CHANGELOG.md", "docs/upgrading.md", "docs/reference/upgrading-from-0.1.md"}
+
+
+@pytest.mark.parametrize("name", ["wan22-5b", "wan-480p", "wan-480p-fast", "wan22-480p"])
+def test_a_few_dropped_pairs_are_no_warning_sign_in_the_first_gpu_run(name: str) -> None:
+    rows = re.findall(r"^\| Pairs \| (.*)", PAGES["docs/first-gpu-run.md"], re.M)
+    assert re.findall(r"\b\d+\b(?!%)", "".join(rows)) == [], "a count suits only one recipe's number of clips"
+    warning_percent = int(re.fullmatch(r"Pairs with still copies.*\| Below (\d+)%:.*", rows[0])[1])
+    settings = recipe.load(name)
+    clips = settings.repository.trained_clips
+    most_pairs = min(clips, settings.selection.dynamic_pairs // 2)
+    assert (most_pairs - 2) / clips > warning_percent / 100
+
+
+def test_the_list_of_ports_has_rays_defaults_and_every_port_of_the_chart() -> None:
+    defaults = {option.name: option.default for option in ray.commands["start"].params}
+    options = ("min_worker_port", "max_worker_port", "dashboard_port", "dashboard_agent_listen_port")
+    ports = {str(defaults[option]) for option in options}
+    for program in ("magicid serve", "magicid review"):
+        ports |= {str(option.default) for option in PROGRAMS[program].params if option.name == "port"}
+    for template in ("_ray.tpl", "network.yaml"):
+        text = (ROOT / "cluster/helm/magicid/templates" / template).read_text()
+        ports |= set(re.findall(r"[pP]ort: (\d+)", text))
+    assert {"6379", "8001"} < ports <= set(re.findall(r"\d+", PAGES["docs/ports.md"]))
 
 
 def test_every_shipped_recipe_is_listed_with_its_clip_size() -> None:

@@ -38,5 +38,6 @@ def table(recipe: Recipe) -> str:
 
 
 def _total(sizes: dict[str, float]) -> str:
-    gigabytes = {name: round(size / 1e9) for name, size in sizes.items()}
-    return f"About {sum(gigabytes.values())} GB: " + ", ".join(f"{size} for {name}" for name, size in gigabytes.items())
+    gigabytes = {name: round(size / 1e9, 1 if size < 10e9 else 0) for name, size in sizes.items()}
+    parts = ", ".join(f"{size:g} for {name}" for name, size in gigabytes.items())
+    return f"About {sum(gigabytes.values()):.0f} GB: {parts}"

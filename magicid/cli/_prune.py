@@ -22,7 +22,7 @@ def prune(
 ) -> None:
     """Show the space that finished people's checkpoints and HPO adapters take, and free it with --yes.
 
-    A job removes these files itself, except those of releases up to 0.9.0 and those that `trainer.keep_files` kept.
+    A job removes these files itself, except those that `trainer.keep_files` kept or that an early release wrote.
     Published versions, SFT adapters, clips, logs and all files of unfinished people stay. A person's files are
     removed only after the adapters that replace them have been verified. The command also works on a full disk.
     """
