@@ -1,4 +1,7 @@
-"""Random stand-ins for distillation LoRAs, and a sampling loop that shares no code with magicid's fast mode."""
+"""Random stand-ins for distillation LoRAs, and a sampling loop that shares no code with magicid's fast mode.
+
+A test that depends on what a fast video shows uses the recipe `demo` instead, whose LoRA is trained.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +19,7 @@ from magicid.recipe import Recipe
 # The face world and HunyuanVideo have no published settings. These are FastHunyuan's six steps.
 SIX_STEPS = {"fast.noise_levels": [1 - n / 6 for n in range(6)], "fast.shift": 17, "fast.guidance_scale": 6}
 
-# Sizes of a stand-in for `demo`'s model. The first changes almost nothing, and the second removes most of the motion.
-FAITHFUL_SIZE = 1e-4
+# With this size, a stand-in removes most of the motion of `demo`'s model.
 MOTION_LOSING_SIZE = 0.15
 
 # For each kind of model: the noise level of each step as its authors list it, and whether noise is added again.

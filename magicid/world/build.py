@@ -59,7 +59,7 @@ class Part:
 
 
 # The order matters: the face recognisers need the detector, and the video model is evaluated with the classifier.
-# The demo's video model starts from the video model.
+# The demo's video model starts from the video model, and is the teacher of its fast LoRA.
 PARTS = (
     Part("detector", "magicid.world.training.detector", "identity", "detector.onnx"),
     Part("identity", "magicid.world.training.identity", "identity", "recognizer.onnx"),
@@ -71,6 +71,7 @@ PARTS = (
     Part("prompt", "magicid.world.training.prompt", "prompt", "model.safetensors"),
     Part("video", "magicid.world.training.video", "video", "model_index.json"),
     Part("demo_video", "magicid.world.training.demo_video", "demo_video", "model_index.json"),
+    Part("demo_fast_lora", "magicid.world.training._demo_fast_lora", "demo_fast_lora", "four_steps.safetensors"),
 )
 
 

@@ -16,6 +16,7 @@ import sqlalchemy as sa
 from magicid import recipe, storage
 from magicid.errors import RecipeError
 from magicid.laboratory.people import people as laboratory_people
+from magicid.models.backbones import base_sha256
 from magicid.models.locations import resolve
 from magicid.rewards.identity import IdentityReward, references_of
 from magicid.runs.directory import Run, identity_uri
@@ -134,11 +135,9 @@ def test_the_endpoint_says_that_it_ignores_the_step_cache(wan, tmp_path, caplog)
 
 @pytest.mark.slow
 def test_a_real_replica_steers_and_verifies_fast_videos(tmp_path, start_replica):
-    """The stand-in is weak and the schedule is the face world's own, so that the clip still shows a face."""
-    schedule = {"fast.noise_levels": [1, 0.75, 0.5, 0.25], "fast.shift": 3, "fast.guidance_scale": 2.5}
-    world = with_fast(recipe.load("face-world"), tmp_path / "lora", size=0.005).with_overrides(schedule)
+    world = recipe.load("demo")  # Its LoRA is trained, so the clip shows a face.
     run = Run(str(tmp_path / "run"))
-    adapter = people.publish(run.location, "ada", 7, "t")
+    adapter = people.publish(run.location, "ada", 7, "t", base=base_sha256(world))
     faces = IdentityReward.from_pretrained(resolve(world.rewards.identity), detection_size=128)
     references = references_of(list(laboratory_people("test", 1)[0].photos), faces).tolist()
     run.write(identity_uri("ada"), [Identity("ada", "t", [], references=references)], Identity)
@@ -148,7 +147,7 @@ def test_a_real_replica_steers_and_verifies_fast_videos(tmp_path, start_replica)
     store = open_jobs(settings)
     worker._judge.get().rate = FakeJudge(0.3, 0.6).rate
 
-    request = VideoRequest("a person nods in the kitchen", 13, 48, 48, 8, 4, 2.5, 1, quality="fast")
+    request = VideoRequest("a person nods in the kitchen", 13, 48, 48, 8, 4, 1.0, 1, quality="fast")
     request = replace(request, steering=0.3, candidates=3, require_verified=True)
     job, _ = store.create("t", Target("m", "ada", adapter.version), request, request_id="r", dedupe_key="k", dedupe_s=0)
     assert worker.claim_next_job().result(120) == "completed"
