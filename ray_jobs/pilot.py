@@ -127,8 +127,8 @@ def main(
     variant: Annotated[
         list[str] | None,
         typer.Option(
-            help="`NAME:KEY=VALUE,...` with sft, hpo or selection keys, or the numbers of training clips and prompts. "
-            "Repeat it for each variant."
+            help="`NAME:KEY=VALUE,...` with sft, hpo or selection keys, the numbers of training clips and prompts, "
+            "repository.quality or backbone.cache. Repeat it for each variant."
         ),
     ] = None,
     margin: Annotated[list[str] | None, typer.Option(help=MARGIN_HELP)] = None,

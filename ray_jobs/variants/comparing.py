@@ -47,7 +47,7 @@ class Design:
 
 def train_and_compare(driver: Driver, design: Design) -> tuple[Comparison, str]:
     """Train the variants, and return their comparison and the location of its page. Raises MagicIDError."""
-    outcomes, arrivals = train_all(driver, design.variants)
+    outcomes, arrivals = train_all(driver, design.recipe, design.variants)
     mode_failures = None
     notes = []
     if design.compares_modes:
@@ -102,7 +102,7 @@ def _compare(
 def _side(run: Run, outcome: Outcome, estimator: Estimator) -> sides.Side:
     variant = outcome.variant
     hours = None if outcome.seconds is None else outcome.seconds / 3600
-    cost = estimator.per_person(estimator.default.for_identity(dict(variant.overrides)), outcome.mean_rounds)
+    cost = estimator.per_person(variant.full_recipe(estimator.default), outcome.mean_rounds)
     side = sides.of_versions(run, variant.name, outcome.versions, outcome.failed, hours)
     notes = [f"the cost includes {outcome.mean_rounds:.2g} HPO rounds per person"] if outcome.mean_rounds > 1 else []
     return replace(side, changes=variant.changes, cost=cost, notes=notes)

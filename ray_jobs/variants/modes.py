@@ -7,27 +7,22 @@ This module evaluates the same versions in the other mode, and stores the result
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
 from magicid import adapters, storage
 from magicid.adapters import _measurements
-from magicid.clips import distillation
 from magicid.operations._pilot import fast_mode
 from magicid.operations._pilot.variants import DEFAULT
-from magicid.operations.planning._requirements import requests_gpus
 from magicid.people.manifests import ManifestRow
 from magicid.recipe import Recipe
 from magicid.runs.directory import Run
 from magicid.schema import MetricRow
 from ray_jobs.clips.rows import deduplicate_rows
 from ray_jobs.customize import Driver
-from ray_jobs.runtime import job_models
-from ray_jobs.runtime.gpus import fit_to_cluster
-from ray_jobs.runtime.node_check import CheckedRun
 from ray_jobs.scheduling.wave_member import WaveMember
 from ray_jobs.variants.job import VariantJob, Wanted
+from ray_jobs.variants.settings import with_overrides
 from ray_jobs.variants.training import Outcome, run_variant
 from ray_jobs.variants.view import VariantRun
 
@@ -65,29 +60,17 @@ def measure_missing_mode(driver: Driver, requested: Recipe, rows: Sequence[Manif
     """
     mode = fast_mode.missing_mode(requested)
     driver.display.say(f"evaluating {DEFAULT.name} in {mode} mode", "bold")
-    settings = fast_mode.in_mode(driver.settings, mode)
-    if requests_gpus(requested):  # The LoRA needs memory too.
-        unfitted = settings.model_copy(update={"memory": requested.memory, "resources": requested.resources})
-        _, settings = fit_to_cluster(unfitted, driver.run, driver.explicit, driver.display.say)
-    settings = distillation.pin_lora_hash(settings)
+    driver = with_overrides(driver, requested, {"evaluation.quality": mode})
     outcome = Outcome(DEFAULT)
     with driver.display.for_variant(f"{mode} mode"):
         run_variant(
-            replace(driver, settings=settings, run=_checking_models_of(settings, driver.run)),
+            driver,
             [row for row in rows if row.id in default.versions],
             outcome,
             partial(ModeJob, DEFAULT.name, default.versions),
             partial(_move_measurements, mode),
         )
     return outcome
-
-
-def _checking_models_of(settings: Recipe, run: Run) -> Run:
-    """Return the run with a check that each worker's node also has the distillation LoRA."""
-    if not (isinstance(run, CheckedRun) and run.node_check.requirements):
-        return run
-    requirements = replace(run.node_check.requirements, recipe=settings, models=job_models.of_run(settings))
-    return CheckedRun(run.location, replace(run.node_check, requirements=requirements))
 
 
 def _move_measurements(mode: str, view: VariantRun, name: str, version: str) -> None:

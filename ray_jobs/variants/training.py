@@ -20,6 +20,7 @@ from magicid.operations._pilot import reuse
 from magicid.operations._pilot.variants import Variant
 from magicid.people.manifests import ManifestRow
 from magicid.people.privacy import permission
+from magicid.recipe import Recipe
 from magicid.runs import ledger
 from magicid.runs.directory import Run
 from magicid.schema import MetricRow
@@ -27,6 +28,7 @@ from ray_jobs.customize import Driver, run_waves
 from ray_jobs.monitoring.summary import write_report
 from ray_jobs.variants.job import VariantJob
 from ray_jobs.variants.people import ChosenArrivals, VariantLedger
+from ray_jobs.variants.settings import with_overrides
 from ray_jobs.variants.view import VariantRun
 
 
@@ -46,8 +48,11 @@ class Outcome:
         return fmean(self.rounds.values()) if self.rounds else 1.0
 
 
-def train_all(driver: Driver, variants: Sequence[Variant]) -> tuple[list[Outcome], ChosenArrivals]:
+def train_all(driver: Driver, requested: Recipe, variants: Sequence[Variant]) -> tuple[list[Outcome], ChosenArrivals]:
     """Train and measure the variants, of which the first is the default. People who fail in it get no others.
+
+    Args:
+        requested: The pilot's recipe before it was fitted to the cluster.
 
     Returns:
         Each variant's outcome, and the last job's arrivals, which can complete further deletions.
@@ -58,6 +63,8 @@ def train_all(driver: Driver, variants: Sequence[Variant]) -> tuple[list[Outcome
     # After an interruption, a preview would count as a served version, which a pilot must not replace.
     settings = driver.settings.with_overrides({"sft.preview": False, "evaluation.stop_early_after": 0})
     driver = replace(driver, settings=settings)
+    # A variant whose job cannot run stops the pilot before anyone is trained.
+    drivers = {variant.name: with_overrides(driver, requested, variant.job_overrides) for variant in variants}
     first = _train_new_people(driver)
     default, *others = outcomes = [Outcome(variant) for variant in variants]
     default.failed = {row.name: row.problem for row in first.accounts.rejected if row.kind == "identity"}
@@ -65,10 +72,9 @@ def train_all(driver: Driver, variants: Sequence[Variant]) -> tuple[list[Outcome
     arrivals = _train_variant(driver, rows, default, {})
     if not default.versions:
         raise MagicIDError(f"no identity of {driver.people} can be used", "correct the problems listed above")
+    trained_rows = [row for row in rows if row.id in default.versions]
     for outcome in others:
-        arrivals = _train_variant(
-            driver, [row for row in rows if row.id in default.versions], outcome, default.versions
-        )
+        arrivals = _train_variant(drivers[outcome.variant.name], trained_rows, outcome, default.versions)
     for name in default.versions:
         _add_own_training(driver.run, name, first.ledger.records.get(name), outcomes)
     return outcomes, arrivals

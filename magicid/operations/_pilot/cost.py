@@ -8,11 +8,14 @@ base model's clips.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 from magicid import adapters, storage
 from magicid.adapters import _measurements
 from magicid.adapters.versions import VERSION_LENGTH
+from magicid.clips import distillation
+from magicid.errors import BackboneError
 from magicid.operations._pilot import fast_mode, reuse
 from magicid.operations._pilot.variants import DEFAULT, Variant
 from magicid.operations.planning import plan
@@ -42,18 +45,22 @@ def estimate(run: Run, recipe: Recipe, rows: Sequence[ManifestRow], variants: Se
     costs = [Cost(variant) for variant in variants]
     plans: dict[str, plan.Plan | None] = {}
     sft_folders: set[str] = set()
-    clip_sets: set[tuple[str, int, int]] = set()
+    clip_sets: set[tuple[object, ...]] = set()
     has_base_clips = bool(storage.list_names(run.path("clips")))
     class_words: set[str] = set()
     for cost in costs:
+        job_recipe = recipe.with_overrides(cost.variant.job_overrides)
+        if cost.variant.job_overrides:
+            with suppress(BackboneError):  # An estimate does not need the LoRA, although earlier work has its hash.
+                job_recipe = distillation.pin_lora_hash(job_recipe)
         for row in map(cost.variant.applied_to, rows):
-            if reuse.existing_version(run, recipe, row):
+            if reuse.existing_version(run, job_recipe, row):
                 cost.reused += 1
                 continue
-            own = recipe.for_identity(row.overrides)
+            own = job_recipe.for_identity(row.overrides)
             if cost.variant != DEFAULT:
                 own = own.with_overrides(_FINAL_ADAPTER_ONLY)
-            folder = reuse.workspace(run, recipe, row).sft_folder
+            folder = reuse.workspace(run, job_recipe, row).sft_folder
             has_sft = folder in sft_folders or run.has(f"{folder}/{adapters.WEIGHTS_NAME}")
             clip_set = _clip_set(folder, own)
             has_clips = clip_set in clip_sets or (has_sft and clip_set == _clip_set(folder, recipe))
@@ -91,9 +98,10 @@ def of_missing_mode(run: Run, recipe: Recipe, rows: Sequence[ManifestRow]) -> Co
     return cost
 
 
-def _clip_set(sft_folder: str, recipe: Recipe) -> tuple[str, int, int]:
+def _clip_set(sft_folder: str, recipe: Recipe) -> tuple[object, ...]:
     """Return what decides an SFT adapter's training clips. Another set counts in full, even if it overlaps."""
-    return sft_folder, recipe.prompts.training, recipe.repository.trained_clips
+    clips = recipe.repository
+    return sft_folder, recipe.prompts.training, clips.trained_clips, clips.quality, recipe.backbone.cache
 
 
 def _is_needed(stage: plan.Stage, cost: Cost, *, has_sft: bool, has_clips: bool) -> bool:

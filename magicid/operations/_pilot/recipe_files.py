@@ -35,7 +35,7 @@ def write(run: Run, name: str | None, recipe: Recipe, explicit: Collection[str],
     """
     name = name or _nearest_shipped(recipe)
     values = {"extends": name} if name in recipes.shipped() else tomllib.loads(read_recipe_file(name))
-    after = recipe.for_identity(dict(variant.overrides))
+    after = variant.full_recipe(recipe)
     values["name"] = after.name
     _add_changes(values, recipes.load(name), after, explicit)
     # Another video model has other defaults, which the recipe may have overridden.

@@ -6,6 +6,7 @@ import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from typing import Any
 
 from magicid.errors import RecipeError
 from magicid.people.manifests import ManifestRow
@@ -18,6 +19,8 @@ from magicid.runs.directory import Run, identity_uri
 _NAME = re.compile(r"[a-z0-9][a-z0-9_-]{0,31}")
 _HEAD_COLOUR = 80  # The weight that docs/method.md suggests for real photos.
 _NEGLIGIBLE_BETA = 1e-3  # As in the published ablation of the preference loss.
+# These keys cannot differ between the people of one job, but each variant has its own job.
+_JOB_KEYS = ("repository.quality", "backbone.cache")
 _SECOND_RUN = "train a second run with that setting, and use `magicid compare`"
 
 
@@ -33,9 +36,19 @@ class Variant:
         """The overrides as `key=value`."""
         return [f"{key}={value}" for key, value in self.overrides.items()]
 
+    @property
+    def job_overrides(self) -> dict[str, Any]:
+        """The overrides that apply to the variant's whole job. `applied_to` applies the others to a person."""
+        return {key: parse_value(text) for key, text in self.overrides.items() if key in _JOB_KEYS}
+
     def applied_to(self, row: ManifestRow) -> ManifestRow:
-        """Return the row with this variant's overrides on top of its own."""
-        return replace(row, overrides={**row.overrides, **self.overrides})
+        """Return the row with this variant's personal overrides on top of its own."""
+        personal = {key: text for key, text in self.overrides.items() if key not in _JOB_KEYS}
+        return replace(row, overrides={**row.overrides, **personal})
+
+    def full_recipe(self, recipe: Recipe) -> Recipe:
+        """Return the recipe of a full run with all of this variant's overrides. Raises RecipeError."""
+        return recipe.with_overrides({key: parse_value(text) for key, text in self.overrides.items()})
 
 
 DEFAULT = Variant("default")
@@ -102,7 +115,8 @@ def check(run: Run, recipe: Recipe, rows: Sequence[ManifestRow], variants: Seque
             raise RecipeError(f"two variants are named {variant.name}", "rename one")
         try:
             _check_keys(recipe, variant)
-            recipes = [recipe.for_identity(variant.applied_to(row).overrides) for row in rows]
+            job_recipe = recipe.with_overrides(variant.job_overrides)
+            recipes = [job_recipe.for_identity(variant.applied_to(row).overrides) for row in rows]
             for own, overrides in zip(recipes, checked):
                 _check_inputs(recipe, own, recipe.for_identity(overrides).sft)
         except RecipeError as error:
@@ -112,10 +126,13 @@ def check(run: Run, recipe: Recipe, rows: Sequence[ManifestRow], variants: Seque
 
 
 def _check_keys(recipe: Recipe, variant: Variant) -> None:
-    changed = recipe.with_overrides({key: parse_value(text) for key, text in variant.overrides.items()})
+    changed = variant.full_recipe(recipe)
     for key in variant.overrides:
-        if not personal_keys.may_differ(key):
-            raise RecipeError(f"{key} cannot vary within a run; only {personal_keys.NAMES} can", _SECOND_RUN)
+        if key == "evaluation.quality":
+            raise RecipeError(f"all variants share {key}", "pass --fast-mode to compare the two modes")
+        if not (personal_keys.may_differ(key) or key in _JOB_KEYS):
+            names = ", ".join([*_JOB_KEYS, personal_keys.NAMES])
+            raise RecipeError(f"{key} cannot vary within a run; only {names} can", _SECOND_RUN)
         if key == "sft.tokens" or key in changed.without_effect():
             raise RecipeError(f"a run does not use {key}", "remove it")
 

@@ -12,12 +12,13 @@ from typer.testing import CliRunner
 
 from magicid import recipe
 from magicid.errors import RecipeError
-from magicid.operations._pilot import cost, recipe_files, variants
+from magicid.operations._pilot import cost, fast_mode, recipe_files, variants
 from magicid.operations.planning import plan
+from magicid.operations.planning._savings import savings
+from magicid.operations.planning._stages import VALIDATION
 from magicid.people.manifests import read_manifest
 from magicid.runs.directory import Run
 from ray_jobs import customize, pilot
-from tests.distillation import with_fast
 from tests.ray_jobs.instant import manifest, person
 
 
@@ -68,6 +69,9 @@ def test_the_standard_variants_apply_to_every_recipe(run, people, name):
         ("a:hpo.beta=-1", {}, "variant a: .*not possible"),
         ("a:lora.rank=4", {}, "lora.rank cannot vary.*magicid compare"),
         ("a:evaluation.seed=4", {}, "evaluation.seed cannot vary"),
+        ("a:evaluation.quality=standard", {}, "all variants share evaluation.quality.*--fast-mode"),
+        ("a:repository.quality=fast", {}, "variant a: .*fast.lora names no distillation LoRA"),
+        ("a:repository.quality=standard", {}, "same adapters as default"),
         ("a:repository.frames=5", {}, "repository.frames cannot vary"),
         ("a:prompts.training=21", {}, "cannot raise 'prompts.training' above the run's 20"),
         ("a:repository.base_clips=5", {}, "cannot raise 'repository.base_clips' above the run's 4"),
@@ -149,13 +153,40 @@ def test_without_a_recipe_an_existing_run_uses_its_own(run, people, capsys, ship
     assert recipe.explicit_keys(file) == {"extends", "name", "sft.steps"}
 
 
-def test_only_the_standard_pilot_adds_fast_mode(run, people, tmp_path, capsys):
-    overrides = {"fast.lora": with_fast(recipe.load("demo"), tmp_path / "lora").fast.lora}
+def test_only_the_standard_pilot_adds_fast_mode(run, people, capsys):
     for named in ([], [variants.parse("a:hpo.seed=1")]):
-        pilot.pilot(people, run.location, "demo", overrides, named, dry_run=True)
+        pilot.pilot(people, run.location, "demo", {}, named, dry_run=True)
         assert ("fast mode" in capsys.readouterr().out) == (not named)
     with pytest.raises(RecipeError, match="has no fast mode"):
-        pilot.pilot(people, run.location, "demo", {}, [], dry_run=True, fast_mode=True)
+        pilot.pilot(people, run.location, "face-world", {}, [], dry_run=True, fast_mode=True)
+
+
+@pytest.mark.parametrize("name", ["wan-480p", "wan-480p-fast", "wan22-5b", "wan22-480p", "hunyuan-480p"])
+def test_a_pilot_can_compare_every_setting_that_the_plan_suggests(run, people, name):
+    """tests/recipes/test_fast_recipe.py covers the other recipe, and the number of GPUs changes no result."""
+    settings = recipe.load(name)
+    options = [saving.option.removeprefix("--") for saving in savings(plan.plan(settings), 500, 64, ())]
+    changes = [option for option in options if "." in option.partition("=")[0]]
+    assert changes
+    for change in changes:
+        if change == "evaluation.quality=fast":
+            assert fast_mode.missing_mode(settings) == "fast"
+        else:
+            variants.check(run, settings, read_manifest(people)[0], [variants.DEFAULT, variants.parse(f"a:{change}")])
+
+
+def test_fast_training_clips_share_the_sft_but_not_its_clips(run, people):
+    settings = recipe.load("wan-480p")
+    tried = [variants.DEFAULT, *map(variants.parse, ["seed:hpo.seed=1", "fast:repository.quality=fast"])]
+    _, seed, fast = cost.estimate(run, settings, read_manifest(people)[0], tried)
+    standard_plan, fast_plan = (plan.of_run(variant.full_recipe(settings)) for variant in tried[1:])
+
+    def hours(planned, name):
+        return sum(2 * stage.hours(planned.speed) for stage in planned.stages if stage.name == name)
+
+    saved = hours(standard_plan, VALIDATION) - hours(fast_plan, VALIDATION)
+    assert fast.sft_steps == 0
+    assert fast.hours == pytest.approx(seed.hours + hours(fast_plan, "clips of the SFT model") - saved)
 
 
 def test_the_second_mode_costs_the_clips_of_each_person_and_the_base_model(run, people):
