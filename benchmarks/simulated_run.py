@@ -19,6 +19,7 @@ from typing import Any
 
 from benchmarks.simulated_cluster import Clock, Gpus, Pool
 from benchmarks.simulated_times import CAPTION_S, SPREAD, Nodes, Times
+from magicid.clips.wanted import count_mode_clips
 from magicid.operations.planning import _pools, plan
 from magicid.operations.planning._overheads import STAGE_S, STORED_S
 from magicid.operations.planning.scaling import group_sizes
@@ -28,7 +29,7 @@ from magicid.recipe.needed import needs_base_clips
 from magicid.recipe.training import CHECKPOINT_INTERVAL_S
 from magicid.runs import ledger
 from magicid.runs.ledger import Record
-from magicid.schema import BASE_CLIP, CANDIDATE_CLIP, EVALUATION_CLIP, STATIC_CLIP, TRAINED_CLIP, Clip
+from magicid.schema import BASE_CLIP, CANDIDATE_CLIP, EVALUATION_CLIP, MODE_CLIP, STATIC_CLIP, TRAINED_CLIP, Clip
 from ray_jobs.clips import layout, stages
 from ray_jobs.clips.layout import block_size
 from ray_jobs.clips.stored_prompts import GenerateFromStoredPrompts
@@ -203,7 +204,9 @@ class Simulation:
         settings = self.recipe
         base = clips(BASE_CLIP, settings.repository.base_clips * needs_base_clips(settings) * first)  # one class word
         await self._check_photos(people)
-        await self._make_and_train(clips(STATIC_CLIP, people * plan.PHOTOS), "sft", names, base)
+        # Only the standard clips of the comparison of the modes take long.
+        modes = clips(MODE_CLIP, count_mode_clips(settings) * first, None)
+        await self._make_and_train(clips(STATIC_CLIP, people * plan.PHOTOS), "sft", names, base, modes)
         await self._make_and_train(
             clips(TRAINED_CLIP, people * settings.repository.trained_clips) + base, "hpo", names, []
         )
@@ -228,13 +231,20 @@ class Simulation:
             await self.cluster.run(Pool(share, self.times.load_captioner(), size, work, self._work))
             await asyncio.sleep(STAGE_S)
 
-    async def _make_and_train(self, wanted: list[Clip], stage: str, names: list[str], ahead: list[Clip]) -> None:
-        """Generate clips and train on them. If spare GPUs generate `ahead` meanwhile, that list is emptied."""
+    async def _make_and_train(
+        self, wanted: list[Clip], stage: str, names: list[str], ahead: list[Clip], beside: Sequence[Clip] = ()
+    ) -> None:
+        """Generate clips and train on them, while one process generates `beside`.
+
+        If spare GPUs generate `ahead` meanwhile, that list is emptied.
+        """
         prepared = await self._prepare(stage, len(names), wanted)
         await self._spread_pass(wanted, names)
+        comparison = asyncio.create_task(self._pass(list(beside), limit=1))
         if unfinished := await self._train_in_groups(stage, len(names), prepared, ahead):
             training = self._train(stage, unfinished, self._gpu_limit(names))
             await asyncio.gather(training, self._make_ahead(ahead, len(unfinished), 1))
+        await comparison
 
     async def _evaluate(self, names: list[str], limit: int | None, pause: asyncio.Event) -> None:
         """Simulate `evaluate` of `ray_jobs/method.py`. After a pause, the missing clips remain in `unmeasured`."""

@@ -7,7 +7,7 @@ stored results, and returns only the people who have not failed, been cancelled 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import nullcontext
 from functools import partial
@@ -69,6 +69,7 @@ class Job:
         backlog: forms the waves, and limits the GPUs of large ones.
         idle_gpus: lends a wave the GPUs that no other work needs.
         dropped: receives the id of each person who drops out between two stages, when no worker has work for them.
+        mode_comparison_lock: held by the wave that compares the base model's two modes. The others await its result.
     """
 
     def __init__(
@@ -97,6 +98,7 @@ class Job:
         self.backlog = Backlog(recipe)
         self.idle_gpus = IdleGpus(recipe, run, accounts, arrivals.is_wanted, self.fallback.apply)
         self.dropped: SimpleQueue[str] = SimpleQueue()
+        self.mode_comparison_lock = Lock()
         self._shared_clips_locks = {stage: Lock() for stage in ledger.STAGES}
 
     def log(self, text: str, style: str = "") -> None:
@@ -323,9 +325,7 @@ class Job:
         if not lock.acquire(blocking=False):
             return
         try:
-            clips = {passes.result_key(clip): clip for person in people for clip in wanted(self, person)}
-            stored = passes.read_stored_results(self.run, list(clips.values()))
-            missing = [clip for key, clip in clips.items() if key not in stored]
+            missing = self._not_stored(clip for person in people for clip in wanted(self, person))
             gpus = spreading.generators_ahead(self.recipe, len(missing), spare_gpus)
             if gpus:
                 passes.generate_and_score(
@@ -340,6 +340,29 @@ class Job:
                 )
         finally:
             lock.release()
+
+    def generate_base_clips(self, clips: Sequence[Clip]) -> None:
+        """Generate and score the missing ones of these shared clips, on at most one GPU.
+
+        It takes turns with the stage "trained clips", which may need the same clips.
+        """
+        with self._shared_clips_locks["trained clips"]:
+            results = passes.generate_and_score(
+                self.recipe,
+                self.run,
+                self.name,
+                self._not_stored(clips),
+                self.accounts.add_clips,
+                max_processes=1,
+                fallback=self.fallback,
+            )
+        self.accounts.reject_clips(clip for clip in results.values() if clip.again is not None)
+
+    def _not_stored(self, clips: Iterable[Clip]) -> list[Clip]:
+        """List each of the clips that has no stored result, once."""
+        by_key = {passes.result_key(clip): clip for clip in clips}
+        stored = passes.read_stored_results(self.run, list(by_key.values()))
+        return [clip for key, clip in by_key.items() if key not in stored]
 
     def _needs_adapter(self, person: WaveMember, stage: str) -> bool:
         if stage != "sft":

@@ -30,6 +30,7 @@ from ray_jobs.job import Job
 from ray_jobs.scheduling.wave_member import Checkpoint, WaveMember
 from ray_jobs.steps import measuring, publishing, short_tasks
 from ray_jobs.steps.learned_face import stop_if_not_learned
+from ray_jobs.steps.mode_comparison import comparing_modes
 
 
 def customize(job: Job, rows: Sequence[ManifestRow], on_published: Callable[[WaveMember], None]) -> None:
@@ -38,9 +39,10 @@ def customize(job: Job, rows: Sequence[ManifestRow], on_published: Callable[[Wav
     people = job.generate_and_score(
         "photo clips", people, photo_clips, prepare=publishing.choose_start, next_training="sft"
     )
-    people = job.train("sft", people, partial(photo_examples, job), clips_ahead=base_clips)
-    people = job.for_each_person("sft", people, stop_if_not_learned)
-    people = job.for_each_person("trained clips", people, publishing.publish_preview)
+    with comparing_modes(job, people):
+        people = job.train("sft", people, partial(photo_examples, job), clips_ahead=base_clips)
+        people = job.for_each_person("sft", people, stop_if_not_learned)
+        people = job.for_each_person("trained clips", people, publishing.publish_preview)
 
     while people:
         finished, needing_another_round = run_hpo_round(job, people)
@@ -81,17 +83,13 @@ def evaluate(job: Job, people: list[WaveMember], max_processes: int | None) -> N
     """
     people = job.generate_and_score("evaluation", people, measuring.shared_clips, max_processes)
     people = job.for_each_person("evaluation", people, measuring.choose_clip_count)
-    mode_clips = measuring.missing_mode_clips(job, people)
-    measured_clips = partial(measuring.measured_clips, mode_clips=mode_clips)
     measured: list[WaveMember] = []
     while people:  # Each pass loads the model, so everyone who needs further clips shares one.
         requested = {person.id: person.held_out_clips for person in people}
-        people = job.generate_and_score("evaluation", people, measured_clips, max_processes)
+        people = job.generate_and_score("evaluation", people, measuring.measured_clips, max_processes)
         people = job.for_each_person("evaluation", people, measuring.choose_clip_count)
         measured += [person for person in people if person.held_out_clips <= requested[person.id]]
         people = [person for person in people if person.held_out_clips > requested[person.id]]
-    if mode_clips:
-        measuring.log_base_motion(job)
     # This comes last, because the driver pauses an evaluation once one of its people is done.
     job.for_each_person("evaluation", measured, measuring.add_metrics)
 

@@ -59,9 +59,9 @@ def base_clips(recipe: Recipe, base_sha256: str, prompts: Sequence[Prompt], clas
 
 
 def count_mode_clips(recipe: Recipe) -> int:
-    """Return the number of `mode_clips` in each mode. It is 0 unless the run measures the motion of fast test clips."""
+    """Return the number of `mode_clips` in each mode. It is 0 unless the run has fast clips and measures motion."""
     evaluation = recipe.evaluation
-    if evaluation.quality == STANDARD or not (evaluation.clips and evaluation.identity and evaluation.motion):
+    if not (recipe.makes_fast_clips and evaluation.clips and evaluation.identity and evaluation.motion):
         return 0
     return max(recipe.repository.base_clips, _FEWEST_MODE_CLIPS)
 

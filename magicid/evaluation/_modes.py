@@ -1,7 +1,8 @@
 """Names the mode of a run's test clips, and compares the base model's motion in the two modes.
 
 A verdict on fast clips measures the motion against the base model's fast clips. A distillation LoRA that loses motion
-lowers both, so the verdict cannot show that loss. A job therefore measures `wanted.mode_clips` once per run.
+lowers both, so the verdict cannot show that loss. Neither can the rewards of fast training clips. A job therefore
+measures `wanted.mode_clips` once per run.
 """
 
 from __future__ import annotations
@@ -39,11 +40,13 @@ def judged_quality(run: Run) -> Quality | None:
 class BaseMotion:
     """The share of the base model's motion that fast mode keeps, over `pairs` clips in each mode.
 
-    `motion` is None if no pair was measured, or if the standard clips do not move.
+    `motion` is None if no pair was measured, or if the standard clips do not move. `trains_on_fast_clips` decides
+    only the advice.
     """
 
     motion: KeptShare | None = None
     pairs: int = 0
+    trains_on_fast_clips: bool = False
 
     @classmethod
     def of(cls, fast: Sequence[MetricRow], standard: Sequence[MetricRow]) -> BaseMotion:
@@ -64,7 +67,13 @@ class BaseMotion:
         share = f"{self.motion.share:.0%} of the base model's standard motion ({self.pairs} pairs of clips)"
         if not self.is_clear_loss:
             return f"fast mode keeps {share}"
-        return f"fast mode keeps only {share} — use standard mode, or start a run with another fast.lora"
+        action = "use standard mode, or start a run with another fast.lora"
+        if self.trains_on_fast_clips:
+            action = (
+                "use standard mode, and start a new run with --repository.quality=standard to train on standard clips; "
+                "or start a run with another fast.lora"
+            )
+        return f"fast mode keeps only {share} — {action}"
 
     def line(self) -> str:
         """Return `describe` for a terminal, where a clear loss is marked as a warning."""
@@ -96,7 +105,7 @@ def read_base_motion(run: Run, recipe: Recipe | None = None) -> BaseMotion | Non
     with suppress(MagicIDError):
         rows = run.read_parts(MODE_TABLE, MetricRow)
     fast, standard = ([row for row in rows if row.method == wanted.BASE_METHODS[mode]] for mode in (FAST, STANDARD))
-    return BaseMotion.of(fast, standard)
+    return replace(BaseMotion.of(fast, standard), trains_on_fast_clips=recipe.repository.quality == FAST)
 
 
 def _each_clip_once(rows: Sequence[MetricRow]) -> list[MetricRow]:

@@ -103,11 +103,6 @@ def describe(start: Retention, hpo: Hpo) -> str:
     )
     if _is_uncertain(start):
         text += "; it is reduced, because the clips vary too much to confirm that motion was lost"
-    if start.is_fast:
-        text += (
-            "; this was measured in fast mode, but HPO guides the standard model, so check standard videos or set "
-            "repository.quality=standard in a new run"
-        )
     return text
 
 

@@ -30,7 +30,6 @@ from magicid.schema import (
     BASE_CLIP,
     CURVE_CLIP,
     EVALUATION_CLIP,
-    MODE_CLIP,
     STATIC_CLIP,
     TRAINED_CLIP,
     Clip,
@@ -178,7 +177,7 @@ class _PhaseRunner:
 
 
 def _is_evaluation(clips: Sequence[Clip]) -> bool:
-    return all(clip.kind in (EVALUATION_CLIP, CURVE_CLIP, MODE_CLIP) for clip in clips)
+    return all(clip.kind in (EVALUATION_CLIP, CURVE_CLIP) for clip in clips)
 
 
 def _stream_through_pools(phase: layout.Phase, run: Run, job: str, clips: Sequence[Clip]) -> Iterator[list[Any]]:

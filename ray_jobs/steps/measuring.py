@@ -8,8 +8,6 @@ preference training ("hpo"). `person.reference` is set only if preference traini
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 import ray
 
 from magicid._faults import retry_outages
@@ -17,7 +15,7 @@ from magicid.adapters import _decisions, revisions
 from magicid.adapters.versions import VERSION_LENGTH
 from magicid.clips import wanted
 from magicid.clips.wanted import AdapterFile
-from magicid.evaluation import _early_stop, _modes, verified
+from magicid.evaluation import _early_stop, verified
 from magicid.runs import ledger
 from magicid.schema import CURVE_CLIP, EVALUATION_CLIP, Clip, Identity
 from ray_jobs.job import Job
@@ -61,29 +59,12 @@ def choose_clip_count(job: Job, person: WaveMember) -> None:
         person.held_out_clips = _early_stop.clips_needed(settings, rows, verified.of_version(rows, version))
 
 
-def missing_mode_clips(job: Job, people: list[WaveMember]) -> list[Clip]:
-    """List the clips that compare the base model's two modes, unless the run needs none or has measured them.
-
-    One class word is enough, because the comparison describes the distillation LoRA and no person.
-    """
-    found = _modes.read_base_motion(job.run, job.recipe)
-    if not (found and people and is_enabled(job)) or found.pairs >= wanted.count_mode_clips(job.recipe):
-        return []
-    return wanted.mode_clips(job.recipe, job.base_sha256, job.prompts, people[0].identity.class_word)
-
-
-def log_base_motion(job: Job) -> None:
-    """Log how much motion fast mode keeps, so that an operator can stop a long run whose LoRA loses it."""
-    if (found := _modes.read_base_motion(job.run, job.recipe)) and found.motion:
-        job.log(found.line(), "yellow" if found.is_clear_loss else "")
-
-
-def measured_clips(job: Job, person: WaveMember, mode_clips: Sequence[Clip] = ()) -> list[Clip]:
+def measured_clips(job: Job, person: WaveMember) -> list[Clip]:
     """List the clips to measure: those of the base model, the SFT adapter and the published HPO adapter.
 
     All have the same prompts and seeds. An unpublished SFT adapter is measured only for `evaluation.sft_identities`
     people. If `evaluation.every` is set, the list also has clips for the checkpoints of SFT and of the first HPO round,
-    for learning curves. `mode_clips` come first, and share the pass so that the model is not loaded for them alone.
+    for learning curves.
     """
     identity = person.identity
     sft_steps = person.recipe.sft.steps
@@ -98,7 +79,7 @@ def measured_clips(job: Job, person: WaveMember, mode_clips: Sequence[Clip] = ()
         for step, adapter in adapters_by_step.items():
             if adapter != person.adapter:  # the published adapter is already listed
                 clips += _heldout_clips(job, person, stage, identity, adapter, steps_before + step, CURVE_CLIP)
-    return [*mode_clips, *(clip for clip in clips if clip.seed < job.recipe.evaluation.seed + person.held_out_clips)]
+    return [clip for clip in clips if clip.seed < job.recipe.evaluation.seed + person.held_out_clips]
 
 
 def add_metrics(job: Job, person: WaveMember) -> None:

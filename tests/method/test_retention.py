@@ -192,8 +192,9 @@ def test_a_low_prompt_share_gets_a_warning(share, warns):
 
 
 @pytest.mark.parametrize("quality", ["standard", "fast"])
-def test_a_share_from_the_distilled_model_is_reported_as_such(quality):
+def test_a_share_from_fast_clips_is_stored_as_such_but_gets_no_advice(quality):
     settings = recipe.load("wan-480p", {"repository.quality": quality, "fast.lora": "models/fast.safetensors"})
     person = Identity("ada", "team", [], references=[[1.0, 0.0]])
     start = rounds.training_data(settings, person, BASE + clips(TRAINED_CLIP, [0.5] * 6)).retention
-    assert ("fast mode" in retention.describe(start, GUIDED)) == (quality == "fast")
+    assert start.is_fast == (quality == "fast")
+    assert "standard" not in retention.describe(start, GUIDED)

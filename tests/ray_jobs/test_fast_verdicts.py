@@ -16,6 +16,7 @@ from rich.console import Console
 from magicid import recipe
 from magicid.clips import wanted
 from magicid.clips.prompts import load_prompts
+from magicid.errors import MagicIDError
 from magicid.evaluation import _modes
 from magicid.evaluation.report import build_report
 from magicid.models.backbones import base_sha256
@@ -24,16 +25,17 @@ from magicid.runs import ledger
 from magicid.runs.directory import Run
 from magicid.schema import BASE_CLIP, MODE_CLIP
 from ray_jobs.clips import stages
+from ray_jobs.job import Job
 from ray_jobs.monitoring.summary import summarise
 from tests.commands import magicid
-from tests.distillation import FAITHFUL_SIZE, MOTION_LOSING_SIZE, write_stand_in
+from tests.distillation import MOTION_LOSING_SIZE, write_stand_in
 from tests.ray_jobs.instant import manifest, person, settings, start
 from tests.ray_jobs.whole_recipe import through
 
 WARNING = "fast mode keeps only 35% of the base model's standard motion (4 pairs of clips)"
 
 
-def run_job(out, quality="fast", kept=0.35, people=("ada",), **keys):
+def run_job(out, quality="fast", kept=0.35, people=("ada",), gpus=0, **keys):
     """Run a job whose distillation LoRA keeps this share of the motion. Everyone has their own class word."""
     chosen = settings(fast__lora="lora", evaluation__quality=quality, evaluation__verified=0.5, **keys)
 
@@ -41,7 +43,7 @@ def run_job(out, quality="fast", kept=0.35, people=("ada",), **keys):
         return (2.0 + clip.seed % 3) * (kept if wanted.quality_of(chosen, clip.kind, clip.method) == "fast" else 1)
 
     rows = [person(name, class_word=word) for name, word in zip(people, ("woman", "man"))]
-    return start(manifest(out.parent, rows), out, chosen, motion=motion)
+    return start(manifest(out.parent, rows), out, chosen, gpus=gpus, motion=motion)
 
 
 def summary_of(out):
@@ -110,7 +112,42 @@ def test_the_modes_are_compared_once_per_run_and_outlast_the_first_person(tmp_pa
     assert WARNING in magicid("verdicts", out)
 
 
-def test_an_earlier_run_gets_its_comparison_with_its_next_evaluation(tmp_path):
+def test_a_loss_is_logged_once_before_the_first_hpo_with_the_setting_for_standard_clips(tmp_path, monkeypatch):
+    events = []
+    monkeypatch.setattr(Job, "log", lambda _, text, style="": events.append(text))
+    train = Job.train
+
+    def recording_train(job, stage, *arguments, **options):
+        events.append(stage)
+        return train(job, stage, *arguments, **options)
+
+    monkeypatch.setattr(Job, "train", recording_train)
+    run_job(tmp_path / "run", "standard", people=("ada", "bob"), gpus=2, repository__quality="fast", fleet__window=2)
+    (warning,) = (text for text in events if "standard" in text)
+    assert WARNING in warning
+    assert "--repository.quality=standard" in warning
+    assert events.count("hpo") == 2, "two waves run at once"
+    assert events.index(warning) < events.index("hpo")
+
+
+def test_a_run_that_trains_on_standard_clips_is_not_advised_to_return_to_them(tmp_path):
+    run_job(tmp_path / "run")
+    assert "repository.quality" not in summary_of(tmp_path / "run")
+
+
+def test_people_are_trained_although_the_comparison_fails(tmp_path, monkeypatch):
+    def fail(*_):
+        raise MagicIDError("the pools cannot work", "run again")
+
+    with monkeypatch.context() as patches:
+        patches.setattr(Job, "generate_base_clips", fail)
+        assert run_job(tmp_path / "run").states() == {"ada": "done"}
+    assert "has not been compared" in summary_of(tmp_path / "run")
+    run_job(tmp_path / "run", people=("ada", "bob"))
+    assert WARNING in summary_of(tmp_path / "run")
+
+
+def test_an_earlier_run_gets_its_comparison_with_its_next_person(tmp_path):
     out = tmp_path / "run"
     run_job(out)
     shutil.rmtree(out / "modes")
@@ -137,6 +174,7 @@ def test_both_modes_get_the_same_comparison_but_the_verdict_stays_standard(tmp_p
         ({}, {"fast": 5}),
         ({"evaluation.quality": "both"}, {"fast": 5}),
         ({"repository.quality": "fast"}, {"standard": 5}),
+        ({"repository.quality": "fast", "evaluation.quality": "standard"}, {"standard": 5}),
         ({"repository.base_clips": 1}, {"standard": 3, "fast": 4}),
     ],
 )
@@ -149,18 +187,20 @@ def test_the_plan_counts_the_clips_that_training_has_not_generated(keys, added):
     assert {mode: modes.count(mode) for mode in modes} == added
 
     planned = plan.plan(chosen).stages
-    (for_pairs,) = (stage for stage in planned if stage.clip_kind == BASE_CLIP and stage.before_publication)
-    comparing = [stage for stage in planned if stage.clip_kind == BASE_CLIP and not stage.before_publication]
+    (for_pairs,) = (stage for stage in planned if stage.clip_kind == BASE_CLIP)
+    comparing = [stage for stage in planned if stage.clip_kind == MODE_CLIP]
     assert [(stage.amount, stage.repeats(500)) for stage in comparing] == [(f"{n} clips", 1) for n in added.values()]
     if not keys:  # A fast clip takes 4 transformer passes, and one for pairs takes two for each of its 20 steps.
         assert comparing[0].flops == pytest.approx(for_pairs.flops * 4 / 40)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("size", "is_clear_loss"), [(FAITHFUL_SIZE, False), (MOTION_LOSING_SIZE, True)])
-def test_real_clips_show_which_lora_loses_motion(tmp_path, size, is_clear_loss):
-    write_stand_in(recipe.load("demo"), lora := tmp_path / "lora", size=size)
-    chosen = recipe.load("demo", {"fast.lora": str(lora), "evaluation.quality": "fast", "repository.base_clips": 4})
+@pytest.mark.parametrize("is_clear_loss", [False, True], ids=["the demo's LoRA", "a random LoRA"])
+def test_real_clips_show_which_lora_loses_motion(tmp_path, is_clear_loss):
+    chosen = recipe.load("demo", {"evaluation.quality": "fast", "repository.base_clips": 4})
+    if is_clear_loss:
+        write_stand_in(chosen, tmp_path / "lora", size=MOTION_LOSING_SIZE)
+        chosen = chosen.with_overrides({"fast.lora": str(tmp_path / "lora")})
     run = Run(str(tmp_path / "run"))
     run.open(chosen, base_sha256(chosen))
     clips = wanted.mode_clips(chosen, base_sha256(chosen), load_prompts(chosen.prompts), "person")

@@ -22,7 +22,7 @@ from magicid.operations.planning import _overheads as overheads
 from magicid.operations.planning import _pools
 from magicid.operations.planning._estimate import Plan
 from magicid.operations.planning._memory import reward_memory
-from magicid.operations.planning._stages import CLASS_WORD, CLIPS, EVALUATION, PHOTOS, Stage, captions_photos
+from magicid.operations.planning._stages import CLASS_WORD, CLIPS, EVALUATION, PHOTOS, SFT, Stage, captions_photos
 from magicid.operations.planning._storage import adapter_seconds, training_wait_seconds
 from magicid.operations.planning.sizes import sizes
 from magicid.recipe import Recipe
@@ -65,6 +65,7 @@ class _Phase:
         block: the number of items that a process takes at once.
         waiting_s: the seconds after the last item in which no GPU works.
         cpu_scoring_s: the seconds that the CPU scorers need for all items, from the first block's arrival.
+        beside: phases that start at the same time, and that take their GPUs first. The next phase waits for them too.
     """
 
     items: float
@@ -75,6 +76,7 @@ class _Phase:
     block: int = 1
     waiting_s: float = overheads.STAGE_S
     cpu_scoring_s: float = 0.0
+    beside: tuple[_Phase, ...] = ()
 
 
 def gpus_of_one_training(recipe: Recipe) -> int:
@@ -96,7 +98,8 @@ def budget(planned: Plan, people: int, gpus: int, *, stops_early: bool = True) -
     while tasks:
         run.now_s, _, task = heapq.heappop(tasks)
         if phase := next(task, None):
-            heapq.heappush(tasks, (cluster.run(phase, run.now_s), next(order), task))
+            end_s = max(cluster.run(each, run.now_s) for each in (*phase.beside, phase))
+            heapq.heappush(tasks, (end_s, next(order), task))
         for started in run.new_tasks():
             heapq.heappush(tasks, (run.now_s, next(order), started))
     total_s = max(run.now_s, run.shortest_seconds())
@@ -222,10 +225,16 @@ class _Run:
 
     def _stages(self, people: range) -> Iterator[_Phase]:
         yield from self._photos(len(people))
-        awaited = (stage for stage in self._planned.stages if stage.before_publication)
-        for busy, group in itertools.groupby(awaited, key=lambda stage: stage.busy):
+        awaited = [stage for stage in self._planned.stages if stage.before_publication]
+        comparing_modes = [stage for stage in awaited if stage.clip_kind == schema.MODE_CLIP]
+        beside_sft = tuple(replace(phase, processes=1) for phase in self._pass(comparing_modes, people, limit=1))
+        in_sequence = (stage for stage in awaited if stage not in comparing_modes)
+        for busy, group in itertools.groupby(in_sequence, key=lambda stage: stage.busy):
             stages = list(group)
-            yield from self._pass(stages, people) if busy == CLIPS else [self._trainers(stages, len(people))]
+            if busy == CLIPS:
+                yield from self._pass(stages, people)
+            else:
+                yield replace(self._trainers(stages, len(people)), beside=beside_sft if busy == SFT else ())
             self.preview_s = min(self.preview_s, self.now_s)  # SFT is the first stage.
 
     def _within_limit(self, phase: _Phase) -> _Phase:

@@ -162,6 +162,12 @@ def _counted_stages(recipe: Recipe, costs: Costs) -> list[Stage]:
         workers = recipe.resources.workers_per_slot  # each of them takes the same forward passes
         stage = Stage(STILLS, f"{stills} stills", workers * stills * costs.still(), workers, SFT, PERSON)
         work.append(replace(stage, single_frame_flops=stage.flops) if recipe.stills.frames == 1 else stage)
+    is_evaluated = evaluation.clips and evaluation.identity and recipe.prompts.heldout
+    for mode in (STANDARD, FAST) if is_evaluated else ():
+        is_reused = hpo.steps and needs_base_clips(recipe) and mode == recipe.repository.quality
+        count = max(0, count_mode_clips(recipe) - (recipe.repository.base_clips if is_reused else 0))
+        added = clips(f"base model's motion in {mode} mode", count, CLASS_WORD, schema.MODE_CLIP, mode)
+        work += [replace(stage, max_people=1) for stage in added]
     if hpo.steps:
         if needs_base_clips(recipe):
             work += clips("clips of the base model", recipe.repository.base_clips, CLASS_WORD, schema.BASE_CLIP)
@@ -170,7 +176,7 @@ def _counted_stages(recipe: Recipe, costs: Costs) -> list[Stage]:
         if hpo.validate_every:  # with several experts, only the final adapter can generate clips
             kept = 1 if experts > 1 else -(-hpo.steps // hpo.validate_every)
             work += clips(VALIDATION, kept * hpo.validation_clips, PERSON, schema.CANDIDATE_CLIP)
-    if evaluation.clips and evaluation.identity and recipe.prompts.heldout:
+    if is_evaluated:
         adapters = 2 if hpo.steps else 1
         intermediate = sum(len(checkpoint_steps(steps, evaluation.every)) for steps in (sft.steps, hpo.steps))
         fast_clips = evaluation.clips if evaluation.quality == "both" else 0
@@ -182,11 +188,6 @@ def _counted_stages(recipe: Recipe, costs: Costs) -> list[Stage]:
         work += clips("evaluation of the adapters", (adapters + intermediate) * evaluation.clips, EVALUATION)
         work += clips("evaluation in fast mode", adapters * fast_clips, EVALUATION, quality="fast")
         work += [replace(stage, max_people=evaluation.sft_identities) for stage in sample]
-        for mode in (STANDARD, FAST):
-            is_reused = hpo.steps and needs_base_clips(recipe) and mode == recipe.repository.quality
-            count = max(0, count_mode_clips(recipe) - (recipe.repository.base_clips if is_reused else 0))
-            added = clips(f"base model's motion in {mode} mode", count, CLASS_WORD, schema.BASE_CLIP, mode)
-            work += [replace(stage, before_publication=False, max_people=1) for stage in added]
         work += clips("evaluation of the base model", evaluation.clips, CLASS_WORD)
     return work
 
