@@ -30,12 +30,14 @@ UNTRIED = {  # The recipe's changes that affect no adapter.
 }
 
 
-def test_it_runs_the_whole_method_on_standard_clips():
-    assert [stage.name for stage in plan.plan(FAST).stages][:6] == [stage.name for stage in plan.plan(FULL).stages][:6]
+def test_it_runs_the_whole_method_on_fast_clips():
+    stages = [stage.name for stage in plan.plan(FAST).stages if stage.clip_kind != schema.MODE_CLIP]
+    assert stages[:6] == [stage.name for stage in plan.plan(FULL).stages][:6]
+    assert (FAST.sft.steps, FAST.hpo.steps) == (1000, FULL.hpo.steps)
     assert (FAST.rewards, FAST.selection, FAST.lora) == (FULL.rewards, FULL.selection, FULL.lora)
     assert rounds.may_fall_back(FAST)
     for kind in (schema.BASE_CLIP, schema.TRAINED_CLIP, schema.CANDIDATE_CLIP):
-        assert (wanted.quality_of(FAST, kind), wanted.sampling_steps(FAST, kind)) == ("standard", 20)
+        assert (wanted.quality_of(FAST, kind), wanted.sampling_steps(FAST, kind)) == ("fast", 4)
 
 
 def test_everyone_gets_twelve_fast_clips_of_the_same_prompts_and_videos_are_fast():
@@ -44,18 +46,18 @@ def test_everyone_gets_twelve_fast_clips_of_the_same_prompts_and_videos_are_fast
     assert load_prompts(FAST.prompts)[5:] == load_prompts(FULL.prompts)[10:]
 
 
-def test_a_person_takes_under_an_h100_hour_or_seven_hours_of_an_rtx_4090():
-    assert budget(plan.plan(FAST, cards.get("h100"), share=None), 500, 64).gpu_hours / 500 < 1.0
+def test_a_person_takes_at_most_the_promised_hours_of_an_h100_and_of_an_rtx_4090():
+    assert budget(plan.plan(FAST, cards.get("h100"), share=None), 500, 64).gpu_hours / 500 <= 0.76
     desktop = plan.plan(FAST, cards.get("rtx4090"), share=None)
     assert desktop.job.fits
     assert desktop.endpoint.fits
-    assert budget(desktop, 1, 1).hours < 7
+    assert budget(desktop, 1, 1).hours <= 5.5
 
 
 def test_the_documented_pilot_tries_every_change_that_affects_an_adapter():
     page = (Path(__file__).parents[2] / "docs" / "pilot.md").read_text()
     (text,) = re.findall(r"--variant (wan-480p-fast:\S+)", page)
-    tried = FULL.for_identity(dict(variants.parse(text).overrides))
+    tried = variants.parse(text).full_recipe(FULL)
     assert tried.with_overrides(UNTRIED).to_toml() == FAST.to_toml()
 
 
