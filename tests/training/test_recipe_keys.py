@@ -21,8 +21,6 @@ from magicid.training.pairs import Visit
 from magicid.training.sft import read_examples, train_sft
 from tests.training.hpo_round import train_round
 
-pytestmark = pytest.mark.slow
-
 GUIDANCE_SCALE = 4.5
 ADAM_BETA_1 = 0.9
 SAMPLER = "models/backbones/test_backbones.py::test_samples_equal_a_plain_pipeline_call"
@@ -77,8 +75,9 @@ both_stages = pytest.mark.parametrize("stage", ["sft", "hpo"])
 
 
 def covers(*keys):
+    """Record the keys of a test, and mark it as slow. The check that no key is missing stays a quick test."""
     TESTED_HERE.update(keys)
-    return lambda test: test
+    return pytest.mark.slow
 
 
 @dataclass
