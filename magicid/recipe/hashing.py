@@ -1,9 +1,10 @@
 """The marks with which a recipe's field declares how it counts in hashes, or that it has no effect.
 
-An unmarked key counts in every hash of its section. A new key therefore needs `NotHashed()` if it changes no result,
-and otherwise `AddedLater()`, so that stored hashes stay valid:
+An unmarked key counts in every hash of its section, and every run stores it. A new key therefore needs `StoredIfUsed()`
+and a default that keeps the earlier behaviour, so that stored hashes stay valid and the previous release can open new
+runs. Add `NotHashed()` if the key changes no result.
 
-    warmup: Annotated[int, AddedLater()] = Field(0, description="...")
+    warmup: Annotated[int, StoredIfUsed()] = Field(0, description="...")
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ class NotHashed:
 
 @dataclass(frozen=True)
 class AddedLater:
-    """The key is newer than `hashes`, so it counts only if it differs from its default, the earlier behaviour."""
+    """The key counts in `hashes` only if it differs from its default. Runs always store it, so it suits no new key."""
 
     hashes: Hash = Hash.RECIPE
 
