@@ -31,7 +31,7 @@ from magicid.models.backbones import load_backbone
 from magicid.models.backbones.mixed_lora import LoraWeights
 from magicid.recipe import Quality, Recipe
 from magicid.videos._generation.sampler import BatchSampler
-from serve.api.schemas import CreateVideo
+from serve.api.schemas.video_request import CreateVideo
 from serve.api.videos.model_limits import Limits
 from serve.settings import ServeSettings
 from tests.distillation import with_fast, write_stand_in

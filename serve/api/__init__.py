@@ -24,7 +24,8 @@ from serve.api.photos import selfie_video, upload_routes
 from serve.api.photos.upload_admission import allow_upload
 from serve.api.request_warnings import check_query
 from serve.api.reviews import held_out_clips, review_routes, sessions
-from serve.api.schemas import ErrorBody, Health, Ready
+from serve.api.schemas.errors import ErrorBody
+from serve.api.schemas.health import Health, Ready
 from serve.api.videos import downloads, video_routes
 from serve.metrics import certificate_metrics, queue_metrics
 from serve.middleware import body_bounds, cross_origin

@@ -20,7 +20,7 @@ from magicid.videos.prompt_hints import unknown_words
 from serve import served_run
 from serve.api import sign_on
 from serve.api.errors import ApiError
-from serve.api.schemas import Video
+from serve.api.schemas.videos import Video
 from serve.api.videos.link_rate_limits import TENANT_FACTOR, LinkLimits
 from serve.api.videos.model_limits import Limits
 from serve.api.videos.signed_links import Links

@@ -6,7 +6,7 @@ from typing import Any
 
 from fastapi.routing import APIRoute
 
-from serve.api.schemas import CreateVideo, ExtendVideo
+from serve.api.schemas.video_request import CreateVideo, ExtendVideo
 from serve.api.videos.request_body import EXTENSIONS, JSON, MULTIPART
 
 Schema = dict[str, Any]

@@ -12,7 +12,7 @@ from fastapi import APIRouter, Query, Response
 from magicid.utils._spreadsheets import as_text
 from serve.api.call import Authorized
 from serve.api.errors import ApiError
-from serve.api.schemas import UsageList
+from serve.api.schemas.usage import UsageList
 from serve.records.usage import TenantUsage
 
 _DEFAULT_DAYS = 30

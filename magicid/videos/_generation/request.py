@@ -23,7 +23,7 @@ MAX_TAKES = 50  # Videos per request.
 MAX_CANDIDATES = 8  # Candidate clips per video.
 MAX_PEOPLE = 3  # People side by side in one video, including strangers.
 
-# Whether a clip was steered, and otherwise why not. `serve.api.schemas.Video.steering_status` explains the values.
+# Whether a clip was steered, and otherwise why not. `serve.api.schemas.videos` explains the values.
 SteeringStatus = Literal["applied", "not_requested", "no_face", "no_photos", "blend", "other_recogniser", "unavailable"]
 
 

@@ -13,7 +13,7 @@ from serve.api.call import Authorized, Call
 from serve.api.deletion import deleting
 from serve.api.people import own_ids
 from serve.api.photos.view_routes import may_see_photos
-from serve.api.schemas import IdentityDeleted, ModelList
+from serve.api.schemas.identities import IdentityDeleted, ModelList
 from serve.api.videos import sources
 from serve.catalog import Model
 from serve.records.tenants import may_use

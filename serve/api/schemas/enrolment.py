@@ -9,7 +9,7 @@ from pydantic import BaseModel, ConfigDict, Field
 from magicid.adapters._decisions import State
 from magicid.people.lists.rows import LONGEST_TEXT
 from serve.api.people.standing import VersionStanding
-from serve.api.schemas import ModerationDetails
+from serve.api.schemas.errors import ModerationDetails
 from serve.api.schemas.fields import DeletedVideos, ShownIn
 from serve.api.schemas.texts import Name, PlainText, Text
 from serve.catalog.verdicts import TestClipQuality

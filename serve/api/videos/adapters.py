@@ -12,7 +12,7 @@ from magicid.videos._generation.class_words import CLASS_WORD
 from serve.api.call import Call
 from serve.api.errors import ApiError
 from serve.api.people import own_ids
-from serve.api.schemas import CreateVideo
+from serve.api.schemas.video_request import CreateVideo
 from serve.schema import MAX_ADAPTERS, ScaledTarget
 
 

@@ -13,7 +13,7 @@ from magicid.clips.prompts import TOKEN
 from magicid.errors import MagicIDError
 from serve.api.call import Call
 from serve.api.errors import ApiError
-from serve.api.schemas import CreateVideo, ExtendVideo
+from serve.api.schemas.video_request import CreateVideo, ExtendVideo
 from serve.api.videos.validation import validate
 from serve.schema import Job, ScaledTarget, VideoRequest
 

@@ -16,7 +16,8 @@ from magicid.videos._generation.rules import RequestRules
 from magicid.videos.joining import MAX_JOINED_FRAMES, check_length
 from magicid.videos.prompt_hints import example_prompts, unknown_words, vocabulary_warning
 from serve.api.errors import ApiError
-from serve.api.schemas import CreateVideo, PromptLength, VideoDefaults, VideoLimits
+from serve.api.schemas.limits import PromptLength, VideoDefaults, VideoLimits
+from serve.api.schemas.video_request import CreateVideo
 from serve.api.videos.quality import Qualities
 from serve.schema import MAX_ADAPTERS, MAX_CANDIDATES, MAX_PEOPLE, MAX_SEED, MAX_TAKES, Source, VideoRequest
 from serve.settings import ServeSettings

@@ -12,8 +12,8 @@ from pydantic import ValidationError
 from serve.api.call import Call
 from serve.api.errors import ApiError
 from serve.api.people import own_ids
-from serve.api.schemas import CreateVideo
 from serve.api.schemas.lora import Lora
+from serve.api.schemas.video_request import CreateVideo
 from serve.api.videos.adapters import check_adapter_count
 from serve.catalog import UnknownModel
 

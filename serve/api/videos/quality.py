@@ -14,7 +14,7 @@ from magicid.errors import BackboneError, MagicIDError, RecipeError
 from magicid.recipe import FAST, STANDARD, Quality, Recipe
 from magicid.runs.directory import Run
 from serve.api.errors import ApiError
-from serve.api.schemas import QualitySettings
+from serve.api.schemas.limits import QualitySettings
 from serve.settings import ServeSettings
 
 _log = logging.getLogger("magicid.serve")

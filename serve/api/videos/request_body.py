@@ -14,7 +14,7 @@ from magicid.clips.prompts import TOKEN
 from magicid.utils._strangers import STRANGER
 from serve.api.errors import ApiError, field_error
 from serve.api.request_warnings import warn
-from serve.api.schemas import CreateVideo, ExtendVideo
+from serve.api.schemas.video_request import CreateVideo, ExtendVideo
 
 EXTENSIONS = "/v1/videos/extensions"
 MAX_FIELDS = 64

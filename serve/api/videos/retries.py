@@ -18,7 +18,7 @@ from fastapi.concurrency import run_in_threadpool
 from magicid.errors import StorageError
 from serve.api.call import Bearer, Call, Context, authorize
 from serve.api.errors import ApiError, from_exception
-from serve.api.schemas import CreateVideo
+from serve.api.schemas.video_request import CreateVideo
 from serve.api.videos.request_body import read_body
 from serve.records.job_limits import CapacityError
 from serve.records.rejected_attempts import Attempt

@@ -19,8 +19,8 @@ from magicid.runs.directory import Run
 from serve.api.call import Call
 from serve.api.errors import ApiError
 from serve.api.photos.view_routes import authorize_photos, training_photo_paths
-from serve.api.schemas import CreateVideo, ExtendVideo
 from serve.api.schemas.lora import Lora
+from serve.api.schemas.video_request import CreateVideo, ExtendVideo
 from serve.api.videos.adapters import resolve_adapters
 from serve.api.videos.prompt_tags import read_tags
 from serve.deletion.service import Deleter

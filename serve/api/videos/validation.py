@@ -11,9 +11,7 @@ from magicid.runs.directory import Run, identity_uri
 from magicid.videos._generation.class_words import fill_in
 from serve.api.call import Call
 from serve.api.errors import ApiError
-from serve.api.schemas import (
-    CreateVideo,
-)
+from serve.api.schemas.video_request import CreateVideo
 from serve.api.videos import sources
 from serve.api.videos.adapters import class_word, class_words_of_people
 from serve.schema import ScaledTarget, VideoRequest

@@ -22,18 +22,10 @@ from serve.api.errors import ApiError
 from serve.api.moderation import check_field
 from serve.api.people import own_ids
 from serve.api.request_warnings import warn
-from serve.api.schemas import (
-    CancelVideos,
-    CreateVideo,
-    Prompt,
-    PromptLength,
-    Video,
-    VideoDeleted,
-    VideoLimits,
-    VideoList,
-    VideosCancelled,
-)
+from serve.api.schemas.limits import Prompt, PromptLength, VideoLimits
 from serve.api.schemas.texts import Name
+from serve.api.schemas.video_request import CreateVideo
+from serve.api.schemas.videos import CancelVideos, Video, VideoDeleted, VideoList, VideosCancelled
 from serve.api.videos import sources
 from serve.api.videos.filters import Filters
 from serve.api.videos.idempotency import check_same_request

@@ -22,7 +22,7 @@ from magicid.rewards.identity import IdentityReward, references_of
 from magicid.runs.directory import Run, identity_uri
 from magicid.schema import Identity
 from serve.api import create_api
-from serve.api.schemas import CreateVideo
+from serve.api.schemas.video_request import CreateVideo
 from serve.api.videos.model_limits import Limits
 from serve.dispatcher import Dispatcher, target_concurrency
 from serve.parts import open_jobs

@@ -16,7 +16,7 @@ from PIL import Image
 from magicid import storage
 from magicid.adapters import provenance
 from magicid.clips.mp4 import decode_mp4
-from serve.api.schemas import FAILURE_MESSAGES
+from serve.api.schemas.videos import FAILURE_MESSAGES
 from tests.serve.calls import error_of, finished_job, post
 from tests.serve.endpoint import BASE, BASE_SHA256, Endpoint
 

@@ -13,7 +13,7 @@ import pytest
 from openai.types import VideoSeconds
 
 from magicid import recipe
-from serve.api.schemas import CreateVideo
+from serve.api.schemas.video_request import CreateVideo
 from serve.api.videos.model_limits import Limits
 from serve.settings import ServeSettings
 from tests.serve.calls import error_of, post

@@ -11,7 +11,7 @@ import httpx
 import pytest
 from pydantic import StrictBool, ValidationError, create_model
 
-from serve.api.schemas import CreateVideo
+from serve.api.schemas.video_request import CreateVideo
 from serve.api.videos.request_body import MAX_FIELDS
 from serve.middleware import body_bounds
 from tests.serve.calls import error_of

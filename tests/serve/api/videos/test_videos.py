@@ -18,7 +18,7 @@ import sqlalchemy as sa
 from sqlalchemy.exc import OperationalError
 
 from magicid import storage
-from serve.api.schemas import CreateVideo
+from serve.api.schemas.video_request import CreateVideo
 from serve.clips import clip_uri
 from serve.tables import jobs
 from tests.serve.calls import as_tenant, error_of, finished_job, post
