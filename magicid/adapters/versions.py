@@ -39,7 +39,6 @@ if TYPE_CHECKING:
 
 PUSHED_NAME = "pushed.json"  # lists the destinations to which an adapter was pushed
 FINAL, PREVIEW, HELD, PILOT = "final", "preview", "held", "pilot"  # the values of a manifest's `release`
-_PREFIX = "transformer"
 VERSION_LENGTH = 12
 VERSION = re.compile(rf"[0-9a-f]{{{VERSION_LENGTH}}}")
 

@@ -21,7 +21,6 @@ POSE: tuple[str, ...] = ("x", "y", "yaw", "pitch", "roll", "scale", "mouth", "ey
 """
 
 X, Y, YAW, PITCH, ROLL, SCALE, MOUTH, EYES, GAZE, SMILE = range(len(POSE))
-_NAMES = {name: index for index, name in enumerate(ACTIONS)}
 
 
 def _smoothstep(progress: NDArray[np.float64]) -> NDArray[np.float64]:

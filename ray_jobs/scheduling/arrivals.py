@@ -30,7 +30,6 @@ from ray_jobs.scheduling.pending_commands import PendingCommands
 from ray_jobs.scheduling.pending_deletions import PendingDeletions
 from ray_jobs.scheduling.roster import Roster
 from ray_jobs.scheduling.row_sources import READERS, ManifestSource, QueueSource
-from ray_jobs.scheduling.waves import next_wave
 
 __all__ = ["READERS", "Arrivals"]
 
@@ -118,11 +117,6 @@ class Arrivals:
         self._roster.register(row, now)
 
     # ---- waves --------------------------------------------------------------------------------------------------
-
-    def start_wave(self, size: int) -> list[ManifestRow]:
-        """Start up to `size` people as an ordinary wave, as `start_chosen` does."""
-        fleet = self.accounts.recipe.fleet
-        return self.start_chosen(lambda rows, records, now: next_wave(rows, records, fleet, size, now))
 
     def start_chosen(
         self, choose: Callable[[list[ManifestRow], Mapping[str, ledger.Record], float], list[ManifestRow]]

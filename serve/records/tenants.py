@@ -163,21 +163,20 @@ class TenantStore:
             ) from error
         return key
 
-    def rotate(self, name: str, *, key: str | None = None, keep_s: float = 0.0) -> str:
+    def rotate(self, name: str, *, keep_s: float = 0.0) -> str:
         """Replace a tenant's key and return the new key. Nothing else about the tenant changes.
 
         Args:
-            key: The new key, which must be random and have at least 32 characters. If None, a key is generated.
             keep_s: The seconds for which the previous keys stay valid.
 
         Raises:
-            TenantError: The tenant does not exist, or the key is invalid.
+            TenantError: The tenant does not exist.
         """
         now = self._clock()
         is_tenant = former_keys.c.tenant == name
         ends_at = now + keep_s
         with self.database.session() as connection:
-            key, key_columns = _prepare_key(name, key, reviewer=keys.is_reviewer(lock_tenant(connection, name)))
+            key, key_columns = _prepare_key(name, None, reviewer=keys.is_reviewer(lock_tenant(connection, name)))
             keys.retire(connection, name)
             columns = ["tenant", *key_columns, "ends_at"]
             current = sa.select(tenants.c.name, *(tenants.c[column] for column in key_columns), sa.literal(ends_at))

@@ -30,6 +30,7 @@ from ray_jobs.monitoring.accounts import Accounts
 from ray_jobs.monitoring.progress import Display
 from ray_jobs.monitoring.tracing import Traces
 from ray_jobs.scheduling.arrivals import Arrivals
+from ray_jobs.scheduling.waves import next_wave
 from ray_jobs.steps import short_tasks
 from tests.ray_jobs.instant import NoMetrics
 
@@ -81,12 +82,15 @@ class Driver:
         self.arrivals.refresh()
         if self._stage >= len(STAGES) or not self.started:
             self.arrivals.finish_wave(self._wave)
-            self._wave = self.started = self.arrivals.start_wave(2)
+            self._wave = self.started = self.arrivals.start_chosen(self._choose_two_people)
             self._stage = 0
         admitted = self.arrivals.still_wanted([row.id for row in self.started])
         self.started = [row for row in self.started if row.id in admitted]
         self.accounts.ledger.flush()
         self.run.write("rejected.parquet", self.accounts.rejected, Rejected)
+
+    def _choose_two_people(self, rows, records, now) -> list[ManifestRow]:
+        return next_wave(rows, records, self.accounts.recipe.fleet, 2, now)
 
     def _check(self, row: ManifestRow) -> None:
         with Attempts(self.run, self.job, 9).trying(f"PhotoChecker-{row.id}-photos"):

@@ -83,7 +83,7 @@ def test_the_gpu_recipes_use_the_clock_and_stay_readable_for_earlier_releases():
 
 
 def test_a_stage_of_four_intervals_writes_three_checkpoints_and_reads_back_only_one(train):
-    """This is the length of SFT in `wan-480p`."""
+    """Four intervals are the length of SFT in `wan-480p`."""
     with memory_bucket() as bucket, recording_requests() as requests, recording_hashes() as hashed:
         train(CheckpointStore(f"{bucket.url}/checkpoints", "sft", saves_last_step=False), 12, 100)
         assert len(bucket.objects) == 2
