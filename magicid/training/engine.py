@@ -26,7 +26,8 @@ from torch import Tensor, nn
 from magicid.errors import TrainingError
 from magicid.models.backbones.token_parallel import group_of
 from magicid.training import lora
-from magicid.training.lora import POLICY, REFERENCE, LoraState
+from magicid.training._adapted_layers import adapted_layers, select
+from magicid.training.lora import BASE, POLICY, REFERENCE, LoraState
 
 BETAS = (0.9, 0.999)
 EPSILON = 1e-8
@@ -70,6 +71,7 @@ class Engine:
         self._precision = precision
         self._policy = lora.parameters(transformer, POLICY)
         self._reference = lora.parameters(transformer, REFERENCE)
+        self._layers = adapted_layers(transformer)
         self.shapes = {name: tuple(parameter.shape) for name, parameter in self._policy.items()}
         self.on_update: Callable[[], None] = lambda: None
         self._accumulated: list[Tensor] | None = None
@@ -92,7 +94,8 @@ class Engine:
 
     def activate_adapter(self, adapter: lora.AdapterName) -> None:
         """Activate the trainable adapter ("policy"), the frozen adapter ("reference") or neither ("base")."""
-        lora.activate(self.transformer, adapter)
+        if not select(self._layers, [] if adapter == BASE else [adapter]):
+            lora.activate(self.transformer, adapter)
 
     @contextmanager
     def frozen_adapter(self, adapter: lora.AdapterName) -> Iterator[None]:
@@ -238,7 +241,7 @@ class Engine:
         self._write_adam(adam_state or AdamState.zero(state))
         self._learning_rate = learning_rate
         self._weight_decay = weight_decay
-        self.activate_adapter(POLICY)
+        lora.activate(self.transformer, POLICY)  # This also restores `requires_grad`, which a switch leaves alone.
 
     def lora_state(self) -> LoraState:
         """Return a full copy of the trained LoRA's weights, in float32 on the CPU, for any number of workers."""

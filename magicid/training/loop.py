@@ -156,7 +156,8 @@ class Progress:
             self.engine.zero_grad()
             raise NonFiniteLossError(
                 f"the loss or its gradient is not finite at step {step}",
-                "lower the learning rate or beta of this stage; the last checkpoint before it is kept",
+                "on a GPU, first resume with another attention backend, such as --backbone.attention=_native_flash; "
+                "otherwise lower the learning rate or beta of this stage; the last checkpoint before it is kept",
             )
         return totals[:-1]
 

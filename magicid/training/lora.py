@@ -12,11 +12,11 @@ from typing import Final, Literal
 
 import torch
 from peft import LoraConfig, inject_adapter_in_model
-from peft.tuners.tuners_utils import BaseTunerLayer
 from torch import Tensor, nn
 
 from magicid.errors import TrainingError
 from magicid.storage import sha256_bytes, sha256_json
+from magicid.training._adapted_layers import adapted_layers, shorten_forward
 from magicid.training.pairs import generator
 
 AdapterName = Literal["policy", "reference", "base"]
@@ -50,6 +50,7 @@ def attach(transformer: nn.Module, target_modules: list[str] | str, rank: int, a
         for parameter in parameters(transformer, name).values():
             # Updates of 1e-5 vanish in bfloat16; the base keeps its own dtype.
             parameter.data = parameter.data.float()
+    shorten_forward(transformer, (POLICY, REFERENCE))
     activate(transformer, POLICY)
 
 
@@ -66,15 +67,15 @@ def parameters(transformer: nn.Module, adapter: str) -> dict[str, nn.Parameter]:
 def activate(transformer: nn.Module, adapter: AdapterName) -> None:
     """Activate only the given adapter, or none for "base". Gradients stay enabled for "policy" alone.
 
-    PEFT's `set_adapter` alone would enable gradients for whichever adapter is active, even the reference.
+    PEFT's `set_adapter` alone would enable gradients for whichever adapter is active, even the reference. This
+    function visits every module, so training steps use `Engine.activate_adapter` instead.
     """
-    for module in transformer.modules():
-        if isinstance(module, BaseTunerLayer):
-            module.set_adapter([] if adapter == BASE else adapter)
-            for attribute in module.adapter_layer_names:
-                layers = getattr(module, attribute)
-                for name in {POLICY, REFERENCE} & set(layers):
-                    layers[name].requires_grad_(name == POLICY)
+    for module in adapted_layers(transformer):
+        module.set_adapter([] if adapter == BASE else adapter)
+        for attribute in module.adapter_layer_names:
+            layers = getattr(module, attribute)
+            for name in {POLICY, REFERENCE} & set(layers):
+                layers[name].requires_grad_(name == POLICY)
 
 
 def initial_state(shapes: dict[str, tuple[int, ...]], seed: int) -> LoraState:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 import numpy as np
@@ -28,6 +28,12 @@ class SamplingMixin(EncodingMixin):
     """The methods of `PipelineBackbone` that run the transformer on text embeddings."""
 
     _distillation: tuple[LoraWeights, MixedLora] | None = None
+
+    @cached_property
+    def _input_dtype(self) -> torch.dtype:
+        """The transformer's dtype. diffusers visits all modules to find it, which is too slow for every pass."""
+        dtype: torch.dtype = self.transformer.dtype
+        return dtype
 
     def load_distillation(self, lora: LoraWeights) -> None:
         """Install fast mode's LoRA, which only the backbones from `with_quality("fast")` apply.
@@ -71,7 +77,7 @@ class SamplingMixin(EncodingMixin):
                 special case.
         """
         given = {row: frame[0] for row, frame in enumerate(first_frames) if frame is not None}
-        latents = latents_BCFHW.to(self.transformer.dtype, copy=bool(given))
+        latents = latents_BCFHW.to(self._input_dtype, copy=bool(given))
         for row, frame in given.items():
             latents[row, :, :1] = frame
         sigma = sigma_B.to(latents.device, torch.float32)
@@ -189,7 +195,7 @@ class SamplingMixin(EncodingMixin):
         sampling = self.recipe.sampling
         if self.model.uses_negative(sampling) and not any(name.startswith(NEGATIVE_PREFIX) for name in text):
             text = self.encode_prompts([""]) | text  # This adds only the negative prompt's embeddings.
-        text = _cast_text(text, self.device, self.transformer.dtype)
+        text = _cast_text(text, self.device, self._input_dtype)
         noise, scheduler = self.start_clips([seed])
         self.model.set_steps(scheduler, sampling.steps)
         scheduler.set_begin_index(0)
