@@ -239,10 +239,10 @@ def export_adapter(
         typer.echo("warning the size of the adapter's base model matches no model that ComfyUI supports", err=True)
     else:
         typer.echo(f"put it into ComfyUI's models/loras and load it with strength 1.0 on {target}")
-    _print_usage(run, ref)
+    _print_usage(run, ref, file_format)
 
 
-def _print_usage(run: str, ref: AdapterRef) -> None:
+def _print_usage(run: str, ref: AdapterRef, file_format: str) -> None:
     """Print an adapter's class word and the run's sampling settings, which other programs' defaults may not match."""
     from magicid.cli._sampling_advice import describe_sampling
     from magicid.errors import MagicIDError
@@ -252,7 +252,7 @@ def _print_usage(run: str, ref: AdapterRef) -> None:
     with suppress(MagicIDError):  # A run of imported adapters has no recipe.
         word = ClassWords(run).of(ref.identity_id, ref.version)
         typer.echo(f'in prompts, call the person "{escape_controls(word)}"')
-        for line in describe_sampling(Run(run).recipe()):
+        for line in describe_sampling(Run(run).recipe(), file_format):
             typer.echo(line)
 
 

@@ -1,7 +1,7 @@
 """Finds and loads the distillation LoRA with which fast mode samples in a few steps.
 
 The LoRA is applied beside the people's adapters and is never merged into the model, so the base model's hash does not
-change. Only `load` imports torch.
+change. Only `read` and `load` import torch.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from torch import nn
 
     from magicid.models.backbones.mixed_lora import LoraWeights
+    from magicid.models.lora_formats import ImportedLora
 
 _log = logging.getLogger(__name__)
 
@@ -64,6 +65,17 @@ def pin_lora_hash(recipe: Recipe) -> Recipe:
 def load(recipe: Recipe, transformer: nn.Module) -> LoraWeights:
     """Read the recipe's distillation LoRA for a transformer that has no adapter yet, at the recipe's strength.
 
+    Raises like `read`.
+    """
+    from magicid.models.backbones.mixed_lora import LoraWeights
+
+    lora = read(recipe)
+    return LoraWeights.from_published(lora.tensors, lora.rank, transformer).scaled(recipe.fast.strength)
+
+
+def read(recipe: Recipe) -> ImportedLora:
+    """Read the tensors of the recipe's distillation LoRA under diffusers' names. `fast.strength` is not applied.
+
     Raises:
         RecipeError: the recipe has no distillation LoRA.
         BackboneError: its files are missing or damaged, or differ from `fast.sha256`.
@@ -71,7 +83,6 @@ def load(recipe: Recipe, transformer: nn.Module) -> LoraWeights:
         StorageError: the object store is unavailable.
     """
     from magicid.models import lora_formats
-    from magicid.models.backbones.mixed_lora import LoraWeights
 
     names = _file_names(recipe)
     folder = resolve(recipe.fast.lora)
@@ -80,7 +91,7 @@ def load(recipe: Recipe, transformer: nn.Module) -> LoraWeights:
     lora = lora_formats.read([str(folder / name) for name in names], recipe)
     for sentence in lora.left_out:
         _log.warning("fast.lora: %s", sentence)
-    return LoraWeights.from_published(lora.tensors, lora.rank, transformer).scaled(recipe.fast.strength)
+    return lora
 
 
 def _checked_sha256(recipe: Recipe, names: list[str]) -> str:

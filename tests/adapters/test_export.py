@@ -163,6 +163,7 @@ def test_an_export_says_how_to_sample(tmp_path):
     ("name", "changes"),
     [
         *((name, {}) for name in recipes.shipped()),
+        ("wan22-480p", {"fast.by_default": True}),
         ("hunyuan-480p", {"sampling.true_cfg_scale": 2.0}),
         ("wan22-480p", {"sampling.shift": 7.0}),  # One step starts exactly at the experts' boundary.
     ],
@@ -180,6 +181,7 @@ def test_the_printed_settings_are_those_of_the_sampler(tmp_path, name, changes):
     backbone.recipe = recipe.with_overrides({"sampling.height": 64, "sampling.width": 64})
     config = backbone.pipeline.transformer.config
     prompt = model.random_text(config, 5, torch.device("cpu"))
+    backbone = backbone.with_quality(recipe.default_quality)
     clip = backbone.start_clip(prompt | {f"negative_{key}": value for key, value in prompt.items()}, seed=0)
 
     assert clip.experts == [expert for expert, count in enumerate(counts) for _ in range(int(count))]
