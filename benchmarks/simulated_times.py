@@ -11,6 +11,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, replace
 
 from magicid.operations.planning import _pools, plan
+from magicid.operations.planning._host_time import HostSeconds
 from magicid.operations.planning._overheads import (
     CPU_SCORE_S,
     DECODED_S,
@@ -26,7 +27,6 @@ from magicid.operations.planning._overheads import (
 from magicid.operations.planning._streaming_time import COPY_GB_S, ForwardPasses, streamed_gb
 from magicid.operations.planning.cards import CARDS
 from magicid.operations.planning.costs import Costs
-from magicid.operations.planning.scaling import speedup
 from magicid.operations.planning.sizes import published_sizes
 from magicid.recipe import Recipe
 from magicid.schema import STATIC_CLIP, Clip
@@ -90,11 +90,12 @@ class Times:
         self._sizes = published_sizes(settings)
         self._speed = planned.speed
         self._costs = Costs(settings, self._sizes)
+        self._host = HostSeconds(settings, self._sizes)
         self._passes = ForwardPasses(settings, self._sizes)
         self._copy_s = streamed_gb(self.recipe, self._sizes, trains=False) / COPY_GB_S  # for each pass
         self._float32_parts = FLOAT32_PARTS.get(settings.backbone.kind, ())
         self._training_s = planned.person_seconds()
-        self._split_s = {stage.busy: stage.split_flops / planned.speed for stage in planned.stages if stage.split_flops}
+        self._split_stages = {stage.busy: stage for stage in planned.stages if stage.split_flops}
 
     def read_gib(self, parts: Collection[str], *, original: bool = False) -> float:
         """Return the size of the files from which these parts of the video model are loaded, with all experts."""
@@ -139,12 +140,14 @@ class Times:
 
     def clip(self, process: layout.Process, clip: Clip) -> float:
         """Return how long the stages of a process work on a clip."""
-        sampled = self._costs.clip(clip.kind) / self._speed + self._passes.clip(clip.kind) * self._copy_s
+        computed = max(self._costs.clip(clip.kind) / self._speed, self._host.clip(clip.kind))
+        sampled = computed + self._passes.clip(clip.kind) * self._copy_s
         generated = PHOTO_CLIP_S if clip.kind == STATIC_CLIP else sampled + DECODED_S
         seconds = {**SCORED_S, "GenerateClips": generated}
         return sum(seconds[stage.name] for stage in process.stages if stage.concerns(self.recipe, clip))
 
     def step(self, stage: str, gpus: int = 1) -> float:
         """Return the mean seconds of a step of "sft" or "hpo" on a token group of `gpus` GPUs."""
-        saved = self._split_s.get(stage, 0.0) * (1 - 1 / speedup(gpus))
+        split = self._split_stages.get(stage)
+        saved = split._seconds_saved_by_group(self._speed, gpus) if split else 0.0
         return float((self._training_s[stage] - saved) / getattr(self.recipe, stage).steps)

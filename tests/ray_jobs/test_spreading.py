@@ -143,6 +143,6 @@ def test_spare_gpus_generate_the_base_models_clips_during_sft(
     assert (limits, outcome.events.count(BASE_CLIP), outcome.published) == (ahead, 10, ["ada"])
 
 
-@pytest.mark.parametrize(("gpus", "minutes"), [(64, 49.9), (8, 55.2), (1, 112.3)])
+@pytest.mark.parametrize(("gpus", "minutes"), [(64, 52.6), (8, 58.0), (1, 112.7)])
 def test_the_simulated_time_to_one_persons_adapter(gpus, minutes):
     assert 60 * simulate(recipe.load("wan-480p"), 1, gpus).first == pytest.approx(minutes, rel=0.02)

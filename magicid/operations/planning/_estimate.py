@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
 from magicid.operations.planning import _fitting
+from magicid.operations.planning._host_time import HostSeconds
 from magicid.operations.planning._memory import MemoryNeed
 from magicid.operations.planning._stages import (
     CLASS_WORD,
@@ -154,7 +155,7 @@ class Plan:
         }
         return {
             quality: replace(
-                on_gpus(video, costs.recipe, gpus),
+                on_gpus(video, costs.recipe, gpus, HostSeconds(costs.recipe, costs.sizes).video(quality)),
                 copying=video_copy_seconds(costs.recipe, costs.sizes, quality, self.copy_gb_s),
             )
             for quality, video in one_gpu.items()

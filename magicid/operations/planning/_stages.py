@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from magicid import schema, video_models
 from magicid.clips.wanted import count_mode_clips, frames_of, quality_of, sampling_steps
 from magicid.method.rounds import checkpoint_steps
+from magicid.operations.planning._host_time import HostSeconds, HostWork
 from magicid.operations.planning._streaming_time import COPY_GB_S, ForwardPasses, streamed_gb
 from magicid.operations.planning.costs import Costs
 from magicid.operations.planning.scaling import group_sizes, speedup
@@ -47,6 +48,7 @@ class Stage:
         cache_factor: the published speed-up of its clips by the first-block cache, or 1 if there is none.
         copy_s: the GPU-seconds of copying streamed weights.
         clip_kind: the kind of its clips, or "" for a training.
+        host_work: the host's work for its passes, for which the GPU may have to wait.
     """
 
     name: str
@@ -67,6 +69,7 @@ class Stage:
     cache_factor: float = 1.0
     copy_s: float = 0.0
     clip_kind: str = ""
+    host_work: tuple[HostWork, ...] = ()
 
     def repeats(self, people: int) -> int:
         """Return how often the stage runs for `people` people who share a class word."""
@@ -74,7 +77,19 @@ class Stage:
         return min(people, most or people)
 
     def transformer_seconds(self, speed: float) -> float:
-        """Return the transformer's GPU-seconds, if it samples clips at `speed` FLOPs per second."""
+        """Return the transformer's GPU-seconds with its wait for the host, at `speed` FLOPs per second on clips."""
+        return self._computing_seconds(speed) + self._host_wait_seconds(speed)
+
+    def _host_wait_seconds(self, speed: float, group: int = 1) -> float:
+        """Return the seconds by which the host's work outlasts that of each GPU in a token group of this size."""
+        clip_s = self.flops / (self.speed_factor * speed)
+        wait_s = 0.0
+        for work in self.host_work:
+            relative_speed = SINGLE_FRAME_SPEED if work.is_single_frame else speedup(group)
+            wait_s += max(0.0, work.seconds - work.share * clip_s / relative_speed)
+        return wait_s
+
+    def _computing_seconds(self, speed: float) -> float:
         return (self.flops + self.single_frame_flops * (1 / SINGLE_FRAME_SPEED - 1)) / (self.speed_factor * speed)
 
     def hours(self, speed: float) -> float:
@@ -91,7 +106,8 @@ class Stage:
         return max((size for size in self.group_sizes if size <= gpus), default=1)
 
     def _seconds_saved_by_group(self, speed: float, group: int) -> float:
-        return self.split_flops * (1 - 1 / speedup(group)) / (self.speed_factor * speed)
+        added_wait_s = self._host_wait_seconds(speed, group) - self._host_wait_seconds(speed)
+        return self.split_flops * (1 - 1 / speedup(group)) / (self.speed_factor * speed) - added_wait_s
 
 
 def stages(recipe: Recipe, costs: Costs) -> list[Stage]:
@@ -101,13 +117,27 @@ def stages(recipe: Recipe, costs: Costs) -> list[Stage]:
     HPO round, because only some people get further rounds.
     """
     counted = _counted_stages(recipe, ForwardPasses(costs.recipe, costs.sizes))  # Their `flops` are forward passes.
+    host = HostSeconds(costs.recipe, costs.sizes)
+    on_host = _counted_stages(recipe, host)  # Their `flops` are seconds.
+
+    def host_work(stage: Stage, host_s: float) -> tuple[HostWork, ...]:
+        """Divide the host's seconds between the stage's short and long clips."""
+        if stage.busy == HPO:
+            short = costs._own_clip_share()
+            host_short = host._own_clip_share()
+        elif stage.busy == SFT and stage.name != STILLS:
+            short = 1 - costs.sft_clip_share()
+            host_short = 1 - host.sft_clip_share()
+        else:
+            return (HostWork(host_s, 1.0, bool(stage.single_frame_flops)),)
+        return HostWork(host_short * host_s, short, stage.busy == SFT), HostWork((1 - host_short) * host_s, 1 - short)
 
     def seconds_per_pass(stage: Stage) -> float:
         return streamed_gb(costs.recipe._for_stage(stage.busy), costs.sizes, trains=stage.busy != CLIPS) / COPY_GB_S
 
     return [
-        replace(stage, copy_s=passes.flops * seconds_per_pass(stage))
-        for stage, passes in zip(_counted_stages(recipe, costs), counted, strict=True)
+        replace(stage, copy_s=passes.flops * seconds_per_pass(stage), host_work=host_work(stage, seconds.flops))
+        for stage, passes, seconds in zip(_counted_stages(recipe, costs), counted, on_host, strict=True)
     ]
 
 

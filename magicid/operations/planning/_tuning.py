@@ -201,7 +201,7 @@ def work_of_a_person(recipe: Recipe) -> Work:
 
     def passes(category: str) -> float:
         one_pass_per_second = costs.forward().total
-        return sum(stage.transformer_seconds(one_pass_per_second) for stage in stages if stage.busy == category)
+        return sum(stage._computing_seconds(one_pass_per_second) for stage in stages if stage.busy == category)
 
     kinds = {stage.clip_kind for stage in stages if stage.busy == plan.CLIPS}
     # The clips for pairs share a process, whereas the base model's evaluation has its own.

@@ -144,6 +144,10 @@ class Costs:
         both = hpo.steps * self._own_clip_loss() + pairs(math.ceil(hpo.steps / hpo.pair_every))
         return with_clips * both + (self._experts() - with_clips) * pairs(hpo.steps) + self._reward_pairs()
 
+    def _own_clip_share(self) -> float:
+        """Return the fraction of `hpo_round` that the losses on single clips take."""
+        return self._experts_with_own_clips() * self.recipe.hpo.steps * self._own_clip_loss() / self.hpo_round()
+
     def _reward_pairs(self) -> float:
         """Return the FLOPs of a round's batches of reward pairs, whose reference errors are never reused."""
         if not (self.recipe.rewards.extra and self.recipe.selection.reward_pairs):

@@ -1,7 +1,9 @@
 """Estimates a run's cost before it starts: GPU-hours for each stage and person, and memory for each process.
 
 time = FLOPs / (utilisation * the GPU's peak speed). costs.py counts the FLOPs. The utilisation is an assumption, and
-`magicid rehearse` can measure the real speed. The times include streamed weights and the clips' VAE and MP4 work.
+`magicid rehearse` can measure the real speed. The times include streamed weights, the clips' VAE and MP4 work, and
+the GPU's wait for its host (_host_time.py).
+
 _budget.py adds model loading, the reward models, the photos' masks and captions, storage, and idle GPUs.
 """
 

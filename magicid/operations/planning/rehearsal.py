@@ -152,6 +152,8 @@ def _measured_stages(stages: list[plan.Stage], costs: Costs, latest: dict[str, R
             stage,
             speed_factor=factors.get(stage.busy, 1.0),
             single_frame_flops=0.0 if has_timed_single_frames else stage.single_frame_flops,
+            # A timed step on a single frame already includes the real host's work.
+            host_work=() if has_timed_single_frames and stage.busy == plan.SFT else stage.host_work,
             vae_speed=vae_speed / speed,
             mp4_s=stage.mp4_s * mp4_s / costs.mp4_seconds(),
             copy_s=stage.copy_s * COPY_GB_S / _copy_gb_s(latest),

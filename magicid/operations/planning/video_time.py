@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from dataclasses import astuple, dataclass, replace
 
+from magicid.operations.planning._host_time import HostSeconds
 from magicid.operations.planning._streaming_time import video_copy_seconds
 from magicid.operations.planning.costs import Costs
 from magicid.operations.planning.scaling import speedup
@@ -46,17 +47,22 @@ def rating_seconds(recipe: Recipe, cores: int = 1) -> float:
 def video_time(costs: Costs, quality: Quality, speed: float, gpus: int = 1) -> VideoTime:
     """Estimate one video with `replica_gpus=gpus`, where each GPU runs the transformer at `speed` FLOPs per second."""
     recipe = costs.recipe
-    transformer = costs.video(quality) / speed / (COMPILE_FACTOR if recipe.backbone.compile else 1.0)
+    host_s = HostSeconds(recipe, costs.sizes).video(quality)
+    transformer = max(host_s, costs.video(quality) / speed / (COMPILE_FACTOR if recipe.backbone.compile else 1.0))
     decoding = costs.decoding() / (costs.vae_speed() * speed)
     copying = video_copy_seconds(recipe, costs.sizes, quality)
-    return on_gpus(VideoTime(TEXT_S, transformer, decoding, costs.mp4_seconds(), copying=copying), recipe, gpus)
+    return on_gpus(VideoTime(TEXT_S, transformer, decoding, costs.mp4_seconds(), copying=copying), recipe, gpus, host_s)
 
 
-def on_gpus(video: VideoTime, recipe: Recipe, gpus: int) -> VideoTime:
-    """Convert a video's times on one GPU to those with `replica_gpus=gpus`."""
+def on_gpus(video: VideoTime, recipe: Recipe, gpus: int, host_s: float = 0.0) -> VideoTime:
+    """Convert a video's times on one GPU to those with `replica_gpus=gpus`.
+
+    Args:
+        host_s: the seconds of the host's work for the transformer, which further GPUs do not shorten.
+    """
     return replace(
         video,
-        transformer=video.transformer / speedup(gpus),
+        transformer=max(video.transformer / speedup(gpus), min(video.transformer, host_s)),
         decoding=video.decoding / (1.0 if recipe.backbone.tile_vae else speedup(gpus)),
         rating=rating_seconds(recipe, cores=gpus),  # A replica rates on at least one core per GPU.
     )

@@ -163,7 +163,8 @@ def test_the_plan_and_the_endpoints_prices_agree_on_decoding(name: str) -> None:
 
 
 def test_idle_gpus_shorten_the_training_only_if_it_may_be_split() -> None:
-    split, whole = (plan.plan(recipe.load("wan-480p", {"fleet.hpo_gpus": most})) for most in (8, 1))
+    share = 0.04  # GPUs that are this slow never wait for their hosts.
+    split, whole = (plan.plan(recipe.load("wan-480p", {"fleet.hpo_gpus": most}), share=share) for most in (8, 1))
     saved_s = 3600 * (whole.hours_to_first_adapter(8) - split.hours_to_first_adapter(8))
     speedup = 8 * 0.8  # Eight GPUs are 80% efficient.
     assert saved_s == pytest.approx(whole.person_seconds()["hpo"] * (1 - 1 / speedup))
@@ -241,7 +242,7 @@ def test_step_caching_counts_only_for_the_model_and_steps_of_its_published_speed
     assert as_json["gpu_hours_cached"]["all"] < as_json["gpu_hours"]["all"]
 
 
-@pytest.mark.parametrize(("name", "limit"), [("hunyuan-480p", 1.1), ("wan-480p", 2), ("wan22-5b", 0.55)])
+@pytest.mark.parametrize(("name", "limit"), [("hunyuan-480p", 1.1), ("wan-480p", 2), ("wan22-5b", 0.65)])
 def test_a_person_takes_few_hours_of_an_h100(name: str, limit: float) -> None:
     assert limit / 2 < plan.plan(recipe.load(name), cards.CARDS["h100"]).hours("person") < limit
 
