@@ -69,7 +69,8 @@ class Repository(Section):
     quality: Annotated[Quality, AddedLater(), NotHashed(Hash.STUDY)] = Field(
         "standard",
         description="`fast` generates the clips for pairs and HPO's validation clips in fast mode, and ignores "
-        "`sampling_steps`. HPO then learns from clips of the distilled model.",
+        "`sampling_steps`. HPO then learns from clips of the distilled model, and the run measures beforehand how much "
+        "of the base model's motion fast mode keeps.",
     )
     seed: Annotated[int, NotHashed(Hash.STUDY)] = Field(
         0, description="Seed of the first clip. Each further clip uses the next seed."

@@ -58,7 +58,7 @@ def _candidates(recipe: Recipe, explicit: Collection[str]) -> Iterator[tuple[str
         yield "--recipe=wan-480p-fast", changes, drawback
     for key, value, drawback in (
         ("evaluation.quality", "fast", "The verdicts then judge fast videos, not standard ones."),
-        ("repository.quality", "fast", "HPO then learns from fast clips, which is untested on real models."),
+        ("repository.quality", "fast", "HPO then learns from fast clips. Compare first with `magicid pilot`."),
         ("backbone.cache", "first-block", "Clips change slightly, and differ from the endpoint's videos."),
         ("sft.steps", recipe.sft.steps // 2, "The face may be less alike. Compare first with `magicid pilot`."),
     ):
