@@ -1,4 +1,4 @@
-"""`wan-480p-fast` on one 24 GB GPU, from photos through a review to a served video.
+"""`wan-480p-fast` on one 24 GB GPU, from photos through a review to a served video and an export.
 
 small_gpu_run.py says which parts are real. The numbers of clips and prompts are the shipped ones.
 """
@@ -35,7 +35,9 @@ def test_photos_become_a_reviewed_adapter_that_serves_fast_videos(tmp_path, tmp_
     run = Run(str(home / "run"))
     fetch_models(NAME, home, tmp_path_factory.mktemp("publishers"))
     with running_head(home) as head:
-        train_alex(NAME, OVERRIDES, head, home)
+        log = train_alex(NAME, OVERRIDES, head, home)
+        assert log.index("of the base model's standard motion (5 pairs of clips)") < log.index("hpo alex")
+        assert run.recipe().repository.quality == "fast"
 
         clips = [clip for clip in run.read_parts("scored", ScoredClip) if clip.kind == TRAINED_CLIP]
         assert (len(clips), len({clip.prompt for clip in clips})) == (10, 5)
@@ -58,3 +60,8 @@ def test_photos_become_a_reviewed_adapter_that_serves_fast_videos(tmp_path, tmp_
             video, content = endpoint.generate(**request)
     assert (video["lora_version"], video["quality"], video["num_inference_steps"]) == (published.version, "fast", 4)
     assert decode_mp4(content)[0].shape == (FRAMES, HEIGHT, WIDTH, 3)
+
+    advice = magicid("adapters", "export", run.location, "alex", "--out", home / "alex.safetensors")
+    assert (home / "alex.safetensors").exists()
+    for setting in ("Wan2.1-Distill-Loras", "strength_model 1", "4 steps and shift 5", "sampler_name `euler`"):
+        assert setting in " ".join(advice.split())
