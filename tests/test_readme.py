@@ -19,6 +19,7 @@ PROSE = re.sub(r"```.*?```|<[^>]+>|\]\([^)]+\)|[][]", "", README, flags=re.S)
 def test_a_fresh_shell_has_only_make_until_the_environment_is_installed_and_activated():
     activation = COMMANDS.index(["source", ".venv/bin/activate"])
     assert COMMANDS[:activation] == [["make", "demo"], ["make", "serve"]]
+    assert README.index("bin/activate") < README.index("```python")
     assert {command[0] for command in COMMANDS[activation + 1 :]} == {"make", "magicid", "ray", "export"}
 
 
@@ -44,6 +45,7 @@ def test_no_command_has_a_placeholder():
         ("fast", "A *fast* video takes"),
         ("distillation", "a distillation LoRA, which"),
         ("face-identity", "face-identity loss, which"),
+        ("paper", "the paper MagicID"),
         ("verified", '"Verified" is the share'),
     ],
 )

@@ -79,7 +79,7 @@ def gpu_summary() -> str:
         rows.append([f"`{name}`", model, purpose, plan.format_hours(hours)])
     costs = table(["Recipe", "Video model", "Purpose", "H100-hours per person"], rows, left=3)
     return (
-        f"{costs}\nEach recipe [fits one GPU with {GPU_SIZES[smallest]}](docs/gpus.md), "
+        f"{costs}\nBy estimate, each recipe [fits one GPU with {GPU_SIZES[smallest]}](docs/gpus.md), "
         "although the larger models then keep some weights in host memory, and run more slowly.\n"
     )
 
