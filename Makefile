@@ -11,6 +11,7 @@ VERIFIED = $$($(BIN)/python -c 'from magicid.world import SAME_PERSON; print(SAM
 SHARED := -n 2 --dist loadgroup --no-loadscope-reorder  # two workers, see tests/scheduling.py
 QUICK := not slow and not distributed and not studies and not soak and not kubernetes and not slurm
 ALSO :=
+SEED ?= 1
 RUN_PYTEST := OMP_NUM_THREADS=1 $(BIN)/python -m pytest $(SHARED)
 # A release relies on the long targets, so they follow CI's rules (see tests/strict_skips.py and tests/timing.py).
 RUN_LONG_TESTS := STRICT_SKIPS=1 $(RUN_PYTEST) --retry-timing
@@ -23,7 +24,7 @@ export HF_HUB_OFFLINE := 1
 # Jobs and tests start many Python processes, each of which would otherwise compile its imports again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: setup demo serve test test-newest test-simulated-gpu test-gpu-memory test-jobs test-slow test-distributed test-studies test-kubernetes test-slurm test-image test-all test-gpu soak lint lint-style lint-types docs interface site bench lab lab-full world clean help
+.PHONY: setup demo serve test test-newest test-simulated-gpu test-gpu-memory test-jobs test-slow test-distributed test-studies test-kubernetes test-slurm test-image test-all test-gpu soak mutants lint lint-style lint-types docs interface site bench lab lab-full world clean help
 
 help:  ## List the targets.
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/' | expand -t 20
@@ -92,6 +93,9 @@ test-gpu: $(READY)  ## Test this machine's GPU, and measure its speed on RECIPE=
 
 soak: $(READY)  ## Run the fault-injection and load tests, which take hours.
 	@$(BIN)/python -m pytest -m soak --timeout 3600 $(PYTEST)
+
+mutants: $(READY)  ## Try the tests on a random sample of mutants of the last commit. SEED=2 draws another.
+	@$(BIN)/python -m tests.mutation --seed $(SEED) $(OPTIONS)
 
 lint: lint-style lint-types  ## Run the formatter, the linter and the type checker.
 
