@@ -51,6 +51,12 @@ def settings() -> recipe.Hpo:
     )
 
 
+def logged(stage: str, row: dict[str, float]) -> dict[str, Tensor]:
+    """Return the losses and the gradient norms of a log row, which do not depend on the number of workers either."""
+    names = [name for name in row if name.endswith(("loss", "norm", "winner", "loser", "likeness"))]
+    return {f"log/{stage}/{name}": torch.tensor(row[name]) for name in names}
+
+
 def train(kind: str, stage: int, checkpointing: bool) -> dict[str, Tensor]:
     """Train several times on one engine, with a failing identity in between, and return the LoRAs and AdamW moments."""
     backbone = TinyBackbone()
@@ -75,6 +81,7 @@ def train(kind: str, stage: int, checkpointing: bool) -> dict[str, Tensor]:
     assert adam.step == STEPS
     tensors = photos | guided | {f"first/{n}": t for n, t in first.lora_state.items()}
     tensors |= {f"last/{n}": t for n, t in result.lora_state.items()}
+    tensors |= logged("hpo", result.history[0])
     tensors |= {f"exp_avg/{n}": t for n, t in adam.exp_avg.items()}
     tensors |= {f"exp_avg_sq/{n}": t for n, t in adam.exp_avg_sq.items()}
     # Exporting and reloading the state must not change it.
@@ -95,6 +102,7 @@ def photos_of_other_shapes(
     sft = recipe.Sft(steps=1, learning_rate=1e-2, batch_size=3)
     tensors = {f"sft/{n}": t for n, t in train_sft(engine, backbone, clips, texts, sft, trainer).lora_state.items()}
     masked = train_sft(engine, backbone, clips, texts, sft, trainer, masks={"photo1": torch.ones(8, 8).tril()})
+    tensors |= logged("sft", masked.history[0])
     tensors |= {f"masked/{n}": t for n, t in masked.lora_state.items()}
     pairs = MemoryPairs(3, 2, photos=PHOTOS)
     one_step = settings().model_copy(update={"steps": 1, "batch_size": 5})

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 import torch
 
-from magicid.errors import ReferenceMovedError, StorageError
+from magicid.errors import ReferenceMovedError, StorageError, TrainingError
 from magicid.training.checkpoint import Checkpoint, CheckpointStore
 from magicid.training.engine import AdamState
 
@@ -109,9 +110,26 @@ def test_a_temporarily_unreadable_checkpoint_is_kept(tmp_path: Path, monkeypatch
 
 def test_resuming_with_a_different_reference_is_rejected(tmp_path: Path) -> None:
     store = CheckpointStore(str(tmp_path), "hpo")
+    store.save(replace(checkpoint(2), reference_sha256="5123456789abcdef"))
+    for other in ("0123456789abcdef", "f123456789abcdef"):
+        with pytest.raises(ReferenceMovedError, match=f"reference 5123456789ab, but .* is now {other[:12]} "):
+            store.resume(other, "s")
+
+
+@pytest.mark.parametrize("other", ["a", "z"])
+def test_resuming_with_different_settings_is_rejected(tmp_path: Path, other: str) -> None:
+    store = CheckpointStore(str(tmp_path), "hpo")
     store.save(checkpoint(2))
-    with pytest.raises(ReferenceMovedError):
-        store.resume("another", "s")
+    with pytest.raises(TrainingError, match="other settings"):
+        store.resume("r", other)
+
+
+def test_the_tensors_start_at_a_multiple_of_eight_bytes(tmp_path: Path) -> None:
+    for digits in range(8):  # The header has every length modulo 8.
+        data = Path(CheckpointStore(str(tmp_path), "hpo").save(replace(checkpoint(1), seed=10**digits))).read_bytes()
+        header = data[8 : 8 + int.from_bytes(data[:8], "little")]
+        assert len(header) % 8 == 0
+        assert len(header) - len(header.rstrip()) < 8
 
 
 def test_unwritable_storage_is_an_error(tmp_path: Path) -> None:

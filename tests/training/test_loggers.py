@@ -7,7 +7,9 @@ import logging
 import os
 import subprocess
 import sys
+import time
 from pathlib import Path
+from types import SimpleNamespace
 from unittest import mock
 
 import pytest
@@ -185,3 +187,34 @@ def test_the_folder_of_a_dead_process_is_removed_and_that_of_a_live_one_is_kept(
     assert list(tmp_path.glob("magicid-curves-*")) == kept
     live.close()
     killed.close()
+
+
+def test_files_are_uploaded_again_only_after_more_than_a_minute(tmp_path: Path, monkeypatch) -> None:
+    clock = SimpleNamespace(now=1000.0)
+    monkeypatch.setattr(loggers, "time", SimpleNamespace(monotonic=lambda: clock.now, time_ns=time.time_ns))
+    curves = Curves(["tensorboard"], str(tmp_path / "logs"), "ada/sft", "run")
+    uploads = []
+    for clock.now in (1030, 1060, 1060.5, 1120, 1121, 9000):
+        curves.log(ROWS[0])
+        uploads.append(bool(storage.list_files(tmp_path)))
+        storage.remove(tmp_path / "logs")
+    curves.close()
+    assert uploads == [False, False, True, False, True, True]
+
+
+def test_a_failed_upload_is_only_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    (tmp_path / "file").write_text("in the way")
+    record(["tensorboard"], str(tmp_path / "file"))
+    assert "ada/hpo: the training curves could not be saved" in caplog.text
+
+
+def test_an_mlflow_server_gets_the_stills_and_times_in_milliseconds(tmp_path: Path, monkeypatch) -> None:
+    tracking = pytest.importorskip("mlflow.tracking", reason="the extra `mlflow` is not installed")
+    monkeypatch.setenv("MLFLOW_TRACKING_URI", (tmp_path / "server").as_uri())
+    monkeypatch.setattr(loggers, "time", SimpleNamespace(monotonic=time.monotonic, time=lambda: 1700000000.25))
+    record_stills("mlflow", tmp_path / "logs").close()
+    client = tracking.MlflowClient()
+    (run,) = client.search_runs([client.get_experiment_by_name("magicid").experiment_id])
+    assert [each.timestamp for each in client.get_metric_history(run.info.run_id, "still_likeness")] == [1700000000250]
+    assert [file.name for file in tmp_path.glob("server/**/*.png")] == ["step-000020.png"]
+    assert not (tmp_path / "logs").exists()

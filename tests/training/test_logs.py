@@ -13,7 +13,7 @@ import pytest
 from tiny_backbone import MemoryPairs, followed, hpo_settings
 from tiny_training import CLIPS, SFT, TEXTS, Killed, kill_at, make_engine, reference_of
 
-from magicid.training import sft
+from magicid.training import hpo, sft
 from magicid.training.checkpoint import CheckpointStore
 from tests.training.hpo_round import train_round
 
@@ -37,10 +37,12 @@ def test_a_row_averages_its_interval():
     assert [row["loss"] for row in rows] == pytest.approx([fmean(losses[:4]), fmean(losses[4:])])
 
 
-def test_the_logged_speed_is_the_number_of_steps_over_their_time(monkeypatch):
-    clock = itertools.accumulate(itertools.cycle([0, 0.9, 0, 0.05, 0, 0.05]))  # A slow step, and then two quick ones.
-    monkeypatch.setattr(sft, "time", SimpleNamespace(perf_counter=lambda: next(clock)))
-    assert [row["steps_per_second"] for row in sft_history(log_every=3)] == pytest.approx([3, 3])
+@pytest.mark.parametrize("stage", [sft, hpo])
+def test_the_logged_speed_is_the_number_of_steps_over_their_time(monkeypatch, stage):
+    clock = itertools.accumulate(itertools.cycle([0.3, 1.9, 0, 0.05, 0, 0.05]))  # A slow step and two quick ones.
+    monkeypatch.setattr(stage, "time", SimpleNamespace(perf_counter=lambda: next(clock)))
+    rows = sft_history(log_every=3) if stage is sft else hpo_history(None, log_every=3, steps=6)
+    assert [row["steps_per_second"] for row in rows] == pytest.approx([1.5, 1.5])
 
 
 @pytest.mark.slow

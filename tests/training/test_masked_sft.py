@@ -6,6 +6,7 @@ whose latents have 4x4 positions.
 
 import pytest
 import torch
+from PIL import Image
 from tiny_training import CLIPS, SFT, TEXTS, Killed, equal, kill_at, make_engine, reference_of
 
 from magicid.errors import TrainingError
@@ -40,6 +41,24 @@ def test_the_target_is_the_photo_inside_the_mask_and_the_base_model_outside():
     assert outside > 0
     # The background has the same area as the person, and half of the weight.
     assert (loss - inside).item() == pytest.approx(0.5 * outside.item(), rel=0.05)
+
+
+@pytest.mark.parametrize(("weight", "area"), [(0.3, 0.3), (0.04, 0.1)])
+def test_a_soft_mask_mixes_both_targets_and_a_tiny_area_counts_as_a_tenth(weight, area):
+    engine, backbone, _ = make_engine()
+    clean = torch.stack([CLIPS["photo0"], CLIPS["photo1"]])
+    noise = clean.flip(0) / 2
+    predictions = iter([torch.full_like(clean, 0.9), torch.full_like(clean, -0.6)])  # the base model's comes first
+    backbone.predict_velocity = lambda *_: next(predictions)
+    loss = masked_errors(engine, backbone, clean, noise, torch.ones(2), {}, 1.0, torch.full((2, 1, 1, 4, 4), weight))
+    on_person = (-0.6 - noise + clean).square().mean((1, 2, 3, 4))
+    torch.testing.assert_close(loss, (weight * on_person + 0.5 * (1 - weight) * 1.5**2) / area)
+
+
+def test_a_stored_mask_is_scaled_from_bytes_to_weights(tmp_path):
+    Image.frombytes("L", (3, 1), bytes([0, 51, 255])).save(tmp_path / "mask.png")
+    masks = sft.read_masks(str(tmp_path), [{"clip_id": "whole"}, {"clip_id": "masked", "mask_uri": "mask.png"}])
+    torch.testing.assert_close(masks, {"masked": torch.tensor([[0, 0.2, 1]])})
 
 
 @pytest.mark.slow

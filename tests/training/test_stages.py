@@ -53,6 +53,9 @@ def two_workers(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def assert_close(trained: dict[str, Tensor], plain: dict[str, Tensor]) -> None:
     assert trained.keys() == plain.keys()
     for key, tensor in trained.items():
+        if key.startswith("log/"):
+            assert float(tensor) == pytest.approx(float(plain[key]), rel=1e-3), key
+            continue
         difference = (tensor - plain[key]).abs()
         assert float(difference.mean()) < MEAN_TOLERANCE, key
         assert float(difference.max()) < MAX_TOLERANCE, key

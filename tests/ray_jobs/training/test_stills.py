@@ -8,7 +8,9 @@ transformers (experts) in turn.
 from __future__ import annotations
 
 import copy
+from dataclasses import replace
 from types import SimpleNamespace
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -21,6 +23,7 @@ from magicid.recipe import Stills
 from magicid.runs import layout, stills
 from magicid.runs.directory import Run
 from magicid.training import _still_maker as still_making
+from magicid.training.loggers import Curves
 from ray_jobs.training.turns import Training
 from ray_jobs.training.worker import TrainingWorker
 from tests.ray_jobs.training.still_inputs import prepare_stills
@@ -179,6 +182,38 @@ def test_a_failed_forward_pass_on_a_sharded_model_ends_the_worker_until_the_stil
             make_last_stills()
     make_last_stills()
     assert stills.read(bench.run, "ada") == [stills.StillSet(2, error=still_making.UNFINISHED, attempts=2)]
+
+
+@pytest.mark.parametrize(("zero_stage", "workers"), [(3, 1), (2, 2)])
+def test_a_failed_forward_pass_on_a_model_that_is_not_sharded_ends_no_worker(bench, monkeypatch, zero_stage, workers):
+    monkeypatch.setattr(still_making, "denoise", raising(MemoryError("too large")))
+    backbone = copy.copy(bench.worker.backbone)
+    backbone.recipe = bench.recipe.with_overrides({"trainer.zero_stage": zero_stage})
+    engine = SimpleNamespace(rank=0, world_size=workers, broadcast_object=lambda value: value)
+    still_making.StillMaker(engine, backbone, bench.run, "ada", 2, None, None).after_expert()
+    assert stills.read(bench.run, "ada") == [stills.StillSet(2, error="MemoryError: too large", attempts=1)]
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_a_further_rank_takes_the_forward_passes_but_neither_reads_nor_writes(bench, monkeypatch, fails):
+    denoise = mock.Mock(side_effect=MemoryError if fails else None, return_value=torch.zeros(1))
+    monkeypatch.setattr(still_making, "denoise", denoise)
+    engine = SimpleNamespace(rank=1, world_size=2, broadcast_object=lambda _: [("a prompt", {})])
+    load_models = mock.Mock()
+    still_making.StillMaker(engine, bench.worker.backbone, bench.run, "ada", 2, None, load_models).after_expert()
+    assert (denoise.call_count, load_models.call_count, bench.outcomes()) == (1, 0, [])
+
+
+@pytest.mark.slow
+def test_the_stills_of_the_second_expert_are_numbered_and_logged_after_the_first_experts_steps(tmp_path, monkeypatch):
+    bench = Bench(tmp_path, "wan22-480p")
+    log_stills = mock.Mock()
+    monkeypatch.setattr(Curves, "log_stills", log_stills)
+    bench.task = replace(bench.task, steps=3)
+    bench.train()
+    assert [call.args[:2] for call in log_stills.call_args_list] == [(3 + step, pytest.approx(0.6)) for step in (2, 3)]
+    uris = [still.uri for still in stills.read(bench.run, "ada")[-1].stills]
+    assert uris == [stills.image_uri("ada", 3, number) for number in (1, 2)]
 
 
 def test_attempts_are_counted_whatever_their_error_was(bench, monkeypatch) -> None:
