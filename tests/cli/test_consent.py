@@ -14,6 +14,8 @@ from magicid.people.manifests import ManifestRow
 from magicid.people.privacy import permission
 from magicid.recipe import Identities
 from magicid.runs import tombstones
+from magicid.runs.directory import Run, identity_uri
+from magicid.schema import Identity
 
 
 def identities(*arguments: object):
@@ -51,7 +53,7 @@ def test_a_misspelt_id_is_reported_every_time(runs: list[str]) -> None:
     for _ in range(2):
         result = identities("withdraw", "aad", "--run", runs[0])
         assert result.exit_code == 1
-        assert "aad is not in any of these runs yet" in result.output
+        assert "aad is not in any of these runs yet" in result.stderr
     assert list(permission.read(runs[0]).withdrawn) == ["aad"]
 
 
@@ -71,3 +73,49 @@ def test_a_grant_needs_a_reference_and_a_person_who_was_not_deleted(runs: list[s
         result = identities("grant", name, "--run", runs[0], "--reference", reference)
         assert result.exit_code == 1
         assert problem in result.output
+
+
+def test_history_counts_the_events_of_every_run_and_prints_json_for_all(tmp_path: Path, runs: list[str]) -> None:
+    identities("block", "ada", "--run", runs[1])
+    assert f"{runs[0]}: 0 consent events\n" in identities("history", "cy", "--run", runs[0]).output
+    table = identities("history", "ada", "--run", tmp_path).output
+    assert f"{runs[0]}: 1 consent event\n" in table
+    assert f"{runs[1]}: 2 consent events\n" in table
+    lines = identities("history", "ada", "--run", tmp_path, "--json").stdout.splitlines()
+    assert [json.loads(line)["run"] for line in lines] == [runs[0], runs[1], runs[1]]
+
+
+@pytest.mark.parametrize(
+    ("commands", "text"),
+    [
+        (["withdraw ada"], "consent of ada is withdrawn\n"),
+        (["withdraw gone"], "gone was already deleted\n"),
+        (["block ada"], "ada is blocked\n"),
+        (["block ada", "block ada"], "ada was already blocked\n"),
+        (["block ada", "unblock ada"], "ada is no longer blocked\n"),
+        (["unblock ada"], "ada was not blocked\n"),
+        (["grant ada"], "consent of ada is granted\n"),
+        (["grant cy"], "consent of cy is granted, but the run has no other record of this id\n"),
+    ],
+)
+def test_each_command_says_what_it_has_changed(runs: list[str], commands: list[str], text: str) -> None:
+    tombstones.update(runs[0], "gone")
+    for command in commands:
+        result = identities(*command.split(), "--run", runs[0], "--reference", "form-2")
+    assert (result.exit_code, result.stderr) == (0, "")
+    assert result.stdout.startswith(f"{runs[0]}: {text}")
+
+
+@pytest.mark.parametrize("command", ["withdraw", "block", "unblock", "grant"])
+def test_a_damaged_run_is_reported_on_stderr_and_does_not_stop_the_next(runs: list[str], command: str) -> None:
+    storage.write_bytes(f"{runs[0]}/consent/first-grants/1.jsonl", b"{")
+    result = identities(command, "ada", "--run", runs[0], "--run", runs[1], "--reference", "form-2")
+    assert result.exit_code == 1
+    assert "1.jsonl is damaged" in result.stderr
+    assert all(f"{run}: " in result.stdout for run in runs)
+
+
+def test_a_block_names_the_people_with_the_same_photos(runs: list[str]) -> None:
+    for name in ("ada", "bo"):
+        Run(runs[0]).write(identity_uri(name), [Identity(name, "team", [], originals=["photo"])], Identity)
+    assert "need their own block: bo\n" in identities("block", "ada", "--run", runs[0]).output

@@ -5,6 +5,7 @@ person gets two HPO rounds. A run that keeps its files has the same weights as o
 """
 
 import itertools
+import re
 import shutil
 import threading
 from dataclasses import replace
@@ -334,3 +335,42 @@ def test_prune_removes_nothing_while_a_job_runs(kept, monkeypatch):
 def test_prune_rejects_a_folder_that_is_no_run(tmp_path):
     assert "is not a run directory" in magicid("prune", tmp_path, "--yes", code=2)
     assert not any(tmp_path.iterdir())
+
+
+def test_prune_continues_after_a_damaged_person_and_adds_up_the_others(kept):
+    people = [person(name, photos=[__file__]) for name in ("ada", "bo", "cy")]
+    start(manifest(kept.parent, people), kept, settings(hpo__rounds=2, trainer__keep_files=True), likeness=IMPROVING)
+    (kept / "training/ada" / SFT_ADAPTER).write_bytes(b"damaged")
+    for name, size in (("bo", 3_000_000), ("cy", 4_500_000)):
+        (kept / "training" / name / "sft/checkpoints/sft-00000001.safetensors").write_bytes(bytes(size))
+        storage.write_bytes(kept / "training" / name / SNAPSHOT, bytes(size // 3))
+    output = magicid("prune", kept, "--yes", code=2)
+    assert re.search(r"cy\W+4.5 MB\W+1.5 MB", output)
+    assert re.search(r"freed 10\.\d MB", output)
+    assert "1 of 3 people were not pruned" in output
+
+
+@pytest.mark.parametrize("sha256", ["0" * 64, "f" * 64])
+def test_any_other_hash_in_a_receipt_keeps_the_checkpoints(kept, sha256):
+    storage.write_json(kept / "training/ada/sft/receipt.json", {"sha256": sha256})
+    uri = f"training/ada/{SFT_ADAPTER}"
+    with pytest.raises(StorageError, match="differs"):
+        _training_files.remove_checkpoints(Run(str(kept)), uri, storage.sha256_stream(str(kept / uri)))
+    assert "ada was not pruned" in magicid("prune", kept, "--yes", code=2)
+    assert weights(kept) == ALL_FILES
+
+
+def test_prune_finds_a_truncated_adapter_without_a_receipt(kept):
+    for receipt in kept.glob("training/ada/sft/*receipt.json"):
+        receipt.unlink()
+    (kept / "training/ada" / SFT_ADAPTER).write_bytes(b"trunc")
+    assert "ada was not pruned" in magicid("prune", kept, "--yes", code=2)
+    assert weights(kept) == ALL_FILES
+
+
+@pytest.mark.parametrize("published", ["0" * 12, "f" * 12])
+def test_prune_keeps_hpos_adapters_if_only_another_version_exists(kept, published):
+    run = Run(str(kept))
+    revisions.write(run, "ada", replace(revisions.read(run, "ada"), published=published))
+    magicid("prune", kept, "--yes")
+    assert weights(kept) == {name for name in ALL_FILES if "checkpoints" not in name}

@@ -54,3 +54,39 @@ def test_a_block_without_the_deleted_persons_details_is_the_same_block():
     named = {1: b'{"identity_id": "ada", "reference": "ticket", "actor": "operator"}'}
     anonymous = {1: b'{"actor": "operator"}', 2: b'{"actor": "admin:root"}'}
     assert merge(named, anonymous, are_blocks=True) == anonymous
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "merged"),
+    [
+        ("w", "g", "w"),
+        ("u", "g", "u"),
+        ("w", "u", "uw"),
+        ("w", "gg", "ggw"),
+        ("uw", "gg", "uw"),
+        ("u", "gw", "gwuw"),
+    ],
+)
+def test_contested_denials_are_repeated_without_a_gap_unless_one_history_ends_with_all_of_them(first, second, merged):
+    events = merge(history(first, "first"), history(second, "second"), are_blocks=False)
+    statuses = {number: json.loads(event)["status"] for number, event in events.items()}
+    assert statuses == {number: STATUSES[letter] for number, letter in enumerate(merged, 1)}
+
+
+@pytest.mark.parametrize("damaged", [b"{", b"[1]", b"7"])
+def test_a_damaged_event_outranks_an_unconfirmed_consent(damaged):
+    assert merge({1: damaged}, history("u"), are_blocks=False) == history("u") | {2: damaged}
+
+
+@pytest.mark.parametrize(
+    ("count", "numbers"), [(1, [1, 3]), (2, [1, 2, 3]), (3, [1, 2, 3, 5, 7]), (4, [1, 2, 3, 4, 5, 7])]
+)
+def test_a_contested_block_is_repeated_at_the_next_odd_number(count, numbers):
+    assert sorted(merge(history("w" * count, "first"), history("w" * count, "second"), are_blocks=True)) == numbers
+
+
+@pytest.mark.parametrize(("own", "status"), [("wg", "withdrawn"), ("wgg", "withdrawn"), ("wgwg", "granted")])
+def test_a_grant_that_both_histories_have_after_a_conflict_has_not_seen_the_withdrawal(own, status):
+    first = history(own, "first") | {2: history("gg")[2]}
+    second = history("gg", "second") | {2: history("gg")[2]}
+    assert in_force(merge(first, second, are_blocks=False)) == status

@@ -73,3 +73,11 @@ def test_tables_of_early_versions_report_no_shared_photos(tmp_path: Path) -> Non
         table_path = run.path(identity_uri(name))
         parquet.write_table(parquet.read_table(table_path).drop_columns(["originals"]), table_path)
     assert same_photos.kept_with(run, "ada") == {}
+
+
+@pytest.mark.parametrize(
+    ("count", "names"), [(3, "0, 1 and 2"), (5, "0, 1, 2, 3 and 4"), (12, "0, 1, 2, 3, 4 and 7 more")]
+)
+def test_a_warning_names_up_to_five_people(count: int, names: str) -> None:
+    (warning,) = same_photos.remarks({str(number): ["1"] for number in range(count)})
+    assert warning.startswith(f"shared photos: {names} have")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import stat
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -12,11 +13,14 @@ import pytest
 from magicid import adapters, storage
 from magicid.adapters import revisions
 from magicid.people import sending
+from magicid.people.privacy import consent
 from magicid.recipe import Identities
 from magicid.runs import _links, layout, ledger
-from magicid.runs.directory import Run, training_uri
+from magicid.runs.directory import Run, identity_uri, training_uri
+from magicid.schema import Identity
 from magicid.videos._delivery import records
 from serve.backup import create
+from serve.run_migration import pair
 from tests.runs.declared import read_files
 from tests.serve.backup.site import magicid
 from tests.serve.run_migration.small_run import add_person, personal_files, publish, store_photos
@@ -170,3 +174,59 @@ def test_a_private_run_stays_private(tmp_path, exists):
         new.mkdir(0o755)
     magicid("migrate", old, new)
     assert stat.S_IMODE(new.stat().st_mode) == 0o700
+
+
+@pytest.mark.parametrize(
+    ("old_mode", "existing_mode", "mode"),
+    [(0o750, None, 0o750), (0o555, None, 0o755), (0o750, 0o775, 0o770), (0o705, 0o751, 0o701), (0o755, 0o710, 0o710)],
+)
+def test_a_new_folder_gets_the_old_mode_and_an_existing_one_loses_only_the_excluded_users(
+    tmp_path, old_mode, existing_mode, mode
+):
+    old = tmp_path / "old"
+    new = tmp_path / "new"
+    old.mkdir()
+    old.chmod(old_mode)
+    if existing_mode:
+        new.mkdir()
+        new.chmod(existing_mode)
+    pair._copy_mode(str(old), str(new))
+    assert stat.S_IMODE(new.stat().st_mode) == mode
+
+
+@pytest.mark.parametrize(
+    ("old_plan", "new_plan", "may_remove", "may_replace"),
+    [
+        ({"number": 3}, {"number": 2}, True, True),
+        ({"number": 2}, {"number": 2}, False, False),
+        ({"number": 2}, {"number": 3}, False, False),
+        ({"number": 2}, {"number": 2, "restarting": True}, True, True),
+        ({"number": 3, "keeps_sft": True}, {"number": 2}, False, True),
+    ],
+)
+@pytest.mark.parametrize("content", [None, b"another adapter"])
+def test_only_a_later_training_explains_a_missing_or_changed_sft_adapter(
+    switched, old_plan, new_plan, may_remove, may_replace, content
+):
+    standby, active = switched
+    for run, plan in ((active, old_plan), (standby, new_plan)):
+        revisions.write(Run(run), "ada", revisions.Revision(**plan))
+    storage.remove(f"{active}/{SFT_ADAPTER}") if content is None else Path(active, SFT_ADAPTER).write_bytes(content)
+    magicid("migrate", active, standby, "--dry-run", code=0 if (may_replace if content else may_remove) else 2)
+
+
+@pytest.mark.parametrize("originals", [["0" * 64], ["f" * 64]])
+def test_other_originals_explain_a_changed_photo(runs, originals):
+    old, new = runs
+    Run(old).write(identity_uri("ada"), [replace(Run(old).identity("ada"), originals=originals)], Identity)
+    Path(old, "identities/ada/photo-0.png").write_bytes(b"another photo")
+    magicid("migrate", old, new)
+    assert personal_files(new) == personal_files(old)
+
+
+def test_a_withdrawal_explains_a_missing_upload_that_a_manifest_still_lists(switched):
+    standby, active = switched
+    storage.remove(f"{active}/sent/bo")
+    magicid("migrate", active, standby, code=2)
+    consent.withdraw(active, "bo")
+    assert "1 were removed" in magicid("migrate", active, standby)
