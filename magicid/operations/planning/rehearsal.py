@@ -25,6 +25,7 @@ from dataclasses import replace
 from importlib.util import find_spec
 
 from magicid.operations.planning import _fitting, cards, plan
+from magicid.operations.planning._host_time import HostWork
 from magicid.operations.planning._machine import Machine, card_of_device
 from magicid.operations.planning._streaming_time import COPY_GB_S, slowdown, video_copy_seconds
 from magicid.operations.planning.costs import Costs
@@ -147,13 +148,20 @@ def _measured_stages(stages: list[plan.Stage], costs: Costs, latest: dict[str, R
     factors = {busy: latest[part].tflops * 1e12 / speed for part, busy in _BUSY.items() if part in latest}
     vae_speed, mp4_s = _vae_and_mp4(costs, latest, speed)
     has_timed_single_frames = "sft" in latest and costs.recipe.sft.trained_frames == 1
+
+    def within_measurement(stage: plan.Stage, work: HostWork) -> HostWork:
+        """Limit the host's assumed seconds to the passes' measured time, which includes the real host's work."""
+        if stage.busy not in factors or (work.is_single_frame and not has_timed_single_frames):
+            return work
+        measured_s = work.share * stage.flops / (factors[stage.busy] * speed)
+        return replace(work, seconds=min(work.seconds, measured_s))
+
     return [
         replace(
             stage,
             speed_factor=factors.get(stage.busy, 1.0),
             single_frame_flops=0.0 if has_timed_single_frames else stage.single_frame_flops,
-            # A timed step on a single frame already includes the real host's work.
-            host_work=() if has_timed_single_frames and stage.busy == plan.SFT else stage.host_work,
+            host_work=tuple(within_measurement(stage, work) for work in stage.host_work),
             vae_speed=vae_speed / speed,
             mp4_s=stage.mp4_s * mp4_s / costs.mp4_seconds(),
             copy_s=stage.copy_s * COPY_GB_S / _copy_gb_s(latest),

@@ -71,11 +71,16 @@ def test_further_gpus_do_not_shorten_the_hosts_work_on_a_video():
     assert one > eight == pytest.approx(4 * FORWARD_S)
 
 
-def test_a_timed_sft_step_replaces_the_hosts_assumed_time():
+@pytest.mark.parametrize(
+    ("part", "timed"), [("sft", "SFT"), ("hpo", "HPO"), ("transformer", "evaluation of the adapters")]
+)
+def test_a_rehearsal_that_beats_the_assumed_host_replaces_its_time_in_that_stage(part, timed):
     planned = plan.plan(RECIPE)
-    step_s = 0.3
-    tflops = stages_of(planned)["SFT"].flops / 1000 / step_s / 1e12
+    speed = 100 * planned.speed
     name = (RECIPE.name, planned.job.recipe.content_sha256)
-    row = Row("sft", name, "NVIDIA H100 80GB HBM3", seconds=step_s, measured_s=step_s, tflops=tflops)
+    row = Row(part, name, "NVIDIA H100 80GB HBM3", seconds=0.01, measured_s=0.01, tflops=speed / 1e12)
     measured = rehearsal.with_measurements(planned, [row])
-    assert stages_of(measured)["SFT"].transformer_seconds(measured.speed) == pytest.approx(1000 * step_s)
+    stages = stages_of(measured)
+    assert stages[timed].transformer_seconds(measured.speed) == pytest.approx(stages[timed].flops / speed)
+    untimed = "HPO" if timed == "SFT" else "SFT"
+    assert stages[untimed].host_work == stages_of(planned)[untimed].host_work
