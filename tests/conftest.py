@@ -39,7 +39,7 @@ proxies.keep_only_for_downloads()
 local_paths.shorten_temp_folders()  # Browsers, databases and fork servers create sockets there.
 offline_ray.configure_process()
 
-pytest_plugins = ["tests.scheduling", "tests.timing"]
+pytest_plugins = ["tests.named_files", "tests.scheduling", "tests.timing"]
 if os.environ.get("STRICT_SKIPS"):
     pytest_plugins.append("tests.strict_skips")
 
