@@ -8,6 +8,7 @@ import csv
 import io
 import json
 import shutil
+import threading
 from types import SimpleNamespace
 
 import pytest
@@ -116,12 +117,22 @@ def test_a_loss_is_logged_once_before_the_first_hpo_with_the_setting_for_standar
     events = []
     monkeypatch.setattr(Job, "log", lambda _, text, style="": events.append(text))
     train = Job.train
+    generate = Job.generate_base_clips
+    has_finished_sft = threading.Semaphore(0)
 
     def recording_train(job, stage, *arguments, **options):
         events.append(stage)
-        return train(job, stage, *arguments, **options)
+        people = train(job, stage, *arguments, **options)
+        has_finished_sft.release()
+        return people
+
+    def outlasting_both_sfts(job, clips):
+        for _ in range(2):
+            assert has_finished_sft.acquire(timeout=60)
+        generate(job, clips)
 
     monkeypatch.setattr(Job, "train", recording_train)
+    monkeypatch.setattr(Job, "generate_base_clips", outlasting_both_sfts)
     run_job(tmp_path / "run", "standard", people=("ada", "bob"), gpus=2, repository__quality="fast", fleet__window=2)
     (warning,) = (text for text in events if "standard" in text)
     assert WARNING in warning
