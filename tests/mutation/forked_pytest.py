@@ -61,7 +61,8 @@ def run_tests(folder, files, is_selected, limit_s, plugins=(), options=("-x",)):
     _import_libraries()
     unfinished = folder / "unfinished.txt"
     unfinished.write_text(COLLECTION)
-    temporary = Path(tempfile.mkdtemp(dir=folder))
+    temporary = folder / "tests"  # The path is short, because the tests create sockets below it.
+    temporary.mkdir(exist_ok=True)
     sys.stdout.flush()
     if not (pid := os.fork()):
         try:

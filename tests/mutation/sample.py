@@ -26,6 +26,11 @@ def stored(name, compute):
     return json.loads(file.read_text())
 
 
+def stop_unfinished():
+    print("The time is over. Repeat the command to resume.")
+    raise SystemExit(UNFINISHED)
+
+
 def first_failure(names, tests):
     limit_s = math.ceil(20 + 5 * max(tests[name]["seconds"] for name in names))
     return run_tests(FOLDER, sorted({reach.file_of(name) for name in names}), set(names).__contains__, limit_s)
@@ -78,12 +83,12 @@ def main():
     deadline = time.monotonic() + 60 * options.minutes
 
     if not (tests := reach.measure(FOLDER, deadline)):
-        raise SystemExit(UNFINISHED)
+        stop_unfinished()
     mutants = stored("mutants", lambda: [mutant for path in scope.modules() for mutant in mutants_of(path)])
     results = {}
     for mutant in draw([Mutant(*fields) for fields in mutants], options.seed, options.size):
         if time.monotonic() > deadline:
-            raise SystemExit(UNFINISHED)
+            stop_unfinished()
         name = f"results-{options.test_seconds:g}/" + "-".join(map(str, mutant)).replace("/", ".")
         results[mutant] = stored(name, lambda mutant=mutant: try_mutant(mutant, tests, options.test_seconds))
         print(len(results), f"{mutant.path}:{mutant.line}", results[mutant]["caught_by"] or "SURVIVED")
