@@ -30,6 +30,16 @@ def hpo_history(faces, log_every=1, **changes):
     return train_round(engine, backbone, MemoryPairs(), reference, settings, trainer, 6.0, faces=faces).history
 
 
+def test_both_loops_report_the_number_of_finished_steps():
+    engine, backbone, trainer = make_engine()
+    steps = []
+    sft_history(1, on_step=steps.append)
+    train_round(
+        engine, backbone, MemoryPairs(), reference_of(engine), hpo_settings(), trainer, 6.0, on_step=steps.append
+    )
+    assert steps == [1, 2, 3, 4, 5, 6, 1, 2, 3, 4]
+
+
 def test_a_row_averages_its_interval():
     losses = [row["loss"] for row in sft_history(log_every=1)]
     rows = sft_history(log_every=4)

@@ -41,13 +41,13 @@ def test_a_face_loss_needs_more_than_a_tenth_of_the_noise_levels(noise_range, ma
 
 
 def test_clips_without_a_decodable_face_are_counted_in_a_warning_and_cannot_be_trained(caplog):
-    scorer = SimpleNamespace(look=lambda name, *_: 0 if name < "c" else None)
+    scorer = SimpleNamespace(look=lambda name, *_: 0 if name < "f" else None)
     loss = FaceIdentityLoss(1.0, scorer, None)
-    clips = {name: OwnClip(name, None, {}, None) for name in "abcdefg"}
-    assert list(loss.usable_clips(clips)) == ["a", "b"]
-    assert "skips 5 of 7 clips" in caplog.text
-    with pytest.raises(TrainingError, match="clip c has no face"):
-        loss(ClipBatch([clips["c"]], [Visit("c", 0)], None, None), Prediction(None, None, {}))
+    clips = {name: OwnClip(name, None, {}, None) for name in "abcdefghijk"}
+    assert list(loss.usable_clips(clips)) == list("abcde")
+    assert "skips 6 of 11 clips" in caplog.text
+    with pytest.raises(TrainingError, match="clip f has no face"):
+        loss(ClipBatch([clips["f"]], [Visit("f", 0)], None, None), Prediction(None, None, {}))
 
 
 @pytest.mark.parametrize(

@@ -140,6 +140,12 @@ def test_a_manifest_repeats_its_withdrawal_if_another_event_came_first(run, monk
     assert summary(consent.history(run)) == [(1, "granted", "form-1"), (2, "withdrawn", "no")]
 
 
+def test_a_row_without_a_reference_gives_no_first_grant_even_if_the_recipe_needs_none(run):
+    rows = [ManifestRow("ada", []), ManifestRow("bo", [], consent="form-1")]
+    permission.note(run, rows, Identities(require_consent=False))
+    assert [event.identity_id for event in consent.history(run)] == ["bo"]
+
+
 def test_a_first_grant_that_races_with_a_deletion_does_not_keep_the_id(run, monkeypatch):
     add = consent_log.add_first_grants
     monkeypatch.setattr(consent_log, "add_first_grants", lambda *call: tombstones.create(run, "ada") or add(*call))

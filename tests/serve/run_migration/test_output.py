@@ -8,6 +8,7 @@ from unittest import mock
 import pytest
 
 from magicid import recipe, storage
+from magicid.runs import tombstones
 from magicid.runs._links import Links
 from magicid.storage import _streams
 from serve.run_migration import output, steps, successor
@@ -30,6 +31,22 @@ def test_a_dry_run_and_the_copy_count_the_same_files_and_bytes(runs):
     printed = magicid("migrate", *runs)
     assert f"3 files (3.7 MB) were copied and verified, and 2 were removed from {new}\n" in printed
     assert ("are up to date" in printed, "repeat this command with --switch" in printed) == (True, True)
+
+
+@pytest.mark.parametrize("name", ["commands/1.json", "pairs/.ada.parquet.1f.partial", "pairs/bo.parquet"])
+def test_a_finished_request_an_unfinished_write_and_a_deleted_persons_file_are_never_kept(runs, name):
+    tombstones.create(runs[0], "bo")
+    storage.write_bytes(f"{runs[1]}/{name}", b"{}")
+    assert "and 1 would be removed" in magicid("migrate", *runs, "--dry-run", "--on-loss", "keep")
+
+
+def test_the_number_of_journals_does_not_grow_with_the_run(runs):
+    for number in range(300):
+        storage.write_bytes(f"{runs[0]}/pairs/{number}.parquet", b"")
+    magicid("migrate", *runs)
+    shards = {int(file.name.removeprefix("verified-")) for file in Path(runs[1]).glob("migration/verified-*")}
+    assert len(shards) > 50
+    assert shards <= set(range(65))
 
 
 @pytest.mark.parametrize("goes_back", [False, True])
