@@ -53,6 +53,7 @@ _LONGEST_QUARANTINE_S = 4 * 3600.0
 OUTAGE_S = 300.0  # the longest time for which a call is repeated
 _FIRST_PAUSE_S = 0.25
 _LONGEST_PAUSE_S = 15.0
+_ATTEMPTS_PER_WARNING = 20  # while a video waits for its time stamp
 _INPUT_NOTE = "This happened while a person's adapter or photo was read."
 _RETRIED_NOTE = "The call was repeated after an outage."
 _log = logging.getLogger(__name__)
@@ -192,6 +193,31 @@ def retry_outages(call: Callable[[], T], is_wanted: Callable[[], bool] = lambda:
     except MagicIDError as error:
         error.add_note(_RETRIED_NOTE)  # An enclosing call must not wait for as long again.
         raise
+
+
+def wait_for_timestamp(
+    sign: Callable[[], T], is_wanted: Callable[[], bool] = lambda: True, on_wait: Callable[[str], None] | None = None
+) -> T:
+    """Return the result of a call that signs a video. Repeat it, while it is wanted, until the authority stamps it.
+
+    The wait has no time limit, because giving up would discard the video, and a new one could not be stamped either.
+
+    Args:
+        on_wait: Receives each warning that is logged. The first comes before the first pause.
+    """
+
+    def is_outage(error: BaseException) -> bool:
+        return isinstance(error, SigningUnavailable) and fault_of(error) is Fault.OUTAGE and is_wanted()
+
+    def warn(state: tenacity.RetryCallState) -> None:
+        if state.outcome and (state.attempt_number - 1) % _ATTEMPTS_PER_WARNING == 0:
+            warning = f"a finished video waits, and is lost if its process stops: {state.outcome.exception()}"
+            _log.warning("%s", warning)
+            if on_wait:
+                on_wait(warning)
+
+    pause = tenacity.wait_exponential(_FIRST_PAUSE_S, max=_LONGEST_PAUSE_S)
+    return tenacity.Retrying(retry=tenacity.retry_if_exception(is_outage), wait=pause, before_sleep=warn)(sign)
 
 
 def _has_note(error: BaseException, note: str) -> bool:

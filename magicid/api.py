@@ -160,7 +160,8 @@ def generate(
         MagicIDError: the model or fast mode's LoRA cannot be loaded, the GPU is too small, or `out` cannot be written.
             Also raised if the model cannot start from a frame, the photo or video fails face verification, or the
             clip shows fewer faces than `people` has entries.
-        SigningUnavailable: the time-stamp authority has failed for five minutes.
+        SigningUnavailable: the time-stamp authority has failed for five minutes before the generation. A finished
+            video waits for it without a time limit.
     """
     from magicid.operations.video import generate_video
 

@@ -144,6 +144,7 @@ class GenerateVideos:
     def __init__(self, pool: VideoPool, recipe: Recipe, attempts: Attempts) -> None:
         device = own_device()
         maker = pool.maker(pool.run, recipe, device, pool.safeguards)
+        maker.on_timestamp_wait = _report_timestamp_wait
         limits = GpuTimeLimits(recipe, device)
         self._worker = Worker(
             pool.run,
@@ -166,6 +167,11 @@ class GenerateVideos:
         outcome = self._worker.deliver(task, on_turn)
         worker_activity.item_finished()
         return task.index, outcome
+
+
+def _report_timestamp_wait(warning: str) -> None:
+    process_limits.lift_time_limits()  # They would end the process as hung, and blame its GPU.
+    worker_activity.waiting_for_timestamp(warning)
 
 
 def _process_in_pool(

@@ -17,6 +17,7 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 
 from magicid.errors import RecipeError
 from magicid.models.download import _progress as downloads
@@ -24,6 +25,7 @@ from magicid.models.download import _progress as downloads
 GIB = 2**30
 _limits: dict[object, tuple[float, float]] = {}  # (start, seconds) by owner. They share the process's only watchdog.
 _limits_lock = threading.RLock()
+_open_blocks: ContextVar[tuple[object, ...]] = ContextVar("open_blocks", default=())  # the owners of a thread's limits
 
 
 @contextmanager
@@ -31,9 +33,17 @@ def time_limit(seconds: float) -> Iterator[None]:
     """Exit this process if the block takes longer than `seconds`; 0 means no limit. Each thread may have its own."""
     owner = object()
     _set_limit(owner, seconds)
+    token = _open_blocks.set((*_open_blocks.get(), owner))
     try:
         yield
     finally:
+        _open_blocks.reset(token)
+        _set_limit(owner, 0)
+
+
+def lift_time_limits() -> None:
+    """Cancel the limits of the `time_limit` blocks that enclose the caller. Other threads keep their limits."""
+    for owner in _open_blocks.get():
         _set_limit(owner, 0)
 
 

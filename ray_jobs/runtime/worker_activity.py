@@ -7,6 +7,7 @@ event affects only the display.
 
 from __future__ import annotations
 
+import logging
 import math
 import threading
 import time
@@ -24,16 +25,18 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from ray_jobs.runtime.actors import actor_method
 
 T = TypeVar("T")
-Kind = Literal["loading", "ready", "item"]
+Kind = Literal["loading", "ready", "item", "unstamped"]
 
 NO_GPU = "waiting for a GPU"
 NO_FREE_WORKER = "waiting for a worker"
 STARTING = "starting a worker"
 LOADING = "loading the model"
+NO_TIMESTAMP = "waiting for the time-stamp authority"
 
 POLL_S = 1.0
 # Ray does not say who took a free GPU. If no worker of the stage reports within this time, other work has taken it.
 _START_S = 60.0
+_log = logging.getLogger(__name__)
 
 
 class Event(NamedTuple):
@@ -43,6 +46,7 @@ class Event(NamedTuple):
     worker: str
     node: str
     has_gpu: bool
+    warning: str = ""
 
 
 class WorkerEvents:
@@ -114,6 +118,7 @@ class Activity:
         self._request: Any = None  # the unanswered call of `take`
         self._latest: dict[str, Event] = {}  # by worker
         self._gpu_free_at = -math.inf
+        self._awaits_timestamp = False  # whether a worker has reported that since the last finished item
         self._polling = threading.Lock()
 
     @contextmanager
@@ -153,6 +158,10 @@ class Activity:
             for event, age_s in self._take_events():
                 if event.kind == "item":
                     self._on_item(event.worker, age_s)
+                    self._awaits_timestamp = False
+                elif event.kind == "unstamped" and not self._awaits_timestamp:
+                    _log.warning("%s", event.warning)  # The driver does not receive the workers' own logs.
+                    self._awaits_timestamp = True
                 if event.has_gpu or not self.gpus:  # Scorers on CPUs are ready long before a GPU arrives.
                     self._latest[event.worker] = event
             self._on_wait(self._reason_to_wait())
@@ -169,7 +178,7 @@ class Activity:
         lost_nodes = {node["NodeID"] for node in ray.nodes() if not node["Alive"]} if self._latest else set()
         kinds = {event.kind for event in self._latest.values() if event.node not in lost_nodes}
         if kinds - {"loading"}:
-            return ""
+            return NO_TIMESTAMP if self._awaits_timestamp else ""
         if kinds or self.started_trainers > self.busy_trainers:
             return LOADING
         if self._is_gpu_free():
@@ -224,7 +233,12 @@ def item_finished() -> None:
     _send("item")
 
 
-def _send(kind: Kind) -> None:
+def waiting_for_timestamp(warning: str) -> None:
+    """Report, from a pool's actor, that a finished video waits for the time-stamp authority."""
+    _send("unstamped", warning)
+
+
+def _send(kind: Kind, warning: str = "") -> None:
     if _destination:
         events, stage_id, event = _destination
-        events.add.remote(stage_id, event._replace(kind=kind))
+        events.add.remote(stage_id, event._replace(kind=kind, warning=warning))

@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING, TypeVar
 import numpy as np
 from torch import Tensor
 
-from magicid._faults import retry_outages
-from magicid.errors import CERTIFICATE_EXPIRED, MagicIDError, ModerationUnavailable, SigningUnavailable, StorageError
+from magicid._faults import retry_outages, wait_for_timestamp
+from magicid.errors import MagicIDError, ModerationUnavailable, SigningUnavailable, StorageError
 from magicid.models.backbones.people import PeopleNotFound
 from magicid.models.out_of_memory import is_out_of_memory
 from magicid.videos._generation.likeness import Judge, must_wait_for_rating
@@ -135,20 +135,11 @@ class Finisher:
         self._cpu_thread.shutdown()
         self._moderation_thread.shutdown()
 
+    def _is_wanted(self, claim: Claim) -> bool:
+        return self._claims.is_held(claim) and not self._is_stopping
+
     def _retry_outages(self, claim: Claim, call: Callable[[], T]) -> T:
-        return retry_outages(call, lambda: self._claims.is_held(claim) and not self._is_stopping)
-
-    def _wait_for_timestamp(self, claim: Claim, write: Callable[[], T]) -> T:
-        """Retry the time-stamp authority's outage without a limit, because a new attempt would fail in the same way.
-
-        Later clips wait behind this one and keep their slots, so the replica soon claims no further videos.
-        """
-        while True:
-            try:
-                return self._retry_outages(claim, write)
-            except SigningUnavailable as error:
-                if error.code == CERTIFICATE_EXPIRED or self._is_stopping or not self._claims.is_held(claim):
-                    raise
+        return retry_outages(call, lambda: self._is_wanted(claim))
 
     def _check_permission(self, claim: Claim) -> None:
         self._retry_outages(claim, lambda: self._adapters.check_permission(claim.job))
@@ -350,7 +341,8 @@ class Finisher:
             labelled=self._clips.visible_label and (source is None or source.labelled),
         )
         try:
-            uri, digest = self._wait_for_timestamp(claim, write)
+            # Later clips wait behind this one and keep their slots, so the replica soon claims no further videos.
+            uri, digest = self._retry_outages(claim, lambda: wait_for_timestamp(write, lambda: self._is_wanted(claim)))
         except SigningUnavailable as error:
             if self._claims.is_held(claim):
                 _log.warning("job %s returns to the queue unsigned: %s", job.id, error, extra=claim.log_context(error))

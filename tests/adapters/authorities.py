@@ -79,7 +79,9 @@ class _StampHandler(http.server.BaseHTTPRequestHandler):
         query = self.rfile.read(int(self.headers["Content-Length"]))
         failure = server.failure
         server.requests += 1
-        if failure == "hang up":
+        if failure == "silent":
+            self.rfile.read()  # This returns when the client gives up.
+        if failure in ("hang up", "silent"):
             return
         if failure != "replay":
             (server.folder / "query").write_bytes(b"" if failure == "reject" else query)
@@ -100,7 +102,8 @@ class _StampHandler(http.server.BaseHTTPRequestHandler):
 def timestamp_authority(folder):
     """Yield a server under `STAMP_ROOT` that has a `url` and counts its `requests`.
 
-    Set its `failure` to "hang up", "overloaded", "reject", "other content" or "replay", which repeats the last stamp.
+    Set its `failure` to "hang up", "overloaded", "reject", "other content", "silent", which keeps the connection open,
+    or "replay", which repeats the last stamp.
     """
     Certificate("Example Time Stamps", STAMP_ROOT, [ExtendedKeyUsageOID.TIME_STAMPING], end=4000).write(folder)
     settings = [

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -55,6 +56,18 @@ def test_the_end_of_one_time_limit_leaves_another_in_force() -> None:
         "    time.sleep(60)\n"
     )
     assert (done.returncode, done.stderr[:7]) == (1, "Timeout")
+
+
+def test_a_thread_lifts_only_its_own_time_limit() -> None:
+    def lift() -> None:
+        with process_limits.time_limit(500):
+            process_limits.lift_time_limits()
+            remaining.extend(seconds for _, seconds in process_limits._limits.values())
+
+    remaining: list[float] = []
+    with process_limits.time_limit(600), ThreadPoolExecutor() as threads:
+        threads.submit(lift).result()
+    assert remaining == [600]
 
 
 def test_exceeding_the_memory_limit_raises_and_the_process_survives() -> None:

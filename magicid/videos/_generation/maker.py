@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import itertools
 import logging
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
@@ -12,7 +13,7 @@ from functools import cached_property, partial
 import numpy as np
 import torch
 
-from magicid._faults import Fault, fault_of, reading_input, retry_outages
+from magicid._faults import Fault, fault_of, reading_input, retry_outages, wait_for_timestamp
 from magicid.adapters import VerifiedAdapter
 from magicid.clips import distillation
 from magicid.clips.model_lock import ModelLock
@@ -58,6 +59,7 @@ class VideoMaker:
 
     Attributes:
         model_lock: Threads that share the maker acquire it before `make`, which releases it once only CPU work remains.
+        on_timestamp_wait: If it is set, `make` calls it with a warning while a video waits for its time stamp.
 
     Raises:
         MagicIDError: The video model or fast mode's LoRA cannot be loaded.
@@ -77,6 +79,7 @@ class VideoMaker:
         self._loras: dict[PinnedAdapter, LoraWeights] = {}
         self._current: Sequence[PinnedAdapter] = ()  # These are in `_loras`, or are being loaded.
         self.model_lock = ModelLock()
+        self.on_timestamp_wait: Callable[[str], None] | None = None
         self._rating = threading.Lock()
 
     @contextmanager
@@ -115,7 +118,7 @@ class VideoMaker:
             RewardError: A face model that the request needs is missing.
             GenerationError: No candidate could be sampled, or each shows too few people (`PeopleNotFound`).
             StorageError, ModerationUnavailable: An outage outlasted its retries, or access was denied.
-            SigningUnavailable: The time-stamp authority's outage outlasted its retries, or the certificate has expired.
+            SigningUnavailable: The certificate has expired. An outage of the time-stamp authority is waited out.
             GpuMemoryError: An attempt with memory-saving settings may succeed.
         """
         request = video.request
@@ -138,7 +141,14 @@ class VideoMaker:
         claim = with_earlier_parts(claim, earlier)
         has_label = safeguards.visible_label
         encode = partial(signed_mp4, visible_label=has_label, marking=safeguards.marking, earlier=earlier)
-        mp4 = retry_outages(lambda: encode(frames, request.fps, claim, safeguards.signer))
+        attempts = itertools.count()
+
+        def sign() -> bytes:
+            if next(attempts):  # A person may have withdrawn during the outage.
+                self._check_permission(video)
+            return encode(frames, request.fps, claim, safeguards.signer)
+
+        mp4 = wait_for_timestamp(sign, on_wait=self.on_timestamp_wait)
         if self._policy:  # A throttled moderation service can take minutes.
             self._check_permission(video)
         return MadeVideo(mp4, replace(result, moderated=self._policy is not None, labelled=has_label))

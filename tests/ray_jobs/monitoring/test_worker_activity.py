@@ -12,7 +12,7 @@ import pytest
 import ray
 
 from ray_jobs.runtime import worker_activity
-from ray_jobs.runtime.worker_activity import LOADING, NO_GPU, STARTING, Activity, WorkerEvents
+from ray_jobs.runtime.worker_activity import LOADING, NO_GPU, NO_TIMESTAMP, STARTING, Activity, WorkerEvents
 
 
 class Stage:
@@ -61,6 +61,17 @@ def test_a_pool_waits_for_a_gpu_a_worker_and_its_model_and_again_after_a_lost_no
     stage.ray.nodes.return_value = [{"NodeID": "node", "Alive": False}]
     assert stage.reason() == NO_GPU
     assert stage.items == [100]
+
+
+def test_the_driver_logs_each_outage_of_the_time_stamp_authority_once(stage, caplog):
+    worker_activity.reporting(lambda: None)()
+    for outage in ("first", "second"):
+        worker_activity.waiting_for_timestamp(outage)
+        worker_activity.waiting_for_timestamp("another worker")
+        assert stage.reason() == NO_TIMESTAMP
+        worker_activity.item_finished()
+        assert stage.reason() == ""
+    assert caplog.messages == ["first", "second"]
 
 
 def test_a_ready_scorer_on_a_cpu_does_not_hide_the_wait_for_a_gpu(stage):

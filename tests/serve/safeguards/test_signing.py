@@ -34,9 +34,8 @@ def authority(tmp_path):
 
 @pytest.fixture
 def replica(tmp_path, models, authority, monkeypatch):
-    """A worker that stamps its videos. A round of retries is short, so an outage outlasts several."""
-    monkeypatch.setattr(_faults, "OUTAGE_S", 0.02)
-    monkeypatch.setattr(_faults, "_FIRST_PAUSE_S", 0.02)
+    """A worker that stamps its videos. It would not retry any other outage."""
+    monkeypatch.setattr(_faults, "_LONGEST_PAUSE_S", 0.02)
     bench = worker_bench.Bench(tmp_path, models)
     bench.clips = ClipWriter(str(tmp_path / "clips"), "b" * 64, company_signer(authority.url))
     bench.worker = bench.new_worker("one", bench.jobs)

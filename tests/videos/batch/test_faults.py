@@ -16,12 +16,15 @@ import httpx
 import pytest
 
 from magicid import _faults, recipe
+from magicid.adapters import provenance
 from magicid.errors import MagicIDError, StorageError
 from magicid.operations.planning import _clip_limit
+from magicid.people.privacy import consent
 from magicid.videos._delivery.destination import Destination
 from magicid.videos._generation.request import VideoRequest
 from magicid.videos._generation.sampler import BatchSampler
 from ray_jobs import video_pool
+from tests.adapters.authorities import timestamp_authority
 
 ROWS = [f"ada,nods,{number}" for number in range(8)]
 
@@ -98,6 +101,33 @@ def test_a_wrong_moderation_key_is_not_waited_out(moderated, monkeypatch):
     with pytest.raises(MagicIDError, match="status 401"):
         moderated(ROWS[:1], status_of := mock.Mock(return_value=401))
     assert status_of.call_count == 1
+
+
+@pytest.mark.parametrize(("withdraws", "status", "files"), [(False, "completed", 1), (True, "denied", 0)])
+def test_a_video_waits_for_its_time_stamp_without_a_time_limit(
+    campaign, tmp_path, monkeypatch, withdraws, status, files
+):
+    def start_outage(*arguments, sample=BatchSampler.sample):
+        limits.append(len(video_pool.process_limits._limits))
+        authority.failure = "overloaded"
+        return sample(*arguments)
+
+    def end_outage(warning):
+        limits.append(len(video_pool.process_limits._limits))
+        authority.failure = None
+        if withdraws:
+            consent.withdraw(campaign.run, "ada")
+
+    limits = []
+    monkeypatch.setattr(BatchSampler, "sample", start_outage)
+    monkeypatch.setattr(video_pool.worker_activity, "waiting_for_timestamp", end_outage)
+    overrides = {"resources.threads": 0, "sampling.steps": 1, "fleet.clip_limit_s": 600}
+    with timestamp_authority(tmp_path / "authority") as authority:
+        options = {"maker": video_pool.load_maker, "timestamp_url": authority.url, "overrides": overrides}
+        (video,) = campaign.generate(ROWS[0], **options)
+    assert limits == [1, 0], "the clip is sampled once within its limit, and waits without it"
+    stamps = [provenance.read(file.read_bytes()).stamped_at for file in campaign.out.rglob("*.mp4")]
+    assert (video.status, len(stamps), all(stamps)) == (status, files, True)
 
 
 def test_a_rows_time_limit_grows_with_its_work(campaign):

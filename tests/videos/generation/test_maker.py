@@ -5,6 +5,7 @@ candidate whose likeness (face similarity) is above 0.5, and None means that the
 adapter of the woman cleo.
 """
 
+import signal
 from dataclasses import replace
 from unittest import mock
 
@@ -83,14 +84,52 @@ def test_the_first_verified_or_else_the_best_candidate_is_labelled_and_signed(ma
     assert (provenance.read(made.mp4).state, made.result.moderated, made.result.labelled) == ("valid", True, True)
 
 
-def test_a_video_waits_for_its_time_stamp_without_being_sampled_again(make, tmp_path, monkeypatch):
-    monkeypatch.setattr(_faults, "OUTAGE_S", 60)
-    with timestamp_authority(tmp_path / "authority") as authority:
-        authority.failure = "overloaded"
-        monkeypatch.setattr(_faults._log, "warning", lambda *_: setattr(authority, "failure", None))
-        make.use(signer=company_signer(authority.url))
-        assert provenance.read(make(0.9).mp4).stamped_at
-    assert (authority.requests, make.sampler.sample.call_count) == (2, 1)
+@pytest.fixture
+def authority(make, tmp_path, monkeypatch):
+    """The maker's time-stamp authority, which is overloaded. No other outage is retried at all."""
+    monkeypatch.setattr(_faults, "_FIRST_PAUSE_S", 0)
+    monkeypatch.setattr(_faults, "_ATTEMPTS_PER_WARNING", 2)
+    with timestamp_authority(tmp_path / "authority") as server:
+        server.failure = "overloaded"
+        make.use(signer=company_signer(server.url))
+        yield server
+
+
+@pytest.mark.parametrize(
+    ("outage", "failures", "warnings"), [("overloaded", 5, 3), pytest.param("silent", 1, 1, marks=pytest.mark.slow)]
+)
+def test_a_video_waits_for_its_time_stamp_without_being_sampled_again(
+    make, authority, caplog, outage, failures, warnings
+):
+    def recover(warning):
+        if authority.requests >= failures:
+            authority.failure = None
+
+    authority.failure = outage
+    make.maker.on_timestamp_wait = recover
+    assert provenance.read(make(0.9).mp4).stamped_at
+    assert (authority.requests, make.sampler.sample.call_count) == (failures + 1, 1)
+    assert caplog.text.count("did not stamp") == caplog.text.count("check the authority's URL") == warnings
+
+
+def test_a_withdrawal_ends_the_wait_for_a_time_stamp(make, authority, run):
+    def withdraw(warning):
+        assert authority.requests == 1, "the video still waits"
+        consent.withdraw(run.location, "cleo")
+
+    make.maker.on_timestamp_wait = withdraw
+    assert isinstance(failure(make, 0.9), IdentityError)
+
+
+def test_an_interruption_ends_the_wait_for_a_time_stamp(make, authority):
+    make.maker.on_timestamp_wait = lambda _: signal.raise_signal(signal.SIGINT)
+    with pytest.raises(KeyboardInterrupt):
+        make(0.9)
+
+
+def test_the_certificates_expiry_ends_the_wait_for_a_time_stamp(make, authority, monkeypatch):
+    make.maker.on_timestamp_wait = lambda _: monkeypatch.setattr(provenance.Signer, "has_expired", True)
+    assert failure(make, 0.9).code == "certificate_expired"
 
 
 def test_nothing_is_sampled_after_the_certificate_has_expired(make):
