@@ -74,6 +74,7 @@ def main() -> None:
     options = parser.parse_args()
     cv2.setNumThreads(1)
     watermarker = load_watermarker(options.watermarker)
+    watermarker.embed(pan_photo(photo("b1"), 1, 480, 832, seed=0), 0)  # A process sets up its marker only once.
     with tempfile.TemporaryDirectory() as folder:
         faces = IdentityReward.from_pretrained(identity_folder(Path(folder)))
     traced: Counter[str] = Counter()

@@ -1,14 +1,17 @@
-"""The built-in watermark, which needs no model. Every frame carries 48 bits as a faint blue-yellow pattern.
+"""The built-in watermark, which needs no model. Every frame carries 48 bits as a faint pattern in its colours.
 
-The eye is least sensitive to fine changes on that colour axis, and the brightness stays as it is. The pattern is a
-square tile of band-limited noise that repeats across the frame. Some of its frequencies hold a fixed *pilot*, from
-which the reader finds a copy's scale, offset and mirroring. The others hold four symbols of 12 bits and a check symbol.
+The eye is less sensitive to fine changes of colour than of brightness, which stays as it is. The pattern is a square
+tile of band-limited noise that repeats across the frame. Some of its frequencies hold a fixed *pilot*, from which the
+reader finds a copy's scale, offset and mirroring. The others hold four symbols of 12 bits and a check symbol.
+
+The two colour planes form one complex image, Cb + i Cr, so opposite frequencies hold independent values.
 """
 
 from __future__ import annotations
 
 import functools
 import hashlib
+import math
 from typing import Any, NamedTuple
 
 import cv2
@@ -24,7 +27,7 @@ Array = NDArray[Any]
 _VERSION = 1
 _TILE_PX = 512  # The tile's side in a frame whose shorter side is `_FRAME_PX`.
 _FRAME_PX = 480
-_SHORTEST_WAVE_PX, _LONGEST_WAVE_PX = 28, 96  # Compression removes shorter waves, and a crop keeps too few longer ones.
+_SHORTEST_WAVE_PX, _LONGEST_WAVE_PX = 32, 96  # Compression removes shorter waves, and a crop keeps too few longer ones.
 _SYMBOL_VALUES = 4096
 _CHECK_FACTORS = (1, 1237, 2531, 3767)  # They are odd, so any single wrong symbol changes the check symbol.
 _SYMBOLS = len(_CHECK_FACTORS) + 1
@@ -33,17 +36,25 @@ _SYMBOLS = len(_CHECK_FACTORS) + 1
 MIN_SIDE_PX = 256
 _TO_RGB = np.array([[1, 1.793, 0], [1, -0.533, -0.213], [1, 0, 2.112]], np.float32)  # From brightness, Cr and Cb.
 _FROM_RGB = np.linalg.inv(_TO_RGB)
-_PLAIN_STRENGTH, _TEXTURED_STRENGTH = 0.6, 1.8  # The pattern's standard deviation in levels of Cb.
-_PLAIN_DETAIL, _TEXTURED_DETAIL = 0.2, 1.0  # The mean variation of the frame's own Cb that these strengths belong to.
-_MAX_RMS_STRENGTH = 1.26  # This keeps the PSNR above 44 dB.
+# The pattern's standard deviation in levels of Cb, on plain areas, and at most on skin and elsewhere.
+_PLAIN_STRENGTH, _SKIN_STRENGTH, _FULL_STRENGTH = 0.52, 0.95, 1.35
+_DETAIL_RANGE = (0.3, 1.2)  # The local variation of a plain area, and of a texture that hides the full strength.
+_BRIGHTNESS_DETAIL = 0.2  # The weight of the brightness's variation, which is added to that of Cb.
+_SHADOW_RANGE = (55, 10)  # The brightness at which a shadow starts to hide the pattern, and hides its full strength.
+_SKIN_RANGE = (3, 8)  # The levels of Cr from which an area may be skin, and counts fully as skin.
+_RED_STRENGTH = 0.75  # The strength in Cr relative to Cb. The eye is more sensitive to red and green.
+_MAX_SQUARED_ERROR = 2.42  # With the rounding errors, this keeps the PSNR above 44 dB.
 _SHRINK = 4  # Strengths are chosen and copies are read at this fraction of `_FRAME_PX`.
 _READ_PIXELS = 832 * 480 / _SHRINK**2
 _SCALES = np.exp(np.arange(np.log(0.5), np.log(2.3), 0.01))
+_PLACEMENT_FRAMES = 4  # The number of frames from which the tile's offset is chosen.
+_COARSE_OFFSETS, _FINE_OFFSETS = 80, 256  # The number of offsets that are tried along each side of the tile.
 _ALIGNMENTS = 12  # The number of the pilot's best matches at which the symbols are read.
-_VALUES_PER_SYMBOL = 8  # The number of each symbol's best values that are tried against the check symbol.
+_VALUES_PER_SYMBOL = 12  # The number of each symbol's best values that are tried against the check symbol.
 # In standard deviations of an unmarked frame's score. Gaussian noise exceeds it with a probability of 7e-21, or of
 # 2e-5 for any of the 2**48 numbers at any of the alignments.
 _THRESHOLD = 9.3
+_MIN_LEAD = 0.8  # Over the second-best number. Numbers can share three symbols, and then both may exceed the threshold.
 
 
 class _Layout(NamedTuple):
@@ -63,32 +74,35 @@ class TileWatermarker:
         height, width = frames.shape[1:3]
         if min(height, width) < MIN_SIDE_PX:
             return frames
-        pattern = _pattern(number, height // 2, width // 2)  # A video stores its colours at half the resolution.
+        zoom = _FRAME_PX / _SHRINK / min(height, width)
+        small_size = (round(width * zoom), round(height * zoom))
+        half_size = (width // 2, height // 2)  # A video stores its colours at half the resolution.
+        pattern = _pattern(_placed(_code_word(number), frames, small_size), small_size, half_size)
+        power = cv2.resize(np.mean(np.square(pattern), axis=0), small_size, interpolation=cv2.INTER_AREA)
         marked = np.empty(frames.shape, np.uint8)
         for frame, result in zip(frames, marked, strict=True):
-            change = pattern * cv2.resize(_strength(frame), pattern.shape[::-1])
+            strength = cv2.resize(_strength(frame, power), half_size)
             # With an offset of 128, the change fits into uint8, which OpenCV processes several times as fast.
-            rgb_change = cv2.merge([cv2.convertScaleAbs(change, alpha=float(each), beta=128) for each in _TO_RGB[:, 2]])
-            rgb_change = cv2.resize(rgb_change, (width, height), interpolation=cv2.INTER_NEAREST)
-            cv2.addWeighted(frame, 1, rgb_change, 1, -128, result)
+            change = cv2.merge([cv2.convertScaleAbs(channel * strength, beta=128) for channel in pattern])
+            change = cv2.resize(change, (width, height), interpolation=cv2.INTER_NEAREST)
+            cv2.addWeighted(frame, 1, change, 1, -128, result)
         return marked
 
     def read(self, frames: Frames) -> int | None:
-        """Return the number that the frames carry, or None if there is none."""
+        """Return the number that the frames carry, or None if there is none or it is uncertain."""
         height, width = frames.shape[1:3]
         zoom = (_READ_PIXELS / (height * width)) ** 0.5
         size = (round(width * zoom), round(height * zoom))
         if zoom > 1 or min(size) < 32:  # The frames are too small or too narrow to hold a mark.
             return None
-        spectra = _spectra(np.sum([_residual(frame, size) for frame in frames], axis=0))
-        score, number = max(_decode(spectrum) for spectrum in _aligned(spectra))
-        return number if score > _THRESHOLD else None
+        score, lead, number = max(_decode(spectrum) for spectrum in _aligned(_spectra(frames, size, _SCALES)))
+        return number if score > _THRESHOLD and lead > _MIN_LEAD else None
 
 
 def _random(name: str, count: int) -> Array:
-    """Return numbers from 0 to 1 that no release of NumPy can change."""
+    """Return integers of 16 bits that no release of NumPy can change."""
     digest = hashlib.shake_128(f"magicid watermark {_VERSION} {name}".encode()).digest(2 * count)
-    return np.frombuffer(digest, "<u2") / 65536
+    return np.frombuffer(digest, "<u2")
 
 
 @functools.cache
@@ -96,9 +110,10 @@ def _layout() -> _Layout:
     highest = _TILE_PX / _SHORTEST_WAVE_PX
     lowest = _TILE_PX / _LONGEST_WAVE_PX
     limit = int(highest)
-    rows, columns = (axis.ravel() for axis in np.mgrid[-limit : limit + 1, 1 : limit + 1])
+    rows, columns = (axis.ravel() for axis in np.mgrid[-limit : limit + 1, -limit : limit + 1])
     radius = np.hypot(rows, columns)
-    used = np.flatnonzero((radius >= lowest) & (radius <= highest) & (rows != 0))  # Straight edges occupy the axes.
+    is_on_axis = rows * columns == 0  # Straight edges occupy the axes.
+    used = np.flatnonzero((radius >= lowest) & (radius <= highest) & ~is_on_axis)
     used = used[np.argsort(_random("order", len(used)), kind="stable")]
     share = len(used) // (_SYMBOLS + 2)
     symbols = [slice(index * share, (index + 1) * share) for index in range(_SYMBOLS)]
@@ -108,8 +123,8 @@ def _layout() -> _Layout:
 @functools.cache
 def _codes(name: str, values: int, frequencies: int) -> Array:
     """Return a code word of unit phasors for each value, as (values, frequencies)."""
-    turns = _random(name, values * frequencies).reshape(values, frequencies)
-    return np.exp(2j * np.pi * turns).astype(np.complex64)
+    phasors = np.exp(2j * np.pi * np.arange(2**16) / 2**16).astype(np.complex64)
+    return phasors[_random(name, values * frequencies).reshape(values, frequencies)]
 
 
 def _pilot_code() -> Array:
@@ -125,66 +140,85 @@ def _with_check_symbol(values: list[Any]) -> list[Any]:
     return [*values, sum(factor * value for factor, value in zip(_CHECK_FACTORS, values)) % _SYMBOL_VALUES]
 
 
-def _pattern(number: int, height: int, width: int) -> Array:
-    """Return the pattern (H, W) of a number, with a standard deviation of 1."""
-    layout = _layout()
+def _code_word(number: int) -> Array:
+    """Return a number's phasor for each of the tile's frequencies."""
     values = _with_check_symbol([number // _SYMBOL_VALUES**index % _SYMBOL_VALUES for index in range(_SYMBOLS - 1)])
-    spectrum = np.zeros((_TILE_PX, _TILE_PX // 2 + 1), np.complex64)
-    words = [_symbol_codes(index)[value] for index, value in enumerate(values)]
-    spectrum[layout.rows, layout.columns] = np.concatenate([*words, _pilot_code()])
-    tile = np.fft.irfft2(spectrum).astype(np.float32)
-    side = round(_TILE_PX * min(height, width) / _FRAME_PX)
-    tile = cv2.resize(tile / tile.std(), (side, side), interpolation=cv2.INTER_CUBIC)
-    return np.tile(tile, (height // side + 1, width // side + 1))[:height, :width].copy()
+    return np.concatenate([*(_symbol_codes(index)[value] for index, value in enumerate(values)), _pilot_code()])
 
 
-def _strength(frame: Frames) -> Array:
-    """Return a small map of the pattern's strength, which is low wherever the frame's own colour is even."""
-    zoom = _FRAME_PX / _SHRINK / min(frame.shape[:2])
-    small = cv2.resize(frame, None, fx=zoom, fy=zoom, interpolation=cv2.INTER_AREA)
-    blue = small.astype(np.float32) @ _FROM_RGB[2]
-    detail = cv2.blur(np.abs(blue - cv2.blur(blue, (11, 11))), (5, 5))
-    detail = cv2.blur(cv2.erode(detail, np.ones((5, 5), np.uint8)), (5, 5))  # This keeps it off a plain area's edge.
-    strength = np.interp(detail, (_PLAIN_DETAIL, _TEXTURED_DETAIL), (_PLAIN_STRENGTH, _TEXTURED_STRENGTH))
-    excess = np.sqrt(np.mean(strength**2)) / _MAX_RMS_STRENGTH
-    return np.asarray(strength / max(1, excess), np.float32)
+def _placed(word: Array, frames: Frames, size: tuple[int, int]) -> Array:
+    """Shift a code word to the offset at which the frames' own colours resemble it most, and so strengthen the mark."""
+    samples = frames[:: math.ceil(len(frames) / _PLACEMENT_FRAMES)]
+    unmirrored = _spectra(samples, size, scales=np.ones(1))[:1]
+    return word * _best_shifts(unmirrored * word.conj(), _COARSE_OFFSETS)[0].conj()
+
+
+def _pattern(word: Array, small_size: tuple[int, int], size: tuple[int, int]) -> Array:
+    """Return the changes of red, green and blue (3, H, W) that give Cb a standard deviation of 1."""
+    (tile,) = _tiles(word[None], _TILE_PX)
+    tile /= tile.real.std()
+    steps = _SHRINK * np.divide(small_size, size)  # The tile's pixels for each of the pattern's, across and down.
+    centre = _SHRINK * (np.floor_divide(small_size, 2) + 0.5)  # The tile starts there, as it does in `_spectra`.
+    transform = np.column_stack([np.diag(steps), steps / 2 - centre])
+    red, blue = (
+        cv2.warpAffine(
+            plane, transform, size, flags=cv2.INTER_LINEAR | cv2.WARP_INVERSE_MAP, borderMode=cv2.BORDER_WRAP
+        )
+        for plane in (tile.imag * _RED_STRENGTH, tile.real.copy())
+    )
+    return np.stack([red * from_red + blue * from_blue for _, from_red, from_blue in _TO_RGB])
+
+
+def _strength(frame: Frames, power: Array) -> Array:
+    """Return a map of the pattern's strength. `power` is a small map of its squared changes at a strength of 1."""
+    small = cv2.resize(frame, power.shape[::-1], interpolation=cv2.INTER_AREA)
+    brightness, red, blue = cv2.split(cv2.transform(small.astype(np.float32), _FROM_RGB))
+    surroundings = cv2.blur(brightness, (5, 5))
+    detail = np.abs(blue - cv2.blur(blue, (11, 11))) + _BRIGHTNESS_DETAIL * np.abs(brightness - surroundings)
+    detail = cv2.erode(cv2.blur(detail, (5, 5)), np.ones((5, 5), np.uint8))  # This keeps it off a plain area's edge.
+    masking = np.maximum(_ramp(cv2.blur(detail, (5, 5)), *_DETAIL_RANGE), _ramp(surroundings, *_SHADOW_RANGE))
+    ceiling = _FULL_STRENGTH - (_FULL_STRENGTH - _SKIN_STRENGTH) * _ramp(cv2.blur(red, (7, 7)), *_SKIN_RANGE)
+    strength = _PLAIN_STRENGTH + (ceiling - _PLAIN_STRENGTH) * masking
+    excess = float(np.mean(strength**2 * power)) / _MAX_SQUARED_ERROR
+    return strength / max(1, excess) ** 0.5
+
+
+def _ramp(values: Array, start: float, end: float) -> Array:
+    """Return a linear function of the values that is 0 at `start` and 1 at `end`, and stays within these limits."""
+    return np.clip((values - start) / (end - start), 0, 1)
 
 
 def _blur(image: Array, sigma: float) -> Array:
     return cv2.GaussianBlur(image, (0, 0), sigma)
 
 
+def _unexplained(plane: Array, other: Array, ridge: float) -> Array:
+    """Return the residual of a plane's local ridge regression on another plane."""
+    return plane - other * _blur(plane * other, 4) / (_blur(other**2, 4) + ridge)
+
+
 def _residual(frame: Frames, size: tuple[int, int]) -> Array:
-    """Return the details of a shrunken frame's Cb that its brightness and Cr do not explain. Calm areas count more."""
+    """Return the details of a shrunken frame's Cb + i Cr that no other plane explains. Calm areas count more."""
     small = cv2.transform(cv2.resize(frame.astype(np.float32), size, interpolation=cv2.INTER_AREA), _FROM_RGB)
-    brightness, red, blue = cv2.split(small - _blur(small, 2))
-    brightness = brightness / 4  # This makes its range similar to that of the colours.
-
-    def covariance(first: Array, second: Array) -> Array:
-        return _blur(first * second, 5)
-
-    # An object's edge shows in all three planes, so a local ridge regression removes most of it from Cb.
-    brightness_variance = covariance(brightness, brightness) + 0.1
-    red_variance = covariance(red, red) + 0.1
-    shared = covariance(brightness, red)
-    with_brightness = covariance(blue, brightness)
-    with_red = covariance(blue, red)
-    explained = brightness * (with_brightness * red_variance - with_red * shared)
-    explained += red * (with_red * brightness_variance - with_brightness * shared)
-    residual = blue - explained / np.maximum(brightness_variance * red_variance - shared**2, 0.01)
-    return residual / (_blur(residual**2, 4) + 0.1) ** 0.6
+    brightness, *colours = cv2.split(small - _blur(small, 2))
+    # An object's edge shows in all three planes, whereas the mark's planes are independent.
+    red, blue = (_unexplained(colour, brightness, 1.2) for colour in colours)
+    residuals = (_unexplained(red, blue, 0.3), _unexplained(blue, red, 0.3))
+    red, blue = (residual / (_blur(residual**2, 4) + 0.2) ** 0.65 for residual in residuals)
+    return blue + 1j * red
 
 
-def _spectra(residual: Array) -> Array:
+def _spectra(frames: Frames, size: tuple[int, int], scales: Array) -> Array:
     """Return the values at the tile's frequencies for each scale, plain and mirrored, each with a mean power of 2."""
     layout = _layout()
-    height, width = residual.shape
-    side = cv2.getOptimalDFTSize(4 * max(height, width))  # Padding interpolates the spectrum.
+    width, height = size
+    residual = np.sum([_residual(frame, size) for frame in frames], axis=0)
+    side = cv2.getOptimalDFTSize(4 * max(size))  # Padding interpolates the spectrum.
     padded = np.pad(residual, [(0, side - height), (0, side - width)])
-    spectrum = np.fft.rfft2(np.roll(padded, (-(height // 2), -(width // 2)), (0, 1)))
-    steps = side * _SHRINK / (_TILE_PX * _SCALES[:, None])
+    spectrum = np.fft.fft2(np.roll(padded, (-(height // 2), -(width // 2)), (0, 1)))
+    steps = side * _SHRINK / (_TILE_PX * scales[:, None])
     rows, columns = (np.rint(axis * steps).astype(int) for axis in (layout.rows, layout.columns))
-    values = np.concatenate([spectrum[rows, columns], spectrum[-rows, columns].conj()])
+    values = np.concatenate([spectrum[rows, columns], spectrum[rows, -columns]])
     # Level the spectrum's slope, and limit the peaks that the picture itself causes.
     basis = np.vander(np.log(np.hypot(layout.rows, layout.columns)), 3)
     values /= np.exp(np.log(np.abs(values) + 1e-9) @ np.linalg.pinv(basis).T @ basis.T)
@@ -192,30 +226,37 @@ def _spectra(residual: Array) -> Array:
     return (values / np.sqrt(np.mean(np.abs(values) ** 2, axis=1, keepdims=True) / 2 + 1e-9)).astype(np.complex64)
 
 
-def _pilot_matches(spectra: Array, points: int) -> Array:
-    """Return each spectrum's correlation with the pilot at `points` x `points` offsets in the tile, flattened."""
+def _tiles(spectra: Array, points: int) -> Array:
+    """Return the complex tiles (N, points, points) that have these values at the layout's frequencies."""
     layout = _layout()
-    grid = np.zeros((len(spectra), points, points // 2 + 1), np.complex64)
-    grid[:, layout.rows[layout.pilot], layout.columns[layout.pilot]] = spectra[:, layout.pilot] * _pilot_code().conj()
-    return np.fft.irfft2(grid).reshape(len(spectra), -1)
+    grid = np.zeros((len(spectra), points, points), np.complex64)
+    grid[:, layout.rows, layout.columns] = spectra
+    return np.fft.ifft2(grid)
+
+
+def _best_shifts(products: Array, points: int) -> Array:
+    """Return the phasors that align each spectrum with a code word, given its product with the word's conjugate."""
+    layout = _layout()
+    best = _tiles(products, points).real.reshape(len(products), -1).argmax(axis=1)
+    down, across = np.divmod(best[:, None], points)
+    return np.exp(2j * np.pi * (layout.rows * down + layout.columns * across) / points).astype(np.complex64)
 
 
 def _aligned(spectra: Array) -> Array:
     """Return the spectra that match the pilot best, each shifted by its best offset."""
-    layout = _layout()
-    best = spectra[np.argsort(_pilot_matches(spectra, 96).max(axis=1))[-_ALIGNMENTS:]]
-    points = 256
-    down, across = np.divmod(_pilot_matches(best, points).argmax(axis=1)[:, None], points)
-    return (best * np.exp(2j * np.pi * (layout.rows * down + layout.columns * across) / points)).astype(np.complex64)
+    products = spectra * np.pad(_pilot_code().conj(), (_layout().pilot.start, 0))
+    best = np.argsort(_tiles(products, _COARSE_OFFSETS).real.max(axis=(1, 2)))[-_ALIGNMENTS:]
+    return spectra[best] * _best_shifts(products[best], _FINE_OFFSETS)
 
 
-def _decode(spectrum: Array) -> tuple[float, int]:
-    """Return the score and the number whose five symbols match an aligned spectrum best."""
+def _decode(spectrum: Array) -> tuple[float, float, int]:
+    """Return the score, the lead over the second-best score, and the number that matches an aligned spectrum best."""
     symbols = _layout().symbols
     matches = [(_symbol_codes(index) @ spectrum[part].conj()).real for index, part in enumerate(symbols)]
     likely = [np.argpartition(match, -_VALUES_PER_SYMBOL)[-_VALUES_PER_SYMBOL:] for match in matches[:-1]]
     values = [axis.ravel() for axis in np.meshgrid(*likely)]
     totals = np.sum([match[value] for match, value in zip(matches, _with_check_symbol(values))], axis=0)
-    best = totals.argmax()
+    scores = totals / symbols[-1].stop ** 0.5
+    second, best = np.argpartition(scores, -2)[-2:]
     number = sum(int(value[best]) * _SYMBOL_VALUES**index for index, value in enumerate(values))
-    return float(totals[best]) / symbols[-1].stop ** 0.5, number
+    return float(scores[best]), float(scores[best] - scores[second]), number

@@ -29,6 +29,7 @@ DIGITS = 12  # A mark holds this many hexadecimal digits, which are 48 bits.
 CAVEAT = "a watermark is a hint and no proof, because anyone can copy it into another video"
 _SAMPLES_PER_SECOND = 6
 _LONG_STRETCH_S = 4
+_REMOVED_SHARES = (1, 0.4, 0.4)  # Compression alters a mark, so a weaker one can remain after it is subtracted.
 # A reported file is untrusted, and other formats, such as playlists, would make FFmpeg open files and URLs.
 _FORMATS = {"format_whitelist": "mov,matroska,avi,mpegts,gif,image2pipe,jpeg_pipe,png_pipe,webp_pipe"}
 
@@ -65,11 +66,13 @@ class Marking:
     def remove(self, frame: Frames) -> Frames:
         """Return an RGB frame (H, W, 3) without its mark, if it has one, so that a continuation does not inherit it."""
         watermarker = load_watermarker(self.path)
-        number = watermarker.read(frame[None])
-        if number is None:
-            return frame
-        change = watermarker.embed(frame[None], number)[0].astype(np.int16) - frame
-        return np.clip(frame - change, 0, 255).astype(np.uint8)
+        for share in _REMOVED_SHARES:
+            number = watermarker.read(frame[None])
+            if number is None:
+                break
+            change = watermarker.embed(frame[None], number)[0].astype(np.int16) - frame
+            frame = np.clip(np.rint(frame - share * change), 0, 255).astype(np.uint8)
+        return frame
 
 
 def marking_from(watermark: bool, watermarker: str) -> Marking | None:

@@ -61,6 +61,23 @@ def test_the_mark_keeps_the_brightness_and_is_faintest_on_plain_areas():
         assert ((marked.astype(float) - frames) @ (0.2126, 0.7152, 0.0722)).std() < 0.25
 
 
+def test_the_mark_is_stronger_in_a_shadow_and_weaker_on_textured_skin():
+    def strength(colour, texture=0):
+        stripes = texture * (np.arange(448)[:, None] // 4 % 2)
+        frames = np.broadcast_to(np.add(colour, stripes), (1, 256, 448, 3)).astype(np.uint8)
+        return (BUILT_IN.embed(frames, NUMBER).astype(float) - frames).std()
+
+    assert strength((20, 20, 20)) > 1.5 * strength((150, 150, 150))
+    assert strength((180, 130, 110), texture=40) < 0.95 * strength((150, 150, 150), texture=40)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_the_pattern_is_placed_where_the_frames_own_colours_resemble_it(seed):
+    frame = cv2.resize(np.random.default_rng(seed).integers(140, 160, (30, 52, 3), np.uint8), (832, 480))
+    change = BUILT_IN.embed(frame[None], NUMBER)[0].astype(float) - frame
+    assert np.corrcoef(change.ravel(), frame.ravel())[0, 1] > 0.03
+
+
 def test_unmarked_small_and_unreadable_files_have_no_mark(tmp_path):
     small = scene(1, 254, 832)
     np.testing.assert_array_equal(BUILT_IN.embed(small, NUMBER), small)
@@ -87,12 +104,26 @@ def test_a_joined_video_gives_each_parts_number_and_no_mixture():
     assert find_marks(edited(joined, [], 23)) == [DIGITS, "abcdef012345"]
 
 
+def test_a_number_is_not_reported_if_another_matches_almost_as_well():
+    """These numbers share three symbols, so each of them explains most of a mixture."""
+    wall = np.full((1, 480, 832, 3), 150, np.uint8)
+    first, second = (BUILT_IN.embed(wall, number) for number in (NUMBER, NUMBER + 1))
+    assert BUILT_IN.read(np.concatenate([first, second])) is None
+    assert BUILT_IN.read(np.concatenate([first, first, second])) == NUMBER
+
+
 def test_a_mark_is_removed_from_the_frame_that_starts_a_continuation():
     (frame,) = scene(1)
     assert Marking().remove(frame) is frame
     cleaned = Marking().remove(BUILT_IN.embed(frame[None], NUMBER)[0])
     assert BUILT_IN.read(cleaned[None]) is None
     assert cv2.PSNR(frame, cleaned) > 50
+
+
+def test_the_rest_of_a_mark_is_removed_too():
+    marked_twice = BUILT_IN.embed(BUILT_IN.embed(scene(1), NUMBER), NUMBER)
+    too_strong = ((marked_twice.astype(int) + BUILT_IN.embed(scene(1), NUMBER)) // 2).astype(np.uint8)
+    assert BUILT_IN.read(Marking().remove(too_strong[0])[None]) is None
 
 
 def test_an_own_watermarker_gets_the_id_or_else_the_version_or_else_the_base_model():
