@@ -70,8 +70,8 @@ class BaseMotion:
         action = "use standard mode, or start a run with another fast.lora"
         if self.trains_on_fast_clips:
             action = (
-                "use standard mode, and start a new run with --repository.quality=standard to train on standard clips; "
-                "or start a run with another fast.lora"
+                "start a new run with another fast.lora, or start one with --repository.quality=standard and serve "
+                "standard videos"
             )
         return f"fast mode keeps only {share} — {action}"
 

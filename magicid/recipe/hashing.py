@@ -36,7 +36,10 @@ class NotHashed:
 
 @dataclass(frozen=True)
 class AddedLater:
-    """The key counts in `hashes` only if it differs from its default. Runs always store it, so it suits no new key."""
+    """The key counts in `hashes` only if it differs from its default.
+
+    Do not use this mark for a new key: every run would store the key, and the previous release would reject those runs.
+    """
 
     hashes: Hash = Hash.RECIPE
 

@@ -14,7 +14,7 @@ from magicid.utils._private_names import using_private_names
 
 
 class TrainingLinear(Linear):
-    """PEFT's LoRA layer with a shorter forward pass for `plain_adapters`, which gives the same bits."""
+    """PEFT's LoRA layer with a shorter forward pass for `plain_adapters`, with bit-identical results."""
 
     plain_adapters: frozenset[str]
 
@@ -43,7 +43,7 @@ def adapted_layers(transformer: nn.Module) -> list[Any]:
     return [module for module in transformer.modules() if isinstance(module, BaseTunerLayer)]
 
 
-def shorten_forward(transformer: nn.Module, plain_adapters: Sequence[str]) -> None:
+def install_training_linear(transformer: nn.Module, plain_adapters: Sequence[str]) -> None:
     """Turn the linear LoRA layers into `TrainingLinear`. The named adapters must have no dropout and no variant."""
     layers: list[Any] = [module for module in transformer.modules() if type(module) is Linear]
     for layer in layers:
@@ -51,7 +51,7 @@ def shorten_forward(transformer: nn.Module, plain_adapters: Sequence[str]) -> No
         layer.plain_adapters = frozenset(layer.lora_A).intersection(plain_adapters)
 
 
-def select(layers: Sequence[Any], names: list[str]) -> bool:
+def try_set_active_adapters(layers: Sequence[Any], names: list[str]) -> bool:
     """Set the layers' active adapters, and return whether this version of PEFT allows it.
 
     PEFT's `set_adapter` would also reset `requires_grad` and the training mode in all modules of every adapter.

@@ -26,7 +26,7 @@ from torch import Tensor, nn
 from magicid.errors import TrainingError
 from magicid.models.backbones.token_parallel import group_of
 from magicid.training import lora
-from magicid.training._adapted_layers import adapted_layers, select
+from magicid.training._adapted_layers import adapted_layers, try_set_active_adapters
 from magicid.training.lora import BASE, POLICY, REFERENCE, LoraState
 
 BETAS = (0.9, 0.999)
@@ -94,7 +94,7 @@ class Engine:
 
     def activate_adapter(self, adapter: lora.AdapterName) -> None:
         """Activate the trainable adapter ("policy"), the frozen adapter ("reference") or neither ("base")."""
-        if not select(self._layers, [] if adapter == BASE else [adapter]):
+        if not try_set_active_adapters(self._layers, [] if adapter == BASE else [adapter]):
             lora.activate(self.transformer, adapter)
 
     @contextmanager

@@ -157,7 +157,8 @@ class Progress:
             raise NonFiniteLossError(
                 f"the loss or its gradient is not finite at step {step}",
                 "on a GPU, first resume with another attention backend, such as --backbone.attention=_native_flash; "
-                "otherwise lower the learning rate or beta of this stage; the last checkpoint before it is kept",
+                "on a CPU, or if the error remains, lower the learning rate or beta of this stage; "
+                "the last checkpoint before this step is kept",
             )
         return totals[:-1]
 

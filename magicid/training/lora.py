@@ -16,7 +16,7 @@ from torch import Tensor, nn
 
 from magicid.errors import TrainingError
 from magicid.storage import sha256_bytes, sha256_json
-from magicid.training._adapted_layers import adapted_layers, shorten_forward
+from magicid.training._adapted_layers import adapted_layers, install_training_linear
 from magicid.training.pairs import generator
 
 AdapterName = Literal["policy", "reference", "base"]
@@ -50,7 +50,7 @@ def attach(transformer: nn.Module, target_modules: list[str] | str, rank: int, a
         for parameter in parameters(transformer, name).values():
             # Updates of 1e-5 vanish in bfloat16; the base keeps its own dtype.
             parameter.data = parameter.data.float()
-    shorten_forward(transformer, (POLICY, REFERENCE))
+    install_training_linear(transformer, (POLICY, REFERENCE))
     activate(transformer, POLICY)
 
 

@@ -20,7 +20,7 @@ from ray_jobs.steps import measuring
 
 @contextmanager
 def comparing_modes(job: Job, people: list[WaveMember]) -> Iterator[None]:
-    """Return a context during which a thread makes the comparison if it is missing, and whose end waits for it.
+    """Run the comparison in a background thread unless it is stored, and wait for that thread when the block ends.
 
     A failure is only logged, because no adapter depends on the comparison. The next wave tries again.
     """

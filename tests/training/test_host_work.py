@@ -36,7 +36,7 @@ def wan_trainer(precision="bfloat16", alpha=16):
 def use_pefts_own_code(transformer, monkeypatch):
     for layer in adapted_layers(transformer):
         layer.__class__ = Linear
-    monkeypatch.setattr(engine_module, "select", lambda layers, names: False)
+    monkeypatch.setattr(engine_module, "try_set_active_adapters", lambda layers, names: False)
 
 
 def layer_engine(device="cpu", **changes):

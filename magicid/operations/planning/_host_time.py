@@ -33,7 +33,7 @@ class HostWork:
 
 
 class HostSeconds(Costs):
-    """Counts the host's seconds where `Costs` counts FLOPs."""
+    """Reuses the formulas of `Costs` to count the host's seconds. All of its `Flops` values are therefore seconds."""
 
     def forward(self, frames: int = 0) -> Flops:
         """Count the seconds of one pass, whatever the clip's length is."""
