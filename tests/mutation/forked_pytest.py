@@ -102,6 +102,7 @@ def _isolate(folder, temporary):
     os.dup2(log, sys.stderr.fileno())
     os.environ["TMPDIR"] = tempfile.tempdir = str(temporary)
     resource.setrlimit(resource.RLIMIT_DATA, (MAX_MEMORY_BYTES, MAX_MEMORY_BYTES))
+    # A cluster would start too slowly for each mutant, and its workers would escape the guard against removals.
     sys.modules["ray"].init = lambda *_, **__: pytest.skip("it needs Ray")
     forbid_removals_outside(folder)
 
