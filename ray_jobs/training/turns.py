@@ -19,6 +19,10 @@ from ray_jobs.runtime.actors import actor_method
 STOPPED = "it was stopped"  # the error of a training that is no longer wanted
 
 
+class ReplacedError(Exception):
+    """Tells a worker's process that another process has since registered under the worker's name."""
+
+
 @dataclass(frozen=True)
 class Training:
     """A task for a worker: one training stage of one identity.
@@ -121,6 +125,9 @@ class Turns:
     A restarted worker gets its unfinished training again, for up to `tries` attempts. An attempt does not count if it
     reached a later step than all earlier attempts, because the cause was then probably the node and not the data.
 
+    A process can outlive its trainer's controller for several seconds, while its successor already runs. Workers
+    therefore name their process, and only the one that registered last may take a training or report its steps.
+
     While the queue is open, workers without a training wait for the next stage instead of exiting.
     """
 
@@ -132,6 +139,7 @@ class Turns:
         self._held: dict[str, Turn] = {}
         self._ended: dict[str, TrainingOutcome] = {}
         self._starts: dict[str, int] = {}
+        self._process_ids: dict[str, str] = {}
         self._streaks: defaultdict[str, FailureStreak] = defaultdict(FailureStreak)
         self._stop: EveryItemFails | None = None
 
@@ -161,8 +169,9 @@ class Turns:
         return self._is_open or bool(self._waiting)
 
     @actor_method
-    def begin(self, worker: str) -> bool:
+    def begin(self, worker: str, process_id: str = "") -> bool:
         """Register a worker before it loads the model. Return False if it crashed too often or has no work."""
+        self._process_ids[worker] = process_id
         self._starts[worker] = self._starts.get(worker, 0) + 1
         if self._starts[worker] > self._tries:
             self.report_broken_worker("the process died each time when it loaded the model or connected to other ranks")
@@ -170,11 +179,15 @@ class Turns:
         return self.expects_work() or worker in self._held
 
     @actor_method
-    def next(self, worker: str, *, again: bool) -> Training | None:
+    def next(self, worker: str, *, again: bool, process_id: str = "") -> Training | None:
         """Return the training that the worker should run next, or None if no training is waiting.
 
         If `again` is True, the worker's unfinished training is returned for a retry, unless its attempts are used up.
+
+        Raises:
+            ReplacedError: another process has registered as this worker.
         """
+        self._reject_if_replaced(worker, process_id)
         self._starts[worker] = 0
         turn = self._held.get(worker)
         if turn is not None and turn.must_stop:
@@ -195,8 +208,13 @@ class Turns:
         return self._held[worker].training
 
     @actor_method
-    def report_progress(self, worker: str, step: int, metrics: Mapping[str, float]) -> bool:
-        """Record the step and the metrics of a worker's current training, and return whether it must stop."""
+    def report_progress(self, worker: str, step: int, metrics: Mapping[str, float], process_id: str = "") -> bool:
+        """Record the step and the metrics of a worker's current training, and return whether it must stop.
+
+        Raises:
+            ReplacedError: another process has registered as this worker.
+        """
+        self._reject_if_replaced(worker, process_id)
         if (turn := self._held.get(worker)) is None:
             return False
         turn.is_repeating &= step <= turn.best
@@ -279,3 +297,7 @@ class Turns:
         """Return a snapshot of the stage's state."""
         held = {turn.training.identity_id: turn for turn in self._held.values()}
         return View(held, self._ended, len(self._waiting), self._problem, len(self._starts), self._stop)
+
+    def _reject_if_replaced(self, worker: str, process_id: str) -> None:
+        if self._process_ids.get(worker, process_id) != process_id:
+            raise ReplacedError(f"another process has taken over the work of {worker}")

@@ -13,7 +13,8 @@ from __future__ import annotations
 import logging
 import time
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING, NotRequired, TypedDict, TypeVar, cast
 
@@ -31,7 +32,7 @@ from ray_jobs.runtime.gpu_process import GpuProcess
 from ray_jobs.runtime.imports import preload
 from ray_jobs.runtime.node_check import mentioning_node
 from ray_jobs.runtime.process_limits import time_limit
-from ray_jobs.training.turns import STOPPED, Training, Turns
+from ray_jobs.training.turns import STOPPED, ReplacedError, Training, Turns
 
 if TYPE_CHECKING:
     import torch
@@ -88,6 +89,7 @@ class _Team:
 
     Attributes:
         name: the team's name in the queue.
+        process_id: distinguishes this process from earlier and later ones of the same name.
         is_leader: whether this worker takes the team's trainings from the queue, and reports their progress.
     """
 
@@ -99,6 +101,7 @@ class _Team:
         self.is_distributed = is_distributed
         self.is_leader = not is_distributed or rank == 0
         self.name = trainer_name if is_distributed else f"{trainer_name}-{rank}"
+        self.process_id = uuid.uuid4().hex
         if not is_distributed:
             torch.distributed.destroy_process_group()
 
@@ -130,7 +133,7 @@ def _register(turns: Turns, team: _Team, process: GpuProcess) -> bool:
 
     def begin() -> bool:
         try:
-            return bool(ray.get(turns.begin.remote(team.name)))
+            return bool(ray.get(turns.begin.remote(team.name, team.process_id)))
         except ray.exceptions.RayActorError:  # The queue actor died, and the driver restarts the stage.
             return False
 
@@ -193,8 +196,11 @@ class _TrainingLoop:
         self._referee.settle()
 
     def _next_training(self) -> Training | None:
+        team = self._team
         while True:
-            assigned: Training | None = ray.get(self._turns.next.remote(self._team.name, again=self._should_retry))
+            with self._exiting_if_replaced():
+                answer = self._turns.next.remote(team.name, again=self._should_retry, process_id=team.process_id)
+                assigned: Training | None = ray.get(answer)
             if assigned or not ray.get(self._turns.expects_work.remote()):
                 return assigned
             time.sleep(IDLE_POLL_S)
@@ -233,12 +239,23 @@ class _TrainingLoop:
 
     def _report_progress(self, step: int, metrics: dict[str, float]) -> None:
         self._metrics = metrics
+        team = self._team
         must_stop = False
-        if self._team.is_leader and time.monotonic() - self._reported_at > PROGRESS_INTERVAL_S:
+        if team.is_leader and time.monotonic() - self._reported_at > PROGRESS_INTERVAL_S:
             self._reported_at = time.monotonic()
-            must_stop = ray.get(self._turns.report_progress.remote(self._team.name, step, metrics))
+            with self._exiting_if_replaced():
+                must_stop = ray.get(self._turns.report_progress.remote(team.name, step, metrics, team.process_id))
         if self._worker.engine.broadcast_object(must_stop):
             raise _StoppedError
+
+    @contextmanager
+    def _exiting_if_replaced(self) -> Iterator[None]:
+        try:
+            yield
+        except ReplacedError:
+            _log.warning("this process exits, because another one has taken over as %s", self._team.name)
+            # If this process's controller is the one that lives, Ray Train restarts the worker, which registers again.
+            self._process.exit()
 
     def _judge_or_exit(self, training: Training, error: Exception) -> Ruling:
         """Return the supervisor's ruling on an error, or exit if the training must continue in another process."""

@@ -6,7 +6,9 @@ simulates its restart after a crash. `report_progress` returns whether the train
 
 from __future__ import annotations
 
-from ray_jobs.training.turns import STOPPED, Training, Turns
+import pytest
+
+from ray_jobs.training.turns import STOPPED, ReplacedError, Training, Turns
 
 ADA, BO, CY = (Training(name, "sft", 10) for name in ("ada", "bo", "cy"))
 
@@ -46,6 +48,21 @@ def test_a_restarted_worker_resumes_its_identity_until_the_attempts_are_used_up(
     assert begin(turns, "1") == BO
     ended = turns.view().ended["ada"]
     assert (ended.error, ended.tries) == ("given up after 2 tries: the process died each time", 2)
+
+
+def test_only_the_process_that_registered_last_works_under_a_name() -> None:
+    turns = Turns([ADA, BO], 2)
+    turns.begin("1", "old")
+    assert turns.next("1", again=True, process_id="old") == ADA
+    turns.report_progress("1", 3, {}, "old")
+    turns.begin("1", "new")
+    turns.begin("2", "unrelated")
+    with pytest.raises(ReplacedError):
+        turns.report_progress("1", 7, {}, "old")
+    with pytest.raises(ReplacedError):
+        turns.next("1", again=False, process_id="old")
+    assert (turns.view().held["ada"].step, turns.view().waiting) == (3, 1)
+    assert turns.next("1", again=True, process_id="new") == ADA
 
 
 def test_the_error_of_the_last_attempt_is_reported() -> None:

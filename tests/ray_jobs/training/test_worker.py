@@ -7,6 +7,7 @@ import logging
 import math
 import re
 import statistics
+import sys
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -192,6 +193,29 @@ def test_the_manuals_search_finds_a_failed_training_and_its_traceback(tmp_path, 
     assert "IndexError: list index out of range" in caplog.text
 
 
+@pytest.mark.parametrize("is_in_its_last_step", [False, True])
+def test_a_process_exits_once_its_successor_has_registered(is_in_its_last_step, tmp_path, monkeypatch):
+    second = replace(HPO, identity_id="bo")
+    turns = Turns([HPO, second], 1)
+    stored = []
+
+    def train(training, report_progress):
+        report_progress(1, {})
+        turns.begin("1-0", "successor")
+        if not is_in_its_last_step:
+            report_progress(2, {})
+        stored.append(training)
+
+    monkeypatch.setattr(worker_loop, "PROGRESS_INTERVAL_S", -1)
+    monkeypatch.setattr("os._exit", sys.exit)
+    engine = SimpleNamespace(broadcast_object=lambda value: value)
+    outlived = SimpleNamespace(recipe=load("demo"), run=Run(str(tmp_path)), train=train, engine=engine)
+    with pytest.raises(SystemExit):
+        take_turns(outlived, turns, monkeypatch)
+    assert stored == ([HPO] if is_in_its_last_step else [])
+    assert turns.next("1-0", again=True, process_id="successor") == (second if is_in_its_last_step else HPO)
+
+
 def test_progress_shows_a_recent_mean_and_never_one_batchs_accuracy():
     metrics = RecentMetrics()
     metrics.add({"step": 1, "loss": 9.0, "accuracy": 0.0})
@@ -220,11 +244,11 @@ def test_a_stopped_training_ends_after_its_step_and_resumes_to_the_same_adapter(
     steps = list[int]()
     report = turns.report_progress
 
-    def stop_in_step_two(name: str, step: int, metrics: dict[str, float]) -> bool:
+    def stop_in_step_two(name: str, step: int, metrics: dict[str, float], process_id: str) -> bool:
         steps.append(step)
         if step == 2:
             turns.stop(["ada"])
-        return report(name, step, metrics)
+        return report(name, step, metrics, process_id)
 
     turns.report_progress = stop_in_step_two
     monkeypatch.setattr(worker_loop, "PROGRESS_INTERVAL_S", -1)
