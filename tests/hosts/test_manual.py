@@ -18,6 +18,7 @@ import pytest
 from magicid.clips.mp4 import decode_mp4
 from tests.hosts import Network, wait_for
 from tests.hosts.manual import RECIPE, RUN, ManualCluster, commands
+from tests.hosts.stores import MINIO_TRASH_S
 
 pytestmark = [pytest.mark.distributed, pytest.mark.process_timing, pytest.mark.xdist_group("ray-2")]
 
@@ -102,5 +103,5 @@ def test_a_person_is_trained_served_and_deleted_on_separate_hosts(tmp_path):
         deletion = json.loads(client.run(commands("Delete a person")).stdout)
         assert deletion["status"] == "complete", deletion
         assert api.get(f"{path}/content").status_code == 404
-        wait_for(lambda: not scan([cluster.minio], excerpts), 60, 2)  # MinIO empties its trash in the background.
+        wait_for(lambda: not scan([cluster.minio], excerpts), MINIO_TRASH_S + 60, 2)
         assert scan(network.hosts, excerpts) == []
