@@ -53,7 +53,7 @@ spec:
           - secretRef:
               name: magicid-storage
               optional: true
-          image: registry.example.com/magicid:0.10.0
+          image: registry.example.com/magicid:0.11.0
           name: ray-head
           ports:
           - containerPort: 8080
@@ -133,7 +133,7 @@ spec:
             - secretRef:
                 name: magicid-storage
                 optional: true
-            image: registry.example.com/magicid:0.10.0
+            image: registry.example.com/magicid:0.11.0
             name: ray-worker
             ports:
             - containerPort: 8080
@@ -203,7 +203,7 @@ spec:
             - secretRef:
                 name: magicid-storage
                 optional: true
-            image: registry.example.com/magicid:0.10.0
+            image: registry.example.com/magicid:0.11.0
             name: ray-worker
             ports:
             - containerPort: 8080
@@ -273,7 +273,7 @@ spec:
             - secretRef:
                 name: magicid-storage
                 optional: true
-            image: registry.example.com/magicid:0.10.0
+            image: registry.example.com/magicid:0.11.0
             name: ray-worker
             ports:
             - containerPort: 8080

@@ -38,7 +38,7 @@ spec:
     spec:
       automountServiceAccountToken: false
       containers:
-      - image: registry.example.com/magicid:0.10.0
+      - image: registry.example.com/magicid:0.11.0
         livenessProbe:
           exec:
             command:
@@ -120,7 +120,7 @@ spec:
             - secretRef:
                 name: magicid-storage
                 optional: true
-            image: registry.example.com/magicid:0.10.0
+            image: registry.example.com/magicid:0.11.0
             name: ray-head
             ports:
             - containerPort: 8080
@@ -200,7 +200,7 @@ spec:
               - secretRef:
                   name: magicid-storage
                   optional: true
-              image: registry.example.com/magicid:0.10.0
+              image: registry.example.com/magicid:0.11.0
               name: ray-worker
               ports:
               - containerPort: 8080
@@ -270,7 +270,7 @@ spec:
               - secretRef:
                   name: magicid-storage
                   optional: true
-              image: registry.example.com/magicid:0.10.0
+              image: registry.example.com/magicid:0.11.0
               name: ray-worker
               ports:
               - containerPort: 8080
@@ -340,7 +340,7 @@ spec:
               - secretRef:
                   name: magicid-storage
                   optional: true
-              image: registry.example.com/magicid:0.10.0
+              image: registry.example.com/magicid:0.11.0
               name: ray-worker
               ports:
               - containerPort: 8080
