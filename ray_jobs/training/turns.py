@@ -20,7 +20,7 @@ STOPPED = "it was stopped"  # the error of a training that is no longer wanted
 
 
 class ReplacedError(Exception):
-    """Tells a worker's process that another process has since registered under the worker's name."""
+    """Raised if another process has since registered under the caller's name."""
 
 
 @dataclass(frozen=True)
@@ -125,8 +125,9 @@ class Turns:
     A restarted worker gets its unfinished training again, for up to `tries` attempts. An attempt does not count if it
     reached a later step than all earlier attempts, because the cause was then probably the node and not the data.
 
-    A process can outlive its trainer's controller for several seconds, while its successor already runs. Workers
-    therefore name their process, and only the one that registered last may take a training or report its steps.
+    A process can outlive its trainer's controller for several seconds, while its successor already runs. Each start
+    of a worker therefore has a unique `registration`, and only the latest one may take a training, report its steps or
+    end it. The methods that take an earlier one raise `ReplacedError`.
 
     While the queue is open, workers without a training wait for the next stage instead of exiting.
     """
@@ -139,7 +140,7 @@ class Turns:
         self._held: dict[str, Turn] = {}
         self._ended: dict[str, TrainingOutcome] = {}
         self._starts: dict[str, int] = {}
-        self._process_ids: dict[str, str] = {}
+        self._registrations: dict[str, str] = {}
         self._streaks: defaultdict[str, FailureStreak] = defaultdict(FailureStreak)
         self._stop: EveryItemFails | None = None
 
@@ -169,9 +170,9 @@ class Turns:
         return self._is_open or bool(self._waiting)
 
     @actor_method
-    def begin(self, worker: str, process_id: str = "") -> bool:
+    def begin(self, worker: str, registration: str = "") -> bool:
         """Register a worker before it loads the model. Return False if it crashed too often or has no work."""
-        self._process_ids[worker] = process_id
+        self._registrations[worker] = registration
         self._starts[worker] = self._starts.get(worker, 0) + 1
         if self._starts[worker] > self._tries:
             self.report_broken_worker("the process died each time when it loaded the model or connected to other ranks")
@@ -179,19 +180,16 @@ class Turns:
         return self.expects_work() or worker in self._held
 
     @actor_method
-    def next(self, worker: str, *, again: bool, process_id: str = "") -> Training | None:
+    def next(self, worker: str, *, again: bool, registration: str = "") -> Training | None:
         """Return the training that the worker should run next, or None if no training is waiting.
 
         If `again` is True, the worker's unfinished training is returned for a retry, unless its attempts are used up.
-
-        Raises:
-            ReplacedError: another process has registered as this worker.
         """
-        self._reject_if_replaced(worker, process_id)
+        self._reject_if_replaced(worker, registration)
         self._starts[worker] = 0
         turn = self._held.get(worker)
         if turn is not None and turn.must_stop:
-            self.end(worker, turn.training.identity_id, STOPPED)
+            self._end(worker, turn.training.identity_id, STOPPED)
         elif turn is not None and again:
             if turn.step <= turn.best:
                 turn.tries += 1
@@ -201,20 +199,16 @@ class Turns:
             if turn.tries <= self._tries:
                 return turn.training
             turn.tries = self._tries
-            self.end(worker, turn.training.identity_id, f"given up after {self._tries} tries: {turn.problem}")
+            self._end(worker, turn.training.identity_id, f"given up after {self._tries} tries: {turn.problem}")
         if not self._waiting:
             return None
         self._held[worker] = Turn(self._waiting.popleft(), time.time())
         return self._held[worker].training
 
     @actor_method
-    def report_progress(self, worker: str, step: int, metrics: Mapping[str, float], process_id: str = "") -> bool:
-        """Record the step and the metrics of a worker's current training, and return whether it must stop.
-
-        Raises:
-            ReplacedError: another process has registered as this worker.
-        """
-        self._reject_if_replaced(worker, process_id)
+    def report_progress(self, worker: str, step: int, metrics: Mapping[str, float], registration: str = "") -> bool:
+        """Record the step and the metrics of a worker's current training, and return whether it must stop."""
+        self._reject_if_replaced(worker, registration)
         if (turn := self._held.get(worker)) is None:
             return False
         turn.is_repeating &= step <= turn.best
@@ -249,8 +243,19 @@ class Turns:
             turn.problem = problem
 
     @actor_method
-    def end(self, worker: str, identity_id: str, error: str = "", metrics: Mapping[str, float] | None = None) -> None:
+    def end(
+        self,
+        worker: str,
+        identity_id: str,
+        error: str = "",
+        metrics: Mapping[str, float] | None = None,
+        registration: str = "",
+    ) -> None:
         """Mark the worker's current training as ended. An empty `error` means success; any other is a final failure."""
+        self._reject_if_replaced(worker, registration)
+        self._end(worker, identity_id, error, metrics)
+
+    def _end(self, worker: str, identity_id: str, error: str, metrics: Mapping[str, float] | None = None) -> None:
         if (turn := self._held.get(worker)) and turn.training.identity_id == identity_id:
             turn.charge()
             self._ended[identity_id] = TrainingOutcome(error, turn.tries, turn.seconds, metrics=metrics or {})
@@ -259,14 +264,15 @@ class Turns:
                 self._streaks[worker].reset()
 
     @actor_method
-    def end_out_of_memory(self, worker: str, identity_id: str, error: str) -> None:
+    def end_out_of_memory(self, worker: str, identity_id: str, error: str, registration: str = "") -> None:
         """End the worker's training, hand the waiting ones back to the driver, and close the queue.
 
         An engine that was interrupted within a step cannot be trusted, so the driver continues in new processes.
         """
+        self._reject_if_replaced(worker, registration)
         if (turn := self._held.get(worker)) and turn.training.identity_id == identity_id:
             ending = [identity_id, *(training.identity_id for training in self._waiting)]
-            self.end(worker, identity_id, error)
+            self._end(worker, identity_id, error)
             self.fail_waiting(error)
             self._ended |= {name: replace(self._ended[name], out_of_memory=True) for name in ending}
             self.close()
@@ -275,7 +281,7 @@ class Turns:
     def abandon(self, worker: str, error: str) -> None:
         """End the training of a worker that will not return, if it has one."""
         if turn := self._held.get(worker):
-            self.end(worker, turn.training.identity_id, error)
+            self._end(worker, turn.training.identity_id, error)
 
     @actor_method
     def fail_waiting(self, error: str) -> None:
@@ -298,6 +304,6 @@ class Turns:
         held = {turn.training.identity_id: turn for turn in self._held.values()}
         return View(held, self._ended, len(self._waiting), self._problem, len(self._starts), self._stop)
 
-    def _reject_if_replaced(self, worker: str, process_id: str) -> None:
-        if self._process_ids.get(worker, process_id) != process_id:
+    def _reject_if_replaced(self, worker: str, registration: str) -> None:
+        if self._registrations.get(worker, registration) != registration:
             raise ReplacedError(f"another process has taken over the work of {worker}")

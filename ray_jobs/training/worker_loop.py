@@ -89,7 +89,7 @@ class _Team:
 
     Attributes:
         name: the team's name in the queue.
-        process_id: distinguishes this process from earlier and later ones of the same name.
+        registration: distinguishes this start of the team from its earlier and later ones.
         is_leader: whether this worker takes the team's trainings from the queue, and reports their progress.
     """
 
@@ -101,7 +101,7 @@ class _Team:
         self.is_distributed = is_distributed
         self.is_leader = not is_distributed or rank == 0
         self.name = trainer_name if is_distributed else f"{trainer_name}-{rank}"
-        self.process_id = uuid.uuid4().hex
+        self.registration = self.on_leader(lambda: uuid.uuid4().hex)
         if not is_distributed:
             torch.distributed.destroy_process_group()
 
@@ -133,12 +133,12 @@ def _register(turns: Turns, team: _Team, process: GpuProcess) -> bool:
 
     def begin() -> bool:
         try:
-            return bool(ray.get(turns.begin.remote(team.name, team.process_id)))
+            return bool(ray.get(turns.begin.remote(team.name, team.registration)))
         except ray.exceptions.RayActorError:  # The queue actor died, and the driver restarts the stage.
             return False
 
     try:
-        process.ask_for_admission(team=team.on_leader(lambda: uuid.uuid4().hex) if team.is_distributed else "")
+        process.ask_for_admission(team=team.registration if team.is_distributed else "")
     except EveryItemFails as error:
         ray.get(turns.stop_job.remote(error))
     team.barrier()  # A start counts only if no rank's GPU was refused.
@@ -191,16 +191,16 @@ class _TrainingLoop:
 
     def run(self) -> None:
         """Train until the queue has no more work. A distributed worker raises a training's error."""
-        while training := self._team.on_leader(self._next_training):
-            self._attempt(training)
+        with self._exiting_if_replaced():
+            while training := self._team.on_leader(self._next_training):
+                self._attempt(training)
         self._referee.settle()
 
     def _next_training(self) -> Training | None:
         team = self._team
         while True:
-            with self._exiting_if_replaced():
-                answer = self._turns.next.remote(team.name, again=self._should_retry, process_id=team.process_id)
-                assigned: Training | None = ray.get(answer)
+            call = self._turns.next.remote(team.name, again=self._should_retry, registration=team.registration)
+            assigned: Training | None = ray.get(call)
             if assigned or not ray.get(self._turns.expects_work.remote()):
                 return assigned
             time.sleep(IDLE_POLL_S)
@@ -219,7 +219,7 @@ class _TrainingLoop:
         except _StoppedError:
             self._referee.end(key)
             if team.is_leader:
-                ray.get(self._turns.end.remote(team.name, training.identity_id, STOPPED))
+                self._end(training, STOPPED)
         except Exception as error:
             _log.exception("training %s/%s failed", training.identity_id, training.folder)
             ruling = self._judge_or_exit(training, error)
@@ -229,7 +229,10 @@ class _TrainingLoop:
         else:
             self._referee.finished(key)
             if team.is_leader:
-                ray.get(self._turns.end.remote(team.name, training.identity_id, metrics=self._metrics))
+                self._end(training, metrics=self._metrics)
+
+    def _end(self, training: Training, error: str = "", metrics: dict[str, float] | None = None) -> None:
+        ray.get(self._turns.end.remote(self._team.name, training.identity_id, error, metrics, self._team.registration))
 
     def _train(self, training: Training) -> None:
         # A rank cannot repeat a call alone, so after an outage all ranks restart from the checkpoint.
@@ -243,8 +246,8 @@ class _TrainingLoop:
         must_stop = False
         if team.is_leader and time.monotonic() - self._reported_at > PROGRESS_INTERVAL_S:
             self._reported_at = time.monotonic()
-            with self._exiting_if_replaced():
-                must_stop = ray.get(self._turns.report_progress.remote(team.name, step, metrics, team.process_id))
+            with self._exiting_if_replaced():  # The error must not count as the training's failure.
+                must_stop = ray.get(self._turns.report_progress.remote(team.name, step, metrics, team.registration))
         if self._worker.engine.broadcast_object(must_stop):
             raise _StoppedError
 
@@ -254,7 +257,7 @@ class _TrainingLoop:
             yield
         except ReplacedError:
             _log.warning("this process exits, because another one has taken over as %s", self._team.name)
-            # If this process's controller is the one that lives, Ray Train restarts the worker, which registers again.
+            # An orphaned process may have registered after this one. This one then restarts and registers again.
             self._process.exit()
 
     def _judge_or_exit(self, training: Training, error: Exception) -> Ruling:
@@ -271,17 +274,18 @@ class _TrainingLoop:
 
     def _report_error(self, training: Training, error: Exception, ruling: Ruling) -> bool:
         """Report a training's error to the queue, and return whether the training is retried."""
+        team = self._team
         person = training.identity_id
         fault = fault_of(error)
         if isinstance(error, GpuMemoryError):
-            ray.get(self._turns.end_out_of_memory.remote(self._team.name, person, error_message(error)))
+            ray.get(self._turns.end_out_of_memory.remote(team.name, person, error_message(error), team.registration))
             return False
         failure = Failure.of(error, [person])
         if failure and self._known_failures and (fault is not Fault.ITEM or self._known_failures.add(training.uri())):
             # All ranks and attempts of one person count once.
-            ray.get(self._turns.count_failure.remote(self._team.name, replace(failure, people=frozenset([person]))))
+            ray.get(self._turns.count_failure.remote(team.name, replace(failure, people=frozenset([person]))))
         if fault is Fault.ITEM and (isinstance(error, MagicIDError) or ruling is Ruling.CONFIRMED):
-            ray.get(self._turns.end.remote(self._team.name, person, error_message(error)))
+            self._end(training, error_message(error))
             return False
         self._keep_for_retry(training, error_message(error))
         return True

@@ -53,16 +53,20 @@ def test_a_restarted_worker_resumes_its_identity_until_the_attempts_are_used_up(
 def test_only_the_process_that_registered_last_works_under_a_name() -> None:
     turns = Turns([ADA, BO], 2)
     turns.begin("1", "old")
-    assert turns.next("1", again=True, process_id="old") == ADA
+    assert turns.next("1", again=True, registration="old") == ADA
     turns.report_progress("1", 3, {}, "old")
     turns.begin("1", "new")
     turns.begin("2", "unrelated")
     with pytest.raises(ReplacedError):
         turns.report_progress("1", 7, {}, "old")
     with pytest.raises(ReplacedError):
-        turns.next("1", again=False, process_id="old")
+        turns.next("1", again=False, registration="old")
+    with pytest.raises(ReplacedError):
+        turns.end("1", "ada", registration="old")
+    with pytest.raises(ReplacedError):
+        turns.end_out_of_memory("1", "ada", "no memory", "old")
     assert (turns.view().held["ada"].step, turns.view().waiting) == (3, 1)
-    assert turns.next("1", again=True, process_id="new") == ADA
+    assert turns.next("1", again=True, registration="new") == ADA
 
 
 def test_the_error_of_the_last_attempt_is_reported() -> None:

@@ -195,13 +195,14 @@ def test_the_manuals_search_finds_a_failed_training_and_its_traceback(tmp_path, 
 
 @pytest.mark.parametrize("is_in_its_last_step", [False, True])
 def test_a_process_exits_once_its_successor_has_registered(is_in_its_last_step, tmp_path, monkeypatch):
-    second = replace(HPO, identity_id="bo")
-    turns = Turns([HPO, second], 1)
+    turns = Turns([HPO, replace(HPO, identity_id="bo")], 1)
     stored = []
+    successors = []
 
     def train(training, report_progress):
         report_progress(1, {})
-        turns.begin("1-0", "successor")
+        successors.append(worker_loop._Team("1", is_distributed=False))
+        turns.begin(successors[0].name, successors[0].registration)
         if not is_in_its_last_step:
             report_progress(2, {})
         stored.append(training)
@@ -209,11 +210,13 @@ def test_a_process_exits_once_its_successor_has_registered(is_in_its_last_step, 
     monkeypatch.setattr(worker_loop, "PROGRESS_INTERVAL_S", -1)
     monkeypatch.setattr("os._exit", sys.exit)
     engine = SimpleNamespace(broadcast_object=lambda value: value)
-    outlived = SimpleNamespace(recipe=load("demo"), run=Run(str(tmp_path)), train=train, engine=engine)
+    replaced_worker = SimpleNamespace(recipe=load("demo"), run=Run(str(tmp_path)), train=train, engine=engine)
     with pytest.raises(SystemExit):
-        take_turns(outlived, turns, monkeypatch)
+        take_turns(replaced_worker, turns, monkeypatch)
     assert stored == ([HPO] if is_in_its_last_step else [])
-    assert turns.next("1-0", again=True, process_id="successor") == (second if is_in_its_last_step else HPO)
+    (successor,) = successors
+    assert turns.next(successor.name, again=True, registration=successor.registration) == HPO
+    assert (turns.view().ended, turns.view().waiting) == ({}, 1)
 
 
 def test_progress_shows_a_recent_mean_and_never_one_batchs_accuracy():
@@ -244,11 +247,11 @@ def test_a_stopped_training_ends_after_its_step_and_resumes_to_the_same_adapter(
     steps = list[int]()
     report = turns.report_progress
 
-    def stop_in_step_two(name: str, step: int, metrics: dict[str, float], process_id: str) -> bool:
+    def stop_in_step_two(name: str, step: int, metrics: dict[str, float], registration: str) -> bool:
         steps.append(step)
         if step == 2:
             turns.stop(["ada"])
-        return report(name, step, metrics, process_id)
+        return report(name, step, metrics, registration)
 
     turns.report_progress = stop_in_step_two
     monkeypatch.setattr(worker_loop, "PROGRESS_INTERVAL_S", -1)
