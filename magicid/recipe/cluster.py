@@ -24,7 +24,8 @@ class Pool(Section):
         ge=0,
         description="Under `generator`, the maximum number of generators and of each kind of scorer; 0 means no limit. "
         "Under `identity`, the maximum number of processes that check photos; with 0, they take up to half of the "
-        "cluster's CPUs. Under `semantics`, the maximum number that caption photos. It has no effect under `motion`.",
+        "CPUs that the cluster has, or is assumed to get from an autoscaler. Under `semantics`, the maximum number "
+        "that caption photos. It has no effect under `motion`.",
     )
     cpus: float = Field(1, gt=0, description="CPUs that each process requests from Ray.")
     gpus: float = Field(
