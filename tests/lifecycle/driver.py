@@ -100,7 +100,8 @@ class Driver:
 
     def _sft(self, row: ManifestRow) -> None:
         uri = training_uri(row.id, "sft", adapters.WEIGHTS_NAME)
-        adapter = wanted.AdapterFile(uri, storage.write_bytes(self.run.path(uri), weights(row.owner)))
+        data = weights(f"{row.owner}'s adapter")  # Damage to the last byte must not change the owner's name.
+        adapter = wanted.AdapterFile(uri, storage.write_bytes(self.run.path(uri), data))
         person = Identity(row.id, row.owner, [])
         clips = wanted.trained_clips(self.recipe, BASE_SHA256, PROMPTS, person, adapter)
         for clip in clips:  # The file comes before its row, so a kill in between leaves a clip that no table names.
