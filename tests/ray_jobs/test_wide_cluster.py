@@ -1,5 +1,7 @@
 """Runs the job with sleeping models on several nodes of a real Ray cluster, and counts processes and repeated work."""
 
+from itertools import takewhile
+
 import pytest
 
 from benchmarks import bench_real_ray
@@ -8,6 +10,7 @@ from benchmarks.real_ray.cluster import running_cluster
 from benchmarks.real_ray.events import EventLog
 
 PEOPLE, GPUS, NODES, SPEED = 40, 16, 2, 100
+CONCURRENT_WAVES = 4  # two large and two ordinary ones
 
 
 @pytest.mark.distributed
@@ -24,5 +27,5 @@ def test_a_large_wave_has_one_trainer_per_gpu_and_survives_a_lost_node_and_a_kil
     assert [found.repeated[kind] for kind in ("masks", "captions", "trained")] == [0, 0, 0]
     assert found.repeated["clip"] <= 4 * GPUS, "only clips that were not yet stored are generated again"
     samples = EventLog(tmp_path).of("sample")
-    while_training = max(samples, key=lambda sample: sample["trainers"])
-    assert while_training["head_processes"] < samples[0]["head_processes"] + while_training["trainers"]
+    *_, before_training = takewhile(lambda sample: not sample["trainers"], samples)
+    assert found.peaks["head_processes"] <= before_training["head_processes"] + CONCURRENT_WAVES, "one queue for each"
