@@ -19,7 +19,7 @@ import torch
 from pyarrow import parquet
 
 from magicid import adapters, storage
-from magicid.errors import AdapterError
+from magicid.errors import AdapterError, GpuMemoryError
 from magicid.evaluation.report import curves
 from magicid.models.backbones import load_backbone
 from magicid.recipe import load
@@ -194,7 +194,7 @@ def test_the_manuals_search_finds_a_failed_training_and_its_traceback(tmp_path, 
 
 
 @pytest.mark.parametrize("is_in_its_last_step", [False, True])
-def test_a_process_exits_once_its_successor_has_registered(is_in_its_last_step, tmp_path, monkeypatch):
+def test_a_process_exits_once_its_successor_has_registered(is_in_its_last_step, tmp_path, monkeypatch, caplog):
     turns = Turns([HPO, replace(HPO, identity_id="bo")], 1)
     stored = []
     successors = []
@@ -217,6 +217,17 @@ def test_a_process_exits_once_its_successor_has_registered(is_in_its_last_step, 
     (successor,) = successors
     assert turns.next(successor.name, again=True, registration=successor.registration) == HPO
     assert (turns.view().ended, turns.view().waiting) == ({}, 1)
+    assert "training ada/hpo failed" not in caplog.messages
+
+
+@pytest.mark.parametrize("error", [None, GpuMemoryError("no memory", "use a larger GPU")])
+def test_a_process_without_a_successor_ends_its_training(error, tmp_path, monkeypatch):
+    turns = Turns([HPO], 1)
+    monkeypatch.setattr("os._exit", sys.exit)
+    only_worker = SimpleNamespace(recipe=load("demo"), run=Run(str(tmp_path)), train=mock.Mock(side_effect=error))
+    take_turns(only_worker, turns, monkeypatch)
+    outcome = turns.view().ended["ada"]
+    assert (bool(outcome.error), outcome.out_of_memory) == (bool(error), bool(error))
 
 
 def test_progress_shows_a_recent_mean_and_never_one_batchs_accuracy():
