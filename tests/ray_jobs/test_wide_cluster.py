@@ -10,7 +10,7 @@ from benchmarks.real_ray.cluster import running_cluster
 from benchmarks.real_ray.events import EventLog
 
 PEOPLE, GPUS, NODES, SPEED = 40, 16, 2, 100
-CONCURRENT_WAVES = 4  # two large and two ordinary ones
+FURTHER_QUEUES = 2  # Two more waves may train beside the first one, and each has a queue on the head.
 
 
 @pytest.mark.distributed
@@ -28,4 +28,4 @@ def test_a_large_wave_has_one_trainer_per_gpu_and_survives_a_lost_node_and_a_kil
     assert found.repeated["clip"] <= 4 * GPUS, "only clips that were not yet stored are generated again"
     samples = EventLog(tmp_path).of("sample")
     *_, before_training = takewhile(lambda sample: not sample["trainers"], samples)
-    assert found.peaks["head_processes"] <= before_training["head_processes"] + CONCURRENT_WAVES, "one queue for each"
+    assert found.peaks["head_processes"] <= before_training["head_processes"] + FURTHER_QUEUES
