@@ -127,7 +127,7 @@ class Turns:
 
     A process can outlive its trainer's controller for several seconds, while its successor already runs. Each start
     of a worker therefore has a unique `registration`, and only the latest one may take a training, report its steps or
-    end it. The methods that take an earlier one raise `ReplacedError`.
+    end it. A call with an earlier registration raises `ReplacedError`.
 
     While the queue is open, workers without a training wait for the next stage instead of exiting.
     """

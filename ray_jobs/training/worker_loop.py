@@ -246,7 +246,7 @@ class _TrainingLoop:
         must_stop = False
         if team.is_leader and time.monotonic() - self._reported_at > PROGRESS_INTERVAL_S:
             self._reported_at = time.monotonic()
-            with self._exiting_if_replaced():  # The error must not count as the training's failure.
+            with self._exiting_if_replaced():  # A replacement must not count as a failed training.
                 must_stop = ray.get(self._turns.report_progress.remote(team.name, step, metrics, team.registration))
         if self._worker.engine.broadcast_object(must_stop):
             raise _StoppedError
@@ -257,7 +257,7 @@ class _TrainingLoop:
             yield
         except ReplacedError:
             _log.warning("this process exits, because another one has taken over as %s", self._team.name)
-            # An orphaned process may have registered after this one. This one then restarts and registers again.
+            # If this process's controller is still alive, Ray Train restarts the worker, which registers again.
             self._process.exit()
 
     def _judge_or_exit(self, training: Training, error: Exception) -> Ruling:

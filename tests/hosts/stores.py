@@ -11,8 +11,7 @@ from tests.hosts.host import Host, wait_for
 from tests.programs import NO_MINIO, NO_POSTGRES, find_minio, find_postgres
 
 AS_NOBODY = "setpriv --reuid=nobody --regid=nogroup --clear-groups"  # PostgreSQL does not run as root.
-# MinIO keeps deleted objects in its trash for this long. A shorter interval applies only after its first clean-up.
-MINIO_TRASH_S = 300
+MINIO_TRASH_S = 300  # MinIO first empties its trash of deleted objects this long after its start.
 
 
 def start_minio(host: Host) -> dict[str, str]:
@@ -25,7 +24,7 @@ def start_minio(host: Host) -> dict[str, str]:
     secret = secrets.token_hex(16)
     url = f"http://{host.address}:9000"
     settings = f"MINIO_ROOT_USER=magicid MINIO_ROOT_PASSWORD={secret} MINIO_UPDATE=off MINIO_BROWSER=off"
-    settings += " MINIO_API_DELETE_CLEANUP_INTERVAL=1s"
+    settings += " MINIO_API_DELETE_CLEANUP_INTERVAL=1s"  # This applies only after the first clean-up.
     log = host.start(f"{settings} '{program}' server s3 --address {host.address}:9000", "minio")
     probe = f"curl -sf {url}/minio/health/cluster"
     assert wait_for(lambda: host.run(probe, check=False).returncode == 0, 120), log.read_text()
