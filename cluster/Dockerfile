@@ -1,6 +1,6 @@
 # The image for every Ray node: head, workers, job submitter and endpoint.
 #
-#   docker build -f cluster/Dockerfile -t registry.example.com/magicid:0.11.0 . \
+#   docker build -f cluster/Dockerfile -t registry.example.com/magicid:0.12.0 . \
 #     --build-arg MAGICID_COMMIT="$(git rev-parse --short=12 HEAD)"
 #
 # The three stages install the locked packages (slow, but rebuilt only when the lock file changes), install magicid, and
@@ -43,7 +43,7 @@ RUN uv pip install --python /opt/venv/bin/python --no-deps --no-build-isolation 
 FROM ${CUDA}
 ARG MAGICID_COMMIT
 LABEL org.opencontainers.image.title="magicid" \
-      org.opencontainers.image.version="0.11.0" \
+      org.opencontainers.image.version="0.12.0" \
       org.opencontainers.image.revision="${MAGICID_COMMIT}" \
       org.opencontainers.image.licenses="Apache-2.0"
 # KubeRay's probes and the health check below need wget. With `ray up`, the head sets up its workers with rsync and

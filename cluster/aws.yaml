@@ -18,7 +18,7 @@ auth:
   ssh_user: ubuntu  # has UID 1000, like the image's user, so both can read the files that Ray mounts
 
 docker:
-  image: registry.example.com/magicid:0.11.0
+  image: registry.example.com/magicid:0.12.0
   container_name: magicid
   pull_before_run: true
   run_options:

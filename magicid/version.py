@@ -7,7 +7,7 @@ import subprocess
 from functools import cache
 from pathlib import Path
 
-VERSION = "0.11.0"
+VERSION = "0.12.0"
 COMMIT_FILE = "magicid/commit.txt"  # exists only in wheels and source distributions
 COMMIT_VARIABLE = "MAGICID_COMMIT"
 _ROOT = Path(__file__).resolve().parent.parent

@@ -68,7 +68,7 @@ spec:
           - secretRef:
               name: magicid-storage
               optional: true
-          image: registry.example.com/magicid:0.11.0
+          image: registry.example.com/magicid:0.12.0
           name: ray-head
           ports:
           - containerPort: 8080
@@ -148,7 +148,7 @@ spec:
             - secretRef:
                 name: magicid-storage
                 optional: true
-            image: registry.example.com/magicid:0.11.0
+            image: registry.example.com/magicid:0.12.0
             name: ray-worker
             ports:
             - containerPort: 8080
@@ -218,7 +218,7 @@ spec:
             - secretRef:
                 name: magicid-storage
                 optional: true
-            image: registry.example.com/magicid:0.11.0
+            image: registry.example.com/magicid:0.12.0
             name: ray-worker
             ports:
             - containerPort: 8080
@@ -288,7 +288,7 @@ spec:
             - secretRef:
                 name: magicid-storage
                 optional: true
-            image: registry.example.com/magicid:0.11.0
+            image: registry.example.com/magicid:0.12.0
             name: ray-worker
             ports:
             - containerPort: 8080

@@ -38,7 +38,7 @@ spec:
     spec:
       automountServiceAccountToken: false
       containers:
-      - image: registry.example.com/magicid:0.11.0
+      - image: registry.example.com/magicid:0.12.0
         livenessProbe:
           exec:
             command:
@@ -122,7 +122,7 @@ spec:
             - secretRef:
                 name: magicid-storage
                 optional: true
-            image: registry.example.com/magicid:0.11.0
+            image: registry.example.com/magicid:0.12.0
             name: ray-head
             ports:
             - containerPort: 8080
@@ -202,7 +202,7 @@ spec:
               - secretRef:
                   name: magicid-storage
                   optional: true
-              image: registry.example.com/magicid:0.11.0
+              image: registry.example.com/magicid:0.12.0
               name: ray-worker
               ports:
               - containerPort: 8080
@@ -272,7 +272,7 @@ spec:
               - secretRef:
                   name: magicid-storage
                   optional: true
-              image: registry.example.com/magicid:0.11.0
+              image: registry.example.com/magicid:0.12.0
               name: ray-worker
               ports:
               - containerPort: 8080
@@ -342,7 +342,7 @@ spec:
               - secretRef:
                   name: magicid-storage
                   optional: true
-              image: registry.example.com/magicid:0.11.0
+              image: registry.example.com/magicid:0.12.0
               name: ray-worker
               ports:
               - containerPort: 8080

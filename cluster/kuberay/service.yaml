@@ -125,7 +125,7 @@ spec:
             - secretRef:
                 name: magicid-storage
                 optional: true
-            image: registry.example.com/magicid:0.11.0
+            image: registry.example.com/magicid:0.12.0
             name: ray-head
             ports:
             - containerPort: 8080
@@ -223,7 +223,7 @@ spec:
               - secretRef:
                   name: magicid-storage
                   optional: true
-              image: registry.example.com/magicid:0.11.0
+              image: registry.example.com/magicid:0.12.0
               name: ray-worker
               ports:
               - containerPort: 8080
@@ -312,7 +312,7 @@ spec:
               - secretRef:
                   name: magicid-storage
                   optional: true
-              image: registry.example.com/magicid:0.11.0
+              image: registry.example.com/magicid:0.12.0
               name: ray-worker
               ports:
               - containerPort: 8080
@@ -407,7 +407,7 @@ spec:
               - secretRef:
                   name: magicid-storage
                   optional: true
-              image: registry.example.com/magicid:0.11.0
+              image: registry.example.com/magicid:0.12.0
               name: ray-worker
               ports:
               - containerPort: 8080
@@ -502,7 +502,7 @@ spec:
               - secretRef:
                   name: magicid-storage
                   optional: true
-              image: registry.example.com/magicid:0.11.0
+              image: registry.example.com/magicid:0.12.0
               name: ray-worker
               ports:
               - containerPort: 8080
