@@ -30,8 +30,10 @@ def stop_unfinished():
 
 
 def first_failure(names, tests):
-    limit_s = math.ceil(20 + 5 * max(tests[name]["seconds"] for name in names))
-    return run_tests(FOLDER, sorted({reach.file_of(name) for name in names}), set(names).__contains__, limit_s)
+    files = {reach.file_of(name) for name in names}
+    # A shared fixture's time was measured in its file's first test, but any test may now have to set it up.
+    longest_s = max(test["seconds"] for name, test in tests.items() if reach.file_of(name) in files)
+    return run_tests(FOLDER, sorted(files), set(names).__contains__, math.ceil(20 + 5 * longest_s))
 
 
 def try_mutant(mutant, tests, max_seconds):
@@ -51,9 +53,11 @@ def try_mutant(mutant, tests, max_seconds):
             del waiting[: len(batch)]
             continue
         test = batch[0] if failed == COLLECTION else failed
-        if first_failure([test], tests) is None:
+        with mutant.applied():
+            fails_again = failed == COLLECTION or first_failure([test], tests) is not None
+        if fails_again and first_failure([test], tests) is None:
             return {"caught_by": failed, "untried": untried}
-        print(f"{test} also fails without the mutant, so it does not count.")
+        print(f"{test} does not count, because its failure does not depend on the mutant.")
         waiting.remove(test)
     return {"caught_by": None, "untried": untried}
 

@@ -148,6 +148,19 @@ def test_only_a_test_that_passes_without_the_mutant_catches_it(mutants, monkeypa
     assert Path("limits.py").read_text() == SOURCE
 
 
+def test_a_test_that_fails_only_once_does_not_catch_a_mutant(mutants, monkeypatch):
+    failures = iter(["test_limits.py::flaky"])
+    monkeypatch.setattr(sample, "first_failure", lambda *_: next(failures, None))
+    mutant = next(mutant for mutant in mutants if mutant.line == 7)
+    assert sample.try_mutant(mutant, recorded(flaky=(0.1, [7])), 60)["caught_by"] is None
+
+
+def test_every_test_has_the_time_to_set_up_its_files_shared_fixture(monkeypatch):
+    monkeypatch.setattr(sample, "run_tests", lambda _folder, _files, _is_selected, limit_s: limit_s)
+    tests = recorded(first=(40, [7]), second=(0.1, [7])) | {"test_other.py::long": {"seconds": 500}}
+    assert 40 < sample.first_failure(["test_limits.py::second"], tests) < 500
+
+
 REMOVALS = """
 import contextlib, os, pathlib, shutil
 from tests.mutation.forked_pytest import forbid_removals_outside
