@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 from pathlib import Path
 
@@ -153,17 +154,23 @@ def test_a_small_video_is_found_on_a_screen(background):
     assert find_marks(data) == [DIGITS]
 
 
-@pytest.mark.parametrize("changed", [(0, 4), (1, 3)])
+@pytest.mark.parametrize("changed", list(itertools.combinations(range(5), 2)), ids=str)
 def test_every_number_that_shares_three_symbols_is_a_rival(changed):
     """The search skips a value that is not among a symbol's best, so its result may be a near miss."""
     found = _with_check_symbol([5, 600, 70, 4000])
-    matches = np.zeros((5, 4096))
-    matches[range(5), found] = 2
-    assert _lead(matches, found) == 4
-    rival = _with_check_symbol([6, 600, 70, 4000] if changed == (0, 4) else [5, (600 + 3767) % 4096, 70, 4000 - 1237])
-    assert tuple(np.flatnonzero(np.not_equal(found, rival))) == changed
-    matches[changed, np.take(rival, changed)] = (3.5, 1)
-    assert _lead(matches, found) == -0.5
+    first, second = changed
+    for first_change in (2, 1001, 4095):
+        data = [np.full(4096, value) for value in found[:4]]
+        data[first] = (data[first] + first_change) % 4096
+        if second < 4:  # Try every value of the second symbol, and keep the one that restores the check symbol.
+            data[second] = np.arange(4096)
+        words = np.stack(_with_check_symbol(data), axis=1)
+        rival = next(word for word in words if tuple(np.flatnonzero(word != found)) == changed)
+        matches = np.zeros((5, 4096))
+        matches[range(5), found] = 2
+        assert _lead(matches, found) == 4
+        matches[changed, np.take(rival, changed)] = (3.5, 1)
+        assert _lead(matches, found) == -0.5
 
 
 def test_a_number_is_not_reported_if_another_matches_almost_as_well():

@@ -129,7 +129,7 @@ def test_a_mutant_gets_the_tests_of_its_statement_and_a_constant_those_of_its_mo
 
 
 def test_a_constant_and_a_signature_also_get_the_working_tests_of_declarations(mutants):
-    working, failing = scope.ON_DECLARATIONS
+    working, failing, _ = scope.ON_DECLARATIONS
     tests = {working: {"seconds": 1, "lines": {}}, failing: reach.FAILED}
     chosen = {mutant.line: reach.tests_for(mutant, tests) for mutant in mutants}
     assert (chosen[1], chosen[4], chosen[7]) == ([working], [working], [])

@@ -344,6 +344,8 @@ def test_a_schedule_without_a_step_for_an_expert_is_rejected_only_for_a_new_run(
     chosen = wan22.with_overrides(changes)
     key = next(iter(changes))
     assert_rejected(chosen, tmp_path, key, "the low-noise expert gets no step")
+    action = findings(chosen, "error")[key].action
+    assert ("lower fast.shift" if key.startswith("fast.") else f"raise {key}, or lower sampling.shift") in action
     Run(str(tmp_path / "run")).open(chosen, "base")
     assert key in findings(chosen, "warning", tmp_path / "run")
     assert f"warning {key}: the low-noise expert" in start_job(chosen, tmp_path / "run")

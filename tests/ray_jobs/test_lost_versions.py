@@ -8,7 +8,9 @@ import pytest
 
 from magicid import adapters
 from magicid.adapters import WEIGHTS_NAME
+from magicid.adapters.revisions import Revision
 from magicid.errors import LeaseError
+from magicid.operations._lost_versions import with_known_version
 from magicid.runs import ledger
 from magicid.runs.directory import Run
 from tests.commands import magicid
@@ -83,6 +85,23 @@ def test_a_restored_run_does_not_repeat_a_retraining_that_lacked_only_its_evalua
     shutil.rmtree(out / "training")
     outcome = run_job(out)
     assert (outcome.trained, outcome.states()) == ([], {"ada": ledger.DONE})
+
+
+@pytest.mark.parametrize(
+    ("stored", "expected"),
+    [
+        (Revision(1, first_round=3, published="old"), Revision(2, published="known")),
+        (Revision(2, first_round=3), Revision(2, first_round=3, published="known")),
+        (Revision(2, first_round=3, published="own"), Revision(2, first_round=3, published="own")),
+        (Revision(3, first_round=4), Revision(3, first_round=4)),
+    ],
+    ids=["outdated", "current", "complete", "newer"],
+)
+def test_the_ledger_completes_only_a_plan_that_lacks_its_version(out, stored, expected):
+    record = ledger.Record(
+        "ada", "default", adapter="known", revision=2, published_revision=2, promoted=stored.promoted
+    )
+    assert with_known_version(Run(str(out)), settings(), record, stored) == expected
 
 
 def test_an_imported_version_does_not_count_as_a_training(out, tmp_path):

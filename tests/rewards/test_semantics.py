@@ -11,6 +11,7 @@ import pytest
 import torch
 
 from magicid.errors import RewardError
+from magicid.models._complete_weights import load_complete
 from magicid.rewards.semantics import (
     RATING_QUESTION,
     SHOWS_QUESTION,
@@ -197,6 +198,20 @@ def test_an_unusable_folder_is_rejected(tmp_path) -> None:
         SemanticsReward.from_pretrained(tmp_path / "absent")
     with pytest.raises(RewardError, match="cannot load the vision-language model"):
         SemanticsReward.from_pretrained(tmp_path)
+
+
+@pytest.mark.parametrize("device", ["meta", "cpu"])
+def test_a_check_on_the_meta_device_never_holds_the_weights(tmp_path, monkeypatch, device) -> None:
+    loaded_on = []
+
+    def load_and_record(*arguments, **options):
+        model = load_complete(*arguments, **options)
+        loaded_on.append(model.device.type)
+        return model
+
+    monkeypatch.setattr("magicid.rewards.semantics.load_complete", load_and_record)
+    SemanticsReward.from_pretrained(semantics_folder(tmp_path / "vlm"), device=device)
+    assert loaded_on == [device]
 
 
 def test_frames_of_the_wrong_dtype_are_rejected(model: SemanticsReward) -> None:

@@ -1,10 +1,13 @@
 """Tests the distillation LoRA of the recipe `demo`, with which fast mode takes four steps instead of eight."""
 
 import pytest
+import torch
+from safetensors.torch import load_file
 
 from magicid import recipe
 from magicid.clips import distillation
 from magicid.errors import BackboneError
+from magicid.models.backbones.pipeline import PipelineBackbone
 from magicid.runs.directory import Run
 from magicid.world.build import WEIGHTS
 from magicid.world.training import _demo_fast_lora
@@ -33,6 +36,34 @@ def test_the_shipped_lora_brings_four_steps_closer_to_the_standard_clips():
 def test_training_names_the_model_that_it_needs(tmp_path):
     with pytest.raises(BackboneError, match="demo_video"):
         _demo_fast_lora.train(tmp_path / "demo_fast_lora", tmp_path / "work", "cpu", 1)
+
+
+@pytest.mark.slow
+def test_each_step_teaches_one_step_in_place_of_two_on_another_clip(tmp_path, monkeypatch):
+    """An Euler step with the target velocity must reach the teacher's next point, at which the loss is zero."""
+    (tmp_path / "demo_video").symlink_to(WEIGHTS / "demo_video")
+    prompts = ["a person nods on the beach", "a person talks in the office"]
+    monkeypatch.setattr(_demo_fast_lora, "_prompts", lambda *_, **__: prompts)
+    monkeypatch.setattr(_demo_fast_lora, "measure", lambda _: {})
+    work = tmp_path / "work"
+
+    def check_steps(_name, _transformer, _optimizer, step, *, steps, **_):
+        by_prompt = [load_file(file)["path"] for file in sorted(work.glob("teacher-*.safetensors"))]
+        paths = [clips[number] for number in range(2) for clips in by_prompt]
+        assert len({float(path[0].sum()) for path in paths}) == steps, "each clip has its own noise"
+        for number, path in enumerate(paths):
+
+            def predict_exactly(_backbone, latents, levels, *_, path=path):
+                assert torch.equal(latents, path[:4])
+                ends = [*levels[1:], 0]
+                return torch.stack([(path[at + 1] - path[at]) / (ends[at] - levels[at]) for at in range(4)])
+
+            monkeypatch.setattr(PipelineBackbone, "predict_velocity", predict_exactly)
+            assert float(step(number, None)["loss"]) == pytest.approx(0, abs=1e-5)
+
+    monkeypatch.setattr(_demo_fast_lora, "train_loop", check_steps)
+    _demo_fast_lora.train(tmp_path / "demo_fast_lora", work, "cpu", 4)
+    assert list((tmp_path / "demo_fast_lora").glob("*.safetensors"))
 
 
 @pytest.mark.studies

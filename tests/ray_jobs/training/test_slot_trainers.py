@@ -4,7 +4,7 @@ Like Ray, the stand-in grants a freed GPU to a pending reservation at once, and 
 `tests/ray_jobs/test_wide_cluster.py` counts the processes on real Ray.
 """
 
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from contextlib import ExitStack
 from types import SimpleNamespace
 
@@ -117,6 +117,25 @@ def test_a_stage_has_one_trainer_per_gpu_and_its_other_people_are_demand(cluster
     cluster.gpus += 8
     cluster.settle()
     assert (cluster.trainers(), len(cluster.reservations)) == ([72], 248 - 72)
+
+
+def test_reservations_that_are_granted_one_after_another_start_their_trainers_together(cluster, monkeypatch):
+    """Each handover takes a minute at worst, so a new node's GPUs must not need one each."""
+
+    def wait_for_the_next_grant(pending, *_):
+        if cluster.gpus < 4:
+            cluster.gpus += 1
+            cluster.schedule()
+        return wait(pending, timeout=0)
+
+    cluster.add_stage(10)
+    cluster.poll(1)
+    monkeypatch.setattr(slot_trainers, "futures", SimpleNamespace(wait=wait_for_the_next_grant))
+    cluster.poll(1)
+    assert cluster.gpus == 0, "without a first grant, the stage waits for no further one"
+    cluster.gpus = 1
+    cluster.poll(1)
+    assert cluster.trainers() == [4]
 
 
 def test_each_controller_prefers_the_node_of_its_reservation(cluster):

@@ -94,12 +94,15 @@ def test_the_apis_own_changes_are_indexed_at_once(bench):
     assert identity not in indexed(bench)
 
 
-def test_a_change_of_the_policy_makes_an_owners_approval_pending(bench):
+def test_an_owners_approval_follows_each_change_of_the_policy(bench):
     _decisions.decide(bench.run.location, bench.endpoint.ada, "approved", "owner", by_owner=True)
     bench.index.compare_all()
     require_approval(bench.run.location)
     bench.index.follow_run()
     assert reviews(bench.root, decision="pending") == ["ada", "bruno"]
+    _decisions.write_policy(bench.run.location, required=True, owners_may_approve=True)
+    bench.index.follow_run()
+    assert reviews(bench.root, decision="approved") == ["ada"]
 
 
 def test_a_person_with_two_owners_is_listed_as_each_key_sees_them(bench):

@@ -195,6 +195,9 @@ def test_the_next_video_is_denoised_and_decoded_while_a_candidate_is_rated(bench
     may_rate.set()
     until(lambda: bench.worker._arrivals.qsize() == 1 and bench.sampler.progress())
     assert bench.worker.claim_next_job() is None, "further candidates come before new videos"
+    bench.worker._finisher._set_awaits_stamp(True)
+    assert bench.metrics.unstamped == 0, "a video that returns for another candidate waits for no time stamp"
+    bench.worker._finisher._set_awaits_stamp(False)
     bench.sampler.unpaused.set()
     assert [first.result(30), second.result(30)] == ["completed"] * 2
     assert (len(decoded), [bench.job_row(job).attempt for job in jobs]) == (4, [1, 1, 1])
