@@ -195,6 +195,40 @@ def test_the_rest_of_a_mark_is_removed_too():
     assert BUILT_IN.read(Marking().remove(too_strong[0])[None]) is None
 
 
+@pytest.mark.parametrize(("readable_passes", "removed"), [(1, 10), (2, 14), (9, 18)])
+def test_a_mark_is_subtracted_once_and_then_at_most_twice_in_part(monkeypatch, readable_passes, removed):
+    readings = iter([NUMBER] * readable_passes + [None, NUMBER])
+    monkeypatch.setattr(CORNER, "read", lambda _: next(readings))
+    monkeypatch.setattr(CORNER, "embed", lambda frames, _: frames + np.array([10, -10, 10]))
+    cleaned = Marking(f"{OWN}:CORNER").remove(np.array([[[100, 250, 3]]], np.uint8))
+    assert cleaned.tolist() == [[[100 - removed, 255, 0]]]
+
+
+@pytest.mark.parametrize(
+    ("seconds", "marked", "expected"),
+    [
+        (2, "", "a b ab"),
+        (3, "", "a b ab c bc abc abc abc"),
+        (4, "", "a b ab c bc d cd abcd abcd abcd"),
+        (5, "", "a b ab c bc d cd abcd abcd abcd e de bcde bcde bcde"),
+        (3, "a", "a a a b c bc abc abc abc"),
+    ],
+)
+def test_seconds_pairs_and_longer_stretches_are_read(monkeypatch, seconds, marked, expected):
+    """Each letter is a second. A stretch is read three times if its two halves are read too."""
+    stretches = []
+
+    def read(frames):
+        stretches.append("".join("abcde"[round(frame.mean() / 50)] for frame in frames))
+        return NUMBER if stretches[-1] == marked else None
+
+    monkeypatch.setattr(CORNER, "read", read)
+    monkeypatch.setattr(TileWatermarker, "read", lambda *_: None)
+    frames = np.stack([np.full((128, 256, 3), 50 * second, np.uint8) for second in range(seconds)])
+    locate_marks(encode_for_delivery(frames, 1), f"{OWN}:CORNER")
+    assert " ".join(stretches) == expected
+
+
 def test_an_own_watermarker_gets_the_id_or_else_the_version_or_else_the_base_model():
     marking = marking_from(True, f"{OWN}:CORNER")
     black = np.zeros((1, 8, 8, 3), np.uint8)

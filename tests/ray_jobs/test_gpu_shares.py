@@ -68,6 +68,17 @@ def test_a_pass_requests_the_stated_maximum_at_once(monkeypatch, stated, window,
     assert ray_data.expected_gpus(recipe.load("wan-480p", {"fleet.window": window}).fleet) == expected
 
 
+@pytest.mark.parametrize(
+    ("present", "is_fixed", "expected"),
+    [({"CPU": 6}, True, 6), ({}, True, 0), ({"CPU": 6}, False, 96), ({"CPU": 99}, False, 99)],
+)
+def test_a_cluster_that_may_grow_counts_on_eight_cpus_for_each_expected_gpu(monkeypatch, present, is_fixed, expected):
+    monkeypatch.setenv("MAGICID_MAX_GPUS", "12")
+    monkeypatch.setattr("ray.cluster_resources", lambda: present)
+    monkeypatch.setattr(ray_data, "is_own_instance", lambda: is_fixed)
+    assert ray_data.usable_cpus(recipe.Fleet()) == expected
+
+
 @pytest.mark.parametrize("stated", ["many", "-1", "1.5"])
 def test_a_maximum_that_is_no_whole_number_is_rejected(monkeypatch, stated):
     monkeypatch.setenv("MAGICID_MAX_GPUS", stated)

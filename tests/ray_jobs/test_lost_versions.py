@@ -104,6 +104,18 @@ def test_the_ledger_completes_only_a_plan_that_lacks_its_version(out, stored, ex
     assert with_known_version(Run(str(out)), settings(), record, stored) == expected
 
 
+@pytest.mark.parametrize(("revision", "is_known"), [(1, True), (2, True), (3, False)])
+def test_without_a_plan_only_a_version_of_this_or_a_later_training_counts(out, revision, is_known):
+    finish(out, rejects=False)
+    magicid("retrain", out, "ada")
+    second = run_job(out).records["ada"]
+    run = Run(str(out))
+    shutil.rmtree(out / "training")
+    record = ledger.Record("ada", "default", revision=revision)
+    expected = Revision(2, published=second.adapter, promoted=second.promoted) if is_known else Revision()
+    assert with_known_version(run, settings(), record, Revision()) == expected
+
+
 def test_an_imported_version_does_not_count_as_a_training(out, tmp_path):
     finish(tmp_path / "other", rejects=False)
     shutil.copytree(tmp_path / "other/adapters", out / "adapters")

@@ -18,7 +18,7 @@ from magicid import recipe
 from magicid.clips import generation
 from magicid.clips.prompts import load_prompts
 from magicid.clips.wanted import base_clips
-from magicid.errors import GpuMemoryError
+from magicid.errors import GpuMemoryError, IdentityError
 from magicid.models.backbones import base_sha256
 from magicid.rewards.dynamics import MotionReward
 from magicid.rewards.scoring import with_motion
@@ -93,6 +93,16 @@ def test_a_clip_that_cannot_be_encoded_is_retried_and_fails_alone(tmp_path, monk
     failed, *others = rows(group(tmp_path), wanted)
     assert failed.error == "failed 3 times: ValueError: no encoder"
     assert others == expected[1:]
+
+
+def test_a_deleted_persons_clip_fails_without_stopping_the_block(tmp_path, monkeypatch):
+    def reject(_attempts, _key):
+        raise IdentityError("ada was deleted", "remove the row")
+
+    monkeypatch.setattr(stages, "overlaps", lambda *_: True)
+    process = stages.StageGroup(of=[], recipe=RECIPE, run=Run(str(tmp_path)), job="job")
+    monkeypatch.setattr(Attempts, "begin", reject)
+    assert rows(process, PLAIN[:2]) == [ScoredClip(**vars(clip) | {"error": "ada was deleted"}) for clip in PLAIN[:2]]
 
 
 class Company:

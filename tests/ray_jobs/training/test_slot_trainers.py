@@ -189,6 +189,29 @@ def test_a_replaced_nodes_gpus_are_left_to_the_trainers_that_lost_theirs(cluster
     assert free.count(4) >= 6
 
 
+@pytest.mark.parametrize(
+    ("waiting", "started", "released", "expected"),
+    [(0, 1, 0, True), (3, 4, 0, True), (3, 7, 3, True), (3, 7, 2, True), (3, 3, 0, False), (3, 6, 3, False)],
+)
+def test_a_stage_is_placed_once_no_one_waits_or_it_fills_the_cluster(cluster, waiting, started, released, expected):
+    cluster.gpus = 4
+    view = SimpleNamespace(waiting=waiting, started=started, released=released)
+    assert cluster.add_stage(10).trainers.is_placed(view) is expected
+
+
+def test_a_stage_reserves_again_soon_after_it_has_left_a_gpu_to_an_existing_trainer(cluster):
+    cluster.now = 1000
+    cluster.gpus = 4
+    cluster.add_stage(10)
+    cluster.settle()
+    cluster.gpus, cluster.used = 3, 2  # Two trainers have lost their node, and one GPU has replaced it.
+    demand = []
+    for _ in range(5):
+        cluster.poll(1)
+        demand.append(len(cluster.reservations))
+    assert (cluster.trainers(), demand) == ([4], [0, 0, 0, 6, 0])
+
+
 def test_no_trainer_starts_for_an_empty_queue(cluster):
     cluster.gpus = 1
     stage = cluster.add_stage(3)

@@ -1,0 +1,70 @@
+"""The dispatcher's periodic work runs as often as it should, and no more often, because each run has a cost."""
+
+import asyncio
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+
+from magicid.operations.deletion import _late_files
+from magicid.runs import charges
+from serve import dispatcher
+from serve.enrolment import reconciler, retraining
+from serve.settings import ServeSettings
+from tests.serve.enrolment_bench import Bench
+
+
+@pytest.mark.parametrize(
+    ("module", "function", "full_pass_s", "interval_s"),
+    [
+        (retraining, "queue_requested", 1000, 60),
+        (charges, "pending", 1000, 1000),
+        (_late_files, "request_again", 100, 3600),
+        (_late_files, "request_again", 1000, 4000),
+    ],
+    ids=["queued retrainings", "the full pass", "late files", "late files in a large run"],
+)
+def test_the_reconciler_keeps_each_tasks_interval(tmp_path, monkeypatch, module, function, full_pass_s, interval_s):
+    bench = Bench(tmp_path)
+    bench.clock.now = start = float(int(bench.clock.now))
+    seconds = []
+    monkeypatch.setattr(module, function, lambda *_: seconds.append(bench.clock.now - start) or [])
+    monkeypatch.setattr(reconciler, "full_pass_interval_s", lambda _: full_pass_s)
+    for second in (0, interval_s - min(interval_s - 1, full_pass_s), interval_s, interval_s + 1, 2 * interval_s + 7):
+        bench.clock.now = start + second
+        bench.reconciler.reconcile()
+    assert seconds == [0, interval_s, 2 * interval_s + 7]
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    clock = SimpleNamespace(now=1000.0)
+    monkeypatch.setattr(dispatcher, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    return clock
+
+
+@pytest.fixture
+def idle_dispatcher(clock):
+    jobs = mock.Mock(rarely_verified=mock.Mock(return_value=[]))
+    jobs.open_work.return_value = SimpleNamespace(queued=0, in_progress=0, in_moderation=0)
+    return dispatcher.Dispatcher(ServeSettings(), jobs, mock.AsyncMock(), lambda: None)
+
+
+def test_the_dispatcher_polls_slowly_only_after_a_while_without_videos(idle_dispatcher, clock):
+    def poll_interval_s(after_s, running=0):
+        clock.now += after_s
+        idle_dispatcher.jobs.open_work.return_value.in_progress = running
+        with mock.patch.object(asyncio, "sleep", mock.AsyncMock()) as sleep:
+            asyncio.run(idle_dispatcher._dispatch_and_rest())
+        return dispatcher.POLL_S + sum(call.args[0] for call in sleep.call_args_list)
+
+    quick, slow = dispatcher.POLL_S, pytest.approx(dispatcher.IDLE_POLL_S)
+    assert [poll_interval_s(dispatcher.IDLE_AFTER_S), poll_interval_s(1), poll_interval_s(5000)] == [quick, slow, slow]
+    assert [poll_interval_s(1, running=1), poll_interval_s(1)] == [quick, quick]
+
+
+def test_a_later_check_of_the_likeness_reads_the_videos_since_a_minute_before_the_last(idle_dispatcher, clock):
+    for after_s in (0, 7, 200):
+        clock.now += after_s
+        idle_dispatcher.warn_of_low_likeness()
+    assert [call.args[2] for call in idle_dispatcher.jobs.rarely_verified.call_args_list] == [None, 67, 260]
