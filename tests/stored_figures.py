@@ -1,7 +1,8 @@
 """Compares a computation's figures with those in a JSON file, so that a change to its arithmetic cannot go unnoticed.
 
 This proves only that nothing has changed. Other tests and the benchmarks show that the figures are good enough.
-After an intended change, run the test alone with `RENEW_FIGURES=1`, and say in the commit why the figures changed.
+After an intended change, run the test with `RENEW_FIGURES=1`, and say in the commit why the figures changed. Omit
+pytest's `-n`, because workers would overwrite each other's entries. To drop obsolete entries, delete the file first.
 """
 
 import json
@@ -18,4 +19,5 @@ def assert_as_stored(file, name, figures, **tolerance):
         lines = [f"  {json.dumps(key)}: {json.dumps(stored[key])}" for key in sorted(stored)]
         file.write_text("{\n" + ",\n".join(lines) + "\n}\n")
     advice = "if this change is intended, repeat the test with RENEW_FIGURES=1"
-    assert list(figures) == pytest.approx(stored[name], **tolerance), f"{name} differs from {file.name}; {advice}"
+    expected = pytest.approx(stored.get(name, []), **tolerance)
+    assert list(figures) == expected, f"{name} differs from {file.name}; {advice}"

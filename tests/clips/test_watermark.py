@@ -196,7 +196,7 @@ def test_the_rest_of_a_mark_is_removed_too():
 
 
 @pytest.mark.parametrize(("readable_passes", "removed"), [(1, 10), (2, 14), (9, 18)])
-def test_a_mark_is_subtracted_once_and_then_at_most_twice_in_part(monkeypatch, readable_passes, removed):
+def test_removal_subtracts_the_whole_mark_and_then_40_percent_at_most_twice(monkeypatch, readable_passes, removed):
     readings = iter([NUMBER] * readable_passes + [None, NUMBER])
     monkeypatch.setattr(CORNER, "read", lambda _: next(readings))
     monkeypatch.setattr(CORNER, "embed", lambda frames, _: frames + np.array([10, -10, 10]))
@@ -215,7 +215,10 @@ def test_a_mark_is_subtracted_once_and_then_at_most_twice_in_part(monkeypatch, r
     ],
 )
 def test_seconds_pairs_and_longer_stretches_are_read(monkeypatch, seconds, marked, expected):
-    """Each letter is a second. A stretch is read three times if its two halves are read too."""
+    """Each letter is one second, and each word is one call of `read`.
+
+    A stretch appears three times if the whole picture and its left and right halves are read.
+    """
     stretches = []
 
     def read(frames):

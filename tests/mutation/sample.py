@@ -31,7 +31,8 @@ def stop_unfinished():
 
 def first_failure(names, tests):
     files = {reach.file_of(name) for name in names}
-    # A shared fixture's time was measured in its file's first test, but any test may now have to set it up.
+    # A shared fixture's setup time is recorded under the first test that uses it. Any selected test may now run that
+    # setup, so the limit follows the slowest test in these files.
     longest_s = max(test["seconds"] for name, test in tests.items() if reach.file_of(name) in files)
     return run_tests(FOLDER, sorted(files), set(names).__contains__, math.ceil(20 + 5 * longest_s))
 
@@ -57,7 +58,7 @@ def try_mutant(mutant, tests, max_seconds):
             fails_again = failed == COLLECTION or first_failure([test], tests) is not None
         if fails_again and first_failure([test], tests) is None:
             return {"caught_by": failed, "untried": untried}
-        print(f"{test} does not count, because its failure does not depend on the mutant.")
+        print(f"{test} does not count: run alone, it passes with the mutant or also fails without it.")
         waiting.remove(test)
     return {"caught_by": None, "untried": untried}
 

@@ -97,7 +97,7 @@ def test_a_restored_run_does_not_repeat_a_retraining_that_lacked_only_its_evalua
     ],
     ids=["outdated", "current", "complete", "newer"],
 )
-def test_the_ledger_completes_only_a_plan_that_lacks_its_version(out, stored, expected):
+def test_a_missing_published_version_is_filled_in_from_the_ledger(out, stored, expected):
     record = ledger.Record(
         "ada", "default", adapter="known", revision=2, published_revision=2, promoted=stored.promoted
     )
@@ -105,7 +105,7 @@ def test_the_ledger_completes_only_a_plan_that_lacks_its_version(out, stored, ex
 
 
 @pytest.mark.parametrize(("revision", "is_known"), [(1, True), (2, True), (3, False)])
-def test_without_a_plan_only_a_version_of_this_or_a_later_training_counts(out, revision, is_known):
+def test_without_a_plan_a_published_version_is_recovered_unless_its_revision_is_older(out, revision, is_known):
     finish(out, rejects=False)
     magicid("retrain", out, "ada")
     second = run_job(out).records["ada"]

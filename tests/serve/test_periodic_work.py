@@ -15,25 +15,28 @@ from tests.serve.enrolment_bench import Bench
 
 
 @pytest.mark.parametrize(
-    ("module", "function", "full_pass_s", "interval_s"),
+    ("module", "function", "full_pass_s", "passes_at", "expected"),
     [
-        (retraining, "queue_requested", 1000, 60),
-        (charges, "pending", 1000, 1000),
-        (_late_files, "request_again", 100, 3600),
-        (_late_files, "request_again", 1000, 4000),
+        (retraining, "queue_requested", 1000, (0, 59, 60, 119, 127), [0, 60, 127]),
+        (charges, "pending", 1000, (0, 999, 1000, 1999, 2007), [0, 1000, 2007]),
+        (_late_files, "request_again", 1, (0, 3599, 3600, 7199, 7207), [0, 3600, 7207]),
+        (_late_files, "request_again", 1000, (0, 3999, 5000, 9000), [0, 5000, 9000]),
     ],
     ids=["queued retrainings", "the full pass", "late files", "late files in a large run"],
 )
-def test_the_reconciler_keeps_each_tasks_interval(tmp_path, monkeypatch, module, function, full_pass_s, interval_s):
+def test_the_reconciler_keeps_each_tasks_interval(
+    tmp_path, monkeypatch, module, function, full_pass_s, passes_at, expected
+):
     bench = Bench(tmp_path)
-    bench.clock.now = start = float(int(bench.clock.now))
+    start = float(int(bench.clock.now))
     seconds = []
     monkeypatch.setattr(module, function, lambda *_: seconds.append(bench.clock.now - start) or [])
     monkeypatch.setattr(reconciler, "full_pass_interval_s", lambda _: full_pass_s)
-    for second in (0, interval_s - min(interval_s - 1, full_pass_s), interval_s, interval_s + 1, 2 * interval_s + 7):
+    monkeypatch.setattr(reconciler, "FULL_PASS_WAIT_S", 60)
+    for second in passes_at:
         bench.clock.now = start + second
         bench.reconciler.reconcile()
-    assert seconds == [0, interval_s, 2 * interval_s + 7]
+    assert seconds == expected
 
 
 @pytest.fixture
@@ -63,8 +66,8 @@ def test_the_dispatcher_polls_slowly_only_after_a_while_without_videos(idle_disp
     assert [poll_interval_s(1, running=1), poll_interval_s(1)] == [quick, quick]
 
 
-def test_a_later_check_of_the_likeness_reads_the_videos_since_a_minute_before_the_last(idle_dispatcher, clock):
+def test_each_likeness_check_overlaps_the_previous_check_by_one_minute(idle_dispatcher, clock):
     for after_s in (0, 7, 200):
         clock.now += after_s
         idle_dispatcher.warn_of_low_likeness()
-    assert [call.args[2] for call in idle_dispatcher.jobs.rarely_verified.call_args_list] == [None, 67, 260]
+    assert [call.args[2] for call in idle_dispatcher.jobs.rarely_verified.call_args_list] == [None, 7 + 60, 200 + 60]

@@ -39,13 +39,14 @@ def test_training_names_the_model_that_it_needs(tmp_path):
 
 
 @pytest.mark.slow
-def test_each_step_teaches_one_step_in_place_of_two_on_another_clip(tmp_path, monkeypatch):
+def test_each_training_step_uses_a_new_clip_and_targets_two_teacher_steps(tmp_path, monkeypatch):
     """An Euler step with the target velocity must reach the teacher's next point, at which the loss is zero."""
     (tmp_path / "demo_video").symlink_to(WEIGHTS / "demo_video")
     prompts = ["a person nods on the beach", "a person talks in the office"]
     monkeypatch.setattr(_demo_fast_lora, "_prompts", lambda *_, **__: prompts)
     monkeypatch.setattr(_demo_fast_lora, "measure", lambda _: {})
     work = tmp_path / "work"
+    losses = []
 
     def check_steps(_name, _transformer, _optimizer, step, *, steps, **_):
         by_prompt = [load_file(file)["path"] for file in sorted(work.glob("teacher-*.safetensors"))]
@@ -59,10 +60,11 @@ def test_each_step_teaches_one_step_in_place_of_two_on_another_clip(tmp_path, mo
                 return torch.stack([(path[at + 1] - path[at]) / (ends[at] - levels[at]) for at in range(4)])
 
             monkeypatch.setattr(PipelineBackbone, "predict_velocity", predict_exactly)
-            assert float(step(number, None)["loss"]) == pytest.approx(0, abs=1e-5)
+            losses.append(float(step(number, None)["loss"]))
 
     monkeypatch.setattr(_demo_fast_lora, "train_loop", check_steps)
     _demo_fast_lora.train(tmp_path / "demo_fast_lora", work, "cpu", 4)
+    assert losses == pytest.approx([0] * 4, abs=1e-5)
     assert list((tmp_path / "demo_fast_lora").glob("*.safetensors"))
 
 

@@ -43,8 +43,9 @@ PLANS = {
 PEOPLE_AND_GPUS = [(1, 3), (2, 16), (7, 3), (23, 9), (75, 17), (500, 64)]
 
 
-@pytest.fixture(scope="module", params=PLANS)
-def named_plan(request):
+@pytest.fixture(params=PLANS)
+def named_plan(request, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)  # The plan would count the sizes of any models in the checkout's models/.
     name, gpu, overrides = PLANS[request.param]
     return request.param, plan.plan(recipe.load(name, overrides), cards.get(gpu), share=None)
 

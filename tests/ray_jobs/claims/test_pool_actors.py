@@ -1,4 +1,7 @@
-"""A pool's actor whose claim has ended frees its GPU, or reports the error if an exit would only get it replaced."""
+"""When its claim ends, an actor with models on a GPU exits to free the GPU, and any other actor returns the error.
+
+Ray Data would keep replacing an actor that exits while it loads its models.
+"""
 
 import pickle
 from types import SimpleNamespace

@@ -120,7 +120,7 @@ def test_a_stage_has_one_trainer_per_gpu_and_its_other_people_are_demand(cluster
 
 
 def test_reservations_that_are_granted_one_after_another_start_their_trainers_together(cluster, monkeypatch):
-    """Each handover takes a minute at worst, so a new node's GPUs must not need one each."""
+    """A handover can take a minute, so all trainers of a new node must start in the same handover."""
 
     def wait_for_the_next_grant(pending, *_):
         if cluster.gpus < 4:
@@ -132,7 +132,7 @@ def test_reservations_that_are_granted_one_after_another_start_their_trainers_to
     cluster.poll(1)
     monkeypatch.setattr(slot_trainers, "futures", SimpleNamespace(wait=wait_for_the_next_grant))
     cluster.poll(1)
-    assert cluster.gpus == 0, "without a first grant, the stage waits for no further one"
+    assert cluster.gpus == 0, "the stage must not call `wait` before a reservation is granted"
     cluster.gpus = 1
     cluster.poll(1)
     assert cluster.trainers() == [4]
@@ -209,6 +209,7 @@ def test_a_stage_reserves_again_soon_after_it_has_left_a_gpu_to_an_existing_trai
     for _ in range(5):
         cluster.poll(1)
         demand.append(len(cluster.reservations))
+    # The stage pauses for `RETRY_S`, reserves for its six waiting people, and pauses again.
     assert (cluster.trainers(), demand) == ([4], [0, 0, 0, 6, 0])
 
 

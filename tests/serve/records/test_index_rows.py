@@ -54,18 +54,18 @@ def test_pages_hold_exactly_the_selected_people_in_order(store, owners):
 
 
 @pytest.mark.parametrize(("prefix", "expected"), [("", ["Ada", "anna", "chidi", "zoe"]), ("a", ["Ada", "anna"])])
-def test_granted_people_join_the_owners_own(store, prefix, expected):
+def test_a_page_includes_granted_people_of_other_owners(store, prefix, expected):
     wanted = Selection(["team-a"], grants=["ANNA", "chidi", "zoe", "unknown"], prefix=prefix)
     assert read_pages(store, wanted, 1) == read_pages(store, wanted, 9) == expected
 
 
-def test_the_states_say_who_is_denied(store):
+def test_states_returns_each_fingerprint_and_whether_the_person_is_denied(store):
     states = {"a_b": ("2", False), "chidi": ("6", True), "zoe": ("7", False)}
     assert store.states([*states, "unknown"]) == states
     assert len(store.states()) == 7
 
 
-def test_a_summary_counts_each_owners_people_apart_from_those_with_several_rows(store):
+def test_a_summary_counts_people_with_one_row_and_lists_the_others_as_undecided(store):
     assert store.summarize("team-b") == ({("team-b", "approved"): 1, ("team-b", "pending"): 2}, [])
     everyone = store.summarize(None)
     assert (everyone.counts.total(), everyone.undecided) == (5, ["bruno"])

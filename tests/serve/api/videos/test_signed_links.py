@@ -118,11 +118,12 @@ def test_a_tenants_links_are_bounded_together_and_recover() -> None:
     assert [limits.count_request("team-a", f"video-{number}", 2)[1] > 0 for number in range(8)] == [False] * 7 + [True]
 
 
-def test_a_videos_bucket_refills_evenly_and_is_forgotten_once_it_is_full() -> None:
+def test_a_videos_bucket_refills_evenly_and_is_removed_after_a_minute_without_requests() -> None:
     now = [1000.0]
     limits = LinkLimits(clock=lambda: now[0])
 
     def view(at: float, video: str = "video") -> tuple[int, float]:
+        """Return the requests that are left, and the seconds to wait."""
         now[0] = at
         return limits.count_request("team-a", video, 3)
 
@@ -130,7 +131,7 @@ def test_a_videos_bucket_refills_evenly_and_is_forgotten_once_it_is_full() -> No
     assert [view(1012), view(1027), view(1027)] == [(0, 15), (0, 0), (0, 20)]
     assert [view(1072), view(1072), view(1072)] == [(1, 0), (0, 0), (0, 15)]
     assert view(1132, "other") == (2, 0)
-    assert len(limits._used) == 3, "the buckets are searched at most once a minute"
+    assert len(limits._used) == 3, "unused buckets are removed at most once a minute"
     assert view(1133, "other") == (1, 0)
     assert set(limits._used) == {("team-a", "other"), ("team-a", "")}
 
