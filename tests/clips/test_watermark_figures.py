@@ -16,7 +16,9 @@ from tests.stored_figures import assert_as_stored
 
 STORED = Path(__file__).with_name("watermark_figures.json")
 NUMBER = 0x3F9A1C0B7D2E
-SKIN, SHADOW, GREY = (190, 135, 115), (25, 28, 35), (140, 140, 140)
+SKIN = (190, 135, 115)
+SHADOW = (25, 28, 35)
+GREY = (140, 140, 140)
 
 
 def bands(height, width, colours, frames):

@@ -56,7 +56,8 @@ def test_photos_become_a_reviewed_adapter_that_serves_fast_videos(tmp_path, tmp_
         with deployed(head, home / "head.log", tmp_path_factory.mktemp("endpoint"), "team-a", **settings) as endpoint:
             assert endpoint.client.post("/v1/videos", json=request).is_client_error
             magicid("adapters", "approve", run.location, "alex")
-            endpoint.get(f"/v1/models/{NAME}:alex")
+            # The endpoint caches decisions for two seconds.
+            endpoint.get(f"/v1/models/{NAME}:alex", until=lambda response: response.json()["available"])
             video, content = endpoint.generate(**request)
     assert (video["lora_version"], video["quality"], video["num_inference_steps"]) == (published.version, "fast", 4)
     assert decode_mp4(content)[0].shape == (FRAMES, HEIGHT, WIDTH, 3)

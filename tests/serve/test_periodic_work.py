@@ -61,7 +61,8 @@ def test_the_dispatcher_polls_slowly_only_after_a_while_without_videos(idle_disp
             asyncio.run(idle_dispatcher._dispatch_and_rest())
         return dispatcher.POLL_S + sum(call.args[0] for call in sleep.call_args_list)
 
-    quick, slow = dispatcher.POLL_S, pytest.approx(dispatcher.IDLE_POLL_S)
+    quick = dispatcher.POLL_S
+    slow = pytest.approx(dispatcher.IDLE_POLL_S)
     assert [poll_interval_s(dispatcher.IDLE_AFTER_S), poll_interval_s(1), poll_interval_s(5000)] == [quick, slow, slow]
     assert [poll_interval_s(1, running=1), poll_interval_s(1)] == [quick, quick]
 

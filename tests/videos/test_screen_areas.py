@@ -6,7 +6,9 @@ import pytest
 from magicid.videos._screen_areas import Area, video_areas
 
 HEIGHT, WIDTH = 800, 1200  # Every fourth pixel of this screen is searched.
-LARGE, MEDIUM, SMALL = Area(40, 60, 400, 300), Area(700, 80, 320, 200), Area(520, 520, 200, 160)
+LARGE = Area(40, 60, 400, 300)
+MEDIUM = Area(700, 80, 320, 200)
+SMALL = Area(520, 520, 200, 160)
 
 
 def noise(height, width, seed=0):
@@ -16,6 +18,13 @@ def noise(height, width, seed=0):
 
 def part(picture, area):
     return picture[area.top : area.top + area.height, area.left : area.left + area.width]
+
+
+def columns(colour_by_left_edge):
+    background = np.empty((HEIGHT, WIDTH, 3), np.uint8)
+    for left, colour in colour_by_left_edge.items():
+        background[:, left:] = colour
+    return background
 
 
 def screen(*, still=(), moving=(), background=250):
@@ -109,8 +118,7 @@ def test_text_and_thin_lines_do_not_join_two_pictures(bar_px, is_joined):
 
 @pytest.mark.parametrize("colours", [[(0, 0, 30), (0, 30, 0), (30, 0, 0)], [(250, 0, 0), (0, 250, 250), (0, 0, 250)]])
 def test_a_page_may_have_three_background_colours(colours):
-    background = np.empty((HEIGHT, WIDTH, 3), np.uint8)
-    background[:], background[:, 600:], background[:, 900:] = colours
+    background = columns(dict(zip((0, 600, 900), colours, strict=True)))
     assert video_areas(screen(still=[LARGE, MEDIUM], background=background)) == [LARGE, MEDIUM]
 
 
@@ -124,6 +132,5 @@ def test_a_plain_area_is_part_of_the_page_from_eight_percent_of_the_screen(heigh
 
 
 def test_a_fourth_background_colour_counts_as_a_picture():
-    background = np.empty((HEIGHT, WIDTH, 3), np.uint8)
-    background[:], background[:, 480:], background[:, 800:], background[:, 1040:] = 250, 200, 150, 100
+    background = columns({0: 250, 480: 200, 800: 150, 1040: 100})
     assert video_areas(screen(background=background)) == [Area(1040, 0, 160, HEIGHT)]

@@ -50,7 +50,8 @@ def test_high_noise_gets_classifier_free_guidance(target):
 def test_lower_noise_blends_into_an_overestimate_of_the_noise(target, sigma, overestimate, guidance_weight):
     """At the scale 3, the full overestimate is 0.9. The level 0.845 is three quarters of the way through the blend."""
     total = (1 - sigma) + (1 + overestimate) * sigma
-    scaled_noisy, assumed_sigma = NOISY / total, (1 + overestimate) * sigma / total
+    scaled_noisy = NOISY / total
+    assumed_sigma = (1 + overestimate) * sigma / total
     velocity = teacher_velocity(scaled_noisy, assumed_sigma, CAPTION) + guidance_weight * CAPTION
     clean = scaled_noisy - assumed_sigma * velocity
     assert target(sigma, 3.0) == pytest.approx([(NOISY - clean) / sigma] * 2, rel=1e-4)

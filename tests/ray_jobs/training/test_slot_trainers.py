@@ -204,7 +204,8 @@ def test_a_stage_reserves_again_soon_after_it_has_left_a_gpu_to_an_existing_trai
     cluster.gpus = 4
     cluster.add_stage(10)
     cluster.settle()
-    cluster.gpus, cluster.used = 3, 2  # Two trainers have lost their node, and one GPU has replaced it.
+    cluster.gpus = 3  # Two trainers have lost their node, and one GPU has replaced it.
+    cluster.used = 2
     demand = []
     for _ in range(5):
         cluster.poll(1)
