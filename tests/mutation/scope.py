@@ -64,7 +64,7 @@ ON_RANKS = "tests/training/test_stages.py::test_two_workers"
 ON_DECLARATIONS = (
     "tests/interface/test_snapshot.py::test_nothing_public_is_gone_or_changed",
     "tests/test_docs.py::test_the_generated_pages_are_up_to_date",
-    "tests/serve/records/test_database.py::test_new_databases_have_the_tables_that_the_code_uses",
+    "tests/serve/records/test_database.py::test_a_database_of_the_first_release_is_migrated_without_loss",
 )
 """These tests read options, routes and tables without running a line. They count for every mutant of a declaration."""
 _NEVER_USED = ("tests/mutation", "tests/simulated_gpu")  # The simulated GPU would change torch for the other tests.
