@@ -11,9 +11,9 @@ MEDIUM = Area(700, 80, 320, 200)
 SMALL = Area(520, 520, 200, 160)
 
 
-def noise(height, width, seed=0):
+def noise(height, width):
     """Return a picture in which no colour prevails, and which has none of a page's colours."""
-    return np.random.default_rng(seed).integers(40, 200, (height, width, 3), np.uint8)
+    return np.random.default_rng(0).integers(40, 200, (height, width, 3), np.uint8)
 
 
 def part(picture, area):
@@ -111,7 +111,7 @@ def test_on_a_wallpaper_only_a_change_above_the_compression_noise_is_motion(chan
 
 
 @pytest.mark.parametrize(("bar_px", "is_joined"), [(16, False), (20, True)])
-def test_text_and_thin_lines_do_not_join_two_pictures(bar_px, is_joined):
+def test_only_a_bar_of_at_least_20_pixels_joins_two_pictures(bar_px, is_joined):
     frames = screen(still=[LARGE, MEDIUM, Area(440, 100, 260, bar_px)])
     assert video_areas(frames) == ([Area(40, 60, 980, 300)] if is_joined else [LARGE, MEDIUM])
 
