@@ -165,7 +165,8 @@ def _denials(site: Site, app: ColdRequests, admin: ColdRequests) -> None:
 
 def measure_tasks(site: Site) -> None:
     """Measure each task of a settled dispatcher a minute later, and then the tasks that follow a training."""
-    site.enrolments.clock = lambda: site.database.clock() + FULL_PASS_S + 1
+    a_minute_later = site.enrolments.clock() + FULL_PASS_S + 1
+    site.enrolments.clock = lambda: a_minute_later
     for name, (task, _) in site.dispatcher.periodic_tasks.items():
         with site.measuring(f"task {name}"):
             task()

@@ -108,6 +108,12 @@ class Site:
             build_indexes=self.database.build_missing_indexes,
         )
 
+    def stop_clocks(self) -> None:
+        """Stop the dispatcher's clocks, so that the machine's speed does not decide whether a full pass is due."""
+        now = self.database.clock()
+        self.enrolments.clock = lambda: now
+        self.index.store.clock = lambda: now
+
     def settle(self) -> None:
         """Call each of the dispatcher's tasks once, and wait for their full passes."""
         with patch("serve.enrolment.reconciler.FULL_PASS_WAIT_S", 3600):

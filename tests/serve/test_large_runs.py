@@ -36,6 +36,7 @@ def sites(tmp_path_factory):
     with memory_bucket() as bucket:
         for people in SIZES:
             site = Site(AgedEndpoint(people, tenants=4), bucket, tmp_path_factory.mktemp("data"))
+            site.stop_clocks()
             site.settle()
             aged_operations.measure_tasks(site)
             aged_operations.measure_requests(site)
