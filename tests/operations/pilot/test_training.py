@@ -206,6 +206,17 @@ def test_versions_of_other_photos_are_not_reused(out):
     assert (work.trained, served(out)) == (["ada/hpo"] * 2, version)
 
 
+def test_a_variants_adapter_of_earlier_photos_is_not_used_if_it_arrives_late(out):
+    short = "short:sft.steps=5"
+    try_variants(out, short)
+    late = {name: data for name, data in files(out).items() if "/pilot/" in name and not name.endswith("revision.json")}
+    train(out, person("ada", photos=["y.png"], training_revision=2))
+    for name, data in late.items():
+        storage.write_bytes(str(out / name), data)
+    work, _ = try_variants(out, short, rows=[person("ada", photos=["y.png"])])
+    assert [(each.stage, each.steps) for each in work.trainings] == [("sft", 5), ("hpo", 120)]
+
+
 def test_a_reused_version_gets_its_missing_clips(out):
     run = Run(str(out))
     rows = [row for row in run.read_parts("evaluation/ada", MetricRow) if row.seed == SETTINGS.evaluation.seed]

@@ -72,6 +72,11 @@ def test_a_pass_starts_cpu_scorers_only_on_cpus_that_no_generator_needs(
     assert (generators.actors, scorers.actors, scorers.max_actors) == (gpus, first_scorers, 200)
 
 
+def test_the_plan_counts_a_scorer_even_if_the_generator_leaves_too_few_cpus_for_one():
+    settings = FAST.with_overrides({"resources.generator.cpus": _pools.CPUS_PER_GPU})
+    assert _pools.cpu_scorers(settings, blocks=100, gpus=1) == 1
+
+
 @pytest.mark.parametrize(("gpus", "step"), [(2, 8), (640, 320)])
 def test_a_busy_pool_grows_in_proportion_to_the_cluster(monkeypatch, gpus, step):
     context = mock.Mock()

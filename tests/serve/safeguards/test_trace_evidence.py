@@ -126,6 +126,17 @@ def test_each_tenant_of_one_name_keeps_its_own_videos_and_actions(site):
         assert all(f" by {name} " in line for line in log)
 
 
+def test_a_tenant_without_usage_is_not_mistaken_for_an_earlier_namesake(site):
+    log = AuditLog(site.endpoint.database)
+    site.complete(animate(site.a))
+    for person in ("eve", "max"):
+        log.write("identity.delete", subject=person, tenant="team-a", detail={"owners": ["team-a"]})
+        reuse_name(site)
+    (first,) = log.deletions_of("eve")
+    (second,) = log.deletions_of("max")
+    assert first.tenant < second.tenant
+
+
 def test_a_namesake_inherits_no_authority_over_deletions(site):
     database = site.endpoint.database
     log = AuditLog(database)
