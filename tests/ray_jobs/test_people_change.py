@@ -235,6 +235,19 @@ def test_deleting_a_person_during_a_stage_leaves_no_data(tmp_path: Path, stage: 
     assert (again.published, again.rejected, list(again.records)) == ([], [], ["bo"])
 
 
+def test_an_error_that_a_deletion_causes_is_not_reported_as_a_failure(tmp_path, monkeypatch):
+    def choose_pairs(job, person):
+        sweep.delete(job.run.location, person.id)
+        raise StorageError("the person's scores are missing", "try again")
+
+    failed = []
+    monkeypatch.setattr(Accounts, "failed", lambda _, name, error: failed.append(name))
+    monkeypatch.setattr(method, "choose_pairs", choose_pairs)
+    rarely_polling = settings(fleet__manifest_s=60)  # The driver's loop must not notice the deletion first.
+    outcome = start(manifest(tmp_path, [person("ada")]), tmp_path / "run", rarely_polling)
+    assert (failed, list(outcome.records)) == ([], [])
+
+
 def test_a_cancelled_identity_stops_until_it_is_retried(tmp_path: Path) -> None:
     out = tmp_path / "run"
 

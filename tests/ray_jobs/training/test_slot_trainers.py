@@ -53,17 +53,15 @@ class Cluster:
         stage.max_gpus = max_gpus
         stage.nodes = []
 
+        def limit(usable_gpus):
+            stage.usable_gpus = usable_gpus
+            return stage.max_gpus
+
         def start(name, node_id):
             stage.nodes.append(node_id)
             return stage.exits.setdefault(name, Future())
 
-        trainers = SlotTrainers(
-            settings,
-            people,
-            lambda _: stage.max_gpus,
-            start,
-            lambda trainer: trainer.result(),
-        )
+        trainers = SlotTrainers(settings, people, limit, start, lambda trainer: trainer.result())
         stage.trainers = self._cleanup.enter_context(trainers)
         self.stages.append(stage)
         return stage
@@ -253,6 +251,14 @@ def test_limits_count_in_slots_and_a_stage_grows_with_its_limit_and_the_cluster(
     stage.max_gpus = max_gpus and max_gpus + 6
     cluster.settle()
     assert cluster.trainers() == [after_growth]
+
+
+@pytest.mark.parametrize(("slots", "usable_gpus"), [(0, 10), (3, 6)])
+def test_a_stage_asks_its_limit_for_the_gpus_of_its_running_and_waiting_people(cluster, slots, usable_gpus):
+    cluster.gpus = 4
+    stage = cluster.add_stage(5, slots=slots, workers_per_slot=2)
+    cluster.settle()
+    assert (cluster.trainers(), stage.usable_gpus) == ([2], usable_gpus)
 
 
 def test_trainers_leave_between_two_people_when_the_limit_falls_and_are_replaced_when_it_rises(cluster):

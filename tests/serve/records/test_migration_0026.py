@@ -33,6 +33,15 @@ def test_metadata_from_before_and_after_the_migration_is_found(database_url, mon
         assert listed(order="free") == set()
 
 
+def test_the_indexes_of_deletions_and_blocks_leave_out_the_other_audit_entries(make_postgres):
+    is_partial = sa.text("select indpred is not null from pg_index where indexrelid = to_regclass(:name)")
+    with closing(_database_at_revision(make_postgres(), "0025")) as database:
+        database.migrate()
+        with database.reading() as connection:
+            assert connection.scalar(is_partial, {"name": "audit_deletions"})
+            assert connection.scalar(is_partial, {"name": "audit_blocks"})
+
+
 @pytest.mark.process_timing
 def test_large_tables_are_indexed_without_blocking_writers(make_postgres, monkeypatch):
     monkeypatch.setattr(indexes, "LARGE_TABLE_BYTES", -1)
