@@ -47,7 +47,7 @@ class _Jumps(selectors.DefaultSelector):
         if timeout is None:
             raise RuntimeError("deadlock: every process is waiting")
         self._clock.now += max(0.0, timeout)
-        return super().select(0)
+        return []  # The simulation has no files or sockets to poll.
 
 
 @dataclass(eq=False)

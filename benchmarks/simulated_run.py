@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any
 
 from benchmarks.simulated_autoscaler import AutoscaledGpus
@@ -131,6 +131,7 @@ class Simulation:
         self.has_stored_prompts = False
         self.rows = [ManifestRow(f"p{number}", [], **columns.get(number, {})) for number in range(len(arrivals))]
         self.records = {row.id: Record(row.id, row.owner, arrived=when) for row, when in zip(self.rows, arrivals)}
+        self.updates = 0  # of the records
         self.worked = 0.0
         self.begun: list[float] = []
         self.published: dict[str, float] = {}
@@ -231,10 +232,17 @@ class Simulation:
     def _stage(self, names: list[str], own_limit: GpuLimit) -> AbstractContextManager[GpuLimit]:
         """Simulate `Job._stage`."""
 
+        # A stage asks thousands of times between two updates of the records, and each answer reads all of them.
+        @lru_cache(maxsize=1)
+        def is_in_backlog(_updates: int) -> bool:
+            return any(name in self.backlog for name in names)
+
+        @lru_cache(maxsize=1)
+        def gpu_limit(gpus: float, _updates: int) -> int | None:
+            return self.backlog.gpu_limit(names, gpus, self.records.values())
+
         def shared_gpus() -> int | None:
-            if not any(name in self.backlog for name in names):
-                return None
-            return self.backlog.gpu_limit(names, self._planned_gpus(), self.records.values())
+            return gpu_limit(self._planned_gpus(), self.updates) if is_in_backlog(self.updates) else None
 
         return self.shares.stage(shared_gpus, own_limit)
 
@@ -247,6 +255,7 @@ class Simulation:
             self.cluster.resize(pool, size(pool.unfinished()))
 
     def _update(self, names: list[str], **changes: Any) -> None:
+        self.updates += 1
         for name in names:
             self.records[name] = replace(self.records[name], **changes)
 
