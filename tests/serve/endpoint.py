@@ -16,7 +16,6 @@ import numpy as np
 import torch
 import uvicorn
 from PIL import Image
-from starlette.routing import BaseRoute
 from starlette.types import ASGIApp
 
 from magicid import adapters, recipe, storage
@@ -25,7 +24,7 @@ from magicid.adapters.provenance import Claim, sign
 from magicid.clips.mp4 import encode_mp4
 from magicid.runs.directory import Run, identity_uri
 from magicid.schema import Identity
-from serve.api import Parts, create_api
+from serve.api import Parts
 from serve.api.videos.signed_links import Links
 from serve.catalog import Catalog
 from serve.deletion.service import Deleter
@@ -41,11 +40,11 @@ from serve.records.tenants import TenantStore
 from serve.schema import GenerationResult, Job
 from serve.settings import ServeSettings
 from tests.serve.job_records import migrated_database
+from tests.serve.shared_routes import create_api_with_shared_routes
 
 BASE = "face-world"
 BASE_SHA256 = "b" * 64
 FRAMES, SIDE, FPS = 13, 48, 8
-_ROUTES: dict[int, BaseRoute] = {}  # The first app's routes by position, which all later apps share.
 
 
 def publish(run: str, identity_id: str, owner: str, value: float = 1.0, **details) -> AdapterRef:
@@ -129,9 +128,7 @@ class Endpoint:
             photo_checks=self.photo_checks,
             deleter=self.deleter,
         )
-        self.app = create_api(self.settings, self.parts)
-        # FastAPI prepares each route at its first request, which is slower than most tests. Routes hold no state.
-        self.app.routes[:] = [_ROUTES.setdefault(position, route) for position, route in enumerate(self.app.routes)]
+        self.app = create_api_with_shared_routes(self.settings, self.parts)
 
     def file(self, job: Job) -> str:
         """Return the path of a finished job's video."""

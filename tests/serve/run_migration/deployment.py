@@ -11,11 +11,11 @@ from magicid import adapters, storage
 from magicid.recipe.reading import format_overrides
 from magicid.runs.directory import Run
 from serve import served_run
-from serve.api import create_api
 from serve.catalog import Catalog
 from serve.deletion.service import Deleter
 from tests.ray_jobs import instant
 from tests.serve.backup.site import Site, magicid
+from tests.serve.shared_routes import create_api_with_shared_routes
 
 # The instant job stores one photo of each person.
 _OVERRIDES = instant.SMALL | {"name": "next", "sampling.steps": 3, "identities.min_photos": 1}
@@ -73,8 +73,9 @@ class Deployment(Site):
         endpoint.deleter = Deleter(settings, *stores, 0)
         base = served_run.base_name(settings, self.run.recipe())
         catalog = Catalog(location, base, "base", refresh_s=0, is_enrolled=endpoint.enrolments.has)
-        app = create_api(settings, replace(endpoint.parts, catalog=catalog, deleter=endpoint.deleter))
-        app.routes[:] = endpoint.app.routes  # These are already prepared.
+        app = create_api_with_shared_routes(
+            settings, replace(endpoint.parts, catalog=catalog, deleter=endpoint.deleter)
+        )
         self.a, self.root = (TestClient(app, headers=client.headers) for client in (self.a, self.root))
         self.restart_dispatcher()
 
