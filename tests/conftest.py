@@ -6,8 +6,10 @@ import atexit
 import functools
 import gc
 import os
+import ssl
 from collections import Counter
 
+import certifi
 import pytest
 import typer.main
 from hypothesis import settings
@@ -68,6 +70,22 @@ def with_cached_commands():
     """Build each command line's parser once. Typer's test runner would build all commands again for every call."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("typer.testing._get_command", functools.cache(typer.main.get_command), raising=False)
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def with_cached_public_certificates():
+    """Parse the public CAs' certificates once. httpx would do so for every client, even one that uses plain HTTP."""
+    create_context = ssl.create_default_context
+    create_shared_context = functools.cache(create_context)
+    public_bundles = [{"cafile": certifi.where()}, {"cafile": os.environ.get("SSL_CERT_FILE", certifi.where())}]
+
+    def create_or_share_context(*arguments, **options):
+        is_public = not arguments and options in public_bundles
+        return create_shared_context(**options) if is_public else create_context(*arguments, **options)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(ssl, "create_default_context", create_or_share_context)
         yield
 
 
