@@ -41,10 +41,12 @@ class Cluster:
         return self.gpus - self.used - sum(each.gpus for each in self.reservations if each.grant.done())
 
     def schedule(self):
+        free = self.free()
         for reservation in self.reservations:
-            if not reservation.grant.done() and self.free() >= reservation.gpus:
-                reservation.table = {"bundles_to_node_id": {0: f"node-{(self.gpus - self.free()) // 2}"}}
+            if free >= reservation.gpus and not reservation.grant.done():
+                reservation.table = {"bundles_to_node_id": {0: f"node-{(self.gpus - free) // 2}"}}
                 reservation.grant.set_result(None)
+                free -= reservation.gpus
 
     def add_stage(self, people, max_gpus=None, **resources):
         settings = recipe.load("wan-480p", {f"resources.{key}": value for key, value in resources.items()})
