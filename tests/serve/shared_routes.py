@@ -21,7 +21,7 @@ def create_api_with_shared_routes(settings: ServeSettings, parts: Parts) -> Fast
         _ROUTES.extend(app.routes)
         _EVENT_ROUTES.extend(app.webhooks.routes)
         return app
-    with mock.patch.object(APIRouter, "add_api_route", lambda *_, **__: None):
+    with mock.patch.object(APIRouter, "add_api_route"):  # The routes that it would build are replaced below.
         app = create_api(settings, parts)
     app.routes[:] = _ROUTES
     app.webhooks.routes[:] = _EVENT_ROUTES

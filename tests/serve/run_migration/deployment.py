@@ -73,9 +73,8 @@ class Deployment(Site):
         endpoint.deleter = Deleter(settings, *stores, 0)
         base = served_run.base_name(settings, self.run.recipe())
         catalog = Catalog(location, base, "base", refresh_s=0, is_enrolled=endpoint.enrolments.has)
-        app = create_api_with_shared_routes(
-            settings, replace(endpoint.parts, catalog=catalog, deleter=endpoint.deleter)
-        )
+        parts = replace(endpoint.parts, catalog=catalog, deleter=endpoint.deleter)
+        app = create_api_with_shared_routes(settings, parts)
         self.a, self.root = (TestClient(app, headers=client.headers) for client in (self.a, self.root))
         self.restart_dispatcher()
 
