@@ -8,8 +8,8 @@ import gc
 import os
 import ssl
 from collections import Counter
+from pathlib import Path
 
-import certifi
 import pytest
 import typer.main
 from hypothesis import settings
@@ -74,15 +74,18 @@ def with_cached_commands():
 
 
 @pytest.fixture(scope="session", autouse=True)
-def with_cached_public_certificates():
-    """Parse the public CAs' certificates once. httpx would do so for every client, even one that uses plain HTTP."""
+def with_cached_certificates():
+    """Parse each bundle of CA certificates once. httpx would do so for every client, even one that uses plain HTTP."""
     create_context = ssl.create_default_context
-    create_shared_context = functools.cache(create_context)
-    public_bundles = [{"cafile": certifi.where()}, {"cafile": os.environ.get("SSL_CERT_FILE", certifi.where())}]
+    contexts_by_bundle = {}
 
     def create_or_share_context(*arguments, **options):
-        is_public = not arguments and options in public_bundles
-        return create_shared_context(**options) if is_public else create_context(*arguments, **options)
+        if arguments or options.keys() != {"cafile"} or not os.path.isfile(options["cafile"] or ""):
+            return create_context(*arguments, **options)
+        bundle = Path(options["cafile"]).read_bytes()
+        if bundle not in contexts_by_bundle:
+            contexts_by_bundle[bundle] = create_context(**options)
+        return contexts_by_bundle[bundle]
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(ssl, "create_default_context", create_or_share_context)
