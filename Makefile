@@ -13,6 +13,8 @@ QUICK := not slow and not distributed and not studies and not soak and not kuber
 ALSO :=
 SEED ?= 1
 RUN_PYTEST := OMP_NUM_THREADS=1 $(BIN)/python -m pytest $(SHARED)
+# As in a job, glibc keeps freed memory instead of returning it after every layer (see ray_jobs/runtime/node_settings.py).
+KEEP_FREED_MEMORY := MALLOC_TRIM_THRESHOLD_=268435456 MALLOC_MMAP_THRESHOLD_=33554432
 # A release relies on the long targets, so they follow CI's rules (see tests/strict_skips.py and tests/timing.py).
 RUN_LONG_TESTS := STRICT_SKIPS=1 $(RUN_PYTEST) --retry-timing
 # $(call marked,MARKER) selects a marker's tests and names their files, because collecting all files is slow.
@@ -50,7 +52,7 @@ serve: $(RUNTIME_READY)  ## Serve the demo's adapters at http://127.0.0.1:8000.
 	@$(BIN)/python -m serve.local adapters="$(RUN)"
 
 test: $(READY)  ## Run the quick tests. PYTEST="-k name" selects some, and ALSO="slow distributed" adds those.
-	@$(RUN_PYTEST) -m "$(QUICK) $(ALSO:%=or %)" $(PYTEST)
+	@$(KEEP_FREED_MEMORY) $(RUN_PYTEST) -m "$(QUICK) $(ALSO:%=or %)" $(PYTEST)
 
 test-newest:  ## Run the quick tests with the newest packages, which pip installs into build/newest.
 	@bash cluster/install.sh newest build/newest "$(LOGS)"
