@@ -75,7 +75,10 @@ def with_cached_commands():
 
 @pytest.fixture(scope="session", autouse=True)
 def with_cached_certificates():
-    """Parse each bundle of CA certificates once. httpx would do so for every client, even one that uses plain HTTP."""
+    """Parse each bundle of CA certificates once. Callers share the resulting context, so they must not modify it.
+
+    httpx otherwise parses the bundle for every client, even for plain HTTP.
+    """
     create_context = ssl.create_default_context
     contexts_by_bundle = {}
 
@@ -89,6 +92,15 @@ def with_cached_certificates():
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(ssl, "create_default_context", create_or_share_context)
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def without_inherited_malloc_settings():
+    """Keep the malloc settings of `make test` from child processes, whose memory some tests measure."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.delenv("MALLOC_TRIM_THRESHOLD_", raising=False)
+        patch.delenv("MALLOC_MMAP_THRESHOLD_", raising=False)
         yield
 
 
