@@ -13,7 +13,7 @@ QUICK := not slow and not distributed and not studies and not soak and not kuber
 ALSO :=
 SEED ?= 1
 RUN_PYTEST := OMP_NUM_THREADS=1 $(BIN)/python -m pytest $(SHARED)
-# As in a job, glibc keeps freed memory instead of returning it after every layer (see ray_jobs/runtime/node_settings.py).
+# A job's malloc settings (see ray_jobs/runtime/node_settings.py) also avoid page faults in the tests of models.
 KEEP_FREED_MEMORY := MALLOC_TRIM_THRESHOLD_=268435456 MALLOC_MMAP_THRESHOLD_=33554432
 # A release relies on the long targets, so they follow CI's rules (see tests/strict_skips.py and tests/timing.py).
 RUN_LONG_TESTS := STRICT_SKIPS=1 $(RUN_PYTEST) --retry-timing

@@ -131,7 +131,7 @@ class Simulation:
         self.has_stored_prompts = False
         self.rows = [ManifestRow(f"p{number}", [], **columns.get(number, {})) for number in range(len(arrivals))]
         self.records = {row.id: Record(row.id, row.owner, arrived=when) for row, when in zip(self.rows, arrivals)}
-        self.updates = 0  # of the records
+        self.records_version = 0  # `_update` increments it, which invalidates the caches in `_stage`.
         self.worked = 0.0
         self.begun: list[float] = []
         self.published: dict[str, float] = {}
@@ -232,17 +232,20 @@ class Simulation:
     def _stage(self, names: list[str], own_limit: GpuLimit) -> AbstractContextManager[GpuLimit]:
         """Simulate `Job._stage`."""
 
-        # A stage asks thousands of times between two updates of the records, and each answer reads all of them.
+        # Computing the limit reads every record. The version is only a cache key. It also covers the backlog, which
+        # changes only just before `_update`.
         @lru_cache(maxsize=1)
-        def is_in_backlog(_updates: int) -> bool:
+        def is_in_backlog(_version: int) -> bool:
             return any(name in self.backlog for name in names)
 
         @lru_cache(maxsize=1)
-        def gpu_limit(gpus: float, _updates: int) -> int | None:
+        def gpu_limit(gpus: float, _version: int) -> int | None:
             return self.backlog.gpu_limit(names, gpus, self.records.values())
 
         def shared_gpus() -> int | None:
-            return gpu_limit(self._planned_gpus(), self.updates) if is_in_backlog(self.updates) else None
+            if not is_in_backlog(self.records_version):
+                return None
+            return gpu_limit(self._planned_gpus(), self.records_version)
 
         return self.shares.stage(shared_gpus, own_limit)
 
@@ -255,7 +258,7 @@ class Simulation:
             self.cluster.resize(pool, size(pool.unfinished()))
 
     def _update(self, names: list[str], **changes: Any) -> None:
-        self.updates += 1
+        self.records_version += 1
         for name in names:
             self.records[name] = replace(self.records[name], **changes)
 

@@ -239,8 +239,10 @@ def test_no_test_module_is_imported() -> None:
     files = [file for folder in ("tests", "benchmarks") for file in (ROOT / folder).rglob("*.py")]
     test_modules = {file.stem for file in files if file.name.startswith("test_")}
     # Parsing all files would take seconds, and a file can only import a module that it names.
-    naming = [file for file in files if test_modules.intersection(re.findall(r"test_\w*", file.read_text()))]
-    importers = [file for file in naming if any(test_modules.intersection(name.split(".")) for name in imported(file))]
+    candidates = [file for file in files if test_modules.intersection(re.findall(r"test_\w*", file.read_text()))]
+    importers = [
+        file for file in candidates if any(test_modules.intersection(name.split(".")) for name in imported(file))
+    ]
     assert importers == []
     # A script for a subprocess is a string, so its imports are not in the syntax tree.
     import_line = re.compile(r"^\s*(?:from|import) tests[\w.]*(?:\.| import )test_", re.M)

@@ -1,4 +1,7 @@
-"""Lets the tests' API apps share their routes, which hold no state and take longer to build than most tests run."""
+"""Shares the first test app's routes with later apps, because building them takes longer than most tests.
+
+Handlers read their state from the request's app, except `/openapi.json`, which serves the first app's schema.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ from serve.api import Parts, create_api
 from serve.settings import ServeSettings
 
 _ROUTES: list[BaseRoute] = []
-_EVENT_ROUTES: list[BaseRoute] = []
+_WEBHOOK_ROUTES: list[BaseRoute] = []
 
 
 def create_api_with_shared_routes(settings: ServeSettings, parts: Parts) -> FastAPI:
@@ -19,10 +22,10 @@ def create_api_with_shared_routes(settings: ServeSettings, parts: Parts) -> Fast
     if not _ROUTES:
         app = create_api(settings, parts)
         _ROUTES.extend(app.routes)
-        _EVENT_ROUTES.extend(app.webhooks.routes)
+        _WEBHOOK_ROUTES.extend(app.webhooks.routes)
         return app
-    with mock.patch.object(APIRouter, "add_api_route"):  # The routes that it would build are replaced below.
+    with mock.patch.object(APIRouter, "add_api_route"):  # The shared routes replace the skipped ones.
         app = create_api(settings, parts)
     app.routes[:] = _ROUTES
-    app.webhooks.routes[:] = _EVENT_ROUTES
+    app.webhooks.routes[:] = _WEBHOOK_ROUTES
     return app
