@@ -24,6 +24,7 @@ from docs.generators import generate, settings_reference
 from magicid import moved, recipe
 from magicid.runs.layout import RUN_FILES
 from serve.api.errors import ERROR_CODES
+from serve.records.deletion import personal_data
 
 ROOT = Path(__file__).parent.parent
 FILES = (
@@ -281,6 +282,13 @@ def test_every_environment_variable_of_magicid_is_documented() -> None:
 def test_every_folder_of_a_run_is_documented() -> None:
     page = PAGES["docs/reference/run-directory.md"]
     assert [kind.top for kind in RUN_FILES if not kind.top.startswith(".") and f"`{kind.top}" not in page] == []
+
+
+def test_the_effect_of_a_deletion_is_documented_for_every_table_with_personal_data() -> None:
+    first_cells = re.findall(r"^\| (.+?) \|", section("run-directory", "The endpoint's database"), re.M)
+    documented_tables = set(re.findall(r"`(\w+)`", " ".join(first_cells)))
+    personal_tables = {name for name, people in personal_data.TABLES.items() if people is not personal_data.NO_PEOPLE}
+    assert documented_tables == personal_tables
 
 
 def test_no_two_metrics_share_a_name() -> None:
