@@ -287,8 +287,10 @@ def test_every_folder_of_a_run_is_documented() -> None:
 def test_the_effect_of_a_deletion_is_documented_for_every_table_with_personal_data() -> None:
     first_cells = re.findall(r"^\| (.+?) \|", section("run-directory", "The endpoint's database"), re.M)
     documented_tables = set(re.findall(r"`(\w+)`", " ".join(first_cells)))
-    personal_tables = {name for name, people in personal_data.TABLES.items() if people is not personal_data.NO_PEOPLE}
-    assert documented_tables == personal_tables
+    tables_with_personal_data = {
+        name for name, table_people in personal_data.TABLES.items() if table_people is not personal_data.NO_PEOPLE
+    }
+    assert documented_tables == tables_with_personal_data
 
 
 def test_no_two_metrics_share_a_name() -> None:
