@@ -33,7 +33,7 @@ help:  ## List the targets.
 
 setup: $(READY)  ## Create .venv with the locked packages, including those for development.
 
-$(RUNTIME_READY): pyproject.toml cluster/requirements.lock
+$(RUNTIME_READY): .python-version pyproject.toml cluster/requirements.lock
 	@bash cluster/install.sh runtime "$(VENV)" "$(LOGS)" && touch $@
 
 $(READY): $(RUNTIME_READY) cluster/requirements-dev.lock

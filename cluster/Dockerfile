@@ -13,10 +13,10 @@ ARG CUDA=nvidia/cuda:13.0.2-base-ubuntu24.04
 # drivers.
 
 FROM ${CUDA} AS packages
-COPY --from=ghcr.io/astral-sh/uv:0.13.15 /uv /usr/local/bin/uv
+COPY --from=ghcr.io/astral-sh/uv:0.14.1 /uv /usr/local/bin/uv
 ENV UV_PYTHON_INSTALL_DIR=/opt/python UV_LINK_MODE=copy UV_COMPILE_BYTECODE=1 UV_NO_CACHE=1
-# The tests run on Python 3.11. DS_BUILD_OPS=0 skips DeepSpeed's CUDA kernels, which magicid does not use.
-RUN uv python install 3.11 && uv venv --python 3.11 /opt/venv
+# DS_BUILD_OPS=0 skips DeepSpeed's CUDA kernels, which magicid does not use.
+RUN uv python install 3.14 && uv venv --python 3.14 /opt/venv
 COPY cluster/requirements.lock /tmp/requirements.lock
 RUN DS_BUILD_OPS=0 uv pip install --python /opt/venv/bin/python --no-deps --require-hashes --build-constraints /tmp/requirements.lock --requirement /tmp/requirements.lock
 # With `--build-arg FACES_ON_GPU=true`, onnxruntime's GPU build of the locked version replaces it. The extra `cuda` adds

@@ -9,9 +9,9 @@
 # PYTHON names the interpreter of a new environment. Without it, the script finds or downloads one.
 set -euo pipefail
 stage=$1 venv=$2 logs=$3
-uv_requirement=uv==0.13.15
-oldest_minor=11 newest_minor=14
-supported="Python 3.$oldest_minor to 3.$newest_minor"
+uv_requirement=uv==0.14.1
+python_version=$(<.python-version)
+supported="Python $python_version"
 demo_gib=7
 log=$logs/setup.log
 [[ $stage == runtime ]] || log=$logs/setup-$stage.log
@@ -65,7 +65,7 @@ for name, value in variables.items():
 
 # Print every Python on the PATH and in pyenv, the default one first.
 installed_pythons() {
-    type -aP python3 $(seq -f 'python3.%g' $newest_minor -1 $oldest_minor) python || true
+    type -aP python3 "python$python_version" python || true
     compgen -G "${PYENV_ROOT:-${HOME:-}/.pyenv}/versions/*/bin/python3" || true
 }
 
@@ -82,7 +82,7 @@ first_python() {
 is_supported_cpython() {
     "$1" -c "import bz2, ctypes, lzma, sqlite3, ssl, sys, sysconfig
 is_standard_build = sys.implementation.name == 'cpython' and not sysconfig.get_config_var('Py_GIL_DISABLED')
-sys.exit(not (is_standard_build and (3, $oldest_minor) <= sys.version_info[:2] <= (3, $newest_minor)))"
+sys.exit(not (is_standard_build and '%d.%d' % sys.version_info[:2] == '$python_version'))"
 }
 can_create_venv() { is_supported_cpython "$1" && "$1" -c 'import ensurepip, venv'; }
 has_pip() { "$1" -m pip --version && "$1" -c 'from pip._internal.commands import create_command'; } # 19.3 or later
@@ -92,8 +92,7 @@ download_python() {
     local uv="" pip_python found advice
     advice="Install uv, which can download one without root: curl -LsSf https://astral.sh/uv/install.sh | sh"
     if found=$(first_python is_supported_cpython); then
-        advice="Add venv to $found. On Debian and Ubuntu, run: sudo apt install $("$found" -c \
-            'import sys; print("python3.%d-venv" % sys.version_info[1])')"
+        advice="Add venv to $found. On Debian and Ubuntu, run: sudo apt install python$python_version-venv"
     fi
     uv=$(type -P uv) || true
     if pip_python=$(first_python has_pip); then
@@ -107,8 +106,7 @@ download_python() {
     [[ $uv ]] || fail "magicid needs $supported with venv. $advice"
     echo "This machine has no $supported with venv, so uv will download a Python into $("$uv" python dir)."
     export UV_PYTHON_PREFERENCE=only-managed
-    local range=">=3.$oldest_minor,<3.$((newest_minor + 1))"
-    local command=("$uv" run --no-project --python "$range" python -c 'import sys; print(sys.executable)')
+    local command=("$uv" run --no-project --python "$python_version" python -c 'import sys; print(sys.executable)')
     logged "${command[@]}" ||
         fail_with_log "uv could not download a Python. Install $supported with venv, or set UV_PYTHON_INSTALL_MIRROR."
     unset UV_PYTHON_PREFERENCE
@@ -126,6 +124,11 @@ create_environment() {
         python=$(first_python can_create_venv) || download_python
     fi
     logged "$python" -m venv --clear "$venv" || fail_with_log "$python could not create $venv."
+}
+
+# An interrupted installation can leave incomplete packages, and an earlier release may have used another Python.
+can_reuse_environment() {
+    [[ ! -e $venv/.installing ]] && is_supported_cpython "$venv/bin/python" && has_pip "$venv/bin/python"
 }
 
 warn_about_memory() {
@@ -147,8 +150,7 @@ install_runtime() {
         fail "Ray cannot start workers from $(pwd -P)." \
             "Move the checkout to a path without quotes, backslashes or colons."
     warn_about_memory
-    # An interrupted installation can leave incomplete packages, so it starts again.
-    { [[ ! -e $venv/.installing ]] && has_pip "$venv/bin/python" &>/dev/null; } || create_environment
+    can_reuse_environment &>/dev/null || create_environment
     echo "Installing the locked packages into $venv with $("$venv/bin/python" -V) (once; a few minutes). Details: $log"
     touch "$venv/.installing"
     use_settings_of_pip "$venv/bin/python"

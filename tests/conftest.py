@@ -138,7 +138,7 @@ def pytest_collection() -> None:
 def pytest_collection_finish() -> None:
     """Exclude the imported libraries from later collections, each of which would otherwise take up to a second."""
     gc.freeze()
-    gc.set_threshold(50_000)  # Python 3.11 collects after every 700 new objects.
+    gc.set_threshold(50_000)  # By default, Python collects after every 2,000 new objects.
     gc.enable()
 
 

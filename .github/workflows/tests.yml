@@ -27,27 +27,24 @@ concurrency:
 
 jobs:
   cpu:
-    name: make ${{ matrix.target }}, Python ${{ matrix.python }}
+    name: make ${{ matrix.target }}
     if: ${{ !inputs.gpu && github.event_name != 'schedule' }}
-    runs-on: ubuntu-24.04  # Its image includes Chrome, PostgreSQL, Node.js and a C++ compiler.
+    runs-on: ubuntu-24.04  # Its image includes Chrome, PostgreSQL and a C++ compiler.
     timeout-minutes: 90
     strategy:
       fail-fast: false
       matrix:
         target: [lint, site, test, test-simulated-gpu, test-gpu-memory, test-jobs, test-distributed, test-studies, test-image]
-        python: ["3.11"]  # The image has this version.
-        include:
-          - {target: test, python: "3.12"}
-          - {target: test, python: "3.13"}
-          - {target: test, python: "3.14"}
-          - {target: test-jobs, python: "3.14"}
     steps:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       # GitHub promises 14 GB. The environment takes 6 GB, the tests write more, and Ray rejects a nearly full disk.
       - name: Free disk space
         if: startsWith(matrix.target, 'test')
@@ -76,7 +73,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.14"
+          python-version-file: .python-version
       - run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
       - run: sudo apt-get update && sudo apt-get install --yes libgl1  # The unlocked OpenCV needs it.
       - run: make test-newest

@@ -17,10 +17,11 @@ from tests.cluster.manifests import CLUSTER, ROOT
 from tests.cluster.package_mirror import PASSWORD, Mirror, wheel
 
 SCRIPT = (CLUSTER / "install.sh").read_text()
+PYTHON_VERSION = (ROOT / ".python-version").read_text().strip()
 UV = shlex.quote(str(Path(sys.executable).with_name("uv")))
 CLOSED_PORT = "http://127.0.0.1:9"
 _PYTHON = shlex.quote(sys.executable)
-_TOOLS = ("bash", "cat", "getconf", "grep", "make", "mkdir", "paste", "rm", "sed", "seq", "tail", "touch", "uname")
+_TOOLS = ("bash", "cat", "getconf", "grep", "make", "mkdir", "paste", "rm", "sed", "tail", "touch", "uname")
 _BUILD_BACKEND = """import shutil
 def build_editable(folder, *_, **__):
     return shutil.copy("project-1-py3-none-any.whl", folder).rpartition("/")[2]
@@ -53,6 +54,7 @@ class Machine:
         mirror.add_package("uv", version, {f"uv-{version}.data/scripts/uv": f'#!/bin/sh\nexec {UV} "$@"\n'})
         self.checkout = folder / "My Projects [2027] (copy)"
         files = {
+            ".python-version": PYTHON_VERSION,
             "Makefile": (ROOT / "Makefile").read_text(),
             "cluster/install.sh": SCRIPT,
             "cluster/requirements.lock": mirror.add_package("runtime", "1", {"runtime.py": ""}),

@@ -9,7 +9,6 @@ installation.
 from __future__ import annotations
 
 import re
-import sys
 import tomllib
 from pathlib import Path
 
@@ -17,11 +16,11 @@ import pytest
 from packaging.specifiers import SpecifierSet
 
 from magicid.operations.planning import _requirements
-from tests.cluster.fresh_machine import CLOSED_PORT, SCRIPT, UV, Machine
+from tests.cluster.fresh_machine import CLOSED_PORT, PYTHON_VERSION, UV, Machine
 from tests.cluster.manifests import ROOT
 from tests.cluster.package_mirror import Mirror
 
-TOO_OLD = "sys.version_info = (3, 10, 12)"
+TOO_OLD = "sys.version_info = (3, 13, 9)"
 TOO_NEW = "sys.version_info = (3, 15, 0)"
 WITHOUT_VENV = "sys.modules['ensurepip'] = None"
 FREE_THREADED = "import sysconfig; sysconfig.get_config_vars()['Py_GIL_DISABLED'] = 1"
@@ -34,25 +33,39 @@ def machine(tmp_path):
         mirror.shutdown()
 
 
-def test_the_package_the_script_and_the_workflow_name_the_same_pythons():
+def test_the_package_and_the_image_name_the_checkouts_python():
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    oldest, newest = map(int, re.search(r"oldest_minor=(\d+) newest_minor=(\d+)", SCRIPT).groups())
-    versions = [f"3.{minor}" for minor in range(oldest, newest + 1)]
-    assert versions == ["3.11", "3.12", "3.13", "3.14"]
+    versions = [PYTHON_VERSION]
     assert list(SpecifierSet(project["requires-python"]).filter(f"3.{minor}" for minor in range(20))) == versions
     assert re.findall(r"Python :: (3\.\d+)", "\n".join(project["classifiers"])) == versions
-    assert sorted(set(re.findall(r'"(3\.\d+)"', (ROOT / ".github/workflows/tests.yml").read_text()))) == versions
+    assert set(re.findall(r"python (?:install )?(3\.\d+)", (ROOT / "cluster/Dockerfile").read_text())) == set(versions)
 
 
 @pytest.mark.parametrize(
     ("default", "chosen"),
-    [("pass", "python3"), *((change, "python3.12") for change in (TOO_OLD, TOO_NEW, WITHOUT_VENV, FREE_THREADED))],
+    [("pass", "python3"), *((change, "python3.14") for change in (TOO_OLD, TOO_NEW, WITHOUT_VENV, FREE_THREADED))],
 )
 def test_the_first_suitable_python_is_chosen(machine, default, chosen):
     machine.add_python("python3", default, can_install=False)
-    machine.add_program("python3.13", "exit 127")  # This is pyenv's shim for a version that is not selected.
-    machine.add_python("python3.12", can_install=False)
+    machine.add_python("python3.14", can_install=False)
     assert f"chose {chosen}." in machine.set_up(succeeds=False)
+
+
+def test_a_python_that_does_not_start_is_skipped(machine):
+    machine.add_program("python3.14", "exit 127")  # This is pyenv's shim for a version that is not selected.
+    machine.add_python("python", can_install=False)
+    assert "chose python." in machine.set_up(succeeds=False)
+
+
+@pytest.mark.parametrize(("change", "is_replaced"), [("pass", False), (TOO_OLD, True)])
+def test_an_environment_is_replaced_if_its_python_is_too_old(machine, change, is_replaced):
+    machine.add_python("python3", can_install=False)
+    machine.add_python("earlier", change, has_pip=True, can_install=False)
+    earlier = machine.programs / "earlier"
+    earlier.write_text(earlier.read_text().replace("\n", '\n[ "$3" != --version ] || exit 0\n', 1))  # It has pip.
+    (machine.checkout / ".venv/bin").mkdir(parents=True)
+    earlier.rename(machine.checkout / ".venv/bin/python")
+    assert ("chose python3." in machine.set_up(succeeds=False)) == is_replaced
 
 
 def test_a_named_python_is_used_or_rejected(machine):
@@ -60,12 +73,12 @@ def test_a_named_python_is_used_or_rejected(machine):
     machine.add_python("mine", can_install=False)
     machine.add_python("old", TOO_OLD)
     assert "chose mine." in machine.set_up("PYTHON=mine", succeeds=False)
-    assert "PYTHON=old is not Python 3.11 to 3.14" in machine.set_up("PYTHON=old", succeeds=False)
+    assert "PYTHON=old is not Python 3.14" in machine.set_up("PYTHON=old", succeeds=False)
 
 
 @pytest.mark.parametrize(
     ("change", "command"),
-    [(WITHOUT_VENV, f"sudo apt install python3.{sys.version_info.minor}-venv"), (TOO_OLD, "uv/install.sh | sh")],
+    [(WITHOUT_VENV, "sudo apt install python3.14-venv"), (TOO_OLD, "uv/install.sh | sh")],
 )
 def test_without_uv_and_pip_one_message_gives_the_command(machine, change, command):
     machine.add_python("python3", change)

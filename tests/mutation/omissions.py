@@ -48,7 +48,7 @@ def _is_only_a_call(node):
 
 
 def _nodes_outside_f_strings(node):
-    """Yield all nodes except those inside f-strings, whose positions are unreliable in Python 3.11."""
+    """Yield all nodes except those inside f-strings, which mostly format messages."""
     yield node
     if not isinstance(node, ast.JoinedStr):
         for child in ast.iter_child_nodes(node):

@@ -16,11 +16,12 @@ from filelock import FileLock
 from torch.utils import cpp_extension
 
 SOURCE = Path(__file__).with_name("device.cpp")
+FLAGS = ["-std=c++23"]
 
 
 def library_path() -> Path:
-    """Return the cache file for this source code, torch build and CPU architecture."""
-    inputs = [SOURCE.read_text(), torch.__version__, str(torch.version.git_version), platform.machine()]
+    """Return the cache file for this source code, its flags, the torch build and the CPU architecture."""
+    inputs = [SOURCE.read_text(), *FLAGS, torch.__version__, str(torch.version.git_version), platform.machine()]
     digest = hashlib.sha256("\n".join(inputs).encode()).hexdigest()[:16]
     cache = os.environ.get("TORCH_EXTENSIONS_DIR") or cpp_extension.get_default_build_root()
     return Path(cache) / "magicid" / f"simgpu-{digest}.so"
@@ -53,5 +54,7 @@ def _compile_and_load(library: Path) -> None:
     # DeepSpeed depends on the ninja package, but its program is on PATH only in an activated environment.
     path = os.pathsep.join([ninja.BIN_DIR, os.environ.get("PATH", os.defpath)])
     with tempfile.TemporaryDirectory(dir=library.parent) as directory, mock.patch.dict(os.environ, PATH=path):
-        built = cpp_extension.load("simgpu", [str(SOURCE)], build_directory=directory, is_python_module=False)
+        built = cpp_extension.load(
+            "simgpu", [str(SOURCE)], extra_cflags=FLAGS, build_directory=directory, is_python_module=False
+        )
         os.replace(built, library)

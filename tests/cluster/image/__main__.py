@@ -40,7 +40,7 @@ def make_base(buildah: Buildah) -> str:
     container = buildah.output("from", "scratch")
     root = buildah.output("mount", container)
     for command in (
-        ["debootstrap", "--variant=minbase", "--include=python3.11", "bookworm", root],
+        ["debootstrap", "--variant=minbase", "bookworm", root],
         ["chroot", root, "dpkg", "--purge", "tzdata"],
         ["chroot", root, "apt-get", "clean"],
         ["chroot", root, "useradd", "--uid=1000", "--create-home", "ubuntu"],
@@ -90,8 +90,9 @@ def build_and_run(buildah: Buildah, folder: Path) -> None:
     dockerfile = folder / "Dockerfile"
     dockerfile.write_text(re.sub(r"ghcr\.io/astral-sh/uv:\S+", make_uv(buildah), (CLUSTER / "Dockerfile").read_text()))
     sources = [f"--file={dockerfile}", f"--ignorefile={CLUSTER}/Dockerfile.dockerignore"]
+    python = f"--volume={Path(sys.base_prefix).resolve()}:/mnt/python:ro"
     base = f"--build-arg=CUDA={make_base(buildah)}"
-    buildah.run("build", *options, *sources, base, "--pull-never", "--format=docker", "--tag=magicid", ROOT)
+    buildah.run("build", *options, *sources, python, base, "--pull-never", "--format=docker", "--tag=magicid", ROOT)
 
     container = buildah.output("from", "--pull-never", "localhost/magicid")
     for command in (["magicid", "--version"], ["python", "/mnt/check/inside.py"]):
@@ -104,8 +105,8 @@ def main() -> None:
         sys.exit("Building the image needs root. Run: sudo make test-image")
     if not (shutil.which("buildah") and shutil.which("debootstrap")):
         sys.exit("Building the image needs more programs. Run: apt install buildah debootstrap debian-archive-keyring")
-    if sys.version_info[:2] != (3, 11):
-        sys.exit("The image needs packages for Python 3.11. Remove .venv, and run: make test-image PYTHON=python3.11")
+    if sys.base_prefix == "/usr":
+        sys.exit("The image gets a copy of this Python, so create .venv with one from uv, pyenv or conda.")
     with tempfile.TemporaryDirectory(prefix="magicid-image-") as folder:
         buildah = Buildah(Path(folder))
         try:
