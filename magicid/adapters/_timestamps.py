@@ -140,6 +140,10 @@ class _Handler(BaseHTTPRequestHandler):
             reply = self.server.forward(self.rfile.read(int(self.headers["Content-Length"])))
         except Exception as error:  # The signing thread reports it. Even a missing CA bundle raises here.
             self.server.error = error
+            # c2pa would retry after any server error or a closed connection, regardless of the authority's pause.
+            self.send_response_only(httpx.codes.BAD_REQUEST)
+            self.send_header("Content-Length", "0")
+            self.end_headers()
             return
         self.send_response_only(httpx.codes.OK)
         self.send_header("Content-Type", "application/timestamp-reply")

@@ -232,7 +232,7 @@ def sign(data: bytes, claim: Claim, signer: Signer) -> bytes:
     embed = partial(_embed, data, _manifest(claim), signer)
     try:
         return authority_at(signer.timestamp_url).stamp(embed) if signer.timestamp_url else embed()
-    except (ProvenanceError, SigningUnavailable):
+    except ProvenanceError, SigningUnavailable:
         signer.check_expiry()
         raise
 
@@ -266,11 +266,14 @@ def _manifest(claim: Claim) -> dict[str, Any]:
 def _embed(data: bytes, manifest: dict[str, Any], signer: Signer, stamps_url: str | None = None) -> bytes:
     kind = _media_type(data)
     signed = io.BytesIO()
+    # The only host that the library may contact is the local relay to the time-stamp authority.
+    allowed_hosts = [urlsplit(stamps_url).netloc] if stamps_url else []
+    settings = _SETTINGS | {"core": _SETTINGS["core"] | {"allowed_network_hosts": allowed_hosts}}
     try:
         info = c2pa.C2paSignerInfo(signer.algorithm, signer.chain, signer.key, stamps_url)
         credentials = c2pa.Signer.from_info(info)
         with (
-            c2pa.Context.from_dict(_SETTINGS, signer=credentials) as context,
+            c2pa.Context.from_dict(settings, signer=credentials) as context,
             c2pa.Builder.from_json(manifest, context=context) as builder,
         ):
             builder.sign(kind, io.BytesIO(data), signed)
@@ -294,7 +297,7 @@ def read(data: bytes, root: bytes | None = None, timestamp_root: bytes | None = 
     signer_roots = _roots(root)
     stamp_roots = signer_roots if timestamp_root is None else _roots(timestamp_root)
     try:
-        validation = _validate_under(data, stamp_roots)
+        validation = _validate(data, _anchors(manifest=signer_roots, tsa=stamp_roots))
     except c2pa.C2paError as error:
         absent = isinstance(error, c2pa.C2paError.ManifestNotFound)
         is_remote = str(error).startswith("Remote:")  # c2pa has no exception class for this case.
@@ -305,14 +308,10 @@ def read(data: bytes, root: bytes | None = None, timestamp_root: bytes | None = 
     manifest = store.get("manifests", {}).get(store.get("active_manifest"), {})
     signature = manifest.get("signature_info", {})
     failures = [status for status in store.get("validation_status", []) if status["code"] != _UNTRUSTED]
-    if signer_roots == stamp_roots:
-        is_trusted = state == "Trusted"
-    else:
-        is_trusted = is_valid and _is_signed_under(data, signer_roots, stamp_roots - signer_roots)
     serial_number = str(signature.get("cert_serial_number", ""))
     return Provenance(
         state=VALID if is_valid else INVALID,
-        trusted=is_trusted,
+        trusted=state == "Trusted",
         ai_generated=any(action.get("digitalSourceType") in _AI_SOURCES for action in _actions(manifest)),
         claim=_claim(manifest),
         signed_by=", ".join(dict.fromkeys(filter(None, (signature.get("issuer"), signature.get("common_name"))))),
@@ -335,7 +334,7 @@ def names_certificate(data: bytes, fingerprints: Collection[str]) -> bool:
     allowed = b"\n".join(base64.b64encode(bytes.fromhex(each)) for each in fingerprints).decode()
     anchors = [{"trust_kind": "manifest", "trust_anchors": "", "allowed_list": allowed}]
     try:
-        return bool(allowed) and _SIGNER_TRUSTED in _validate(data, {"anchors": anchors}).successes
+        return bool(allowed) and _SIGNER_TRUSTED in _validate(data, anchors).successes
     except c2pa.C2paError:
         return False
 
@@ -348,9 +347,9 @@ class _Validation(NamedTuple):
     successes: set[str]
 
 
-def _validate(data: bytes, trust: dict[str, Any]) -> _Validation:
+def _validate(data: bytes, anchors: list[dict[str, str]]) -> _Validation:
     with (
-        c2pa.Context.from_dict(_SETTINGS | {"trust": _SETTINGS["trust"] | trust}) as context,
+        c2pa.Context.from_dict(_SETTINGS | {"trust": _SETTINGS["trust"] | {"anchors": anchors}}) as context,
         c2pa.Reader(None, io.BytesIO(data), context=context) as reader,
     ):
         store = json.loads(reader.json())
@@ -358,21 +357,11 @@ def _validate(data: bytes, trust: dict[str, Any]) -> _Validation:
         return _Validation(reader.get_validation_state(), store, {status["code"] for status in passed})
 
 
-def _validate_under(data: bytes, roots: set[str]) -> _Validation:
-    return _validate(data, {"user_anchors": "".join(sorted(roots))} if roots else {})
-
-
-def _is_signed_under(data: bytes, roots: set[str], stamp_roots: set[str]) -> bool:
-    """Return whether a valid manifest's signer chains to `roots`, although c2pa lets every root vouch for signers.
-
-    An expired chain can be checked only at the time of a trusted stamp, and therefore with `stamp_roots`. The signer is
-    then under `roots` if it is trusted with both sets, but not with `stamp_roots` alone.
-    """
-    alone = _validate_under(data, roots)
-    if alone.state == "Trusted" or _STAMP_TRUSTED in alone.successes:
-        return alone.state == "Trusted"
-    together, without = (_validate_under(data, each).state for each in (roots | stamp_roots, stamp_roots))
-    return (together, without) == ("Trusted", "Valid")
+def _anchors(**roots_by_kind: set[str]) -> list[dict[str, str]]:
+    """Return c2pa's trust lists. The kind `manifest` vouches only for signers, and `tsa` only for time stamps."""
+    return [
+        {"trust_kind": kind, "trust_anchors": "".join(sorted(roots))} for kind, roots in roots_by_kind.items() if roots
+    ]
 
 
 def _action_lists(manifest: dict[str, Any]) -> list[dict[str, Any]]:
@@ -405,7 +394,7 @@ def _claim(manifest: dict[str, Any]) -> Claim | None:
                 is_watermarked=any(each.get("action") == _WATERMARKED for each in _actions(manifest)),
                 has_unlisted_edits=any(each.get("allActionsIncluded") is False for each in _action_lists(manifest)),
             )
-        except (KeyError, IndexError, TypeError):
+        except KeyError, IndexError, TypeError:
             continue
     return None
 
@@ -432,7 +421,7 @@ def _is_http_url(url: str) -> bool:
         httpx.URL(url)
         parts = urlsplit(url)
         return parts.scheme in ("http", "https") and bool(parts.hostname) and parts.port != 0 and " " not in url
-    except (ValueError, httpx.InvalidURL):
+    except ValueError, httpx.InvalidURL:
         return False
 
 

@@ -158,7 +158,7 @@ def create_signer(folder: str, started: multiprocessing.synchronize.Barrier) -> 
 
 @pytest.mark.process_timing
 def test_processes_that_start_at_once_share_one_key(tmp_path: Path) -> None:
-    context = multiprocessing.get_context("fork")
+    context = multiprocessing.get_context("spawn")  # c2pa cannot sign in the fork of a process that has used it.
     started = context.Barrier(3)
     processes = [context.Process(target=create_signer, args=(str(tmp_path / "made"), started)) for _ in range(3)]
     for process in processes:
