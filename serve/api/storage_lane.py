@@ -8,8 +8,10 @@ bypass the lane, and use the remaining threads.
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections import defaultdict
+from types import CoroutineType
 from typing import Any
 
 import anyio.to_thread
@@ -30,10 +32,12 @@ class _Lane:
     """The admitted requests of one event loop."""
 
     def __init__(self) -> None:
-        self._threads = anyio.to_thread.current_default_thread_limiter()
-        self._threads.total_tokens = max(self._threads.total_tokens, THREADS)
+        threads = anyio.to_thread.current_default_thread_limiter()
+        threads.total_tokens = max(threads.total_tokens, THREADS)
         self._admitted: dict[asyncio.Task[Any], tuple[str, float]] = {}  # Each one's tenant and time of admission.
         self._turns: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._in_threads: set[asyncio.Task[Any]] = set()
+        self._inspected_at = -math.inf
 
     async def admit(self, request: asyncio.Task[Any], tenant: str) -> None:
         deadline = time.monotonic() + _LONGEST_WAIT_S
@@ -50,13 +54,30 @@ class _Lane:
         """Return the times of admission of the requests that leave this tenant no place, or [] if it has one."""
         if len(self._admitted) < TENANT_PLACES:
             return []
-        in_threads = set(self._threads.statistics().borrowers)
+        in_threads = self._requests_in_threads()
         starting = time.monotonic() - _STARTING_S
         busy = [entry for request, entry in self._admitted.items() if request in in_threads or entry[1] > starting]
         own = [admitted_at for name, admitted_at in busy if name == tenant]
         if len(own) >= TENANT_PLACES:
             return own
         return [admitted_at for _, admitted_at in busy] if len(busy) >= PLACES else []
+
+    def _requests_in_threads(self) -> set[asyncio.Task[Any]]:
+        """Return the admitted requests that have a thread. All tenants that poll at one time share one inspection."""
+        if time.monotonic() >= self._inspected_at + _POLL_S:
+            self._in_threads = {request for request in self._admitted if _awaits_thread(request)}
+            self._inspected_at = time.monotonic()
+        return self._in_threads
+
+
+def _awaits_thread(request: asyncio.Task[Any]) -> bool:
+    """Return whether a task is suspended in AnyIO's `run_sync`. AnyIO's limiter does not name its tokens' tasks."""
+    awaited: object = request.get_coro()
+    while isinstance(awaited, CoroutineType):
+        if awaited.cr_code is anyio.to_thread.run_sync.__code__:
+            return True
+        awaited = awaited.cr_await
+    return False
 
 
 _LANE = RunVar[_Lane | None]("storage lane", None)
