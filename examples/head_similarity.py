@@ -35,7 +35,7 @@ class HeadSimilarity(PersonReward):
                 start, end = faces[0].box.reshape(2, 2)
                 border = self.margin * (end - start).max()
                 box = (*np.maximum(start - border, 0), *np.minimum(end + border, frame.shape[1::-1]))
-                heads.append(Image.fromarray(frame).crop(box))
+                heads.append(Image.fromarray(frame).crop(tuple(map(float, box))))
         if not heads:
             raise ValueError("no face was found")
         inputs = self.processor(images=heads, return_tensors="pt").to(self.device)

@@ -47,11 +47,13 @@ def transcode_compact(
     with open_mp4(data) as container:
         stream = container.streams.video[0]
         fps = round(float(stream.average_rate or 1))
-        pixels = stream.height * stream.width
+        height = stream.codec_context.height
+        width = stream.codec_context.width
+        pixels = height * width
         bits_per_pixel = 8 * max_bytes / (pixels * (stream.frames + _BUFFER_FRAMES))  # The buffer starts full.
         options = compact_options(pixels, fps, min(bits_per_pixel, _MAX_BITS_PER_PIXEL))
         pictures = (edit(picture) if edit else picture for picture in container.decode(stream))
-        return encode_pictures(pictures, stream.height, stream.width, fps, options), fps
+        return encode_pictures(pictures, height, width, fps, options), fps
 
 
 def compact_options(pixels: int, fps: int, bits_per_pixel: float = _MAX_BITS_PER_PIXEL) -> dict[str, str]:

@@ -76,9 +76,21 @@ def read_bytes(location: str | Path, first: int | None = None) -> bytes:
 
 
 def read_range(location: str | Path, start: int, end: int) -> bytes:
-    """Return a file's bytes from `start` up to `end`, or all if a web server ignores ranges. Raises StorageError."""
+    """Return a file's bytes from `start` up to `end`. Raises StorageError.
+
+    If a web server ignores ranges, the result may be the whole file.
+    """
     fs, path = open_fs(location)
-    return call_with_retries("read", location, READ_ACTION, lambda: bytes(fs.cat_file(path, start=start, end=end)))
+
+    def read() -> bytes:
+        try:
+            return bytes(fs.cat_file(path, start=start, end=end))
+        except ValueError as error:
+            if "support range requests" not in str(error):  # fsspec has no exception class for this case.
+                raise
+            return bytes(fs.cat_file(path))
+
+    return call_with_retries("read", location, READ_ACTION, read)
 
 
 def sha256_stream(location: str | Path) -> str:

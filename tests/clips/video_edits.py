@@ -75,8 +75,8 @@ def edited(mp4, filters, crf):
         stream.codec_context.thread_count = 1
         for index, picture in enumerate(_filtered(source, [*filters, "format=yuv420p"])):
             if index == 0:
-                stream.width = picture.width
-                stream.height = picture.height
+                stream.codec_context.width = picture.width
+                stream.codec_context.height = picture.height
                 stream.codec_context.colorspace = picture.colorspace
             picture.pts = index
             picture.time_base = 1 / Fraction(rate)

@@ -58,7 +58,8 @@ class Studio:
             if name != "-":
                 x1, y1, x2, y2 = self.detect(photo(name))[0].box
                 centre = np.array([x1 + x2, y1 + y2]) / 2
-                crop = Image.fromarray(photo(name)).crop((*(centre - (x2 - x1)), *(centre + (x2 - x1))))
+                box = np.concatenate([centre - (x2 - x1), centre + (x2 - x1)])
+                crop = Image.fromarray(photo(name)).crop(tuple(box.tolist()))
                 side = 2 * FACE_WIDTHS[name]
                 frame[60 : 60 + side, place * PLACE : place * PLACE + side] = crop.resize((side, side))
         return frame

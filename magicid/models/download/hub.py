@@ -25,8 +25,12 @@ _LOADED_SUFFIXES = (".json", ".safetensors", ".txt", ".model", ".jinja")
 _OTHER_WEIGHTS = (".onnx", ".onnx_data", ".onnx.data", ".pth", ".pt", ".ckpt", ".bin", ".npz", ".npy", ".tflite")
 _VARIANT = re.compile(r"\.(fp16|bf16|fp32|non_ema)[.-]")  # Duplicate weight variants that no loader reads.
 OLD_WEIGHTS = "pytorch_model.bin"
+_LONGEST_TIMEOUT_S = 86_400
 
 _file_locks.use_for_hub_downloads()
+# Users of slow mirrors set timeouts of many years, but the Hub's HTTP client overflows above 24 days.
+constants.HF_HUB_ETAG_TIMEOUT = min(constants.HF_HUB_ETAG_TIMEOUT, _LONGEST_TIMEOUT_S)
+constants.HF_HUB_DOWNLOAD_TIMEOUT = min(constants.HF_HUB_DOWNLOAD_TIMEOUT, _LONGEST_TIMEOUT_S)
 
 
 class HubUnavailable(BackboneError, StorageError):
@@ -93,7 +97,8 @@ def look_at_file(location: str) -> Snapshot:
     owner, model, name = location.split("/", 2)
     repository = f"{owner}/{model}"
     with _wrap_hub_errors(repository):
-        metadata = huggingface_hub.get_hf_file_metadata(huggingface_hub.hf_hub_url(repository, name))
+        url = huggingface_hub.hf_hub_url(repository, name)
+        metadata = huggingface_hub.get_hf_file_metadata(url, timeout=constants.HF_HUB_ETAG_TIMEOUT)
     return Snapshot(repository, str(metadata.commit_hash), {name: metadata.size or 0})
 
 

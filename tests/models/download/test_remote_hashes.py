@@ -113,7 +113,9 @@ def test_a_model_in_a_read_only_bucket_is_read_once_per_node(bucket, streamed, m
 
 
 def test_weights_replaced_by_others_of_the_same_size_change_the_hash(bucket, streamed):
-    storage.write_bytes(f"{bucket}/{WEIGHTS}", bytes(storage.file_size(f"{bucket}/{WEIGHTS}")))
+    size = storage.file_size(f"{bucket}/{WEIGHTS}")
+    storage.remove(f"{bucket}/{WEIGHTS}")  # Unlike a bucket, the memory store keeps an overwritten file's time.
+    storage.write_bytes(f"{bucket}/{WEIGHTS}", bytes(size))
     changed = hash_in_new_process(bucket)
     assert streamed == [f"{bucket}/{WEIGHTS}"]
     assert changed != locations.base_sha256(LOCAL)
