@@ -62,7 +62,7 @@ class ModerationHandler(http.server.BaseHTTPRequestHandler):
         pass
 
 
-def lose_node(node: "ray._private.node.Node") -> float:
+def lose_node(node: ray._private.node.Node) -> float:
     """Kill a node without notice, and return the seconds until Ray declares it dead."""
     killed = time.monotonic()
     node.kill_all_processes(check_alive=False, allow_graceful=False)

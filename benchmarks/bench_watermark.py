@@ -17,7 +17,6 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TypeVar
 from unittest import mock
 
 import av
@@ -34,7 +33,6 @@ from magicid.videos.encoding import encode_for_delivery
 from tests.clips.video_edits import COMMON_EDITS, FPS, FURTHER_EDITS, SCREEN_EDITS, edited, load_clip
 from tests.real_faces import identity_folder, photo
 
-T = TypeVar("T")
 FRAMES = 61
 EDITS = COMMON_EDITS | SCREEN_EDITS | FURTHER_EDITS
 
@@ -46,11 +44,11 @@ def load_clips(files: list[Path]) -> Iterator[tuple[str, Frames]]:
     for file in files:
         with av.open(str(file)) as container:
             stream = container.streams.video[0]
-            size = (480, 832) if stream.height > stream.width else (832, 480)
+            size = (480, 832) if stream.codec_context.height > stream.codec_context.width else (832, 480)
         yield file.stem, load_clip(file, *size, FRAMES)
 
 
-def with_cpu_seconds(call: Callable[..., T], *arguments: object) -> tuple[T, float]:
+def with_cpu_seconds[T](call: Callable[..., T], *arguments: object) -> tuple[T, float]:
     started = time.process_time()
     return call(*arguments), time.process_time() - started
 

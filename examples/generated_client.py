@@ -10,7 +10,6 @@ import sys
 import time
 import uuid
 from pathlib import Path
-from typing import TypeVar
 
 import httpx
 from magicid_client import AuthenticatedClient
@@ -18,8 +17,6 @@ from magicid_client.api.identities import create_identity, retrieve_identity, tr
 from magicid_client.api.videos import create_video, download_content, retrieve_video
 from magicid_client.models import CreateIdentity, CreateVideo, ErrorBody, IdentityStatus, VideoStatus
 from magicid_client.types import File
-
-Result = TypeVar("Result")
 
 
 class RetryingTransport(httpx.HTTPTransport):
@@ -37,7 +34,7 @@ class RetryingTransport(httpx.HTTPTransport):
         return super().handle_request(request)
 
 
-def checked(result: Result | ErrorBody | None) -> Result:
+def checked[Result](result: Result | ErrorBody | None) -> Result:
     """Return the result of a call, or exit with its error message."""
     if result is None or isinstance(result, ErrorBody):
         sys.exit(result.error.message if result else "the endpoint sent an unexpected response")

@@ -18,7 +18,6 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import TypeVar
 
 import tenacity
 
@@ -42,8 +41,6 @@ from magicid.errors import (
 from magicid.storage import errors as storage_errors
 from magicid.utils._causes import causes
 from magicid.utils._memory_errors import find_out_of_memory_cause
-
-T = TypeVar("T")
 
 FAILURES_IN_A_ROW = 3
 FAILURES_BEFORE_PAUSE = 2  # unexplained ones, after which a GPU takes no new items until the cause is known
@@ -169,7 +166,7 @@ def _is_device_error(error: BaseException) -> bool:
     return isinstance(error, BrokenProcess) or (type(error) is RuntimeError and str(error).startswith("CUDA error: "))
 
 
-def retry_outages(call: Callable[[], T], is_wanted: Callable[[], bool] = lambda: True) -> T:
+def retry_outages[T](call: Callable[[], T], is_wanted: Callable[[], bool] = lambda: True) -> T:
     """Return the call's result. During an outage, repeat it while it is wanted, for at most `OUTAGE_S` seconds."""
 
     def is_outage(error: BaseException) -> bool:
@@ -195,7 +192,7 @@ def retry_outages(call: Callable[[], T], is_wanted: Callable[[], bool] = lambda:
         raise
 
 
-def wait_for_timestamp(
+def wait_for_timestamp[T](
     sign: Callable[[], T], is_wanted: Callable[[], bool] = lambda: True, on_wait: Callable[[str], None] | None = None
 ) -> T:
     """Return the result of a call that signs a video. Repeat it, while it is wanted, until the authority stamps it.

@@ -20,7 +20,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import ray
 import typer
@@ -74,8 +74,6 @@ _ERROR = 2
 _INTERRUPTED = 3
 _SOME_FAILED = 4
 _NAMED_FAILURES = 5
-
-A = TypeVar("A", bound=Arrivals)
 
 
 def train(identities: str | None, out: str, recipe_name: str, overrides: dict[str, Any]) -> TrainResult:
@@ -194,7 +192,7 @@ def _load_prompts(settings: Recipe, check: NodeCheck = RELEASE_ONLY) -> list[Pro
     return run_task({"num_cpus": 0, "num_gpus": 1, "max_calls": 1}, check, prompts.load_prompts, settings.prompts)
 
 
-def run_waves(
+def run_waves[A: Arrivals](
     driver: Driver,
     writer: Ledger,
     make_arrivals: Callable[[Accounts, str, str], A],

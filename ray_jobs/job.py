@@ -14,7 +14,7 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from queue import SimpleQueue
 from threading import Lock
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate
 
 import ray
 
@@ -50,10 +50,6 @@ from ray_jobs.scheduling.wave_progress import ClipProgress, TrainingProgress
 from ray_jobs.steps import short_tasks
 from ray_jobs.training.trainers import JobTrainers
 from ray_jobs.training.turns import Training, TrainingOutcome
-
-T = TypeVar("T")
-P = ParamSpec("P")
-MemberOrRow = TypeVar("MemberOrRow", WaveMember, ManifestRow)
 
 
 class Job:
@@ -397,7 +393,7 @@ class Job:
         """Run `work` for all people concurrently, and return those for whom it succeeded."""
         return [person for person, _ in self.map_people(stage, people, work)]
 
-    def map_people(
+    def map_people[T](
         self, stage: str, people: list[WaveMember], work: Callable[[Job, WaveMember], T]
     ) -> list[tuple[WaveMember, T]]:
         """Run `work` for all people concurrently, and return each person for whom it succeeded with its result."""
@@ -408,7 +404,9 @@ class Job:
 
         return self._map_isolating_failures(self._drop_inactive(people), run_for)
 
-    def run_task(self, function: Callable[Concatenate[Run, P], T], *arguments: P.args, **keywords: P.kwargs) -> T:
+    def run_task[**P, T](
+        self, function: Callable[Concatenate[Run, P], T], *arguments: P.args, **keywords: P.kwargs
+    ) -> T:
         """Run a function of `steps/short_tasks.py` as a Ray task, with the run as its first argument.
 
         Returns the function's result, or raises its original exception.
@@ -416,7 +414,9 @@ class Job:
         options = {"num_cpus": short_tasks.CPUS}
         return run_task(options, check_for(self.run), function, self.run, *arguments, **keywords)
 
-    def _drop_inactive(self, people: Sequence[MemberOrRow]) -> list[MemberOrRow]:
+    def _drop_inactive[MemberOrRow: (WaveMember, ManifestRow)](
+        self, people: Sequence[MemberOrRow]
+    ) -> list[MemberOrRow]:
         """Return the people who may start the next stage, and add the others to `dropped`.
 
         Raises:
@@ -431,7 +431,9 @@ class Job:
                 self.dropped.put(person.id)
         return [person for person in people if person.id in active_ids]
 
-    def _map_isolating_failures(self, people: Sequence[MemberOrRow], work: Callable[[MemberOrRow], T]) -> list[T]:
+    def _map_isolating_failures[MemberOrRow: (WaveMember, ManifestRow), T](
+        self, people: Sequence[MemberOrRow], work: Callable[[MemberOrRow], T]
+    ) -> list[T]:
         """Call `work` for each person concurrently, and return the results of the calls that succeed.
 
         If a call raises an error, that person is marked as failed and the others continue.
@@ -440,7 +442,7 @@ class Job:
         def attempt(person: MemberOrRow) -> T | None:
             try:
                 return work(person)
-            except (LeaseError, NodeError):  # The person is not at fault.
+            except LeaseError, NodeError:  # The person is not at fault.
                 raise
             except Exception as error:
                 self.arrivals.poll()  # A deletion may be the cause, and is no failure.

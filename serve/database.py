@@ -83,7 +83,7 @@ class Database:
                 "the database's URL is not one that SQLAlchemy can open",  # The URL may contain a password.
                 "use sqlite:///PATH or postgresql+psycopg://USER:PASSWORD@HOST/NAME",
             ) from error
-        if self.is_sqlite:  # Since Python 3.13, a connection warns if the garbage collector has to close it.
+        if self.is_sqlite:  # A connection warns if the garbage collector has to close it.
             weakref.finalize(self, self.engine.dispose).atexit = False
         self.name = parsed.render_as_string(hide_password=True).split("?")[0]  # Safe to show.
         self._monotonic_at_0 = 0.0

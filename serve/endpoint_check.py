@@ -39,7 +39,7 @@ def _check_certificate(settings: ServeSettings) -> list[Finding]:
     try:
         pem = file.read_bytes()
         found = find_chain_problem(x509.load_pem_x509_certificates(pem))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         unreadable = Finding("warning", "certificate", f"{file} cannot be read", "give a PEM file with the whole chain")
         return [unreadable] if settings.certificate else []
     problem, action = found or (expiry_warning(earliest_expiry(pem)), RENEW)
@@ -54,7 +54,7 @@ def _check_webhooks(settings: ServeSettings, *, expects_database: bool) -> list[
     try:
         with closing(Database(settings.database_url)) as database:
             warning = WebhookSecrets(database).sharing_warning()
-    except (StorageError, SQLAlchemyError):
+    except StorageError, SQLAlchemyError:
         return unreadable
     if warning is None:
         return []

@@ -144,7 +144,7 @@ def open_moderation(settings: ServeSettings, checks: ContentChecks | None = None
     checks = checks or PolicyChecks(settings.moderation, recipe.load(settings.recipe).identities)
     try:
         policy_sha256 = sha256_json(policy.load(settings.moderation).model_dump(exclude={"text"}))
-    except (RecipeError, StorageError):  # The checks may run on another node. No stored result is trusted then.
+    except RecipeError, StorageError:  # The checks may run on another node. No stored result is trusted then.
         policy_sha256 = secrets.token_hex(32)
     return Moderation(checks, RejectionLog(open_database(settings.database_url)), policy_sha256=policy_sha256)
 

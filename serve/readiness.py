@@ -15,7 +15,7 @@ from concurrent.futures import Future, wait
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 from fsspec.implementations.local import LocalFileSystem
 
@@ -79,7 +79,6 @@ _BACKLOG_S = 60.0
 _SHORT_PAUSE_S = 30.0
 _BACKGROUND_WAIT_S = 2.0  # This is well below the 10 s after which Prometheus gives up on /metrics.
 
-_Result = TypeVar("_Result")
 _log = logging.getLogger("magicid.serve")
 
 
@@ -100,7 +99,7 @@ class EngineStatus:
     node_failures: Mapping[str, str] = field(default_factory=dict)
 
 
-class BackgroundCheck(Generic[_Result]):
+class BackgroundCheck[Result]:
     """Runs a check that may hang in a thread, at most every `interval_s` seconds. Thread-safe.
 
     Args:
@@ -109,7 +108,7 @@ class BackgroundCheck(Generic[_Result]):
     """
 
     def __init__(
-        self, check: Callable[[], _Result], interval_s: float, limit_s: float, *, initial: _Result, overdue: _Result
+        self, check: Callable[[], Result], interval_s: float, limit_s: float, *, initial: Result, overdue: Result
     ) -> None:
         self.interval_s = interval_s
         self._check = check
@@ -117,11 +116,11 @@ class BackgroundCheck(Generic[_Result]):
         self._overdue = overdue
         self._lock = threading.Lock()
         self._started = -math.inf
-        self._latest: Future[_Result] = Future()
+        self._latest: Future[Result] = Future()
         self._latest.set_result(initial)
         self._previous = self._latest
 
-    def start_if_due(self) -> Future[_Result] | None:
+    def start_if_due(self) -> Future[Result] | None:
         """Start the check and return its future, unless it is running or its result is recent."""
         with self._lock:
             if not self._latest.done() or time.monotonic() < self._started + self.interval_s:
@@ -133,21 +132,21 @@ class BackgroundCheck(Generic[_Result]):
             threading.Thread(target=self._run, args=[self._latest], name="readiness", daemon=True).start()
             return self._latest
 
-    def result(self) -> _Result:
+    def result(self) -> Result:
         """Return the latest result without waiting, or raise the latest check's exception."""
         with self._lock:
             if self._latest.done():
                 return self._latest.result()
             return self._overdue if time.monotonic() > self._started + self._limit_s else self._previous.result()
 
-    def _run(self, future: Future[_Result]) -> None:
+    def _run(self, future: Future[Result]) -> None:
         try:
             future.set_result(self._check())
         except Exception as error:
             future.set_exception(error)
 
 
-def refresh(*checks: BackgroundCheck[_Result]) -> None:
+def refresh[Result](*checks: BackgroundCheck[Result]) -> None:
     """Start the checks that are due, and wait briefly. Other callers do not wait, which would occupy API threads."""
     wait([started for check in checks if (started := check.start_if_due())], _BACKGROUND_WAIT_S)
 

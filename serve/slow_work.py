@@ -18,7 +18,6 @@ from collections.abc import AsyncIterator, Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from magicid.utils import machine
 
@@ -27,8 +26,6 @@ IMAGE_DEADLINE_S = 50.0  # An <img> does not retry, so it may wait almost as lon
 _MIN_SAMPLES = 3  # The first task may also load a model.
 _RECENT = 15
 _RETRY_S = 5.0
-
-Result = TypeVar("Result")
 
 
 class Overloaded(Exception):
@@ -81,7 +78,7 @@ class WorkQueue:
         self._seconds_per_cost: deque[float] = deque(maxlen=_RECENT)
         self._seconds_under_load: deque[float] = deque(maxlen=_RECENT)  # The same, from times when tasks waited.
 
-    async def start(
+    async def start[Result](
         self, tenant: str, work: Callable[[], Result], within_s: float, cost: float = 1.0
     ) -> asyncio.Future[Result]:
         """Wait for the tenant's turn, start blocking work in one of this queue's threads, and return its future.
@@ -97,7 +94,7 @@ class WorkQueue:
         future.add_done_callback(lambda _: self._leave(task))  # The slot stays taken even if the client disconnects.
         return asyncio.wrap_future(future)
 
-    async def run(self, tenant: str, work: Callable[[], Result], within_s: float) -> Result:
+    async def run[Result](self, tenant: str, work: Callable[[], Result], within_s: float) -> Result:
         """Do what `start` does, and return the work's result."""
         return await (await self.start(tenant, work, within_s))
 

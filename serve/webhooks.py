@@ -107,7 +107,7 @@ def check_url(url: str, *, policy: AddressPolicy = is_public) -> None:
         host = "127.0.0.1"  # These names always mean the loopback address.
     try:  # This parses every notation of an address, such as 127.1 and 0x7f000001.
         entries = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
-    except (socket.gaierror, UnicodeError):
+    except socket.gaierror, UnicodeError:
         return  # The host is a name, which is resolved when a message is sent.
     _check_addresses([str(entry[4][0]) for entry in entries], policy)
 

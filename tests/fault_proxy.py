@@ -78,7 +78,7 @@ class FaultProxy:
             def handle_one_request(self) -> None:
                 try:
                     super().handle_one_request()
-                except (ConnectionError, ValueError):  # ours was closed
+                except ConnectionError, ValueError:  # ours was closed
                     self.close_connection = True
 
             def log_message(self, format: str, *args: object) -> None:

@@ -50,7 +50,7 @@ def _has_issued(issuer: x509.Certificate, link: x509.Certificate) -> bool:
     try:
         link.verify_directly_issued_by(issuer)
         return is_authority(issuer)
-    except (InvalidSignature, ValueError, TypeError):
+    except InvalidSignature, ValueError, TypeError:
         return False
 
 

@@ -341,7 +341,7 @@ def parse_policy(data: bytes) -> Policy | None:
     """Parse the content of `approval.json`, or return None if it is damaged."""
     try:
         return _POLICY.validate_json(data) if "required" in json.loads(data) else None
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return None
 
 

@@ -117,7 +117,7 @@ def _read_if_intact(run: Run, uri: str) -> list[MetricRow]:
     data = storage.read_bytes(run.path(uri))
     try:
         return [schema.from_row(MetricRow, row) for row in pq.read_table(pa.BufferReader(data)).to_pylist()]
-    except (pa.ArrowException, OSError, TypeError):
+    except pa.ArrowException, OSError, TypeError:
         return []
 
 

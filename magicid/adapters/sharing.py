@@ -99,10 +99,10 @@ def pull(source: str, run: str, *, name: str = "", owner: str = "", require_same
     name = name or str(stored.get("identity_id", ""))
     owner = owner or str(stored.get("owner", ""))
     field_names = {field.name for field in fields(AdapterManifest)}
+    values = {key: value for key, value in stored.items() if key in field_names}
+    values["owner"] = owner
     try:
-        manifest = AdapterManifest(
-            **{key: value for key, value in stored.items() if key in field_names} | {"owner": owner}
-        )
+        manifest = AdapterManifest(**values)
     except TypeError as error:
         raise AdapterError(f"{display_name}: {MANIFEST_NAME} lacks required keys", "push it again") from error
     original_id = str(stored.get("identity_id") or name)  # a new name must not get around the person's withdrawal

@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from magicid import recipe
 from magicid.models.backbones import faster
 from magicid.training.loop import Progress
 
-T = TypeVar("T")
-
 FULLY_GUIDED_MOTION = recipe.Hpo.model_fields["fully_guided_motion"].default
 
 
-def micro_batches(self: Progress, items: Sequence[T]) -> Iterator[list[T]]:
+def micro_batches[T](self: Progress, items: Sequence[T]) -> Iterator[list[T]]:
     """Yield the items one by one under gradient checkpointing, and otherwise as one batch."""
     size = 1 if self.trainer.gradient_checkpointing else len(items)
     for first in range(0, len(items), size):

@@ -167,7 +167,7 @@ def _has_covered_cheeks(photos: Sequence[Pixels], landmarks: Sequence[Floats]) -
     votes = []
     for photo, points in zip(photos, landmarks):
         cheeks, forehead, nose = samples = [_sample(photo, points, region) for region in (_CHEEKS, _FOREHEAD, _NOSE)]
-        if np.isfinite(samples).all():
+        if all(np.isfinite(sample).all() for sample in samples):
             bare = [np.mean(_distances(part, _lit_half(nose)) <= _SAME_SKIN) for part in (cheeks, forehead)]
             votes.append(bool(bare[0] < 0.65 and bare[1] > 0.75))
     return 2 * sum(votes) > len(votes)

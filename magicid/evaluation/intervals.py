@@ -130,7 +130,7 @@ def _resampled(group: Any, rng: np.random.Generator, resamples: int, columns: in
     if len(group) > _MANY_MEMBERS:  # The loop below takes one call per pair of members.
         counts = rng.multinomial(len(group), np.full(len(group), 1 / len(group)), resamples)
         for part, drawn in zip(group, counts.T):
-            np.add.at(total, np.repeat(np.arange(resamples), drawn), _resampled(part, rng, drawn.sum(), columns))
+            np.add.at(total, np.repeat(np.arange(resamples), drawn), _resampled(part, rng, int(drawn.sum()), columns))
         return np.asarray(total / len(group))
     for _ in group:  # Draw as many members as the group has.
         chosen = rng.integers(0, len(group), resamples)

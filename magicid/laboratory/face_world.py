@@ -210,7 +210,7 @@ def clip_lines(
     moments = [(values.mean(), values.std()) for values in between]
     reached = abs(moments[0][0] - moments[1][0]) <= 0.05 and abs(moments[0][1] / moments[1][1] - 1) <= 0.15
     texts = tuple(f"{mean:.3f} ± {deviation:.3f}" for mean, deviation in moments)
-    yield Line("face similarity between different clips", texts, "mean within 0.05, ± within 15%", reached)
+    yield Line("face similarity between different clips", texts, "mean within 0.05, ± within 15%", bool(reached))
 
 
 def by_action(rows: Sequence[dict[str, Any]], name: str) -> list[float]:

@@ -15,6 +15,6 @@ def read_configuration(location: str, name: str) -> dict[str, Any] | None:
     try:
         contents = RemoteContents(location) if is_only_remote(location) else LocalContents(resolve(location))
         configuration = json.loads(contents.read(name))
-    except (BackboneError, StorageError, ValueError):
+    except BackboneError, StorageError, ValueError:
         return None
     return configuration if isinstance(configuration, dict) else None

@@ -66,7 +66,7 @@ def current_manifest(contents: Contents, part: str, dtype: str | torch.dtype) ->
             return None
         # The manifest of an earlier release may also name stray files.
         return manifest if contents.hashes(originals + copies).items() <= manifest.sha256.items() else None
-    except (BackboneError, OSError, ValueError):
+    except BackboneError, OSError, ValueError:
         return None
 
 

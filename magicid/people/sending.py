@@ -17,6 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import zip_longest
+from typing import Any
 
 from magicid import storage
 from magicid.errors import ManifestError, StorageError
@@ -163,7 +164,9 @@ def _send(people: str, upload_name: str, run: Run, limits: Identities, recipe: R
         )
         # The job needs these columns, even if all rows are withdrawals without any photos or references.
         required = {"consent": None} if recorded_limits.require_consent else {}
-        lines = {row.id: {"id": row.id} | required | record(row) | {"photos": row.photos} for row in uploaded}
+        lines: dict[str, dict[str, Any]] = {
+            row.id: {"id": row.id} | required | record(row) | {"photos": row.photos} for row in uploaded
+        }
     for name in known.keys() & lines.keys() - held_back:
         # If a local photo has gone missing or cannot be read, keep the row that was uploaded before.
         unsent = {photo for photo in lines[name]["photos"] if not is_video(photo)}

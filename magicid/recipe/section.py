@@ -8,15 +8,13 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 import pydantic
 from pydantic import BaseModel, ConfigDict
 
 from magicid.recipe.hashing import AddedLater, Hash, NoEffect, NotHashed, RecipeDefault, StoredIfUsed
 from magicid.utils import external
-
-_Mark = TypeVar("_Mark")
 
 
 class Section(BaseModel):
@@ -25,7 +23,7 @@ class Section(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True, allow_inf_nan=False)
 
     @classmethod
-    def marks(cls, kind: type[_Mark]) -> list[tuple[str, _Mark]]:
+    def marks[Mark](cls, kind: type[Mark]) -> list[tuple[str, Mark]]:
         """Return (key, mark) for each mark of one kind on this section's own fields."""
         fields = cls.model_fields.items()
         return [(key, mark) for key, field in fields for mark in field.metadata if isinstance(mark, kind)]
@@ -61,7 +59,7 @@ class Section(BaseModel):
             if target in mark.hashes and section._has_default(key)
         ]
 
-    def _marked(self, kind: type[_Mark], prefix: str = "") -> Iterator[tuple[str, Section, str, _Mark]]:
+    def _marked[Mark](self, kind: type[Mark], prefix: str = "") -> Iterator[tuple[str, Section, str, Mark]]:
         """Yield (dotted key, section, key, mark) for each mark of one kind in this section and its subsections."""
         for name, value in self:
             if isinstance(value, Section):

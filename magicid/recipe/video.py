@@ -117,7 +117,7 @@ class Backbone(ImportingSection):
     def _has_a_place(cls, value: str | None) -> str | None:
         try:
             has_place = value is None or "\0" in value.format("\0")
-        except (AttributeError, LookupError, TypeError, ValueError):
+        except AttributeError, LookupError, TypeError, ValueError:
             has_place = False
         if not has_place:
             raise ValueError("must have {} where the prompt goes, and no other braces")

@@ -29,7 +29,7 @@ def find_cuts(changes: Sequence[float]) -> NDArray[np.bool_]:
     cuts = np.zeros(len(changes), bool)
     for pair, change in enumerate(changes):
         nearest = np.argsort(np.abs(np.arange(len(changes)) - pair), kind="stable")[1 : _NEIGHBOURS + 1]
-        around = sorted(changes[other] for other in nearest)
+        around = sorted(changes[other] for other in nearest.tolist())
         if len(around) > 1 and around[-1] > _SECOND_CUT * change:
             around.pop()
         usual = max(around, default=np.inf)

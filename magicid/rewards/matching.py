@@ -103,7 +103,7 @@ def without_bystanders(frames: Sequence[FrameFaces], people: Sequence[NDArray[An
     tracks = _link(frames)
     best = [max(_similarity(frames, track, photos) for track in tracks) for photos in people]
     chosen = []
-    for position in np.argsort(best)[::-1]:  # The person who is recognised best chooses first.
+    for position in np.argsort(best)[::-1].tolist():  # The person who is recognised best chooses first.
         if tracks:
             person, tracks, _ = _choose(frames, tracks, people[position])
             chosen.append(person)
@@ -135,7 +135,7 @@ def embeddings_of(frames: Sequence[FrameFaces], track: Track) -> NDArray[np.floa
     return np.stack([frames[frame].embeddings[face] for frame, face in track.items()])
 
 
-def landmarks_of(frames: Sequence[FrameFaces], track: Track) -> NDArray[np.floating[Any]]:
+def landmarks_of(frames: Sequence[FrameFaces], track: Track) -> NDArray[np.float32]:
     """Return a track's landmarks (F, 5, 2) in pixels, with NaN for the frames that do not show it."""
     landmarks = np.full((len(frames), 5, 2), np.nan, np.float32)
     for frame, face in track.items():

@@ -96,7 +96,9 @@ class Recogniser(torch.nn.Module):
         """Return the box x1, y1, x2, y2, in pixels, that encloses these faces' crops. It may exceed the image."""
         corners = (0, self._side - 1)  # An affine map has its extremes there.
         coordinates = self._source_coordinates(landmarks_N52, corners).reshape(-1, 2)
-        return (*coordinates.min(0).tolist(), *coordinates.max(0).tolist())
+        left, top = coordinates.min(0).tolist()
+        right, bottom = coordinates.max(0).tolist()
+        return left, top, right, bottom
 
     def _source_coordinates(self, landmarks_N52: ArrayLike, lines: Sequence[int]) -> NDArray[np.float64]:
         """Return the image position (x, y) of pixels in each aligned face crop, as (faces, rows, columns, 2).

@@ -88,7 +88,7 @@ def _read_receipt(run: Run, uri: str) -> dict[str, Any] | None:
         if (content := read_if_present(run.path(name))) is not None:
             try:
                 return {"sha256": _UNREADABLE} | dict(json.loads(content))
-            except (ValueError, TypeError):
+            except ValueError, TypeError:
                 return {"sha256": _UNREADABLE}
     return None
 

@@ -7,7 +7,7 @@ import re
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 from magicid import schema, storage
 from magicid.errors import StorageError, TooFewUsablePhotos
@@ -17,9 +17,6 @@ from magicid.runs.lifecycle import FAILED, Record
 _NAME = re.compile(r"(snapshot|events)-(\d+)-(\d+)\.(?:parquet|jsonl)$")
 _OLD_PHOTO_NAME = re.compile(r"/([^\s/;:,]+)")  # the messages of earlier versions name a photo as <folder>/<file>
 _READ_ATTEMPTS = 10
-
-Listing = TypeVar("Listing")
-Result = TypeVar("Result")
 
 
 def list_files(run: Run) -> list[str]:
@@ -45,7 +42,7 @@ def is_snapshot(location: str) -> bool:
     return location.endswith(".parquet")
 
 
-def read_consistently(list_once: Callable[[], Listing], read: Callable[[Listing], Result]) -> Result:
+def read_consistently[Listing, Result](list_once: Callable[[], Listing], read: Callable[[Listing], Result]) -> Result:
     """Read the files of a listing, and start again if the driver merges them meanwhile. Raises StorageError."""
     for attempt in range(_READ_ATTEMPTS):
         try:

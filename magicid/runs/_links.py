@@ -14,7 +14,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Literal, TypeVar
+from typing import Literal
 
 from pydantic import TypeAdapter, ValidationError
 
@@ -27,7 +27,6 @@ FILE = "migration.json"
 FOLDER = "migration"  # It holds the lease of the command that copies into the run, and the hashes of its copies.
 
 Role = Literal["active", "successor", "standby", "leaving"]
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -88,7 +87,7 @@ def write(links: Links, run: str = "") -> None:
     storage.write_json(storage.join(run or links.location, FILE), asdict(links) | {"linked": linked})
 
 
-def for_others(run: str, action: Callable[[str], T]) -> list[T]:
+def for_others[T](run: str, action: Callable[[str], T]) -> list[T]:
     """Call `action` with each linked run, and return the results.
 
     Raises:

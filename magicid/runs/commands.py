@@ -74,7 +74,7 @@ def pending(run: Run) -> Iterator[Command]:
             fields = json.loads(content)
             revision = int(fields["revision"]) if fields.get("revision") else None
             command = Command(str(fields["action"]), str(fields["identity_id"]), location, revision)
-        except (ValueError, KeyError, TypeError, AttributeError):
+        except ValueError, KeyError, TypeError, AttributeError:
             command = Command("", "", location)
         if command.action in VALID_STATES:
             yield command

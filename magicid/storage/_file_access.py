@@ -10,7 +10,6 @@ import uuid
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TypeVar
 
 import fsspec
 
@@ -28,10 +27,8 @@ WRITE_ACTION = "check free space and write permission, or choose another --out"
 REMOVE_ACTION = "check the permission to delete there and any retention rule, or remove it by hand"
 _CONTENT_TYPE = {"s3": "ContentType", "s3a": "ContentType", "gs": "content_type", "gcs": "content_type"}
 
-T = TypeVar("T")
 
-
-def call_write(location: str | Path, write: Callable[[], T]) -> T:
+def call_write[T](location: str | Path, write: Callable[[], T]) -> T:
     """Call a function that writes one file as `call_with_retries` does, and confirm the claim before each attempt."""
     _, path = open_fs(location)
     is_retry = False

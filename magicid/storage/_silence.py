@@ -11,7 +11,6 @@ import math
 import socket
 import time
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 from urllib.parse import unquote, urlsplit
 
 from magicid.errors import StorageError
@@ -26,14 +25,12 @@ _TCP_NOTSENT_LOWAT = 25  # From linux/tcp.h. Pythons built with old headers, suc
 _last_response: dict[str, float] = {}  # monotonic times, by server
 _fail_until: dict[str, float] = {}
 
-_Response = TypeVar("_Response")
-
 
 class SilentStoreError(StorageError):
     """Raised when a store has responded to none of a request's attempts."""
 
 
-async def repeat_while_silent(url: str, send: Callable[[], Awaitable[_Response]]) -> _Response:
+async def repeat_while_silent[Response](url: str, send: Callable[[], Awaitable[Response]]) -> Response:
     """Return the response of `send`, repeating it after a timeout. Raises SilentStoreError if no attempt gets one."""
     address = urlsplit(url)
     started = time.monotonic()

@@ -37,7 +37,7 @@ def wrap_storage_errors(verb: str, location: str | Path, action: str) -> Iterato
     """
     try:
         yield
-    except (StorageError, IdentityError, LeaseError):  # With the last two, a claim denies a write.
+    except StorageError, IdentityError, LeaseError:  # With the last two, a claim denies a write.
         raise
     except Exception as error:
         if _missed_role.is_cause_of(error):

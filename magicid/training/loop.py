@@ -9,7 +9,6 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from functools import partial
 from statistics import fmean, harmonic_mean
-from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -26,7 +25,6 @@ from magicid.training.loss import velocity_error
 from magicid.training.pairs import Visit, group_by_shape, rank_slice
 
 LogRow = dict[str, float]
-T = TypeVar("T")
 SPEED_COLUMN = "steps_per_second"
 
 
@@ -96,7 +94,7 @@ class Progress:
             return None
         return self.checkpoints.resume(self.reference_sha256, self.settings_sha256)
 
-    def run_on_all_ranks(self, call: Callable[[], T]) -> T:
+    def run_on_all_ranks[T](self, call: Callable[[], T]) -> T:
         """Run `call` on every worker. If it fails on any worker, raise the error on all, so that none hangs.
 
         `call` must not wait for other workers before it fails. With one worker, this is a plain call.

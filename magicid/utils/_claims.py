@@ -10,11 +10,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from magicid.errors import StorageError
-
-T = TypeVar("T")
 
 
 class Claim(Protocol):
@@ -51,7 +49,7 @@ def current_claim() -> Claim | None:
     return _current.get()
 
 
-def under_current_claim(function: Callable[[], T]) -> Callable[[], T]:
+def under_current_claim[T](function: Callable[[], T]) -> Callable[[], T]:
     """Return the function bound to the caller's claim, so that another thread can call it."""
     return holding(current_claim())(function)
 

@@ -36,5 +36,5 @@ def find_out_of_memory_cause(error: BaseException | None) -> BaseException | Non
 def _is_gpu_full(torch: ModuleType) -> bool:
     try:
         return bool(torch.cuda.mem_get_info()[0] < _FULL_BELOW_BYTES)
-    except (RuntimeError, AssertionError):  # There is no working GPU, or torch was built without CUDA.
+    except RuntimeError, AssertionError:  # There is no working GPU, or torch was built without CUDA.
         return False

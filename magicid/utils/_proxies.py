@@ -57,7 +57,7 @@ def require_usable(error_class: type[MagicIDError] = MagicIDError) -> None:
         action = f"set the variable to a URL such as http://HOST:PORT, or run `unset {' '.join(names)}`"
         try:
             proxy = httpx.Proxy(value if "://" in value else f"http://{value}")
-        except (ValueError, httpx.InvalidURL):
+        except ValueError, httpx.InvalidURL:
             raise error_class(f"the variable {names[0]} does not hold an HTTP proxy's URL", action) from None
         if proxy.url.scheme.startswith("socks") and not importlib.util.find_spec("socksio"):
             problem = f"the SOCKS proxy in the variable {names[0]} needs the package socksio"

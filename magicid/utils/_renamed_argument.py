@@ -4,13 +4,9 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from typing import ParamSpec, TypeVar
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
-def renamed_argument(old: str, current: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
+def renamed_argument[**P, T](old: str, current: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
     """Return a decorator that passes the keyword `old` on as `current`. A call with both raises TypeError."""
 
     def decorate(function: Callable[P, T]) -> Callable[P, T]:

@@ -4,25 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import ParamSpec, TypeVar
 
 from magicid.utils._claims import under_current_claim
 
 AT_ONCE = 16
 
-T = TypeVar("T")
-R = TypeVar("R")
-P = ParamSpec("P")
-
 
 class ThreadPool(ThreadPoolExecutor):
     """A thread pool whose calls write under their caller's claim on the run (`_claims`)."""
 
-    def submit(self, function: Callable[P, R], /, *arguments: P.args, **keywords: P.kwargs) -> Future[R]:
+    def submit[**P, R](self, function: Callable[P, R], /, *arguments: P.args, **keywords: P.kwargs) -> Future[R]:
         return super().submit(under_current_claim(lambda: function(*arguments, **keywords)))
 
 
-def in_parallel(function: Callable[[T], R], items: Iterable[T]) -> list[R]:
+def in_parallel[T, R](function: Callable[[T], R], items: Iterable[T]) -> list[R]:
     """Call an I/O-bound function on each item in a thread pool, and return the results in order."""
     listed = list(items)
     if len(listed) <= 1:

@@ -9,5 +9,5 @@ def current_user_name() -> str:
     """Return the name of this process's user, or "operator" in a container whose user has none."""
     try:
         return getpass.getuser()
-    except (KeyError, OSError):
+    except KeyError, OSError:
         return "operator"

@@ -85,7 +85,7 @@ def local_gpus() -> list[Gpu]:
     try:
         output = subprocess.run(command, capture_output=True, text=True, timeout=20, check=True).stdout
         gpus = [_parse_gpu(*row) for row in csv.reader(output.splitlines(), skipinitialspace=True)]
-    except (OSError, TypeError, ValueError, subprocess.SubprocessError):
+    except OSError, TypeError, ValueError, subprocess.SubprocessError:
         return []
     return [replace(gpu, host_gib=memory_bytes() / 2**30 / len(gpus)) for gpu in gpus]
 

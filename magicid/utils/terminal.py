@@ -7,7 +7,7 @@ import re
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import typer
 
@@ -17,14 +17,13 @@ from magicid.utils._terminal_text import build_table, escape_controls
 if TYPE_CHECKING:
     from magicid.schema import Rejected
 
-F = TypeVar("F", bound=Callable[..., Any])
 
 OVERRIDES = {"allow_extra_args": True, "ignore_unknown_options": True}  # recipe keys may follow: --section.key=value
 _PHOTO_OR_ROW = re.compile(r"[^\s'\"]+/[^\s'\"]+\.\w+|(?<=\brow )\d+")  # a photo's path or a row number in a reason
 STATES = {"error": "red", "warning": "yellow", "ok": "dim"}  # the colour of a row that has such a cell
 
 
-def exits_on_error(command: F) -> F:
+def exits_on_error[F: Callable[..., Any]](command: F) -> F:
     """Make a command print a MagicIDError as one line and exit with code 2."""
 
     @functools.wraps(command)

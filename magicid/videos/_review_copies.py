@@ -57,7 +57,7 @@ class ReviewCopies:
         """Return the category for which a moderation check blocked the clip, "" if it passed, or None if unknown."""
         try:
             return str(json.loads(read_if_present(self._category_file(check_sha256)) or b"")["category"])
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             return None
 
     def store_category(self, check_sha256: str, category: str) -> None:

@@ -228,5 +228,5 @@ def _sampled_seconds(data: bytes) -> Iterator[_Second]:
                     samples.setdefault(int(time_of(picture) * _SAMPLES_PER_SECOND), picture)
                     end = time_of(picture) + float(picture.duration * (picture.time_base or 0))
                 yield _Second(list(to_rgb(iter(samples.values()))), start, end)
-    except (av.FFmpegError, IndexError, OSError):
+    except av.FFmpegError, IndexError, OSError:
         return

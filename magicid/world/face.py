@@ -5,7 +5,10 @@ Lengths are in head units. One head unit is half the height of the head.
 
 from __future__ import annotations
 
+from typing import Any
+
 import numpy as np
+from numpy.typing import NDArray
 
 from magicid.world.drawing import Floats, Painter, affine, box, col, coverage, ellipse
 from magicid.world.motion_paths import EYES, GAZE, MOUTH, PITCH, ROLL, SCALE, SMILE, YAW, X, Y
@@ -77,7 +80,7 @@ def card_maps(looks: Looks, pose: Floats, size: int) -> Floats:
         dx = depth * yaw
         dy = 0.62 * depth * pitch
         ax = 1 - 0.16 * np.abs(yaw) if depth > 0.25 else one
-        ay = one
+        ay: Floats = one
         if name == "lips":
             dy = dy + 0.05 * mouth
             ay = 1 + 1.9 * mouth
@@ -145,7 +148,8 @@ def draw_people(painter: Painter, looks: Looks, pose: Floats, size: int) -> Floa
     shape = ellipse(window.x, window.y + 0.06, col(reach - 0.01), col(-crown - 0.06))
     half = np.maximum(bottom + 0.5, 0.3) / 2
     fall = box(window.x, window.y - col(half - 0.5), col(reach), col(half), col(np.minimum(half, 0.34)))
-    shape = np.minimum(np.maximum(shape, window.y - 0.1), fall + col(np.where(bottom > -0.2, 0, 9)))
+    short_hair_offset: NDArray[Any] = np.where(bottom > -0.2, 0, 9)  # It removes the falling part from short hair.
+    shape = np.minimum(np.maximum(shape, window.y - 0.1), fall + col(short_hair_offset))
     shape = np.minimum(shape, np.hypot(window.x, window.y - col(knot)) - col(0.32 * looks.bun - 0.05))
     dark = looks.hair * 0.80
     window.paint(coverage(shape, scale) * col(looks.hair_amount), dark, layer, 1.02 - 0.06 * window.y)

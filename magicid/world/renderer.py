@@ -86,8 +86,8 @@ def _to_uint8(pictures: Floats) -> NDArray[np.uint8]:
 
 
 def draw(
-    people: NDArray[np.float32], poses: NDArray[np.float32], backdrops: NDArray[np.float32]
-) -> tuple[NDArray[np.float32], NDArray[np.uint8], NDArray[np.float32], tuple[NDArray[np.float32], ...]]:
+    people: Floats, poses: Floats, backdrops: Floats
+) -> tuple[Floats, NDArray[np.uint8], Floats, tuple[Floats, ...]]:
     """Draw B clips of F frames, each with one person in front of one background.
 
     Args:

@@ -17,14 +17,11 @@ import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager, nullcontext
-from typing import Generic, TypeVar
 
 from magicid.errors import GpuMemoryError
 from magicid.recipe import Recipe
 
 CLIPS_AT_ONCE = 2
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 _log = logging.getLogger(__name__)
 
 
@@ -50,7 +47,7 @@ def own_stream(device: str) -> Callable[[], AbstractContextManager[object]]:
     return functools.partial(torch.cuda.stream, stream)
 
 
-class Overlap(Generic[Item, Result]):
+class Overlap[Item, Result]:
     """Starts clips in order on two threads. Concurrent calls of `map` continue the overlap from block to block.
 
     A clip that was running when a process died is retried alone, so that only the clip at fault uses up its attempts.

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Any, TypeVar
+from typing import Any
 
 from magicid import schema
 from magicid.errors import IdentityError
@@ -18,7 +18,6 @@ from magicid.runs.directory import Run, rows_folder
 from magicid.schema import CURVE_CLIP, EVALUATION_CLIP, MODE_CLIP, Clip, ClipSummary, MetricRow, ScoredClip, to_row
 from magicid.storage import sha256_json
 
-Row = TypeVar("Row", bound=ScoredClip | MetricRow)
 _NULL_METRICS = {"face_sim": None, "face_detect_rate": None, "dynamic_magnitude": None, "prompt_score": None}
 _ZERO_SIZE = {"fps": 0, "frames": 0, "height": 0, "width": 0}
 
@@ -46,7 +45,7 @@ def failure(row: ScoredClip | MetricRow) -> str | None:
     return next(filter(None, errors), None)
 
 
-def deduplicate_rows(rows: Iterable[Row]) -> dict[str, Row]:
+def deduplicate_rows[Row: ScoredClip | MetricRow](rows: Iterable[Row]) -> dict[str, Row]:
     """Choose one row for each clip id, from rows that may contain several attempts at the same clip.
 
     A successful row is preferred to a failed one. After that, a row is preferred if it also has the latents of the

@@ -30,6 +30,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -423,7 +424,7 @@ class StageGroup(ClipStage):
                 with refereed_by(Referee()), attempts.trying(clip_key("Overlap", clip)), refereed_by(blocks_referee):
                     return self._carry(clip, on_turn)  # The supervisor judges the stages' attempts, and not this one.
             except IdentityError as error:  # The person was deleted, so the attempt cannot be counted.
-                return [ScoredClip(**vars(clip) | {"error": error.problem})]
+                return [replace(ScoredClip(**vars(clip)), error=error.problem)]
 
         return Overlap(carry, lambda clip: clip.clip_id, lambda clip: attempts.count(clip_key("Overlap", clip)) > 0)
 

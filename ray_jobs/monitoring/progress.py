@@ -6,7 +6,6 @@ import math
 import threading
 from collections.abc import Callable, Hashable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import TypeVar
 
 from rich.console import Console, RenderableType
 from rich.live import Live
@@ -17,8 +16,6 @@ from magicid.utils.terminal import escape_controls
 from ray_jobs.monitoring import bars
 from ray_jobs.monitoring.time_left import TimeLeft
 from ray_jobs.runtime.worker_activity import Activity, EventChannel
-
-K = TypeVar("K", bound=Hashable)
 
 LINE_EVERY_S = 10.0
 # The other training metrics need the report's explanations, so only the report and the training loggers show them.
@@ -185,7 +182,7 @@ class Row:
             self._note = note
         self.log()
 
-    def count(self, problems: Mapping[K, str]) -> None:
+    def count[K: Hashable](self, problems: Mapping[K, str]) -> None:
         """Count finished items, each with its problem or with "". An item's later outcome replaces its earlier one."""
         for item, problem in problems.items():
             if problem and not self._failures:

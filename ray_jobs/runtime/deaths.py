@@ -38,6 +38,6 @@ async def explain_death(error: BaseException, node_id: str, earlier_memory_kills
     options = {"num_cpus": 0, "max_calls": 1, "max_retries": 0, "scheduling_strategy": on_node}
     try:
         memory_kills = await asyncio.wait_for(start_task(options, RELEASE_ONLY, kernel_memory_kills), _PROBE_S)
-    except (TimeoutError, ray.exceptions.RayError):  # The node is going down.
+    except TimeoutError, ray.exceptions.RayError:  # The node is going down.
         return Death.EXTERNAL
     return Death.HOST_MEMORY if memory_kills > earlier_memory_kills else Death.OWN

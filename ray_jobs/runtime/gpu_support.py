@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable
-from typing import TypeVar
 
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
@@ -19,7 +18,6 @@ from ray_jobs.runtime.node_check import RELEASE_ONLY
 from ray_jobs.runtime.ray_start import is_own_instance
 from ray_jobs.runtime.tasks import result_of, start_task
 
-T = TypeVar("T")
 _TYPE_LABEL = "ray.io/accelerator-type"
 _TYPE_RESOURCE = "accelerator_type:"
 _PROBE_S = 60.0
@@ -52,7 +50,7 @@ def gpu_nodes() -> list[str]:
     return [node["NodeID"] for node in ray.nodes() if node["Alive"] and node["Resources"].get("GPU")]
 
 
-def probe_nodes(nodes: Iterable[str], probe: Callable[[], T]) -> list[T]:
+def probe_nodes[T](nodes: Iterable[str], probe: Callable[[], T]) -> list[T]:
     """Return the result of `probe` on each node, without the nodes that do not respond within a minute."""
     strategies = (NodeAffinitySchedulingStrategy(node, soft=True) for node in nodes)
     options = ({"num_cpus": 0, "max_calls": 1, "scheduling_strategy": strategy} for strategy in strategies)

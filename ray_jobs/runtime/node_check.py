@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 import ray
 
@@ -29,8 +29,6 @@ from ray_jobs.runtime.placement import on_this_node
 from ray_jobs.runtime.ray_start import is_own_instance
 from ray_jobs.runtime.releases import original_error, seal
 
-P = ParamSpec("P")
-T = TypeVar("T")
 _READER_THREADS = 8
 
 
@@ -52,11 +50,11 @@ class NodeCheck:
         models = tuple(model for model in self.requirements.models if {model.key, model.key.split(".")[0]} & {*keys})
         return replace(self, requirements=replace(self.requirements, models=models))
 
-    def before(self, function: Callable[[], T]) -> Callable[[], T]:
+    def before[T](self, function: Callable[[], T]) -> Callable[[], T]:
         """Return a function for any worker, which checks its node and then calls `function`."""
         return seal(partial(self._run_then, function))
 
-    def _run_then(self, function: Callable[[], T]) -> T:
+    def _run_then[T](self, function: Callable[[], T]) -> T:
         self.run()
         return function()
 
@@ -86,7 +84,7 @@ class NodeCheck:
     def _driver_sees(self, location: str) -> bool:
         return self._ask_driver(storage.exists, location)
 
-    def _ask_driver(self, function: Callable[P, T], *arguments: P.args, **keywords: P.kwargs) -> T:
+    def _ask_driver[**P, T](self, function: Callable[P, T], *arguments: P.args, **keywords: P.kwargs) -> T:
         reader: Any = ray.get_actor(self.reader)
         try:
             result: T = ray.get(reader.call.remote(partial(function, *arguments, **keywords)))
@@ -101,7 +99,7 @@ RELEASE_ONLY = NodeCheck()
 class DriverNodeReader:
     """An actor that looks at the storage from the driver's node. Tasks would start a process there for each worker."""
 
-    def call(self, function: Callable[[], T]) -> T:
+    def call[T](self, function: Callable[[], T]) -> T:
         """Return the function's result."""
         with mentioning_node():
             return function()

@@ -17,7 +17,7 @@ import warnings
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import closing, nullcontext
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import pyarrow as pa
 import ray
@@ -40,7 +40,6 @@ from ray_jobs.runtime.ray_start import is_own_instance
 from ray_jobs.runtime.releases import original_error
 from ray_jobs.runtime.supervisor import log_faults, start_supervisor, supervised_workload
 
-T = TypeVar("T")
 Row = dict[str, Any]  # `pool_actor.py` describes the columns.
 
 
@@ -52,7 +51,7 @@ PAUSE_S = 5  # after the first failed pass, and longer after each further one, s
 MAX_FAILED_PASSES = 3  # consecutive passes that fail without a result before the run stops
 
 
-def retry_until_done(
+def retry_until_done[T](
     missing: Callable[[], Sequence[T]],
     work: Callable[[Sequence[T]], object],
     problem: str,
@@ -74,7 +73,7 @@ def retry_until_done(
         try:
             work(pending)
             continue
-        except (NodeError, LeaseError):  # The next pass would use the same node, or have no claim either.
+        except NodeError, LeaseError:  # The next pass would use the same node, or have no claim either.
             raise
         except EveryItemFails as error:
             raise _explain_failure(problem, error) from None
@@ -205,7 +204,7 @@ def process_blocks(
 
 def _execute_supervised(
     rows: list[Row], pools: Sequence[ActorPool], workload: str, claim: StageClaim | None, sizes: PoolSizes | None
-) -> Generator[Row, None, None]:
+) -> Generator[Row]:
     """Run `_execute` under the supervisor, and log the worker faults that it reports."""
     supervisor = start_supervisor()
     ray.get(supervisor.open_execution.remote(workload, {row["name"]: row["rows"] for row in rows}))
@@ -221,7 +220,7 @@ def _execute_supervised(
 
 def _execute(
     rows: list[Row], pools: Sequence[ActorPool], workload: str, claim: StageClaim | None, sizes: PoolSizes | None
-) -> Generator[Row, None, None]:
+) -> Generator[Row]:
     """Run one dataset with a `map_batches` step per pool. `workload` is its name at the supervisor, if it has one."""
     _configure_ray_data()
     dataset: Dataset = ray.data.from_items(rows, override_num_blocks=len(rows))

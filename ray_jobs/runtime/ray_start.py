@@ -169,7 +169,7 @@ def _node_options(jobs_api: bool) -> Iterator[None]:
         module = import_module("ray._private.parameter")
         original = module.RayParams
         inspect.signature(original).bind_partial(**options)
-    except (ImportError, AttributeError, TypeError):
+    except ImportError, AttributeError, TypeError:
         module = None
     if module is None:
         if jobs_api:

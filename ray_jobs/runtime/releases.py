@@ -11,7 +11,7 @@ import io
 import pickle
 import socket
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import ray
 from ray import cloudpickle
@@ -20,7 +20,6 @@ from ray.actor import ActorHandle
 from magicid.operations._node_check import node_name, release_error
 from magicid.version import VERSION
 
-T = TypeVar("T")
 _OTHER_RELEASE = "another release of magicid"
 
 
@@ -38,7 +37,7 @@ class _Pickler(cloudpickle.CloudPickler):  # type: ignore[misc,unused-ignore]  #
         return len(self.references) - 1
 
 
-def seal(function: Callable[[], T]) -> Callable[[], T]:
+def seal[T](function: Callable[[], T]) -> Callable[[], T]:
     """Return a function that any Ray worker can unpickle, and that calls `function` if the worker has this release.
 
     Otherwise, it raises an error that `original_error` turns into a NodeError.

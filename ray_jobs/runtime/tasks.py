@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from functools import partial, wraps
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 import ray
 
@@ -16,11 +16,8 @@ from ray_jobs.runtime.claims import ClaimEnded, StageClaim, stage_claim
 from ray_jobs.runtime.node_check import NodeCheck
 from ray_jobs.runtime.releases import original_error
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
-
-def start_task(
+def start_task[**P, T](
     options: Mapping[str, Any], check: NodeCheck, function: Callable[P, T], /, *arguments: P.args, **keywords: P.kwargs
 ) -> Any:
     """Start `function` with these options of `ray.remote`, and return the `ObjectRef` of its result."""
@@ -40,7 +37,7 @@ def result_of(task: Any) -> Any:
         raise original_error(error) from None
 
 
-def run_task(
+def run_task[**P, T](
     options: Mapping[str, Any], check: NodeCheck, function: Callable[P, T], /, *arguments: P.args, **keywords: P.kwargs
 ) -> T:
     """Start a task as `start_task` does, and wait for it as `result_of` does. A driver's task gets its own claim.
@@ -57,7 +54,7 @@ def run_task(
             return result
 
 
-def _under_claim(function: Callable[P, T], claim: StageClaim | None) -> Callable[P, T | ClaimEnded]:
+def _under_claim[**P, T](function: Callable[P, T], claim: StageClaim | None) -> Callable[P, T | ClaimEnded]:
     if claim is None:
         return function
 
@@ -72,6 +69,6 @@ def _under_claim(function: Callable[P, T], claim: StageClaim | None) -> Callable
     return call
 
 
-def in_thread(function: Callable[P, T], /, *arguments: P.args, **keywords: P.kwargs) -> Future[T]:
+def in_thread[**P, T](function: Callable[P, T], /, *arguments: P.args, **keywords: P.kwargs) -> Future[T]:
     """Call the function in a new thread of the driver. A shared pool would limit the number of waves to its size."""
     return ThreadPool(1).submit(function, *arguments, **keywords)

@@ -17,14 +17,13 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple
 
 import ray
 
 from ray_jobs.runtime.actors import actor_method
 from ray_jobs.runtime.placement import on_this_node
 
-T = TypeVar("T")
 Kind = Literal["loading", "ready", "item", "unstamped"]
 
 NO_GPU = "waiting for a GPU"
@@ -207,7 +206,7 @@ def expect_gpus(gpus: float) -> None:
         activity.gpus = gpus
 
 
-def reporting(load: Callable[[], T]) -> Callable[[], T]:
+def reporting[T](load: Callable[[], T]) -> Callable[[], T]:
     """Wrap the function with which a pool's actor loads its models, so that the actor reports to the current stage.
 
     Call it in the driver. Outside `Activity.watching`, it returns `load` itself.
@@ -216,7 +215,7 @@ def reporting(load: Callable[[], T]) -> Callable[[], T]:
     return partial(_load_and_report, load, *activity.begin_pool()) if activity and ray.is_initialized() else load
 
 
-def _load_and_report(load: Callable[[], T], events: WorkerEvents, stage_id: str) -> T:
+def _load_and_report[T](load: Callable[[], T], events: WorkerEvents, stage_id: str) -> T:
     global _destination
     context = ray.get_runtime_context()
     event = Event("loading", str(context.get_actor_id()), context.get_node_id(), bool(ray.get_gpu_ids()))

@@ -15,7 +15,6 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
-from typing import TypeVar
 
 from magicid import adapters, storage
 from magicid.adapters import AdapterManifest, _decisions, _standing, revisions
@@ -47,7 +46,6 @@ from magicid.runs.directory import (
 from magicid.schema import Candidate, FaceClip, MetricRow, Pair, Rejected, Retention, RewardRow, ScoredClip
 from ray_jobs.clips.rows import deduplicate_rows
 
-Row = TypeVar("Row", Pair, Candidate)
 CPUS = 0.1  # small, so that these tasks fit beside the actor pools on two cores
 
 
@@ -126,7 +124,7 @@ def choose_adapter(
     return choice
 
 
-def _read_current(run: Run, name: str, row_class: type[Row], inputs: int) -> list[Row]:
+def _read_current[Row: (Pair, Candidate)](run: Run, name: str, row_class: type[Row], inputs: int) -> list[Row]:
     """Return a round's stored table, or [] if it is missing or comes from earlier photos or settings."""
     rows = run.read(name, row_class) if run.has(name) else []
     return [] if any(_training_inputs.is_outdated(row.inputs, inputs) for row in rows) else rows

@@ -177,7 +177,7 @@ def check_owners(people: str, out: str, settings: Recipe, report: Report) -> lis
         rows, _ = _consent_columns.read_rows(people, permission.read(out), records, limits)
     except _consent_columns.MissingConsentColumn:
         raise
-    except (ManifestError, StorageError):
+    except ManifestError, StorageError:
         return []
     rows, skipped = _owners.admit(run, rows, manifest_key(run, people), records)
     if skipped and not rows:

@@ -16,7 +16,7 @@ import uuid
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, NotRequired, TypedDict, TypeVar, cast
+from typing import TYPE_CHECKING, NotRequired, TypedDict, cast
 
 import ray
 
@@ -41,7 +41,6 @@ if TYPE_CHECKING:
 
     from ray_jobs.training.worker import TrainingWorker
 
-T = TypeVar("T")
 
 _log = logging.getLogger(__name__)
 
@@ -115,7 +114,7 @@ class _Team:
             with suppress(StorageError):
                 self.claim.confirm()
 
-    def on_leader(self, call: Callable[[], T]) -> T:
+    def on_leader[T](self, call: Callable[[], T]) -> T:
         """Run `call` on the leader, and return its result on all workers."""
         if not self.is_distributed:
             return call()
@@ -146,7 +145,7 @@ def _register(turns: Turns, team: _Team, process: GpuProcess) -> bool:
             stage = ray.get(turns.stage_claim.remote())
             claim = retry_outages(lambda: stage.take(team.name)) if stage else None
             return bool(ray.get(turns.begin.remote(team.name, team.registration))), claim
-        except (ray.exceptions.RayActorError, ClaimEnded):  # The driver restarts the stage, if it still runs.
+        except ray.exceptions.RayActorError, ClaimEnded:  # The driver restarts the stage, if it still runs.
             return False, None
 
     try:

@@ -12,7 +12,7 @@ import hashlib
 import logging
 from collections.abc import Callable
 from functools import partial
-from typing import Literal, TypeVar
+from typing import Literal
 
 import numpy as np
 from fastapi.concurrency import run_in_threadpool
@@ -32,9 +32,6 @@ _RETRY_S = 5.0
 _MAX_KEPT_VERDICTS = 10_000
 _CHARACTERS_PER_COST = 150  # This many characters take about as long again as a very short text.
 _log = logging.getLogger("magicid.serve")
-
-Content = TypeVar("Content", str, bytes, np.ndarray)
-Result = TypeVar("Result")
 
 
 async def check_field(
@@ -100,13 +97,15 @@ async def moderate_test_clip(
     return category
 
 
-def _keep(verdicts: dict[bytes, Result], key: bytes, verdict: Result) -> None:
+def _keep[Result](verdicts: dict[bytes, Result], key: bytes, verdict: Result) -> None:
     verdicts[key] = verdict
     if len(verdicts) > _MAX_KEPT_VERDICTS:
         del verdicts[next(iter(verdicts))]
 
 
-async def _run(call: Call, check: Callable[[Content], Result], content: Content) -> Result:
+async def _run[Content: (str, bytes, np.ndarray), Result](
+    call: Call, check: Callable[[Content], Result], content: Content
+) -> Result:
     queues = call.context.queues
     tenant = call.tenant.name
     if isinstance(content, str):

@@ -26,7 +26,7 @@ def decode(data: bytes | None, schema: pa.Schema) -> pa.Table | None:
         return schema.empty_table()
     try:
         return pq.ParquetFile(pa.BufferReader(data), page_checksum_verification=True).read().cast(schema)
-    except (ValueError, OSError, pa.ArrowException):
+    except ValueError, OSError, pa.ArrowException:
         return None
 
 

@@ -12,7 +12,6 @@ import tomllib
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from typing import TypeVar
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -32,10 +31,8 @@ _PARSERS: dict[str, Callable[[bytes], object]] = {
     "parquet": lambda data: pq.read_table(io.BytesIO(data)),
 }
 
-T = TypeVar("T")
 
-
-def for_each(function: Callable[[str], T], names: Iterable[str]) -> list[T]:
+def for_each[T](function: Callable[[str], T], names: Iterable[str]) -> list[T]:
     """Call a function for several files at once, and return the results in order. An error cancels the rest."""
     with ThreadPoolExecutor(_AT_ONCE) as pool:
         return list(pool.map(function, names))
@@ -62,7 +59,7 @@ def is_valid(name: str, data: bytes | None) -> bool:
         return False
     try:
         parse(data)
-    except (ValueError, OSError, pa.ArrowException):
+    except ValueError, OSError, pa.ArrowException:
         return False
     return True
 

@@ -73,7 +73,7 @@ class Backup:
             return {}
         try:
             return dict(json.loads(storage.read_bytes(join(self.location, INDEX))))
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             return {"run": RUN}  # A damaged index makes only this backup incomplete.
 
     @property

@@ -158,7 +158,7 @@ class Deleter:
         try:  # `put` calls `admit` inside its transaction.
             is_stored, unused_uri = self._photos.put(identity_id, photo, verdict.fingerprint, verdict.thumbnail, admit)
             code = "" if is_stored else "duplicate_photo"
-        except (AdminsTakeDown, TakenDown):
+        except AdminsTakeDown, TakenDown:
             code = "photo_taken_down"
             unused_uri = photo.uri
 

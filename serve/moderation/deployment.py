@@ -130,5 +130,5 @@ class EngineChecks(RemoteChecks):
 def _is_scaled_to_zero() -> bool:
     try:
         return serve.status().target_capacity == 0
-    except (RayError, RayServeException):  # Serve's controller is restarting. The clip's next check asks again.
+    except RayError, RayServeException:  # Serve's controller is restarting. The clip's next check asks again.
         return False

@@ -8,7 +8,7 @@ from __future__ import annotations
 import threading
 import time
 from contextlib import ExitStack
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import psycopg
 import sqlalchemy as sa
@@ -17,7 +17,6 @@ from psycopg.pq import TransactionStatus
 
 from serve.postgres.limits import KEEPALIVES, STATEMENT_LIMIT, TimeLimits
 
-_Result = TypeVar("_Result")
 _SLOW_FAILURE_S = 1.0  # A refused connection or a wrong password fails sooner, and therefore delays no other request.
 # These settings free the idle connections of a lost host. A pooler reports an invented process id, so its shared
 # sessions stay unchanged.
@@ -49,7 +48,7 @@ class _Connection(psycopg.Connection[Any]):
     idle_silence_s: float
     transaction_silence_s: float
 
-    def wait(self, gen: PQGen[_Result], *args: Any, **kwargs: Any) -> _Result:
+    def wait[Result](self, gen: PQGen[Result], *args: Any, **kwargs: Any) -> Result:
         is_idle = self.pgconn.transaction_status == TransactionStatus.IDLE
         limit_s = self.idle_silence_s if is_idle else self.transaction_silence_s
         try:
@@ -59,7 +58,7 @@ class _Connection(psycopg.Connection[Any]):
             raise psycopg.OperationalError(f"the server did not respond within {limit_s:g} s") from None
 
 
-def _until_silent(operation: PQGen[_Result], limit_s: float) -> PQGen[_Result]:
+def _until_silent[Result](operation: PQGen[Result], limit_s: float) -> PQGen[Result]:
     """Run one of psycopg's operations, and raise TimeoutError once its socket has not been ready for `limit_s`."""
     try:
         awaited = next(operation)
@@ -72,7 +71,7 @@ def _until_silent(operation: PQGen[_Result], limit_s: float) -> PQGen[_Result]:
             elif time.monotonic() - last_ready > limit_s:
                 raise TimeoutError
     except StopIteration as end:
-        return cast(_Result, end.value)
+        return cast(Result, end.value)
 
 
 class _Connector:

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import asdict, dataclass
 from itertools import product
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import sqlalchemy as sa
 
@@ -161,7 +161,7 @@ class IndexStore:
         return sorted(each for each in found if not ends or each <= min(ends))[:limit]
 
 
-def _queries(wanted: Selection, after: tuple[str, str]) -> Iterable[sa.Select[Any]]:
+def _queries(wanted: Selection, after: tuple[str, str]) -> Iterable[sa.Select[str, str, str]]:
     """Return one query for each wanted owner and state, so that each reads an index in the page's order.
 
     With DISTINCT, PostgreSQL may read the whole table instead.

@@ -80,7 +80,7 @@ def _load_steerer(backbone: PipelineBackbone) -> Steerer | None:
     try:
         with explain_out_of_memory("steering", backbone.recipe):
             return Steerer(backbone)
-    except (StorageError, GpuMemoryError):
+    except StorageError, GpuMemoryError:
         raise
     except MagicIDError as error:
         _log.warning("videos are generated without steering: %s", error)

@@ -41,7 +41,7 @@ def keep_evicting(
         for location in cache.resident() | (loader.prefetched() if loader else set()):
             try:
                 refusals.check(location)
-            except (AdapterError, IdentityError):
+            except AdapterError, IdentityError:
                 cache.evict(location)
                 if loader:
                     loader.discard(location)

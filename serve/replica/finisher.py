@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import numpy as np
 from torch import Tensor
@@ -50,7 +50,6 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger("magicid.serve")
 
-T = TypeVar("T")
 Denoised = tuple[Claim, Tensor]  # a claim and the latents (1, C, F, H, W) of its newest candidate
 
 
@@ -150,7 +149,7 @@ class Finisher:
     def _is_wanted(self, claim: Claim) -> bool:
         return self._claims.is_held(claim) and not self._is_stopping
 
-    def _retry_outages(self, claim: Claim, call: Callable[[], T]) -> T:
+    def _retry_outages[T](self, claim: Claim, call: Callable[[], T]) -> T:
         return retry_outages(call, lambda: self._is_wanted(claim))
 
     def _check_permission(self, claim: Claim) -> None:

@@ -7,7 +7,6 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Generic, TypeVar
 
 from magicid.errors import StorageError
 from serve.logs import describe
@@ -15,14 +14,12 @@ from serve.logs import describe
 _RETRY_S = 30.0
 _log = logging.getLogger("magicid.serve")
 
-Model = TypeVar("Model")
-
 
 class ModelUnavailable(StorageError):
     """The storage of an optional model did not respond. The replica keeps trying to load the model."""
 
 
-class OptionalModel(Generic[Model]):
+class OptionalModel[Model]:
     """Loads a model at its first use. After a storage outage, it retries in the background until the load succeeds.
 
     Args:

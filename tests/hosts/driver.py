@@ -87,7 +87,7 @@ def _serve(connection: Connection) -> None:
             arguments |= {name: supplied[name] for name in inspect.signature(function).parameters if name in supplied}
             try:
                 connection.send(("returned", function(**arguments)))
-            except (Exception, pytest.fail.Exception):
+            except Exception, pytest.fail.Exception:
                 connection.send(("raised", traceback.format_exc()))
 
 

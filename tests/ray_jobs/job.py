@@ -129,7 +129,7 @@ def session_processes(leader: subprocess.Popen[bytes]) -> dict[int, str]:
             fields = (entry / "stat").read_text().rsplit(")", 1)[1].split()
             names[int(entry.name)] = (entry / "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace")
             parents[int(entry.name)] = int(fields[1])
-        except (OSError, IndexError):
+        except OSError, IndexError:
             continue  # the process exited in the meantime
 
     def belongs(pid: int) -> bool:

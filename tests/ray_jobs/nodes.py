@@ -116,7 +116,7 @@ def session(leader: int) -> dict[int, str]:
             if int(session_id) == leader and state != "Z":
                 line = (entry / "cmdline").read_bytes().replace(b"\0", b" ")
                 processes[int(entry.name)] = line.decode(errors="replace").strip()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             continue  # the process exited in the meantime
     return processes
 

@@ -93,7 +93,7 @@ def _infer_results(operator, args, kwargs, has_large_input):
     args, kwargs = tree_map_only(torch.Tensor, lambda tensor: placeholder_like(tensor, "meta"), (args, kwargs))
     try:
         results = operator(*args, **kwargs | ({"device": "meta"} if "device" in kwargs else {}))
-    except (NotImplementedError, RuntimeError):  # The result's shape depends on values, or the call is wrong.
+    except NotImplementedError, RuntimeError:  # The result's shape depends on values, or the call is wrong.
         return None
     is_large = any(_is_large(result) for result in tree_leaves(results) if isinstance(result, torch.Tensor))
     return results if has_large_input or is_large else None

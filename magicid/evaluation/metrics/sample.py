@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -13,7 +13,6 @@ from numpy.typing import NDArray
 from magicid.evaluation.head_colours import PhotoColours
 
 Columns = dict[str, Any]
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -58,7 +57,7 @@ class Metric(Protocol):
         """
 
 
-def map_samples(function: Callable[[Sample], T], samples: Sequence[Sample], threads: int) -> list[T]:
+def map_samples[T](function: Callable[[Sample], T], samples: Sequence[Sample], threads: int) -> list[T]:
     """Apply `function` to each sample in up to `threads` threads, and return the results in the samples' order.
 
     More than one thread is faster only if `function` releases the GIL.
@@ -69,7 +68,7 @@ def map_samples(function: Callable[[Sample], T], samples: Sequence[Sample], thre
         return list(pool.map(function, samples))
 
 
-def run_in_batches(network: Callable[[NDArray[np.uint8]], Iterable[T]], samples: Sequence[Sample]) -> list[T]:
+def run_in_batches[T](network: Callable[[NDArray[np.uint8]], Iterable[T]], samples: Sequence[Sample]) -> list[T]:
     """Run `network` on the samples' frames, and return one output per sample in the original order.
 
     Clips of the same shape are stacked into one batch (clips, frames, H, W, 3).

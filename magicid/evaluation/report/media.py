@@ -109,7 +109,7 @@ class Media:
         try:
             with Image.open(io.BytesIO(storage.read_bytes(self.run.path(uri)))) as image:
                 return picture(image.convert("RGB"), side)
-        except (MagicIDError, OSError, ValueError):
+        except MagicIDError, OSError, ValueError:
             return None
 
     def _load(self, uri: str) -> Video | str:

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import cache, partial
-from typing import Any, TypeVar
+from typing import Any
 
 from magicid import adapters, storage
 from magicid.adapters import revisions
@@ -30,7 +30,6 @@ from magicid.version import describe
 STAGES = ("sft", "hpo")
 _THREADS = 8  # Each person takes several requests to the storage.
 LogRows = list[dict[str, float]]
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -119,14 +118,14 @@ def read(run: Run, limit: int, details: Collection[str] = ()) -> Contents:
     """
     unreadable: list[str] = []
 
-    def attempt(load: Callable[[], T], default: T) -> T:
+    def attempt[T](load: Callable[[], T], default: T) -> T:
         try:
             return load()
         except MagicIDError as error:
             unreadable.append(str(error))
             return default
 
-    def table(name: str, cls: type[T]) -> list[T]:
+    def table[T](name: str, cls: type[T]) -> list[T]:
         return attempt(lambda: run.read(name, cls), []) if run.has(name) else []
 
     marker: dict[str, Any] = attempt(lambda: storage.read_json(run.path("run.json")), {}) if run.has("run.json") else {}
@@ -240,6 +239,6 @@ def _modified(run: Run, name: str) -> datetime | None:
     fs, path = storage.open_fs(run.path(name))
     try:
         modified = fs.modified(path)
-    except (OSError, NotImplementedError):
+    except OSError, NotImplementedError:
         return None
     return modified.astimezone(UTC) if isinstance(modified, datetime) else None

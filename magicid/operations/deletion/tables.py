@@ -120,7 +120,7 @@ class SharedTable:
         columns = {*(column.name for column in kind.people), *kind.required, "kind", kind.video}
         try:
             table = pq.ParquetFile(io.BytesIO(data)).read(sorted(columns - {""}))
-        except (pa.ArrowException, OSError):
+        except pa.ArrowException, OSError:
             return empty if kind in layout.EVALUATION_FILES else None  # The former may be any file of the user's.
         places = self._find_candidates(table)
         rows = table.take(places).to_pylist() if len(places) else []

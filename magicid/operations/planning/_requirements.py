@@ -234,7 +234,7 @@ def as_served(recipe: Recipe) -> Recipe:
     """Return the recipe without fast mode if its LoRA is unusable, as a replica runs it. Raises StorageError."""
     try:
         distillation.check(recipe)
-    except (RecipeError, BackboneError):
+    except RecipeError, BackboneError:
         return recipe.without_fast_mode()
     return recipe
 

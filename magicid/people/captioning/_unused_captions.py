@@ -53,5 +53,5 @@ def _captioned(file: str, photos: Sequence[str]) -> list[str]:
             captions = dict(_sidecars.table_rows(file, None))
             return [photo for photo in photos if captions.get(path_comparison_key(photo))]
         return list(photos) if _sidecars.read_caption_file(file, None, warn=False).strip() else []
-    except (ManifestError, StorageError):
+    except ManifestError, StorageError:
         return []

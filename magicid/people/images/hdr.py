@@ -127,6 +127,6 @@ def _transfer_in_profile_name(profile: bytes) -> str:
         match = re.search(
             r"\b(PQ|HLG)\b", ImageCms.getProfileDescription(ImageCms.ImageCmsProfile(io.BytesIO(profile)))
         )
-    except (ImageCms.PyCMSError, OSError, ValueError):
+    except ImageCms.PyCMSError, OSError, ValueError:
         return ""
     return match[1] if match else ""

@@ -282,7 +282,7 @@ def _apply_icc_profile(image: Image.Image) -> Image.Image:
             outputMode="RGBA" if image.mode == "RGBA" else "RGB",
             flags=ImageCms.Flags.BLACKPOINTCOMPENSATION,
         )
-    except (ImageCms.PyCMSError, OSError, ValueError):  # The profile is corrupt or does not match the image mode.
+    except ImageCms.PyCMSError, OSError, ValueError:  # The profile is corrupt or does not match the image mode.
         return image
     return converted if converted is not None else image
 

@@ -163,7 +163,7 @@ def read_caption_file(file: str, read: Read | None, *, warn: bool = True) -> str
         return text
     try:
         caption = _caption_from_json(json.loads(text))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         caption = ""
     if warn and not caption and _GOOGLE_PHOTOS_KEY not in text:
         _log.warning("%s is ignored: it has none of the keys %s", storage.public_name(file), ", ".join(_KEYS))

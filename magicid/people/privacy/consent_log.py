@@ -183,7 +183,7 @@ def read_block_event(run: str, person: str, sequence: int) -> dict[str, Any]:
     """Return the fields of a block event, or {} if its file is missing or damaged. Raises StorageError."""
     try:
         return dict(json.loads(read_if_present(event_file(run, person, sequence, BLOCKS)) or "{}"))
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return {}
 
 
@@ -335,7 +335,7 @@ def _read_event(run: str, person: str, sequence: int) -> ConsentEvent | None:
         names = ("identity_id", "reference", "recorded_at", "legacy_file", "actor")
         texts = {name: str(row.get(name, "")) for name in names}
         return ConsentEvent(sequence=sequence, status=str(row["status"]), source=str(row["source"]), **texts)
-    except (ValueError, KeyError, AttributeError):
+    except ValueError, KeyError, AttributeError:
         return ConsentEvent("", sequence, WITHDRAWN, DAMAGED)
 
 

@@ -62,7 +62,7 @@ def take_stills(video: str, row: ManifestRow, recipe: Recipe, faces: FaceReader)
         if photo_files.file_size(video) > _MAX_BYTES:
             raise PhotoError(f"it is larger than {_MAX_BYTES / 1e9:g} GB", "trim it")
         with local_copy(video) as file:
-            stills.sha256 = hashlib.file_digest(file, "sha256").hexdigest()  # type: ignore[arg-type]  # IO omits `readinto`.
+            stills.sha256 = hashlib.file_digest(file, "sha256").hexdigest()  # type: ignore[call-overload]  # IO omits `readinto`.
             frames = sample_source(VideoSource("the file", file), SAMPLED_FRAMES, file_warnings.append)
         photos, face_warnings = choose_frames(frames, count, recipe, faces)
     except MagicIDError as error:

@@ -136,7 +136,8 @@ def read_packets(container: InputContainer) -> Iterator[av.Packet]:
     """Yield the packets of all streams, up to the end of the file or of its readable part. Raises MagicIDError."""
     with suppress(av.InvalidDataError, av.EOFError):
         for packet in container.demux():
-            if packet.stream.type == "video" and packet.has_sidedata("encryption_info"):
+            is_video = packet.stream is not None and packet.stream.type == "video"
+            if is_video and packet.has_sidedata("encryption_info"):
                 raise NoVideoStream("the video is encrypted", "give the camera's original file")
             if packet.size:
                 yield packet

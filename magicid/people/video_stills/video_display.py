@@ -80,7 +80,7 @@ def without_black_bars(frames: Mapping[float, NDArray[np.uint8]]) -> dict[float,
     for shape in {pixels.shape for pixels in frames.values()}:
         greys = (cv2.cvtColor(pixels, cv2.COLOR_RGB2GRAY) for pixels in frames.values() if pixels.shape == shape)
         rows, columns = zip(*((grey.mean(axis=1), grey.mean(axis=0)) for grey in greys))
-        crops[shape] = _between_bars(np.max(rows, axis=0)), _between_bars(np.max(columns, axis=0))
+        crops[shape] = _between_bars(np.stack(rows).max(axis=0)), _between_bars(np.stack(columns).max(axis=0))
     return {seconds: pixels[crops[pixels.shape]] for seconds, pixels in frames.items()}
 
 

@@ -171,7 +171,7 @@ def _check_row(
             video = _with_removed_versions(row, checker, pins)
         file_name = row.file and checked_file_name(row.file)
         return CheckedRow(index, row, restore_request_braces(video), file_name), version_error
-    except (StorageError, BackboneError):
+    except StorageError, BackboneError:
         raise
     except MagicIDError as error:
         if isinstance(error, IdentityError):

@@ -29,7 +29,7 @@ def without_person(content: bytes, identity_id: str, their_rows: Sequence[Row]) 
     for delimiter in _DELIMITERS:
         try:
             records = list(_records(content.decode(encoding, "surrogateescape"), delimiter))
-        except (csv.Error, UnicodeError):
+        except csv.Error, UnicodeError:
             continue
         header = [name.strip('\ufeff" ').lower() for name in records[0][0]] if records else []
         if "people" not in header and not (their_rows and {*header} & {*_ROW_COLUMNS}):

@@ -12,7 +12,6 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import PurePosixPath
-from typing import TypeVar
 
 from magicid import storage
 from magicid.errors import StorageError
@@ -31,7 +30,6 @@ from magicid.videos._delivery.destination import CSV, GALLERY, SUMMARIES, TABLE,
 from magicid.videos._delivery.inventory import Inventory, Video
 from magicid.videos._delivery.results import VIDEOS, Row
 
-T = TypeVar("T")
 logger = logging.getLogger(__name__)
 
 
@@ -221,7 +219,7 @@ def _filter_csv(
     return [f"{file}: {count} rows"] if count else [], True
 
 
-def _read_or_note(read: Callable[[str], T], file: str, unreadable: dict[str, str]) -> T | None:
+def _read_or_note[T](read: Callable[[str], T], file: str, unreadable: dict[str, str]) -> T | None:
     try:
         return read(file)
     except StorageError as error:

@@ -5,14 +5,12 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, fields, replace
-from typing import Literal, Protocol, TypeVar
+from typing import Literal, Protocol
 
 from magicid import storage
 from magicid._faults import Rejection
 from magicid.adapters import refusals
 from magicid.errors import MagicIDError
-
-T = TypeVar("T")
 
 NOT_VERIFIED = "not_verified"
 LIKENESS_UNKNOWN = "likeness_unknown"
@@ -91,7 +89,7 @@ class VideoRequest:
     source: Source | None = None
     strangers: tuple[int, ...] = ()
 
-    def with_strangers(self, people: Iterable[T]) -> list[T | None]:
+    def with_strangers[T](self, people: Iterable[T]) -> list[T | None]:
         """Return one value per place from left to right, given those of the named people. A stranger's is None."""
         places: list[T | None] = list(people)
         for place in sorted(self.strangers):

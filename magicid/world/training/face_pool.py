@@ -8,6 +8,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from magicid.world.backdrops import draw_backdrops
+from magicid.world.drawing import Floats
 from magicid.world.language import ACTIONS, PLACES
 from magicid.world.motion_paths import SCALE, photo_poses
 from magicid.world.motion_paths import X as POSE_X
@@ -30,11 +31,11 @@ class Stills:
     """
 
     images: NDArray[np.uint8]
-    boxes: NDArray[np.float32]
-    landmarks: NDArray[np.float32]
+    boxes: Floats
+    landmarks: Floats
     people: NDArray[np.int64]
 
-    def faces(self) -> NDArray[np.float32]:
+    def faces(self) -> Floats:
         """Return each image's face as seven (x, y) points: two box corners and five landmarks.
 
         The shape is (N, 1, 7, 2), because each of the N images has one face.
@@ -50,9 +51,7 @@ class FaceImages:
     photos: Stills
 
 
-def _paint(
-    people: NDArray[np.float32], poses: NDArray[np.float32], backdrops: NDArray[np.float32]
-) -> tuple[NDArray[np.float32], NDArray[np.float32], NDArray[np.float32]]:
+def _paint(people: Floats, poses: Floats, backdrops: Floats) -> tuple[Floats, Floats, Floats]:
     """Draw N images of S x S pixels, each with one person in one pose in front of one background.
 
     Returns:
@@ -62,13 +61,13 @@ def _paint(
     return pictures[:, 0].transpose(0, 2, 3, 1), boxes[:, 0], landmarks[:, 0]
 
 
-def _apply_lighting(pictures: NDArray[np.float32], rng: np.random.Generator) -> NDArray[np.uint8]:
+def _apply_lighting(pictures: Floats, rng: np.random.Generator) -> NDArray[np.uint8]:
     count = len(pictures)
     light = rng.uniform(0.86, 1.06, (count, 1, 1, 1)) * (1 + rng.uniform(-0.05, 0.05, (count, 1, 1, 3)))
     return np.clip(pictures * light.astype(np.float32) + 0.5, 0, 255).astype(np.uint8)
 
 
-def photo_stills(people: NDArray[np.float32], each: int, seed: int, size: int = PHOTO_SIZE) -> Stills:
+def photo_stills(people: Floats, each: int, seed: int, size: int = PHOTO_SIZE) -> Stills:
     """Render ``each`` photos of every person, labelled with their face boxes and landmarks.
 
     ``people`` has one row of appearance parameters per person. The poses are nearly frontal, as in
@@ -90,7 +89,7 @@ def photo_stills(people: NDArray[np.float32], each: int, seed: int, size: int = 
     return Stills(np.concatenate(images), np.concatenate(boxes), np.concatenate(landmarks), index)
 
 
-def frame_stills(people: NDArray[np.float32], clips: int, frames_per_clip: int, seed: int) -> Stills:
+def frame_stills(people: Floats, clips: int, frames_per_clip: int, seed: int) -> Stills:
     """Render ``clips`` clips of every person, and return ``frames_per_clip`` random frames from each clip.
 
     ``people`` has one row of appearance parameters per person. Every clip has a random action, place and seed.
@@ -129,9 +128,9 @@ class FacePictures:
     shape (M, 7, 2): two box corners and five landmarks per face.
     """
 
-    kinds: dict[str, tuple[list[NDArray[np.uint8]], list[NDArray[np.float32]]]]
+    kinds: dict[str, tuple[list[NDArray[np.uint8]], list[Floats]]]
 
-    def draw(self, rng: np.random.Generator) -> tuple[NDArray[np.uint8], NDArray[np.float32]]:
+    def draw(self, rng: np.random.Generator) -> tuple[NDArray[np.uint8], Floats]:
         """Sample an image and its face labels.
 
         The category `one_face` (clip frames) is chosen twice as often as each of the other categories.
@@ -148,9 +147,7 @@ class FacePictures:
         return images[int(rng.integers(len(images)))]
 
 
-def _render_pair(
-    pair: NDArray[np.float32], size: int, rng: np.random.Generator
-) -> tuple[NDArray[np.uint8], NDArray[np.float32]]:
+def _render_pair(pair: Floats, size: int, rng: np.random.Generator) -> tuple[NDArray[np.uint8], Floats]:
     """Draw the two people in `pair` side by side, and return the image and its face labels (2, 7, 2).
 
     Each face is labelled with seven (x, y) points: two box corners and five landmarks.
@@ -183,7 +180,7 @@ def picture_pool(people: int, seed: int) -> FacePictures:
     for size in (FRAME_SIZE, PHOTO_SIZE):
         places = np.arange(people // 2) % len(PLACES)
         scenes += list(render_scene(places, rng.integers(0, 2**31, len(places)), size))
-    no_faces = [np.zeros((0, 7, 2), dtype=np.float32)] * len(scenes)
+    no_faces: list[Floats] = [np.zeros((0, 7, 2), dtype=np.float32)] * len(scenes)
     return FacePictures(
         {
             "one_face": (list(frames.images), list(frames.faces())),

@@ -10,7 +10,7 @@ import logging
 import tempfile
 from collections.abc import AsyncIterator, Awaitable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import IO, TypeVar
+from typing import IO
 
 from fastapi import Request
 from fastapi.concurrency import run_in_threadpool
@@ -21,8 +21,6 @@ from serve.api.photos import photo_body
 
 _RETRY_S = 30.0
 _log = logging.getLogger("magicid.serve")
-
-Result = TypeVar("Result")
 
 
 @asynccontextmanager
@@ -56,7 +54,7 @@ async def receive_video(
         yield file, texts
 
 
-async def unless_disconnected(request: Request, work: Awaitable[Result]) -> Result:
+async def unless_disconnected[Result](request: Request, work: Awaitable[Result]) -> Result:
     """Await work for a request whose body has been read. If the client leaves, cancel it and raise ApiError (400).
 
     Ray Serve cancels such a request itself, but uvicorn does not.

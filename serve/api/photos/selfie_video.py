@@ -104,7 +104,7 @@ async def _decode(call: Call, video: IO[bytes]) -> tuple[str, Extraction]:
 
 def _video_id(video: IO[bytes]) -> str:
     video.seek(0)
-    return hashlib.file_digest(video, "sha256").hexdigest()[:8]  # type: ignore[arg-type]  # IO omits `readinto`.
+    return hashlib.file_digest(video, "sha256").hexdigest()[:8]  # type: ignore[call-overload]  # IO omits `readinto`.
 
 
 def _earlier_choice(call: Call, enrolment: Enrolment, video_id: str, files: dict[str, bytes]) -> dict[str, bytes]:

@@ -62,7 +62,7 @@ def _allow(request: Request, tenant: Tenant) -> Allowance:
         elif re.fullmatch(NAME_PATTERN, name):  # The route rejects any other name, which a database may not accept.
             call.reject_verifier()
             prepare_upload(call, requested_id, name)
-    except (ApiError, EnrolmentError):
+    except ApiError, EnrolmentError:
         enforce_rate_limit(request, tenant)  # The route will not see this request.
         raise
     return allowance

@@ -39,7 +39,7 @@ def from_json(expected: str) -> BeforeValidator:
             return value
         try:
             return json.loads(value)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise ValueError(f"must be {expected}") from None
 
     return BeforeValidator(parse)

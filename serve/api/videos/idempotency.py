@@ -42,7 +42,7 @@ def check_same_request(call: Call, body: CreateVideo, job: Job) -> None:
     has_same_source = _source_id(body) == (source.id if source else None)
     try:
         chosen, takes = validate(call, body)
-    except (ApiError, MagicIDError):
+    except ApiError, MagicIDError:
         if job.body_sha256 is None and source and has_same_source and _has_same_stated_fields(job, body):
             return
         raise

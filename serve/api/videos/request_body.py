@@ -52,7 +52,7 @@ async def read_body(request: Request) -> CreateVideo:
 def _parse_json(data: bytes) -> Any:
     try:
         return json.loads(data)
-    except (ValueError, RecursionError):  # includes invalid UTF-8
+    except ValueError, RecursionError:  # includes invalid UTF-8
         raise ApiError(400, "invalid_json", "the body is not valid JSON in UTF-8") from None
 
 

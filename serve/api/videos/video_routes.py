@@ -204,7 +204,7 @@ def retrieve_video(request: Request, bearer: Bearer, video_id: VideoId) -> Respo
     try:
         call.reject_verifier()
         job, position = call.jobs.get_with_position(video_id, call.scope)
-    except (ApiError, NotFound):
+    except ApiError, NotFound:
         enforce_rate_limit(request, call.tenant)
         raise
     enforce_rate_limit(request, call.tenant, is_free=call.context.parts.tenants.free_polls.take(call.tenant.name, job))
