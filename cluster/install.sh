@@ -113,8 +113,8 @@ download_python() {
     python=$(tail -n 1 "$log")
 }
 
+# An existing environment is cleared only once a Python for the new one has been found.
 create_environment() {
-    rm -rf "$venv"
     if [[ ${PYTHON:-} ]]; then
         python=$PYTHON
         can_create_venv "$python" ||
@@ -124,11 +124,6 @@ create_environment() {
         python=$(first_python can_create_venv) || download_python
     fi
     logged "$python" -m venv --clear "$venv" || fail_with_log "$python could not create $venv."
-}
-
-# An interrupted installation can leave incomplete packages, and an earlier release may have used another Python.
-can_reuse_environment() {
-    [[ ! -e $venv/.installing ]] && is_supported_cpython "$venv/bin/python" && has_pip "$venv/bin/python"
 }
 
 warn_about_memory() {
@@ -150,7 +145,12 @@ install_runtime() {
         fail "Ray cannot start workers from $(pwd -P)." \
             "Move the checkout to a path without quotes, backslashes or colons."
     warn_about_memory
-    can_reuse_environment &>/dev/null || create_environment
+    # An interrupted installation can leave incomplete packages, so it starts again.
+    { [[ ! -e $venv/.installing ]] && has_pip "$venv/bin/python" &>/dev/null; } || rm -rf "$venv"
+    if ! is_supported_cpython "$venv/bin/python" &>/dev/null; then
+        [[ ! -e $venv ]] || echo "$venv does not have $supported, so a new environment will replace it."
+        create_environment
+    fi
     echo "Installing the locked packages into $venv with $("$venv/bin/python" -V) (once; a few minutes). Details: $log"
     touch "$venv/.installing"
     use_settings_of_pip "$venv/bin/python"
@@ -173,6 +173,7 @@ install_dev() {
 }
 
 install_newest() {
+    rm -rf "$venv"
     create_environment
     echo "Installing the newest packages into $venv. Details: $log"
     # pip would put the mirror's password on the command line of an isolated build.

@@ -57,15 +57,29 @@ def test_a_python_that_does_not_start_is_skipped(machine):
     assert "chose python." in machine.set_up(succeeds=False)
 
 
+def add_environment(machine, change):
+    """Give the checkout a `.venv` that has pip, and return its Python."""
+    machine.add_python("earlier", change, has_pip=True, can_install=False)
+    script = (machine.programs / "earlier").read_text()
+    python = machine.checkout / ".venv/bin/python"
+    python.parent.mkdir(parents=True)
+    (machine.programs / "earlier").rename(python)
+    python.write_text(script.replace("\n", '\n[ "$3" != --version ] || exit 0\n', 1))
+    return python
+
+
+def test_an_old_environment_stays_if_no_python_can_replace_it(machine):
+    python = add_environment(machine, TOO_OLD)
+    assert "magicid needs Python 3.14" in machine.set_up(succeeds=False)
+    assert python.exists()
+
+
 @pytest.mark.parametrize(("change", "is_replaced"), [("pass", False), (TOO_OLD, True)])
 def test_an_environment_is_replaced_if_its_python_is_too_old(machine, change, is_replaced):
     machine.add_python("python3", can_install=False)
-    machine.add_python("earlier", change, has_pip=True, can_install=False)
-    earlier = machine.programs / "earlier"
-    earlier.write_text(earlier.read_text().replace("\n", '\n[ "$3" != --version ] || exit 0\n', 1))  # It has pip.
-    (machine.checkout / ".venv/bin").mkdir(parents=True)
-    earlier.rename(machine.checkout / ".venv/bin/python")
-    assert ("chose python3." in machine.set_up(succeeds=False)) == is_replaced
+    add_environment(machine, change)
+    output = machine.set_up(succeeds=False)
+    assert ("a new environment will replace it" in output, "chose python3." in output) == (is_replaced, is_replaced)
 
 
 def test_a_named_python_is_used_or_rejected(machine):
