@@ -144,7 +144,11 @@ def _read_blocks(location: str) -> Iterator[bytes]:
         size = files.file_size(location)
         try:
             for start in range(0, size, _BLOCK_BYTES):
-                yield files.read_range(location, start, min(start + _BLOCK_BYTES, size))
+                block = files.read_range(location, start, min(start + _BLOCK_BYTES, size))
+                if len(block) == size:  # A web server without range requests sends the whole file.
+                    yield block[start:]
+                    break
+                yield block
         except StorageError as error:
             if storage_errors.outage(error) or files.file_version(location) == version:  # It may have become shorter.
                 raise

@@ -6,7 +6,10 @@ import gc
 import random
 import tracemalloc
 from collections.abc import Iterator
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from threading import Thread
 
 import pytest
 
@@ -53,6 +56,16 @@ def test_a_copy_equals_its_source(store: str, size: int) -> None:
     assert storage.read_bytes(f"{store}/new/target") == data
     assert hash_file(f"{store}/new/target") == digest(data)
     assert storage.list_relative(store) == ["new/target", "source"]
+
+
+@pytest.mark.process_timing
+def test_a_large_file_is_copied_from_a_web_server_that_ignores_ranges(tmp_path) -> None:
+    (tmp_path / "source").write_bytes(LARGE)
+    with ThreadingHTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=tmp_path)) as server:
+        Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01}, daemon=True).start()
+        copied = copy_file(f"http://127.0.0.1:{server.server_port}/source", f"{tmp_path}/target")
+        server.shutdown()
+    assert copied == digest((tmp_path / "target").read_bytes()) == digest(LARGE)
 
 
 def test_a_missing_source_leaves_the_target(store: str) -> None:
