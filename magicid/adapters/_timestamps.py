@@ -135,21 +135,27 @@ class _Handler(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         if self.path != self.server.path:
             return
+        if self.server.was_asked:  # c2pa may repeat a request that a slow authority has drawn out.
+            self._reject()
+            return
         self.server.was_asked = True
         try:
             reply = self.server.forward(self.rfile.read(int(self.headers["Content-Length"])))
         except Exception as error:  # The signing thread reports it. Even a missing CA bundle raises here.
             self.server.error = error
-            # c2pa would retry after any server error or a closed connection, regardless of the authority's pause.
-            self.send_response_only(httpx.codes.BAD_REQUEST)
-            self.send_header("Content-Length", "0")
-            self.end_headers()
+            self._reject()
             return
         self.send_response_only(httpx.codes.OK)
         self.send_header("Content-Type", "application/timestamp-reply")
         self.send_header("Content-Length", str(len(reply)))
         self.end_headers()
         self.wfile.write(reply)
+
+    def _reject(self) -> None:
+        """Respond with a client error. After a closed connection, c2pa retries regardless of the authority's pause."""
+        self.send_response_only(httpx.codes.BAD_REQUEST)
+        self.send_header("Content-Length", "0")
+        self.end_headers()
 
 
 @contextmanager

@@ -426,7 +426,7 @@ def _is_http_url(url: str) -> bool:
 
 
 def _roots(pem: bytes | None) -> set[str]:
-    """Return each certificate as PEM text in one form, so that two files' certificates can be compared."""
+    """Return each certificate as PEM text. Raises ProvenanceError if the file is not PEM."""
     try:
         certificates = [] if pem is None else x509.load_pem_x509_certificates(pem)
     except ValueError:

@@ -114,3 +114,15 @@ def test_the_relay_forwards_only_its_own_path_and_then_closes():
         assert httpx.post(relay.url, content=b"ab", trust_env=False).content == b"ba"
     until(lambda: _timestamps._THREAD_NAME not in [thread.name for thread in threading.enumerate()])
     assert relay.socket.fileno() == -1
+
+
+def test_the_relay_forwards_only_one_request():
+    queries = []
+
+    def forward(query):
+        queries.append(query)
+        return b"stamp"
+
+    with _timestamps._relay(forward) as relay:
+        statuses = [httpx.post(relay.url, content=query, trust_env=False).status_code for query in (b"one", b"two")]
+    assert (statuses, queries) == ([200, 400], [b"one"])
