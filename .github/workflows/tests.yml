@@ -42,6 +42,7 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version-file: .python-version
+        if: matrix.target != 'test-image'  # The image needs a portable Python, which `make setup` then downloads.
       - uses: actions/setup-node@v6
         with:
           node-version: 26

@@ -148,7 +148,7 @@ def draw_people(painter: Painter, looks: Looks, pose: Floats, size: int) -> Floa
     shape = ellipse(window.x, window.y + 0.06, col(reach - 0.01), col(-crown - 0.06))
     half = np.maximum(bottom + 0.5, 0.3) / 2
     fall = box(window.x, window.y - col(half - 0.5), col(reach), col(half), col(np.minimum(half, 0.34)))
-    short_hair_offset: NDArray[Any] = np.where(bottom > -0.2, 0, 9)  # It removes the falling part from short hair.
+    short_hair_offset: NDArray[Any] = np.where(bottom > -0.2, 0, 9)  # A large distance hides the long hair.
     shape = np.minimum(np.maximum(shape, window.y - 0.1), fall + col(short_hair_offset))
     shape = np.minimum(shape, np.hypot(window.x, window.y - col(knot)) - col(0.32 * looks.bun - 0.05))
     dark = looks.hair * 0.80

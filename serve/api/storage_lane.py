@@ -71,7 +71,10 @@ class _Lane:
 
 
 def _awaits_thread(request: asyncio.Task[Any]) -> bool:
-    """Return whether a task is suspended in AnyIO's `run_sync`. AnyIO's limiter does not name its tokens' tasks."""
+    """Return whether a task is suspended in AnyIO's `run_sync`. AnyIO's limiter does not name its tokens' tasks.
+
+    A call inside an asynchronous generator is not found, so routes must not use the storage from one.
+    """
     awaited: object = request.get_coro()
     while isinstance(awaited, CoroutineType):
         if awaited.cr_code is anyio.to_thread.run_sync.__code__:

@@ -28,7 +28,7 @@ OLD_WEIGHTS = "pytorch_model.bin"
 _LONGEST_TIMEOUT_S = 86_400
 
 _file_locks.use_for_hub_downloads()
-# Users of slow mirrors set timeouts of many years, but the Hub's HTTP client overflows above 24 days.
+# The Hub's HTTP client overflows with a timeout above 24 days, so both timeouts are capped at one day.
 constants.HF_HUB_ETAG_TIMEOUT = min(constants.HF_HUB_ETAG_TIMEOUT, _LONGEST_TIMEOUT_S)
 constants.HF_HUB_DOWNLOAD_TIMEOUT = min(constants.HF_HUB_DOWNLOAD_TIMEOUT, _LONGEST_TIMEOUT_S)
 
@@ -98,6 +98,7 @@ def look_at_file(location: str) -> Snapshot:
     repository = f"{owner}/{model}"
     with _wrap_hub_errors(repository):
         url = huggingface_hub.hf_hub_url(repository, name)
+        # The function's default timeout was bound before this module capped it.
         metadata = huggingface_hub.get_hf_file_metadata(url, timeout=constants.HF_HUB_ETAG_TIMEOUT)
     return Snapshot(repository, str(metadata.commit_hash), {name: metadata.size or 0})
 

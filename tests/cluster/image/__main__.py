@@ -106,7 +106,7 @@ def main() -> None:
     if not (shutil.which("buildah") and shutil.which("debootstrap")):
         sys.exit("Building the image needs more programs. Run: apt install buildah debootstrap debian-archive-keyring")
     if sys.base_prefix == "/usr":
-        sys.exit("The image gets a copy of this Python, so create .venv with one from uv, pyenv or conda.")
+        sys.exit("The system's Python cannot be copied into the image. Recreate .venv with a Python from uv or conda.")
     with tempfile.TemporaryDirectory(prefix="magicid-image-") as folder:
         buildah = Buildah(Path(folder))
         try:

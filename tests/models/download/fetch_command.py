@@ -27,7 +27,7 @@ def magicid(server: HubServer, raft: str, folder: Path, *arguments: str) -> subp
         "HF_HUB_OFFLINE": "0",
         "HF_HOME": str(folder / "hf-home"),
         "HF_HUB_DISABLE_TELEMETRY": "1",
-        "HF_HUB_ETAG_TIMEOUT": "1500000000",  # Users of slow mirrors set such values, which overflow a socket's wait.
+        "HF_HUB_ETAG_TIMEOUT": "1500000000",  # Without magicid's cap, these values overflow the HTTP client.
         "HF_HUB_DOWNLOAD_TIMEOUT": "1500000000",
         "MAGICID_PACKS_URL": f"{server.url}/packs",
         "MAGICID_MODEL_CACHE": str(folder / "cache"),
