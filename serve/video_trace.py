@@ -124,10 +124,11 @@ def trace_file(database: Database, data: bytes, trust: Trust, watermarker: str =
     if origin := origins.find(database, storage.sha256_bytes(data), claim.video_id if claim else None):
         if origin.is_same_file:
             return Trace("stored_file", [origin])
-        is_own = provenance.names_certificate(data, {*signers.recorded(database), *trust.signers})
-        if is_own and record.state == provenance.VALID:
+        own_certificates = {*signers.recorded(database), *trust.signers}
+        stamp_root = trust.root if trust.timestamp_root is None else trust.timestamp_root
+        if record.state == provenance.VALID and provenance.names_certificate(data, own_certificates, stamp_root):
             return Trace("signature", [origin])
-        return Trace("claim", [origin], _why_unproven(record, is_own=is_own), signed_by=_signer(record))
+        return Trace("claim", [origin], _why_unproven(record), signed_by=_signer(record))
     if claim is None:
         return _trace_watermarks(database, locate_marks(data, watermarker))
     if claim.video_id:
@@ -144,14 +145,14 @@ def trace_file(database: Database, data: bytes, trust: Trust, watermarker: str =
     return Trace("none", [], f"{problem} made it: `magicid provenance` shows its adapter")
 
 
-def _why_unproven(record: provenance.Provenance, *, is_own: bool) -> str:
-    if record.state != provenance.VALID and not record.is_only_expired:
-        return "the file or its manifest was changed after it was signed, so the video's id may have been copied"
-    if not is_own:
+def _why_unproven(record: provenance.Provenance) -> str:
+    if record.state == provenance.VALID:
         return (
             "the signer's certificate is not on record as this endpoint's, and anyone can copy a video's id: "
             "if an earlier release of this endpoint used the certificate, give its PEM file as --signer"
         )
+    if not record.is_only_expired:
+        return "the file or its manifest was changed after it was signed, so the video's id may have been copied"
     if record.stamped_at:
         return "the signer's certificate has expired: give the time-stamp authority's root as --timestamp-root"
     return "the signer's certificate has expired without a time stamp"

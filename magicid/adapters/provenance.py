@@ -323,16 +323,22 @@ def read(data: bytes, root: bytes | None = None, timestamp_root: bytes | None = 
     )
 
 
-def names_certificate(data: bytes, fingerprints: Collection[str]) -> bool:
+def names_certificate(data: bytes, fingerprints: Collection[str], timestamp_root: bytes | None = None) -> bool:
     """Return whether a file's manifest names one of these certificates, and no other under their roots, as its signer.
 
     This proves the signer only if `read` also finds the manifest valid.
 
     Args:
         fingerprints: The hex SHA-256 of each certificate's DER encoding.
+        timestamp_root: PEM root certificates of time-stamp authorities. An expired certificate is recognised only with
+            a stamp under them.
+
+    Raises:
+        ProvenanceError: `timestamp_root` is not PEM.
     """
     allowed = b"\n".join(base64.b64encode(bytes.fromhex(each)) for each in fingerprints).decode()
     anchors = [{"trust_kind": "manifest", "trust_anchors": "", "allowed_list": allowed}]
+    anchors += _anchors(tsa=_roots(timestamp_root))
     try:
         return bool(allowed) and _SIGNER_TRUSTED in _validate(data, anchors).successes
     except c2pa.C2paError:

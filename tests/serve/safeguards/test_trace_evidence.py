@@ -93,12 +93,14 @@ def test_an_expired_certificate_of_the_endpoint_needs_a_trusted_stamp(site):
     with timestamp_authority(site.folder / "authority") as authority:
         certificate = leaf(end=4 / 86400)
         stamped, unstamped = (signed_with(site, certificate, url) for url in (authority.url, ""))
+        foreign = signed_with(site, leaf(end=3 / 86400), authority.url)
     signers.record(site.endpoint.database, certificate.pem)
     time.sleep(max(0, certificate.expires_at.timestamp() - time.time()) + 1.1)
     stamp_root = pem_file(site, "stamps.pem", STAMP_ROOT.pem)
     assert "--timestamp-root" in trace(site, stamped)[2]["problem"]
     assert [trace(site, stamped, option, stamp_root)[0] for option in ("--timestamp-root", "--root")] == [0, 0]
     assert "without a time stamp" in trace(site, unstamped, "--timestamp-root", stamp_root)[2]["problem"]
+    assert "not on record" in trace(site, foreign, "--timestamp-root", stamp_root)[2]["problem"]
 
 
 def reuse_name(site, name="team-a"):
