@@ -214,6 +214,7 @@ def _execute_supervised(
             yield row
     finally:
         has_started = supervisor.close_execution.remote(workload)
+        gc.collect()  # After an actor's death, reference cycles hold the other actors' handles, and thus their GPUs.
     if not ray.get(has_started):  # No attempt was counted, so further executions might never end.
         raise MagicIDError("no worker received its work", "see ray-data.log in Ray's log folder")
 

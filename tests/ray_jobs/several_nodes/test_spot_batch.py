@@ -5,7 +5,9 @@ replaces the model. It records each model "load", each video's "start" and each 
 while the file `hold` exists.
 """
 
+import gc
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 
 import pytest
 import ray
@@ -31,6 +33,16 @@ def waiting_actors():
     return sum("GenerateVideos" in actor["ActorClassName"] for actor in pending)
 
 
+@contextmanager
+def without_automatic_collections():
+    """Keep a reference cycle alive until the job collects it, as happens in a driver that only waits."""
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.enable()
+
+
 def shrink_to(cluster, gpus):
     cluster.grow_to(gpus)
     while ray.cluster_resources()["GPU"] > gpus:
@@ -44,7 +56,7 @@ def test_a_living_actor_takes_over_a_lost_nodes_rows_and_no_other_loads_the_mode
     monkeypatch.setattr(ray_data, "GROWTH_STEP", 1)
     maker = SleepingMaker(tmp_path, clip_s=0.2)
     (hold := tmp_path / "hold").touch()
-    with ThreadPoolExecutor() as threads:
+    with ThreadPoolExecutor() as threads, without_automatic_collections():
         running = threads.submit(run_batch, maker, 30)
         try:
             wait_until(lambda: len(maker.events("start")) == 2 and waiting_actors())
@@ -53,7 +65,7 @@ def test_a_living_actor_takes_over_a_lost_nodes_rows_and_no_other_loads_the_mode
         finally:
             hold.unlink()
         assert {video.status for video in running.result()} == {"completed"}
-    wait_until(lambda: not waiting_actors())
+        wait_until(lambda: not waiting_actors() and ray.available_resources().get("GPU") == 1)
     assert maker.delivered_rows() == list(range(30))
     assert (len(maker.events("load")), len(maker.events("clip"))) == (2, 30)
 
