@@ -69,10 +69,10 @@ def run_job(cluster: Cluster, gpus: int, disturbances: Sequence[str] = (), enrol
 
 
 def wait_for_release(timeout_s: float) -> None:
-    """Wait until the autoscaler has released every node, but for at most this long."""
+    """Wait until the autoscaler has released every requested node, but for at most this long."""
     log = EventLog(events.folder())
     deadline = time.monotonic() + timeout_s
-    while len(log.of("released")) < len(log.of("joined")) and time.monotonic() < deadline:
+    while len(log.of("released")) < len(log.of("requested")) and time.monotonic() < deadline:
         time.sleep(1)
 
 

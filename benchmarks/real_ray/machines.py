@@ -63,7 +63,7 @@ def configure_head(folder: Path, nodes: int, resources: dict[str, int], speed: f
 
 @contextmanager
 def following_autoscaler(folder: Path, start_node: Callable[[dict[str, str]], Node]) -> Iterator[None]:
-    """Run a node for each file in the folder, and record the events "joined" and "released".
+    """Run a node for each file in the folder, and record the events "requested", "joined" and "released".
 
     Args:
         start_node: starts a node with further environment variables, and waits until it has joined.
@@ -72,6 +72,7 @@ def following_autoscaler(folder: Path, start_node: Callable[[dict[str, str]], No
 
     def rent(file: Path) -> None:
         requested = time.time()
+        events.record("requested", machine=file.name)
         node = start_node({events.MACHINE: file.name, "RAY_NODE_TYPE_NAME": "gpu"})
         events.record("joined", requested, machine=file.name)
         while file.exists():
