@@ -28,9 +28,6 @@ OLD_WEIGHTS = "pytorch_model.bin"
 _LONGEST_TIMEOUT_S = 86_400
 
 _file_locks.use_for_hub_downloads()
-# The Hub's HTTP client overflows with a timeout above 24 days, so both timeouts are capped at one day.
-constants.HF_HUB_ETAG_TIMEOUT = min(constants.HF_HUB_ETAG_TIMEOUT, _LONGEST_TIMEOUT_S)
-constants.HF_HUB_DOWNLOAD_TIMEOUT = min(constants.HF_HUB_DOWNLOAD_TIMEOUT, _LONGEST_TIMEOUT_S)
 
 
 class HubUnavailable(BackboneError, StorageError):
@@ -216,6 +213,12 @@ def _http_status(error: BaseException | None) -> int | None:
     return None
 
 
+def _cap_timeouts() -> None:
+    """Limit the Hub's timeouts to one day, because its HTTP client overflows with one above 24 days."""
+    constants.HF_HUB_ETAG_TIMEOUT = min(constants.HF_HUB_ETAG_TIMEOUT, _LONGEST_TIMEOUT_S)
+    constants.HF_HUB_DOWNLOAD_TIMEOUT = min(constants.HF_HUB_DOWNLOAD_TIMEOUT, _LONGEST_TIMEOUT_S)
+
+
 @contextmanager
 def _wrap_hub_errors(
     repository: str,
@@ -226,6 +229,7 @@ def _wrap_hub_errors(
 
     For HTTP 401, 403 and 404, the message says that the Hub "has {missing} {repository}", and suggests `action`.
     """
+    _cap_timeouts()
     try:
         yield
     except Exception as error:  # The exception types come from several HTTP libraries.
