@@ -59,7 +59,8 @@ def test_a_copy_equals_its_source(store: str, size: int) -> None:
 
 
 @pytest.mark.process_timing
-def test_a_large_file_is_copied_from_a_web_server_that_ignores_ranges(tmp_path) -> None:
+def test_a_large_file_is_copied_from_a_web_server_that_ignores_ranges(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(_streams, "_BLOCK_BYTES", BLOCK)
     (tmp_path / "source").write_bytes(LARGE)
     with ThreadingHTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=tmp_path)) as server:
         Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01}, daemon=True).start()

@@ -70,6 +70,22 @@ def test_a_burst_waits_while_the_storage_responds(bench, monkeypatch):
     assert {response.status_code for response in asyncio.run(burst())} == {200}
 
 
+def test_a_request_that_waits_without_a_thread_takes_no_place(monkeypatch):
+    monkeypatch.setattr(storage_lane, "TENANT_PLACES", 1)
+    monkeypatch.setattr(storage_lane, "STALLED_S", 1)
+
+    async def wait_for_each_other():
+        both_admitted = asyncio.Barrier(2)
+
+        async def request():
+            await storage_lane.enter("team-a")
+            return await both_admitted.wait()
+
+        return await asyncio.gather(request(), request())
+
+    assert sorted(asyncio.run(wait_for_each_other())) == [0, 1]
+
+
 def test_the_retry_of_a_rejected_video_creates_a_new_one(bench, monkeypatch):
     monkeypatch.setattr(storage_lane, "TENANT_PLACES", 1)
 
