@@ -135,7 +135,7 @@ class _Handler(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         if self.path != self.server.path:
             return
-        if self.server.was_asked:  # c2pa may repeat a request that a slow authority has drawn out.
+        if self.server.was_asked:  # c2pa may repeat its request if the authority responds slowly.
             self._reject()
             return
         self.server.was_asked = True

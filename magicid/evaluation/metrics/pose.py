@@ -52,7 +52,7 @@ class PoseMetrics:
         else:
             poses = run_in_batches(self.estimator.poses, clips)
         rates = [sample.fps / max(1, round(sample.fps / MOTION_FPS)) for sample in samples]
-        return list(map(head_motion_columns, poses, rates))
+        return list(map(head_motion_columns, poses, rates, strict=False))
 
 
 def head_motion_columns(poses: NDArray[Any], rate: float) -> Columns:

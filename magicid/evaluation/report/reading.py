@@ -239,6 +239,6 @@ def _modified(run: Run, name: str) -> datetime | None:
     fs, path = storage.open_fs(run.path(name))
     try:
         modified = fs.modified(path)
-    except OSError, NotImplementedError:
+    except OSError, NotImplementedError:  # Some file systems have no modification times.
         return None
     return modified.astimezone(UTC) if isinstance(modified, datetime) else None

@@ -48,7 +48,9 @@ def _conv3d(
         return torch.conv3d(clips, weight, bias, stride, padding, dilation, groups)
     padding, stride, dilation = ([n] * 3 if isinstance(n, int) else list(n) for n in (padding, stride, dilation))
     is_frozen = not weight.requires_grad and (bias is None or not bias.requires_grad)
-    is_plain = groups == 1 and {*stride, *dilation} == {1} and all(map(operator.lt, padding, weight.shape[2:]))
+    is_plain = (
+        groups == 1 and {*stride, *dilation} == {1} and all(map(operator.lt, padding, weight.shape[2:], strict=False))
+    )
     if clips.requires_grad and is_frozen and is_plain:
         return _FrozenConvolution.apply(clips, weight, bias, padding)  # type: ignore[no-any-return]  # `apply` is untyped
     return torch.mkldnn_convolution(clips, weight, bias, padding, stride, dilation, groups)

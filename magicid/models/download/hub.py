@@ -95,7 +95,7 @@ def look_at_file(location: str) -> Snapshot:
     repository = f"{owner}/{model}"
     with _wrap_hub_errors(repository):
         url = huggingface_hub.hf_hub_url(repository, name)
-        # The function's default timeout was bound before this module capped it.
+        # The function's default argument still holds the timeout without our cap.
         metadata = huggingface_hub.get_hf_file_metadata(url, timeout=constants.HF_HUB_ETAG_TIMEOUT)
     return Snapshot(repository, str(metadata.commit_hash), {name: metadata.size or 0})
 

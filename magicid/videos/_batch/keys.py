@@ -129,7 +129,7 @@ class RowKeys:
             stored_records = [_KnownRow(**record) for record in stored[people]]
             earlier = stored_records or migrated[people]
             records = _match_records(their_rows, earlier, self._inventory)
-            records = list(map(self._with_inherited_file, their_rows, records))
+            records = list(map(self._with_inherited_file, their_rows, records, strict=False))
             tasks += [row.to_task(record.key, record.seed, record.file) for row, record in zip(their_rows, records)]
 
             # A row that has left the table keeps its record as long as the destination knows its video.
