@@ -37,8 +37,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 from unittest.mock import patch
 
-import s3fs
-
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
@@ -100,6 +98,8 @@ class Cost:
 @contextmanager
 def recording_requests() -> Iterator[list[Request]]:
     """Yield a list that receives each S3 request of this process, including the failed ones."""
+    import s3fs  # The GPU tests import this module in environments without the extra `s3`.
+
     requests: list[Request] = []
     call = s3fs.S3FileSystem._call_s3
 

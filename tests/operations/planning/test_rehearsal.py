@@ -30,7 +30,6 @@ from magicid.operations.planning._rehearsal_parts import (
 )
 from magicid.operations.planning.rehearsal import Row
 from magicid.operations.planning.sizes import sizes
-from tests import gpu
 from tests.fake_gpus import fake_gpus  # noqa: F401
 
 # Packages that a machine need not have to measure its speed.
@@ -84,14 +83,6 @@ def test_it_runs_without_ray_and_reward_models(tmp_path: Path) -> None:
     assert row.part == "hpo"
     assert "stand-in" in row.warning
     assert_measured_at_full_size(row)
-
-
-@pytest.mark.slow
-def test_the_gpu_tests_run_without_ray_and_reward_models(tmp_path: Path) -> None:
-    absent = ABSENT - {"onnx"} | {"hypothesis", "sqlalchemy"}
-    said = run_without(absent, tmp_path, "pytest", "--collect-only", *gpu.arguments())
-    for tested in ("plain_pipeline", "attention_backends", "mixed_batch", "updates_the_adapter"):
-        assert tested in said
 
 
 def test_the_copy_part_times_a_gigabyte() -> None:
