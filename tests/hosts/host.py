@@ -24,6 +24,7 @@ ROOT = Path(__file__).resolve().parents[2]
 SYSTEM_PATH = "/usr/local/bin:/usr/bin:/usr/sbin"
 NAMESPACES = ("--net", "--mount", "--uts", "--ipc", "--pid", "--fork", "--kill-child", "--mount-proc")
 PRIVATE_FOLDERS = ("srv", "tmp")  # /tmp is mounted last, because that hides the hosts' disks.
+UNPRIVILEGED_ID = 65534  # The user `nobody` and the group `nogroup`.
 ENVIRONMENT = {
     "HOME": "/srv/home",
     "LANG": "C.UTF-8",
@@ -126,6 +127,16 @@ class Host:
         )
         assert not (check and result.returncode), f"{self.name}: {script}\n{result.stdout[-6000:]}"
         return result
+
+    def require_python_for_other_users(self) -> None:
+        """Fail at once if only root can run Python here. Other users' services would otherwise time out much later."""
+        as_nobody = f"setpriv --reuid={UNPRIVILEGED_ID} --regid={UNPRIVILEGED_ID} --clear-groups"
+        # setpriv still has root's capabilities when it opens its program, so `env` must open Python.
+        result = self.run(f"{as_nobody} env {sys.executable} -c pass", check=False)
+        assert result.returncode == 0, (
+            f"Only root can run {sys.executable}: {result.stdout.strip()}. Remove the environment, and create it again "
+            "with `make setup PYTHON=PATH` from an interpreter that lies outside of root's home folder."
+        )
 
     def start(self, script: str, name: str) -> Path:
         """Start a shell script in the background, and return its log."""

@@ -35,6 +35,18 @@ def test_hosts_share_only_the_named_folder_and_have_no_route_out(network, tmp_pa
 
 
 @pytest.mark.distributed
+def test_a_python_that_only_root_can_run_is_reported(network, monkeypatch):
+    host = network.add("one")
+    host.run("mkdir -m 755 /tmp/home && ln -s /bin/true /tmp/home/python")
+    monkeypatch.setattr("sys.executable", "/tmp/home/python")
+    host.require_python_for_other_users()
+
+    host.run("chmod 700 /tmp/home")
+    with pytest.raises(AssertionError, match=r"Only root can run /tmp/home/python: .*Permission denied"):
+        host.require_python_for_other_users()
+
+
+@pytest.mark.distributed
 def test_a_cut_is_silent_until_it_is_healed(network):
     store = network.add("store")
     client = network.add("client")

@@ -53,6 +53,7 @@ def control_plane(folder, *further_controllers):
 def cluster_with_kubelet(folder):
     """Yield a running `Kubelet`, whose control plane has one large node, `NAMESPACE` and the workloads' controllers."""
     with control_plane(folder, "endpointslice", "job", "deployment", "replicaset", "garbagecollector") as plane:
+        plane.host.require_python_for_other_users()  # The pods do not run as root.
         size = {"cpu": "64", "memory": "512Gi", "pods": "110"}
         plane.post("/api/v1/nodes", {"metadata": {"name": "node"}, "status": {"capacity": size, "allocatable": size}})
         plane.add_namespace(NAMESPACE)

@@ -61,6 +61,7 @@ class Slurm:
         for node in self.nodes:
             del node.environment["OMP_NUM_THREADS"]
             self._mount(node)
+            node.require_python_for_other_users()
             self.start_daemons(node)
         assert wait_for(lambda: self.run("sinfo -hN -p normal -o %t").split() == ["idle", "idle"], 120)
 
