@@ -25,8 +25,7 @@ class Section(BaseModel):
     @classmethod
     def marks[Mark](cls, kind: type[Mark]) -> list[tuple[str, Mark]]:
         """Return (key, mark) for each mark of one kind on this section's own fields."""
-        fields = cls.model_fields.items()
-        return [(key, mark) for key, field in fields for mark in field.metadata if isinstance(mark, kind)]
+        return list(_find_marks(cls, kind))
 
     @classmethod
     def never_hashed(cls, target: Hash) -> set[str]:
@@ -90,6 +89,12 @@ class Section(BaseModel):
         unused = [key for key, _ in self.marks(StoredIfUsed) if self._has_default(key)]
         unused += [key for key, mark in self.marks(RecipeDefault) if getattr(self, key) == mark.value]
         return {key: value for key, value in write(self).items() if key not in unused}
+
+
+@functools.cache  # Every dump and every hash of a recipe asks for the marks of all its sections.
+def _find_marks(section: type[Section], kind: type) -> tuple[tuple[str, Any], ...]:
+    fields = section.model_fields.items()
+    return tuple((key, mark) for key, field in fields for mark in field.metadata if isinstance(mark, kind))
 
 
 class ImportingSection(Section):
