@@ -138,7 +138,8 @@ def pytest_collection() -> None:
 def pytest_collection_finish() -> None:
     """Exclude the imported libraries from later collections, each of which would otherwise take up to a second."""
     gc.freeze()
-    gc.set_threshold(50_000)  # By default, Python collects after every 2,000 new objects.
+    # By default, Python collects after every 2,000 new objects. Most files now need only the collection at their end.
+    gc.set_threshold(1_000_000)
     gc.enable()
 
 

@@ -5,6 +5,7 @@ As a script, it prints the packages of the missing ones for `.ci/install-program
 
 from __future__ import annotations
 
+import os
 import shutil
 from pathlib import Path
 
@@ -15,6 +16,11 @@ NO_POSTGRES = "PostgreSQL is not installed: run `apt install postgresql`, or put
 NO_MINIO = "MinIO is missing: run `micromamba create -y -p build/minio -c conda-forge minio-server`"
 NO_HELM = "Helm is missing: run `micromamba create -y -p build/helm -c conda-forge kubernetes-helm`"
 _DEBIAN = Path("/usr/lib/postgresql")  # Debian keeps the server programs off the PATH.
+
+
+def short_go_command_environment() -> dict[str, str]:
+    """Return the environment in which a short command of Helm or promtool spends the least CPU time on Go's runtime."""
+    return os.environ | {"GOMAXPROCS": "1", "GOGC": "400"}
 
 
 def find_browser() -> str | None:

@@ -9,6 +9,7 @@ import subprocess
 import pytest
 
 from tests.cluster.manifests import documents
+from tests.programs import short_go_command_environment
 
 pytestmark = pytest.mark.skipif(not shutil.which("promtool"), reason="promtool is not on PATH")
 
@@ -31,7 +32,8 @@ def assert_fires(folder, alert, series, expected):
     }
     (folder / "rules.yaml").write_text(json.dumps(rules))  # JSON is YAML, and much quicker to write.
     (folder / "test.yaml").write_text(json.dumps({"rule_files": ["rules.yaml"], "tests": [test]}))
-    result = subprocess.run(["promtool", "test", "rules", "test.yaml"], cwd=folder, capture_output=True, text=True)
+    command = ["promtool", "test", "rules", "test.yaml"]
+    result = subprocess.run(command, cwd=folder, env=short_go_command_environment(), capture_output=True, text=True)
     assert result.returncode == 0, result.stdout + result.stderr
 
 

@@ -1,0 +1,15 @@
+"""A fixture for test files in which every test would otherwise load the same face models again."""
+
+import functools
+
+import pytest
+
+from magicid.rewards.identity import IdentityReward
+
+
+@pytest.fixture(scope="module", autouse=True)
+def cached_face_models():
+    """Load each folder of face models once for the same options. The file's tests must not modify the result."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(IdentityReward, "from_pretrained", functools.cache(IdentityReward.from_pretrained))
+        yield
