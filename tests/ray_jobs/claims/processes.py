@@ -112,7 +112,7 @@ def wait_until(condition: Callable[[], object]) -> None:
     deadline = time.monotonic() + TIMEOUT_S
     while not condition():
         assert time.monotonic() < deadline, "the processes are stuck"
-        time.sleep(0.002)
+        time.sleep(0.01)
 
 
 class Cluster:

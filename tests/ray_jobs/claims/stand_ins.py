@@ -185,4 +185,5 @@ def install(monkeypatch) -> None:
         (customize, "summarise", lambda *_: 0),
     ):
         monkeypatch.setattr(owner, name, stand_in)
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")  # Every new worker would otherwise start nvidia-smi.
     monkeypatch.setattr("magicid.evaluation.report.build_report", _list_people)
