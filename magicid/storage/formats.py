@@ -60,8 +60,9 @@ def iter_table(location: str | Path, columns: list[str] | None = None) -> Iterat
     """Yield the rows of a Parquet file as dicts. Only one batch of rows is converted to Python objects at a time."""
     data = read_bytes(location)
     try:
-        # Most tables are so small that handing each column to a thread takes longer than decoding it.
-        for batch in pq.ParquetFile(io.BytesIO(data)).iter_batches(_BATCH_ROWS, columns=columns, use_threads=False):
+        # Most tables are so small that threads for reading ahead or for decoding cost more time than they save.
+        file = pq.ParquetFile(pa.BufferReader(data), pre_buffer=False)
+        for batch in file.iter_batches(_BATCH_ROWS, columns=columns, use_threads=False):
             yield from batch.to_pylist()
     except pa.ArrowException as error:
         raise StorageError(
