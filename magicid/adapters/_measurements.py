@@ -23,6 +23,7 @@ from magicid.recipe import FAST, STANDARD
 from magicid.runs import layout
 from magicid.runs.directory import CLIP_SUFFIXES, PERSONAL_CLIPS, Run, clip_uri
 from magicid.schema import MetricRow
+from magicid.storage._parquet import PARQUET_DAMAGE_ERRORS
 
 REVIEW_COPIES = "review"  # The folder of `magicid.videos._review_copies`, with a subfolder `<id>/<version>`.
 
@@ -117,7 +118,7 @@ def _read_if_intact(run: Run, uri: str) -> list[MetricRow]:
     data = storage.read_bytes(run.path(uri))
     try:
         return [schema.from_row(MetricRow, row) for row in pq.read_table(pa.BufferReader(data)).to_pylist()]
-    except pa.ArrowException, OSError, TypeError:
+    except (*PARQUET_DAMAGE_ERRORS, TypeError):
         return []
 
 

@@ -20,6 +20,7 @@ from magicid.runs import _ledger_files
 from magicid.runs.directory import Run
 from magicid.runs.layout import ID_PATTERN
 from magicid.runs.lifecycle import RUNNING, Record
+from magicid.storage._parquet import PARQUET_DAMAGE_ERRORS
 from magicid.utils import ids
 
 _EMPTY = pa.table({name: pa.array([], pa.string()) for name in ("identity_id", "state", "adapter")})
@@ -126,6 +127,6 @@ class LedgerReader:
         data = storage.read_bytes(location)
         try:
             return pq.ParquetFile(pa.BufferReader(data)).read(use_threads=False)
-        except (pa.ArrowException, OSError) as error:
+        except PARQUET_DAMAGE_ERRORS as error:
             problem = f"{storage.public_name(location)} is damaged: {error}"
             raise StorageError(problem, "restore it from a backup, or remove it and resume the run") from error

@@ -15,6 +15,7 @@ import pyarrow.parquet as pq
 import safetensors.numpy
 
 from magicid.errors import StorageError
+from magicid.storage._parquet import PARQUET_DAMAGE_ERRORS
 from magicid.storage.files import read_bytes, write_bytes
 from magicid.storage.locations import public_name
 
@@ -64,7 +65,7 @@ def iter_table(location: str | Path, columns: list[str] | None = None) -> Iterat
         file = pq.ParquetFile(pa.BufferReader(data), pre_buffer=False)
         for batch in file.iter_batches(_BATCH_ROWS, columns=columns, use_threads=False):
             yield from batch.to_pylist()
-    except pa.ArrowException as error:
+    except PARQUET_DAMAGE_ERRORS as error:
         raise StorageError(
             f"{public_name(location)} is not a whole Parquet file: {error}", "remove it and run again"
         ) from error

@@ -10,6 +10,7 @@ import pyarrow.parquet as pq
 from magicid import storage
 from magicid.errors import StorageError
 from magicid.storage import errors as storage_errors
+from magicid.storage._parquet import PARQUET_DAMAGE_ERRORS
 from magicid.storage._single_files import read_if_present
 
 
@@ -26,7 +27,7 @@ def decode(data: bytes | None, schema: pa.Schema) -> pa.Table | None:
         return schema.empty_table()
     try:
         return pq.ParquetFile(pa.BufferReader(data), page_checksum_verification=True).read().cast(schema)
-    except ValueError, OSError, pa.ArrowException:
+    except (*PARQUET_DAMAGE_ERRORS, ValueError):
         return None
 
 

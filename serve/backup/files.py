@@ -13,11 +13,11 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
-import pyarrow as pa
 import pyarrow.parquet as pq
 
 from magicid import storage
 from magicid.errors import StorageError
+from magicid.storage._parquet import PARQUET_DAMAGE_ERRORS
 from magicid.storage._single_files import read_if_present
 from magicid.storage._streams import HashMismatchError, copy_file, hash_file
 from serve.backup.folders import Backup
@@ -28,7 +28,7 @@ _PARSERS: dict[str, Callable[[bytes], object]] = {
     "json": json.loads,
     "jsonl": lambda data: [json.loads(line) for line in data.splitlines()],
     "toml": lambda data: tomllib.loads(data.decode()),
-    "parquet": lambda data: pq.read_table(io.BytesIO(data)),
+    "parquet": lambda data: pq.read_table(io.BytesIO(data)).column_names,  # Arrow decodes the names only on request.
 }
 
 
@@ -59,7 +59,7 @@ def is_valid(name: str, data: bytes | None) -> bool:
         return False
     try:
         parse(data)
-    except ValueError, OSError, pa.ArrowException:
+    except (*PARQUET_DAMAGE_ERRORS, ValueError):
         return False
     return True
 

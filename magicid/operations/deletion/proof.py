@@ -11,8 +11,6 @@ import json
 from collections import Counter
 from dataclasses import dataclass, field
 
-import pyarrow as pa
-
 from magicid import storage
 from magicid.errors import StorageError
 from magicid.operations.deletion.search import files, mentions, names_in_path, refers_to_person, row_of
@@ -57,7 +55,7 @@ def scan(location: str, identity_id: str, marks: set[str]) -> Proof:
     def examine(name: str) -> tuple[str, bool, str]:
         try:
             return (*_examine(run, name, identity_id, marks), "its content")
-        except (StorageError, ValueError, pa.ArrowException) as error:
+        except (StorageError, ValueError) as error:
             return "", run.has(name), f"it cannot be read: {error}"  # It may have been removed in the meantime.
 
     names = files(run)

@@ -23,6 +23,7 @@ from magicid.runs import layout
 from magicid.runs.directory import Run
 from magicid.runs.lock import hold_rewrite_lock
 from magicid.storage._error_codes import is_archived
+from magicid.storage._parquet import PARQUET_DAMAGE_ERRORS
 from magicid.utils import ids
 
 _VIDEO_SUFFIXES = (".mp4", ".mov", ".mkv", ".webm", ".avi")
@@ -120,7 +121,7 @@ class SharedTable:
         columns = {*(column.name for column in kind.people), *kind.required, "kind", kind.video}
         try:
             table = pq.ParquetFile(io.BytesIO(data)).read(sorted(columns - {""}))
-        except pa.ArrowException, OSError:
+        except PARQUET_DAMAGE_ERRORS:
             return empty if kind in layout.EVALUATION_FILES else None  # The former may be any file of the user's.
         places = self._find_candidates(table)
         rows = table.take(places).to_pylist() if len(places) else []

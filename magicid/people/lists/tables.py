@@ -20,7 +20,6 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 from urllib.parse import unquote
 
-import pyarrow as pa
 import pyarrow.parquet as pq
 
 from magicid.errors import ManifestError
@@ -29,6 +28,7 @@ from magicid.people.lists.limits import HEADER_WITHIN, MOST_JSON_BYTES, check_by
 from magicid.people.lists.text import open_text
 from magicid.people.lists.workbooks import Row, read_sheet
 from magicid.storage import file_size, public_name, read_bytes
+from magicid.storage._parquet import PARQUET_DAMAGE_ERRORS
 
 # The row's number, counted from 1 below the header, and its values by known column name.
 Record = tuple[int, dict[str, Any]]
@@ -243,7 +243,7 @@ def _read_parquet(data: bytes, columns: Columns) -> Iterator[Record]:
             yield number, columns.record(record.items())
     except OverflowError as error:
         raise ManifestError(f"{columns.shown} cannot be read: {error}", "remove infinite dates") from error
-    except (pa.ArrowException, OSError) as error:
+    except PARQUET_DAMAGE_ERRORS as error:
         raise ManifestError(f"{columns.shown} is not a valid Parquet file: {error}", "write it again") from error
 
 
