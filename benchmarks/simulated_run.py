@@ -251,18 +251,11 @@ class Simulation:
 
     async def _run_resizing(self, pool: Pool, size: Callable[[int], int]) -> None:
         """Run a pool whose size is a function of its unfinished pieces of work."""
-
-        async def keep_resizing() -> None:
-            while True:
-                await asyncio.sleep(RESIZE_S)
-                self.cluster.resize(pool, size(pool.unfinished()))
-
         pool.size = size(pool.unfinished())
         self.cluster.start(pool)
-        async with asyncio.TaskGroup() as tasks:
-            resizing = tasks.create_task(keep_resizing())
-            await pool.finished.wait()
-            resizing.cancel()
+        finished = asyncio.create_task(pool.finished.wait())
+        while not (await asyncio.wait([finished], timeout=RESIZE_S))[0]:
+            self.cluster.resize(pool, size(pool.unfinished()))
 
     def _update(self, names: list[str], **changes: Any) -> None:
         self.records_version += 1
