@@ -48,6 +48,8 @@ if os.environ.get("STRICT_SKIPS"):
 # The simulated GPU needs a C++ compiler and changes torch for the whole process, so it is collected only by name.
 collect_ignore = ["simulated_gpu"]
 
+LONG_TEST_KEYWORDS = ("slow", "distributed", "studies", "soak", "kubernetes", "slurm", "simulated_gpu")
+
 
 @pytest.fixture(scope="session", autouse=True)
 def without_fsync():
@@ -138,9 +140,16 @@ def pytest_collection() -> None:
 def pytest_collection_finish() -> None:
     """Exclude the imported libraries from later collections, each of which would otherwise take up to a second."""
     gc.freeze()
-    # By default, Python collects after every 2,000 new objects. Most files now need only the collection at their end.
-    gc.set_threshold(1_000_000)
     gc.enable()
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Collect garbage less often than after every 2,000 new objects, which is Python's default.
+
+    Most files of quick tests need only the collection between two files. Long tests can leave large arrays in cycles.
+    """
+    is_long = any(keyword in item.keywords for keyword in LONG_TEST_KEYWORDS)
+    gc.set_threshold(50_000 if is_long else 1_000_000)
 
 
 def pytest_unconfigure() -> None:
