@@ -53,7 +53,7 @@ def write_table(location: str | Path, rows: Iterable[dict[str, Any]], schema: pa
 
 
 def read_table(location: str | Path, columns: list[str] | None = None) -> list[dict[str, Any]]:
-    """Read the rows of a Parquet file, or some of its columns. Raises StorageError if it is missing or truncated."""
+    """Read the rows of a Parquet file, or some of its columns. Raises StorageError if it is missing or damaged."""
     return list(iter_table(location, columns))
 
 

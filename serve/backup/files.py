@@ -23,12 +23,21 @@ from magicid.storage._streams import HashMismatchError, copy_file, hash_file
 from serve.backup.folders import Backup
 
 _AT_ONCE = 8  # Each copy needs up to 100 MB, and a command must stay below 1 GB.
+
+
+def _parse_table(data: bytes) -> list[str]:
+    """Return a Parquet file's column names. Arrow checks their encoding, and that of the values, only on request."""
+    table = pq.read_table(io.BytesIO(data))
+    table.validate(full=True)
+    return table.column_names
+
+
 # The kinds of file that change under the same name. Any other file is damaged if it differs from its backup.
 _PARSERS: dict[str, Callable[[bytes], object]] = {
     "json": json.loads,
     "jsonl": lambda data: [json.loads(line) for line in data.splitlines()],
     "toml": lambda data: tomllib.loads(data.decode()),
-    "parquet": lambda data: pq.read_table(io.BytesIO(data)).column_names,  # Arrow decodes the names only on request.
+    "parquet": _parse_table,
 }
 
 

@@ -1,4 +1,4 @@
-"""Every reader of Parquet files reports a file that is damaged inside, for which Arrow raises built-in errors."""
+"""Tests how the readers of Parquet files handle damage that Arrow reports as OSError or UnicodeDecodeError."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from magicid.runs._ledger_view import LedgerReader
 from magicid.runs.directory import Run
 from serve.backup import archives, files
 
-TABLE = pa.table({"id": ["ada"], "kind": ["identity"], "photos": ["ada/"]})
-MAGIC = b"PAR1"  # A file starts and ends with these bytes. The four bytes before the last ones are the footer's length.
+TABLE = pa.table({"id": ["ada"], "name": ["ada"], "kind": ["identity"], "photos": ["ada/"]})
+MAGIC = b"PAR1"  # A file starts and ends with this. The four bytes before the closing magic hold the footer's length.
 
 
 def zero_footer(data):
@@ -35,11 +35,25 @@ def break_column_name(data):
     return data.replace(b"photos", b"phot\xffs")
 
 
-@pytest.fixture(params=[zero_footer, zero_pages, break_column_name])
-def damaged(request):
+def break_string(data):
+    return data.replace(b"identity", b"identit\xff")
+
+
+def zero_last_column(data):
+    column = pq.ParquetFile(io.BytesIO(data)).metadata.row_group(0).column(TABLE.num_columns - 1)
+    start = column.dictionary_page_offset
+    return data[:start] + bytes(column.total_compressed_size) + data[start + column.total_compressed_size :]
+
+
+def encode_table():
     file = io.BytesIO()
-    pq.write_table(TABLE, file, store_schema=False)
-    return request.param(file.getvalue())
+    pq.write_table(TABLE, file, store_schema=False, compression="none")
+    return file.getvalue()
+
+
+@pytest.fixture(params=[zero_footer, zero_pages, zero_last_column, break_column_name])
+def damaged(request):
+    return request.param(encode_table())
 
 
 def test_reading_a_table_names_the_file(damaged, tmp_path):
@@ -61,10 +75,11 @@ def test_reading_the_ledger_names_the_snapshot(damaged, tmp_path, monkeypatch):
         LedgerReader(Run(str(tmp_path))).read()
 
 
-def test_a_deletion_and_its_proof_name_a_shared_table(damaged, tmp_path):
+@pytest.mark.parametrize("damage", [zero_footer, zero_pages, zero_last_column, break_column_name, break_string])
+def test_a_deletion_and_its_scan_report_a_damaged_shared_table(damage, tmp_path):
     run = Run(str(tmp_path))
     run.open(recipe.load("face-world"), "b" * 64)
-    storage.write_bytes(run.path("rejected.parquet"), damaged)
+    storage.write_bytes(run.path("rejected.parquet"), damage(encode_table()))
     with pytest.raises(StorageError, match=r"rejected\.parquet is damaged and may name ada"):
         sweep.delete(run.location, "ada")
     assert "it cannot be read" in dict(proof.scan(run.location, "ada", set()).found)["rejected.parquet"]
@@ -78,3 +93,8 @@ def test_stored_measurements_count_as_missing(damaged, tmp_path):
 def test_a_backup_does_not_use_the_file(damaged):
     assert not files.is_valid("rejected.parquet", damaged)
     assert archives.decode(damaged, TABLE.schema) is None
+
+
+def test_a_restore_does_not_keep_a_table_with_a_damaged_string():
+    assert files.is_valid("rejected.parquet", encode_table())
+    assert not files.is_valid("rejected.parquet", break_string(encode_table()))

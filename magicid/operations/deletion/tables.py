@@ -81,9 +81,7 @@ class SharedTable:
             if content is None:
                 if self.declared.is_partial:
                     return self._remove(self.name)
-                file = storage.public_name(self.run.path(self.name))
-                problem = f"{file} is damaged and may name {self.identity_id}, or it is archived"
-                raise StorageError(problem, "restore or remove that file, then delete the person again")
+                raise self._damage_error()
             keep = [not self._is_theirs(row) for row in content.rows]
             if all(keep):
                 return []
@@ -94,14 +92,23 @@ class SharedTable:
             is_useless = is_empty and (kind.pattern.endswith(".json") or kind in layout.EVALUATION_FILES)
             if is_useless or self.declared.is_partial:
                 return changes + self._remove(self.name)
-            storage.write_bytes(self.run.path(self.name), content.encode(keep))
+            try:
+                remaining = content.encode(keep)
+            except PARQUET_DAMAGE_ERRORS as error:  # The search for the person's rows has read only some columns.
+                raise self._damage_error() from error
+            storage.write_bytes(self.run.path(self.name), remaining)
             return [*changes, f"{self.name}: {keep.count(False)} rows"]
+
+    def _damage_error(self) -> StorageError:
+        file = storage.public_name(self.run.path(self.name))
+        problem = f"{file} is damaged and may name {self.identity_id}, or it is archived"
+        return StorageError(problem, "restore or remove that file, then delete the person again")
 
     def _is_theirs(self, row: dict[str, Any]) -> bool:
         return self.declared.kind.row_names(row, self.identity_id, self.clip_ids)
 
     def _read(self) -> _Content | None:
-        """Parse the file into rows. Return None if it is archived, or a damaged Parquet file that the run wrote."""
+        """Parse the file into rows. Return None if it is archived, or a damaged Parquet file that may name people."""
         kind = self.declared.kind
         empty = _Content([], lambda _: b"")
         try:
@@ -123,8 +130,11 @@ class SharedTable:
             table = pq.ParquetFile(io.BytesIO(data)).read(sorted(columns - {""}))
         except PARQUET_DAMAGE_ERRORS:
             return empty if kind in layout.EVALUATION_FILES else None  # The former may be any file of the user's.
-        places = self._find_candidates(table)
-        rows = table.take(places).to_pylist() if len(places) else []
+        try:
+            places = self._find_candidates(table)
+            rows = table.take(places).to_pylist() if len(places) else []
+        except UnicodeDecodeError:  # A row that may be the person's has a damaged string.
+            return None
         return _Content(rows, lambda keep: _drop_rows(data, places[~np.array(keep)]), len(rows) < len(table))
 
     def _find_candidates(self, table: pa.Table) -> NDArray[np.intp]:
