@@ -98,7 +98,7 @@ class Cost:
 @contextmanager
 def recording_requests() -> Iterator[list[Request]]:
     """Yield a list that receives each S3 request of this process, including the failed ones."""
-    import s3fs  # The GPU tests import this module in environments without the extra `s3`.
+    import s3fs  # The GPU tests import this module in environments without the `s3` extra.
 
     requests: list[Request] = []
     call = s3fs.S3FileSystem._call_s3

@@ -9,7 +9,7 @@ from magicid.rewards.identity import IdentityReward
 
 @pytest.fixture(scope="module", autouse=True)
 def cached_face_models():
-    """Load each folder of face models once for the same options. The file's tests must not modify the result."""
+    """Cache the face models by folder and options. The importing module's tests share them and must not modify them."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(IdentityReward, "from_pretrained", functools.cache(IdentityReward.from_pretrained))
         yield

@@ -144,9 +144,10 @@ def pytest_collection_finish() -> None:
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Collect garbage less often than after every 2,000 new objects, which is Python's default.
+    """Raise the garbage collector's threshold from Python's default of 2,000 new objects.
 
-    Most files of quick tests need only the collection between two files. Long tests can leave large arrays in cycles.
+    For most quick tests, the `gc.collect()` before each file is enough. Long tests get a lower threshold than quick
+    ones, because they can leave large arrays in reference cycles.
     """
     is_long = any(keyword in item.keywords for keyword in LONG_TEST_KEYWORDS)
     gc.set_threshold(50_000 if is_long else 1_000_000)

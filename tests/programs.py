@@ -18,8 +18,8 @@ NO_HELM = "Helm is missing: run `micromamba create -y -p build/helm -c conda-for
 _DEBIAN = Path("/usr/lib/postgresql")  # Debian keeps the server programs off the PATH.
 
 
-def short_go_command_environment() -> dict[str, str]:
-    """Return the environment in which a short command of Helm or promtool spends the least CPU time on Go's runtime."""
+def low_cpu_go_environment() -> dict[str, str]:
+    """Return an environment in which Helm and promtool save CPU time with one thread and less garbage collection."""
     return os.environ | {"GOMAXPROCS": "1", "GOGC": "400"}
 
 

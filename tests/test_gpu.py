@@ -1,4 +1,4 @@
-"""`python -m tests.gpu` needs only the packages that it names, so that it runs in a user's own environment."""
+"""`python -m tests.gpu` needs only the packages in `gpu.NEEDED`, so that it runs in a user's own environment."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_the_gpu_tests_are_collected_with_only_the_needed_packages(tmp_path):
     link_distributions(with_dependencies(gpu.NEEDED.split()), tmp_path)
     assert not {"ray", "deepspeed", "s3fs", "av", "hypothesis"} & {entry.name for entry in tmp_path.iterdir()}
 
-    # With -S, Python ignores the environment's own packages.
+    # With -S, Python ignores site-packages.
     command = [sys.executable, "-S", "-m", "pytest", "--collect-only", *gpu.arguments()]
     environment = os.environ | {"PYTHONPATH": str(tmp_path)}
     done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True)

@@ -9,7 +9,7 @@ import subprocess
 import pytest
 
 from tests.cluster.manifests import documents
-from tests.programs import short_go_command_environment
+from tests.programs import low_cpu_go_environment
 
 pytestmark = pytest.mark.skipif(not shutil.which("promtool"), reason="promtool is not on PATH")
 
@@ -33,7 +33,7 @@ def assert_fires(folder, alert, series, expected):
     (folder / "rules.yaml").write_text(json.dumps(rules))  # JSON is YAML, and much quicker to write.
     (folder / "test.yaml").write_text(json.dumps({"rule_files": ["rules.yaml"], "tests": [test]}))
     command = ["promtool", "test", "rules", "test.yaml"]
-    result = subprocess.run(command, cwd=folder, env=short_go_command_environment(), capture_output=True, text=True)
+    result = subprocess.run(command, cwd=folder, env=low_cpu_go_environment(), capture_output=True, text=True)
     assert result.returncode == 0, result.stdout + result.stderr
 
 

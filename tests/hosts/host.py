@@ -131,11 +131,11 @@ class Host:
     def require_python_for_other_users(self) -> None:
         """Fail at once if only root can run Python here. Other users' services would otherwise time out much later."""
         as_nobody = f"setpriv --reuid={UNPRIVILEGED_ID} --regid={UNPRIVILEGED_ID} --clear-groups"
-        # setpriv still has root's capabilities when it opens its program, so `env` must open Python.
-        result = self.run(f"{as_nobody} env {sys.executable} -c pass", check=False)
+        # setpriv still has root's capabilities when it executes its command, so `env` starts Python without them.
+        result = self.run(f"{as_nobody} env {shlex.quote(sys.executable)} -c pass", check=False)
         assert result.returncode == 0, (
-            f"Only root can run {sys.executable}: {result.stdout.strip()}. Remove the environment, and create it again "
-            "with `make setup PYTHON=PATH` from an interpreter that lies outside of root's home folder."
+            f"The user `nobody` cannot run {sys.executable}: {result.stdout.strip()}. Delete .venv, and run "
+            "`make setup PYTHON=/path/to/python` with an interpreter outside root's home directory."
         )
 
     def start(self, script: str, name: str) -> Path:

@@ -42,7 +42,7 @@ def test_a_python_that_only_root_can_run_is_reported(network, monkeypatch):
     host.require_python_for_other_users()
 
     host.run("chmod 700 /tmp/home")
-    with pytest.raises(AssertionError, match=r"Only root can run /tmp/home/python: .*Permission denied"):
+    with pytest.raises(AssertionError, match=r"`nobody` cannot run /tmp/home/python: .*Permission denied"):
         host.require_python_for_other_users()
 
 

@@ -12,7 +12,7 @@ import yaml
 
 from tests.cluster.manifests import CLUSTER, ROOT, groups
 from tests.cluster.operators import NAMESPACE, Pod, ray_pod
-from tests.programs import NO_HELM, find_helm, short_go_command_environment
+from tests.programs import NO_HELM, find_helm, low_cpu_go_environment
 
 CHART = CLUSTER / "helm/magicid"
 EXAMPLES = {file.stem: file for file in sorted((CHART / "examples").glob("*.yaml"))}
@@ -29,7 +29,7 @@ def helm_program():
 
 def helm(*arguments, stdin=""):
     command = [helm_program(), *arguments]
-    result = subprocess.run(command, input=stdin, env=short_go_command_environment(), capture_output=True, text=True)
+    result = subprocess.run(command, input=stdin, env=low_cpu_go_environment(), capture_output=True, text=True)
     if result.returncode:
         raise HelmError(result.stderr + result.stdout)
     return result.stdout
