@@ -25,7 +25,7 @@ class Section(BaseModel):
     @classmethod
     def marks[Mark](cls, kind: type[Mark]) -> list[tuple[str, Mark]]:
         """Return (key, mark) for each mark of one kind on this section's own fields."""
-        return list(_find_marks(cls, kind))
+        return list(_find_marks(cls, kind))  # type: ignore[arg-type]  # mypy does not treat type[Mark] as hashable.
 
     @classmethod
     def never_hashed(cls, target: Hash) -> set[str]:
