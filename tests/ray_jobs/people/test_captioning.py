@@ -20,7 +20,7 @@ from magicid.people import manifests, originals
 from magicid.runs.directory import Run, identity_uri
 from ray_jobs.people import captioning, checks
 from ray_jobs.runtime.ray_data import pack_block, unpack_block
-from tests.cached_face_models import cached_face_models  # noqa: F401
+from tests.cached_face_models import cached_face_models  # noqa: F401  # Importing it applies the fixture.
 from tests.clips.stored_recipe import STORED_RECIPE
 from tests.ray_jobs.people.example_people import PEOPLE
 

@@ -30,7 +30,7 @@ from magicid.world.renderer import sample_people
 from serve.enrolment import video_decoder, video_process
 from serve.enrolment.photo_check import PhotoCheckUnavailable, load_face_models
 from tests import real_faces
-from tests.cached_face_models import cached_face_models  # noqa: F401
+from tests.cached_face_models import cached_face_models  # noqa: F401  # Importing it applies the fixture.
 from tests.selfie_videos import encode, render_selfie, selfie
 from tests.serve.video_extraction import RECIPE, extract
 

@@ -30,7 +30,7 @@ from serve.enrolment.photo_check import InProcessPhotoChecks, PhotoCheckUnavaila
 from serve.enrolment.video_process import Extraction
 from serve.enrolment.video_rules import MESSAGES
 from serve.middleware import body_bounds, video_space
-from tests.cached_face_models import cached_face_models  # noqa: F401
+from tests.cached_face_models import cached_face_models  # noqa: F401  # Importing it applies the fixture.
 from tests.selfie_videos import encode, render_selfie, selfie
 from tests.serve.enrolment_bench import Bench, ok
 from tests.serve.slow_uploads import CHUNK, Upload, behind_proxy
