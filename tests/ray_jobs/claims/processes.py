@@ -240,7 +240,8 @@ class Cluster:
         def in_flight(operation, path, call):
             change = (_current(), operation, path.removeprefix(self._root))
             self._in_flight.append(change)
-            if _current() is self.frozen:
+            # Another thread of the frozen process may have confirmed its claim just before the freeze.
+            if _current() is self.frozen and self._awake.is_set():
                 self.late_changes.append(path)
             try:
                 self._pass(operation, path)

@@ -1,12 +1,18 @@
 """Freezes each kind of writer at each of its storage operations. `scenarios.py` says what happens meanwhile."""
 
+import os
 import random
+import threading
 from contextlib import suppress
+from unittest.mock import Mock
 
 import pytest
 
+from magicid import storage
+from magicid.utils._claims import holding
+from magicid.utils._threads import ThreadPool
 from tests.ray_jobs.claims import scenarios
-from tests.ray_jobs.claims.processes import Point
+from tests.ray_jobs.claims.processes import Point, wait_until
 from tests.ray_jobs.claims.scenarios import Case, NotReached, list_cases, new_trial
 from tests.soak_size import sized
 
@@ -62,6 +68,27 @@ def test_only_the_lease_and_the_start_of_a_job_write_without_a_claim(tmp_path):
         trial.finish_job(revision=2)
     before_the_lease = ("recipe.toml", "run.json", "driver/", ".magicid-")
     assert [point for point in trial.cluster.unclaimed if not point.path.startswith(before_the_lease)] == []
+
+
+def test_a_write_that_another_thread_has_confirmed_before_the_freeze_does_not_count_as_late(tmp_path):
+    with new_trial(tmp_path, 1, Point("writer", "write_bytes", "late.txt"), in_bucket=True) as trial:
+        cluster = trial.cluster
+        is_confirmed = threading.Event()
+
+        def confirm_and_await_the_freeze(path):
+            is_confirmed.set()
+            wait_until(lambda: cluster.frozen)
+
+        def write_in_two_threads():
+            with holding(Mock(confirm_write=confirm_and_await_the_freeze)), ThreadPool(1) as pool:
+                pool.submit(storage.write_bytes, trial.run.path("early.txt"), b"")
+                wait_until(is_confirmed.is_set)
+                storage.write_bytes(trial.run.path("late.txt"), b"")
+
+        cluster.start("writer", write_in_two_threads)
+        wait_until(lambda: cluster.seen[Point("writer", "creating", "early.txt")])
+        cluster.wake()
+        assert [os.path.basename(path) for path in cluster.late_changes] == ["late.txt"]
 
 
 def run_all(cases, folder, *, in_bucket=False):
