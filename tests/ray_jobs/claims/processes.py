@@ -13,6 +13,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
@@ -141,6 +142,7 @@ class Cluster:
         self.before_pass: Callable[[type], None] = lambda _: None
         self._root = fsspec.core.url_to_fs(run)[1] + "/"
         self._processes: list[Process] = []
+        self._pool_calls: list[Future] = []
         self._in_flight: list[tuple[Process, str, str]] = []
         self._awake = threading.Event()
         self._closed = threading.Event()
@@ -195,7 +197,8 @@ class Cluster:
             process.is_dead = True
         self._awake.set()
         self._closed.set()
-        wait_until(lambda: all(process.has_ended() for process in self._processes))
+        # A wave can outlast its driver's main thread, and must end before Ray's real functions are restored.
+        wait_until(lambda: all(map(Process.has_ended, self._processes)) and all(map(Future.done, self._pool_calls)))
 
     def _run_to_end(self, kind: str, function: Callable[[], object]) -> object:
         """Return the result of a worker, and start it again if it freezes or exits."""
@@ -281,12 +284,18 @@ class Cluster:
 
     def _replace_ray(self, monkeypatch) -> None:
         start_thread = threading.Thread.start
+        submit = ThreadPoolExecutor.submit
 
         def start_in_process(thread):
             vars(thread).setdefault("process", _current())
             if thread.process is not _TEST:
                 thread.process.threads.append(thread)
             start_thread(thread)
+
+        def submit_and_record(pool, /, *arguments, **keywords):
+            future = submit(pool, *arguments, **keywords)
+            self._pool_calls.append(future)
+            return future
 
         def sleep(seconds):
             time.sleep(0.001)
@@ -349,6 +358,7 @@ class Cluster:
         for owner, name, stand_in in (
             (threading, "excepthook", report_unless_killed),
             (threading.Thread, "start", start_in_process),
+            (ThreadPoolExecutor, "submit", submit_and_record),
             *((module, "time", clock) for module in (lease, lock, claims, claim_register)),
             (lock, "_threads", _OwnLocks()),
             (lock, "_held", _OwnLocks()),

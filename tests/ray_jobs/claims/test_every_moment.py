@@ -3,6 +3,7 @@
 import os
 import random
 import threading
+import time
 from contextlib import suppress
 from unittest.mock import Mock
 
@@ -89,6 +90,13 @@ def test_a_write_that_another_thread_has_confirmed_before_the_freeze_does_not_co
         wait_until(lambda: cluster.seen[Point("writer", "creating", "early.txt")])
         cluster.wake()
         assert [os.path.basename(path) for path in cluster.late_changes] == ["late.txt"]
+
+
+def test_a_trial_waits_for_the_thread_pools_of_a_process_that_has_ended(tmp_path):
+    with new_trial(tmp_path, 1) as trial:
+        driver = trial.cluster.start("driver", lambda: ThreadPool(1).submit(time.sleep, 0.3))
+    (wave,) = driver.outcome
+    assert wave.done(), "the wave could call the real Ray, which would start a cluster"
 
 
 def run_all(cases, folder, *, in_bucket=False):
