@@ -142,7 +142,7 @@ class Cluster:
         self.before_pass: Callable[[type], None] = lambda _: None
         self._root = fsspec.core.url_to_fs(run)[1] + "/"
         self._processes: list[Process] = []
-        self._pool_calls: list[Future] = []
+        self._pool_futures: list[Future] = []
         self._in_flight: list[tuple[Process, str, str]] = []
         self._awake = threading.Event()
         self._closed = threading.Event()
@@ -192,13 +192,13 @@ class Cluster:
             wait_until(self.frozen.has_ended)
 
     def close(self) -> None:
-        """End every process at its next storage operation."""
+        """End every process at its next storage operation, and wait for the processes and their thread pools."""
         for process in self._processes:
             process.is_dead = True
         self._awake.set()
         self._closed.set()
         # A wave can outlast its driver's main thread, and must end before Ray's real functions are restored.
-        wait_until(lambda: all(map(Process.has_ended, self._processes)) and all(map(Future.done, self._pool_calls)))
+        wait_until(lambda: all(map(Process.has_ended, self._processes)) and all(map(Future.done, self._pool_futures)))
 
     def _run_to_end(self, kind: str, function: Callable[[], object]) -> object:
         """Return the result of a worker, and start it again if it freezes or exits."""
@@ -243,7 +243,7 @@ class Cluster:
         def in_flight(operation, path, call):
             change = (_current(), operation, path.removeprefix(self._root))
             self._in_flight.append(change)
-            # Another thread of the frozen process may have confirmed its claim just before the freeze.
+            # A change that starts before the process wakes is not late: its thread had confirmed before the freeze.
             if _current() is self.frozen and self._awake.is_set():
                 self.late_changes.append(path)
             try:
@@ -294,7 +294,7 @@ class Cluster:
 
         def submit_and_record(pool, /, *arguments, **keywords):
             future = submit(pool, *arguments, **keywords)
-            self._pool_calls.append(future)
+            self._pool_futures.append(future)
             return future
 
         def sleep(seconds):

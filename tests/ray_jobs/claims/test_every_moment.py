@@ -95,8 +95,8 @@ def test_a_write_that_another_thread_has_confirmed_before_the_freeze_does_not_co
 def test_a_trial_waits_for_the_thread_pools_of_a_process_that_has_ended(tmp_path):
     with new_trial(tmp_path, 1) as trial:
         driver = trial.cluster.start("driver", lambda: ThreadPool(1).submit(time.sleep, 0.3))
-    (wave,) = driver.outcome
-    assert wave.done(), "the wave could call the real Ray, which would start a cluster"
+    (future,) = driver.outcome
+    assert future.done(), "a call that outlasts its trial could start a real Ray cluster"
 
 
 def run_all(cases, folder, *, in_bucket=False):
