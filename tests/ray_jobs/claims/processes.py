@@ -243,7 +243,7 @@ class Cluster:
         def in_flight(operation, path, call):
             change = (_current(), operation, path.removeprefix(self._root))
             self._in_flight.append(change)
-            # A change that starts before the process wakes is not late: its thread had confirmed before the freeze.
+            # A change that starts during the freeze is not late, because its thread had already confirmed its claim.
             if _current() is self.frozen and self._awake.is_set():
                 self.late_changes.append(path)
             try:
