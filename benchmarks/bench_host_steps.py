@@ -37,6 +37,7 @@ from magicid.training.objective import RoundData, build_objective
 from magicid.training.own_clips import OwnClip
 from magicid.training.pairs import PairTensors
 from magicid.training.sft import train_sft
+from magicid.training.step_kinds import KeptBlocks, StepKind
 from magicid.videos._generation.model import LocalModel
 from tests.training.random_pairs import Pairs
 from tests.training.tiny_backbone import Bright
@@ -71,6 +72,9 @@ class Trainer:
 
     def sft(self, steps: int, on_step: OnStep, *, masked: bool = True, checkpointing: bool = False) -> lora.LoraState:
         """Take SFT steps on single frames, and return the adapter."""
+        blocks = len(self.backbone.transformer.blocks)
+        kept = KeptBlocks() if checkpointing else KeptBlocks(blocks, blocks)
+        self.engine.blocks.kept_blocks = lambda kind, is_compiled: kept if kind is StepKind.FRAME else KeptBlocks()
         return train_sft(
             self.engine,
             self.backbone,
@@ -79,7 +83,6 @@ class Trainer:
             self.settings.sft.model_copy(update={"steps": steps, "pictures": 1.0, "batch_size": 1}),
             self.settings.trainer,
             masks={"photo": torch.rand(LATENTS[-2:])} if masked else None,
-            skip_checkpointing=not checkpointing,
             on_step=on_step,
         ).lora_state
 

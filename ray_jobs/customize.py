@@ -35,7 +35,7 @@ from magicid.models.backbones import base_sha256
 from magicid.models.backbones.prompt_length import prompt_length
 from magicid.operations import _start_check, run_prompts
 from magicid.operations._node_check import Requirements, SharedFolder, last_failure
-from magicid.operations.planning import plan
+from magicid.operations.planning import cards, plan
 from magicid.operations.planning._disk_room import disk_room
 from magicid.people import _owners, enrolment_queue
 from magicid.recipe import Recipe
@@ -56,7 +56,7 @@ from ray_jobs.monitoring.metrics import FleetMetrics
 from ray_jobs.monitoring.progress import Display
 from ray_jobs.monitoring.summary import summarise, write_report
 from ray_jobs.monitoring.tracing import Traces, provider
-from ray_jobs.runtime import job_models
+from ray_jobs.runtime import gpu_support, job_models
 from ray_jobs.runtime.claims import DriverClaim, claiming_run
 from ray_jobs.runtime.cluster import check_manifest_location, connect, run_location, submission, with_shared_gpus
 from ray_jobs.runtime.gpus import fit_to_cluster
@@ -158,8 +158,10 @@ def open_run(
     with Display(console) as display:
         for warning in warnings:
             display.say(f"warning {warning}", "yellow")
-        planned = plan.of_run(settings)  # It is for an H100, which needs none of a smaller GPU's settings.
+        requested = settings
         stored, settings = fit_to_cluster(settings, run, explicit, display.say)
+        card = gpu_support.slowest_card()  # The fitting has waited for a GPU node.
+        planned = plan.of_run(requested, card if card and cards.match_device_name(card.title) else None)
         file_prompts = run_prompts.new_prompts(run, settings)  # before the run stores the recipe, which may be wrong
         run.open(stored, base_sha256(settings), registry.models(settings))
         if file_prompts:

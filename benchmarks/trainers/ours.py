@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import torch
+from torch.nn.utils import vector_to_parameters
 from trainers.trainer import BETA, LEARNING_RATE, MAX_GRAD_NORM, WEIGHT_DECAY, Stage
 
 from magicid.models.backbones.base import add_noise, velocity_target
@@ -49,7 +50,8 @@ class Magicid:
     def gradients(self, stage: Stage, batch: PairBatch) -> LoraState:
         """Return the LoRA gradients of one step, without updating the weights."""
         self._backward(stage, batch)
-        gradients_by_name = dict(zip(self.engine.shapes, self.engine._accumulated or []))
+        gradients_by_name = {name: torch.empty(shape) for name, shape in self.engine.shapes.items()}
+        vector_to_parameters(self.engine.mean_gradient(), gradients_by_name.values())
         self.engine.zero_grad()
         return gradients_by_name
 

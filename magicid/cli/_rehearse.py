@@ -85,8 +85,7 @@ def rehearse(
         _tune(settings)
         return
     failed = False
-    for part in parts or rehearsal.runnable_parts():
-        row = rehearsal.rehearse(part, settings)
+    for row in rehearsal.rehearse_parts(parts or rehearsal.runnable_parts(), settings):
         rehearsal.keep(row, file)
         typer.echo(_format_result(row))
         if row.warning:
@@ -134,6 +133,10 @@ def _format_result(row: Row) -> str:
     fields = [f"{row.part}: {_format_seconds(row.seconds)}"]
     if row.ran:
         fields[0] += f", extrapolated from {_format_seconds(row.measured_s)} ({row.ran})"
+    if row.own_clip_s:
+        fields[0] += f" with new pairs, and {_format_seconds(row.own_clip_s)} without pairs"
+    if row.is_compiled:
+        fields.append(f"compiled, or else {_format_seconds(row.uncompiled_s)}" if row.uncompiled_s else "compiled")
     if row.tflops:
         fields += [f"{row.tflops:.3g} TFLOP/s", f"{row.peak_gib:.1f} GiB"]
     if row.attention:

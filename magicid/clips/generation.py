@@ -34,6 +34,7 @@ from magicid.clips.wanted import frames_of, quality_of, sampling_steps, text_set
 from magicid.errors import GenerationError, error_message
 from magicid.models.backbones import PARTS, load_backbone
 from magicid.models.backbones.base import TextEmbeddings
+from magicid.models.backbones.compiling import BlockCompiler
 from magicid.models.out_of_memory import explain_out_of_memory
 from magicid.recipe import Recipe
 from magicid.runs import _adapter_files
@@ -56,6 +57,7 @@ class Generator:
         decode: replaces `decode_mp4` in the check of a stored clip, so that the caller can reuse the frames.
         on_error: called with a clip and the error that ended its last attempt. It may raise an error to stop `make`.
         keeps_all_latents: whether to store the latents of an adapter's held-out clips, which no training reads.
+        on_compile: called before each compilation that `backbone.compile = true` causes.
 
     Attributes:
         model_lock: held while a thread uses the model, so that a second thread can store its clip meanwhile.
@@ -72,6 +74,7 @@ class Generator:
         decode: Callable[[bytes], tuple[Frames, int]] = decode_mp4,
         on_error: Callable[[Clip, Exception], None] = lambda clip, error: None,
         keeps_all_latents: bool = True,
+        on_compile: Callable[[], None] = lambda: None,
     ) -> None:
         self.recipe = recipe
         self.run = run
@@ -81,9 +84,11 @@ class Generator:
         self._keeps_all_latents = keeps_all_latents
         self.attempts = Attempts(run, job, recipe.repository.attempts)
         self.shared = SharedClips(recipe.fleet.shared_clips, run)
-        self.backbone = load_backbone(recipe, parts=parts, device=device, only_clips=True)
+        self.backbone = load_backbone(recipe, parts=parts, device=device, only_clips=True, compiler=None)
         if recipe.makes_fast_clips and "transformer" in parts:
             self.backbone.load_distillation(distillation.load(recipe, self.backbone.transformer))
+        if recipe.backbone.compile and "transformer" in parts:
+            self.backbone.compile_blocks(BlockCompiler(on_compile))
         self._adapter: str | None = None
         self._texts: dict[str, str] = {}  # prompt -> URI of its embeddings, once written
 

@@ -445,7 +445,6 @@ ALIASES = {
     "magicid.training": {"FACE_PIXELS": "magicid.rewards:FACE_PIXELS"},
     "magicid.training.engine": {
         "Engine.discard": "Engine.zero_grad",
-        "Engine.finite": "Engine.has_finite_gradients",
         "Engine.from_first": "Engine.broadcast_object",
         "Engine.frozen": "Engine.frozen_adapter",
         "Engine.gather": "Engine.all_gather_object",

@@ -15,8 +15,8 @@ from magicid.utils._memory_errors import find_out_of_memory_cause
 
 Stage = Literal["generation", "decoding", "video encoding", "text encoding", "training", "steering", "evaluation"]
 
-SFT_CHECKPOINTING = "memory.sft_checkpointing"
-_UNCHECKPOINTED_SFT = "SFT without gradient checkpointing"
+TRAINING_GIB = "memory.training_gib"
+_KEEPING_ACTIVATIONS = "training with kept activations"
 _SFT_WITH_OWN_SHARE = "SFT"
 _TEXT_ENCODER = ("memory.offload_text_encoder", True)
 _ACTIVATIONS = ("memory.offload_activations", True)
@@ -30,7 +30,7 @@ _SETTINGS: dict[str, tuple[tuple[str, object], ...]] = {  # lossless settings fi
     "video encoding": (_TEXT_ENCODER, _WHOLE_GPU, _STREAM, _TILES, _FLOAT8),
     "text encoding": (_TEXT_ENCODER, _WHOLE_GPU, _STREAM, _FLOAT8),
     "training": (_ACTIVATIONS, ("trainer.gradient_checkpointing", True), (STREAM_FOR_TRAINING, 1), _FLOAT8),
-    _UNCHECKPOINTED_SFT: ((SFT_CHECKPOINTING, True), _ACTIVATIONS),
+    _KEEPING_ACTIVATIONS: ((TRAINING_GIB, 0), _ACTIVATIONS),
     _SFT_WITH_OWN_SHARE: (_ACTIVATIONS, (STREAM_FOR_SFT, 1)),
     "steering": (_ACTIVATIONS, _TEXT_ENCODER, _STREAM, ("sampling.steering", 0)),
     "evaluation": (("resources.motion.gpus", 1),),
@@ -68,8 +68,8 @@ def is_out_of_memory(error: BaseException) -> bool:
 
 def training_stage(stage: str, recipe: Recipe) -> str:
     """Return the stage for `explain_out_of_memory` and `helpful_settings` of an "sft" or "hpo" training."""
-    if stage == "sft" and recipe.sft_skips_checkpointing:
-        return _UNCHECKPOINTED_SFT
+    if recipe.memory.training_gib:
+        return _KEEPING_ACTIVATIONS
     return _SFT_WITH_OWN_SHARE if stage == "sft" and recipe.memory.stream_for_sft is not None else "training"
 
 

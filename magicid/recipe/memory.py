@@ -6,7 +6,7 @@ from typing import Annotated
 
 from pydantic import Field
 
-from magicid.recipe.hashing import StoredIfUsed
+from magicid.recipe.hashing import NoEffect, StoredIfUsed
 from magicid.recipe.section import Section
 
 
@@ -15,7 +15,10 @@ class Memory(Section):
 
     gpu_gib: float = Field(0, ge=0, description="Usable memory of one GPU in GiB. 0 detects it.")
     host_gib: Annotated[float, StoredIfUsed()] = Field(
-        0, ge=0, description="Host memory in GiB that each GPU's process may use for streamed weights. 0 detects it."
+        0,
+        ge=0,
+        description="Host memory in GiB that each GPU's process may use for streamed weights and offloaded tensors. "
+        "0 detects it.",
     )
     offload_text_encoder: bool | None = Field(
         None,
@@ -27,10 +30,14 @@ class Memory(Section):
         description="Keep the activations that the backward pass of training or steering needs in host memory. If not "
         "given, it is enabled when GPU memory is short.",
     )
-    sft_checkpointing: Annotated[bool | None, StoredIfUsed()] = Field(
+    training_gib: Annotated[float | None, StoredIfUsed()] = Field(
         None,
-        description="Whether `trainer.gradient_checkpointing` also applies to SFT's single-frame steps, as it always "
-        "does with `offload_activations` or if SFT streams. If not given, it is turned off when GPU memory allows.",
+        ge=0,
+        description="GPU memory in GiB up to which a trainer keeps activations instead of recomputing them. 0 "
+        "checkpoints every block. If not given, the trainer uses all memory that fits.",
+    )
+    sft_checkpointing: Annotated[bool | None, StoredIfUsed(), NoEffect()] = Field(
+        None, description="This key has no effect. Use `training_gib` instead."
     )
     stream_for_training: Annotated[float | None, StoredIfUsed()] = Field(
         None,

@@ -316,8 +316,8 @@ class Trainer(Section):
     )
     gradient_checkpointing: Annotated[bool, NotHashed(Hash.CHECKPOINT)] = Field(
         True,
-        description="Recompute activations in the backward pass. This saves memory and takes about a third more "
-        "computation.",
+        description="Train on one clip at a time, and recompute the activations that exceed `memory.training_gib`, or "
+        "all on a CPU. If false, a batch's clips run together, and a CPU recomputes nothing.",
     )
     checkpoint_every: Annotated[int, RecipeDefault(0), NotHashed(Hash.CHECKPOINT)] = Field(
         100,

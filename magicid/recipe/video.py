@@ -86,10 +86,10 @@ class Backbone(ImportingSection):
         "and need HF_HUB_OFFLINE=0.",
         json_schema_extra={"enum": ["", *ATTENTION]},
     )
-    compile: Annotated[bool, StoredIfUsed(), NotHashed(Hash.RUN | Hash.CLIP)] = Field(
-        False,
-        description="Compile the transformer's blocks with torch.compile for generation, never for training. It "
-        "needs a C compiler, and the first clip takes minutes.",
+    compile: Annotated[bool | None, StoredIfUsed(), NotHashed(Hash.RUN | Hash.CLIP)] = Field(
+        None,
+        description="Compile the transformer's blocks with torch.compile, which needs a C compiler. If not given, a "
+        "job's training and clips are compiled on a GPU whenever the remaining work repays it, and videos are not.",
     )
     cache: Annotated[Literal["", "first-block"], StoredIfUsed()] = Field(
         "",

@@ -188,7 +188,7 @@ class Recipe(Section):
             "trainer.gradient_checkpointing = false": not self.trainer.gradient_checkpointing,
         }
         conflicts = {
-            "stream_for_generation": float8 | {"backbone.compile = true": self.backbone.compile},
+            "stream_for_generation": float8 | {"backbone.compile = true": bool(self.backbone.compile)},
             "stream_for_training": in_training,
             "stream_for_sft": in_training,
         }
@@ -216,14 +216,6 @@ class Recipe(Section):
         # A recipe for another model inherits the shipped value, which is therefore rounded instead of rejected.
         step = (_model_of(self.backbone) or VideoModel).frame_step
         return min(math.ceil((self.repository.frames - 1) / step) * step + 1, self.sampling.frames)
-
-    @property
-    def sft_skips_checkpointing(self) -> bool:
-        """Whether SFT's single-frame steps are exempt from `trainer.gradient_checkpointing`."""
-        # Copying all activations to the host would take longer than recomputing them. Without checkpointing, the copies
-        # of streamed weights would also stay on the GPU.
-        memory = self._for_stage("sft").memory
-        return memory.sft_checkpointing is False and not (memory.offload_activations or memory.stream_for_training)
 
     @property
     def uses_segmenter(self) -> bool:

@@ -148,6 +148,11 @@ class CheckpointStore:
             )
         return checkpoint
 
+    def newest_step(self) -> int:
+        """Return the highest step in the checkpoints' names, or 0. It reads no checkpoint. Raises StorageError."""
+        steps = (location.removesuffix(".safetensors").rpartition("-")[2] for location in self._files())
+        return max((int(step) for step in steps if step.isdecimal()), default=0)
+
     def _files(self) -> list[str]:
         return [f for f in list_files(self.folder, ".safetensors") if f.rsplit("/", 1)[-1].startswith(f"{self.stage}-")]
 

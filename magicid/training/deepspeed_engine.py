@@ -24,11 +24,11 @@ from deepspeed.utils import (
     safe_set_full_optimizer_state,
 )
 from torch import Tensor, nn
+from torch.nn.utils import get_total_norm
 
-from magicid.training.engine import AdamState, Engine
+from magicid.training.engine import MOMENTS, AdamState, Engine
 from magicid.training.lora import LoraState
 
-_MOMENTS = ("exp_avg", "exp_avg_sq")
 _NO_COMPILE = "TORCHDYNAMO_DISABLE"
 
 # DeepSpeed's shared-memory all-reduce for CPUs is compiled at first use, which takes minutes and needs a C++ compiler;
@@ -86,6 +86,7 @@ class DeepSpeedEngine(Engine):
             deepspeed.zero.Init(module=self.transformer, config_dict_or_path=self._config())
             for buffer in self.transformer.buffers():
                 buffer.data = buffer.data.to(self.device)
+        self._optimizer = self._create_optimizer(list(self._policy.values()))
         self._deepspeed: Any
         self._deepspeed, *_ = deepspeed.initialize(
             model=model, optimizer=self._optimizer, config=self._config(), dist_init_required=False
@@ -110,21 +111,17 @@ class DeepSpeedEngine(Engine):
             },
         }
 
-    def _update(self, gradients: list[Tensor]) -> float:
+    def _update(self, gradient: Tensor, norm: float) -> float:
         parameters = list(self._policy.values())
         with self._gathered(parameters):
-            loss = torch.stack([(p * g.to(p)).sum() for p, g in zip(parameters, gradients)]).sum()
-            self._deepspeed.backward(loss)
-        norm: Any = None
+            self._deepspeed.backward(torch.dot(torch.cat([p.flatten() for p in parameters]), gradient))
         if self.zero_stage == 0:  # The parameters hold the reduced gradients, and DeepSpeed's clipping returns no norm.
             self._deepspeed._config.gradient_clipping = self._max_grad_norm
-            norm = torch.linalg.vector_norm(torch.stack([p.grad.norm() for p in parameters if p.grad is not None]))
+            norm = float(get_total_norm([p.grad for p in parameters if p.grad is not None]))
         else:
             self._deepspeed.optimizer.clip_grad = self._max_grad_norm
         self._deepspeed.step()
-        if norm is None:
-            norm = self._deepspeed.get_global_grad_norm()
-        return float(norm)
+        return float(self._deepspeed.get_global_grad_norm()) if self.zero_stage else norm
 
     def _gathered(self, parameters: list[nn.Parameter], writer: int | None = None) -> Any:
         """Return a context in which the parameters are unpartitioned. It has an effect only under ZeRO-3.
@@ -156,7 +153,7 @@ class DeepSpeedEngine(Engine):
         if self.zero_stage == 0:
             return super().adam_state()
         moments = []
-        for key in _MOMENTS:
+        for key in MOMENTS:
             full = {name: safe_get_full_optimizer_state(p, key) for name, p in self._policy.items()}
             moments.append(
                 {n: t.detach().to("cpu", torch.float32, copy=True).view(self.shapes[n]) for n, t in full.items()}
@@ -167,7 +164,7 @@ class DeepSpeedEngine(Engine):
         if self.zero_stage == 0:
             super()._write_adam(adam)
             return
-        for key in _MOMENTS:
+        for key in MOMENTS:
             for name, parameter in self._policy.items():
                 safe_set_full_optimizer_state(parameter, getattr(adam, key)[name].to(self.device), key)
         for state in self._flat_states():

@@ -3,7 +3,7 @@
 An engine is created once per worker and reused for many identities, in both SFT and HPO. `reset` replaces the LoRA and
 the optimizer state, while the base model stays in memory.
 
-Each worker accumulates the LoRA's gradients in a float32 buffer of the LoRA's size, and the workers synchronize once
+Each worker accumulates the LoRA's gradients in one float32 vector of the LoRA's size, and the workers synchronize once
 per step. A step can therefore have any number of backward passes, and each gradient can be weighted after it is
 computed. The optimizer runs only after every worker has confirmed that its losses are finite.
 
@@ -22,15 +22,20 @@ from typing import Any, Literal
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch.nn.utils import clip_grads_with_norm_, get_total_norm, parameters_to_vector, vector_to_parameters
 
 from magicid.errors import TrainingError
+from magicid.models.backbones.compiling import BlockCompiler
 from magicid.models.backbones.token_parallel import group_of
 from magicid.training import lora
-from magicid.training._adapted_layers import adapted_layers, try_set_active_adapters
+from magicid.training._adapted_layers import adapted_layers, set_compiled_adapter, try_set_active_adapters
+from magicid.training.block_runner import BlockRunner
+from magicid.training.cuda_graphs import GraphReplay
 from magicid.training.lora import BASE, POLICY, REFERENCE, LoraState
 
 BETAS = (0.9, 0.999)
 EPSILON = 1e-8
+MOMENTS = ("exp_avg", "exp_avg_sq")
 
 
 @dataclass(frozen=True)
@@ -48,6 +53,23 @@ class AdamState:
         return cls(0, zeros, {name: tensor.clone() for name, tensor in zeros.items()})
 
 
+@dataclass(frozen=True)
+class StepReading:
+    """The values that the host needs before an update.
+
+    Attributes:
+        metrics: the caller's metrics in float64, summed over the batch's examples.
+        is_finite: whether the metrics and every worker's gradient are finite.
+        has_gradient: whether any worker's gradient was non-zero before it was weighted.
+        norm: the gradient's norm. It is valid only for a single worker, because it precedes the averaging.
+    """
+
+    metrics: Tensor
+    is_finite: bool
+    has_gradient: bool
+    norm: float
+
+
 class Engine:
     """Trains a LoRA (the "policy") with AdamW in plain PyTorch, averaging gradients over the default process group.
 
@@ -55,6 +77,8 @@ class Engine:
     `accumulate` and `backward` do not, apart from the parameter gathering of ZeRO-3 and the exchange of tokens.
 
     Attributes:
+        blocks: decides which blocks are checkpointed.
+        graphs: the CUDA graphs of the running SFT.
         on_update: called on every worker after each optimizer step, for example to stop a per-step timer.
     """
 
@@ -74,21 +98,28 @@ class Engine:
         self._layers = adapted_layers(transformer)
         self.shapes = {name: tuple(parameter.shape) for name, parameter in self._policy.items()}
         self.on_update: Callable[[], None] = lambda: None
-        self._accumulated: list[Tensor] | None = None
-        self._has_gradient = False  # whether any gradient in `_accumulated` was non-zero before it was weighted
+        self.blocks = BlockRunner(transformer)
+        self.graphs = GraphReplay()
+        self._sizes = [math.prod(shape) for shape in self.shapes.values()]
+        self._accumulated: Tensor | None = None
+        self._has_gradient: Tensor | bool = False  # A tensor stays on the device until `read_step`.
+        self._reading: StepReading | None = None
         self._max_grad_norm = 1.0
         self._learning_rate = 0.0
         self._weight_decay = 0.0
-        self._optimizer = torch.optim.AdamW(list(self._policy.values()), lr=0.0, betas=BETAS, eps=EPSILON)
-        self._checkpointed: list[Any] = [
-            module for module in transformer.modules() if getattr(module, "gradient_checkpointing", False)
-        ]
         self._build()
 
     def _build(self) -> None:
-        """Move the model to the device and prepare the optimizer."""
+        """Move the model to the device, and make the policy's tensors views of the one vector that AdamW updates."""
         self.transformer.to(self.device)
+        self._flat_policy = nn.Parameter(parameters_to_vector(self._policy.values()).detach())
+        vector_to_parameters(self._flat_policy.data, self._policy.values())
+        self._optimizer = self._create_optimizer([self._flat_policy])
         self._allocate_optimizer_state()
+
+    def _create_optimizer(self, parameters: list[nn.Parameter]) -> torch.optim.AdamW:
+        is_fused = self.device.type == "cuda" or None  # A CPU's fused kernel would round differently.
+        return torch.optim.AdamW(parameters, lr=0.0, betas=BETAS, eps=EPSILON, fused=is_fused)
 
     # --- forward -----------------------------------------------------------------------------------------------
 
@@ -96,6 +127,14 @@ class Engine:
         """Activate the trainable adapter ("policy"), the frozen adapter ("reference") or neither ("base")."""
         if not try_set_active_adapters(self._layers, [] if adapter == BASE else [adapter]):
             lora.activate(self.transformer, adapter)
+        self.blocks.has_adapter = adapter != BASE
+        if self.blocks.has_compiler:
+            set_compiled_adapter(self._layers, adapter)
+
+    def compile(self, compiler: BlockCompiler) -> None:
+        """Run the transformer's blocks compiled from now on. The weights must be whole and on the device."""
+        self.blocks.compile(compiler)
+        self.activate_adapter(POLICY)
 
     @contextmanager
     def frozen_adapter(self, adapter: lora.AdapterName) -> Iterator[None]:
@@ -107,25 +146,14 @@ class Engine:
         finally:
             self.activate_adapter(POLICY)
 
-    @contextmanager
-    def without_checkpointing(self) -> Iterator[None]:
-        """Keep the activations of this block's forward passes, so that the backward pass need not recompute them."""
-        for module in self._checkpointed:
-            module.gradient_checkpointing = False
-        try:
-            yield
-        finally:
-            for module in self._checkpointed:
-                module.gradient_checkpointing = True
-
     def autocast(self) -> AbstractContextManager[Any]:
         """Return a context that enables bfloat16 autocast if the recipe asks for it. The LoRA stays in float32."""
         return torch.autocast(self.device.type, dtype=torch.bfloat16, enabled=self._precision == "bfloat16")
 
     # --- gradients ---------------------------------------------------------------------------------------------
 
-    def compute_gradients(self, value: Tensor) -> list[Tensor]:
-        """Return this worker's gradient of a scalar for each LoRA tensor, and free the graph.
+    def compute_gradients(self, value: Tensor) -> Tensor:
+        """Return this worker's gradient of a scalar as one float32 vector, in the order of `shapes`. Free the graph.
 
         The gradient is zero for a tensor that the scalar does not depend on. If all gradients of a step are zero,
         `step` raises an error.
@@ -133,20 +161,21 @@ class Engine:
         gradients: Sequence[Tensor | None] = [None] * len(self._policy)
         if value.requires_grad:
             gradients = torch.autograd.grad(value, list(self._policy.values()), allow_unused=True)
-        shapes = self.shapes.values()
-        return [
-            torch.zeros(shape, device=self.device) if gradient is None else gradient.float()
-            for gradient, shape in zip(gradients, shapes)
-        ]
+        return torch.cat(
+            [
+                torch.zeros(size, device=self.device) if gradient is None else gradient.flatten()
+                for gradient, size in zip(gradients, self._sizes)
+            ]
+        )
 
-    def accumulate(self, gradients: Sequence[Tensor], weight: float = 1.0) -> None:
-        """Add `weight` * `gradients` to this worker's accumulated gradients, which `step` averages over the workers."""
-        self._has_gradient = self._has_gradient or _max_abs(gradients) != 0
+    def accumulate(self, gradients: Tensor, weight: float = 1.0) -> None:
+        """Add `weight` times a result of `compute_gradients` to this worker's gradient, without waiting for the GPU."""
+        self._reading = None
+        self._has_gradient = gradients.any() | self._has_gradient
         if self._accumulated is None:
-            self._accumulated = [gradient * weight for gradient in gradients]
+            self._accumulated = gradients * weight
         else:
-            for total, gradient in zip(self._accumulated, gradients):
-                total.add_(gradient, alpha=weight)
+            self._accumulated.add_(gradients, alpha=weight)
 
     def backward(self, loss: Tensor, weight: float = 1.0) -> None:
         """Differentiate a scalar loss, and add `weight` times its gradient to this worker's accumulated gradients."""
@@ -154,20 +183,47 @@ class Engine:
 
     def mean_gradient(self, device: torch.device | str = "cpu") -> Tensor:
         """Return the gradient accumulated so far, averaged over the workers, as one float32 vector on `device`."""
-        flat = torch.cat([total.flatten() for total in self._accumulated or [torch.zeros(1, device=self.device)]])
-        if self.world_size > 1:
-            dist.all_reduce(flat)
-            flat /= self.world_size
-        return flat.to(device)
+        gradient = torch.zeros(1, device=self.device) if self._accumulated is None else self._accumulated.clone()
+        return self._average_over_workers(gradient).to(device)
 
     def zero_grad(self) -> None:
         """Discard the gradients accumulated in this step."""
         self._accumulated = None
         self._has_gradient = False
+        self._reading = None
 
-    def has_finite_gradients(self) -> bool:
-        """Return whether all of this worker's accumulated gradients are finite."""
-        return math.isfinite(_max_abs(self._accumulated or []))
+    def read_step(self, metrics: Tensor) -> StepReading:
+        """Sum a step's metrics (N,) over the workers, and check its gradients. The host waits for the GPU once.
+
+        The following `step` uses this reading, so that a single worker waits no second time.
+
+        Raises:
+            TrainingError: no gradients were accumulated.
+        """
+        gradient = self._require_gradient()
+        is_broken = ~torch.linalg.vector_norm(gradient, math.inf).isfinite()
+        checks = [is_broken, torch.as_tensor(self._has_gradient), self._norm(gradient)]
+        local = torch.cat([metrics.to(self.device, non_blocking=True), *(check[None].double() for check in checks)])
+        totals = self.sum_over_workers(local)
+        broken_workers, workers_with_gradient, norm = totals[len(metrics) :].tolist()
+        sums = totals[: len(metrics)] / self.token_ranks
+        is_finite = not broken_workers and bool(sums.isfinite().all())
+        self._reading = StepReading(sums, is_finite, workers_with_gradient > 0, norm)
+        return self._reading
+
+    def _require_gradient(self) -> Tensor:
+        if self._accumulated is None:
+            raise TrainingError("step was called without gradients", "call backward first")
+        return self._accumulated
+
+    def _norm(self, gradient: Tensor) -> Tensor:
+        return get_total_norm(gradient.split(self._sizes))  # A CPU's float32 sum over the whole vector is less exact.
+
+    def _average_over_workers(self, gradient: Tensor) -> Tensor:
+        if self.world_size > 1:
+            dist.all_reduce(gradient)
+            gradient /= self.world_size
+        return gradient
 
     # --- update ------------------------------------------------------------------------------------------------
 
@@ -184,34 +240,28 @@ class Engine:
                 and nothing is updated. Individual tensors may have a zero gradient, as `lora_A` does while `lora_B` is
                 still zero.
         """
-        if self._accumulated is None:
-            raise TrainingError("step was called without gradients", "call backward first")
-        gradients = self._accumulated
-        workers_with_gradient = self.sum_over_workers(torch.tensor([float(self._has_gradient)]))
+        gradient = self._require_gradient()
+        reading = self._reading or self.read_step(torch.empty(0))
         self.zero_grad()
-        if not workers_with_gradient and not saturated:
+        if not reading.has_gradient and not saturated:
             raise TrainingError(
                 "no gradient reached the adapter, so training would not change it",
                 "check that the adapter is active, and that no hook or attention backend detaches its layers",
             )
         self._set_hyperparameters(rate * self._learning_rate, self._weight_decay)
-        norm = self._update(gradients)
+        norm = self._update(gradient, reading.norm)
         self.on_update()
         return norm
 
-    def _update(self, gradients: list[Tensor]) -> float:
+    def _update(self, gradient: Tensor, norm: float) -> float:
+        """Apply this worker's gradient, and return the norm of the workers' mean. `norm` is that of `StepReading`."""
+        self._flat_policy.grad = self._average_over_workers(gradient)
         if self.world_size > 1:
-            flat = torch.cat([gradient.flatten() for gradient in gradients])
-            dist.all_reduce(flat)
-            flat /= self.world_size
-            parts = flat.split([gradient.numel() for gradient in gradients])
-            gradients = [part.view_as(gradient) for part, gradient in zip(parts, gradients)]
-        for parameter, gradient in zip(self._policy.values(), gradients):
-            parameter.grad = gradient
-        norm = torch.nn.utils.clip_grad_norm_(list(self._policy.values()), self._max_grad_norm)
+            norm = float(self._norm(gradient))
+        clip_grads_with_norm_(self._flat_policy, self._max_grad_norm, gradient.new_full((), norm))
         self._optimizer.step()
-        self._optimizer.zero_grad(set_to_none=True)
-        return float(norm)
+        self._flat_policy.grad = None
+        return norm
 
     def reset(
         self,
@@ -242,6 +292,7 @@ class Engine:
         self._learning_rate = learning_rate
         self._weight_decay = weight_decay
         lora.activate(self.transformer, POLICY)  # This also restores `requires_grad`, which a switch leaves alone.
+        self.activate_adapter(POLICY)
 
     def lora_state(self) -> LoraState:
         """Return a full copy of the trained LoRA's weights, in float32 on the CPU, for any number of workers."""
@@ -249,12 +300,12 @@ class Engine:
 
     def adam_state(self) -> AdamState:
         """Return a full copy of AdamW's state, regardless of the number of workers."""
-        states = {name: self._optimizer.state[parameter] for name, parameter in self._policy.items()}
-        step = int(next(iter(states.values()))["step"])
-        moments = [
-            {name: _host_copy(state[key]) for name, state in states.items()} for key in ("exp_avg", "exp_avg_sq")
-        ]
-        return AdamState(step, *moments)
+        states = self._optimizer_states()
+        moments = []
+        for key in MOMENTS:
+            parts = torch.cat([state[key].flatten().cpu() for state in states]).split(self._sizes)
+            moments.append({name: part.view(shape).clone() for (name, shape), part in zip(self.shapes.items(), parts)})
+        return AdamState(int(states[0]["step"]), *moments)
 
     def set_reference(self, lora_state: LoraState) -> None:
         """Copy LoRA tensors into the frozen reference adapter."""
@@ -269,11 +320,17 @@ class Engine:
                 parameter.copy_(state[name])
 
     def _write_adam(self, adam: AdamState) -> None:
-        for name, parameter in self._policy.items():
-            state = self._optimizer.state[parameter]
+        states = self._optimizer_states()
+        for key in MOMENTS:
+            values = torch.cat([getattr(adam, key)[name].flatten() for name in self.shapes])
+            for state, part in zip(states, values.split([state[key].numel() for state in states])):
+                state[key].copy_(part.view_as(state[key]))
+        for state in states:
             state["step"].fill_(adam.step)
-            state["exp_avg"].copy_(adam.exp_avg[name])
-            state["exp_avg_sq"].copy_(adam.exp_avg_sq[name])
+
+    def _optimizer_states(self) -> list[dict[str, Tensor]]:
+        """Return AdamW's state for each tensor that it updates. Together they follow the order of `shapes`."""
+        return [self._optimizer.state[parameter] for parameter in self._optimizer.param_groups[0]["params"]]
 
     def _set_hyperparameters(self, learning_rate: float, weight_decay: float) -> None:
         for group in self._optimizer.param_groups:
@@ -283,7 +340,7 @@ class Engine:
     def _allocate_optimizer_state(self) -> None:
         """Make AdamW allocate its state by taking a step with zero gradient and zero learning rate."""
         self._set_hyperparameters(0.0, 0.0)
-        self._update([torch.zeros(shape, device=self.device) for shape in self.shapes.values()])
+        self._update(torch.zeros(sum(self._sizes), device=self.device), 0.0)
 
     def _check_shapes(self, state: LoraState) -> None:
         shapes = {name: tuple(tensor.shape) for name, tensor in state.items()}
@@ -327,11 +384,6 @@ class Engine:
         values = [value]
         dist.broadcast_object_list(values, src=0)
         return values[0]
-
-
-def _max_abs(tensors: Sequence[Tensor]) -> float:
-    """Return the largest magnitude in the tensors, or NaN if they hold one. The host waits for the GPU only once."""
-    return float(torch.nn.utils.get_total_norm(tensors, math.inf))
 
 
 def _host_copy(tensor: Tensor) -> Tensor:

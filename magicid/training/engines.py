@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import os
-from functools import partial
 from typing import Literal
 
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.utils.checkpoint import checkpoint
 
 from magicid import recipe
 from magicid.training import lora
@@ -40,19 +38,16 @@ def create_engine(
         device = f"cuda:{torch.cuda.current_device()}" if torch.cuda.is_available() else "cpu"
     lora.attach(transformer, target_modules, lora_settings.rank, lora_settings.alpha)
     transformer.train(False)  # Disable dropout, so that winner, loser and reference see the same network.
-    if trainer.gradient_checkpointing:
-        # Reentrant checkpointing would give the LoRA no gradient, because the inputs are frozen. The shape check is off
-        # because under ZeRO-3 a saved parameter is empty until it is gathered again.
-        transformer.enable_gradient_checkpointing(  # type: ignore[operator]
-            partial(checkpoint, use_reentrant=False, determinism_check="none")
-        )
     target_device = torch.device(device)
     has_peers = dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
     if kind == "torch" or (target_device.type == "cuda" and not has_peers):
-        return Engine(transformer, precision=trainer.precision, device=target_device)
-    os.environ.setdefault("DS_ACCELERATOR", target_device.type)  # Otherwise DeepSpeed would use any visible GPU.
-    from magicid.training.deepspeed_engine import DeepSpeedEngine  # This import takes seconds.
+        engine = Engine(transformer, precision=trainer.precision, device=target_device)
+    else:
+        os.environ.setdefault("DS_ACCELERATOR", target_device.type)  # Otherwise DeepSpeed would use any visible GPU.
+        from magicid.training.deepspeed_engine import DeepSpeedEngine  # This import takes seconds.
 
-    return DeepSpeedEngine(
-        transformer, zero_stage=trainer.zero_stage, precision=trainer.precision, device=target_device
-    )
+        engine = DeepSpeedEngine(
+            transformer, zero_stage=trainer.zero_stage, precision=trainer.precision, device=target_device
+        )
+    engine.blocks.enable_checkpointing(by_default=trainer.gradient_checkpointing)
+    return engine

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import pickle
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
@@ -23,6 +22,7 @@ from magicid.training.engine import Engine
 from magicid.training.lora import LoraState
 from magicid.training.loss import velocity_error
 from magicid.training.pairs import Visit, group_by_shape, rank_slice
+from magicid.video_models.base import TEXT_MASK
 
 LogRow = dict[str, float]
 SPEED_COLUMN = "steps_per_second"
@@ -147,10 +147,8 @@ class Progress:
         Raises:
             NonFiniteLossError: a loss or gradient is NaN or infinite. All workers raise it and discard the step.
         """
-        # The last entry carries a non-finite gradient to all workers, which saves a second all-reduce.
-        gradient_flag = torch.tensor([0.0 if self.engine.has_finite_gradients() else math.nan], dtype=means.dtype)
-        totals = self.engine.sum_over_examples(torch.cat([means, gradient_flag]))
-        if not bool(torch.isfinite(totals).all()):
+        reading = self.engine.read_step(means)
+        if not reading.is_finite:
             self.engine.zero_grad()
             raise NonFiniteLossError(
                 f"the loss or its gradient is not finite at step {step}",
@@ -158,7 +156,7 @@ class Progress:
                 "on a CPU, or if the error remains, lower the learning rate or beta of this stage; "
                 "the last checkpoint before this step is kept",
             )
-        return totals[:-1]
+        return reading.metrics
 
     def log_and_checkpoint(self, done: int, total: int, row: LogRow, on_log: Callable[[LogRow], None]) -> None:
         """Record a step's `row`, and log and save a checkpoint when they are due and after the last step.
@@ -240,5 +238,5 @@ def velocity_errors(
 
 
 def to_device(text: TextEmbeddings, device: torch.device) -> TextEmbeddings:
-    """Move text embeddings to a device."""
-    return {name: tensor.to(device) for name, tensor in text.items()}
+    """Move text embeddings to a device, without waiting for it. A model may read their mask, which therefore stays."""
+    return {name: value if name == TEXT_MASK else value.to(device, non_blocking=True) for name, value in text.items()}

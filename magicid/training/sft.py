@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import io
 import time
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import nullcontext
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import closing, nullcontext
+from dataclasses import dataclass
 from typing import Any, TypeVar
 
 import numpy as np
@@ -37,6 +38,7 @@ from magicid.training.loop import (
 )
 from magicid.training.losses.masked_reconstruction import masked_errors
 from magicid.training.pairs import Visit, first_frames, read_latents, read_text, sample_batch_noise, visits_of_step
+from magicid.training.step_kinds import StepKind
 from magicid.video_models.base import VideoModel
 
 K = TypeVar("K")
@@ -52,7 +54,6 @@ def train_sft(
     checkpoints: CheckpointStore | None = None,
     *,
     masks: Mapping[str, Tensor] | None = None,
-    skip_checkpointing: bool = False,
     on_log: Callable[[LogRow], None] = lambda row: None,
     on_step: Callable[[int], None] = lambda step: None,
     on_start: Callable[[], None] = lambda: None,
@@ -67,7 +68,6 @@ def train_sft(
         texts: the caption embeddings, keyed by clip id, with batch dimension 1.
         masks: the photos' weights (height, width) from 0 to 1, keyed by clip id, at any resolution. A photo without a
             mask is learned whole.
-        skip_checkpointing: whether single-frame steps run without gradient checkpointing. The result is the same.
         on_log: called on rank 0 with a log row every `trainer.log_every` steps.
         on_step: called on every worker after each step, with the number of steps done.
         on_start: called on every worker while the LoRA is untrained, and therefore not if the training resumes.
@@ -86,41 +86,79 @@ def train_sft(
     )
     if start == 0:
         on_start()
-    device = engine.device
-    with progress.saving_in_background():
+    examples = _Examples(engine, backbone, clips, texts, masks, settings, trainer)
+    with progress.saving_in_background(), closing(examples):
         for step in range(start, settings.steps):
             started = time.perf_counter()
             batch = batch_of_step(list(clips), settings, step)
-            step_latents = shown_in_step(clips, settings, step)
-            shift = (settings.picture_shift or trainer.shift) if is_picture_step(settings, step) else trainer.shift
-            sums = torch.zeros(1, dtype=torch.float64)
             single_frames = _has_single_frames(settings, step)
             # A single frame has too few tokens to gain from splitting them, so the workers divide the batch instead.
             with (
                 unsplit(engine.transformer) if single_frames else nullcontext(),
-                engine.without_checkpointing() if single_frames and skip_checkpointing else nullcontext(),
+                engine.blocks.in_step(StepKind.FRAME if single_frames else StepKind.PHOTO_CLIP),
             ):
+                loss_sum = torch.zeros(1, dtype=torch.float64, device=engine.device)
                 for micro_batch in progress.local_micro_batches(batch, lambda visit: clips[visit.pair_id].shape):
-                    clean = torch.stack([step_latents[visit.pair_id].float() for visit, _ in micro_batch]).to(device)
-                    keys = [(visit.pair_id, visit.number) for visit, _ in micro_batch]
-                    drawn = sample_batch_noise(settings.seed, keys, clean.shape[1:], shift, trainer.noise_range)
-                    noise = drawn.noise.to(device)
-                    sigma = drawn.sigma.to(device)
-                    captions = to_device(stack_text([texts[visit.pair_id] for visit, _ in micro_batch]), device)
-                    inputs = (engine, backbone, clean, noise, sigma, captions, settings.guidance_scale)
-                    if masks:  # also for a whole photo, because ZeRO-3 needs the same passes on all workers
-                        loss = masked_errors(*inputs, torch.stack([masks[name] for name, _ in keys]).to(device))
-                    else:
-                        loss = velocity_errors(*inputs)
-                    weights = torch.tensor([weight for _, weight in micro_batch], device=device)
-                    engine.backward((loss * weights).sum(), engine.world_size / settings.batch_size)
-                    sums[0] += float((loss.detach() * weights).sum())
-                (mean,) = progress.all_reduce_metrics(sums / settings.batch_size, step).tolist()
+                    loss_sum += examples.accumulate(micro_batch, step)
+                (mean,) = progress.all_reduce_metrics(loss_sum / settings.batch_size, step).tolist()
             norm = engine.step()
             row = {"loss": mean, "gradient_norm": norm, SPEED_COLUMN: 1 / (time.perf_counter() - started)}
             progress.log_and_checkpoint(step + 1, settings.steps, row, on_log)
             on_step(step + 1)
     return progress.result(settings.steps)
+
+
+@dataclass
+class _Examples:
+    """Computes the gradients of a person's photos. `train_sft` describes the attributes."""
+
+    engine: Engine
+    backbone: VideoBackbone
+    clips: Mapping[str, Tensor]
+    texts: Mapping[str, TextEmbeddings]
+    masks: Mapping[str, Tensor]
+    settings: recipe.Sft
+    trainer: recipe.Trainer
+
+    def __post_init__(self) -> None:
+        self.texts = {name: to_device(self.texts[name], self.engine.device) for name in self.clips}
+
+    def accumulate(self, micro_batch: Sequence[tuple[Visit, float]], step: int) -> Tensor:
+        """Add the gradient of weighted photos of one shape to the engine, and return their summed loss as a tensor."""
+        engine = self.engine
+        settings = self.settings
+        names = [visit.pair_id for visit, _ in micro_batch]
+        latents = shown_in_step({name: self.clips[name] for name in names}, settings, step)
+        clean = torch.stack([latents[name].float() for name in names])
+        keys = [(visit.pair_id, visit.number) for visit, _ in micro_batch]
+        shift = (is_picture_step(settings, step) and settings.picture_shift) or self.trainer.shift
+        drawn = sample_batch_noise(settings.seed, keys, clean.shape[1:], shift, self.trainer.noise_range)
+        tensors = [torch.tensor([weight for _, weight in micro_batch]), clean, drawn.noise, drawn.sigma]
+        if self.masks:  # also for a whole photo, because ZeRO-3 needs the same passes on all workers
+            tensors.append(torch.stack([self.masks[name] for name in names]))
+        captions = stack_text([self.texts[name] for name in names])
+        inputs = captions, *(tensor.to(engine.device, non_blocking=True) for tensor in tensors)
+
+        # Longer clips and batches keep the GPU busy anyway, and need the memory that the graphs would reserve.
+        is_short = settings.trained_frames == 1 and (self.trainer.gradient_checkpointing or settings.batch_size == 1)
+        if is_short and engine.blocks.is_compiled and engine.device.type == "cuda":
+            gradient, loss = engine.graphs.run(self._gradient_and_loss, *inputs)
+        else:
+            gradient, loss = self._gradient_and_loss(*inputs)
+        engine.accumulate(gradient, engine.world_size / settings.batch_size)
+        return loss
+
+    def close(self) -> None:
+        """Free the CUDA graphs of this training."""
+        self.engine.graphs.reset()
+
+    def _gradient_and_loss(
+        self, captions: TextEmbeddings, weights: Tensor, clean: Tensor, noise: Tensor, sigma: Tensor, *masks: Tensor
+    ) -> tuple[Tensor, Tensor]:
+        inputs = (self.engine, self.backbone, clean, noise, sigma, captions, self.settings.guidance_scale)
+        errors = masked_errors(*inputs, masks[0]) if masks else velocity_errors(*inputs)
+        loss = (errors * weights).sum()
+        return self.engine.compute_gradients(loss), loss.detach()
 
 
 def read_examples(

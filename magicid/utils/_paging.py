@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import logging
 import resource
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cache
+
+from magicid.utils.slowdowns import warn_of_slowdown
 
 PAGING_WARNING = (
     "streamed weights are read from swap in every pass, because host memory is short. Results stay the same, but each "
@@ -14,7 +15,6 @@ PAGING_WARNING = (
 )
 _LEAST_FAULTS = 32  # Fewer may come from a library's code. A matrix of 50 MB has over 12,000 pages.
 _USES_IN_A_ROW = 3  # An idle process may be swapped out once, which does no lasting harm.
-_log = logging.getLogger(__name__)
 
 
 class PagingMonitor:
@@ -41,4 +41,4 @@ def _major_page_faults() -> int:
 
 @cache
 def _warn_once() -> None:
-    _log.warning(PAGING_WARNING)
+    warn_of_slowdown(PAGING_WARNING)

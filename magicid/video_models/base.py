@@ -14,6 +14,8 @@ if TYPE_CHECKING:
 
 TextEmbeddings = dict[str, "Tensor"]
 """The named tensors, batch first, that `predict_velocity` needs for its prompts."""
+TEXT_MASK = "encoder_attention_mask"
+"""diffusers' name for the mask of the text's padding. Training keeps it on the host, where reading it costs no wait."""
 
 Layers = Mapping[str, tuple[str, ...]]
 """Maps a layer of the original model to the diffusers modules that it is split into, in the order of its weight's rows.
@@ -99,6 +101,9 @@ class MemoryProfile:
         frames_gradient: peak of decoding five or more frames with a gradient, per pixel and frame.
         feed_forward_adapters: what `lora.layers = "all"` adds to `backward`.
         given_frame: what a given first frame adds to `forward`.
+        kept, kept_compiled: what one block keeps for its backward pass without gradient checkpointing, in 16 bits, per
+            video token and hidden dimension.
+        kept_text_share: what it keeps for a text token, as a fraction of that.
     """
 
     forward: float = 37
@@ -110,6 +115,9 @@ class MemoryProfile:
     frames_gradient: float = 16_500
     feed_forward_adapters: float = 24
     given_frame: float = 0
+    kept: float = 56
+    kept_compiled: float = 42
+    kept_text_share: float = 1
 
 
 @dataclass(frozen=True)
@@ -176,6 +184,7 @@ class VideoModel(ABC):
             than rounding. It is part of their ids, so that cached results of an earlier revision are not reused.
         frame_step, pixel_step: a clip has k * `frame_step` + 1 frames, and its sides are multiples of `pixel_step` px.
         takes_first_frame: whether the model was trained to continue a clean first latent frame.
+        moves_text_mask: whether `prepare` lets the transformer take `TEXT_MASK` from the host.
         comfyui: maps the name of each list of blocks in diffusers to the block and layer names of the authors' original
             model. ComfyUI uses the original names.
         text_layers: a regular expression that matches part of the name of each text-only transformer layer. In all
@@ -208,6 +217,7 @@ class VideoModel(ABC):
     frame_step: int = 4
     pixel_step: int = 16
     takes_first_frame: bool = False
+    moves_text_mask: bool = False
     comfyui: Mapping[str, tuple[str, Layers]] = {}
     text_layers: str
 

@@ -96,6 +96,7 @@ class HunyuanVideo(VideoModel):
         "single_transformer_blocks": ("single_blocks", _SINGLE),
     }
     text_layers = r"context|attn\.(add_|to_add_out)"
+    moves_text_mask = True
 
     def encode_prompt(self, pipeline: Any, prompt: str, settings: TextSettings, device: torch.device) -> TextEmbeddings:
         """Return the Llama encoder's token embeddings and mask, and CLIP's pooled embedding."""
@@ -136,8 +137,9 @@ class HunyuanVideo(VideoModel):
 
         if not config["guidance_embeds"]:
             return {}
-        guidance = torch.as_tensor(guidance_scale, device=latents.device, dtype=latents.dtype)
-        return {"guidance": 1000 * guidance.expand(len(latents))}
+        if isinstance(guidance_scale, torch.Tensor):
+            return {"guidance": 1000 * guidance_scale.to(latents).expand(len(latents))}
+        return {"guidance": 1000 * latents.new_full((len(latents),), guidance_scale)}  # A copy would wait for the GPU.
 
     def prepare(self, pipeline: Any) -> None:
         """Enable VAE tiling, skip attention masks for unpadded text, and keep prompts out of the log."""

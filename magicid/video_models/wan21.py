@@ -187,6 +187,9 @@ class Wan21(VideoModel):
             first_frame_gradient=30_000,
             frames_gradient=21_000,
             feed_forward_adapters=feed_forward,
+            kept=44 + feed_forward,
+            kept_compiled=29 + feed_forward,
+            kept_text_share=0.25,
         )
 
     def lora_target_modules(self, lora: AdaptedLayers) -> str:

@@ -13,8 +13,9 @@ import torch
 from diffusers.models.transformers.transformer_hunyuan_video import HunyuanVideoAttnProcessor2_0
 from torch import Tensor, nn
 
+from magicid.video_models.base import TEXT_MASK
+
 _HIDDEN = "encoder_hidden_states"
-_MASK = "encoder_attention_mask"
 
 
 class WholeTextRotary(NamedTuple):
@@ -54,7 +55,8 @@ class _Attention(HunyuanVideoAttnProcessor2_0):
 class WholeText:
     """Installs hooks on a HunyuanVideoTransformer3DModel that trim the padding of equally long texts.
 
-    A batch with texts of different lengths keeps its padding and mask. This class is not thread-safe.
+    A batch with texts of different lengths keeps its padding and mask. The mask may be on the host. This class is not
+    thread-safe.
     """
 
     def __init__(self, transformer: Any) -> None:
@@ -67,11 +69,16 @@ class WholeText:
     def _trim_padding(
         self, transformer: nn.Module, inputs: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
-        length = common_length(kwargs[_MASK]) if {_HIDDEN, _MASK} <= kwargs.keys() else 0
-        self._unpadded = length > 0
-        if not self._unpadded:
+        self._unpadded = False
+        if not {_HIDDEN, TEXT_MASK} <= kwargs.keys():
             return None
-        return inputs, {**kwargs, _HIDDEN: kwargs[_HIDDEN][:, :length], _MASK: kwargs[_MASK][:, :length]}
+        text = kwargs[_HIDDEN]
+        mask = kwargs[TEXT_MASK]
+        if length := common_length(mask):
+            self._unpadded = True
+            text = text[:, :length]
+            mask = mask.new_ones(len(mask), length, device=text.device)
+        return inputs, {**kwargs, _HIDDEN: text, TEXT_MASK: mask.to(text.device)}
 
     def _mark_rotary(self, rope: nn.Module, inputs: tuple[Any, ...], output: tuple[Tensor, Tensor]) -> Any:
         return WholeTextRotary(*output) if self._unpadded else output
@@ -83,6 +90,6 @@ def common_length(mask_BL: Tensor) -> int:
     used = mask_BL != 0
     counts = used.sum(1)
     ends = (used * torch.arange(1, used.shape[1] + 1, device=used.device)).amax(1)
-    # One GPU synchronization for all three values.
+    # A mask on a GPU is synchronized once for all three values.
     shortest, longest, end = torch.stack([counts.amin(), counts.amax(), ends.amax()]).tolist()
     return int(longest) if shortest == longest == end else 0

@@ -40,6 +40,7 @@ from magicid.schema import (
     to_row,
 )
 from ray_jobs.clips import layout, stages, stored_prompts
+from ray_jobs.clips.compilation import with_compiled_clips
 from ray_jobs.clips.layout import block_size
 from ray_jobs.clips.overlap import CLIPS_AT_ONCE, overlaps
 from ray_jobs.clips.pause import PausableGroup, Pause, PausedError, StoppableStageGroup
@@ -233,6 +234,8 @@ def _describe_pool(
 ) -> ActorPool:
     """Return the pool whose actors run the stages of `process`, given its first and its largest size."""
     recipe = phase.recipe
+    if process.gpus and issubclass(process.stages[0], stages.GenerateClips):
+        recipe = with_compiled_clips(recipe, clips, generators=sizes[0])
     actor_class = PausableGroup if _is_evaluation(clips) else StoppableStageGroup
     stores_results = phase.last and process is phase.processes[-1]
     arguments = {"recipe": recipe, "run": run, "job": job, "of": process.stages, "last": stores_results}

@@ -229,6 +229,7 @@ class GenerateClips(ClipStage):
             decode=_decode_once,
             on_error=lambda clip, error: self.rule.failed(error, clip.clip_id, [clip.identity_id]),
             keeps_all_latents=self.recipe.trainer.keep_files,
+            on_compile=process_limits.allow_for_compilation,
         )
         self.model_lock = self.generator.model_lock
         self._limit_s = GpuTimeLimits(self.recipe, self.device).clip()

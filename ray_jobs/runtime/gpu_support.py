@@ -12,6 +12,8 @@ import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from magicid.errors import MagicIDError
+from magicid.operations.planning._machine import card_of_device
+from magicid.operations.planning.cards import Card
 from magicid.utils import devices
 from magicid.utils._amd import has_amd_device
 from ray_jobs.runtime.node_check import RELEASE_ONLY
@@ -34,8 +36,17 @@ def own_instance_error() -> MagicIDError | None:
     resources = ray.cluster_resources()
     if not resources.get("GPU"):
         return devices.cuda_error()
-    kinds = (name.removeprefix(_TYPE_RESOURCE) for name in resources if name.startswith(_TYPE_RESOURCE))
-    return _error(next(kinds, ""))
+    return _error(next(iter(_gpu_types()), ""))
+
+
+def slowest_card() -> Card | None:
+    """Return the slowest model among the cluster's physical GPUs, or None if it has none at present."""
+    return min(map(card_of_device, _gpu_types()), key=lambda card: card.speed, default=None)
+
+
+def _gpu_types() -> list[str]:
+    """Return the model names that Ray has detected. It knows none for a GPU that was only declared."""
+    return [name.removeprefix(_TYPE_RESOURCE) for name in ray.cluster_resources() if name.startswith(_TYPE_RESOURCE)]
 
 
 def cluster_error() -> MagicIDError | None:

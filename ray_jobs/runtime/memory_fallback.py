@@ -98,12 +98,12 @@ class MemoryFallback:
         return True
 
     def _unused(self, recipe: Recipe) -> dict[str, object]:
-        """Return the lossless settings that may still be enabled: offloading, SFT's checkpointing and whole GPUs."""
-        settings = {
+        """Return the lossless settings that may still be enabled: offloading, full checkpointing and whole GPUs."""
+        settings: dict[str, object] = {
             key: value for key, value in LOSSLESS.items() if getattr(recipe.memory, key.partition(".")[2]) is None
         }
-        if recipe.sft_skips_checkpointing:
-            settings[out_of_memory.SFT_CHECKPOINTING] = True
+        if recipe.memory.training_gib:
+            settings[out_of_memory.TRAINING_GIB] = 0
         pools = {gpus_key(name): reward.pool(recipe) for name, reward in registry.declared(recipe).items()}
         pools["resources.generator.gpus"] = recipe.resources.generator
         settings |= {key: 1 for key, pool in pools.items() if 0 < pool.gpus < 1}

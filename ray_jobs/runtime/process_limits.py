@@ -23,6 +23,7 @@ from magicid.errors import RecipeError
 from magicid.models.download import _progress as downloads
 
 GIB = 2**30
+COMPILATION_S = 900.0  # One graph usually takes under a minute. A compiler that hangs must still end its process.
 _limits: dict[object, tuple[float, float]] = {}  # (start, seconds) by owner. They share the process's only watchdog.
 _limits_lock = threading.RLock()
 _open_blocks: ContextVar[tuple[object, ...]] = ContextVar("open_blocks", default=())  # the owners of a thread's limits
@@ -50,6 +51,14 @@ def lift_time_limits() -> None:
 def start_time_limit(seconds: float) -> None:
     """Exit this process after `seconds`, unless this function is called again first; 0 cancels the limit."""
     _set_limit("process", seconds)
+
+
+def allow_for_compilation() -> None:
+    """Extend every running limit by `COMPILATION_S`, so that compiling counts against none of them."""
+    with _limits_lock:
+        for owner, (start, seconds) in _limits.items():
+            _limits[owner] = start, seconds + COMPILATION_S
+        _watch_first_deadline(time.monotonic())
 
 
 def _set_limit(owner: object, seconds: float) -> None:

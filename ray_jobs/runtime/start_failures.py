@@ -2,7 +2,7 @@
 
 The driver reads those logs from the stream that `log_to_driver=True` would print whole. Ray has no public way to filter
 that stream, so this module uses the driver's internal subscriber, which Ray closes at its shutdown. It also passes on
-a worker's warning about swapped weights, which the user would not see otherwise.
+a worker's warning that it is slower than planned, which the user would not see otherwise.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from typing import TYPE_CHECKING, Any
 
 import ray
 
-from magicid.utils._paging import PAGING_WARNING
 from magicid.utils._private_names import using_private_names
+from magicid.utils.slowdowns import SLOWDOWN
 from magicid.utils.terminal import escape_controls
 
 if TYPE_CHECKING:
     from ray.job_submission import JobSubmissionClient
 
-_WITHOUT_LOGS = "failed starts and swapping of workers are reported only in their nodes' logs"
+_WITHOUT_LOGS = "failed starts and slowdowns of workers are reported only in their nodes' logs"
 _RAYLET_LOG = "raylet.err"  # A process writes its errors there until it has registered as a worker.
 _NOT_REGISTERED = "have not registered within the timeout"
 _TRAINER_FAILED = "failed to initialize"  # Ray Train logs this about its workers, and then starts them again.
@@ -58,9 +58,11 @@ class StartFailures:
         elif batch.get("actor_name") == "TrainController" and any(_TRAINER_FAILED in line for line in lines):
             reason = list(filter(_EXCEPTION_LINE.match, lines)) or lines  # Its tracebacks have hundreds of lines.
             self._report_new("Ray Train cannot start a worker", reason[-_REASON_LINES:], "Ray Train's log")
-        elif any(PAGING_WARNING in line for line in lines) and (PAGING_WARNING, node) not in self._reported:
-            self._reported.add((PAGING_WARNING, node))
-            self._report(f"warning on node {node}, {PAGING_WARNING}")
+        else:
+            for message in filter(None, (line.partition(SLOWDOWN)[2] for line in lines)):
+                if (key := (_NUMBERS.sub("", message), node)) not in self._reported:
+                    self._reported.add(key)
+                    self._report(f"warning on node {node}, {escape_controls(message[:_LINE_CHARACTERS])}")
 
     def _report_new(self, problem: str, lines: Iterable[str], source: str) -> None:
         by_pattern = {(problem, _NUMBERS.sub("", line)): line for line in lines}

@@ -194,6 +194,11 @@ class Turns:
         return self._is_open or (bool(self._waiting) and len(self._held) < self._limit)
 
     @actor_method
+    def waiting_per_worker(self) -> float:
+        """Return the number of trainings that have not started, for each worker that has."""
+        return len(self._waiting) / max(1, len(self._starts) - len(self._released))
+
+    @actor_method
     def begin(self, worker: str, registration: str = "") -> bool:
         """Register a worker before it loads the model. Return False if it crashed too often or has no work."""
         self._registrations[worker] = registration

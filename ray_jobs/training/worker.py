@@ -25,6 +25,7 @@ from magicid.models.backbones.token_parallel import split_tokens
 from magicid.models.locations import resolve
 from magicid.models.out_of_memory import explain_out_of_memory, training_stage
 from magicid.operations._training_files import store_adapter
+from magicid.operations.engine_tuning import EngineTuning
 from magicid.people.images.heads import read_heads
 from magicid.recipe import Fleet, Recipe
 from magicid.rewards.identity import IdentityReward
@@ -92,6 +93,7 @@ class TrainingWorker:
                 kind=engine,
                 device=device,
             )
+        self._tuning = EngineTuning(self.engine, process_limits.allow_for_compilation)
         process_limits.limit_memory(recipe.fleet.memory_limit_gib)
 
     @cached_property
@@ -115,8 +117,11 @@ class TrainingWorker:
         recogniser = Recogniser.from_pretrained(resolve(self.recipe.rewards.identity), self.engine.device)
         return Likeness(self._decoder, recogniser)
 
-    def train(self, task: Training, progress: OnProgress) -> None:
+    def train(self, task: Training, progress: OnProgress, later_tasks: Callable[[], float] = lambda: 0.0) -> None:
         """Train one stage of one identity and write its adapter, unless that adapter already exists.
+
+        Args:
+            later_tasks: returns the number of waiting tasks that this worker can expect, which also repay compiling.
 
         Raises:
             MagicIDError: the identity cannot be trained; its last good checkpoint is kept.
@@ -141,6 +146,7 @@ class TrainingWorker:
         self.engine.on_update = monitor.between_steps
         try:
             progress(0, {})
+            self._tuning.prepare(recipe, task.stage, lambda: self._remaining_share(task) + later_tasks())
             experts = range(len(self.backbone.model.experts))
             results = [self._train_expert(train, expert, task, recipe, monitor) for expert in experts]
             monitor.between_steps()
@@ -153,6 +159,12 @@ class TrainingWorker:
     def _path(self, task: Training, name: str) -> str:
         """Return the location of a file in the task's training folder."""
         return self.run.path(task.uri(name))
+
+    def _remaining_share(self, task: Training) -> float:
+        """Return the fraction of a task's steps that its checkpoints do not cover."""
+        folders = [self._path(task, _name("checkpoints", expert)) for expert in range(len(self.backbone.model.experts))]
+        done = sum(CheckpointStore(folder, task.stage).newest_step() for folder in folders)
+        return max(0.0, 1 - done / (len(folders) * task.steps))
 
     def _train_expert(
         self, train: _TrainStage, expert: int, task: Training, recipe: Recipe, monitor: _StepMonitor
@@ -207,7 +219,6 @@ class TrainingWorker:
             on_log=monitor.log,
             on_step=on_step,
             on_start=on_start,
-            skip_checkpointing=recipe.sft_skips_checkpointing,
         )
         monitor.between_steps()
         stills.after_expert()
@@ -312,8 +323,8 @@ class _StepMonitor:
     """Reports the training loop's steps and metrics, and sets the time limits that end a hung worker.
 
     The time limit for a step is `fleet.step_limit_s`. The limit for work between steps, such as writing a checkpoint or
-    waiting for the rank that writes it, is `fleet.clip_limit_s`. The first step includes resuming and compiling, so its
-    limit is the sum of the two.
+    waiting for the rank that writes it, is `fleet.clip_limit_s`. The first step includes resuming, so its limit is the
+    sum of the two. Compiling extends the running limit.
     """
 
     def __init__(

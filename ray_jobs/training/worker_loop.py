@@ -16,6 +16,7 @@ import uuid
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, NotRequired, TypedDict, cast
 
 import ray
@@ -254,7 +255,11 @@ class _TrainingLoop:
         # A rank cannot repeat a call alone, so after an outage all ranks restart from the checkpoint.
         can_repeat = not self._team.is_distributed
         with mentioning_node(StorageError):
-            retry_outages(lambda: self._worker.train(training, self._report_progress), lambda: can_repeat)
+            train = partial(self._worker.train, training, self._report_progress, self._later_trainings)
+            retry_outages(train, lambda: can_repeat)
+
+    def _later_trainings(self) -> float:
+        return float(ray.get(self._turns.waiting_per_worker.remote()))
 
     def _report_progress(self, step: int, metrics: dict[str, float]) -> None:
         self._metrics = metrics

@@ -63,18 +63,18 @@ def test_a_subclass_can_override_methods_by_their_old_names() -> None:
         def gather(self, value):
             return [*super().gather(value), "added"]
 
-        def finite(self):
+        def discard(self):
             return False
 
     assert OldEngine().all_gather_object("own") == ["own", "added"]
-    assert not OldEngine().has_finite_gradients()
+    assert OldEngine().zero_grad() is False
 
 
 def test_a_mixin_overrides_a_method_by_its_old_name_only_where_it_precedes_the_class() -> None:
     from magicid.training.engine import Engine
 
     class Mixin:
-        def finite(self):
+        def discard(self):
             return "the mixin's"
 
     class MixinFirst(Mixin, Engine):
@@ -84,15 +84,15 @@ def test_a_mixin_overrides_a_method_by_its_old_name_only_where_it_precedes_the_c
         pass
 
     class WithCurrentName(MixinFirst):
-        def has_finite_gradients(self):
+        def zero_grad(self):
             return "its own"
 
     class Grandchild(WithCurrentName):
         pass
 
-    assert MixinFirst.has_finite_gradients is Mixin.finite
-    assert MixinLast.has_finite_gradients is Engine.has_finite_gradients
-    assert Grandchild.has_finite_gradients is WithCurrentName.has_finite_gradients
+    assert MixinFirst.zero_grad is Mixin.discard
+    assert MixinLast.zero_grad is Engine.zero_grad
+    assert Grandchild.zero_grad is WithCurrentName.zero_grad
 
 
 def test_a_star_import_includes_old_names() -> None:

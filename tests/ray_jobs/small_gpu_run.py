@@ -53,13 +53,13 @@ def fetch_models(name: str, home: Path, publishers: Path) -> None:
 
 
 @contextmanager
-def running_head(home: Path) -> Iterator[dict[str, str]]:
-    """Start a Ray head with one logical GPU, which `nvidia-smi` reports as an L4. Yield its clients' environment."""
+def running_head(home: Path, stand_ins: Path = STAND_INS) -> Iterator[dict[str, str]]:
+    """Start a Ray head with one GPU, which by default is a logical L4. Yield its clients' environment."""
     (home / "events").mkdir()
     with pytest.MonkeyPatch.context() as patch:
         patch.chdir(home)
-        patch.setenv("PATH", str(STAND_INS), prepend=os.pathsep)
-        patch.setenv("PYTHONPATH", os.pathsep.join([str(STAND_INS), str(job.ROOT)]))
+        patch.setenv("PATH", str(stand_ins), prepend=os.pathsep)
+        patch.setenv("PYTHONPATH", os.pathsep.join([str(stand_ins), str(job.ROOT)]), prepend=os.pathsep)
         patch.setenv("MAGICID_TEST_EVENTS", str(home / "events"))
         patch.setenv("COLUMNS", "300")
         with nodes.alone(home, "--num-cpus=8", "--num-gpus=1") as environment:

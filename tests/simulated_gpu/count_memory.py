@@ -26,8 +26,10 @@ from magicid.models.backbones import offload
 from magicid.models.backbones._streaming import StreamedLinear
 from magicid.models.backbones.mixed_lora import LoraWeights
 from magicid.models.backbones.people import TokenAssignment
+from magicid.operations.engine_tuning import EngineTuning
 from magicid.operations.planning._memory import Replica
-from magicid.operations.planning._rehearsal_parts import largest_face
+from magicid.operations.planning.random_training import largest_face
+from magicid.operations.planning.sizes import published_sizes
 from magicid.recipe import Recipe
 from magicid.rewards.head_colours import HeadColours
 from magicid.rewards.likeness import Likeness
@@ -134,6 +136,7 @@ def _load_trainer(peaks: Peaks, recipe: Recipe):
     modules = backbone.lora_target_modules()
     create = partial(create_engine, backbone.transformer, modules, recipe.lora, recipe.trainer, device=DEVICE)
     engine = peaks.count("loading", create)
+    EngineTuning(engine, model_sizes=published_sizes(recipe)).prepare(recipe, "sft")
     clip = torch.empty(backbone.with_sampling(frames=recipe.training_frames).latent_shape())
     tokens = recipe.backbone.max_sequence_length
     text = backbone.model.random_text(backbone.transformer.config, tokens, torch.device("cpu"))
@@ -175,7 +178,7 @@ def sft_trainer(recipe: Recipe) -> Peaks:
         sft = recipe.sft.model_copy(update={"steps": 1})
         inputs = (engine, backbone, {"photo": clip[:, :1]}, {"photo": text}, sft, recipe.trainer)
         masks = {"photo": torch.ones(8, 8)}
-        peaks.count("SFT", lambda: train_sft(*inputs, masks=masks, skip_checkpointing=recipe.sft_skips_checkpointing))
+        peaks.count("SFT", lambda: train_sft(*inputs, masks=masks))
         peaks.count("a still", lambda: decoder.decode(clip[None, :, :1].to(DEVICE)))
     return peaks
 

@@ -30,6 +30,8 @@ CASES = {  # recipe, usable GiB of the GPU, overrides
     "wan-480p-fast on 22 GiB, streamed": ("wan-480p-fast", 22, {}),
     "hunyuan-480p on 22 GiB, streamed": ("hunyuan-480p", 22, {}),
     "wan22-480p on 22 GiB, streamed": ("wan22-480p", 22, {}),
+    "wan-480p-fast on 79 GiB, with kept activations": ("wan-480p-fast", 79, {}),
+    "hunyuan-480p on 79 GiB, with kept activations": ("hunyuan-480p", 79, {}),
     "hunyuan-paper on 44 GiB": ("hunyuan-paper", 44, {}),
     "wan22-5b in portrait, without savings": ("wan22-5b", 139, clip(33, 1280, 704)),
     "wan-480p in portrait, with float8": ("wan-480p", 30, {**clip(33, 960, 544), "memory.host_gib": 24}),
@@ -84,7 +86,7 @@ def test_the_estimate_covers_sft_with_its_own_streamed_share_or_without_checkpoi
     recipe = recipes.load(name, {"backbone.path": str(folders[name])})
     size = published_sizes(recipe)
     chosen = _fitting.fit(recipe, size, gpu_gib).recipe
-    assert chosen.sft_skips_checkpointing or chosen.memory.stream_for_sft < chosen.memory.stream_for_training
+    assert chosen.memory.training_gib or chosen.memory.stream_for_sft < chosen.memory.stream_for_training
     check_estimate(f"SFT of {name}", stage_memory(chosen, size, "sft"), count_memory.sft_trainer(chosen))
 
 

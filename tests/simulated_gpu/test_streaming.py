@@ -5,6 +5,7 @@ share of the transformer. The tests run tiny random models on a simulated GPU, w
 """
 
 import gc
+import math
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -74,7 +75,7 @@ def train(recipe):
     accumulate = engine.accumulate
 
     def record_and_accumulate(gradients, weight=1.0):
-        results.extend(gradient.cpu() for gradient in gradients)
+        results.extend(gradients.cpu().split([math.prod(shape) for shape in engine.shapes.values()]))
         accumulate(gradients, weight)
 
     engine.accumulate = record_and_accumulate

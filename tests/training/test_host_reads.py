@@ -37,7 +37,7 @@ class HostReads(TorchFunctionMode):
         self.steps.append([])
 
 
-@pytest.mark.parametrize(("stage", "limit"), [("sft", 12), ("hpo", 20)])
+@pytest.mark.parametrize(("stage", "limit"), [("sft", 8), ("hpo", 20)])
 def test_a_step_reads_a_few_numbers_and_no_gradient(stage, limit):
     engine, backbone, trainer = make_engine(gradient_checkpointing=True)
     with HostReads() as reads:
@@ -59,7 +59,7 @@ def test_a_step_reads_a_few_numbers_and_no_gradient(stage, limit):
 @pytest.mark.parametrize("value", [math.nan, -math.inf, torch.finfo(torch.float32).max])
 def test_the_check_on_the_device_finds_a_single_non_finite_gradient(value):
     engine, _, _ = make_engine()
-    gradients = [torch.ones(shape) for shape in engine.shapes.values()]
-    gradients[1][0, 1] = value
+    gradients = torch.ones(sum(map(math.prod, engine.shapes.values())))
+    gradients[100] = value
     engine.accumulate(gradients)
-    assert engine.has_finite_gradients() == math.isfinite(value)
+    assert engine.read_step(torch.zeros(1)).is_finite == math.isfinite(value)

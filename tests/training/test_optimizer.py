@@ -11,7 +11,7 @@ from magicid.training import lora
 
 
 def constant_gradients(engine, value):
-    return [torch.full(shape, value) for shape in engine.shapes.values()]
+    return torch.full((sum(map(math.prod, engine.shapes.values())),), value)
 
 
 def flat(state):
@@ -83,8 +83,9 @@ def test_the_error_for_another_lora_names_a_tensor_and_counts_the_others():
     assert raised.value.problem.endswith(f": {names[2]} and 5 more differ")
 
 
-def test_gradient_checkpointing_returns_after_a_block_without_it():
-    engine, backbone, _ = make_engine(gradient_checkpointing=True)
-    with engine.without_checkpointing():
-        assert backbone.transformer.gradient_checkpointing is False
-    assert backbone.transformer.gradient_checkpointing is True
+def test_a_gradient_that_is_added_after_the_reading_still_counts():
+    engine, _, _ = make_engine()
+    engine.accumulate(constant_gradients(engine, 0.0))
+    assert not engine.read_step(torch.zeros(1)).has_gradient
+    engine.accumulate(gradients := constant_gradients(engine, 0.5))
+    assert engine.step() == pytest.approx(float(gradients.norm()), rel=1e-4)

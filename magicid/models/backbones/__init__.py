@@ -26,7 +26,7 @@ def load_backbone(
     dtype: torch.dtype | None = None,
     expert: int | None = None,
     only_clips: bool = False,
-    compiler: str = "",
+    compiler: str | None = "",
 ) -> PipelineBackbone:
     """Load parts of the recipe's video model. From an object store, only these parts' weights are downloaded.
 
@@ -37,7 +37,8 @@ def load_backbone(
         expert: for a model with several transformers, the index of the only one to load. None loads all of them.
         only_clips: whether the model is used for inference only, in which case the recipe's `backbone.compile` and
             `backbone.cache` apply, and `memory.stream_for_generation` instead of `memory.stream_for_training`.
-        compiler: the `torch.compile` backend that `backbone.compile` uses. Empty means `inductor`.
+        compiler: the `torch.compile` backend that `backbone.compile` uses. Empty means `inductor`. With None, the
+            caller compiles the blocks.
 
     Raises:
         BackboneError: the folder is missing, holds another pipeline class or unreadable weights, or its compression

@@ -14,6 +14,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from magicid.models.backbones.blocks import blocks_of
+from magicid.models.backbones.pinned_memory import PinnedMemory
 from magicid.utils._paging import PagingMonitor
 
 
@@ -30,7 +32,7 @@ class StreamedLinear(nn.Linear):
     def forward(self, input: Tensor) -> Tensor:
         """Copy the matrix to the input's device, and apply the layer."""
         with self.paging.reading():
-            matrix = self.host_weight.to(input.device)
+            matrix = self.host_weight.to(input.device, non_blocking=True)
         return nn.functional.linear(input, matrix, self.bias)
 
 
@@ -41,19 +43,22 @@ def stream_weights(transformer: nn.Module, share: float, device: torch.device) -
     `backbone.cache` often skips them.
     """
     remaining = share * sum(parameter.nbytes for parameter in transformer.parameters())
-    block_lists = [child for child in transformer.children() if isinstance(child, nn.ModuleList)]
-    layers = [layer for blocks in block_lists for layer in blocks.modules() if type(layer) is nn.Linear]
-    for layer in reversed(layers):
-        if remaining <= 0:
-            break
-        remaining -= layer.weight.nbytes
-        _stream_layer(layer, device)
+    layers = [layer for block in blocks_of(transformer) for layer in block.modules() if type(layer) is nn.Linear]
+    streamed = []
+    while layers and remaining > 0:
+        streamed.append(layers.pop())
+        remaining -= streamed[-1].weight.nbytes
+    memory = PinnedMemory(sum(layer.weight.nbytes for layer in streamed), device)
+    for layer in streamed:
+        _stream_layer(layer, memory, device)
 
 
 @contextmanager
 def real_weights(models: Iterable[nn.Module]) -> Iterator[None]:
     """Make each streamed layer's `weight` its matrix in host memory, so that the block can read or overwrite it."""
     layers = [layer for model in models for layer in model.modules() if isinstance(layer, StreamedLinear)]
+    if any(layer.weight.is_cuda for layer in layers):  # Queued copies may still have to read the matrices.
+        torch.cuda.synchronize(layers[0].weight.device)
     placeholders = [layer.weight for layer in layers]
     for layer in layers:
         layer.weight = nn.Parameter(layer.host_weight, requires_grad=False)
@@ -65,13 +70,13 @@ def real_weights(models: Iterable[nn.Module]) -> Iterator[None]:
             layer.weight = placeholder
 
 
-def _stream_layer(layer: Any, device: torch.device) -> None:
+def _stream_layer(layer: Any, memory: PinnedMemory, device: torch.device) -> None:
     matrix = layer.weight.data
     nan = torch.full((), torch.nan, dtype=matrix.dtype, device=device)
     layer.__class__ = StreamedLinear  # The layer keeps its identity, bias and hooks.
     # A loaded matrix may be mapped from its file. Linux drops such pages first and rereads them without a message, and
-    # Ray's memory monitor does not count them. The copy is ordinary memory.
-    layer.host_weight = matrix.clone()
+    # Ray's memory monitor does not count them. The copy stays in memory.
+    layer.host_weight = memory.copy_of(matrix)
     layer.paging = PagingMonitor()
     layer.weight = nn.Parameter(nan.expand(matrix.shape), requires_grad=False)
     layer.register_state_dict_post_hook(_replace_placeholder)

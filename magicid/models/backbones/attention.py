@@ -6,12 +6,13 @@ float32 VAE that decodes at that moment finds no kernel. The replacements here c
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.nn import functional as F
 
 from magicid.utils._private_names import using_private_names
@@ -35,6 +36,20 @@ def set_backend(transformer: Any, name: str) -> None:
     if restore_default:
         transformer.set_attention_backend(name)
         restore_default()  # diffusers 0.42 also makes the backend the default of all models.
+
+
+@contextmanager
+def default_backend(model: nn.Module) -> Iterator[None]:
+    """Return a context in which a model's layers use diffusers' default backend. Unlike most, it accepts float32."""
+    processors: list[Any] = [getattr(module, "processor", None) for module in model.modules()]
+    backends = {each: each._attention_backend for each in processors if getattr(each, "_attention_backend", None)}
+    for processor in backends:
+        processor._attention_backend = None
+    try:
+        yield
+    finally:
+        for processor, backend in backends.items():
+            processor._attention_backend = backend
 
 
 def _attend(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from typing import Any
 
 import torch
@@ -14,23 +13,22 @@ from torch import Tensor, nn
 from magicid import recipe
 from magicid.errors import BackboneError
 from magicid.models.backbones import attention
+from magicid.models.backbones.compiling import compile_function
 from magicid.utils._private_names import using_private_names
 
 ONLY_FORWARD = ("sage", "_flash")  # Prefixes of attention backends that may have no backward pass.
-COMPILER = "inductor"  # The backend of torch.compile.
 # This is diffusers' default, at which HunyuanVideo and Wan keep their quality (diffusers pull request 11180).
 CACHE_THRESHOLD = 0.05
-# Batch sizes, clip sizes and adapter ranks each need new code. After torch's default of 8, they would run uncompiled.
-_MAX_COMPILATIONS = 32
 _QUERY_AND_KEY_NORMS = (".norm_q", ".norm_k", ".norm_added_q", ".norm_added_k")
 
 
-def apply(transformer: Any, settings: recipe.Backbone, *, only_clips: bool, compiler: str = "") -> None:
+def apply(transformer: Any, settings: recipe.Backbone, *, only_clips: bool, compiler: str | None = "") -> None:
     """Apply the recipe's `storage_dtype`, `attention` and `compile` settings to a transformer.
 
     `only_clips` means that the model is used for inference only. Otherwise, compilation and attention backends that may
     lack a backward pass are skipped. Call this before moving the transformer to the GPU, which may be too small for the
-    unquantized weights. `compiler` replaces the default backend of `torch.compile`.
+    unquantized weights. `compiler` replaces the default backend of `torch.compile`, and None leaves compiling to the
+    caller.
 
     Raises:
         BackboneError: the attention backend cannot be used here.
@@ -48,7 +46,7 @@ def apply(transformer: Any, settings: recipe.Backbone, *, only_clips: bool, comp
                 if offline
                 else "install the backend's package, or leave backbone.attention empty",
             ) from error
-    if settings.compile and only_clips:
+    if settings.compile and only_clips and compiler is not None:
         compile_blocks(transformer, compiler)
     if not only_clips:
         _keep_attention_dtype(transformer)
@@ -82,12 +80,9 @@ def compile_blocks(transformer: Any, backend: str = "") -> None:
     block_classes: tuple[str, ...] = ()
     with using_private_names("diffusers", otherwise="backbone.compile is ignored"):
         block_classes = tuple(transformer._repeated_blocks)
-    options: dict[str, Any] = {"backend": backend or COMPILER}
-    if "recompile_limit" in inspect.signature(torch.compile).parameters:  # Older versions of torch lack it.
-        options["recompile_limit"] = _MAX_COMPILATIONS
     for block in transformer.modules():
         if type(block).__name__ in block_classes:
-            block.forward = torch.compile(block.forward, **options)
+            block.forward = compile_function(block.forward, backend)
 
 
 def begin_clip(transformer: Any, cache: str) -> None:

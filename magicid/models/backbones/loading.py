@@ -19,6 +19,7 @@ from magicid.models import prepared
 from magicid.models.backbones import faster, offload
 from magicid.models.backbones._streaming import real_weights, stream_weights
 from magicid.models.backbones.base import TextEmbeddings
+from magicid.models.backbones.compiling import BlockCompiler
 from magicid.models.backbones.experts import Experts
 from magicid.models.backbones.regions import Grid
 from magicid.models.contents import LocalContents
@@ -59,7 +60,7 @@ class LoadedPipeline:
         dtype: torch.dtype | None = None,
         expert: int | None = None,
         only_clips: bool = False,
-        compiler: str = "",
+        compiler: str | None = "",
     ) -> None:
         self.recipe = recipe
         self.folder = folder
@@ -138,10 +139,14 @@ class LoadedPipeline:
             self._prepare_transformer(transformer, self._compiler)
         offload.move_to_device(pipeline, self.recipe, self.device)
 
-    def _prepare_transformer(self, transformer: Any, compiler: str = "") -> None:
+    def _prepare_transformer(self, transformer: Any, compiler: str | None = "") -> None:
         """Apply the recipe's speed and memory settings to a transformer that has not been moved to the device."""
         faster.apply(transformer, self.recipe.backbone, only_clips=self.only_clips, compiler=compiler)
         stream_weights(transformer, self._streamed_share, self.device)
+
+    def compile_blocks(self, compiler: BlockCompiler) -> None:
+        """Run the blocks of all loaded experts through a compiler. This is for inference only."""
+        compiler.compile_for_inference(self._transformers(self.pipeline))
 
     @property
     def _streamed_share(self) -> float:

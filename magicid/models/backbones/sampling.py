@@ -22,6 +22,7 @@ from magicid.models.backbones.experts import experts_for
 from magicid.models.backbones.mixed_lora import LoraWeights, MixedLora
 from magicid.models.backbones.scheduler import EvenStepsScheduler
 from magicid.recipe import FAST
+from magicid.video_models.base import TEXT_MASK
 
 
 class SamplingMixin(EncodingMixin):
@@ -41,7 +42,7 @@ class SamplingMixin(EncodingMixin):
         Call this once, before any adapter is loaded and before the first clip: compiled blocks ignore later hooks.
         `magicid.clips.distillation.load` reads the LoRA.
         """
-        self._distillation = lora, MixedLora(self.transformer, ".*", keep_ranks=self.recipe.backbone.compile)
+        self._distillation = lora, MixedLora(self.transformer, ".*", keep_ranks=bool(self.recipe.backbone.compile))
 
     @contextmanager
     def _distilled(self, clips: int) -> Iterator[None]:
@@ -83,7 +84,10 @@ class SamplingMixin(EncodingMixin):
         sigma = sigma_B.to(latents.device, torch.float32)
         timesteps = self.model.timesteps(1000 * sigma, latents, list(given))
         positive = {name: tensor for name, tensor in text.items() if not name.startswith(NEGATIVE_PREFIX)}
+        mask = positive.pop(TEXT_MASK, None) if self.model.moves_text_mask else None
         inputs = _cast_text(positive, latents.device, latents.dtype)
+        if mask is not None:
+            inputs |= _cast_text({TEXT_MASK: mask}, mask.device, latents.dtype)
         inputs |= self.model.guidance_inputs(self._config("transformer"), guidance_scale, latents)
         with offload.saved_activations(self.recipe):
             velocity = self.model.velocity(self.transformer, latents, timesteps, inputs).float()

@@ -73,19 +73,19 @@ class Fit:
 
     @property
     def fits(self) -> bool:
-        """Whether every process fits on the GPU, and its streamed weights fit in `memory.host_gib`."""
+        """Whether every process fits on the GPU, and its streamed and offloaded tensors fit in `memory.host_gib`."""
         return self.peak_gib <= self.gpu_gib and not self._lacks_host_memory
 
     @property
-    def _streaming_host_gib(self) -> float:
-        """The host memory without which a process that streams would read its weights from disk in every pass."""
+    def _resident_host_gib(self) -> float:
+        """The host memory that a process with streamed or offloaded tensors needs all the time, or else 0."""
         return max(
-            (need.offloaded + _memory.PROCESS_HOST_GIB for need in self.needs.values() if need.streamed), default=0
+            (need.offloaded + _memory.PROCESS_HOST_GIB for need in self.needs.values() if need.offloaded), default=0
         )
 
     @property
     def _lacks_host_memory(self) -> bool:
-        return 0 < self.recipe.memory.host_gib < self._streaming_host_gib
+        return 0 < self.recipe.memory.host_gib < self._resident_host_gib
 
     @property
     def _largest_process(self) -> str:
@@ -117,7 +117,6 @@ class Fit:
             f"{f'Enabled {enabled}' if enabled else 'No further memory-saving setting is needed'} for a GPU with "
             f"{self.gpu_gib:g} GiB. The estimated peak is {self.peak_gib:.1f} GiB of GPU memory and "
             f"{math.ceil(self.host_gib)} GiB of host memory per GPU."
-            f"{' SFT runs without gradient checkpointing.' if self.recipe.sft_skips_checkpointing else ''}"
             f" {self.slowdown}"
         ).rstrip()
 

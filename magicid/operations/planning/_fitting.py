@@ -18,7 +18,6 @@ from typing import Any
 from magicid import recipe as recipes
 from magicid.errors import GpuMemoryError, RecipeError
 from magicid.models._streaming_keys import STREAM_FOR_GENERATION, STREAM_FOR_SFT, STREAM_FOR_TRAINING
-from magicid.models.out_of_memory import SFT_CHECKPOINTING
 from magicid.operations.planning import _memory
 from magicid.operations.planning._fit import (
     CACHE_BYTES,
@@ -68,7 +67,7 @@ _SLOWER = {"backbone.compile": False, CHECKPOINTING: True}  # the values to whic
 
 
 class HostMemoryError(GpuMemoryError):
-    """A recipe fits the GPU only if it streams more than the host memory holds."""
+    """A recipe fits the GPU only if it streams or offloads more than the host memory holds."""
 
 
 def fit(
@@ -77,9 +76,9 @@ def fit(
     """Choose the memory-saving settings with which every process fits on one GPU. This is a pure function.
 
     The quick lossless settings are enabled until `HEADROOM_GIB` stay free. Only if the recipe then does not fit, VAE
-    tiles, streamed weights and float8 are tried, in this order. Streaming is skipped if `memory.host_gib` is too small
-    for it. For a job, the fraction of a GPU that each process requests is then raised to match its memory, so that Ray
-    never places too many processes on one GPU. SFT skips gradient checkpointing if the headroom allows it.
+    tiles, streamed weights and float8 are tried, in this order. Streaming and offloading do not fit if they exceed
+    `memory.host_gib`. For a job, the fraction of a GPU that each process requests is then raised to match its memory,
+    so that Ray never places too many processes on one GPU. A trainer keeps activations in the memory that is left.
 
     `backbone.compile` and `trainer.gradient_checkpointing = false` only save time. Even if they are explicit, they give
     way where the recipe would otherwise not fit, or would need a further setting that changes results.
@@ -92,14 +91,15 @@ def fit(
     Returns:
         The chosen settings. No error is raised if the recipe does not fit: check `Fit.fits`, or use `require_fit`.
     """
-    slower = {key: value for key, value in _SLOWER.items() if recipe_value(recipe, key) != value}
-    unchanged = Fit(recipe, gpu_gib, estimate_needs(recipe, sizes, replica), {}, replica)
+    slower = {key: value for key, value in _SLOWER.items() if bool(recipe_value(recipe, key)) != value}
+    least = recipe if replica else recipe._with_memory(training_gib=0.0)
+    unchanged = Fit(least, gpu_gib, estimate_needs(least, sizes, replica), {}, replica)
     kept = {*explicit, *_keys_already_set(recipe)}
     candidates = [_first_fit(with_settings(unchanged, subset, sizes), sizes, kept) for subset in _subsets(slower)]
     found = min(candidates, key=_harm)
     if replica or not found.fits:
         return found
-    return _with_shares(_with_faster_sft(found, sizes, kept), kept)
+    return _with_shares(_with_kept_activations(found, sizes, recipe.memory.training_gib), kept)
 
 
 def fit_job_and_endpoint(
@@ -197,9 +197,10 @@ def with_more_streaming(recipe: Recipe, overrides: Mapping[str, Any]) -> Fit | N
 def _host_rejection(found: Fit) -> GpuMemoryError:
     lower_batch = "lower max_batch, or " if found.replica and found.replica.max_batch > 1 else ""
     no_steering = "turn steering off, or " if getattr(found.replica, "steers", False) else ""
+    action = "streams weights" if any(need.streamed for need in found.needs.values()) else "offloads tensors"
     return HostMemoryError(
-        f"recipe {found.recipe.name} streams weights on a GPU with {found.gpu_gib:g} GiB, which needs an estimated "
-        f"{math.ceil(found._streaming_host_gib)} GiB of host memory per GPU, but there are only "
+        f"recipe {found.recipe.name} {action} on a GPU with {found.gpu_gib:g} GiB, which needs an estimated "
+        f"{math.ceil(found._resident_host_gib)} GiB of host memory per GPU, but there are only "
         f"{found.recipe.memory.host_gib:.1f}",
         f"{lower_batch}{no_steering}use a larger GPU or a smaller recipe",
     )
@@ -215,7 +216,7 @@ def _length_rejection(found: Fit, sizes: Sizes, explicit: Collection[str], repli
         options.append(f"use a GPU with {math.ceil(found.peak_gib)} GiB or more")
     else:
         error_class = HostMemoryError
-        options.append(f"provide {math.ceil(found._streaming_host_gib)} GiB of host memory per GPU")
+        options.append(f"provide {math.ceil(found._resident_host_gib)} GiB of host memory per GPU")
     if (unrestricted := fit(recipe, sizes, found.gpu_gib, explicit=explicit, replica=found.replica)).fits:
         options.append(f"set {format_options(unrestricted.lossy)} in the endpoint's recipe, which changes all videos")
     return error_class(
@@ -261,10 +262,14 @@ def _first_fit(start: Fit, sizes: Sizes, kept: set[str]) -> Fit:
 
     def with_headroom(required: Mapping[str, Any]) -> Fit:
         validated = with_settings(start, required, sizes)
+        tried = []
         for optional in _subsets(quick):  # The last one has all of them.
-            if (candidate := with_quick_settings(validated, optional, sizes)).headroom_gib >= HEADROOM_GIB:
+            candidate = with_quick_settings(validated, optional, sizes)
+            tried.append(replace(candidate, chosen={**start.chosen, **optional, **required}))  # the least harmful first
+            if candidate.fits and candidate.headroom_gib >= HEADROOM_GIB:
                 break
-        return replace(candidate, chosen={**start.chosen, **optional, **required})  # the least harmful first
+        # If the host cannot hold what the headroom would take, less headroom is better than no fit.
+        return next((candidate for candidate in reversed(tried) if candidate.fits), tried[-1])
 
     def with_streaming(required: Mapping[str, Any]) -> Fit:
         # Every GiB that the quick settings save needs no copying.
@@ -310,19 +315,14 @@ def _with_least_streaming(found: Fit, sizes: Sizes, kept: set[str]) -> Fit:
     return found
 
 
-def _with_faster_sft(found: Fit, sizes: Sizes, kept: set[str]) -> Fit:
-    """Turn gradient checkpointing off for SFT's single-frame steps, if the trainer still has `HEADROOM_GIB` free."""
-    recipe = found.recipe
-    is_set = not kept.isdisjoint({SFT_CHECKPOINTING, CHECKPOINTING})
-    would_gain = recipe.trainer.gradient_checkpointing and (recipe.sft.trained_frames == 1 or recipe.sft.pictures)
-    saves_memory = recipe.backbone.storage_dtype or recipe.trainer.zero_stage == 3
-    faster = recipe._with_memory(sft_checkpointing=False)
-    if is_set or saves_memory or not (would_gain and faster.sft_skips_checkpointing):
+def _with_kept_activations(found: Fit, sizes: Sizes, limit_gib: float | None) -> Fit:
+    """Let the trainer fill its part of the GPU except for `HEADROOM_GIB`, but at most the user's `limit_gib`."""
+    available_gib = min(1, found.recipe.resources.worker_gpus) * found.gpu_gib - HEADROOM_GIB
+    training_gib = max(0.0, available_gib if limit_gib is None else min(available_gib, limit_gib))
+    recipe = found.recipe._with_memory(training_gib=training_gib)
+    if found.recipe.memory.offload_activations or not training_gib:
         return found
-    need = _memory.training_memory(faster, sizes)
-    if need.total + HEADROOM_GIB > min(1, recipe.resources.worker_gpus) * found.gpu_gib:
-        return found
-    return replace(found, recipe=faster, needs={**found.needs, TRAINER: need})
+    return replace(found, recipe=recipe, needs={**found.needs, TRAINER: _memory.training_memory(recipe, sizes)})
 
 
 def _with_shares(found: Fit, kept: set[str]) -> Fit:

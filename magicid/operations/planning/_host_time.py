@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from magicid.operations.planning.costs import Costs
+from magicid.training.step_kinds import StepKind
 from magicid.video_models.base import Flops
 
 # The CPU seconds for each block of Wan, measured on an AMD EPYC by benchmarks/bench_host_steps.py.
@@ -39,9 +40,8 @@ class HostSeconds(Costs):
         """Count the seconds of one pass, whatever the clip's length is."""
         return Flops(linear=self._in_all_blocks(_FORWARD_S), attention=0.0)
 
-    def _training_pass(self, forward: Flops, *, skips_checkpointing: bool = False) -> float:
-        checkpointing = self.recipe.trainer.gradient_checkpointing and not skips_checkpointing
-        return self._in_all_blocks(_TRAINING_S + (_CHECKPOINTING_S if checkpointing else 0.0))
+    def _training_pass(self, kind: StepKind) -> float:
+        return self._in_all_blocks(_TRAINING_S + _CHECKPOINTING_S * self.recomputed_shares(kind)[0])
 
     def _in_all_blocks(self, seconds: float) -> float:
         return _SLOWER_HOST * self.sizes.blocks * seconds

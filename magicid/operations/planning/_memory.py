@@ -26,6 +26,7 @@ from magicid.rewards import FACE_PIXELS
 from magicid.rewards.base import Reward
 from magicid.rewards.built_in import OpticalFlow, PromptFollowing
 from magicid.training.losses.registry import decodes_faces
+from magicid.training.step_kinds import KeptBlocks, StepKind
 
 if TYPE_CHECKING:
     from magicid.videos._generation.request import VideoRequest
@@ -43,7 +44,8 @@ _ZERO_3_LIVE_PARAMETERS = 1e9  # DeepSpeed's default for stage3_max_live_paramet
 _RECOGNISER_BYTES = 65e6 * 4  # ResNet-100 in float32
 _LARGEST_TEXT_LAYER = 0.19  # fraction of the text encoder: UMT5's embedding table
 _OFFLOADED_FACE = 0.3  # fraction of a decoded face's activations that is on the GPU at once while they are offloaded
-_KEPT_FOR_BACKWARD = 0.7  # fraction of a block's backward peak that it keeps for a single frame without checkpointing
+_BLOCK_INPUT = 2  # bytes per token and hidden dimension, which even a checkpointed block keeps
+_ATTENTION_RESULT = 4.1  # the same for up to two attentions in a block, with their log-sum-exp
 _CLIP_BYTES, _JOINED_TILES_BYTES = 24, 58  # per pixel and frame: a clip's copies beside the VAE, and while tiles blend
 
 
@@ -124,59 +126,129 @@ class KnownVideos(Replica):
 
 def training_memory(recipe: Recipe, size: Sizes) -> MemoryNeed:
     """Estimate a training worker's peak memory in SFT or HPO, whichever needs more."""
-    needs = [stage_memory(recipe, size, stage) for stage in (("sft", "hpo") if recipe.hpo.steps else ("sft",))]
+    return _largest([stage_memory(recipe, size, stage) for stage in (("sft", "hpo") if recipe.hpo.steps else ("sft",))])
+
+
+def stage_memory(recipe: Recipe, size: Sizes, stage: str) -> MemoryNeed:
+    """Estimate the peak memory of a worker that trains the stage "sft" or "hpo", whether it compiles or not."""
+    return _largest(
+        [
+            _step_memory(recipe, size, kind, _kept_bytes(recipe, size, kind, is_compiled))
+            for kind in _step_kinds(recipe, stage)
+            for is_compiled in ((False, True) if recipe.memory.training_gib else (False,))
+        ]
+    )
+
+
+def kept_blocks(recipe: Recipe, size: Sizes, kind: StepKind, is_compiled: bool) -> KeptBlocks:
+    """Return the blocks whose activations fit `memory.training_gib` in a kind of step.
+
+    Attention's results come first, because they save the most operations per byte. With offloading, nothing is kept,
+    because copying an activation to the host takes longer than recomputing it.
+    """
+    if recipe.memory.training_gib is None:
+        return KeptBlocks() if recipe.trainer.gradient_checkpointing else KeptBlocks(size.blocks, size.blocks)
+    if recipe.memory.offload_activations or not recipe.memory.training_gib:
+        return KeptBlocks()
+    spare = max(0.0, recipe.memory.training_gib - _step_memory(recipe, size, kind).total) * GIB / _MARGIN
+    attention_bytes, whole_bytes = _bytes_per_kept_block(recipe, size, kind, is_compiled)
+    attention = min(size.blocks, int(spare / attention_bytes))
+    whole = min(attention, int((spare - attention * attention_bytes) / (whole_bytes - attention_bytes)))
+    return KeptBlocks(attention, whole)
+
+
+def offloaded_activation_bytes(recipe: Recipe, size: Sizes, kind: StepKind) -> float:
+    """Return the bytes that one clip's pass with gradients copies to the host, and then back."""
+    if not recipe.memory.offload_activations:
+        return 0.0
+    need = _step_memory(recipe, size, kind)
+    return (need.offloaded - need.streamed) * GIB / _clips_per_pass(recipe, kind)
+
+
+def _largest(needs: Sequence[MemoryNeed]) -> MemoryNeed:
     on_host = max(needs, key=lambda need: need.offloaded)
     on_gpu = max(needs, key=lambda need: need.total)
     return replace(on_gpu, host=on_host.host, offloaded=on_host.offloaded, streamed=on_host.streamed)
 
 
-def stage_memory(recipe: Recipe, size: Sizes, stage: str) -> MemoryNeed:
-    """Estimate the peak memory of a worker that trains the stage "sft" or "hpo".
+def _step_kinds(recipe: Recipe, stage: str) -> list[StepKind]:
+    if stage == "hpo":
+        return [StepKind.PAIR, StepKind.OWN_CLIP] if recipe.hpo.trains_on_own_clips else [StepKind.PAIR]
+    if sft_frames(recipe) == 1:
+        return [StepKind.FRAME]
+    return [StepKind.PHOTO_CLIP, StepKind.FRAME] if recipe.sft.pictures else [StepKind.PHOTO_CLIP]
+
+
+def step_frames(recipe: Recipe, kind: StepKind) -> int:
+    """Return the number of video frames in each clip of a kind of step."""
+    frames = {StepKind.FRAME: 1, StepKind.PHOTO_CLIP: sft_frames(recipe), StepKind.OWN_CLIP: recipe.hpo.face_frames}
+    return min(frames.get(kind) or recipe.training_frames, recipe.training_frames)
+
+
+def _clips_per_pass(recipe: Recipe, kind: StepKind) -> int:
+    if recipe.trainer.gradient_checkpointing:
+        return 1
+    batch_size = recipe.sft.batch_size if kind.stage == "sft" else recipe.hpo.batch_size
+    return math.ceil(batch_size / recipe.resources.workers_per_slot) * (2 if kind is StepKind.PAIR else 1)
+
+
+def _step_unit(recipe: Recipe, size: Sizes, kind: StepKind) -> float:
+    return _clips_per_pass(recipe, kind) * _activation_unit(recipe, size, step_frames(recipe, kind))
+
+
+def _copied_block_bytes(recipe: Recipe, size: Sizes, kind: StepKind) -> float:
+    """Return the bytes of a block's weights if its backward pass needs a streamed or converted copy, and else 0."""
+    is_copied = recipe.backbone.storage_dtype or recipe._for_stage(kind.stage).memory.stream_for_training
+    return _block_bytes(recipe, size) if is_copied else 0.0
+
+
+def _bytes_per_kept_block(recipe: Recipe, size: Sizes, kind: StepKind, is_compiled: bool) -> tuple[float, float]:
+    """Return what a block keeps beyond its input: with attention's result alone, and with everything."""
+    profile = size.model.memory_profile(size.transformer)
+    unit = _step_unit(recipe, size, kind)
+    video, text = size.tokens(recipe, step_frames(recipe, kind))
+    kept_unit = unit * (video + profile.kept_text_share * text) / (video + text)
+    whole = (profile.kept_compiled if is_compiled else profile.kept) * kept_unit - _BLOCK_INPUT * unit
+    return _ATTENTION_RESULT * kept_unit, whole + _copied_block_bytes(recipe, size, kind)
+
+
+def _kept_bytes(recipe: Recipe, size: Sizes, kind: StepKind, is_compiled: bool) -> float:
+    kept = kept_blocks(recipe, size, kind, is_compiled)
+    attention_bytes, whole_bytes = _bytes_per_kept_block(recipe, size, kind, is_compiled)
+    return (kept.attention - kept.whole) * attention_bytes + kept.whole * whole_bytes
+
+
+def _step_memory(recipe: Recipe, size: Sizes, kind: StepKind, kept_bytes: float = 0.0) -> MemoryNeed:
+    """Estimate a step whose blocks keep their inputs and `kept_bytes` more.
 
     The peak occurs in the backward pass of one transformer block, or when HPO's face-identity loss decodes a face
     region of the maximum size. SFT's stills are decoded between steps, so their activations add to no others.
     """
-    recipe = recipe._for_stage(stage)
-    if stage == "sft":
-        frames = sft_frames(recipe)
-        face = 0.0
-        skips_checkpointing = recipe.sft_skips_checkpointing
-    else:
-        frames = recipe.training_frames
-        face = _face_bytes(recipe, size) if decodes_faces(recipe.hpo) else 0.0
-        skips_checkpointing = False
-    trainer = recipe.trainer
+    recipe = recipe._for_stage(kind.stage)
+    holds_face_models = kind.stage == "hpo" and decodes_faces(recipe.hpo)
+    face = _face_bytes(recipe, size) if holds_face_models and kind is StepKind.OWN_CLIP else 0.0
     profile = size.model.memory_profile(size.transformer)
     loaded = transformer_bytes(recipe, size)
     streamed = streamed_bytes(recipe, size, trains=True)
     weights = loaded - streamed
-    if trainer.zero_stage == 3:
+    if recipe.trainer.zero_stage == 3:
         gathered = _ZERO_3_LIVE_PARAMETERS * _BYTES[recipe.backbone.dtype]
         weights = min(weights, weights / recipe.resources.workers_per_slot + gathered)
-    # The profile's coefficients, such as `backward`, become bytes when they are multiplied by this unit.
-    unit = _activation_unit(recipe, size, frames)
-    backward = profile.backward + (profile.feed_forward_adapters if recipe.lora.layers == "all" else 0)
-    if trainer.gradient_checkpointing:
-        saved = 2 * size.blocks * unit  # each block's input, for one clip
-    else:
-        unit *= 2 * math.ceil(recipe.hpo.batch_size / recipe.resources.workers_per_slot)  # all winners and losers
-        saved = backward * size.blocks * unit
-    working = backward * unit
-    if recipe.backbone.storage_dtype or streamed:  # the backward pass keeps a copy of one block's weights
-        working += _block_bytes(recipe, size)
-    if face or recipe.stills.times:
+    if holds_face_models or recipe.stills.times:
         weights += vae_bytes(recipe, size)
-    if face:
+    if holds_face_models:
         weights += _RECOGNISER_BYTES
+    # The profile's coefficients, such as `backward`, become bytes when they are multiplied by this unit.
+    unit = _step_unit(recipe, size, kind)
+    backward = profile.backward + (profile.feed_forward_adapters if recipe.lora.layers == "all" else 0)
+    saved = _BLOCK_INPUT * size.blocks * unit + kept_bytes
+    working = backward * unit + _copied_block_bytes(recipe, size, kind)
     if recipe.memory.offload_activations:
         activations = max(working, _OFFLOADED_FACE * face)
         offloaded = saved + profile.forward / 2 * unit + face
     else:  # the layers before and after the blocks keep at most half of a forward pass
         activations = saved + max(working, profile.forward / 2 * unit + face)
         offloaded = 0.0
-    if skips_checkpointing:  # The batch still passes one frame at a time.
-        per_block = _KEPT_FOR_BACKWARD * backward * _activation_unit(recipe, size, frames=1)
-        activations = max(activations, size.blocks * per_block)
     if recipe.stills.times:
         activations = max(activations, _still_bytes(recipe, size))
     adapters = _adapter_parameters(recipe, size) * _TRAINED_ADAPTER_BYTES
@@ -315,7 +387,7 @@ def _pipeline_bytes(recipe: Recipe, size: Sizes) -> tuple[float, float, float, f
         (GPU weights, extra GPU memory to encode a prompt, host memory while loading, streamed weights)
     """
     experts = len(size.model.experts)
-    text = size.parameters.text * _BYTES[recipe.backbone.dtype]
+    text = text_encoder_bytes(recipe, size)
     video = experts * transformer_bytes(recipe, size) + vae_bytes(recipe, size)
     host = video + text + experts * _float8_source_bytes(recipe, size)
     if streamed := experts * streamed_bytes(recipe, size, trains=False):
@@ -347,6 +419,11 @@ def _steering_bytes(recipe: Recipe, size: Sizes) -> tuple[float, float]:
 def _vae_item_bytes(dtype: str, size: Sizes) -> int:
     dtypes = size.model.dtypes(dtype)
     return _BYTES[dtypes.get("vae", dtypes["default"])]
+
+
+def text_encoder_bytes(recipe: Recipe, size: Sizes) -> float:
+    """Return the bytes of the text encoders' weights."""
+    return size.parameters.text * _BYTES[recipe.backbone.dtype]
 
 
 def vae_bytes(recipe: Recipe, size: Sizes) -> float:

@@ -1,62 +1,68 @@
 """Runs and times the parts of the `magicid rehearse` benchmark in this process.
 
 On a GPU, the full model runs. On a CPU, one transformer block of each kind runs on a small clip, and the time is
-extrapolated to the full size in proportion to the FLOPs.
+extrapolated to the full size in proportion to the FLOPs. A GPU's parts are timed warm, after any compilation.
 """
 
 from __future__ import annotations
 
+import gc
+import re
 import resource
 import statistics
 import sys
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from functools import cache, partial
-from typing import Literal
+from functools import partial
+from typing import Any
 
 import numpy as np
 import torch
-from torch import Tensor
-from torch.nn import functional as F
-from torch.profiler import ProfilerActivity, profile
+from torch import Tensor, nn
+from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.flop_counter import FlopCounterMode, conv_flop_count
 
-from magicid import video_models
 from magicid.errors import BackboneError, StorageError
+from magicid.models.backbones.blocks import blocks_of
+from magicid.models.backbones.compiling import BlockCompiler
+from magicid.models.backbones.mixed_lora import LoraWeights, MixedLora
+from magicid.models.backbones.pinned_memory import PinnedMemory
 from magicid.models.out_of_memory import is_out_of_memory
-from magicid.operations.planning import _memory
+from magicid.operations.planning import _memory, compilation
 from magicid.operations.planning._memory import GIB
-from magicid.operations.planning._streaming_time import ForwardPasses, streamed_gb
+from magicid.operations.planning._stages import CLIPS
+from magicid.operations.planning._streaming_time import ForwardPasses, OffloadSeconds, streamed_gb
 from magicid.operations.planning.costs import Costs
+from magicid.operations.planning.random_training import RandomTrainer, random_text, step_seconds
 from magicid.operations.planning.random_weights import RandomBackbone
 from magicid.operations.planning.rehearsal_rows import Row
 from magicid.operations.planning.sizes import sizes
 from magicid.recipe import Recipe
-from magicid.rewards import largest_face_px, registry
-from magicid.rewards.head_colours import HeadColours
-from magicid.rewards.likeness import FaceNetwork, Likeness
-from magicid.training import lora
-from magicid.training.engine import Engine
-from magicid.training.engines import create_engine
-from magicid.training.hpo import optimize
-from magicid.training.losses.base import TrainingContext
+from magicid.rewards import registry
+from magicid.rewards.likeness import FaceNetwork
 from magicid.training.losses.registry import decodes_faces
-from magicid.training.objective import RoundData, build_objective
-from magicid.training.own_clips import OwnClip
-from magicid.training.pairs import PairTensors, first_frames
-from magicid.training.sft import train_sft
 from magicid.utils.devices import device_name
 
 _CPU_FLOPS = 2e12  # per part: half a minute on two cores
 _VAE_FLOPS = 6e7  # roughly, to encode and decode one pixel of a frame; only used to size the CPU's clip
 _COPIED_MATRICES, _COPIED_SHAPE = 20, (5120, 5120)  # 1 GB of Wan 14B's attention weights, beyond any CPU's cache
-_SDPA = "aten::_scaled_dot_product_"
-# ArcFace's five landmarks, as fractions of the side of its crop.
-_LANDMARKS = np.array([[38.3, 51.7], [73.5, 51.5], [56.0, 71.7], [41.5, 92.4], [70.7, 92.2]]) / 112
+_SDPA = "_scaled_dot_product_"
+_WARM_SFT_STEPS = 2  # The first compiles, and the second captures a CUDA graph.
+_TIMED_FRAME_STEPS = 10
+_DISTILLATION_RANK = 64  # that of the published LoRAs for Wan 14B
 
-Call = Callable[[int], tuple[float, float]]
-"""Runs a part on the given number of latent frames, and returns its seconds and FLOPs."""
+
+@dataclass(frozen=True)
+class _Timing:
+    """The measurement of one part at the size at which it ran. `Row` describes the attributes."""
+
+    seconds: float
+    tflops: float
+    attention: tuple[str, ...] = ()
+    is_compiled: bool = False
+    uncompiled_s: float = 0.0
+    own_clip_s: float = 0.0
 
 
 def measure(part: str, recipe: Recipe) -> Row:
@@ -83,37 +89,35 @@ def measure(part: str, recipe: Recipe) -> Row:
         describe_reduction(reduced_costs, full_costs),
     )
     try:
-        prepare = _PARTS[part]
+        run = _PARTS[part]
         if _decodes_faces(part, recipe):
             recogniser, warning = _load_recogniser(recipe, device)
-            prepare = partial(_hpo, recogniser=recogniser)
+            run = partial(_hpo, recogniser=recogniser)
             row = replace(row, warning=warning)
-        call, frames = prepare(reduced_costs, device)
-        profiler = profile(activities=[ProfilerActivity.CPU])
         if on_gpu:
-            with profiler:  # This short call loads the kernels. The profiler would slow down the timed one.
-                call(2)
-            _other_models = torch.empty(other_models_bytes(part, full_costs), dtype=torch.uint8, device=device)
+            gc.collect()  # An earlier part may have run in this process.
+            torch.cuda.empty_cache()
             torch.cuda.reset_peak_memory_stats()
-            seconds, flops = call(frames)
-            row = replace(row, copied_gb=_copied_gb(part, full_costs))
-        else:
-            with profiler:
-                seconds, flops = call(frames)
+            _other_models = torch.empty(other_models_bytes(part, full_costs), dtype=torch.uint8, device=device)
+            row = replace(row, copied_gb=_copied_gb(part, full_costs), offload_s=_offload_seconds(part, full_costs))
+        timing = run(reduced_costs, device)
     except Exception as error:
         is_host_full = isinstance(error, MemoryError) or "DefaultCPUAllocator" in str(error)
         if not (is_host_full or is_out_of_memory(error)):
             raise
         detail = str(error).partition("\n")[0]
         return replace(row, problem=f"out of memory: {detail}", peak_gib=_peak_gib(on_gpu))
-    names = {event.name for event in profiler.events() or () if event.name.startswith(_SDPA)}
+    to_full_size = _part_flops(part, full_costs) / _part_flops(part, reduced_costs)
     return replace(
         row,
-        seconds=seconds * _part_flops(part, full_costs) / _part_flops(part, reduced_costs),
-        measured_s=seconds,
-        tflops=flops / seconds / 1e12,
+        seconds=timing.seconds * to_full_size,
+        measured_s=timing.seconds,
+        tflops=timing.tflops,
         peak_gib=_peak_gib(on_gpu),
-        attention=tuple(sorted(name.removeprefix(_SDPA) for name in names if "backward" not in name)),
+        attention=timing.attention,
+        is_compiled=timing.is_compiled,
+        uncompiled_s=timing.uncompiled_s * to_full_size,
+        own_clip_s=timing.own_clip_s,
     )
 
 
@@ -134,7 +138,7 @@ def other_models_bytes(part: str, costs: Costs) -> int:
     else:
         generator = _memory.sampling_memory(recipe, size)
         share = recipe.resources.generator.gpus
-        held_gib = generator.weights + generator.adapters
+        held_gib = generator.weights + (generator.adapters if part == "vae" else 0)
         built = vae if part == "vae" else transformer - _memory.streamed_bytes(recipe, size, trains=False)
         for reward in registry.needed(recipe):
             share += reward.pool(recipe).gpus
@@ -164,6 +168,11 @@ def _copied_gb(part: str, costs: Costs) -> float:
         return 0.0
     passes = _part_flops(part, ForwardPasses(costs.recipe, costs.sizes))
     return passes * streamed_gb(costs.recipe, costs.sizes, trains=part != "transformer")
+
+
+def _offload_seconds(part: str, costs: Costs) -> float:
+    """Return the seconds that a plan assumes for the offloaded activations of one benchmark part."""
+    return _part_flops(part, OffloadSeconds(costs.recipe, costs.sizes)) if part in ("sft", "hpo") else 0.0
 
 
 def shrink_for_cpu(part: str, full_costs: Costs, most_flops: float = _CPU_FLOPS) -> Costs:
@@ -207,38 +216,83 @@ def _format_clip(recipe: Recipe) -> str:
 # ---- the parts ---------------------------------------------------------------------------------------------------
 
 
-def _transformer(costs: Costs, device: torch.device) -> tuple[Call, int]:
-    """Return a function that times one transformer forward pass, and the clip's number of latent frames."""
-    backbone = RandomBackbone(costs.recipe, costs.sizes, parts=("transformer",), device=device, only_clips=True)
-    text = random_text(costs, device)
-    guidance = costs.recipe.sampling.guidance_scale
+def _transformer(costs: Costs, device: torch.device) -> _Timing:
+    """Time one forward pass over a clip with the job's LoRAs: uncompiled, and then compiled if a job may compile it."""
+    recipe = costs.recipe
+    backbone = RandomBackbone(
+        recipe, costs.sizes, parts=("transformer",), device=device, only_clips=True, compiler=None
+    )
+    _load_random_loras(backbone)
+    attention = _attention_kernels(backbone, costs)
+    forward = partial(_forward_pass, backbone, costs, backbone.latent_shape())
+    seconds = uncompiled_s = forward()
+    compiler = BlockCompiler()
+    is_wanted = device.type == "cuda" if recipe.backbone.compile is None else recipe.backbone.compile
+    if is_compiled := is_wanted and not compilation.obstacle(recipe, CLIPS):
+        backbone.compile_blocks(compiler)
+        forward()
+        seconds = forward()
+    tflops = costs.forward().total / seconds / 1e12
+    return _Timing(seconds, tflops, attention, is_compiled and compiler.is_active, uncompiled_s)
 
-    def call(frames: int) -> tuple[float, float]:
-        latents = torch.randn(1, *_shape(backbone, frames), device=device)
-        sigma = torch.full((1,), 0.5, device=device)
 
-        def forward() -> None:
-            with torch.no_grad():
-                backbone.predict_velocity(latents, sigma, text, guidance)
+def _load_random_loras(backbone: RandomBackbone) -> None:
+    """Load an adapter, and also activate a distillation LoRA if the job makes fast clips."""
+    recipe = backbone.recipe
+    transformer = backbone.transformer
+    layers = {name: layer for name, layer in transformer.named_modules() if isinstance(layer, nn.Linear)}
 
-        return time_call(forward, device), costs.forward().total
+    def random_lora(names: list[str], rank: int) -> dict[str, Tensor]:
+        state = {f"{name}.lora_A.weight": torch.randn(rank, layers[name].in_features) / 100 for name in names}
+        state |= {f"{name}.lora_B.weight": torch.randn(layers[name].out_features, rank) / 100 for name in names}
+        return backbone.lora_state_dict(state)
 
-    return call, backbone.latent_shape()[1]
+    if recipe.makes_fast_clips:
+        in_blocks = {layer for block in blocks_of(transformer) for layer in block.modules()}
+        state = random_lora([name for name, layer in layers.items() if layer in in_blocks], _DISTILLATION_RANK)
+        lora = LoraWeights.from_published(state, _DISTILLATION_RANK, transformer)
+        MixedLora(transformer, ".*").set_rows([[lora]])
+    adapted = [name for name in layers if re.fullmatch(backbone.lora_target_modules(), name)]
+    backbone.load_adapter(random_lora(adapted, recipe.lora.rank))
 
 
-def _vae(costs: Costs, device: torch.device) -> tuple[Call, int]:
-    """Return a function that times the VAE's encoding and decoding of one clip, and its number of latent frames."""
+def _forward_pass(backbone: RandomBackbone, costs: Costs, shape: tuple[int, ...]) -> float:
+    """Return the seconds of a pass without gradients over latents of the shape (C, F, H, W)."""
+    device = backbone.device
+    inputs = torch.randn(1, *shape, device=device), torch.full((1,), 0.5, device=device), random_text(costs, device)
+    with torch.no_grad():
+        return time_call(lambda: backbone.predict_velocity(*inputs, costs.recipe.sampling.guidance_scale), device)
+
+
+def _attention_kernels(backbone: RandomBackbone, costs: Costs) -> tuple[str, ...]:
+    """Return the attention kernels of an uncompiled pass over one frame, which also loads the other kernels."""
+    channels, _, height, width = backbone.latent_shape()
+    with _OperatorNames() as operators:
+        _forward_pass(backbone, costs, (channels, 1, height, width))
+    return tuple(sorted(name.removeprefix(_SDPA) for name in operators.names if name.startswith(_SDPA)))
+
+
+class _OperatorNames(TorchDispatchMode):
+    def __init__(self) -> None:
+        super().__init__()
+        self.names: set[str] = set()
+
+    def __torch_dispatch__(self, operator: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        self.names.add(operator.overloadpacket.__name__)
+        return operator(*args, **(kwargs or {}))
+
+
+def _vae(costs: Costs, device: torch.device) -> _Timing:
+    """Time the VAE's encoding and decoding of one clip."""
     backbone = RandomBackbone(costs.recipe, costs.sizes, parts=("vae",), device=device)
     sampling = costs.recipe.sampling
-    step = costs.sizes.temporal
-
-    def call(frames: int) -> tuple[float, float]:
-        clip = np.zeros((1, (frames - 1) * step + 1, sampling.height, sampling.width, 3), np.uint8)
-        with FlopCounterMode(display=False, custom_mapping={torch.ops.aten.mkldnn_convolution: _onednn}) as counter:
-            seconds = time_call(lambda: backbone.decode(backbone.encode_video(clip)), device)
-        return seconds, float(counter.get_total_flops())
-
-    return call, backbone.latent_shape()[1]
+    clip = np.zeros((1, sampling.frames, sampling.height, sampling.width, 3), np.uint8)
+    round_trip = partial(time_call, lambda: backbone.decode(backbone.encode_video(clip)), device)
+    with FlopCounterMode(display=False, custom_mapping={torch.ops.aten.mkldnn_convolution: _onednn}) as counter:
+        seconds = round_trip()
+    if device.type != "cpu":  # Counting slows a GPU down.
+        seconds = round_trip()
+    return _Timing(seconds, counter.get_total_flops() / seconds / 1e12)
 
 
 def _mp4(recipe: Recipe) -> Row:
@@ -254,13 +308,15 @@ def _mp4(recipe: Recipe) -> Row:
 
 
 def _copy(recipe: Recipe, device: torch.device) -> Row:
-    """Time plain copies from pageable host memory. The median leaves out a slow first round."""
-    matrices = [torch.ones(_COPIED_SHAPE, dtype=torch.bfloat16) for _ in range(_COPIED_MATRICES)]
+    """Time copies from host memory, which is pinned like streamed weights. The median leaves out a slow first round."""
+    original = torch.ones(_COPIED_SHAPE, dtype=torch.bfloat16)
+    memory = PinnedMemory(_COPIED_MATRICES * original.nbytes, device)
+    matrices = [memory.copy_of(original) for _ in range(_COPIED_MATRICES)]
     target = torch.empty_like(matrices[0], device=device)  # A GPU's allocator reuses one block for such copies too.
 
     def copy_all() -> None:
         for matrix in matrices:
-            target.copy_(matrix)
+            target.copy_(matrix, non_blocking=True)
 
     seconds = statistics.median(time_call(copy_all, device) for _ in range(3))
     gb = sum(matrix.nbytes for matrix in matrices) / 1e9
@@ -268,77 +324,22 @@ def _copy(recipe: Recipe, device: torch.device) -> Row:
     return Row("copy", name, describe_device(device), seconds=seconds, measured_s=seconds, copied_gb=gb)
 
 
-def _sft(costs: Costs, device: torch.device) -> tuple[Call, int]:
-    """Return a function that runs and times one SFT step, and the clip's number of latent frames."""
-    backbone, engine = _trainer(costs, device)
-    recipe = costs.recipe
-    text = random_text(costs, torch.device("cpu"))
-    settings = recipe.sft.model_copy(update={"steps": 1})
-
-    def call(frames: int) -> tuple[float, float]:
-        clip = first_frames(torch.randn(_shape(backbone, frames)), settings.frames, backbone.model.frame_step)
-        masks = {"photo": torch.rand(clip.shape[-2:])} if settings.masked else None
-        done = train_sft(
-            engine,
-            backbone,
-            {"photo": clip},
-            {"photo": text},
-            settings,
-            recipe.trainer,
-            masks=masks,
-            skip_checkpointing=recipe.sft_skips_checkpointing,
-        )
-        return 1 / done.history[-1]["steps_per_second"], _part_flops("sft", costs)
-
-    return call, _training_latent_frames(costs)
+def _sft(costs: Costs, device: torch.device) -> _Timing:
+    """Time an SFT step."""
+    trainer = RandomTrainer(costs, device)
+    attention = _attention_kernels(trainer.backbone, costs)
+    if device.type == "cpu":
+        seconds = step_seconds(trainer.sft(1))[0]
+    elif costs.recipe.sft.trained_frames == 1:
+        seconds = statistics.median(step_seconds(trainer.sft(_WARM_SFT_STEPS + _TIMED_FRAME_STEPS))[_WARM_SFT_STEPS:])
+    else:
+        seconds = step_seconds(trainer.sft(2))[-1]
+    return _Timing(seconds, costs.sft_step() / seconds / 1e12, attention, trainer.engine.blocks.is_compiled)
 
 
 def _onednn(clip: list[int], weight: list[int], *rest: object, out_shape: list[int], **named: object) -> int:
     """Return the FLOPs of a oneDNN convolution, which torch's FLOP counter does not know."""
     return conv_flop_count(clip, weight, out_shape)
-
-
-@dataclass(frozen=True)
-class _RandomPairs:
-    """One batch of random preference pairs."""
-
-    costs: Costs
-    shape: tuple[int, ...]
-
-    @property
-    def kinds(self) -> dict[str, str]:
-        """The kind of each pair, by its id."""
-        return {f"pair {number}": "P_dy" for number in range(self.costs.recipe.hpo.batch_size)}
-
-    @property
-    def sha256(self) -> str:
-        """An empty string. Training uses this hash only when it resumes, which a benchmark never does."""
-        return ""
-
-    def __getitem__(self, pair_id: str) -> PairTensors:
-        """Return a pair of random latents."""
-        winner = torch.randn(self.shape)
-        loser = torch.randn(self.shape)
-        return PairTensors(pair_id, "P_dy", winner, loser, random_text(self.costs, torch.device("cpu")))
-
-
-class _RandomRecogniser:
-    """A stand-in for a face recogniser that is unavailable. The VAE's decoding dominates the cost of the face loss."""
-
-    def region(self, landmarks_N52: np.ndarray) -> tuple[float, float, float, float]:
-        """Return about the box of ArcFace's crop."""
-        points = landmarks_N52.reshape(-1, 2)
-        side = np.ptp(points[:, 1]) / np.ptp(_LANDMARKS[:, 1])
-        corner = points.min(0) - side * _LANDMARKS.min(0)
-        return (*corner.tolist(), *(corner + side).tolist())
-
-    def align(self, pictures_NCHW: Tensor, landmarks_N52: np.ndarray) -> Tensor:
-        """Downsample each picture to 16x16 pixels, ignoring the landmarks."""
-        return F.adaptive_avg_pool2d(pictures_NCHW, 16)
-
-    def embed_crops(self, crops_NCHW: Tensor) -> Tensor:
-        """Return the pixels as the embedding."""
-        return crops_NCHW.flatten(1)
 
 
 def _load_recogniser(recipe: Recipe, device: torch.device) -> tuple[FaceNetwork | None, str]:
@@ -352,57 +353,26 @@ def _load_recogniser(recipe: Recipe, device: torch.device) -> tuple[FaceNetwork 
         return None, f"a stand-in replaced the face recogniser ({error}); repeat `--part hpo` once it is available"
 
 
-def largest_face(recipe: Recipe, spatial: int, frames: int) -> np.ndarray:
-    """Return the landmarks (frames, 5, 2) of the largest face that is still decoded through so many frames."""
-    size = np.array([recipe.sampling.width, recipe.sampling.height])
-    side = largest_face_px(frames, spatial) - 2 if frames > 1 else size.max()
-    return np.stack([(_LANDMARKS - 0.5) * side + size / 2] * frames).astype(np.float32)
+def _hpo(costs: Costs, device: torch.device, recogniser: FaceNetwork | None = None) -> _Timing:
+    """Time an HPO step on new pairs. On a GPU, the speed also counts the job's steps without pairs."""
+    trainer = RandomTrainer(costs, device, recogniser)
+    attention = _attention_kernels(trainer.backbone, costs)
+    hpo = costs.recipe.hpo
+    on_gpu = device.type != "cpu"
+    has_own_clip_steps = on_gpu and hpo.trains_on_own_clips and hpo.pair_every > 1
+    # Either a close-up in the first frame or a smaller face in several frames needs the most GPU memory.
+    if on_gpu:
+        trainer.hpo(1, face_frames=1)
+    several = min(costs.sizes.temporal + 1, hpo.face_frames or costs.recipe.training_frames)
+    seconds, *later = step_seconds(trainer.hpo(3 if has_own_clip_steps else 1, several, pair_every=3))
+    own_clip_s = statistics.median(later or [0.0])
+    further_steps = hpo.pair_every - 1 if later else 0
+    flops = _part_flops("hpo", costs) + further_steps * costs.own_clip_loss()
+    tflops = flops / (seconds + further_steps * own_clip_s) / 1e12
+    return _Timing(seconds, tflops, attention, trainer.engine.blocks.is_compiled, own_clip_s=own_clip_s)
 
 
-def _round_data(
-    costs: Costs, shape: tuple[int, ...], load_face: Callable[[], tuple[Likeness, Tensor]], face_frames: int
-) -> RoundData:
-    """Return random pairs, and a random clip whose face makes the loss decode `face_frames` frames."""
-    landmarks = largest_face(costs.recipe, costs.sizes.spatial, face_frames)
-    landmarks[: -costs.sizes.temporal] = np.nan
-    clip = OwnClip("clip", torch.randn(shape), random_text(costs, torch.device("cpu")), landmarks)
-    return RoundData(
-        _RandomPairs(costs, shape),
-        {"clip": clip},
-        costs.sizes.temporal,
-        load_face,
-        motion_weight=1.0,
-        neutral_text=clip.text,
-        load_head_colours=HeadColours.plain_grey,
-    )
-
-
-def _hpo(costs: Costs, device: torch.device, recogniser: FaceNetwork | None = None) -> tuple[Call, int]:
-    """Return a function that runs and times one HPO step, and the clip's number of latent frames."""
-    backbone, engine = _trainer(costs, device)
-    recipe = costs.recipe
-    settings = recipe.hpo.model_copy(update={"steps": 1, "validate_every": 0})
-
-    @cache
-    def load_face() -> tuple[Likeness, Tensor]:
-        network = recogniser or _RandomRecogniser()
-        crop = network.align(torch.zeros(1, 3, 16, 16, device=device), (16 * _LANDMARKS[None]).astype(np.float32))
-        autoencoder = RandomBackbone(recipe, costs.sizes, parts=("vae",), device=device)
-        return Likeness(autoencoder, network), F.normalize(torch.ones(network.embed_crops(crop).shape))[0]
-
-    def call(frames: int) -> tuple[float, float]:
-        context = TrainingContext(engine, backbone, settings, recipe.trainer, recipe.sampling.guidance_scale)
-        # Either a close-up in the first frame or a smaller face in several frames needs the most GPU memory.
-        several = min(costs.sizes.temporal + 1, settings.face_frames or recipe.training_frames)
-        for face_frames in [several] if device.type == "cpu" else [1, several]:
-            objective = build_objective(context, _round_data(costs, _shape(backbone, frames), load_face, face_frames))
-            done = optimize(context, objective, lora.initial_state(engine.shapes, 0))
-        return 1 / done.history[-1]["steps_per_second"], _part_flops("hpo", costs)
-
-    return call, _training_latent_frames(costs)
-
-
-_PARTS: dict[str, Callable[[Costs, torch.device], tuple[Call, int]]] = {
+_PARTS: dict[str, Callable[[Costs, torch.device], _Timing]] = {
     "transformer": _transformer,
     "vae": _vae,
     "sft": _sft,
@@ -411,31 +381,6 @@ _PARTS: dict[str, Callable[[Costs, torch.device], tuple[Call, int]]] = {
 
 
 # ---- helpers -----------------------------------------------------------------------------------------------------
-
-
-def _trainer(costs: Costs, device: torch.device) -> tuple[RandomBackbone, Engine]:
-    recipe = costs.recipe
-    backbone = RandomBackbone(recipe, costs.sizes, parts=("transformer",), device=device)
-    modules = backbone.lora_target_modules()
-    # On a GPU, this is the job's own call. A CPU's figures are only extrapolated, and should need no DeepSpeed.
-    kind: Literal["deepspeed", "torch"] = "torch" if device.type == "cpu" else "deepspeed"
-    return backbone, create_engine(backbone.transformer, modules, recipe.lora, recipe.trainer, kind=kind, device=device)
-
-
-def _training_latent_frames(costs: Costs) -> int:
-    return (costs.recipe.training_frames - 1) // costs.sizes.temporal + 1
-
-
-def random_text(costs: Costs, device: torch.device) -> dict[str, torch.Tensor]:
-    backbone = costs.recipe.backbone
-    model = video_models.get(backbone.kind)
-    return model.random_text(costs.sizes.transformer, backbone.max_sequence_length, device)
-
-
-def _shape(backbone: RandomBackbone, frames: int) -> tuple[int, int, int, int]:
-    """Return the shape (channels, frames, height, width) of a clip's latents with `frames` latent frames."""
-    channels, _, height, width = backbone.latent_shape()
-    return channels, frames, height, width
 
 
 def time_call(call: Callable[[], object], device: torch.device) -> float:

@@ -9,7 +9,7 @@ from magicid import schema, video_models
 from magicid.clips.wanted import count_mode_clips, frames_of, quality_of, sampling_steps
 from magicid.method.rounds import checkpoint_steps
 from magicid.operations.planning._host_time import HostSeconds, HostWork
-from magicid.operations.planning._streaming_time import COPY_GB_S, ForwardPasses, streamed_gb
+from magicid.operations.planning._streaming_time import COPY_GB_S, ForwardPasses, OffloadSeconds, streamed_gb
 from magicid.operations.planning.costs import Costs
 from magicid.operations.planning.scaling import group_sizes, speedup
 from magicid.recipe import FAST, STANDARD, Quality, Recipe
@@ -50,7 +50,8 @@ class Stage:
         single_frame_flops: the part of `flops` that is assumed to run at `SINGLE_FRAME_SPEED`.
         speed_factor: the transformer's measured speed in this stage, relative to its speed while sampling a clip.
         cache_factor: the published speed-up of its clips by the first-block cache, or 1 if there is none.
-        copy_s: the GPU-seconds of copying streamed weights.
+        copy_s: the GPU-seconds of all copies between the host and the GPU.
+        offload_s: the part of `copy_s` for offloaded tensors. The rest is for streamed weights.
         clip_kind: the kind of its clips, or "" for a training.
         host_work: the host's work for its passes, for which the GPU may have to wait.
     """
@@ -74,6 +75,7 @@ class Stage:
     copy_s: float = 0.0
     clip_kind: str = ""
     host_work: tuple[HostWork, ...] = ()
+    offload_s: float = 0.0
 
     def repeats(self, people: int) -> int:
         """Return how often the stage runs for `people` people who share a class word."""
@@ -208,7 +210,9 @@ def _estimate(name: str, amount: str, formula: _Formula, costs: Costs, gpus: flo
         )
         short_clips = HostWork(host_share * host_s, flops_share, is_single_frame=busy == SFT)
         host_work = (short_clips, HostWork((1 - host_share) * host_s, 1 - flops_share))
-    return Stage(name, amount, formula(costs), gpus, busy, PERSON, copy_s=passes * copy_s_per_pass, host_work=host_work)
+    offload_s = formula(OffloadSeconds(costs.recipe, costs.sizes))
+    stage = Stage(name, amount, formula(costs), gpus, busy, PERSON, host_work=host_work)
+    return replace(stage, copy_s=passes * copy_s_per_pass + offload_s, offload_s=offload_s)
 
 
 def has_still_copy(recipe: Recipe, kind: str) -> bool:

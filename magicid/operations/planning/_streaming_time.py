@@ -1,17 +1,21 @@
-"""Estimates the time that copying streamed weights to the GPU adds. The GPU does not compute during a copy.
+"""Estimates the time that copies between the host and the GPU add. The GPU does not compute during a copy.
 
-Streamed weights stay in host memory to save GPU memory, and are copied each time that their layer runs.
+Streamed weights stay in host memory to save GPU memory, and are copied each time that their layer runs. Offloaded
+activations and text encoders are copied too, but from memory that is not pinned.
 """
 
 from __future__ import annotations
 
+from magicid import schema
 from magicid.operations.planning import _memory
 from magicid.operations.planning.costs import Costs
 from magicid.operations.planning.sizes import Sizes
 from magicid.recipe import Quality, Recipe
+from magicid.training.step_kinds import StepKind
 from magicid.video_models.base import Flops
 
-COPY_GB_S = 10.0  # assumed for pageable host memory, for which public reports range from 4 to 20 GB per second
+COPY_GB_S = 10.0  # assumed for streamed weights, because a host may refuse to pin them
+OFFLOAD_GB_S = 6.4  # measured for pageable memory on an H200's host
 
 
 class ForwardPasses(Costs):
@@ -21,8 +25,29 @@ class ForwardPasses(Costs):
         """Count one pass, whatever the clip's length is."""
         return Flops(linear=1.0, attention=0.0)
 
-    def _training_pass(self, forward: Flops, *, skips_checkpointing: bool = False) -> float:
-        return 2.0  # Gradient checkpointing repeats the forward pass, and the backward pass reuses that copy.
+    def _training_pass(self, kind: StepKind) -> float:
+        return 1 + self.recomputed_shares(kind)[0]  # The backward pass reuses the latest copy.
+
+
+class OffloadSeconds(Costs):
+    """Counts the seconds of copying offloaded activations and text encoders where `Costs` counts FLOPs."""
+
+    def forward(self, frames: int = 0) -> Flops:
+        """Count nothing, because a pass without gradients keeps no activations."""
+        return Flops(linear=0.0, attention=0.0)
+
+    def _training_pass(self, kind: StepKind) -> float:
+        return 2 * _memory.offloaded_activation_bytes(self.recipe, self.sizes, kind) / 1e9 / OFFLOAD_GB_S
+
+    def clip(self, kind: str = schema.EVALUATION_CLIP, quality: Quality | None = None) -> float:
+        """Count one prompt for each clip, although clips may share one."""
+        return self.prompt()
+
+    def prompt(self) -> float:
+        """Count the copy of the text encoders for one new prompt."""
+        if not self.recipe.memory.offload_text_encoder:
+            return 0.0
+        return _memory.text_encoder_bytes(self.recipe, self.sizes) / 1e9 / OFFLOAD_GB_S
 
 
 def streamed_gb(recipe: Recipe, sizes: Sizes, *, trains: bool) -> float:

@@ -19,6 +19,7 @@ from magicid.operations.planning import plan
 from magicid.operations.planning._memory import GIB, sft_frames
 from magicid.operations.planning._tuning import Candidate, Trial
 from magicid.operations.planning.costs import Costs
+from magicid.operations.planning.random_training import random_text
 from magicid.operations.planning.random_weights import RandomBackbone
 from magicid.operations.planning.sizes import sizes
 from magicid.recipe import Memory, Recipe
@@ -113,7 +114,7 @@ class _Model:
                 parameter.data = (factor * parameter.float()).to(parameter.dtype)  # float8 has no multiplication.
         if recipe.trainer.gradient_checkpointing:
             self.backbone.transformer.enable_gradient_checkpointing()
-        self._text = parts.random_text(costs, device)
+        self._text = random_text(costs, device)
         self._latents = torch.randn(1, *self.backbone.latent_shape(), device=device)
 
     def _predict(self, latents_BCFHW: Tensor) -> Tensor:

@@ -28,6 +28,11 @@ class Card:
     share: float = _USUAL_SHARE
     is_timed: bool = False
 
+    @property
+    def speed(self) -> float:
+        """The FLOPs per second at which an uncompiled transformer samples a clip."""
+        return self.share * self.tflops * 1e12
+
 
 # The speeds are from NVIDIA's data sheets (of the SXM board, unless a title names another). Where a sheet gives only
 # the peak with sparsity, the dense peak is half of it. The sizes are the MiB that nvidia-smi reports.

@@ -15,9 +15,11 @@ from dataclasses import dataclass, replace
 
 from magicid import schema, video_models
 from magicid.clips.wanted import frames_of, passes
+from magicid.operations.planning._memory import kept_blocks, step_frames
 from magicid.operations.planning.sizes import Sizes
 from magicid.recipe import Quality, Recipe
 from magicid.training.losses.registry import enabled_losses
+from magicid.training.step_kinds import StepKind
 from magicid.video_models.base import Flops
 
 # Attention's backward pass takes five matrix products to its forward pass's two, because it recomputes the scores
@@ -67,9 +69,18 @@ class Costs:
         length = self.recipe.training_frames
         return self.forward(min(frames or length, length))
 
-    def _training_pass(self, forward: Flops, *, skips_checkpointing: bool = False) -> float:
-        checkpointing = self.recipe.trainer.gradient_checkpointing and not skips_checkpointing
-        return training_flops(forward, checkpointing=checkpointing)
+    def _training_pass(self, kind: StepKind) -> float:
+        """Return the FLOPs of one clip's pass with gradients, including what its blocks recompute."""
+        forward = self.forward(step_frames(self.recipe, kind))
+        linear_share, attention_share = self.recomputed_shares(kind)
+        recomputed = linear_share * forward.linear + attention_share * forward.attention
+        return training_flops(forward, checkpointing=False) + recomputed
+
+    def recomputed_shares(self, kind: StepKind) -> tuple[float, float]:
+        """Return the fractions of the blocks that recompute their linear layers, and their attention."""
+        is_compiled = self.recipe.backbone.compile is not False
+        kept = kept_blocks(self.recipe, self.sizes, kind, is_compiled)
+        return 1 - kept.whole / self.sizes.blocks, 1 - kept.attention / self.sizes.blocks
 
     def clip(self, kind: str = schema.EVALUATION_CLIP, quality: Quality | None = None) -> float:
         """Return the FLOPs of sampling one of a run's clips. If `quality` is None, the recipe decides the mode."""
@@ -126,12 +137,12 @@ class Costs:
         """Return the FLOPs of an SFT batch. Masks add a forward pass of the base model, without gradients."""
         sft = self.recipe.sft
         forward = self._training_forward(frames)
-        training = self._training_pass(forward, skips_checkpointing=frames == 1 and self.recipe.sft_skips_checkpointing)
+        training = self._training_pass(StepKind.FRAME if frames == 1 else StepKind.PHOTO_CLIP)
         return sft.batch_size * (training + (forward.total if sft.masked else 0.0))
 
     def hpo_step(self) -> float:
         """Return the FLOPs of an HPO step with pairs over the whole batch, if the reference's errors are cached."""
-        return self._pair_loss() + self._own_clip_loss() * self._experts_with_own_clips() / self._experts()
+        return self._pair_loss() + self.own_clip_loss() * self._experts_with_own_clips() / self._experts()
 
     def hpo_round(self) -> float:
         """Return the FLOPs of an HPO round for all expert transformers, including the reference's errors."""
@@ -141,12 +152,12 @@ class Costs:
         def pairs(steps: int) -> float:
             return steps * self._pair_loss() + new_draws(self.recipe, steps) * self.reference_errors()
 
-        both = hpo.steps * self._own_clip_loss() + pairs(math.ceil(hpo.steps / hpo.pair_every))
+        both = hpo.steps * self.own_clip_loss() + pairs(math.ceil(hpo.steps / hpo.pair_every))
         return with_clips * both + (self._experts() - with_clips) * pairs(hpo.steps) + self._reward_pairs()
 
     def _own_clip_share(self) -> float:
         """Return the fraction of `hpo_round` that the losses on single clips take."""
-        return self._experts_with_own_clips() * self.recipe.hpo.steps * self._own_clip_loss() / self.hpo_round()
+        return self._experts_with_own_clips() * self.recipe.hpo.steps * self.own_clip_loss() / self.hpo_round()
 
     def _reward_pairs(self) -> float:
         """Return the FLOPs of a round's batches of reward pairs, whose reference errors are never reused."""
@@ -158,16 +169,16 @@ class Costs:
 
     def _pair_loss(self) -> float:
         """Return the FLOPs of a batch of pairs: one training pass for each winner and one for each loser."""
-        return self.recipe.hpo.batch_size * 2 * self._training_pass(self._training_forward())
+        return self.recipe.hpo.batch_size * 2 * self._training_pass(StepKind.PAIR)
 
-    def _own_clip_loss(self) -> float:
+    def own_clip_loss(self) -> float:
         """Return the FLOPs of a batch of the losses on single clips, which use `hpo.face_frames` frames.
 
         They share one training pass and the frozen models' passes. Those of the motion guidance count for every person.
         """
         hpo = self.recipe.hpo
         forward = self._training_forward(hpo.face_frames)
-        training = self._training_pass(forward)
+        training = self._training_pass(StepKind.OWN_CLIP)
         frozen_passes = {name for loss in enabled_losses(hpo) for name in loss.planned_passes(hpo)}
         return hpo.batch_size * (training + len(frozen_passes) * forward.total)
 

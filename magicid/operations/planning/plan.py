@@ -87,10 +87,10 @@ def plan(
     )
 
 
-def without_imports(recipe: Recipe) -> Plan:
+def without_imports(recipe: Recipe, card: Card | None = None) -> Plan:
     """Plan without the extra rewards' packages. The times include the training on their pairs. Raises like `plan`."""
     plain = recipe.without_extra_rewards()
-    planned = plan(plain)
+    planned = plan(plain, card, share=None) if card else plan(plain)
     fitted = recipe.model_copy(update={"memory": planned._job.recipe.memory})
     return replace(planned, stages=stages(plain, Costs(fitted, sizes(plain))))
 
@@ -100,15 +100,15 @@ def qualities(recipe: Recipe) -> list[Quality]:
     return ["standard", "fast"] if recipe.fast.lora else ["standard"]
 
 
-def of_run(recipe: Recipe) -> Plan | None:
-    """Return the cost estimate that is shown next to a run's measured cost.
+def of_run(recipe: Recipe, card: Card | None = None) -> Plan | None:
+    """Return the cost estimate that is shown next to a run's measured cost, for a GPU model or else an H100.
 
     Returns None if the run uses no GPU, or if the model's sizes cannot be read.
     """
     if not recipe.resources.worker_gpus:
         return None
     try:
-        return without_imports(recipe)
+        return without_imports(recipe, card)
     except MagicIDError:
         return None
 

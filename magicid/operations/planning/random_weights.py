@@ -31,10 +31,18 @@ class RandomBackbone(PipelineBackbone):
         sizes: the configurations of the transformer and the VAE.
         parts: the parts that get weights: `transformer`, `vae` or both. Any other part has only a configuration.
         only_clips: whether the model is used only for sampling, which permits speed-ups that training cannot use.
+        compiler: see `load_backbone`.
     """
 
     def __init__(
-        self, recipe: Recipe, sizes: Sizes, *, parts: tuple[str, ...], device: torch.device, only_clips: bool = False
+        self,
+        recipe: Recipe,
+        sizes: Sizes,
+        *,
+        parts: tuple[str, ...],
+        device: torch.device,
+        only_clips: bool = False,
+        compiler: str | None = "",
     ) -> None:
         self.recipe = recipe
         self.folder = Path()
@@ -47,6 +55,7 @@ class RandomBackbone(PipelineBackbone):
         self._unmerged = {}
         dtypes = part_dtypes(self.model, self.dtype)
         self.pipeline = SimpleNamespace(
+            **dict.fromkeys(self.model.experts[1:]),
             transformer=self._create("transformer", self.model.transformer, sizes.transformer, self.dtype),
             vae=self._create("vae", self.model.vae, sizes.vae, dtypes.get("vae", self.dtype)),
         )
@@ -54,7 +63,7 @@ class RandomBackbone(PipelineBackbone):
         if recipe.backbone.tile_vae:
             self.pipeline.vae.enable_tiling()
         if "transformer" in parts:
-            self._prepare_transformer(self.pipeline.transformer)
+            self._prepare_transformer(self.pipeline.transformer, compiler)
             nn.Module.to(self.pipeline.transformer, device)
 
     def _create(self, part: str, name: str, configuration: Mapping[str, Any], dtype: torch.dtype) -> nn.Module:

@@ -9,7 +9,7 @@ Such a benchmark is called a rehearsal. It has six parts:
     mp4           encoding one clip as MP4, on the CPU
     copy          copying matrices from host memory to the GPU, as streamed weights do
 
-Each part runs in its own process (`rehearsal_parts`), so that running out of memory ends only that part. A rehearsal
+The parts run in another process (`_rehearsal_parts`), so that running out of memory ends only one part. A rehearsal
 needs torch, diffusers and peft, but no Ray, DeepSpeed or weights. Only the MP4 part needs PyAV and OpenCV. The HPO
 step uses the recipe's face recogniser if that is available.
 """
@@ -17,8 +17,7 @@ step uses the recipe's face recogniser if that is available.
 from __future__ import annotations
 
 import multiprocessing
-import os
-from collections.abc import Collection
+from collections.abc import Collection, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
 from dataclasses import replace
@@ -46,6 +45,7 @@ __all__ = [
     "prepare",
     "read",
     "rehearse",
+    "rehearse_parts",
     "runnable_parts",
     "served_videos",
     "with_measurements",
@@ -75,16 +75,35 @@ def rehearse(part: str, recipe: Recipe) -> Row:
 
     Running out of memory raises no error; it is reported in the result's `problem` field.
     """
-    with ProcessPoolExecutor(1, mp_context=multiprocessing.get_context("spawn")) as pool:
-        try:
-            return pool.submit(_measure, part, recipe._for_stage(part)).result()
-        except BrokenProcessPool:  # Linux kills a process that exhausts the host's memory
-            why = "its process was ended from outside, most likely for want of memory"
-            return Row(part, (recipe.name, recipe.content_sha256), "", problem=why)
+    (row,) = rehearse_parts([part], recipe)
+    return row
+
+
+def rehearse_parts(parts: Sequence[str], recipe: Recipe) -> Iterator[Row]:
+    """Benchmark parts in turn as `rehearse` does. On a GPU, they share a process until one of them has a problem.
+
+    That saves the imports and the compiler's start. On a CPU, a process's peak memory would include earlier parts.
+    """
+    is_shared = bool(local_gpus())
+    remaining = list(parts)
+    while remaining:
+        with ProcessPoolExecutor(1, mp_context=multiprocessing.get_context("spawn")) as pool:
+            while remaining:
+                row = _measure_in(pool, remaining.pop(0), recipe)
+                yield row
+                if row.problem or not is_shared:
+                    break
+
+
+def _measure_in(pool: ProcessPoolExecutor, part: str, recipe: Recipe) -> Row:
+    try:
+        return pool.submit(_measure, part, recipe._for_stage(part)).result()
+    except BrokenProcessPool:  # Linux kills a process that exhausts the host's memory
+        why = "its process was ended from outside, most likely for want of memory"
+        return Row(part, (recipe.name, recipe.content_sha256), "", problem=why)
 
 
 def _measure(part: str, recipe: Recipe) -> Row:
-    os.environ.setdefault("KINETO_LOG_LEVEL", "99")  # silence the profiler's warning that there is no GPU
     from magicid.operations.planning._rehearsal_parts import measure  # imports torch, so only in the new process
 
     return measure(part, recipe)

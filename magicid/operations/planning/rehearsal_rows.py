@@ -25,6 +25,10 @@ class Row:
         problem: why there are no measurements, or "".
         warning: what the part could not try, or "".
         copied_gb: the 10^9 bytes that were copied from host memory to the device within `seconds`.
+        offload_s: the seconds within `seconds` that a plan assumes for offloaded activations.
+        is_compiled: whether the transformer's blocks were compiled.
+        uncompiled_s: the time of the part `transformer` before it was compiled, or 0.
+        own_clip_s: the time of an HPO step without pairs, or 0 if none was timed. `tflops` includes such steps.
     """
 
     part: str
@@ -39,6 +43,10 @@ class Row:
     problem: str = ""
     warning: str = ""
     copied_gb: float = 0.0
+    offload_s: float = 0.0
+    is_compiled: bool = False
+    uncompiled_s: float = 0.0
+    own_clip_s: float = 0.0
 
 
 def prepare(file: Path) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import astuple, dataclass, replace
 
 from magicid.operations.planning._host_time import HostSeconds
-from magicid.operations.planning._streaming_time import video_copy_seconds
+from magicid.operations.planning._streaming_time import OffloadSeconds, video_copy_seconds
 from magicid.operations.planning.costs import Costs
 from magicid.operations.planning.scaling import speedup
 from magicid.recipe import Quality, Recipe
@@ -44,6 +44,11 @@ def rating_seconds(recipe: Recipe, cores: int = 1) -> float:
     return RATING_SERIAL_S + RATING_MODELS_S / cores if recogniser and not recogniser.startswith("world:") else 0.0
 
 
+def text_seconds(costs: Costs) -> float:
+    """Estimate the seconds of encoding a new prompt, including the copy of offloaded text encoders."""
+    return TEXT_S + OffloadSeconds(costs.recipe, costs.sizes).prompt()
+
+
 def video_time(costs: Costs, quality: Quality, speed: float, gpus: int = 1) -> VideoTime:
     """Estimate one video with `replica_gpus=gpus`, where each GPU runs the transformer at `speed` FLOPs per second."""
     recipe = costs.recipe
@@ -51,7 +56,8 @@ def video_time(costs: Costs, quality: Quality, speed: float, gpus: int = 1) -> V
     transformer = max(host_s, costs.video(quality) / speed / (COMPILE_FACTOR if recipe.backbone.compile else 1.0))
     decoding = costs.decoding() / (costs.vae_speed() * speed)
     copying = video_copy_seconds(recipe, costs.sizes, quality)
-    return on_gpus(VideoTime(TEXT_S, transformer, decoding, costs.mp4_seconds(), copying=copying), recipe, gpus, host_s)
+    video = VideoTime(text_seconds(costs), transformer, decoding, costs.mp4_seconds(), copying=copying)
+    return on_gpus(video, recipe, gpus, host_s)
 
 
 def on_gpus(video: VideoTime, recipe: Recipe, gpus: int, host_s: float = 0.0) -> VideoTime:

@@ -20,6 +20,7 @@ from magicid.training.losses.base import TrainingContext
 from magicid.training.losses.interface import ClipBatch, ClipLoss, NoiseRange, Prediction
 from magicid.training.own_clips import OwnClip
 from magicid.training.pairs import Visit, first_frames, sample_batch_noise, visits_of_step
+from magicid.training.step_kinds import StepKind
 
 __all__ = ["ClipBatch", "ClipLoss", "ClipLosses", "NoiseRange", "Prediction"]
 
@@ -98,7 +99,7 @@ class ClipLosses:
         inputs = (noisy, sigma, to_device(stack_text([clip.text for clip in clips]), device), context.guidance_scale)
         frozen = {}
         neutral = None
-        with engine.autocast():
+        with engine.autocast(), engine.blocks.in_step(StepKind.OWN_CLIP):
             # The frozen models run first, while the trained adapter's activations take no memory.
             for name in dict.fromkeys(name for loss in self.losses for name in loss.frozen_models):
                 with engine.frozen_adapter(name):

@@ -26,6 +26,7 @@ from magicid.training.lora import REFERENCE
 from magicid.training.loss import HpoLoss, hpo_loss_from_errors
 from magicid.training.losses.base import TrainingContext
 from magicid.training.pairs import PairOrder, PairTensors, Visit, draw_number, sample_batch_noise
+from magicid.training.step_kinds import StepKind
 from magicid.utils._renamed_argument import renamed_argument
 
 LOGGED = (
@@ -203,6 +204,8 @@ def reference_errors(
     keys = [f"{key}/alone" for key in batch.keys] if short_of_memory else batch.keys
     if engine.token_ranks > 1:  # Each way of splitting the tokens also rounds differently.
         keys = [f"{key}/{engine.token_ranks} ranks" for key in keys]
+    if engine.blocks.is_compiled:  # So does compiled code.
+        keys = [f"{key}/compiled" for key in keys]
 
     has_cache_miss = any(key not in reference_cache for key in keys)
     local_flags = torch.tensor([float(has_cache_miss), float(short_of_memory or batch.shapes_differ)])
@@ -274,7 +277,8 @@ def _errors_of_one_side(
     if not winner:
         clean = batch.loser
         noise = batch.noise if batch.loser_noise is None else batch.loser_noise
-    return velocity_errors(engine, backbone, clean, noise, batch.sigma, batch.text, guidance_scale)
+    with engine.blocks.in_step(StepKind.PAIR):
+        return velocity_errors(engine, backbone, clean, noise, batch.sigma, batch.text, guidance_scale)
 
 
 def _errors_of_both_sides(
@@ -293,7 +297,8 @@ def _errors_of_both_sides(
     noise = torch.cat([batch.noise, batch.noise])
     sigma = torch.cat([batch.sigma, batch.sigma])
     text = stack_text([batch.text, batch.text])
-    both = velocity_errors(engine, backbone, clean, noise, sigma, text, guidance_scale)
+    with engine.blocks.in_step(StepKind.PAIR):
+        both = velocity_errors(engine, backbone, clean, noise, sigma, text, guidance_scale)
     winner, loser = both.split(len(batch.keys))
     return winner, loser
 

@@ -19,7 +19,7 @@ class LocalModel:
         self.lora = MixedLora(
             backbone.transformer,
             ".*",
-            keep_ranks=backbone.recipe.backbone.compile,
+            keep_ranks=bool(backbone.recipe.backbone.compile),
             text_layers=backbone.model.text_layers,
         )
 

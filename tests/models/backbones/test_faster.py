@@ -18,7 +18,7 @@ from torch._dynamo import lookup_backend
 
 from magicid import recipe
 from magicid.errors import BackboneError, RecipeError
-from magicid.models.backbones import faster, load_backbone
+from magicid.models.backbones import compiling, faster, load_backbone
 from magicid.models.backbones.denoising import ForwardPass
 from magicid.models.backbones.mixed_lora import LoraWeights, MixedLora
 from magicid.models.backbones.people import TokenAssignment
@@ -86,13 +86,13 @@ def test_compiled_blocks_make_the_same_clip_with_one_adapter_after_another(
 ) -> None:
     """On the CPU, the traced graph runs uncompiled, because compiling would take minutes."""
     graphs = []
-    generate = lookup_backend(faster.COMPILER)
+    generate = lookup_backend(compiling.COMPILER)
 
     def compiler(graph: torch.fx.GraphModule, inputs: list[Any]) -> Any:
         graphs.append(graph)
         return graph.forward if DEVICE.type == "cpu" else generate(graph, inputs)
 
-    monkeypatch.setattr(faster, "COMPILER", compiler)
+    monkeypatch.setattr(compiling, "COMPILER", compiler)
     plain, compiled = (
         load_backbone(
             tiny_recipe(name, folders[name], backbone__compile=compile, **others), device=DEVICE, only_clips=True
@@ -118,7 +118,7 @@ def test_blocks_stay_whole_before_and_after_a_video_of_two_people(folders, monke
         return lambda *arguments: calls.append(graph) or graph(*arguments)
 
     torch.compiler.reset()
-    monkeypatch.setattr(faster, "COMPILER", counting_compiler)
+    monkeypatch.setattr(compiling, "COMPILER", counting_compiler)
     backbone = load_backbone(tiny_recipe("wan-480p", folders["wan-480p"], backbone__compile=True), only_clips=True)
     latents = torch.randn(1, *backbone.latent_shape())
     inputs = latents, torch.tensor([0.5]), backbone.encode_prompts(PROMPT), torch.tensor([5.0])

@@ -22,15 +22,35 @@ def test_offloading_keeps_the_text_encoder_on_the_host_and_gives_the_same_clip_a
     assert torch.equal(offloaded.sample(["a man jumps"], [1]), resident.sample(["a man jumps"], [1]))
     assert {weight.device.type for weight in offloaded.pipeline.text_encoder.parameters()} == {"cpu"}
     assert {weight.device.type for weight in offloaded.pipeline.vae.parameters()} == {DEVICE.type}
-    gradients = []
-    for backbone in (resident, offloaded):
+
+    def gradient(backbone):
         text = backbone.encode_prompts(["a man jumps"])
         noise = torch.randn(1, 4, 2, 2, 2, generator=torch.Generator().manual_seed(0))
         latents = noise.to(DEVICE).requires_grad_()
         velocity = backbone.predict_velocity(latents, torch.tensor([0.5]), text, 5.0)
-        gradients += torch.autograd.grad(backbone.pixels(latents - velocity).mean(), latents)
-    assert gradients[0].any()
-    assert torch.equal(*gradients)
+        return torch.autograd.grad(backbone.pixels(latents - velocity).mean(), latents)[0]
+
+    first, again, other = gradient(resident), gradient(resident), gradient(offloaded)
+    print("DIFF", name, float((again - first).norm() / first.norm()), float((other - first).norm() / first.norm()))
+    with torch.backends.cudnn.flags(enabled=True, deterministic=True, allow_tf32=False):
+        first, again, other = gradient(resident), gradient(resident), gradient(offloaded)
+    print(
+        "DIFF cudnn deterministic",
+        float((again - first).norm() / first.norm()),
+        float((other - first).norm() / first.norm()),
+    )
+    torch.use_deterministic_algorithms(True, warn_only=True)
+    try:
+        first, again, other = gradient(resident), gradient(resident), gradient(offloaded)
+    finally:
+        torch.use_deterministic_algorithms(False)
+    print(
+        "DIFF all deterministic",
+        float((again - first).norm() / first.norm()),
+        float((other - first).norm() / first.norm()),
+    )
+    assert first.any()
+    assert torch.equal(first, other)
 
 
 @pytest.mark.parametrize(("name", "height"), [("wan-480p", 288), ("wan22-5b", 544)])  # Tiles have 256 and 512 px.

@@ -96,7 +96,7 @@ def masked(whose: np.ndarray) -> Any:
         both[: len(owner)] = owner[: key.shape[1]]
         allowed = (both[:, None] == both) | (both[:, None] == 0) | (both == 0)
         if key.shape[1] != query.shape[1]:
-            allowed = torch.ones(1, 1, dtype=torch.bool, device=DEVICE)
+            allowed = torch.ones(query.shape[1], key.shape[1], dtype=torch.bool, device=DEVICE)
         if attn_mask is not None:
             allowed = allowed & attn_mask
         q, k, v = (x.transpose(1, 2) for x in (query, key, value))

@@ -124,8 +124,7 @@ def test_a_conflicting_setting_is_rejected_with_the_recipe(key, other, value):
         recipes.load("wan-480p", {key: 0.5, other: value})
 
 
-def test_a_streaming_trainer_keeps_sfts_checkpointing_and_forms_no_token_group():
-    plain = recipes.load("wan-480p", {"memory.sft_checkpointing": False})
+def test_a_streaming_trainer_forms_no_token_group():
+    plain = recipes.load("wan-480p")
     streaming = plain.with_overrides({TRAINING: 0.5})
-    assert (plain.sft_skips_checkpointing, streaming.sft_skips_checkpointing) == (True, False)
     assert (group_sizes(plain, "hpo", 4), group_sizes(streaming, "hpo", 4)) == ([4, 2], [])

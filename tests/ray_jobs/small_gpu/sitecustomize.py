@@ -1,25 +1,11 @@
 """Let a machine without a GPU or trained video weights stand in for one with both: see ../test_real_small_gpu.py.
 
-Python imports this file at startup in every process that has this folder on its path. Each hook is applied when its
-module is first imported, so processes that load no model start as quickly as usual.
+Python imports this file at startup in every process that has this folder on its path.
 """
 
 from __future__ import annotations
 
-import os
-from pathlib import Path
-
-import wrapt
-
-PHOTO = Path(__file__).parents[2] / "photos" / "a2.jpg"
-
-
-def hook(module: str, name: str):
-    """Return a decorator that wraps `module.name` as soon as the module is imported."""
-    return lambda wrapper: wrapt.register_post_import_hook(
-        lambda imported: wrapt.wrap_function_wrapper(imported, name, wrapper), module
-    )
-
+from tests.ray_jobs.process_hooks import hook, observe, show_faces
 
 # ---- Stand-ins
 
@@ -37,24 +23,7 @@ def estimate_at_full_size(needs, instance, args, kwargs):
     return needs(recipe.with_overrides(full_size), published_sizes(shipped), replica)
 
 
-@hook("magicid.models.backbones.pipeline", "PipelineBackbone.decode")
-def show_a_face(decode, backbone, args, kwargs):
-    """Blend a photograph, whose head sways, into every decoded clip and still.
-
-    Random weights draw no face. Without one, the job stops after SFT, and without motion there are no pairs.
-    """
-    import numpy as np
-    from PIL import Image, ImageOps
-
-    clips = decode(*args, **kwargs)
-    frames, height, width = clips.shape[1:4]
-    with Image.open(PHOTO) as photo:
-        picture = np.asarray(ImageOps.pad(photo.convert("RGB"), (width, height), color="gray"))
-    pictures = np.repeat(picture[None], frames, axis=0)
-    head = np.s_[: height * 2 // 3, (width - height // 2) // 2 : (width + height // 2) // 2]
-    for number, frame in enumerate(pictures):
-        frame[head] = np.roll(picture, 2 * number, axis=1)[head]
-    return (0.98 * pictures + 0.02 * clips).astype(np.uint8)
+show_faces()
 
 
 @hook("serve.replica.deployment", "assigned_device")
@@ -64,15 +33,6 @@ def compute_on_the_cpu(assigned_device, instance, args, kwargs):
 
 
 # ---- Observers, which change nothing
-
-
-def observe(module: str, name: str, event: str) -> None:
-    """Create the file `EVENT.PID` in the folder $MAGICID_TEST_EVENTS when a process calls `module.name`."""
-
-    @hook(module, name)
-    def record(function, instance, args, kwargs):
-        Path(os.environ["MAGICID_TEST_EVENTS"], f"{event}.{os.getpid()}").touch()
-        return function(*args, **kwargs)
 
 
 observe("ray_jobs.clips.stages", "GenerateClips.__init__", "generator")

@@ -18,7 +18,7 @@ from safetensors.torch import save_file
 
 from magicid.clips import distillation
 from magicid.errors import BackboneError
-from magicid.models.backbones import faster, load_backbone, pipeline
+from magicid.models.backbones import compiling, faster, load_backbone, pipeline
 from magicid.models.backbones.mixed_lora import LoraWeights
 from magicid.videos._generation.sampler import BatchSampler
 from serve.schema import VideoRequest
@@ -160,7 +160,7 @@ def test_strangers_equal_adapters_of_zeros_in_a_batch_with_an_ordinary_video(fam
 
 @pytest.mark.slow
 def test_compiled_blocks_switch_between_the_modes_and_fast_clips_skip_the_step_cache(tmp_path, monkeypatch):
-    monkeypatch.setattr(faster, "COMPILER", "eager")
+    monkeypatch.setattr(compiling, "COMPILER", "eager")
     monkeypatch.setattr(faster, "CACHE_THRESHOLD", 1e9)  # The cache would skip every step after the first.
     torch.compiler.reset()
     family = Family("wan-480p", tmp_path, backbone__compile=True, backbone__cache="first-block", sampling__steps=1)

@@ -19,7 +19,7 @@ from torch import Tensor
 
 from magicid.adapters import WEIGHTS_NAME, to_bytes
 from magicid.errors import AdapterError, BackboneError, GenerationError
-from magicid.models.backbones import faster, load_backbone, pipeline
+from magicid.models.backbones import compiling, load_backbone, pipeline
 from magicid.models.backbones.mixed_lora import LoraWeights
 from magicid.models.backbones.people import PeopleNotFound
 from magicid.models.backbones.pipeline import PipelineBackbone
@@ -185,7 +185,7 @@ def test_switching_identities_does_not_recompile(hunyuan, monkeypatch, compiler,
     """The `eager` backend traces and guards like every other backend, but needs no slow code generation."""
     torch._dynamo.reset()
     sampler = hunyuan.sampler()
-    monkeypatch.setattr(faster, "COMPILER", default)
+    monkeypatch.setattr(compiling, "COMPILER", default)
     recipe = hunyuan.recipe.with_overrides({"backbone.compile": True})
     backbone = load_backbone(recipe, device=DEVICE, only_clips=True, compiler=compiler)
     compiled = BatchSampler(backbone, max_batch=8)
@@ -394,7 +394,7 @@ def test_a_video_of_two_people_is_a_row_of_the_batch(model: Model, monkeypatch: 
 def test_a_compiled_model_gives_the_same_latents(hunyuan: Model, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pipeline, "_face_detector", lambda folder, size, threshold: Detector(2))
     monkeypatch.setattr(pipeline, "resolve", Path)
-    monkeypatch.setattr(faster, "COMPILER", "eager")
+    monkeypatch.setattr(compiling, "COMPILER", "eager")
     both = replace(REQUEST, width=96, height=64, people=2, steps=3)
     compiled = load_backbone(hunyuan.recipe.with_overrides({"backbone.compile": True}), device=DEVICE, only_clips=True)
     results = []
