@@ -15,13 +15,14 @@ from magicid.operations.planning import _fitting, _memory
 from magicid.operations.planning._answer import Answer, Question
 from magicid.operations.planning._savings import savings
 from magicid.operations.planning._storage import adapter_seconds, model_bytes, peak_bytes, run_bytes
-from magicid.operations.planning.plan import CLASS_WORD, SINGLE_FRAME_SPEED, Plan, format_hours
+from magicid.operations.planning.plan import CLASS_WORD, CLIPS, HPO, SFT, SINGLE_FRAME_SPEED, Plan, format_hours
 from magicid.operations.planning.scaling import speedup
 from magicid.operations.planning.sizes import sizes
 from magicid.utils.terminal import show
 
 _LINES = 24
 _COLUMNS = 80
+_STAGE_NAMES = {SFT: "SFT", HPO: "HPO", CLIPS: "clips"}
 _LOSSY_NAMES = {"backbone.tile_vae": "VAE tiles", "backbone.storage_dtype": "float8"}
 
 
@@ -80,6 +81,8 @@ def _estimates(question: Question, answer: Answer, price: float | None) -> Itera
         yield f"  Whole run      {format_duration(total.hours)}"
         yield f"  GPU-hours      {format_hours(total.gpu_hours)}{each}"
         yield f"  Price          {cost}"
+        if measured := {_STAGE_NAMES[stage.busy]: None for stage in answer.planned.stages if stage.is_measured}:
+            yield f"  Speed          measured on this GPU model for: {', '.join(measured)}"
     else:
         yield "  Time and price need this GPU's speed: run `magicid rehearse`, or give --gpu."
     models = decimal(int(sum(model_bytes(question.recipe))), precision=0)
@@ -100,7 +103,7 @@ def show_details(question: Question, answer: Answer) -> None:
     """Print the assumptions, the parts of the budget, the times of a video, and each process's memory."""
     planned = answer.planned
     typer.echo(f"\nSizes: {planned.source}.")
-    if question.rows and not planned.measured:
+    if question.rows and not planned.rehearsed:
         typer.echo("The rehearsal has no measurements for these settings on this GPU model.")
     if answer.knows_speed:
         typer.echo(f"Speed: {_format_speed(planned, is_given=bool(question.share))}.\n")
@@ -118,7 +121,10 @@ def show_details(question: Question, answer: Answer) -> None:
 
 def _format_speed(planned: Plan, *, is_given: bool) -> str:
     if set(planned.measured) - {"copy", "mp4"}:
-        return f"{planned.speed / 1e12:.0f} TFLOP/s on clips, with measurements of: {', '.join(planned.measured)}"
+        shipped = [part for part in planned.measured if part not in planned.rehearsed]
+        sources = {"measurements of": planned.rehearsed, "magicid's own measurements of": shipped}
+        listed = "; and ".join(f"{source}: {', '.join(parts)}" for source, parts in sources.items() if parts)
+        return f"{planned.speed / 1e12:.0f} TFLOP/s on clips, with {listed}"
     single = SINGLE_FRAME_SPEED * planned.share
     doubt = "" if is_given or planned.card.is_timed else " (no published timing supports this; run `magicid rehearse`)"
     return f"{planned.share:.0%} of {planned.card.tflops:.0f} TFLOP/s{doubt}, and {single:.0%} on single frames"
@@ -131,8 +137,9 @@ def _show_stages(question: Question, answer: Answer) -> None:
         people = f"the first {stage.max_people} people" if stage.max_people else "each person"
         shared = "the run" if stage.max_people else "each class word"
         runs_for = shared if stage.per == CLASS_WORD else people
-        rows.append([stage.name, stage.amount, runs_for, format_hours(stage.hours(planned.speed))])
-    show(["stage", "amount", "runs for", "GPU-hours"], rows)
+        speed = "measured" if stage.is_measured else "assumed"
+        rows.append([stage.name, stage.amount, runs_for, format_hours(stage.hours(planned.speed)), speed])
+    show(["stage", "amount", "runs for", "GPU-hours", "speed"], rows)
     uses = ", ".join(f"{use} {format_hours(hours)}" for use, hours in answer.total.uses.items() if hours)
     typer.echo("These hours are for one run of a stage, without loading and scoring.\n")
     typer.echo(f"The run's GPU-hours by use: {uses}. Starting nodes and downloads add to them.")

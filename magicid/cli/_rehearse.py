@@ -44,7 +44,8 @@ def rehearse(
     """Measure this machine's speed and memory by running each stage once with random weights.
 
     The parts are transformer, vae, sft, hpo, mp4 and copy, which times the copies of streamed weights. Each runs at its
-    real size, takes up to minutes, and reports which attention kernels it used. The command needs no model files, Ray
+    real size, and reports its attention kernels. A GPU is timed warm, and compiled wherever a job would compile.
+    The command needs no model files, Ray
     or network access. It combines all results in the --out file into estimates of the hours per person and the seconds
     per served video.
 
@@ -59,7 +60,7 @@ def rehearse(
 
     With --tune, each installed attention backend takes turns with the default, without and with compilation, on one
     block of each kind. A candidate that crashes, hangs, needs more memory or differs beyond rounding is skipped. The
-    command prints the settings that save more than the noise, counting compilation and, for a job, training.
+    command prints the settings that save more than the noise, counting training for a job. A job compiles by itself.
 
     The exit code is 1 if a part ran out of memory. Override any recipe key with --section.key=value.
     """
@@ -160,14 +161,15 @@ def _tune(settings: Recipe) -> None:
             typer.echo(f"Each candidate takes turns with the default settings, with {trial.setup}.")
         found.append(trial)
         typer.echo(f"{trial.candidate}: {_format_trial(trial)}")
-    if job := tuning.best(found, tuning.work_of_a_person(settings)):
+    uncompiled = [trial for trial in found if not trial.candidate.compile]  # A job decides on compiling by itself.
+    if job := tuning.best(uncompiled, tuning.work_of_a_person(settings)):
         typer.echo(
-            f"For a job, use {_format_settings(job.trial, '--')}. After compiling, that saves an estimated "
+            f"For a job, use {_format_settings(job.trial, '--')}. That saves an estimated "
             f"{_format_seconds(job.saved_s)} of the {_format_seconds(job.default_s)} that the transformer computes "
             f"for one person's training and clips ({job.saved_s / job.default_s:.0%})."
         )
     else:
-        typer.echo("For a job, keep the defaults. With compilation and training, no saving exceeds the noise.")
+        typer.echo("For a job, keep the defaults. It compiles by itself, and no backend saves more than the noise.")
     if video := tuning.best(found, tuning.Work(settings.passes("standard"))):
         starting_s = tuning.compiling_seconds(video.trial, tuning.REPLICA_COMPILATIONS)
         repaid = f" With mixed requests, each new process compiles for about {_format_seconds(starting_s)}, "

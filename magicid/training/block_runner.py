@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves, tree_map_only
 
+from magicid.models.backbones import offload
 from magicid.models.backbones.blocks import blocks_of
 from magicid.models.backbones.compiling import BlockCompiler, forward_of, positional_arguments, whole_block
 from magicid.training import recomputation
@@ -63,7 +64,8 @@ class BlockRunner:
         """Return a context for the forward passes of a kind of step, including those of its frozen adapters."""
         self._kept = {is_compiled: self.kept_blocks(kind, is_compiled) for is_compiled in (False, True)}
         try:
-            yield
+            with offload.suspended() if self._kept[False].skips_offloading else nullcontext():
+                yield
         finally:
             self._kept = {}
 

@@ -29,7 +29,9 @@ class KeptBlocks:
     Attributes:
         attention: the blocks that keep at least their attention's result.
         whole: those among them that keep everything.
+        skips_offloading: whether the step fits the GPU without `memory.offload_activations`.
     """
 
     attention: int = 0
     whole: int = 0
+    skips_offloading: bool = False

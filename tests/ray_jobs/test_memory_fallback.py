@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from magicid import recipe
-from magicid.models.out_of_memory import SFT_CHECKPOINTING, explain_out_of_memory, training_stage
+from magicid.models.out_of_memory import TRAINING_GIB, explain_out_of_memory, training_stage
 from magicid.runs import layout
 from magicid.runs.directory import Run
 from magicid.schema import TRAINED_CLIP, Clip
@@ -47,13 +47,14 @@ def test_each_lossless_setting_is_enabled_and_reported_once_and_remembered(run, 
     assert MemoryFallback(run, print).apply(SMALL_HOST) == failed
 
 
-@pytest.mark.parametrize(("stage", "keys"), [("sft", [SFT_CHECKPOINTING, ACTIVATIONS]), ("hpo", [ACTIVATIONS])])
-def test_a_training_that_runs_out_of_memory_turns_sfts_checkpointing_back_on(run, stage, keys):
-    planned = SMALL_HOST.with_overrides({SFT_CHECKPOINTING: False})
+@pytest.mark.parametrize("stage", ["sft", "hpo"])
+@pytest.mark.parametrize(("training_gib", "keys"), [(76, [TRAINING_GIB, ACTIVATIONS]), (0, [ACTIVATIONS])])
+def test_a_training_that_runs_out_of_memory_first_gives_up_its_kept_activations(run, stage, training_gib, keys):
+    planned = SMALL_HOST.with_overrides({TRAINING_GIB: training_gib})
     lines = []
     fallback = MemoryFallback(run, lines.append)
     while fallback.recover(failed := fallback.apply(planned), training_stage(stage, failed)):
-        assert not MemoryFallback(run, print).apply(planned).sft_skips_checkpointing
+        assert MemoryFallback(run, print).apply(planned).memory.training_gib == 0
     assert [line.partition("=")[0].split()[-1] for line in lines] == keys
 
 
@@ -82,7 +83,7 @@ def test_compilation_gives_way_to_streaming(run):
     compiled = planned.with_overrides({"backbone.compile": True})
     fallback = MemoryFallback(run, print)
     assert fallback.recover(compiled, "generation")
-    assert fallback.apply(compiled) == planned.with_overrides({GENERATION: 0.25})
+    assert fallback.apply(compiled) == planned.with_overrides({GENERATION: 0.25, "backbone.compile": False})
 
 
 def test_a_float8_run_does_not_fall_back_to_streaming(run):

@@ -68,7 +68,7 @@ def test_the_job_chooses_prints_and_applies_the_24_gb_settings(job_output: str, 
     # Only the validation pass loads no text encoder, because all its prompts are stored.
     assert len(generators - processes(home, "offloaded_text_encoder")) == 1 < len(generators)
     assert generators & processes(home, "tiled_decode")
-    assert processes(home, "trainer") <= processes(home, "offloaded_activations")
+    assert len(processes(home, "trainer") - processes(home, "offloaded_activations")) == 1, "only SFT fits without"
     assert not generators & processes(home, "scorer"), "the video model and the scorers do not fit the GPU together"
 
 

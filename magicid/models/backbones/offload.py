@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextvars import ContextVar
 from functools import partial
 from typing import Any
 
@@ -12,6 +14,8 @@ from torch import Tensor, nn
 from torch.utils.weak import WeakTensorKeyDictionary
 
 from magicid.recipe import Recipe
+
+_is_suspended = ContextVar("offloading_is_suspended", default=False)
 
 
 def move_to_device(pipeline: Any, recipe: Recipe, device: torch.device) -> None:
@@ -35,9 +39,19 @@ def saved_activations(recipe: Recipe) -> AbstractContextManager[Any]:
     Unlike `torch.autograd.graph.save_on_cpu`, it does not copy the weights to the host, and it copies a tensor that
     every block receives only once. For Wan 2.2 5B, the extra copies would double the host memory.
     """
-    if recipe.memory.offload_activations and torch.is_grad_enabled():
+    if recipe.memory.offload_activations and torch.is_grad_enabled() and not _is_suspended.get():
         return torch.autograd.graph.saved_tensors_hooks(partial(_to_host, WeakTensorKeyDictionary()), _to_device)
     return nullcontext()
+
+
+@contextmanager
+def suspended() -> Iterator[None]:
+    """Return a context in which `saved_activations` leaves the activations on their device."""
+    token = _is_suspended.set(True)
+    try:
+        yield
+    finally:
+        _is_suspended.reset(token)
 
 
 def _to_host(copies: WeakTensorKeyDictionary, tensor: Tensor) -> tuple[torch.device, Tensor]:

@@ -67,7 +67,7 @@ class Question:
         if not (card := rehearsal.measured_card(self.recipe, self.rows)):
             return None
         answer = self.on(card)
-        return answer if answer.planned.measured else None
+        return answer if answer.planned.rehearsed else None
 
     def on(self, card: cards.Card) -> Answer:
         """Estimate the run on a GPU model. If this machine has such GPUs, its free memory counts."""
@@ -81,7 +81,7 @@ class Question:
         planned = plan(machine.with_host_memory(recipe), card, self.share, self.explicit)
         alone = machine.fit_after(planned._job, recipe, self.explicit, Replica())  # One replica has all host memory.
         planned = replace(planned, endpoint=alone, memory={**planned.memory, **alone.needs})
-        planned = rehearsal.with_measurements(planned, self.rows)
+        planned = rehearsal.with_measurements(planned, self.rows, uses_shipped=self.share is None)
         job = planned._job
         endpoint = planned._endpoint
         findings = [

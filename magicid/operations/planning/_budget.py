@@ -373,6 +373,7 @@ class _Run:
         trainers = _pools.trainers(resources, people, self._gpus)
         reading_s = self._load_s("transformer") - overheads.START_S
         load_s = overheads.START_S + reading_s / group  # A group reads together.
+        load_s += stages[0].compiling_s
         return _Phase(people, item_s, trainers, load_s, gpus=min(self._gpus, group * resources.workers_per_slot))
 
     def _clips(self, stages: list[tuple[Stage, float]], stored_clips: int, limit: int | None) -> Iterator[_Phase]:
@@ -391,7 +392,8 @@ class _Run:
         kind = stages[-1][0].clip_kind
         text = () if kind == schema.CANDIDATE_CLIP else ("text",)  # Those clips' prompts are stored.
         block = 1 if kind != schema.EVALUATION_CLIP and self._gpus_per_person() > 1 else _pools.CLIPS_PER_BLOCK
-        phase = self._pool(clips, item_s, self._load_s("transformer", "vae", *text), block)
+        load_s = self._load_s("transformer", "vae", *text) + max(stage.compiling_s for stage, _ in stages)
+        phase = self._pool(clips, item_s, load_s, block)
         used_share = self._recipe.resources.generator.gpus
         for share, gib in self._gpu_scorers(stages[-1][0]):
             if used_share + share > 1:  # The scorer does not fit beside the models before it.

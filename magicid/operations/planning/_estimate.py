@@ -32,6 +32,11 @@ from magicid.recipe import Quality, Recipe
 _TYPICAL_STOPS = {4: 0.25, 8: 0.20}
 
 
+def qualities(recipe: Recipe) -> list[Quality]:
+    """Return the qualities in which the recipe can serve videos."""
+    return ["standard", "fast"] if recipe.fast.lora else ["standard"]
+
+
 @dataclass(frozen=True)
 class Plan:
     """The estimated GPU time and memory of a recipe on one GPU model.
@@ -43,7 +48,8 @@ class Plan:
         job, endpoint: the memory-saving settings chosen for the training job and for a serving replica.
         video_flops: the FLOPs of sampling one served video, by the qualities that the recipe offers.
         measured: the parts of a rehearsal whose measurements have replaced the assumed speeds.
-        measured_videos: one GPU's times for a served video according to that rehearsal, by quality.
+        rehearsed: those among them that the user has measured. The others are shipped with magicid.
+        measured_videos: one GPU's times for a served video according to those measurements, by quality.
         copy_gb_s: the 10^9 bytes per second at which streamed weights reach the GPU.
     """
 
@@ -59,6 +65,7 @@ class Plan:
     measured: tuple[str, ...] = ()
     measured_videos: Mapping[Quality, VideoTime] = field(default_factory=dict)
     copy_gb_s: float = COPY_GB_S
+    rehearsed: tuple[str, ...] = ()
 
     def hours(self, *per: str) -> float:
         """Return the GPU-hours of the stages of the given kinds: PERSON, EVALUATION or CLASS_WORD."""

@@ -25,6 +25,7 @@ REPLICA = _memory.REPLICA
 CACHE_BYTES = "cache_bytes"  # a setting of the endpoint, not of the recipe
 HEADROOM_GIB = 3.0  # No estimate has been compared with a real GPU, so some will be too low.
 _TIGHT_GIB = 1.0  # A job that leaves less memory free gets a warning.
+_KEEPS_ACTIVATIONS = " Training keeps activations in any spare GPU memory."
 
 FLOAT8 = "backbone.storage_dtype"
 LOSSLESS: Mapping[str, Any] = {"memory.offload_text_encoder": True, "memory.offload_activations": True}
@@ -117,6 +118,7 @@ class Fit:
             f"{f'Enabled {enabled}' if enabled else 'No further memory-saving setting is needed'} for a GPU with "
             f"{self.gpu_gib:g} GiB. The estimated peak is {self.peak_gib:.1f} GiB of GPU memory and "
             f"{math.ceil(self.host_gib)} GiB of host memory per GPU."
+            f"{_KEEPS_ACTIVATIONS if self.recipe.memory.training_gib and self.replica is None else ''}"
             f" {self.slowdown}"
         ).rstrip()
 

@@ -99,7 +99,8 @@ def fit(
     found = min(candidates, key=_harm)
     if replica or not found.fits:
         return found
-    return _with_shares(_with_kept_activations(found, sizes, recipe.memory.training_gib), kept)
+    limit_gib = 0.0 if recipe.memory.offload_activations else recipe.memory.training_gib  # The user asks for the least.
+    return _with_shares(_with_kept_activations(found, sizes, limit_gib), kept)
 
 
 def fit_job_and_endpoint(
@@ -320,8 +321,6 @@ def _with_kept_activations(found: Fit, sizes: Sizes, limit_gib: float | None) ->
     available_gib = min(1, found.recipe.resources.worker_gpus) * found.gpu_gib - HEADROOM_GIB
     training_gib = max(0.0, available_gib if limit_gib is None else min(available_gib, limit_gib))
     recipe = found.recipe._with_memory(training_gib=training_gib)
-    if found.recipe.memory.offload_activations or not training_gib:
-        return found
     return replace(found, recipe=recipe, needs={**found.needs, TRAINER: _memory.training_memory(recipe, sizes)})
 
 

@@ -133,7 +133,7 @@ def stage_memory(recipe: Recipe, size: Sizes, stage: str) -> MemoryNeed:
     """Estimate the peak memory of a worker that trains the stage "sft" or "hpo", whether it compiles or not."""
     return _largest(
         [
-            _step_memory(recipe, size, kind, _kept_bytes(recipe, size, kind, is_compiled))
+            _step_memory(_for_step(recipe, size, kind), size, kind, _kept_bytes(recipe, size, kind, is_compiled))
             for kind in _step_kinds(recipe, stage)
             for is_compiled in ((False, True) if recipe.memory.training_gib else (False,))
         ]
@@ -143,26 +143,35 @@ def stage_memory(recipe: Recipe, size: Sizes, stage: str) -> MemoryNeed:
 def kept_blocks(recipe: Recipe, size: Sizes, kind: StepKind, is_compiled: bool) -> KeptBlocks:
     """Return the blocks whose activations fit `memory.training_gib` in a kind of step.
 
-    Attention's results come first, because they save the most operations per byte. With offloading, nothing is kept,
-    because copying an activation to the host takes longer than recomputing it.
+    Attention's results come first, because they save the most operations per byte. A step that must offload keeps
+    nothing, because copying an activation to the host takes longer than recomputing it.
     """
     if recipe.memory.training_gib is None:
         return KeptBlocks() if recipe.trainer.gradient_checkpointing else KeptBlocks(size.blocks, size.blocks)
-    if recipe.memory.offload_activations or not recipe.memory.training_gib:
+    step_recipe = _for_step(recipe, size, kind)
+    if step_recipe.memory.offload_activations or not recipe.memory.training_gib:
         return KeptBlocks()
-    spare = max(0.0, recipe.memory.training_gib - _step_memory(recipe, size, kind).total) * GIB / _MARGIN
+    spare = max(0.0, recipe.memory.training_gib - _step_memory(step_recipe, size, kind).total) * GIB / _MARGIN
     attention_bytes, whole_bytes = _bytes_per_kept_block(recipe, size, kind, is_compiled)
     attention = min(size.blocks, int(spare / attention_bytes))
     whole = min(attention, int((spare - attention * attention_bytes) / (whole_bytes - attention_bytes)))
-    return KeptBlocks(attention, whole)
+    return KeptBlocks(attention, whole, skips_offloading=True)
 
 
 def offloaded_activation_bytes(recipe: Recipe, size: Sizes, kind: StepKind) -> float:
     """Return the bytes that one clip's pass with gradients copies to the host, and then back."""
-    if not recipe.memory.offload_activations:
+    if not _for_step(recipe, size, kind).memory.offload_activations:
         return 0.0
     need = _step_memory(recipe, size, kind)
     return (need.offloaded - need.streamed) * GIB / _clips_per_pass(recipe, kind)
+
+
+def _for_step(recipe: Recipe, size: Sizes, kind: StepKind) -> Recipe:
+    """Return the recipe without offloaded activations if this kind of step fits `memory.training_gib` that way."""
+    if not (recipe.memory.offload_activations and recipe.memory.training_gib):
+        return recipe
+    resident = recipe._with_memory(offload_activations=False)
+    return resident if _step_memory(resident, size, kind).total <= recipe.memory.training_gib else recipe
 
 
 def _largest(needs: Sequence[MemoryNeed]) -> MemoryNeed:

@@ -54,6 +54,8 @@ class Stage:
         offload_s: the part of `copy_s` for offloaded tensors. The rest is for streamed weights.
         clip_kind: the kind of its clips, or "" for a training.
         host_work: the host's work for its passes, for which the GPU may have to wait.
+        is_measured: whether its transformer's speed was measured on this GPU model, instead of assumed.
+        compiling_s: the seconds that each of its processes compiles, if that speed is a compiled one.
     """
 
     name: str
@@ -76,6 +78,8 @@ class Stage:
     clip_kind: str = ""
     host_work: tuple[HostWork, ...] = ()
     offload_s: float = 0.0
+    is_measured: bool = False
+    compiling_s: float = 0.0
 
     def repeats(self, people: int) -> int:
         """Return how often the stage runs for `people` people who share a class word."""

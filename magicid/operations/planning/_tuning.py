@@ -19,7 +19,6 @@ from multiprocessing.connection import Connection
 
 import psutil
 
-from magicid import schema
 from magicid.errors import MagicIDError
 from magicid.operations.planning import plan
 from magicid.operations.planning.costs import Costs
@@ -29,7 +28,6 @@ from magicid.recipe import Recipe
 TIME_LIMIT_S = 900.0  # for one candidate, including its compilation
 LEAST_SAVING = 0.03  # Smaller differences in one block need not hold for a whole model.
 _STANDARD_ERRORS = 3.0  # A saving must exceed so many, because the best of several candidates is chosen.
-_GENERATOR_COMPILATIONS = 2  # A generator compiles again when it loads its first adapter.
 REPLICA_COMPILATIONS = 6  # Ten requests with different sizes, batches and adapters caused so many on a CPU.
 _NEEDS_CUDA = ("_native_cudnn", "_native_efficient", "_native_flash")
 BACKEND_PACKAGES = {  # attention backend -> the package that provides it
@@ -46,7 +44,7 @@ BACKEND_PACKAGES = {  # attention backend -> the package that provides it
 
 @dataclass(frozen=True)
 class Candidate:
-    """Values for `backbone.attention` and `backbone.compile`. The defaults are those of a recipe."""
+    """Values for `backbone.attention` and `backbone.compile`. The defaults are those of an endpoint."""
 
     attention: str = ""
     compile: bool = False
@@ -61,7 +59,7 @@ class Candidate:
 
     @property
     def changes_training(self) -> bool:
-        """Whether trainers use the candidate's backend. They never compile it."""
+        """Whether trainers use the candidate's backend."""
         if not self.attention:
             return False
         from magicid.models.backbones.faster import ONLY_FORWARD  # This imports torch.
@@ -99,7 +97,7 @@ class Trial:
 
 @dataclass(frozen=True)
 class Advice:
-    """A recommended candidate, and the seconds that it saves of `default_s` after compiling."""
+    """A recommended candidate, and the seconds that it saves of `default_s`."""
 
     trial: Trial
     default_s: float
@@ -111,12 +109,10 @@ class Work:
     """The transformer's work that a candidate must speed up, in forward passes of a full clip.
 
     Attributes:
-        compilations: how often new processes compile the blocks, if their nodes have no cached kernels.
         training_passes: the passes that take as long as each training stage.
     """
 
     sampling_passes: float
-    compilations: int = 0
     training_passes: Mapping[str, float] = field(default_factory=dict)
 
 
@@ -148,7 +144,7 @@ def trials(recipe: Recipe, backends: Sequence[str], run: Callable[[Recipe, Candi
             raise MagicIDError(f"the default settings failed: {plain.problem}", "run `magicid rehearse` without --tune")
         yield plain
         compiled = Candidate(backend, compile=True)
-        if plain.problem:  # Training and videos of several people would use the backend without compilation.
+        if plain.problem:  # Videos of several people would use the backend without compilation.
             yield Trial(compiled, problem="the backend failed without compilation")
         elif recipe.memory.stream_for_generation:
             yield Trial(compiled, problem="this GPU streams weights, which cannot be compiled")
@@ -171,22 +167,20 @@ def best(found: Sequence[Trial], work: Work) -> Advice | None:
     for trial in candidates:
         if not trial.is_exact:
             continue
-        affected = list(_affected_passes(trial, found, work))
+        affected = list(_affected_passes(trial, work))
         saved_s = pass_s * sum(passes * saving(ratios) for passes, ratios in affected)
-        saved_s -= compiling_seconds(trial, work.compilations)
         noise_s = pass_s * sum(passes * max(noise, uncertainty(ratios)) for passes, ratios in affected)
         if saved_s > noise_s:
             advice.append(Advice(trial, default_s, saved_s))
     return max(advice, key=lambda each: each.saved_s, default=None)
 
 
-def _affected_passes(trial: Trial, found: Sequence[Trial], work: Work) -> Iterator[tuple[float, Sequence[float]]]:
+def _affected_passes(trial: Trial, work: Work) -> Iterator[tuple[float, Sequence[float]]]:
     """Yield each part of the work whose time the candidate changes, as its passes and its ratios."""
     yield work.sampling_passes, trial.ratios
     if trial.candidate.changes_training:
-        uncompiled = next(each for each in found if each.candidate == Candidate(trial.candidate.attention))
         for stage, passes in work.training_passes.items():
-            yield passes, uncompiled.training_ratios.get(stage, uncompiled.ratios)
+            yield passes, trial.training_ratios.get(stage, trial.ratios)
 
 
 def compiling_seconds(trial: Trial, compilations: int) -> float:
@@ -203,11 +197,7 @@ def work_of_a_person(recipe: Recipe) -> Work:
         one_pass_per_second = costs.forward().total
         return sum(stage._computing_seconds(one_pass_per_second) for stage in stages if stage.busy == category)
 
-    kinds = {stage.clip_kind for stage in stages if stage.busy == plan.CLIPS}
-    # The clips for pairs share a process, whereas the base model's evaluation has its own.
-    processes = len(kinds - {schema.BASE_CLIP}) + (schema.EVALUATION_CLIP in kinds)
-    training_passes = {stage: passes(stage) for stage in (plan.SFT, plan.HPO)}
-    return Work(passes(plan.CLIPS), _GENERATOR_COMPILATIONS * processes, training_passes)
+    return Work(passes(plan.CLIPS), {stage: passes(stage) for stage in (plan.SFT, plan.HPO)})
 
 
 def run_in_subprocess(

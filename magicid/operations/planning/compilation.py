@@ -11,9 +11,14 @@ _SAVED_SHARE = {SFT: 0.45, HPO: 0.2, CLIPS: 0.13}
 _COMPILING_S = {SFT: 35.0, HPO: 50.0, CLIPS: 25.0}
 
 
+def compiling_seconds(sizes: Sizes, category: str) -> float:
+    """Return the seconds in which a process of a category (SFT, HPO or CLIPS) compiles with an empty cache."""
+    return _COMPILING_S[category] * len(sizes.model.blocks)
+
+
 def repays(sizes: Sizes, category: str, uncompiled_s: float) -> bool:
-    """Return whether compiling shortens work of a category (SFT, HPO or CLIPS) that takes this long uncompiled."""
-    return _SAVED_SHARE[category] * uncompiled_s > _COMPILING_S[category] * len(sizes.model.blocks)
+    """Return whether compiling shortens a process's work that takes this long uncompiled."""
+    return _SAVED_SHARE[category] * uncompiled_s > compiling_seconds(sizes, category)
 
 
 def obstacle(recipe: Recipe, category: str, token_ranks: int = 1) -> str:

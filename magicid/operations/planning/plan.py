@@ -1,7 +1,7 @@
 """Estimates a run's cost before it starts: GPU-hours for each stage and person, and memory for each process.
 
 time = FLOPs / (utilisation * the GPU's peak speed). costs.py counts the FLOPs. The utilisation is an assumption, and
-`magicid rehearse` can measure the real speed. The times include streamed weights, the clips' VAE and MP4 work, and
+measurements.py replaces it where it was measured. The times include streamed weights, the clips' VAE and MP4 work, and
 the GPU's wait for its host (_host_time.py).
 
 _budget.py adds model loading, the reward models, the photos' masks and captions, storage, and idle GPUs.
@@ -16,7 +16,7 @@ from typing import Any
 from magicid.errors import MagicIDError
 from magicid.operations.planning import _fitting, cards
 from magicid.operations.planning._budget import budget, gpus_of_one_training
-from magicid.operations.planning._estimate import Plan
+from magicid.operations.planning._estimate import Plan, qualities
 from magicid.operations.planning._stages import (
     CACHE_FACTOR,
     CLASS_WORD,
@@ -34,8 +34,9 @@ from magicid.operations.planning._stages import (
 )
 from magicid.operations.planning.cards import Card
 from magicid.operations.planning.costs import Costs
+from magicid.operations.planning.measurements import with_measurements
 from magicid.operations.planning.sizes import sizes
-from magicid.recipe import Quality, Recipe
+from magicid.recipe import Recipe
 
 __all__ = [
     "CACHE_FACTOR",
@@ -95,11 +96,6 @@ def without_imports(recipe: Recipe, card: Card | None = None) -> Plan:
     return replace(planned, stages=stages(plain, Costs(fitted, sizes(plain))))
 
 
-def qualities(recipe: Recipe) -> list[Quality]:
-    """Return the qualities in which the recipe can serve videos."""
-    return ["standard", "fast"] if recipe.fast.lora else ["standard"]
-
-
 def of_run(recipe: Recipe, card: Card | None = None) -> Plan | None:
     """Return the cost estimate that is shown next to a run's measured cost, for a GPU model or else an H100.
 
@@ -108,7 +104,7 @@ def of_run(recipe: Recipe, card: Card | None = None) -> Plan | None:
     if not recipe.resources.worker_gpus:
         return None
     try:
-        return without_imports(recipe, card)
+        return with_measurements(without_imports(recipe, card), rows=())
     except MagicIDError:
         return None
 
@@ -136,8 +132,9 @@ def to_json(planned: Plan, people: int, gpus: int) -> dict[str, Any]:
     gpu, share        {name, tflops, gib}; the fraction of that peak on clips. An unlisted GPU's tflops are measured
     share_is_timed    whether published timings support this GPU's default share
     measured          the parts of `magicid rehearse` whose measurements were used
-    stages            [{name, amount, per, busy_with, flops, vae_flops, gpu_hours, max_people}]; per: person,
-                      evaluation or class word; max_people: the most people for whom it runs, or 0 for all
+    rehearsed         those among them that come from the given rehearsal, instead of being shipped with magicid
+    stages            [{name, amount, per, busy_with, flops, vae_flops, gpu_hours, max_people, is_measured}]; per:
+                      person, evaluation or class word; max_people: the most people for whom it runs, or 0 for all
     gpu_hours         {person, evaluation, class_word, all}; all is for `people` who share a class word
     gpu_hours_cached  the same with `backbone.cache` enabled, for the clips with a published speed-up
     gpu_hours_range   {least, typical, most}: `all` by how early evaluations stop. The other keys assume no stop
@@ -167,6 +164,7 @@ def to_json(planned: Plan, people: int, gpus: int) -> dict[str, Any]:
         "share": planned.share,
         "share_is_timed": card.is_timed,
         "measured": list(planned.measured),
+        "rehearsed": list(planned.rehearsed),
         "stages": [
             {
                 "name": stage.name,
@@ -177,6 +175,7 @@ def to_json(planned: Plan, people: int, gpus: int) -> dict[str, Any]:
                 "vae_flops": stage.vae_flops,
                 "gpu_hours": stage.hours(planned.speed),
                 "max_people": stage.max_people,
+                "is_measured": stage.is_measured,
             }
             for stage in planned.stages
         ],

@@ -48,6 +48,11 @@ class Row:
     uncompiled_s: float = 0.0
     own_clip_s: float = 0.0
 
+    @property
+    def uncompiled_tflops(self) -> float:
+        """The speed during `uncompiled_s` if that was timed, and otherwise `tflops`."""
+        return self.tflops * self.seconds / self.uncompiled_s if self.uncompiled_s else self.tflops
+
 
 def prepare(file: Path) -> None:
     """Check that results can be appended to the file, so that a bad path fails before the benchmark starts.

@@ -66,8 +66,9 @@ class ClipLosses:
         visits = visits_of_step(list(self.clips), context.settings.batch_size, context.settings.seed, number)
         sums: LogRow = defaultdict(float)
         for micro_batch in progress.local_micro_batches(visits, lambda visit: self.clips[visit.pair_id].latents.shape):
-            for name, value in self.backward(context, micro_batch).items():
-                sums[name] += value
+            with context.engine.blocks.in_step(StepKind.OWN_CLIP):
+                for name, value in self.backward(context, micro_batch).items():
+                    sums[name] += value
         return sums
 
     def backward(self, context: TrainingContext, micro_batch: Sequence[tuple[Visit, float]]) -> LogRow:
@@ -99,7 +100,7 @@ class ClipLosses:
         inputs = (noisy, sigma, to_device(stack_text([clip.text for clip in clips]), device), context.guidance_scale)
         frozen = {}
         neutral = None
-        with engine.autocast(), engine.blocks.in_step(StepKind.OWN_CLIP):
+        with engine.autocast():
             # The frozen models run first, while the trained adapter's activations take no memory.
             for name in dict.fromkeys(name for loss in self.losses for name in loss.frozen_models):
                 with engine.frozen_adapter(name):

@@ -77,7 +77,9 @@ def rehearsed(monkeypatch, device):
     def measure(part, settings):
         return rehearsal.Row(part, (settings.name, settings.content_sha256), device, seconds=5.0, tflops=90.0)
 
-    monkeypatch.setattr(rehearsal, "rehearse", measure)
+    monkeypatch.setattr(
+        rehearsal, "rehearse_parts", lambda parts, settings: [measure(part, settings) for part in parts]
+    )
     return (
         CliRunner()
         .invoke(app, ["rehearse", "--recipe=wan-480p", "--part=transformer", "--part=sft", "--part=hpo"])

@@ -68,32 +68,10 @@ def test_lossless_settings_keep_three_gib_free_and_lossy_ones_never_serve_that(n
             assert bool(found.lossy) == (lossless_peak > card.gib)
 
 
-@pytest.mark.parametrize(
-    ("name", "gpu_gib", "overrides", "skips"),
-    [
-        ("wan-480p", 79, {}, True),
-        ("wan-trial", 22, {}, True),
-        ("wan-480p", 58, {}, False),
-        ("wan-480p", 79, {ACTIVATIONS: True}, False),
-        ("wan-480p", 79, {"memory.stream_for_training": 0.2}, False),
-        ("wan-480p", 79, {"memory.stream_for_training": 0.2, "memory.stream_for_sft": 0}, True),
-        ("wan-480p", 79, {"memory.sft_checkpointing": True}, False),
-        ("wan-480p", 79, {"trainer.gradient_checkpointing": True}, False),
-        ("wan-480p", 110, {"resources.worker_gpus": 0.5}, False),
-        ("hunyuan-paper", 139, {}, False),
-    ],
-)
-def test_sft_skips_checkpointing_where_memory_and_the_user_allow_it(name, gpu_gib, overrides, skips):
-    found = fitted(name, gpu_gib, overrides)
-    assert found.recipe.sft_skips_checkpointing == skips == ("without gradient checkpointing" in found.summary())
-    assert found.headroom_gib >= 3
-    assert found.recipe.content_sha256 == recipes.load(name).content_sha256
-
-
 def test_a_job_without_headroom_is_told_to_rehearse():
     (warning,) = fitted("wan-480p", 44.5, {"repository.frames": 0}).warnings()
     assert "magicid rehearse" in warning
-    assert fitted("wan-480p", 44.5, {"repository.frames": 33}).headroom_gib == pytest.approx(5.3, abs=0.1)
+    assert fitted("wan-480p", 44.5, {"repository.frames": 33, "memory.training_gib": 0}).headroom_gib == pytest.approx(5.3, abs=0.1)
 
 
 def test_only_lossy_settings_change_the_content_hash():
@@ -152,8 +130,8 @@ def test_zero_3_shards_the_weights_and_never_gets_float8():
 
 
 def test_training_without_checkpointing_gets_it_back_if_it_does_not_fit():
-    found = fitted("wan-480p", 79, {"trainer.gradient_checkpointing": False, ACTIVATIONS: False})
-    assert found.chosen == {"trainer.gradient_checkpointing": True}
+    found = fitted("wan-480p", 52, {"trainer.gradient_checkpointing": False, ACTIVATIONS: False})
+    assert found.chosen["trainer.gradient_checkpointing"] is True
 
 
 def test_a_replica_never_trades_results_for_its_batch():
@@ -191,7 +169,8 @@ def test_device_names_match_whole_words():
     assert cards.match_device_name("NVIDIA L40") is None
 
 
-def test_a_replica_fits_its_recipe_to_its_gpu(fake_gpus):  # noqa: F811
+def test_a_replica_fits_its_recipe_to_its_gpu(fake_gpus, monkeypatch):  # noqa: F811
+    monkeypatch.setattr("magicid.utils._process_limits.memory_bytes", lambda: 32 << 30)
     fake_gpus(L4)
     settings = ServeSettings(recipe="wan22-5b", replica_gpus=1)
     recipe, cache_bytes = fit_to_gpu(settings)
@@ -219,7 +198,7 @@ def test_five_second_videos_change_neither_the_default_length_nor_the_results(na
 
 # The linter takes the imported fixture's name for a redefinition.
 def test_a_replica_rejects_a_length_that_does_not_fit_and_names_one_that_does(fake_gpus, monkeypatch):  # noqa: F811
-    monkeypatch.setattr("magicid.utils._process_limits.memory_bytes", lambda: 16 << 30)  # too little for streaming
+    monkeypatch.setattr("magicid.utils._process_limits.memory_bytes", lambda: 28 << 30)  # too little for streaming
 
     def fit_length(frames):
         return fit_to_gpu(ServeSettings(recipe="wan22-5b", replica_gpus=1, max_frames=frames))[0]

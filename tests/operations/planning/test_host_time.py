@@ -6,12 +6,14 @@ import pytest
 
 from magicid import recipe as recipes
 from magicid.operations.planning import plan, rehearsal
+from magicid.operations.planning._memory import kept_blocks
 from magicid.operations.planning.cards import CARDS
 from magicid.operations.planning.costs import Costs
 from magicid.operations.planning.rehearsal_rows import Row
 from magicid.operations.planning.scaling import speedup
 from magicid.operations.planning.sizes import sizes
 from magicid.operations.planning.video_time import video_time
+from magicid.training.step_kinds import StepKind
 
 RECIPE = recipes.load("wan-480p-fast")
 ENDLESS_SPEED = 1e30  # FLOPs per second
@@ -26,11 +28,14 @@ def stages_of(planned):
 
 
 def test_an_endlessly_fast_gpu_takes_the_hosts_time():
-    stages = stages_of(plan.plan(RECIPE))
+    planned = plan.plan(RECIPE, CARDS["h200"])
+    stages = stages_of(planned)
+    checkpointed_share = 1 - kept_blocks(planned.job.recipe, sizes(RECIPE), StepKind.PAIR, True).whole / 40
     seconds = {name: stage.transformer_seconds(ENDLESS_SPEED) for name, stage in stages.items()}
     assert seconds["SFT"] == pytest.approx(1000 * (FORWARD_S + TRAINING_S))
-    single_clips = 150 * (3 * FORWARD_S + CHECKPOINTED_S)
-    pairs = 30 * 2 * (FORWARD_S + CHECKPOINTED_S)
+    single_clips = 150 * (3 * FORWARD_S + TRAINING_S)
+    pairs = 30 * 2 * (FORWARD_S + TRAINING_S + checkpointed_share * (CHECKPOINTED_S - TRAINING_S))
+    assert 0 < checkpointed_share < 0.5
     assert seconds["HPO"] == pytest.approx(single_clips + pairs)
     assert seconds["evaluation of the adapters"] == pytest.approx(12 * 4 * FORWARD_S)
     assert video_time(Costs(RECIPE, sizes(RECIPE)), "fast", ENDLESS_SPEED).transformer == pytest.approx(4 * FORWARD_S)
@@ -44,7 +49,7 @@ def test_a_host_that_keeps_up_adds_nothing(gpu):
 
 
 def test_gradient_checkpointing_makes_an_h100_wait_in_sft():
-    planned = plan.plan(RECIPE.with_overrides({"memory.sft_checkpointing": True}))
+    planned = plan.plan(RECIPE.with_overrides({"memory.training_gib": 0}))
     sft = stages_of(planned)["SFT"]
     assert sft.transformer_seconds(planned.speed) == pytest.approx(1000 * (FORWARD_S + CHECKPOINTED_S))
 
@@ -57,11 +62,13 @@ def test_only_the_single_frames_of_a_mixed_sft_wait():
 
 
 def test_a_token_group_does_not_shorten_the_hosts_work_on_hpos_single_clips():
-    recipe = RECIPE.with_overrides({"repository.frames": 61})  # Its pairs keep eight GPUs busy.
+    recipe = RECIPE.with_overrides(
+        {"repository.frames": 61, "memory.training_gib": 0}
+    )  # Its pairs keep eight GPUs busy.
     planned = plan.plan(recipe)
     hpo = stages_of(planned)["HPO"]
     costs = Costs(recipe, sizes(recipe))
-    pairs_s = (hpo.flops - 150 * costs._own_clip_loss()) / planned.speed / speedup(8)
+    pairs_s = (hpo.flops - 150 * costs.own_clip_loss()) / planned.speed / speedup(8)
     assert 3600 * hpo.wall_hours(planned.speed, 8) == pytest.approx(pairs_s + 150 * (3 * FORWARD_S + CHECKPOINTED_S))
 
 

@@ -115,7 +115,7 @@ def test_a_run_that_was_tuned_elsewhere_streams_instead_of_changing_results(inst
     install(RTX_4090, host_gib=125.6)
     served, _ = fit_to_gpu(ServeSettings(recipe=run.path("recipe.toml"), adapters=run.location, replica_gpus=1))
     for chosen in (generate(run), served):
-        assert chosen.backbone == recipes.load("wan-480p").backbone
+        assert chosen.backbone == recipes.load("wan-480p", {"backbone.compile": False}).backbone
         assert chosen.memory.stream_for_generation
 
 

@@ -39,15 +39,12 @@ def timed(candidate, ratio, spread=0.001, compile_s=0.0):
     ],
 )
 def test_nothing_is_recommended_within_the_noise_or_with_other_results(found):
-    assert tuning.best(found, Work(1000, compilations=2)) is None
+    assert tuning.best(found, Work(1000)) is None
 
 
-def test_compilation_must_repay_its_time_in_every_process():
-    found = [timed(DEFAULT, 1), timed(COMPILED, 0.8, compile_s=60), timed(CUDNN, 0.9)]
-    one_process = tuning.best(found, Work(1000, compilations=2))
-    # Compilation saves a fifth of 1000 passes of 3 s, and each process compiles twice.
-    assert (one_process.trial.candidate, one_process.saved_s) == (COMPILED, pytest.approx(600 - 2 * 60))
-    assert tuning.best(found, Work(1000, compilations=8)).trial.candidate == CUDNN
+def test_the_largest_saving_is_recommended():
+    advice = tuning.best([timed(DEFAULT, 1), timed(COMPILED, 0.8, compile_s=60), timed(CUDNN, 0.9)], Work(1000))
+    assert (advice.trial.candidate, advice.saved_s) == (COMPILED, pytest.approx(600)), "a fifth of 1000 passes of 3 s"
 
 
 def tune(monkeypatch, *results):
@@ -63,9 +60,16 @@ def test_the_command_prints_the_settings_and_their_saving(monkeypatch):
     output = tune(monkeypatch, timed(DEFAULT, 1), timed(COMPILED, 0.8, compile_s=55), crashed)
     assert "flex: skipped, because its process crashed" in output
     assert "flex, compiled: skipped" in output
-    assert "For a job, use --backbone.compile=true." in output
+    assert "For a job, keep the defaults. It compiles by itself" in output
     assert "60 s per standard video" in output
     assert "compiles for about 330 s, which pays off after 6 videos" in output
+
+
+def test_a_job_is_told_a_faster_backend_but_never_to_compile(monkeypatch):
+    flex = [timed(Candidate("flex"), 0.9), timed(Candidate("flex", compile=True), 0.7)]
+    assert "For a job, use --backbone.attention=flex." in tune(
+        monkeypatch, timed(DEFAULT, 1), timed(COMPILED, 0.8), *flex
+    )
 
 
 def test_a_backend_that_is_fast_only_when_compiled_is_not_recommended_for_training(monkeypatch):
@@ -73,7 +77,7 @@ def test_a_backend_that_is_fast_only_when_compiled_is_not_recommended_for_traini
     compiled_flex = timed(Candidate("flex", compile=True), 0.84)
     output = tune(monkeypatch, timed(DEFAULT, 1), timed(COMPILED, 0.86), flex, compiled_flex)
     assert "200% ± 0% in SFT; 600% ± 0% in HPO" in output
-    assert "For a job, use --backbone.compile=true." in output
+    assert "For a job, keep the defaults. It compiles by itself" in output
     assert "For an endpoint or a large batch, set backbone.attention=flex backbone.compile=true" in output
 
 

@@ -10,19 +10,20 @@ from tests.ray_jobs.process_hooks import hook, observe, show_faces
 # ---- Stand-ins
 
 
-@hook("magicid.operations.planning._fit", "estimate_needs")
-def estimate_at_full_size(needs, instance, args, kwargs):
+def at_full_size(function, instance, args, kwargs):
     """Estimate memory for the published models and the shipped clip size. Scaled-down models need no savings."""
     from magicid import recipe as recipes
     from magicid.operations.planning.sizes import published_sizes
 
-    recipe, _, replica = args
+    recipe, _, *others = args
     shipped = recipes.load(recipe.name)
     full_size = {f"sampling.{key}": getattr(shipped.sampling, key) for key in ("frames", "height", "width")}
     full_size["rewards.semantics_frames"] = shipped.rewards.semantics_frames
-    return needs(recipe.with_overrides(full_size), published_sizes(shipped), replica)
+    return function(recipe.with_overrides(full_size), published_sizes(shipped), *others)
 
 
+hook("magicid.operations.planning._fit", "estimate_needs")(at_full_size)
+hook("magicid.operations.engine_tuning", "kept_blocks")(at_full_size)
 show_faces()
 
 
