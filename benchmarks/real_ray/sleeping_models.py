@@ -78,7 +78,7 @@ class _TrainingWorker:
         self._writes = not token_group or ray.train.get_context().get_world_rank() == 0
         load("trainer", times().load_trainer(self._gpus))
 
-    def train(self, task: Training, progress: Any) -> None:
+    def train(self, task: Training, progress: Any, later_tasks: Any) -> None:
         if task.is_stored(self._run):
             return
         step_s = times().step(task.stage, self._gpus)

@@ -11,6 +11,7 @@ import ray
 
 from magicid.errors import MagicIDError
 from magicid.operations.planning import _fitting, _requirements
+from magicid.operations.planning._fit import CHECKPOINTING
 from magicid.operations.planning._machine import Machine
 from magicid.operations.planning._memory import Replica
 from magicid.operations.planning.detection import check_generation
@@ -71,8 +72,10 @@ def fit_to_cluster(
         MagicIDError: a GPU is too old or too small, or the job has only this machine and cannot finish on it.
     """
     if resumes := run.has("recipe.toml"):
-        stored = run.recipe().backbone
-        kept = {key: getattr(stored, key.removeprefix("backbone.")) for key in _fitting.LOSSY if key not in explicit}
+        stored = run.recipe()
+        # Gradient checkpointing also stays on if an earlier fit has enabled it against the user's setting.
+        keys = [*(key for key in _fitting.LOSSY if key not in explicit), CHECKPOINTING]
+        kept = {key: _fitting.recipe_value(stored, key) for key in keys}
         recipe = recipe.with_overrides({key: value for key, value in kept.items() if value})
         explicit = {*explicit, *_fitting.LOSSY}
     if is_local := is_own_instance():

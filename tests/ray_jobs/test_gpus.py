@@ -38,6 +38,12 @@ def test_the_smallest_gpu_decides_and_only_lossy_choices_are_stored(start, tmp_p
     assert stored.content_sha256 == running.content_sha256
 
 
+def test_a_run_whose_gpu_needed_checkpointing_resumes_with_the_same_command_on_a_larger_one(start):
+    running, _ = start(L4, trainer__gradient_checkpointing=False, hpo__batch_size=4)
+    assert running.trainer.gradient_checkpointing
+    assert start(H100, trainer__gradient_checkpointing=False, hpo__batch_size=4)[0].trainer.gradient_checkpointing
+
+
 def test_a_resume_on_a_larger_gpu_keeps_tiling_and_stops_offloading(start):
     start(L4)
     running, _ = start(H100)
@@ -105,6 +111,7 @@ def test_a_batch_of_videos_takes_whole_gpus_and_needs_none_for_training(fake_gpu
     monkeypatch.setattr(gpus, "is_own_instance", lambda: True)
     monkeypatch.setattr(gpus.ray, "cluster_resources", lambda: {"CPU": 2, "GPU": 1})
     fake_gpus("NVIDIA GeForce RTX 4090, 24564, 8.9, 900")
+    set_host_memory(monkeypatch, 32)
     trained = recipes.load("wan22-5b", {"resources.workers_per_slot": 2})
     fitted = gpus.fit_generator(trained, gpus.Replica(cache_bytes=0), (), print)
     assert (fitted.resources.generator.gpus, fitted.memory.offload_text_encoder) == (1, True)

@@ -10,6 +10,7 @@ import pytest
 from ray.job_submission import JobStatus
 
 from magicid.utils._paging import PAGING_WARNING
+from magicid.utils.slowdowns import SLOWDOWN
 from ray_jobs.runtime.start_failures import StartFailures
 from ray_jobs.submitting import job_server
 
@@ -43,9 +44,15 @@ def messages_after(*batches):
 
 
 def test_a_workers_swapping_is_reported_once_for_each_node():
-    logged = {"pid": "4711", "lines": [f"WARNING {PAGING_WARNING}"]}
+    logged = {"pid": "4711", "lines": [f"WARNING {SLOWDOWN}{PAGING_WARNING}"]}
     messages = messages_after(logged, logged, logged | {"ip": "10.0.0.6"})
     assert messages == [f"warning on node {node}, {PAGING_WARNING}" for node in ("10.0.0.5", "10.0.0.6")]
+
+
+def test_the_same_slowdown_of_several_workers_is_reported_once_whatever_its_figures():
+    reasons = ["its output differs by 5.10%", "its output differs by 4.90%", "compiling failed"]
+    messages = messages_after(*({"pid": "4711", "lines": ["loaded", f"{SLOWDOWN}{reason}"]} for reason in reasons))
+    assert messages == [f"warning on node 10.0.0.5, {reason}" for reason in reasons[::2]]
 
 
 def test_a_repeated_failure_is_reported_once_and_a_new_one_again():

@@ -230,3 +230,13 @@ def test_the_model_is_told_the_frame_rate_of_the_frames_that_it_sees(model) -> N
     inputs = rating_inputs(model.processor, np.zeros((7, 16, 16, 3), np.uint8), "a person nods", fps=8, frames=4)
     # Every second frame is shown, and Qwen joins two shown frames into one step of its grid.
     assert float(inputs["second_per_grid_ts"][0]) == 2 * 2 / 8
+
+
+@pytest.mark.parametrize("size", [(480, 832), (704, 1280)])
+def test_the_cap_on_a_frames_pixels_changes_no_input_of_the_recipes(model, size) -> None:
+    video = model.processor.video_processor
+    assert video.cap_pixels_per_frame is True
+    published = {"shortest_edge": 56 * 56, "longest_edge": 12_845_056}
+    clip = np.zeros((8, *size, 3), np.uint8)
+    capped, uncapped = (video([clip], size=published, cap_pixels_per_frame=cap) for cap in (True, False))
+    assert np.array_equal(capped["video_grid_thw"], uncapped["video_grid_thw"])

@@ -1,11 +1,6 @@
-"""Compiled training gives the uncompiled results, with a fixed number of compilations, or else falls back safely.
-
-On a CPU, the traced graphs run without Inductor, which would take minutes. test_compiled_job.py uses Inductor there.
-"""
+"""Compiled training gives the uncompiled results, with a fixed number of compilations, or else falls back safely."""
 
 from __future__ import annotations
-
-import logging
 
 import pytest
 import torch
@@ -18,21 +13,12 @@ from magicid.training import lora
 from magicid.training.checkpoint import CheckpointStore
 from magicid.training.step_kinds import KeptBlocks
 from magicid.utils.slowdowns import SLOWDOWN
+from tests.compilers import fresh_compiler  # noqa: F401
 from tests.tiny_models import DEVICE
 from tests.training.tiny_people import MODELS, TinyTrainer, column
 
 pytestmark = [pytest.mark.slow, pytest.mark.gpu]
 BFLOAT16 = {"backbone__dtype": "bfloat16", "trainer__precision": "bfloat16"}
-
-
-@pytest.fixture(autouse=True)
-def fresh_compiler(monkeypatch):
-    torch.compiler.reset()
-    counters.clear()
-    # pytest's handlers would make torch format every graph for its structured log.
-    monkeypatch.setattr("torch._logging._internal.trace_log", logging.Logger("without handlers"))
-    if DEVICE.type == "cpu":
-        monkeypatch.setattr(compiling, "COMPILER", "aot_eager")
 
 
 def slowdowns(caplog):

@@ -28,8 +28,8 @@ def obstacle(recipe: Recipe, category: str, token_ranks: int = 1) -> str:
         return "compiled blocks would copy all of their streamed weights at once, for which the GPU has no room"
     if trains and recipe.trainer.zero_stage == 3:
         return "ZeRO-3 gathers each layer's weights in hooks, which cannot be compiled"
-    if trains and recipe.backbone.storage_dtype:
-        return "float8 storage converts each layer's weights in hooks, whose backward pass cannot be compiled"
+    if recipe.backbone.storage_dtype:
+        return "float8 storage converts each layer's weights in hooks, which split a block into many small graphs"
     if token_ranks > 1:
         return "the GPUs of a token group exchange tokens within each block, so none could check or stop alone"
     return ""

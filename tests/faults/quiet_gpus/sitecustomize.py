@@ -25,7 +25,7 @@ class TrainingWorker:
     def __init__(self, *_, **__):
         self.engine = SimpleNamespace(broadcast_object=lambda value: False)
 
-    def train(self, training, report_progress):
+    def train(self, training, report_progress, later_trainings):
         import torch.distributed as dist
 
         from magicid.errors import NonFiniteLossError

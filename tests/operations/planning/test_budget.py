@@ -70,11 +70,11 @@ def test_the_budget_follows_limits_and_several_workers():
         return total(gpus, **overrides).hours
 
     assert hours(8, resources__generator__max_size=1) > 3 * hours(8)
-    # A batch of one keeps three workers waiting through each person's 0.59 hours of training. Two slots also idle more.
+    # A batch of one keeps three workers waiting through each person's 0.565 hours of training. Two slots idle more.
     sharded = total(8, resources__workers_per_slot=4)
     plain = total(8)
-    assert sharded.uses["computing"] - plain.uses["computing"] == pytest.approx(20 * 3 * 0.59, rel=0.02)
-    assert 1 <= (sharded.gpu_hours - plain.gpu_hours) / (20 * 3 * 0.59) <= 1.35
+    assert sharded.uses["computing"] - plain.uses["computing"] == pytest.approx(20 * 3 * 0.565, rel=0.02)
+    assert 1 <= (sharded.gpu_hours - plain.gpu_hours) / (20 * 3 * 0.565) <= 1.35
     assert hours(8, evaluation__clips=0, hpo__steps=0) < hours(8) / 2
 
 
@@ -84,8 +84,8 @@ def test_the_budget_counts_the_waits_for_adapters_and_checkpoints():
 
     adapter_s = 0.3067 / ADAPTER_GB_PER_S
     checkpoint_s = 3 * 0.3067 / CHECKPOINT_GB_PER_S
-    assert storage_s() == pytest.approx(14 * adapter_s + 6 * checkpoint_s, rel=0.01)
-    assert storage_s(**{"trainer.checkpoint_every": 100}) - storage_s() == pytest.approx(16 * checkpoint_s, rel=0.01)
+    assert storage_s() == pytest.approx(14 * adapter_s + 5 * checkpoint_s, rel=0.01)
+    assert storage_s(**{"trainer.checkpoint_every": 100}) - storage_s() == pytest.approx(17 * checkpoint_s, rel=0.01)
 
 
 def test_every_waiting_worker_is_paid_for():
@@ -169,7 +169,7 @@ def test_a_speed_without_a_published_timing_is_marked():
 
 
 def test_a_pass_copies_the_streamed_weights_once_and_a_masked_sft_step_three_times():
-    shares = {"memory.stream_for_training": 0.5, "memory.stream_for_generation": 0.25}
+    shares = {"memory.stream_for_training": 0.5, "memory.stream_for_generation": 0.25, "memory.training_gib": 0}
     stages = {stage.name: stage for stage in plan.plan(recipe.load("wan-480p", shares)).stages}
     transformer_s = 28.6 / 10  # Wan 14B has 28.6 GB in 16 bits, and 10 GB/s are assumed.
     assert stages["SFT"].copy_s == pytest.approx(SFT_STEPS * 3 * 0.5 * transformer_s, rel=0.01)
@@ -189,7 +189,10 @@ def test_the_plan_uses_the_measured_bandwidth(rehearsal_file):
     assumed = planned("--gpu", "rtx4090", "--json")
     measured = planned("--rehearsal", str(rehearsal_file), "--json")
     assert (measured["gpu"]["name"], measured["measured"]) == ("RTX 4090", ["copy"])
-    assert measured["budget"]["uses"]["streaming"] == pytest.approx(2 * assumed["budget"]["uses"]["streaming"])
+    sft = plan.plan(recipe.load("wan-480p"), cards.get(RTX_4090)).stages[0]
+    added_s = 3600 * (measured["stages"][0]["gpu_hours"] - assumed["stages"][0]["gpu_hours"])
+    assert added_s == pytest.approx(sft.copy_s - sft.offload_s), "only the streamed weights take twice as long"
+    assert measured["budget"]["uses"]["streaming"] > 1.8 * assumed["budget"]["uses"]["streaming"]
     assert measured["served_videos"][0]["copying"] == pytest.approx(2 * assumed["served_videos"][0]["copying"])
     assert "At 5 GB/s" in planned("--details", "--rehearsal", str(rehearsal_file))
 
@@ -198,7 +201,8 @@ def test_the_copies_within_a_measured_step_are_not_counted_again(rehearsal_file)
     estimate = plan.plan(recipe.load("wan-480p"), cards.get(RTX_4090))
     sft = estimate.stages[0]
     step_s = 15.0
-    step = {"tflops": sft.flops / SFT_STEPS / step_s / 1e12, "copied_gb": sft.copy_s / SFT_STEPS * 10}
+    step = {"tflops": sft.flops / SFT_STEPS / step_s / 1e12, "offload_s": sft.offload_s / SFT_STEPS}
+    step["copied_gb"] = (sft.copy_s - sft.offload_s) / SFT_STEPS * 10
     rehearsal.keep(
         Row("sft", ("wan-480p", estimate.recipe.content_sha256), RTX_4090, seconds=step_s, **step), rehearsal_file
     )

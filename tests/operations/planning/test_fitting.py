@@ -71,7 +71,9 @@ def test_lossless_settings_keep_three_gib_free_and_lossy_ones_never_serve_that(n
 def test_a_job_without_headroom_is_told_to_rehearse():
     (warning,) = fitted("wan-480p", 44.5, {"repository.frames": 0}).warnings()
     assert "magicid rehearse" in warning
-    assert fitted("wan-480p", 44.5, {"repository.frames": 33, "memory.training_gib": 0}).headroom_gib == pytest.approx(5.3, abs=0.1)
+    assert fitted("wan-480p", 44.5, {"repository.frames": 33, "memory.training_gib": 0}).headroom_gib == pytest.approx(
+        5.3, abs=0.1
+    )
 
 
 def test_only_lossy_settings_change_the_content_hash():

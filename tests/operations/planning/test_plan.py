@@ -308,7 +308,7 @@ def test_a_plan_needs_no_torch() -> None:
 
 
 @pytest.mark.parametrize(
-    ("host_gib", "outcome"), [(64, "serve with max_frames=121"), (16, "max_frames=121 does not fit")]
+    ("host_gib", "outcome"), [(64, "serve with max_frames=121"), (28, "max_frames=121 does not fit")]
 )
 def test_the_command_says_whether_five_second_videos_fit(host_gib: int, outcome: str) -> None:
     command = ["plan", "--recipe", "wan22-5b", "--gpu", "l4", f"--memory.host_gib={host_gib}", "--details"]
@@ -318,8 +318,8 @@ def test_the_command_says_whether_five_second_videos_fit(host_gib: int, outcome:
 def test_the_hours_of_a_wan_adapter_alone_and_in_a_batch() -> None:
     """These are recorded results, which reveal an unintended change to any stage's cost."""
     planned = plan.plan(recipe.load("wan-480p"))
-    assert planned.hours_to_first_adapter() == pytest.approx(1.21, abs=0.01)
-    assert planned.total(100) / 100 == pytest.approx(2.12, abs=0.01)
+    assert planned.hours_to_first_adapter() == pytest.approx(1.19, abs=0.01)
+    assert planned.total(100) / 100 == pytest.approx(2.10, abs=0.01)
 
 
 @pytest.mark.parametrize("quality", ["standard", "both"])

@@ -35,7 +35,7 @@ def desktop(fake_gpus, monkeypatch):  # noqa: F811
     ("flaw", "problem"),
     [
         ({"driver": "570.86"}, r"driver is 570\.86.* needs 580.*CUDA 12 build"),
-        ({"gib": 16}, r"needs about 27 GiB, and may use 16\.0"),
+        ({"gib": 16}, r"needs an estimated 18 GiB of host memory per GPU, but there are only 16\.0"),
         ({"cpus": 2}, "needs 4 of this machine's 2 CPUs"),
         ({"used_mib": 24100}, "does not fit.*Other programs hold"),
     ],
@@ -60,8 +60,8 @@ def test_host_memory_below_the_estimate_is_a_warning(desktop, gib, subjects):
 @pytest.mark.parametrize(("used_mib", "gib"), [(0, cards.get("rtx4090").gib), (900, 22.6)])
 def test_the_trial_offloads_its_text_encoder_on_a_real_rtx_4090(desktop, used_mib, gib):
     desktop(used_mib)
-    output = CliRunner().invoke(app, ["plan", "--recipe", "wan-trial", "--details"]).output
-    assert f"offload_text_encoder=true for a GPU with {gib} GiB. The estimated peak is 18.4 GiB" in output
+    output = CliRunner().invoke(app, ["plan", "--recipe", "wan-trial", "--memory.training_gib=0", "--details"]).output
+    assert f"offload_text_encoder=true for a GPU with {gib} GiB. The estimated peak is 18.1 GiB" in output
 
 
 @pytest.mark.parametrize("name", recipe.shipped())

@@ -93,3 +93,11 @@ def test_a_stopped_training_never_starts_or_ends_at_its_next_report() -> None:
     assert begin(turns, "1") == CY, "a worker that died meanwhile does not resume it"
     assert not turns.report_progress("1", 1, {})
     assert {name: outcome.error for name, outcome in turns.view().ended.items()} == {"ada": STOPPED, "bo": STOPPED}
+
+
+def test_each_worker_expects_its_part_of_the_waiting_trainings() -> None:
+    turns = Turns([ADA, BO, CY], 2)
+    begin(turns, "1")
+    assert turns.waiting_per_worker() == 2
+    begin(turns, "2")
+    assert turns.waiting_per_worker() == 0.5

@@ -111,6 +111,40 @@ def test_steps_and_checkpoints_have_separate_time_limits(
 
 
 @pytest.mark.slow
+def test_the_work_that_repays_compiling_is_the_rest_of_this_training_and_the_later_ones(worker, monkeypatch):
+    remaining = []
+    monkeypatch.setattr(
+        "magicid.operations.engine_tuning.EngineTuning._wants_compilation",
+        lambda tuning, recipe, stage, trainings: remaining.append((stage, trainings())),
+    )
+
+    def crash_after_three_steps(step, metrics):
+        if step == 3:
+            raise InterruptedError
+
+    with pytest.raises(InterruptedError):
+        worker.train(HPO, crash_after_three_steps, lambda: 2.5)
+    worker.train(HPO, ignore_progress)
+    assert remaining == [("hpo", 3.5), ("hpo", 0.25)]
+
+
+@pytest.mark.slow
+def test_compiling_extends_the_running_time_limit(worker, monkeypatch):
+    deadlines = []
+
+    def backend(graph, inputs):
+        deadlines.append(watchdog.call_args.args[0])
+        raise RuntimeError("this test needs no code")
+
+    monkeypatch.setattr("magicid.models.backbones.compiling.COMPILER", backend)
+    monkeypatch.setattr("faulthandler.dump_traceback_later", watchdog := mock.Mock())
+    worker.recipe = worker.recipe.with_overrides({"backbone.compile": True})
+    worker.train(HPO, ignore_progress)
+    assert deadlines[0] > process_limits.COMPILATION_S + STEP_S
+    assert watchdog.call_args.args[0] <= CLIP_S, "the later limits are the usual ones"
+
+
+@pytest.mark.slow
 def test_intermediate_adapters_are_saved(worker: TrainingWorker) -> None:
     worker.train(HPO, ignore_progress)
     kept = kept_adapters(worker.run, "ada", "hpo", 1)
@@ -199,7 +233,7 @@ def test_a_process_exits_once_its_successor_has_registered(is_in_its_last_step, 
     stored = []
     successors = []
 
-    def train(training, report_progress):
+    def train(training, report_progress, later_trainings):
         report_progress(1, {})
         successors.append(worker_loop._Team("1", is_distributed=False))
         turns.begin(successors[0].name, successors[0].registration)
