@@ -137,7 +137,7 @@ class _Examples:
         if self.masks:  # also for a whole photo, because ZeRO-3 needs the same passes on all workers
             tensors.append(torch.stack([self.masks[name] for name in names]))
         captions = stack_text([self.texts[name] for name in names])
-        inputs = captions, *(tensor.to(engine.device, non_blocking=True) for tensor in tensors)
+        inputs: tuple[Any, ...] = captions, *(tensor.to(engine.device, non_blocking=True) for tensor in tensors)
 
         # Longer clips and batches keep the GPU busy anyway, and need the memory that the graphs would reserve.
         is_short = settings.trained_frames == 1 and (self.trainer.gradient_checkpointing or settings.batch_size == 1)

@@ -101,7 +101,7 @@ def scorer(trial, people):
 def trainer(trial, people):
     # A person has one training in a stage, so each item is a stage of its own, as with the rounds of HPO.
     turns = Turns([], 2)
-    model = SimpleNamespace(train=trial.with_outages(lambda training, _: trial.compute(training.hpo_round)))
+    model = SimpleNamespace(train=trial.with_outages(lambda training, *_: trial.compute(training.hpo_round)))
     config = {"recipe": RECIPE, "run": trial.run, "name": "slot", "distributed": False, "token_group": False}
     with (
         mock.patch.multiple(worker_loop, own_device=lambda: "cpu", preload=lambda *_: None),

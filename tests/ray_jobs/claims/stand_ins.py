@@ -54,6 +54,7 @@ class TrainingWorker(worker.TrainingWorker):
         self.recipe = recipe
         self.run = run
         self.engine = SimpleNamespace(device="cpu", rank=0, broadcast_object=lambda value: value)
+        self._tuning = SimpleNamespace(prepare=lambda *_: None)
         self.backbone = SimpleNamespace(
             model=SimpleNamespace(experts=["transformer"]),
             hold=lambda _: None,
