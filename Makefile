@@ -90,7 +90,7 @@ test-image: $(READY)  ## Build cluster/Dockerfile on a stand-in base, and make a
 
 test-all: lint site test test-simulated-gpu test-jobs test-distributed test-studies test-gpu-memory test-kubernetes test-slurm test-image  ## Run CI's checks and the long tests, before a release.
 
-test-gpu: $(READY)  ## Test this machine's GPU, and measure its speed on RECIPE=wan-480p.
+test-gpu: $(READY)  ## Test the models, the job and the endpoint on this machine's GPU, and measure its speed on RECIPE=wan-480p.
 	@$(BIN)/python -m tests.gpu; tests=$$?; $(BIN)/magicid rehearse --recipe $(RECIPE) && exit $$tests
 
 soak: $(READY)  ## Run the fault-injection and load tests, which take hours.

@@ -45,9 +45,8 @@ def rehearse(
 
     The parts are transformer, vae, sft, hpo, mp4 and copy, which times the copies of streamed weights. Each runs at its
     real size, and reports its attention kernels. A GPU is timed warm, and compiled wherever a job would compile.
-    The command needs no model files, Ray
-    or network access. It combines all results in the --out file into estimates of the hours per person and the seconds
-    per served video.
+    The command needs no model files, Ray or network access. It combines all results in the --out file into estimates of
+    the hours per person and the seconds per served video.
 
     If fast mode's distillation LoRA has been downloaded, the command first checks that it fits the video model. It uses
     the published configuration if the model itself is missing.

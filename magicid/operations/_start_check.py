@@ -191,7 +191,7 @@ def _schedules(recipe: Recipe) -> Iterator[Finding]:
 
 
 def _speedups(recipe: Recipe) -> Iterator[Finding]:
-    """Check the prerequisites of `backbone.compile` and `backbone.attention`, which only generators may need."""
+    """Check the prerequisites of `backbone.compile` and `backbone.attention`, which only the GPU nodes need."""
     backbone = recipe.backbone
     if backbone.compile and not any(map(shutil.which, filter(None, (os.environ.get("CC"), "cc", "gcc", "clang")))):
         action = "install gcc on every node (the container image includes it), or unset backbone.compile"

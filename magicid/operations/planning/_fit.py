@@ -23,7 +23,7 @@ MOTION = "the motion scorer"
 SEMANTICS = "the semantics scorer"
 REPLICA = _memory.REPLICA
 CACHE_BYTES = "cache_bytes"  # a setting of the endpoint, not of the recipe
-HEADROOM_GIB = 3.0  # No estimate has been compared with a real GPU, so some will be too low.
+HEADROOM_GIB = 3.0  # Few estimates have been compared with a real GPU, so some will be too low.
 _TIGHT_GIB = 1.0  # A job that leaves less memory free gets a warning.
 _KEEPS_ACTIVATIONS = " Training keeps activations in any spare GPU memory."
 
