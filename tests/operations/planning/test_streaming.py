@@ -89,7 +89,7 @@ def test_a_job_needs_host_memory_for_each_gpu_of_its_machine(install):
     assert _requirements.require_machine(recipes.load("wan-480p")) == []
     for gpus, host_gib in (([RTX_4090], 31), ([RTX_4090] * 2, 62)):
         install(*gpus, host_gib=host_gib)
-        with pytest.raises(MagicIDError, match=r"42 GiB of host memory per GPU, but there are only 31\.0"):
+        with pytest.raises(MagicIDError, match=r"37 GiB of host memory per GPU, but there are only 31\.0"):
             _requirements.require_machine(recipes.load("wan-480p"))
         output = CliRunner().invoke(app, ["plan", "--recipe", "wan-480p", "--gpu", "rtx4090"]).output
         assert output.startswith("The job does not fit this machine's RTX 4090.")
@@ -100,7 +100,7 @@ def test_a_new_run_streams_if_the_host_allows_it_and_a_float8_run_stays_one(inst
         return cluster_gpus.fit_to_cluster(recipes.load("wan-480p"), run, (), print)
 
     run = Run(str(tmp_path / "float8"))
-    install(RTX_5090, host_gib=30)
+    install(RTX_5090, host_gib=28)
     stored, running = start(run)
     assert (running.backbone.storage_dtype, running.memory.stream_for_training) == ("float8", None)
     run.open(stored, "base")
