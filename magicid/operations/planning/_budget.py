@@ -373,7 +373,8 @@ class _Run:
         trainers = _pools.trainers(resources, people, self._gpus)
         reading_s = self._load_s("transformer") - overheads.START_S
         load_s = overheads.START_S + reading_s / group  # A group reads together.
-        load_s += stages[0].compiling_s
+        if group == 1:
+            load_s += stages[0].compiling_s
         return _Phase(people, item_s, trainers, load_s, gpus=min(self._gpus, group * resources.workers_per_slot))
 
     def _clips(self, stages: list[tuple[Stage, float]], stored_clips: int, limit: int | None) -> Iterator[_Phase]:

@@ -56,6 +56,7 @@ class Stage:
         host_work: the host's work for its passes, for which the GPU may have to wait.
         is_measured: whether its transformer's speed was measured on this GPU model, instead of assumed.
         compiling_s: the seconds that each of its processes compiles, if that speed is a compiled one.
+        compiled_saving: the share of the uncompiled time that compilation saves. A token group does not compile.
     """
 
     name: str
@@ -80,6 +81,7 @@ class Stage:
     offload_s: float = 0.0
     is_measured: bool = False
     compiling_s: float = 0.0
+    compiled_saving: float = 0.0
 
     def repeats(self, people: int) -> int:
         """Return how often the stage runs for `people` people who share a class word."""
@@ -116,8 +118,12 @@ class Stage:
         return max((size for size in self.group_sizes if size <= gpus), default=1)
 
     def _seconds_saved_by_group(self, speed: float, group: int) -> float:
-        added_wait_s = self._host_wait_seconds(speed, group) - self._host_wait_seconds(speed)
-        return self.split_flops * (1 - 1 / speedup(group)) / (self.speed_factor * speed) - added_wait_s
+        if group == 1:
+            return 0.0
+        uncompiled = replace(self, speed_factor=self.speed_factor * (1 - self.compiled_saving))
+        divided_s = self.split_flops * (1 - 1 / speedup(group)) / (uncompiled.speed_factor * speed)
+        group_s = uncompiled._computing_seconds(speed) - divided_s + uncompiled._host_wait_seconds(speed, group)
+        return self.transformer_seconds(speed) - group_s
 
 
 def stages(recipe: Recipe, costs: Costs) -> list[Stage]:

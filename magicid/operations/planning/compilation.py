@@ -7,7 +7,7 @@ from magicid.operations.planning.sizes import Sizes
 from magicid.recipe import Recipe
 
 # Both were measured for Wan 14B on an H200, the seconds with an empty cache and for one class of blocks.
-_SAVED_SHARE = {SFT: 0.45, HPO: 0.2, CLIPS: 0.13}
+SAVED_SHARE = {SFT: 0.45, HPO: 0.2, CLIPS: 0.13}
 _COMPILING_S = {SFT: 35.0, HPO: 50.0, CLIPS: 25.0}
 
 
@@ -18,7 +18,7 @@ def compiling_seconds(sizes: Sizes, category: str) -> float:
 
 def repays(sizes: Sizes, category: str, uncompiled_s: float) -> bool:
     """Return whether compiling shortens a process's work that takes this long uncompiled."""
-    return _SAVED_SHARE[category] * uncompiled_s > compiling_seconds(sizes, category)
+    return SAVED_SHARE[category] * uncompiled_s > compiling_seconds(sizes, category)
 
 
 def obstacle(recipe: Recipe, category: str, token_ranks: int = 1) -> str:

@@ -88,6 +88,7 @@ def measured_stages(stages: Sequence[Stage], costs: Costs, latest: dict[str, Row
             single_frame_flops=0.0 if has_timed_single_frames else stage.single_frame_flops,
             host_work=tuple(map(within_measurement, stage.host_work)),
             compiling_s=compilation.compiling_seconds(costs.sizes, stage.busy) if is_compiled else 0.0,
+            compiled_saving=compilation.SAVED_SHARE[stage.busy] if is_compiled else 0.0,
         )
 
     return [

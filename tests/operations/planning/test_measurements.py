@@ -55,6 +55,13 @@ def test_a_compiled_speed_counts_only_where_the_job_compiles_and_then_costs_its_
     assert standard.served_videos() == uncompiled.served_videos(), "the endpoint does not compile by default"
 
 
+def test_a_token_group_is_planned_without_the_gain_of_compilation():
+    default, uncompiled = planned(), planned({"backbone.compile": False})
+    hours = [stage(result, "HPO").wall_hours(result.speed, gpus=2) for result in (default, uncompiled)]
+    assert hours[0] == pytest.approx(hours[1], rel=0.02)
+    assert hours[0] < stage(default, "HPO").hours(default.speed)
+
+
 @pytest.mark.parametrize(
     ("overrides", "gpu"),
     [({}, "h100"), ({"sampling.height": 240}, "h200"), ({"backbone.storage_dtype": "float8"}, "h200")],
