@@ -122,8 +122,8 @@ def show_details(question: Question, answer: Answer) -> None:
 def _format_speed(planned: Plan, *, is_given: bool) -> str:
     if set(planned.measured) - {"copy", "mp4"}:
         shipped = [part for part in planned.measured if part not in planned.rehearsed]
-        sources = {"measurements of": planned.rehearsed, "magicid's own measurements of": shipped}
-        listed = "; and ".join(f"{source}: {', '.join(parts)}" for source, parts in sources.items() if parts)
+        sources = {"measurements of": planned.rehearsed, "shipped measurements of": shipped}
+        listed = ", and with ".join(f"{source}: {', '.join(parts)}" for source, parts in sources.items() if parts)
         return f"{planned.speed / 1e12:.0f} TFLOP/s on clips, with {listed}"
     single = SINGLE_FRAME_SPEED * planned.share
     doubt = "" if is_given or planned.card.is_timed else " (no published timing supports this; run `magicid rehearse`)"

@@ -44,9 +44,9 @@ def rehearse(
     """Measure this machine's speed and memory by running each stage once with random weights.
 
     The parts are transformer, vae, sft, hpo, mp4 and copy, which times the copies of streamed weights. Each runs at its
-    real size, and reports its attention kernels. A GPU is timed warm, and compiled wherever a job would compile.
-    The command needs no model files, Ray or network access. It combines all results in the --out file into estimates of
-    the hours per person and the seconds per served video.
+    real size, and reports its attention kernels. On a GPU, each part is timed after a warm-up, with compiled blocks if
+    a job would compile them. The command needs no model files, Ray or network access. It combines all results in the
+    --out file into estimates of the hours per person and the seconds per served video.
 
     If fast mode's distillation LoRA has been downloaded, the command first checks that it fits the video model. It uses
     the published configuration if the model itself is missing.
@@ -59,7 +59,8 @@ def rehearse(
 
     With --tune, each installed attention backend takes turns with the default, without and with compilation, on one
     block of each kind. A candidate that crashes, hangs, needs more memory or differs beyond rounding is skipped. The
-    command prints the settings that save more than the noise, counting training for a job. A job compiles by itself.
+    command prints the settings that save more than the noise. For a job, the saving includes training, and only an
+    attention backend is recommended, because a job decides automatically whether to compile.
 
     The exit code is 1 if a part ran out of memory. Override any recipe key with --section.key=value.
     """
@@ -136,7 +137,7 @@ def _format_result(row: Row) -> str:
     if row.own_clip_s:
         fields[0] += f" with new pairs, and {_format_seconds(row.own_clip_s)} without pairs"
     if row.is_compiled:
-        fields.append(f"compiled, or else {_format_seconds(row.uncompiled_s)}" if row.uncompiled_s else "compiled")
+        fields.append(f"compiled ({_format_seconds(row.uncompiled_s)} uncompiled)" if row.uncompiled_s else "compiled")
     if row.tflops:
         fields += [f"{row.tflops:.3g} TFLOP/s", f"{row.peak_gib:.1f} GiB"]
     if row.attention:

@@ -12,6 +12,7 @@ from magicid.operations.planning import compilation
 from magicid.operations.planning._machine import card_of_device
 from magicid.operations.planning._memory import kept_blocks
 from magicid.operations.planning._stages import stages
+from magicid.operations.planning.compilation_obstacles import compilation_obstacle
 from magicid.operations.planning.costs import Costs
 from magicid.operations.planning.sizes import Sizes, sizes
 from magicid.recipe import Recipe
@@ -46,7 +47,7 @@ class EngineTuning:
         if self._has_decided or not self._wants_compilation(recipe, stage, remaining_trainings):
             return
         self._has_decided = True
-        if reason := compilation.obstacle(recipe, stage, self._engine.token_ranks):
+        if reason := compilation_obstacle(recipe, stage, self._engine.token_ranks):
             warn_uncompiled(reason)
         else:
             self._engine.compile(BlockCompiler(self._on_compile))

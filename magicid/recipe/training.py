@@ -316,8 +316,9 @@ class Trainer(Section):
     )
     gradient_checkpointing: Annotated[bool, NotHashed(Hash.CHECKPOINT)] = Field(
         True,
-        description="Train on one clip at a time, and recompute the activations that exceed `memory.training_gib`, or "
-        "all on a CPU. If false, a batch's clips run together, and a CPU recomputes nothing.",
+        description="If true, each pass processes one clip, and otherwise a worker's whole batch. On a GPU, "
+        "`memory.training_gib` decides which blocks are checkpointed in either case. On a CPU, true checkpoints all "
+        "blocks, and false none.",
     )
     checkpoint_every: Annotated[int, RecipeDefault(0), NotHashed(Hash.CHECKPOINT)] = Field(
         100,

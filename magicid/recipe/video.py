@@ -89,7 +89,8 @@ class Backbone(ImportingSection):
     compile: Annotated[bool | None, StoredIfUsed(), NotHashed(Hash.RUN | Hash.CLIP)] = Field(
         None,
         description="Compile the transformer's blocks with torch.compile, which needs a C compiler. If not given, a "
-        "job's training and clips are compiled on a GPU whenever the remaining work repays it, and videos are not.",
+        "job on a GPU compiles for training and clip generation when that saves more time than it costs. The "
+        "endpoint, batches and `magicid generate` compile only if this is true.",
     )
     cache: Annotated[Literal["", "first-block"], StoredIfUsed()] = Field(
         "",

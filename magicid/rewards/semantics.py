@@ -64,7 +64,7 @@ class SemanticsReward:
         possible = RATINGS if question == "rating" else (*YES, *NO)
         self.answers = answer_tokens(processor.tokenizer, possible, _before_answers(processor))
         if hasattr(getattr(processor, "video_processor", None), "cap_pixels_per_frame"):
-            # Qwen2-VL warns without a choice. Its authors' cap acts only from 200 frames of 1280x704 pixels on.
+            # Qwen2-VL's processor warns unless this is set. The cap affects only clips of 200 or more 1280x704 frames.
             processor.video_processor.cap_pixels_per_frame = True
         if hasattr(processor.image_processor, "do_image_splitting"):
             # Send each frame as one image, without 16 extra crops.

@@ -13,7 +13,7 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 
 from magicid.models.backbones import offload
 from magicid.models.backbones.blocks import blocks_of
-from magicid.models.backbones.compiling import BlockCompiler, forward_of, positional_arguments, whole_block
+from magicid.models.backbones.compiling import BlockCompiler, call_forward, forward_of, positional_arguments
 from magicid.training import recomputation
 from magicid.training.step_kinds import KeptBlocks, StepKind
 
@@ -86,7 +86,9 @@ class BlockRunner:
         is_whole, keeps_attention = self._keeps(block, is_compiled=False)
         if is_whole or not torch.is_grad_enabled():
             return forward(*arguments)
-        return (recomputation.except_attention if keeps_attention else recomputation.everything)(forward, *arguments)
+        if keeps_attention:
+            return recomputation.checkpoint_keeping_attention(forward, *arguments)
+        return recomputation.checkpoint_all(forward, *arguments)
 
     def _run_compiled(self, block: nn.Module, *arguments: Any, **options: Any) -> Any:
         arguments = positional_arguments(block, arguments, options)
@@ -98,18 +100,18 @@ class BlockRunner:
         is_differentiable = needs_gradient or self.has_adapter
         arguments = self._with_uniform_streams(block, arguments, requires_grad=is_differentiable)
         if not is_differentiable:
-            return compiler.run(whole_block, block, arguments)
+            return compiler.run(call_forward, block, arguments)
 
         # A frozen adapter runs the code of the trained one. Other code would round differently, and HPO's large beta
         # would amplify that into a preference.
         is_whole, keeps_attention = self._keeps(block, is_compiled=True)
         with torch.enable_grad():
             if keeps_attention and not is_whole:
-                output = compiler.run(recomputation.traced_except_attention, block, arguments)
+                output = compiler.run(recomputation.traceable_checkpoint_keeping_attention, block, arguments)
             elif is_whole or not needs_gradient:
-                output = compiler.run(whole_block, block, arguments)
+                output = compiler.run(call_forward, block, arguments)
             else:
-                output = compiler.run(whole_block, block, arguments, call=recomputation.everything)
+                output = compiler.run(call_forward, block, arguments, call=recomputation.checkpoint_all)
         return output if needs_gradient else tree_map_only(Tensor, Tensor.detach, output)
 
     def _with_uniform_streams(

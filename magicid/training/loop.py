@@ -238,5 +238,5 @@ def velocity_errors(
 
 
 def to_device(text: TextEmbeddings, device: torch.device) -> TextEmbeddings:
-    """Move text embeddings to a device, without waiting for it. A model may read their mask, which therefore stays."""
+    """Copy text embeddings to a device asynchronously. Their mask stays on the host, where reading it costs no wait."""
     return {name: value if name == TEXT_MASK else value.to(device, non_blocking=True) for name, value in text.items()}

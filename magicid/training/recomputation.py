@@ -23,10 +23,10 @@ logging.getLogger("torch._higher_order_ops.wrap").setLevel(logging.ERROR)
 
 # Reentrant checkpointing would give the LoRA no gradient, because the inputs are frozen. The shape check is off because
 # under ZeRO-3 a saved parameter is empty until it is gathered again. The blocks draw no random numbers.
-everything = partial(checkpoint, use_reentrant=False, determinism_check="none", preserve_rng_state=False)
+checkpoint_all = partial(checkpoint, use_reentrant=False, determinism_check="none", preserve_rng_state=False)
 
 
-def except_attention(forward: Callable[..., Any], *arguments: Any) -> Any:
+def checkpoint_keeping_attention(forward: Callable[..., Any], *arguments: Any) -> Any:
     """Run an uncompiled block that keeps only its inputs and the results of torch's attention kernels.
 
     torch's selective checkpointing would pass every operation through Python, and would reject ZeRO-3's gathering.
@@ -36,11 +36,11 @@ def except_attention(forward: Callable[..., Any], *arguments: Any) -> Any:
         results: deque[Any] = deque()
         return _DuringAttention(_Record(results)), _DuringAttention(_Replay(results))
 
-    return everything(forward, *arguments, context_fn=contexts)
+    return checkpoint_all(forward, *arguments, context_fn=contexts)
 
 
-def traced_except_attention(forward: Callable[..., Any], block: nn.Module, *arguments: Any) -> Any:
-    """Do the same for the compiler, which also leaves out the products that no gradient needs."""
+def traceable_checkpoint_keeping_attention(forward: Callable[..., Any], block: nn.Module, *arguments: Any) -> Any:
+    """Checkpoint a block but keep attention's results, in a form that `torch.compile` can trace."""
     return checkpoint(lambda: forward(block, *arguments), use_reentrant=False, context_fn=_traced_contexts)
 
 

@@ -184,7 +184,7 @@ class VideoModel(ABC):
             than rounding. It is part of their ids, so that cached results of an earlier revision are not reused.
         frame_step, pixel_step: a clip has k * `frame_step` + 1 frames, and its sides are multiples of `pixel_step` px.
         takes_first_frame: whether the model was trained to continue a clean first latent frame.
-        moves_text_mask: whether `prepare` lets the transformer take `TEXT_MASK` from the host.
+        accepts_host_text_mask: whether `prepare` lets the transformer take `TEXT_MASK` from the host.
         comfyui: maps the name of each list of blocks in diffusers to the block and layer names of the authors' original
             model. ComfyUI uses the original names.
         text_layers: a regular expression that matches part of the name of each text-only transformer layer. In all
@@ -217,7 +217,7 @@ class VideoModel(ABC):
     frame_step: int = 4
     pixel_step: int = 16
     takes_first_frame: bool = False
-    moves_text_mask: bool = False
+    accepts_host_text_mask: bool = False
     comfyui: Mapping[str, tuple[str, Layers]] = {}
     text_layers: str
 

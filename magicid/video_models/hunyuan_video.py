@@ -96,7 +96,7 @@ class HunyuanVideo(VideoModel):
         "single_transformer_blocks": ("single_blocks", _SINGLE),
     }
     text_layers = r"context|attn\.(add_|to_add_out)"
-    moves_text_mask = True
+    accepts_host_text_mask = True
 
     def encode_prompt(self, pipeline: Any, prompt: str, settings: TextSettings, device: torch.device) -> TextEmbeddings:
         """Return the Llama encoder's token embeddings and mask, and CLIP's pooled embedding."""

@@ -10,6 +10,7 @@ from functools import cache
 from magicid.clips.wanted import quality_of
 from magicid.operations.planning import compilation
 from magicid.operations.planning._stages import CLIPS
+from magicid.operations.planning.compilation_obstacles import compilation_obstacle
 from magicid.operations.planning.costs import Costs
 from magicid.operations.planning.sizes import sizes
 from magicid.recipe import Recipe
@@ -28,7 +29,7 @@ def with_compiled_clips(recipe: Recipe, clips: Sequence[Clip], generators: int) 
     flops = sum(count * costs.clip(kind, quality) for (kind, quality), count in counts.items() if kind != STATIC_CLIP)
     if not compilation.repays(costs.sizes, CLIPS, flops / card.speed / max(1, generators)):
         return recipe
-    if reason := compilation.obstacle(recipe, CLIPS):
+    if reason := compilation_obstacle(recipe, CLIPS):
         _warn_once(reason)
         return recipe
     return recipe.with_overrides({"backbone.compile": True})

@@ -34,7 +34,7 @@ class MemoryFallback:
 
     Args:
         report: receives one line for each newly enabled setting.
-        explicit: dotted recipe keys that the user set, which keep their values.
+        explicit: dotted recipe keys that the user set, which keep their values. Only `memory.training_gib` is lowered.
     """
 
     def __init__(self, run: Run, report: Callable[[str], None], explicit: Collection[str] = ()) -> None:
@@ -102,12 +102,13 @@ class MemoryFallback:
         settings: dict[str, object] = {
             key: value for key, value in LOSSLESS.items() if getattr(recipe.memory, key.partition(".")[2]) is None
         }
-        if recipe.memory.training_gib:
-            settings[out_of_memory.TRAINING_GIB] = 0
         pools = {gpus_key(name): reward.pool(recipe) for name, reward in registry.declared(recipe).items()}
         pools["resources.generator.gpus"] = recipe.resources.generator
         settings |= {key: 1 for key, pool in pools.items() if 0 < pool.gpus < 1}
-        return {key: value for key, value in settings.items() if key not in self._explicit}
+        unused = {key: value for key, value in settings.items() if key not in self._explicit}
+        if recipe.memory.training_gib:  # An explicit value is an upper limit, which 0 respects.
+            unused[out_of_memory.TRAINING_GIB] = 0
+        return unused
 
 
 def _continuation(stage: str, overrides: dict[str, object]) -> str:

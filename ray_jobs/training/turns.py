@@ -195,7 +195,7 @@ class Turns:
 
     @actor_method
     def waiting_per_worker(self) -> float:
-        """Return the number of trainings that have not started, for each worker that has."""
+        """Return the number of waiting trainings, divided by the number of active workers."""
         return len(self._waiting) / max(1, len(self._starts) - len(self._released))
 
     @actor_method

@@ -49,10 +49,11 @@ def test_each_lossless_setting_is_enabled_and_reported_once_and_remembered(run, 
 
 @pytest.mark.parametrize("stage", ["sft", "hpo"])
 @pytest.mark.parametrize(("training_gib", "keys"), [(76, [TRAINING_GIB, ACTIVATIONS]), (0, [ACTIVATIONS])])
-def test_a_training_that_runs_out_of_memory_first_gives_up_its_kept_activations(run, stage, training_gib, keys):
+@pytest.mark.parametrize("given", [(), (TRAINING_GIB,)])
+def test_a_training_that_runs_out_of_memory_first_gives_up_its_kept_activations(run, stage, training_gib, keys, given):
     planned = SMALL_HOST.with_overrides({TRAINING_GIB: training_gib})
     lines = []
-    fallback = MemoryFallback(run, lines.append)
+    fallback = MemoryFallback(run, lines.append, given)
     while fallback.recover(failed := fallback.apply(planned), training_stage(stage, failed)):
         assert MemoryFallback(run, print).apply(planned).memory.training_gib == 0
     assert [line.partition("=")[0].split()[-1] for line in lines] == keys

@@ -19,9 +19,9 @@ def stored_share(blocks):
 @pytest.mark.parametrize("saving", [{"backbone.storage_dtype": "float8"}, {"memory.stream_for_training": 0.5}])
 def test_layers_share_their_random_matrices_only_until_they_are_placed(saving):
     class Observed(RandomBackbone):
-        def _prepare_transformer(self, transformer):
+        def _prepare_transformer(self, transformer, compiler):
             self.initial_share = stored_share(transformer.blocks)
-            super()._prepare_transformer(transformer)
+            super()._prepare_transformer(transformer, compiler)
 
     settings = recipe.load("wan-480p", saving)
     sizes = published_sizes(settings)

@@ -22,7 +22,8 @@ from magicid.models.backbones.compilation_check import CompilationCheckError, ch
 from magicid.utils.slowdowns import warn_of_slowdown
 
 COMPILER = "inductor"  # The backend of torch.compile.
-# Batch sizes, clip sizes and adapter ranks each need new code. After torch's default of 8, they would run uncompiled.
+# Served videos can need new code for each batch size, clip size and adapter rank. After torch's default limit of 8
+# compilations, they would run uncompiled.
 _MAX_COMPILATIONS = 32
 
 BlockFunction = Callable[..., Any]
@@ -43,8 +44,8 @@ def forward_of(block: nn.Module, *arguments: Any) -> Any:
     return type(block).forward(block, *arguments)
 
 
-def whole_block(forward: Callable[..., Any], block: nn.Module, *arguments: Any) -> Any:
-    """Run a block unchanged. torch cannot trace the lookup of `forward` in a class that diffusers has marked."""
+def call_forward(forward: Callable[..., Any], block: nn.Module, *arguments: Any) -> Any:
+    """Call `forward`, which is an argument because torch cannot look it up in a `maybe_allow_in_graph` class."""
     return forward(block, *arguments)
 
 
@@ -73,7 +74,7 @@ class BlockCompiler:
 
     def _infer(self, block: nn.Module, *arguments: Any, **options: Any) -> Any:
         arguments = positional_arguments(block, arguments, options)
-        output = self.run(whole_block, block, arguments)
+        output = self.run(call_forward, block, arguments)
         return forward_of(block, *arguments) if output is None else output
 
     def run(

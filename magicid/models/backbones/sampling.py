@@ -84,7 +84,7 @@ class SamplingMixin(EncodingMixin):
         sigma = sigma_B.to(latents.device, torch.float32)
         timesteps = self.model.timesteps(1000 * sigma, latents, list(given))
         positive = {name: tensor for name, tensor in text.items() if not name.startswith(NEGATIVE_PREFIX)}
-        mask = positive.pop(TEXT_MASK, None) if self.model.moves_text_mask else None
+        mask = positive.pop(TEXT_MASK, None) if self.model.accepts_host_text_mask else None
         inputs = _cast_text(positive, latents.device, latents.dtype)
         if mask is not None:
             inputs |= _cast_text({TEXT_MASK: mask}, mask.device, latents.dtype)

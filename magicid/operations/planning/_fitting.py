@@ -99,7 +99,9 @@ def fit(
     found = min(candidates, key=_harm)
     if replica or not found.fits:
         return found
-    limit_gib = 0.0 if recipe.memory.offload_activations else recipe.memory.training_gib  # The user asks for the least.
+    limit_gib = recipe.memory.training_gib
+    if limit_gib is None and recipe.memory.offload_activations:  # Explicit offloading asks for the smallest footprint.
+        limit_gib = 0.0
     return _with_shares(_with_kept_activations(found, sizes, limit_gib), kept)
 
 

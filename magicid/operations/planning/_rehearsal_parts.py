@@ -29,10 +29,11 @@ from magicid.models.backbones.compiling import BlockCompiler
 from magicid.models.backbones.mixed_lora import LoraWeights, MixedLora
 from magicid.models.backbones.pinned_memory import PinnedMemory
 from magicid.models.out_of_memory import is_out_of_memory
-from magicid.operations.planning import _memory, compilation
+from magicid.operations.planning import _memory
 from magicid.operations.planning._memory import GIB
 from magicid.operations.planning._stages import CLIPS
 from magicid.operations.planning._streaming_time import ForwardPasses, OffloadSeconds, streamed_gb
+from magicid.operations.planning.compilation_obstacles import compilation_obstacle
 from magicid.operations.planning.costs import Costs
 from magicid.operations.planning.random_training import RandomTrainer, random_text, step_seconds
 from magicid.operations.planning.random_weights import RandomBackbone
@@ -228,7 +229,7 @@ def _transformer(costs: Costs, device: torch.device) -> _Timing:
     seconds = uncompiled_s = forward()
     compiler = BlockCompiler()
     is_wanted = device.type == "cuda" if recipe.backbone.compile is None else recipe.backbone.compile
-    if is_compiled := is_wanted and not compilation.obstacle(recipe, CLIPS):
+    if is_compiled := is_wanted and not compilation_obstacle(recipe, CLIPS):
         backbone.compile_blocks(compiler)
         forward()
         seconds = forward()

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from magicid.operations.planning._stages import CLIPS, HPO, SFT
 from magicid.operations.planning.sizes import Sizes
-from magicid.recipe import Recipe
 
-# Both were measured for Wan 14B on an H200, the seconds with an empty cache and for one class of blocks.
-SAVED_SHARE = {SFT: 0.45, HPO: 0.2, CLIPS: 0.13}
+# The fraction of the uncompiled time that compilation saved for Wan 14B on an H200. SFT's comes from a prototype of the
+# present step, so no plan uses it as a speed.
+SAVED_SHARE = {SFT: 0.43, HPO: 0.2, CLIPS: 0.13}
+# The seconds in which that GPU's host compiled one class of blocks with an empty cache.
 _COMPILING_S = {SFT: 35.0, HPO: 50.0, CLIPS: 25.0}
 
 
@@ -19,17 +20,3 @@ def compiling_seconds(sizes: Sizes, category: str) -> float:
 def repays(sizes: Sizes, category: str, uncompiled_s: float) -> bool:
     """Return whether compiling shortens a process's work that takes this long uncompiled."""
     return SAVED_SHARE[category] * uncompiled_s > compiling_seconds(sizes, category)
-
-
-def obstacle(recipe: Recipe, category: str, token_ranks: int = 1) -> str:
-    """Return why a process of a category cannot compile, as a clause, or "" if it can."""
-    trains = category != CLIPS
-    if recipe._for_stage(category).memory._streamed_share(trains=trains):
-        return "compiled blocks would copy all of their streamed weights at once, for which the GPU has no room"
-    if trains and recipe.trainer.zero_stage == 3:
-        return "ZeRO-3 gathers each layer's weights in hooks, which cannot be compiled"
-    if recipe.backbone.storage_dtype:
-        return "float8 storage converts each layer's weights in hooks, which split a block into many small graphs"
-    if token_ranks > 1:
-        return "the GPUs of a token group exchange tokens within each block, so none could check or stop alone"
-    return ""

@@ -16,6 +16,7 @@ from dataclasses import dataclass, replace
 from magicid import schema, video_models
 from magicid.clips.wanted import frames_of, passes
 from magicid.operations.planning._memory import kept_blocks, step_frames
+from magicid.operations.planning.compilation_obstacles import compilation_obstacle
 from magicid.operations.planning.sizes import Sizes
 from magicid.recipe import Quality, Recipe
 from magicid.training.losses.registry import enabled_losses
@@ -78,7 +79,7 @@ class Costs:
 
     def recomputed_shares(self, kind: StepKind) -> tuple[float, float]:
         """Return the fractions of the blocks that recompute their linear layers, and their attention."""
-        is_compiled = self.recipe.backbone.compile is not False
+        is_compiled = self.recipe.backbone.compile is not False and not compilation_obstacle(self.recipe, kind.stage)
         kept = kept_blocks(self.recipe, self.sizes, kind, is_compiled)
         return 1 - kept.whole / self.sizes.blocks, 1 - kept.attention / self.sizes.blocks
 

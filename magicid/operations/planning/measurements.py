@@ -11,6 +11,7 @@ from magicid.operations.planning._host_time import HostWork
 from magicid.operations.planning._machine import card_of_device
 from magicid.operations.planning._stages import CLIPS, HPO, SFT, Stage
 from magicid.operations.planning._streaming_time import COPY_GB_S, slowdown, video_copy_seconds
+from magicid.operations.planning.compilation_obstacles import compilation_obstacle
 from magicid.operations.planning.costs import Costs
 from magicid.operations.planning.rehearsal_rows import Row
 from magicid.operations.planning.shipped_speeds import shipped_rows
@@ -71,7 +72,7 @@ def measured_stages(stages: Sequence[Stage], costs: Costs, latest: dict[str, Row
     def with_measured_transformer(stage: Stage) -> Stage:
         if not (row := latest.get(TIMED_PARTS[stage.busy])):
             return stage
-        # A pass of clips is planned for one person. Larger passes may repay compiling where this one does not.
+        # The plan counts one person's clips. A job generates many people's together, and may then compile after all.
         is_compiled = row.is_compiled and (stage.busy != CLIPS or _compiles(costs, CLIPS, [stage], speed))
         flops_per_s = 1e12 * (row.tflops if is_compiled else row.uncompiled_tflops)
 
@@ -132,7 +133,7 @@ def _compiles(costs: Costs, busy: str, stages: Sequence[Stage], speed: float) ->
     if wanted is None:
         seconds = sum(stage.transformer_seconds(speed) for stage in stages if stage.busy == busy)
         wanted = compilation.repays(costs.sizes, busy, seconds)
-    return wanted and not compilation.obstacle(costs.recipe, busy)
+    return wanted and not compilation_obstacle(costs.recipe, busy)
 
 
 def latest_rows(recipe: Recipe, rows: Iterable[Row]) -> dict[str, Row]:

@@ -72,7 +72,7 @@ def fit_to_local_gpu(recipe: Recipe, explicit: Collection[str] = ()) -> _fitting
 
 
 def rehearse_parts(parts: Sequence[str], recipe: Recipe) -> Iterator[Row]:
-    """Benchmark some of the `PARTS` in turn, each in a new process, and yield their measurements.
+    """Benchmark some of the `PARTS` in turn in a subprocess, and yield one row for each.
 
     On a GPU, parts share a process until one has a problem, which saves their imports. On a CPU, a process's peak
     memory would include earlier parts. Running out of memory raises no error, and is reported as a row's `problem`.

@@ -48,6 +48,12 @@ def test_a_step_that_checkpoints_has_no_room_for_a_further_block():
     assert 75 < stage_memory(found.recipe, size, "hpo").total <= 76, "a block of nine frames keeps under 1 GiB"
 
 
+def test_a_training_that_cannot_compile_is_planned_with_the_larger_uncompiled_activations():
+    found = fitted(FAST, 79, {"trainer.zero_stage": 3})
+    recomputed, _ = Costs(found.recipe, published_sizes(found.recipe)).recomputed_shares(OWN_CLIP)
+    assert recomputed == 1 - kept(found, OWN_CLIP, False).whole / 40 > 1 - kept(found, OWN_CLIP).whole / 40
+
+
 def test_hpo_recomputes_at_most_half_of_its_passes_within_79_gib():
     recipe = fitted(FAST, 79).recipe
     size = published_sizes(recipe)
@@ -60,6 +66,11 @@ def test_hpo_recomputes_at_most_half_of_its_passes_within_79_gib():
     [
         (79, {"memory.training_gib": 0}, KeptBlocks()),
         (79, {"memory.offload_activations": True}, KeptBlocks()),
+        (
+            79,
+            {"memory.offload_activations": True, "memory.training_gib": 60},
+            KeptBlocks(40, 40, skips_offloading=True),
+        ),
         (79, {"memory.training_gib": 500}, KeptBlocks(40, 40, skips_offloading=True)),
         (79, {"memory.sft_checkpointing": True}, KeptBlocks(40, 40, skips_offloading=True)),
     ],

@@ -85,7 +85,7 @@ def test_the_command_says_which_speeds_are_measured():
         return CliRunner().invoke(app, ["plan", "--recipe", FAST, *options]).output
 
     assert "measured on this GPU model for: SFT, clips, HPO" in output("--gpu=h200")
-    assert "magicid's own measurements of" in output("--gpu=h200", "--details")
+    assert "shipped measurements of" in output("--gpu=h200", "--details")
     assert "measured on" not in output("--gpu=h100") + output("--gpu=h200", "--share=0.3")
     for gpu, is_measured in (("h200", True), ("h100", False)):
         printed = json.loads(output(f"--gpu={gpu}", "--json"))
