@@ -34,7 +34,7 @@ CASES = {  # recipe, usable GiB of the GPU, overrides
     "hunyuan-480p on 79 GiB, with kept activations": ("hunyuan-480p", 79, {}),
     "hunyuan-paper on 44 GiB": ("hunyuan-paper", 44, {}),
     "wan22-5b in portrait, without savings": ("wan22-5b", 139, clip(33, 1280, 704)),
-    "wan-480p in portrait, with float8": ("wan-480p", 30, {**clip(33, 960, 544), "memory.host_gib": 24}),
+    "wan-480p in portrait, with float8": ("wan-480p", 30, {**clip(33, 960, 544), "memory.host_gib": 30}),
     "hunyuan-480p in small portrait, without savings": ("hunyuan-480p", 139, clip(17, 480, 272)),
 }
 
