@@ -70,7 +70,7 @@ def time_magicid(costs: Costs, steps: Sequence[str]) -> Result:
     if {"clip", "pair"} & set(steps):
         first, *clips, pair = step_seconds(trainer.hpo(5, FACE_FRAMES, pair_every=4))
         result |= {"clip_s": statistics.median(clips), "pair_s": pair, "hpo_gib": peak_gib(), "hpo_first_s": first}
-    return result | {"is_compiled": trainer.engine.blocks.is_compiled, "graph_replays": trainer.engine.graphs.replays}
+    return result | {"is_compiled": trainer.engine.blocks.is_compiled}
 
 
 def time_plain(costs: Costs, steps: Sequence[str], *, is_compiled: bool) -> Result:

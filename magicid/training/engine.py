@@ -30,7 +30,6 @@ from magicid.models.backbones.token_parallel import group_of
 from magicid.training import lora
 from magicid.training._adapted_layers import adapted_layers, set_compiled_adapter, try_set_active_adapters
 from magicid.training.block_runner import BlockRunner
-from magicid.training.cuda_graphs import GraphReplay
 from magicid.training.lora import BASE, POLICY, REFERENCE, LoraState
 
 BETAS = (0.9, 0.999)
@@ -78,7 +77,6 @@ class Engine:
 
     Attributes:
         blocks: decides which blocks are checkpointed.
-        graphs: the CUDA graphs of the running SFT.
         on_update: called on every worker after each optimizer step, for example to stop a per-step timer.
     """
 
@@ -99,7 +97,6 @@ class Engine:
         self.shapes = {name: tuple(parameter.shape) for name, parameter in self._policy.items()}
         self.on_update: Callable[[], None] = lambda: None
         self.blocks = BlockRunner(transformer)
-        self.graphs = GraphReplay()
         self._sizes = [math.prod(shape) for shape in self.shapes.values()]
         self._accumulated: Tensor | None = None
         self._has_gradient: Tensor | bool = False  # A tensor stays on the device until `read_step`.

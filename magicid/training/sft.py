@@ -9,7 +9,7 @@ from __future__ import annotations
 import io
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import closing, nullcontext
+from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
@@ -87,7 +87,7 @@ def train_sft(
     if start == 0:
         on_start()
     examples = _Examples(engine, backbone, clips, texts, masks, settings, trainer)
-    with progress.saving_in_background(), closing(examples):
+    with progress.saving_in_background():
         for step in range(start, settings.steps):
             started = time.perf_counter()
             batch = batch_of_step(list(clips), settings, step)
@@ -133,32 +133,20 @@ class _Examples:
         keys = [(visit.pair_id, visit.number) for visit, _ in micro_batch]
         shift = (is_picture_step(settings, step) and settings.picture_shift) or self.trainer.shift
         drawn = sample_batch_noise(settings.seed, keys, clean.shape[1:], shift, self.trainer.noise_range)
-        tensors = [torch.tensor([weight for _, weight in micro_batch]), clean, drawn.noise, drawn.sigma]
-        if self.masks:  # also for a whole photo, because ZeRO-3 needs the same passes on all workers
-            tensors.append(torch.stack([self.masks[name] for name in names]))
+        weights = torch.tensor([weight for _, weight in micro_batch])
+        weights, clean, noise, sigma = map(self._to_device, (weights, clean, drawn.noise, drawn.sigma))
         captions = stack_text([self.texts[name] for name in names])
-        inputs: tuple[Any, ...] = captions, *(tensor.to(engine.device, non_blocking=True) for tensor in tensors)
-
-        # Longer clips and batches keep the GPU busy anyway, and need the memory that the graphs would reserve.
-        is_short = settings.trained_frames == 1 and (self.trainer.gradient_checkpointing or settings.batch_size == 1)
-        if is_short and engine.blocks.is_compiled and engine.device.type == "cuda":
-            gradient, loss = engine.graphs.run(self._gradient_and_loss, *inputs)
+        inputs = (engine, self.backbone, clean, noise, sigma, captions, settings.guidance_scale)
+        if self.masks:  # also for a whole photo, because ZeRO-3 needs the same passes on all workers
+            errors = masked_errors(*inputs, self._to_device(torch.stack([self.masks[name] for name in names])))
         else:
-            gradient, loss = self._gradient_and_loss(*inputs)
-        engine.accumulate(gradient, engine.world_size / settings.batch_size)
-        return loss
-
-    def close(self) -> None:
-        """Free the CUDA graphs of this training."""
-        self.engine.graphs.reset()
-
-    def _gradient_and_loss(
-        self, captions: TextEmbeddings, weights: Tensor, clean: Tensor, noise: Tensor, sigma: Tensor, *masks: Tensor
-    ) -> tuple[Tensor, Tensor]:
-        inputs = (self.engine, self.backbone, clean, noise, sigma, captions, self.settings.guidance_scale)
-        errors = masked_errors(*inputs, masks[0]) if masks else velocity_errors(*inputs)
+            errors = velocity_errors(*inputs)
         loss = (errors * weights).sum()
-        return self.engine.compute_gradients(loss), loss.detach()
+        engine.backward(loss, engine.world_size / settings.batch_size)
+        return loss.detach()
+
+    def _to_device(self, tensor: Tensor) -> Tensor:
+        return tensor.to(self.engine.device, non_blocking=True)  # A blocking copy would wait for the GPU.
 
 
 def read_examples(

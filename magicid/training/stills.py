@@ -44,7 +44,6 @@ def denoise(
         text: the embeddings of B prompts, including the negative prompt's if the model uses one.
         start: the previous expert's result. None starts from the seeds' noise.
     """
-    engine.graphs.release()  # The stills need their memory.
     settings = backbone.recipe.stills
     backbone = backbone.with_sampling(frames=settings.frames, steps=settings.steps or backbone.recipe.sampling.steps)
     clips = backbone.start_batch(text, seeds)

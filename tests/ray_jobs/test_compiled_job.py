@@ -77,14 +77,12 @@ def test_real_photographs_become_an_adapter_on_the_compiled_path(tmp_path, tmp_p
                     assert decode_mp4(content)[0].shape == (FRAMES, HEIGHT, WIDTH, 3)
 
     assert "uncompiled" not in output
-    assert "without CUDA graphs" not in output
     assert job.adapter_sha256(home / "run", "alex") != job.sft_sha256(run, "alex")
     (sft,), (hpo,), generators = (compilations(home, role) for role in ("sft", "hpo", "generator"))
     assert generators
     assert {record["device"] for record in (sft, hpo, *generators)} == {DEVICE.type}
     assert sft["unique_graphs"] == 2, "the base model's pass, and the adapter's for all photos and stills"
     assert hpo["fxgraph_cache_hit"] == 2, "HPO's process finds SFT's forward and backward code in the node's cache"
-    assert bool(list(home.glob("events/cuda_graph.*"))) == ON_GPU
     if ON_GPU:
         assert "GPU-hours on the" in output
 

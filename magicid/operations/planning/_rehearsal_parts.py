@@ -49,7 +49,7 @@ _CPU_FLOPS = 2e12  # per part: half a minute on two cores
 _VAE_FLOPS = 6e7  # roughly, to encode and decode one pixel of a frame; only used to size the CPU's clip
 _COPIED_MATRICES, _COPIED_SHAPE = 20, (5120, 5120)  # 1 GB of Wan 14B's attention weights, beyond any CPU's cache
 _SDPA = "_scaled_dot_product_"
-_WARM_SFT_STEPS = 2  # The first compiles, and the second captures a CUDA graph.
+_WARM_SFT_STEPS = 2  # The first compiles, and the second still fills the allocator's cache.
 _TIMED_FRAME_STEPS = 10
 _DISTILLATION_RANK = 64  # that of the published LoRAs for Wan 14B
 

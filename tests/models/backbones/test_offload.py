@@ -10,6 +10,16 @@ from tests.tiny_models import DEVICE, tiny_recipe
 pytestmark = pytest.mark.gpu
 
 
+@pytest.fixture
+def deterministic_kernels(monkeypatch):
+    """By default, CUDA's backward kernels may add in any order, so that two equal passes differ in their last bits."""
+    monkeypatch.setenv("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
+    torch.use_deterministic_algorithms(True)
+    yield
+    torch.use_deterministic_algorithms(False)
+
+
+@pytest.mark.usefixtures("deterministic_kernels")
 @pytest.mark.parametrize("name", ["hunyuan-480p", "wan-480p", "wan22-480p", "wan22-5b"])
 def test_offloading_keeps_the_text_encoder_on_the_host_and_gives_the_same_clip_and_gradient(folders, name):
     resident, offloaded = (
@@ -30,27 +40,10 @@ def test_offloading_keeps_the_text_encoder_on_the_host_and_gives_the_same_clip_a
         velocity = backbone.predict_velocity(latents, torch.tensor([0.5]), text, 5.0)
         return torch.autograd.grad(backbone.pixels(latents - velocity).mean(), latents)[0]
 
-    first, again, other = gradient(resident), gradient(resident), gradient(offloaded)
-    print("DIFF", name, float((again - first).norm() / first.norm()), float((other - first).norm() / first.norm()))
-    with torch.backends.cudnn.flags(enabled=True, deterministic=True, allow_tf32=False):
-        first, again, other = gradient(resident), gradient(resident), gradient(offloaded)
-    print(
-        "DIFF cudnn deterministic",
-        float((again - first).norm() / first.norm()),
-        float((other - first).norm() / first.norm()),
-    )
-    torch.use_deterministic_algorithms(True, warn_only=True)
-    try:
-        first, again, other = gradient(resident), gradient(resident), gradient(offloaded)
-    finally:
-        torch.use_deterministic_algorithms(False)
-    print(
-        "DIFF all deterministic",
-        float((again - first).norm() / first.norm()),
-        float((other - first).norm() / first.norm()),
-    )
-    assert first.any()
-    assert torch.equal(first, other)
+    expected = gradient(resident)
+    assert expected.any()
+    assert torch.equal(gradient(resident), expected), "this device's backward pass varies even without offloading"
+    assert torch.equal(gradient(offloaded), expected)
 
 
 @pytest.mark.parametrize(("name", "height"), [("wan-480p", 288), ("wan22-5b", 544)])  # Tiles have 256 and 512 px.

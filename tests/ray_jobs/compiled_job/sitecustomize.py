@@ -12,7 +12,6 @@ show_faces()
 observe("ray_jobs.training.worker", "TrainingWorker._sft", "sft")
 observe("ray_jobs.training.worker", "TrainingWorker._hpo", "hpo")
 observe("ray_jobs.clips.stages", "GenerateClips.__init__", "generator")
-observe("magicid.training.cuda_graphs", "GraphReplay._capture", "cuda_graph")
 
 
 @hook("magicid.models.backbones.compiling", "check_compiled_block")
