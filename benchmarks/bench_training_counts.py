@@ -108,7 +108,8 @@ def recomputed_share(gpu_gib: float) -> float:
 
 
 def main() -> None:
-    one, two = uncompiled_bytes(1), uncompiled_bytes(2)
+    one = uncompiled_bytes(1)
+    two = uncompiled_bytes(2)
     outside_blocks = 2 * one - two
     for name, block in (("uncompiled", two - one), ("compiled", compiled_block_bytes())):
         print(f"SFT's traffic, {name}: {NARROWING * (outside_blocks + SIZES.blocks * block) / 1e9:.0f} GB")

@@ -41,7 +41,8 @@ def test_compiled_blocks_train_everyone_with_the_same_few_graphs(folders, name, 
         assert_same_training(compiled.sft(6, photo_sizes), plain.sft(6, photo_sizes))
     assert counters["stats"]["unique_graphs"] == 2 * block_classes, "the base model's pass and the adapter's"
 
-    preference, expected = compiled.hpo(), plain.hpo()
+    preference = compiled.hpo()
+    expected = plain.hpo()
     assert_same_training(preference, expected, tolerance=2e-2)
     assert column(preference, "inside")[1] == pytest.approx(column(expected, "inside")[1], rel=0.1), (
         "after an update, the reference must no longer be the policy"

@@ -43,7 +43,8 @@ def test_the_plan_reproduces_the_measured_steps_of_wan_14b():
 
 
 def test_a_compiled_speed_counts_only_where_the_job_compiles_and_then_costs_its_compilation():
-    default, uncompiled = planned(), planned({"backbone.compile": False})
+    default = planned()
+    uncompiled = planned({"backbone.compile": False})
     assert seconds(default, "HPO") < 0.85 * seconds(uncompiled, "HPO")
     assert budget(default, 1, 1).uses["loading"] > budget(uncompiled, 1, 1).uses["loading"]
     assert seconds(planned({"trainer.zero_stage": 3}), "HPO") > 0.95 * seconds(uncompiled, "HPO")
@@ -56,7 +57,8 @@ def test_a_compiled_speed_counts_only_where_the_job_compiles_and_then_costs_its_
 
 
 def test_a_token_group_is_planned_without_the_gain_of_compilation():
-    default, uncompiled = planned(), planned({"backbone.compile": False})
+    default = planned()
+    uncompiled = planned({"backbone.compile": False})
     hours = [stage(result, "HPO").wall_hours(result.speed, gpus=2) for result in (default, uncompiled)]
     assert hours[0] == pytest.approx(hours[1], rel=0.02)
     assert hours[0] < stage(default, "HPO").hours(default.speed)
