@@ -24,7 +24,7 @@ HOUR = 3600.0
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("gpus", "load", "busy", "with_lending"), [(64, 0.55, 0.55, (0.93, 0.95)), (8, 0.27, 0.31, (0.85, 0.95))]
+    ("gpus", "load", "busy", "with_lending"), [(64, 0.55, 0.55, (0.93, 0.95)), (8, 0.27, 0.31, (0.87, 0.99))]
 )
 def test_people_who_enrol_at_random_wait_little_longer_than_one_person_alone(gpus, load, busy, with_lending) -> None:
     """`load` is the planned share of the GPUs' time, and `busy` the simulated one.

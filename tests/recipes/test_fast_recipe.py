@@ -51,7 +51,7 @@ def test_a_person_takes_at_most_the_promised_hours_of_an_h100_and_of_an_rtx_4090
     desktop = plan.plan(FAST, cards.get("rtx4090"), share=None)
     assert desktop.job.fits
     assert desktop.endpoint.fits
-    assert budget(desktop, 1, 1).hours <= 5.7  # with 0.6 hours of offloading
+    assert budget(desktop, 1, 1).hours <= 5.7  # This includes the copies of offloaded tensors.
 
 
 def test_the_documented_pilot_tries_every_change_that_affects_an_adapter():
