@@ -49,7 +49,7 @@ def test_a_machine_that_may_train_can_generate_and_check_announces_each_choice(i
         card = chance.choices(list(cards.CARDS.values()), [1 / card.gib for card in cards.CARDS.values()])[0]
         gpus = [f"{card.title}, {1024 * (card.gib + 0.5)}, 8.9, {chance.randrange(3000)}"] * chance.choice([1, 1, 2])
         install(*gpus, host_gib=1024)
-        least_gib = len(gpus) * Machine.local().fit(recipe, overrides)._streaming_host_gib
+        least_gib = len(gpus) * Machine.local().fit(recipe, overrides)._resident_host_gib
         # Two estimates are most likely to disagree on a machine that is only just large enough.
         install(*gpus, host_gib=least_gib + 0.01 if least_gib and seed % 2 else chance.uniform(12, 80))
         print(seed, recipe.name, overrides, gpus, Machine.local().host)
