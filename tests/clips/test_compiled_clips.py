@@ -10,12 +10,14 @@ import torch
 from torch._dynamo.utils import counters
 from torch._inductor.runtime.cache_dir_utils import default_cache_dir
 
-from magicid.clips.generation import Generator
 from magicid.runs.directory import Run
 from tests.compilers import fresh_compiler  # noqa: F401
 from tests.distillation import with_fast
 from tests.models.backbones.random_loras import published_lora
 from tests.tiny_models import DEVICE, ROUNDING, tiny_folder, tiny_recipe
+
+# `python -m tests.gpu` also runs without PyAV, which the generator imports.
+Generator = pytest.importorskip("magicid.clips.generation").Generator
 
 pytestmark = pytest.mark.slow
 
