@@ -11,7 +11,7 @@ from torch._dynamo.utils import counters
 from torch._inductor.runtime.cache_dir_utils import default_cache_dir
 
 from magicid.runs.directory import Run
-from tests.compilers import fresh_compiler  # noqa: F401
+from tests.compilers import fresh_compiler  # noqa: F401 (pytest finds fixtures by name)
 from tests.distillation import with_fast
 from tests.models.backbones.random_loras import published_lora
 from tests.tiny_models import DEVICE, ROUNDING, tiny_folder, tiny_recipe

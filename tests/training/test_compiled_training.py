@@ -13,7 +13,7 @@ from magicid.training import lora
 from magicid.training.checkpoint import CheckpointStore
 from magicid.training.step_kinds import KeptBlocks
 from magicid.utils.slowdowns import SLOWDOWN
-from tests.compilers import fresh_compiler  # noqa: F401
+from tests.compilers import fresh_compiler  # noqa: F401 (pytest finds fixtures by name)
 from tests.tiny_models import DEVICE
 from tests.training.tiny_people import MODELS, TinyTrainer, column
 

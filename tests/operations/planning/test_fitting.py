@@ -171,7 +171,7 @@ def test_device_names_match_whole_words():
     assert cards.match_device_name("NVIDIA L40") is None
 
 
-def test_a_replica_fits_its_recipe_to_its_gpu(fake_gpus, monkeypatch):  # noqa: F811
+def test_a_replica_fits_its_recipe_to_its_gpu(fake_gpus, monkeypatch):  # noqa: F811 (an imported fixture)
     monkeypatch.setattr("magicid.utils._process_limits.memory_bytes", lambda: 32 << 30)
     fake_gpus(L4)
     settings = ServeSettings(recipe="wan22-5b", replica_gpus=1)
